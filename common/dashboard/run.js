@@ -61,7 +61,7 @@ class RunView {
   }
 
   drawMachines({columns, machines}) {
-    const seconds = (machine) => PARTS_OF_STEP.map((name) => machine[`${name}_seconds`]);
+    const seconds = (machine) => PARTS_OF_STEP.map((name) => machine[`${name}_seconds`] ?? 0);
     const longest = Math.max(...machines.map((machine) => sum(seconds(machine))));
     part(this.view, "machines-section").hidden = machines.length === 0;
     this.drawList("columns", columns, (name) => element("th", {scope: "col"}, name));
@@ -69,7 +69,7 @@ class RunView {
       const [name, ...cells] = machine.cells;
       const bars = seconds(machine).map((value, i) => {
         const bar = element("i", {className: PARTS_OF_STEP[i]});
-        bar.style.width = `${100 * value / longest}%`;
+        bar.style.width = `${100 * value / (longest || 1)}%`;
         return bar;
       });
       return element(

@@ -18,7 +18,7 @@ def watch() -> None:
         if isinstance(status, str):
             report(Kind.EXCEPTION, f"SystemExit: {status}")
         elif status and isinstance(handled, Exception):
-            _report(handled)
+            report_exception(handled)
         original(status)
 
     sys.exit = exit
@@ -26,10 +26,10 @@ def watch() -> None:
 
 def _on_event(event: str, arguments: tuple[Any, ...]) -> None:
     if event == "sys.excepthook" and isinstance(arguments[2], Exception):
-        _report(arguments[2])
+        report_exception(arguments[2])
 
 
-def _report(error: Exception) -> None:
+def report_exception(error: Exception) -> None:
     text = " ".join(f"{type(error).__name__}: {error}".split())
     report(Kind.CONSEQUENCE if _is_consequence(error) else Kind.EXCEPTION, text)
 

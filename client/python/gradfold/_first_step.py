@@ -2,10 +2,16 @@
 
 It tells the launcher that training has begun, and compares the replicas of each DDP model. They
 differ, for example, if only one machine had a checkpoint file that the script loads.
+
+Some steps later, it warns if --compression or --sync-every has had no effect.
 """
 
+import atexit
 import functools
+import itertools
 import logging
+import os
+import sys
 import weakref
 
 import torch
@@ -17,12 +23,15 @@ from torch.optim.optimizer import (
 )
 
 from _gradfold_startup import world
+from gradfold._client import env
 from gradfold._log import once_per_machine
 from gradfold._monitoring.meter import meter
 from gradfold._torch_utils import internals, progress
 
 logger = logging.getLogger(__name__)
 logger.addFilter(once_per_machine)
+
+_OPTIONS_STEP = 5  # the optimizer step by which a script has shown how it trains
 
 
 class _Unchecked:
@@ -45,6 +54,7 @@ class _Unchecked:
 
 
 _unchecked: list[_Unchecked] = []
+_optimizer_steps = itertools.count(1)
 
 
 @functools.cache  # once in a process
@@ -54,6 +64,7 @@ def install() -> None:
     )
     register_optimizer_step_pre_hook(_before_optimizer_step)
     register_optimizer_step_post_hook(_after_optimizer_step)
+    atexit.register(_check_options_at_exit)
 
 
 def _before_optimizer_step(optimizer: Optimizer, *_: object) -> None:
@@ -75,12 +86,36 @@ def _after_optimizer_step(optimizer: Optimizer, *_: object) -> None:
     if torch.compiler.is_compiling():
         return
     meter.on_optimizer_step(optimizer)
+    if next(_optimizer_steps) == _OPTIONS_STEP:
+        _check_options()
     for model in list(_unchecked):
         ddp = model.ddp()
         if ddp is None or model.optimizer_id == id(optimizer):
             _unchecked.remove(model)
             if ddp is not None and internals.has_reduced_gradients(ddp):
                 _compare(ddp, optimizer)
+
+
+def _check_options_at_exit() -> None:
+    """A script may have fewer steps, or a compiled optimizer, which calls no hook."""
+    if progress.has_trained() and not hasattr(sys, "last_value"):
+        _check_options()
+
+
+@functools.cache  # once in a process
+def _check_options() -> None:
+    if os.environ.get(env.SYNC_EVERY):
+        from gradfold._diloco.hooks import why_nothing_is_synchronized
+
+        option, reason = "--sync-every", why_nothing_is_synchronized()
+    elif os.environ.get(env.COMPRESSION, "none") != "none":
+        from gradfold.distributed._comm_hook import why_nothing_is_compressed
+
+        option, reason = "--compression", why_nothing_is_compressed()
+    else:
+        return
+    if reason:
+        logger.warning("%s has had no effect so far: %s", option, reason)
 
 
 def _compare(ddp: DistributedDataParallel, optimizer: Optimizer) -> None:

@@ -19,12 +19,16 @@ def prepare() -> None:
         logger.debug("%s", error)
         return
     from gradfold import _first_step
-    from gradfold.distributed._init_method import serve_workers
+    from gradfold.distributed import _init_method, _names
 
+    is_native = bool(os.environ.get(env.IS_NATIVE))
     _first_step.install()
-    register_backend("gloo")
-    register_backend("nccl")
-    serve_workers()
+    _names.install()
+    _init_method.explain_waits(is_native)
+    if not is_native:
+        register_backend("gloo")
+        register_backend("nccl")
+        _init_method.serve_workers()
 
 
 def register_backend(name: str = "gradfold") -> None:

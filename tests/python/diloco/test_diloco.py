@@ -500,4 +500,5 @@ def test_a_device_matches_the_cpu_through_pinned_memory(far, name, dtype):
         assert weights == expected
         assert 0 < peak_bytes <= 3 * 4 * 2048  # a fragment has 18 buckets
         assert count.pageable_bytes == 0
-        assert count.waits <= STEPS - FIRST_COUNTED_STEP + 13  # the outer step's, by fragment
+        assert count.spinning_waits == 0
+        assert count.waits <= 2 * (STEPS - FIRST_COUNTED_STEP + 13)  # both copies of a fragment

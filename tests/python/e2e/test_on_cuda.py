@@ -114,6 +114,7 @@ def test_the_script_of_the_readme_prints_the_right_weights(row, tmp_path):
                 for options in ("", "--backend gradfold")
             ),
             *(Row(kind, 2, 1) for kind in KINDS),
+            Row("ddp", 2, 1, "--backend native"),
             Row("ddp", 2, 2),
             Row("fsdp2", 2, 2),
         ],

@@ -18,8 +18,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 import gradfold.torch
-from gradfold._torch_utils.streams import Copy
-from gradfold.distributed._work import Work
+from gradfold._torch_utils import streams
 
 nn, optim, dist = torch.nn, torch.optim, torch.distributed
 OPTIMIZERS = "SGD Adam NAdam RAdam Adamax ASGD Adagrad Adadelta RMSprop Rprop Adafactor".split()
@@ -31,9 +30,8 @@ WORDS = {
 }
 # Mistakes that a row can make on purpose: the method that then does nothing
 MISTAKES = {
-    "no_stream_waits": (Copy, "precede"),
-    "no_host_waits": (Copy, "wait"),
-    "no_caller_waits": (Work, "_show_outputs"),
+    "no_stream_waits": (streams.QueuedWork, "precede"),
+    "no_host_waits": (streams, "synchronize"),
 }
 
 
@@ -215,9 +213,7 @@ def test_the_device_is_bitwise_identical_to_the_cpu(row, address, name):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    "row", ["backend no_stream_waits", "backend no_host_waits", "backend fsdp2 no_caller_waits"]
-)
+@pytest.mark.parametrize("row", ["backend no_stream_waits", "backend no_host_waits"])
 def test_a_missing_wait_is_noticed(row, address, name):
     right = hashes(row, "cpu", address, name)
     with pytest.raises(AssertionError, match="other bits| race "):

@@ -15,7 +15,7 @@ from server import Server
 
 import _gradfold_startup
 import gradfold
-from gradfold._launcher.options import run_parser
+from gradfold._launcher.options import parse_run_options, run_parser
 
 
 @pytest.fixture
@@ -50,6 +50,9 @@ def said(command, status):
         ("--job ../a train.py", 2, "--job: needs a name"),
         ("--checkpoint-dir /dev/null train.py", 3, "cannot keep checkpoints in '/dev/null/"),
         ("--compression int2 train.py", 2, "int4"),
+        ("--backend nccl train.py", 2, "needs one of auto, gradfold, native"),
+        ("--backend native --sync-every 2 train.py", 2, "cannot use --sync-every with --backend"),
+        ("--backend native --compression bf16 train.py", 2, "cannot use --compression with"),
         ("--listen host:port train.py", 2, "--listen: needs HOST"),
         ("--master_addr=a train.py", 2, "cannot use torchrun's --master_addr: use GRADFOLD_JOIN"),
         ("--rdzv-id 7 train.py", 2, "use --job"),
@@ -63,6 +66,26 @@ def said(command, status):
 )
 def test_a_wrong_command_gets_one_sentence(run, words, status, sentence):
     assert sentence in said(run("", *words.split()), status)
+
+
+@pytest.mark.parametrize(
+    "words, workers, gpus, backend",
+    [
+        ("", 2, 2, "native"),
+        ("--compression none", 1, 2, "native"),
+        ("--backend native --nnodes 2", 2, 0, "native"),
+        ("", 1, 0, "gradfold"),
+        ("", 2, 1, "gradfold"),
+        ("--nnodes 1:2", 1, 1, "gradfold"),
+        ("--compression int8", 2, 2, "gradfold"),
+        ("--sync-every 2 --compression none", 2, 2, "gradfold"),
+        ("--server alpha", 2, 2, "gradfold"),
+        ("--backend gradfold", 2, 2, "gradfold"),
+    ],
+)
+def test_only_one_machine_with_enough_gpus_keeps_nccl_by_default(words, workers, gpus, backend):
+    options = parse_run_options([*words.split(), "train.py"])
+    assert options.choose_backend(workers, gpus)[0] == backend
 
 
 def test_the_active_environment_needs_gradfold_and_pytorch(run, tmp_path):

@@ -1,10 +1,8 @@
 """What differs between the versions of PyTorch. `tests/run all` also runs this with the oldest."""
 
 import datetime
-import os
 import re
 
-import gpus
 import pytest
 import ranks
 from network import Command, environment
@@ -45,25 +43,6 @@ def uses_of_a_group(rank):
 
 def test_a_group_has_its_name_its_short_forms_and_can_be_compiled(far, name):
     assert ranks.run(uses_of_a_group, [1, 1], far.where, name, backend=None) == [8, 8]
-
-
-def with_device_id(rank):
-    gradfold.distributed.register("nccl")
-    dist.init_process_group(
-        "nccl",
-        f"file://{os.environ['FOLDER']}/store",
-        rank=rank,
-        world_size=2,
-        device_id=torch.device("cuda", 0),
-    )
-    dist.barrier()
-    dist.all_reduce(total := torch.ones(1, device="cuda"), group=dist.new_group([0, 1]))
-    return total.item()
-
-
-@pytest.mark.exhaustive
-def test_a_group_accepts_a_device_id(far, name):
-    assert gpus.run(with_device_id, [1, 1], far.where, name, backend=None) == [2, 2]
 
 
 def test_an_option_that_torchrun_lacks_is_refused_by_name():

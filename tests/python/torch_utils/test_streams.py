@@ -1,4 +1,4 @@
-"""Copies between a stand-in GPU and the host."""
+"""Copies between a stand-in GPU and ordinary memory of the host."""
 
 import fakecuda
 import gpus
@@ -9,35 +9,20 @@ from gradfold._checkpoint.serialization import to_blobs
 from gradfold._torch_utils import streams
 
 
-def to_the_host():
-    device = torch.device(DEVICE, 0)
-    hosts = streams.host_empty((3, 999), torch.float32, device)
-    freed, changed = torch.zeros(999).to(device), torch.zeros(999).to(device)
-    with fakecuda.counting() as count:
-        streams.to_host([(hosts[0], freed.add_(1))])
-        del freed
-        torch.empty(999, device=device)  # would get the freed memory
-        copy = streams.to_host([(hosts[1], changed.add_(2)), (hosts[2], torch.full((999,), 3.0))])
-        copy.precede()
-        changed.zero_()
-        streams.started([device]).wait()
-        copy.wait()
-        seen = hosts.mean(1).tolist()
-    return seen, count.waits, count.pageable_bytes
-
-
-def test_copies_wait_only_when_asked_and_have_no_race():
-    assert gpus.call(to_the_host) == ([1, 2, 3], 2, 0)
-
-
-def in_batches():
-    streams._BATCH = replication.STAGING_BYTES = 4000
+def there_and_back():
+    streams.BUFFER_BYTES = 4096
     sources = [torch.rand(2500), torch.rand(30, 50).t(), torch.rand(3).half(), torch.rand(0)]
+    there = [torch.empty_like(source, device=DEVICE) for source in sources]
     with fakecuda.counting() as count:
-        there = [streams.upload(torch.empty_like(one, device=DEVICE), one) for one in sources]
+        with streams.Staging() as staging:
+            for target, source in zip(there, sources):
+                staging.copy(target, source)
+        back = streams.on_host(there)
         names = replication.names_of(to_blobs(there)[1:])
-    return names == replication.names_of(to_blobs(sources)[1:]), count.waits, count.pageable_bytes
+    assert all(map(torch.equal, back, sources))
+    assert names == replication.names_of(to_blobs(sources)[1:])
+    return count.pinned_peak, count.pageable_bytes, count.spinning_waits + count.stream_waits
 
 
-def test_any_memory_of_the_host_is_copied_in_batches():
-    assert gpus.call(in_batches) == (True, 5, 0)
+def test_tensors_of_any_size_and_stride_share_one_pinned_buffer():
+    assert gpus.call(there_and_back) == (4096, 0, 0)

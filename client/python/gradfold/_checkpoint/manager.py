@@ -284,6 +284,8 @@ class CheckpointManager:
             if error.is_of_other_rank:
                 raise ValueError(problem) from error
             raise _fatal(problem) from None
+        if self.is_own:
+            self._state.check_devices(state)
         self._loaded = state
         self.load()
         size = sum(tensor.numel() * tensor.element_size() for tensor in tensors_in(state))

@@ -79,12 +79,36 @@ def load_optimizer(
         if fused or _is_from_pytorch(owner):
             for number, parameter in zip(group["params"], current["params"]):
                 _check_shapes(state["state"].get(number, {}), parameter, fused)
-    optimizer.load_state_dict({**state, "param_groups": arranged})
+    given = state["state"]
+    if replaces_its_state(optimizer):
+        given = given | {
+            number: _without_other_dtypes(given[number], parameter)
+            for group, current in zip(arranged, optimizer.param_groups)
+            for number, parameter in zip(group["params"], current["params"])
+            if isinstance(given.get(number), dict) and not parameter.is_cpu
+        }
+    optimizer.load_state_dict({**state, "state": given, "param_groups": arranged})
     states = optimizer.state
     for group, loaded in zip(arranged, optimizer.param_groups):
         for number, parameter in zip(group["params"], loaded["params"]):
             if number in state["state"]:
                 states[parameter] = _exact(states[parameter], state["state"][number])
+
+
+def replaces_its_state(optimizer: torch.optim.Optimizer) -> bool:
+    """True if PyTorch's own load_state_dict() serves the optimizer, which reads no old state."""
+    return type(optimizer).load_state_dict is torch.optim.Optimizer.load_state_dict
+
+
+def _without_other_dtypes(state: dict[str, Any], parameter: torch.Tensor) -> dict[str, Any]:
+    """PyTorch converts all states to the dtype of their parameters, which can be larger. So it gets
+    empty tensors in the place of those with other dtypes, and _exact() loads these."""
+    return {
+        key: value.new_empty(0)
+        if type(value) is torch.Tensor and value.numel() > 1 and value.dtype != parameter.dtype
+        else value
+        for key, value in state.items()
+    }
 
 
 def _owners(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
@@ -165,7 +189,8 @@ def _exact(loaded: Any, saved: Any) -> Any:
             return collections.deque(items, saved.maxlen)
         return type(saved)(items)
     if isinstance(saved, torch.Tensor) and isinstance(loaded, torch.Tensor):
-        return loaded if loaded.dtype == saved.dtype else saved.to(loaded.device)
+        is_loaded = loaded.dtype == saved.dtype and (loaded.numel() or not saved.numel())
+        return loaded if is_loaded else saved.to(loaded.device)
     if isinstance(saved, dict) and isinstance(loaded, dict):
         for key in saved.keys() & loaded.keys():
             loaded[key] = _exact(loaded[key], saved[key])

@@ -18,6 +18,7 @@ import torch.distributed as dist
 from gradfold._checkpoint.serialization import Schema, pack, unpack
 from gradfold._log import printable
 from gradfold._torch_utils.memory import Bytes
+from gradfold.distributed._own_group import own_group
 
 logger = logging.getLogger(__name__)
 
@@ -34,7 +35,8 @@ class RankError(RuntimeError):
 
 
 class Ranks:
-    """All ranks of the default process group. Every method is a collective call."""
+    """All ranks of the default process group. Every method is a collective call, in gradfold's
+    own group."""
 
     def __init__(self) -> None:
         if dist.is_initialized():
@@ -62,9 +64,7 @@ class Ranks:
         padded = torch.from_numpy(np.pad(data, (0, padded_size - data.size)))
         if self.size == 1:
             return [padded.numpy()]
-        rows = [torch.empty_like(padded) for _ in range(self.size)]
-        dist.all_gather(rows, padded)
-        return [row.numpy() for row in rows]
+        return list(own_group().all_gather(padded).numpy())
 
     @contextlib.contextmanager
     def fail_together(self) -> Iterator[None]:

@@ -1,6 +1,5 @@
 """Finds ranks of DDP whose weights have drifted apart, and ranks that train on equal data."""
 
-import functools
 import itertools
 import logging
 import zlib
@@ -15,6 +14,8 @@ from gradfold._checkpoint.variables import hashes
 from gradfold._diloco import config
 from gradfold._log import once_per_machine
 from gradfold._torch_utils.dtensor import is_opaque, is_sharded, local
+from gradfold._torch_utils.streams import on_host
+from gradfold.distributed._own_group import own_group
 
 logger = logging.getLogger(__name__)
 logger.addFilter(once_per_machine)
@@ -48,14 +49,6 @@ class DivergedReplicas(RuntimeError):
     """Raised on all ranks of a DDP model whose weights differ by more than rounding."""
 
 
-def _all_gather(ddp: DistributedDataParallel, values: torch.Tensor) -> torch.Tensor:
-    """Returns a row for each replica. A group of NCCL takes only tensors of its device."""
-    values = values.to(ddp.device)
-    rows = [torch.empty_like(values) for _ in range(ddp.process_group.size())]
-    dist.all_gather(rows, values, ddp.process_group)
-    return torch.stack(rows).cpu()
-
-
 def is_sharded_by(ddp: DistributedDataParallel, optimizer: torch.optim.Optimizer) -> bool:
     """True if the optimizers of the ranks have different parameters. This is a collective call."""
     if ddp.process_group.size() == 1:
@@ -66,7 +59,8 @@ def is_sharded_by(ddp: DistributedDataParallel, optimizer: torch.optim.Optimizer
         for name, parameter in ddp.module.named_parameters()
         if id(parameter) in optimized and name not in ddp.parameters_to_ignore
     ]
-    rows = _all_gather(ddp, torch.tensor([zlib.crc32(repr(names).encode())], device="cpu"))
+    checksum = torch.tensor([zlib.crc32(repr(names).encode())], device="cpu")
+    rows = own_group(ddp.process_group).all_gather(checksum)
     return bool((rows != rows[0]).any())
 
 
@@ -101,7 +95,8 @@ def compare_replicas(
     if group.size() == 1 or not weights:
         return []
 
-    all_gather = functools.partial(_all_gather, ddp)
+    replicas = own_group(group)
+    all_gather = replicas.all_gather
 
     def checksum(weight: torch.Tensor) -> int:
         known = checksums and checksums.get((weight.data_ptr(), weight.nbytes))
@@ -110,9 +105,10 @@ def compare_replicas(
     rows = all_gather(torch.tensor([checksum(weight) for _, weight in weights], device="cpu"))
     different = list(itertools.compress(weights, (rows != rows[0]).any(0).tolist()))
     ranks = dist.get_process_group_ranks(group)
-    for name, own in different:
+    for name, weight in different:
+        [own] = on_host([weight])  # the device may have no room for more copies
         first = own.clone(memory_format=torch.contiguous_format)
-        dist.broadcast(first, ranks[0], group)
+        replicas.broadcast(first)
         unit = torch.finfo(own.dtype).eps
         limit = min(_ROUNDINGS * unit * steps, max(_DRIFT, 4 * unit)) * float(first.abs().max())
         distance = 0.0 if hashes(own) == hashes(first) else float((own - first).abs().max())
@@ -127,7 +123,7 @@ def compare_replicas(
                     "the last backward pass of a step outside of no_sync()"
                 )
         if repair:
-            own.copy_(first)
+            weight.copy_(first)
     return [name for name, _ in different]
 
 

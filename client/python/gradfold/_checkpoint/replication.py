@@ -9,15 +9,14 @@ from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 import torch
-import torch.distributed as dist
 import xxhash
 
 from gradfold._checkpoint.manifest import blob_name, size_of
 from gradfold._checkpoint.placement import Transfers
-from gradfold._torch_utils.memory import Bytes, memory_of
-from gradfold._torch_utils.streams import has_streams, host_empty, to_host
+from gradfold._torch_utils import streams
+from gradfold._torch_utils.memory import Bytes, memory_of, read_in_pieces
+from gradfold.distributed._own_group import own_group
 
-STAGING_BYTES = 32 << 20  # of pinned memory, which PyTorch reuses for the next checkpoint
 ROUND_BYTES = 32 << 20  # that a rank sends or receives in one all-to-all
 
 Key = TypeVar("Key")
@@ -50,12 +49,12 @@ def _batches(sizes: Iterable[tuple[Key, int]], max_bytes: int) -> Iterator[list[
 
 
 def _concatenate_on_host(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
-    """Waits once for the device."""
     sizes = [len(tensor) for tensor in tensors]
-    device = max((t.device for t in tensors), key=has_streams, default=torch.device("cpu"))
-    buffer = host_empty([sum(sizes)], torch.uint8, device)
-    to_host(zip(buffer.split_with_sizes(sizes), tensors, strict=True)).wait()
-    return buffer
+    joined = torch.empty(sum(sizes), dtype=torch.uint8, device="cpu")
+    with streams.Staging() as staging:
+        for target, tensor in zip(joined.split_with_sizes(sizes), tensors, strict=True):
+            staging.copy(target, tensor)
+    return joined
 
 
 def _split(batch: list[Chunk[Key]], buffer: torch.Tensor) -> Iterator[tuple[Chunk[Key], Bytes]]:
@@ -65,13 +64,13 @@ def _split(batch: list[Chunk[Key]], buffer: torch.Tensor) -> Iterator[tuple[Chun
 
 
 def read(blobs: Mapping[Key, torch.Tensor]) -> Iterator[tuple[Chunk[Key], Bytes]]:
-    """Yields the chunks of each blob in their order. A blob on the host is not copied."""
+    """Yields the chunks of each blob in their order. The bytes are valid until the next chunk."""
     for key, blob in blobs.items():
         if blob.is_cpu:
             yield Chunk(key, 0, len(blob)), memory_of(blob)
     on_devices = [(key, len(blob)) for key, blob in blobs.items() if not blob.is_cpu]
-    for batch in _batches(on_devices, STAGING_BYTES):
-        yield from _split(batch, _concatenate_on_host([chunk.of(blobs) for chunk in batch]))
+    chunks = list(itertools.chain.from_iterable(_batches(on_devices, streams.BUFFER_BYTES)))
+    yield from zip(chunks, read_in_pieces(chunk.of(blobs) for chunk in chunks), strict=True)
 
 
 def names_of(blobs: Sequence[torch.Tensor]) -> list[str]:
@@ -90,13 +89,14 @@ def exchange(
     """Sends this rank's blobs, and yields what it receives. All ranks must exhaust the iterator."""
     if not transfers:
         return
-    me, ranks = dist.get_rank(), range(dist.get_world_size())
+    group = own_group()
+    me, ranks = group.rank, range(group.size)
     partners = max(len(set(side)) for side in zip(*transfers, strict=True))
-    streams = [
+    queues = [
         _batches(((name, size_of(name)) for name in names), ROUND_BYTES // partners)
         for names in transfers.values()
     ]
-    for batches in itertools.zip_longest(*streams):
+    for batches in itertools.zip_longest(*queues):
         by_pair = dict(zip(transfers, batches, strict=True))
         outgoing = [by_pair.get((me, rank)) or [] for rank in ranks]
         incoming = [by_pair.get((rank, me)) or [] for rank in ranks]
@@ -105,6 +105,6 @@ def exchange(
             torch.empty(sum(chunk.size for chunk in batch), dtype=torch.uint8, device="cpu")
             for batch in incoming
         ]
-        dist.all_to_all(outputs, inputs)
+        group.all_to_all(outputs, inputs)
         for batch, output in zip(incoming, outputs, strict=True):
             yield from _split(batch, output)

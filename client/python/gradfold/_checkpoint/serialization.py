@@ -60,9 +60,7 @@ _CONVERSIONS: dict[str, Callable[[Any], Any]] = {
 def pack(state: object) -> Bytes:
     """Returns a copy of the state as bytes. The state may contain tensors, arrays, numbers, text
     and None, in the usual containers."""
-    blobs, copy = on_host(to_blobs(state))
-    copy.wait()
-    return np.concatenate([memory_of(blob.cpu()) for blob in blobs])
+    return np.concatenate([memory_of(blob) for blob in on_host(to_blobs(state))])
 
 
 def to_blobs(state: object) -> list[torch.Tensor]:

@@ -20,6 +20,7 @@ from gradfold._checkpoint.optimizer_state import (
     describe_optimizer,
     groups_of,
     load_optimizer,
+    replaces_its_state,
 )
 from gradfold._checkpoint.rng import (
     GENERATORS,
@@ -36,13 +37,16 @@ from gradfold._checkpoint.serialization import (
 )
 from gradfold._checkpoint.variables import Buffers, Variables, fits, hashes
 from gradfold._diloco.registry import registry
+from gradfold._torch_utils import gpus, internals, streams
 from gradfold._torch_utils.devices import (
+    WAS_ON_DEVICE,
     check_device,
     device_of,
     is_extra,
     is_stateful,
     load_state,
     placed,
+    was_on_device,
 )
 from gradfold._torch_utils.dtensor import inner_tensors, is_opaque, is_sharded, local
 
@@ -217,6 +221,12 @@ class TrainingState:
         self._modules = torch.nn.ModuleList(self._of_kind(torch.nn.Module))
         check_modules(self._modules)
         self.optimizers = self._of_kind(torch.optim.Optimizer)
+        # A load replaces the state of these, so their old state need not be on the device with it.
+        self._replaceable = [
+            inner
+            for inner in map(_local_optimizer, self.optimizers)
+            if replaces_its_state(inner) or not getattr(inner, "state", True)
+        ]
         self._variables = {id(obj): Variables(obj) for obj in self._of_kind(dict)}
         self._buffers = [Buffers(module) for module in self._modules]
         self._attributes = Attributes(self._modules)
@@ -266,6 +276,7 @@ class TrainingState:
 
         Gradients are included, because steps may accumulate them.
         """
+        streams.synchronize(self._devices)  # the waits of .item() and .cpu() keep a core busy
         if changed := self._names ^ self._modules.state_dict().keys():
             raise ValueError(
                 f"the loop has added or removed {short_name(min(changed))}, so a restart could not "
@@ -377,12 +388,21 @@ class TrainingState:
                     "are not saved: load them, or set a seed before you build the model"
                 )
 
+    def check_devices(self, state: StateDict) -> None:
+        """Raises RuntimeError if the models were saved from a GPU, and this machine has none."""
+        if was_on_device([state["objects"][index] for index in state["models"]]):
+            gpus.require("the checkpoint was saved from one")
+
     @loading()
     @torch.no_grad()
     def load_state_dict(self, state: StateDict, is_own: bool) -> None:
         """Loads a state. Unless it is this rank's own, skips loaders and RNG state."""
         parameters = self.parameters()
         state, device = _Restorer(parameters).restore(state), device_of(self._modules)
+        for used in filter(streams.has_streams, self._devices):
+            torch.accelerator.synchronize(used)  # Lightning builds DDP in another stream
+        for optimizer in self._replaceable:
+            optimizer.state.clear()
         for obj, saved in zip(self.objects, state["objects"]):
             if isinstance(obj, torch.nn.Module):
                 self._load_module(obj, saved, device)
@@ -488,10 +508,9 @@ class _Restorer:
                 *map(tensors.Shard, range(len(shape))),
             )
         }
-        return tensors.DTensor.from_local(
-            shard,
-            self._meshes[mesh],
-            [known[name] for name in placements],
-            shape=torch.Size(shape),
-            stride=stride,
+        chosen = [known[name] for name in placements]
+        tensor: torch.Tensor = internals.dtensor_of(
+            shard, self._meshes[mesh], chosen, torch.Size(shape), stride
         )
+        setattr(tensor, WAS_ON_DEVICE, getattr(shard, WAS_ON_DEVICE, False))
+        return tensor

@@ -15,6 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from _gradfold_startup import world
 from gradfold._diloco.config import Config
 from gradfold._diloco.registry import registry
 from gradfold._diloco.synchronizer import Model, Synchronizer
@@ -95,7 +96,7 @@ def _attach_to_ddp(ddp: DistributedDataParallel) -> None:
     _ddp_synchronizers[ddp] = synchronizer
 
     def all_reduce(_: None, bucket: internals.GradBucket) -> torch.futures.Future[torch.Tensor]:
-        synchronizer.after_reduction()
+        registry.after_reduction(synchronizer)
         if groups.replicas.size() > 1:
             return allreduce_hook(groups.replicas, bucket)
         device = bucket.buffer().device
@@ -141,7 +142,7 @@ def _attach_to_fsdp(root: internals.FsdpRoot) -> None:
     model = Model(groups, root.parameters, before_update=root.reshard)
     synchronizer = Synchronizer(model, Config.from_environment(), registry.weight_copies)
     root.before_forward = functools.partial(registry.before_forward, synchronizer, root.module[0])
-    root.after_reduction = synchronizer.after_reduction
+    root.after_reduction = functools.partial(registry.after_reduction, synchronizer)
 
 
 # -- Optimizers ------------------------------------------------------------------------------------
@@ -156,7 +157,9 @@ def _after_optimizer_step(optimizer: Optimizer, *_: object) -> None:
     if step == 1:
         _check_optimizer(optimizer)
     if step == _CHECK_STEP:
-        _check_progress(optimizer)
+        _check_master_weights(optimizer)
+        if world.place() is None and (reason := why_nothing_is_synchronized()):  # see _first_step
+            _warn_once(f"--sync-every has had no effect so far: {reason}")
     registry.weight_copies.inspect(optimizer)
 
 
@@ -174,12 +177,20 @@ def _check_optimizer(optimizer: Optimizer) -> None:
         )
 
 
-def _check_progress(optimizer: Optimizer) -> None:
-    if not any(synchronizer.total_steps for synchronizer in registry.synchronizers):
-        _warn_once(
-            "--sync-every has had no effect so far: no DistributedDataParallel or fully_shard() "
-            "model has reduced gradients. Call the wrapped model, not its `module`"
-        )
+def why_nothing_is_synchronized() -> str | None:
+    """Returns None if DiLoCo trains a model, or if the launcher has warned of a single machine."""
+    place = world.place()
+    if registry.has_reduced or (place and place.group_world_size == 1):
+        return None
+    if dist.is_initialized() and current_topology() is None:
+        return "the script's process group lies within one machine, or has a backend of its own"
+    return (
+        "no DistributedDataParallel or fully_shard() model has reduced gradients. Call the wrapped "
+        "model, not its `module`"
+    )
+
+
+def _check_master_weights(optimizer: Optimizer) -> None:
     synchronized = registry.synchronized_parameters()
     foreign_elements = sum(p.numel() for p in parameters_of(optimizer) if p not in synchronized)
     optimized = {parameter for known in _optimizer_steps for parameter in parameters_of(known)}

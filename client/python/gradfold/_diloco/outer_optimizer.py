@@ -12,7 +12,6 @@ import torch.distributed as dist
 import xxhash
 
 from gradfold._torch_utils import internals
-from gradfold._torch_utils.streams import Copy
 from gradfold.distributed._compression import Bucket
 
 _BLOCK_ELEMENTS = 1 << 18  # the operands of a block stay in the CPU's cache
@@ -69,18 +68,15 @@ class OuterOptimizer:
         local = weights.numpy()
         np.add(self.parameters[index], self._mean_change(index, local), out=local)
 
-    def step_async(
-        self, index: int, weights: torch.Tensor, download: Copy, momentum: float
-    ) -> dist.Work:
+    def step_async(self, index: int, weights: torch.Tensor, momentum: float) -> dist.Work:
         """Starts the outer step of a fragment, in the thread of the process group.
 
         Args:
-            weights: Flat, and valid after `download`. They are replaced by the correction that
-                would move them to the new global parameters.
+            weights: Flat. They are replaced by the correction that would move them to the new
+                global parameters.
         """
 
         def step() -> None:
-            download.wait()
             local = weights.numpy()
             change = self._mean_change(index, local)
             parameters, velocity = self.parameters[index], self._velocities[index]

@@ -6,12 +6,12 @@ from typing import TypedDict
 
 import numpy as np
 import torch
-import torch.distributed as dist
 
 from gradfold._diloco.synchronizer import Synchronizer
 from gradfold._diloco.topology import current_topology
 from gradfold._diloco.weight_copies import WeightCopies
 from gradfold._torch_utils.internals import not_compiled
+from gradfold.distributed._own_group import own_group
 
 
 class State(TypedDict):
@@ -29,6 +29,7 @@ class Registry:
         self.weight_copies = WeightCopies()
         self.count = 0  # of all models so far, also deleted ones
         self.is_unfinished = False  # a model has trained since the last finish()
+        self.has_reduced = False  # a model has had a backward pass under DiLoCo
         self._synchronizers = weakref.WeakValueDictionary[int, Synchronizer]()
         self._loaded_steps: dict[int, int] = {}
         self._loaded_parameters: dict[int, list[np.ndarray]] = {}
@@ -49,6 +50,10 @@ class Registry:
             )
         self.is_unfinished |= synchronizer.is_running
         synchronizer.before_forward()
+
+    def after_reduction(self, synchronizer: Synchronizer) -> None:
+        self.has_reduced = True
+        synchronizer.after_reduction()
 
     def _add(self, synchronizer: Synchronizer) -> None:
         """A new model takes its parameters over from older ones, as in a training with stages."""
@@ -86,7 +91,7 @@ class Registry:
             return []
         candidates = [self._synchronizers.get(number) for number in range(self.count)]
         is_alive = torch.tensor([candidate is not None for candidate in candidates], device="cpu")
-        dist.all_reduce(is_alive, dist.ReduceOp.MIN)
+        is_alive = own_group().all_gather(is_alive).all(0)
         return list(filter(None, itertools.compress(candidates, is_alive.tolist())))
 
     def synchronized_parameters(self) -> set[torch.Tensor]:

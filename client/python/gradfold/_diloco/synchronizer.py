@@ -25,6 +25,7 @@ from gradfold._diloco.weight_copies import WeightCopies
 from gradfold._torch_utils import internals
 from gradfold._torch_utils.dtensor import is_opaque
 from gradfold.distributed._compression import Bucket
+from gradfold.distributed._own_group import own_group
 
 MAX_FRAGMENTS = 10
 
@@ -162,8 +163,8 @@ class Synchronizer:
         self._sent += 1
         if self._outer:
             assert self._fragments
-            weights, download = self._fragments.download(index)
-            self._in_flight = self._outer.step_async(index, weights, download, self._momentum())
+            weights = self._fragments.download(index)
+            self._in_flight = self._outer.step_async(index, weights, self._momentum())
 
     def _momentum(self) -> float:
         peers = self.model.groups.peers
@@ -180,9 +181,7 @@ class Synchronizer:
         assert self._fragments
         for index in range(self._count):
             if self._outer:
-                weights, download = self._fragments.download(index)
-                download.wait()
-                update(self._outer, index, weights)
+                update(self._outer, index, self._fragments.download(index))
             self._upload(index, replace=True)
 
     def _upload(self, index: int, *, replace: bool) -> None:
@@ -199,8 +198,8 @@ class Synchronizer:
         """Returns the frozen parameters that the script itself updates, such as an EMA teacher."""
         pairs = zip(self._frozen, self._frozen_sums, strict=True)
         flags = [not _sum_of(parameter).equal(first) for parameter, first in pairs]
-        is_changed = torch.tensor(flags, dtype=torch.int32, device="cpu")
-        dist.all_reduce(is_changed)
+        own = torch.tensor(flags, dtype=torch.bool, device="cpu")
+        is_changed = own_group().all_gather(own).any(0)
         return list(itertools.compress(self._frozen, is_changed.tolist()))
 
     def _broadcast(self, tensors: list[torch.Tensor]) -> None:

@@ -15,8 +15,9 @@ from dataclasses import dataclass
 import torch
 from torch.optim import Optimizer
 
-from gradfold._diloco.fragments import real_data, split_rows
+from gradfold._diloco.fragments import real_data
 from gradfold._torch_utils.dtensor import is_opaque, local
+from gradfold._torch_utils.streams import split_rows
 
 _MAX_DISTANCE = 0.5  # of a copy from its weights, relative to their norm
 _SAMPLE_ELEMENTS = 1024  # of each tensor

@@ -88,6 +88,9 @@ def _other_world(trainer: Any) -> str:
 class _Checkpoint:
     """Lightning's own checkpoint, without what other objects of the state or the script have."""
 
+    # Lightning copies these weights into models, so the device needs no further copy of them.
+    keys_on_host = ("state_dict", "current_model_state")
+
     def __init__(self, trainer: Any):
         self._trainer, self._connector = trainer, trainer._checkpoint_connector
 
@@ -126,7 +129,7 @@ class Hooks:
         hooks = [callback for callback in trainer.callbacks if isinstance(callback, Hooks)]
         if not is_launched() or self is not hooks[-1]:
             return
-        if obstacle := _setup_obstacle(trainer) or support.backend_obstacle():
+        if obstacle := _setup_obstacle(trainer):
             is_tuning = any(
                 getattr(callback, "_early_exit", False) for callback in trainer.callbacks
             )

@@ -9,7 +9,6 @@ import traceback
 from collections.abc import Iterable
 
 import torch
-import torch.distributed as dist
 
 from gradfold._checkpoint.manager import has_checkpoint, is_inside_loop, is_launched
 from gradfold._checkpoint.ranks import RankError, Ranks
@@ -58,12 +57,6 @@ def caller_obstacle() -> str | None:
     for frame, _ in traceback.walk_stack(None):
         if str(frame.f_globals.get("__name__")).startswith(_SEARCHES):
             return "it is a trial of a hyperparameter search"
-    return None
-
-
-def backend_obstacle() -> str | None:
-    if dist.is_initialized() and "cpu:" not in dist.get_backend_config():
-        return f"the backend '{dist.get_backend()}' cannot send CPU tensors"
     return None
 
 

@@ -105,7 +105,7 @@ def _setup_obstacle(trainer: Any) -> str | None:
             f"it uses {trainer.args.world_size} of {support.world_size()} ranks, so the ranks "
             "train apart (on CPUs, set use_cpu=True)"
         )
-    return support.caller_obstacle() or support.backend_obstacle()
+    return support.caller_obstacle()
 
 
 class _Progress:

@@ -38,7 +38,7 @@ from gradfold._launcher.rendezvous import Rendezvous
 from gradfold._launcher.shard_servers import ShardServers
 from gradfold._launcher.snapshots import Snapshots
 from gradfold._launcher.worker_reports import WorkerReports
-from gradfold._torch_utils import compat, internals
+from gradfold._torch_utils import compat, gpus, internals
 from gradfold.distributed._store import Store
 
 _HAS_HASH_SEED = os.environ.get("PYTHONHASHSEED", "").isdecimal()  # the user's
@@ -67,6 +67,10 @@ class Agent:
     @property
     def workers(self) -> int:
         return self._config.nproc_per_node
+
+    @property
+    def gpus(self) -> int:
+        return gpus.count()
 
     def run(
         self,

@@ -37,6 +37,7 @@ class Machine:
     max_nodes: int
     id: str = ""  # new for each arrival at a server
     job_name: str = ""  # for messages
+    gpus: int = 0  # that PyTorch has found at the start of the launcher
     node_rank: int | None = None
     max_restarts: int | None = None
     fresh: bool = False  # --fresh, until the first attempt of this machine

@@ -391,6 +391,7 @@ class Monitor:
         options, machines = self._options, [report.progress for report in self._reports]
         is_measured = len(machines) == len(self._attempt.members) and all(
             machine.attempt == self._attempt.id
+            and not machine.foreign_backend
             and machine.measured_steps >= _ADVICE_STEPS
             and machine.trained_seconds >= _ADVICE_SECONDS
             for machine in machines

@@ -21,6 +21,7 @@ from gradfold._launcher.join import Join
 
 _MAX_NODES = 4096
 _COMPRESSIONS = ("none", "bf16", "int8", "int4")
+_BACKENDS = ("auto", "gradfold", "native")
 _SECONDS = {"ms": 0.001, "s": 1, "": 1, "m": 60, "h": 3600}
 
 # Options that torchrun handles alone: the name of the value, and the help
@@ -89,6 +90,7 @@ class RunOptions:
     no_integrations: bool
     grace: float  # seconds
     timeout: float  # seconds
+    backend: str
     compression: str
     sync_every: int | None
     outer_momentum: float | None
@@ -103,12 +105,29 @@ class RunOptions:
             parser.add("--fresh", action="store_true")
         return parser.parse_known_args(self.given)[1] + self.command
 
+    def choose_backend(self, workers: int, gpus: int) -> tuple[str, str]:
+        """Returns "gradfold" or "native", and the reason. Takes the numbers of this machine."""
+        if self.backend != "auto":
+            return self.backend, f"--backend {self.backend}"
+        obstacles = {
+            "--compression": self.compression != "none" and not self.sync_every,
+            "--sync-every": self.sync_every,
+            "--server": self.server,
+            "several machines": self.nnodes.max > 1,
+            "no GPU": gpus == 0,
+            "workers share a GPU": workers > gpus,
+        }
+        if reason := next((reason for reason, holds in obstacles.items() if holds), None):
+            return "gradfold", reason
+        return "native", "one machine, and a GPU for each worker"
+
     def shared(self) -> dict[str, str]:
         """Returns the options that all machines must agree on, as a user would write them."""
         min_nodes, max_nodes = self.nnodes
         values = {
             "--nnodes": max_nodes if min_nodes == max_nodes else f"{min_nodes}:{max_nodes}",
             "--max-restarts": self.max_restarts,
+            "--backend native": "" if self.backend == "native" else None,
             "--sync-every": self.sync_every,
             "--outer-momentum": self.outer_momentum,
             "--compression": self.compression,
@@ -187,10 +206,15 @@ def _process_count(string: str) -> str:
     return string if string.isidentifier() else str(integer_from(1)(string))
 
 
-def _compression(string: str) -> str:
-    if string not in _COMPRESSIONS:
-        raise argparse.ArgumentTypeError(f"needs one of {', '.join(_COMPRESSIONS)}")
-    return string
+def _one_of(choices: Sequence[str]) -> Callable[[str], str]:
+    """Unlike argparse's `choices`, this also checks a default from the environment."""
+
+    def parse(string: str) -> str:
+        if string not in choices:
+            raise argparse.ArgumentTypeError(f"needs one of {', '.join(choices)}")
+        return string
+
+    return parse
 
 
 def _momentum(string: str) -> float:
@@ -344,9 +368,18 @@ def _add_job_options(parser: Parser) -> None:
 
 def _add_bandwidth_options(parser: Parser) -> None:
     parser.add(
+        "--backend",
+        env.BACKEND,
+        type=_one_of(_BACKENDS),
+        default="auto",
+        metavar="NAME",
+        help="who all-reduces: gradfold, or native for the script's choice, such as NCCL "
+        "[default: auto, which is native on one machine with a GPU for each worker]",
+    )
+    parser.add(
         "--compression",
         env.COMPRESSION,
-        type=_compression,
+        type=_one_of(_COMPRESSIONS),
         metavar="FORMAT",
         help="gradient compression: none, bf16, int8 or int4 "
         "[default: none, or int4 with --sync-every]",
@@ -422,6 +455,9 @@ def parse_run_options(argv: Sequence[str]) -> RunOptions:
         parser.error("cannot use --listen off on the first machine: the others must reach it")
     if args.node_rank is not None and args.node_rank >= args.nnodes.max:
         parser.error(f"--node-rank must be less than --nnodes, which is {args.nnodes.max}")
+    if args.backend == "native" and (args.sync_every or args.compression not in (None, "none")):
+        option = "--sync-every" if args.sync_every else "--compression"
+        parser.error(f"cannot use {option} with --backend native: it needs gradfold's all-reduce")
     if args.outer_momentum is not None and not args.sync_every:
         parser.error("--outer-momentum needs --sync-every")
     if not re.fullmatch("|[0-9a-f]{32,64}", os.environ.get(env.DASHBOARD_KEY, "")):

@@ -49,6 +49,10 @@ logger = logging.getLogger(__name__)
 
 # Machines with one secret must meet even if their commands, and so their default names, differ.
 _UNNAMED_JOB = "training"
+_BACKENDS = {
+    "gradfold": 'gradfold all-reduces, also if the script asks for "nccl" or "gloo"',
+    "native": "the script gets the backend that it asks for, such as NCCL",
+}
 
 
 def main(argv: Sequence[str]) -> int:
@@ -59,8 +63,6 @@ def main(argv: Sequence[str]) -> int:
     if options.fresh and os.environ.get("SLURM_RESTART_COUNT", "0") != "0":
         logger.info("--fresh has no effect, because Slurm has requeued this job")
         options = dataclasses.replace(options, fresh=False)
-    if options.sync_every and options.nnodes.max == 1:
-        logger.warning("--sync-every has no effect on one machine, which all-reduces in every step")
     try:
         with contextlib.ExitStack() as stack:
             _Launcher(options, stack).run()
@@ -118,10 +120,11 @@ class _Launcher:
         options = self._options
         agent = Agent(options, self._job, self._reports)
         store = self._store
-        machine = self._describe_machine(agent.workers)
+        machine = self._describe_machine(agent.workers, agent.gpus)
         self._stack.callback(self._reports.poll)
-        _export(options, self._job)
-        logger.info('torch.distributed uses gradfold, also if the script asks for "nccl" or "gloo"')
+        backend, reason = options.choose_backend(agent.workers, agent.gpus)
+        _export(options, self._job, is_native=backend == "native")
+        logger.info("backend %s (%s): %s", backend, reason, _BACKENDS[backend])
         snapshots = Snapshots(store, agent.workers, options.checkpoint_interval)
         with contextlib.closing(snapshots):
             while True:
@@ -175,6 +178,11 @@ class _Launcher:
         self._directory.save_record()
         if self._options.nnodes.max > 1 and self._is_own(rendezvous.client.address):
             logger.info("this machine coordinates the job")
+        if self._options.sync_every and len(attempt.members) == 1:
+            logger.warning(
+                "--sync-every has no effect on one machine, which all-reduces in every step"
+            )
+        _compare_gpus(rendezvous.me, rendezvous.view.members if rendezvous.view else [])
         self._monitor.on_attempt(rendezvous)
 
     @property
@@ -214,11 +222,12 @@ class _Launcher:
             "--resume to continue from the checkpoint, or --fresh to start from scratch"
         )
 
-    def _describe_machine(self, workers: int) -> Machine:
+    def _describe_machine(self, workers: int, gpus: int) -> Machine:
         options, store, identity = self._options, self._store, self._reports.identity
         return Machine(
             host=socket.gethostname(),
             workers=workers,
+            gpus=gpus,
             min_nodes=options.nnodes.min,
             max_nodes=options.nnodes.max,
             job_name=self._name,
@@ -328,10 +337,28 @@ def _check_script(options: RunOptions) -> None:
         )
 
 
-def _export(options: RunOptions, job: str) -> None:
+def _compare_gpus(me: Machine, members: list[Machine]) -> None:
+    """Tells the workers where GPUs have been found, and names the machines that have none."""
+    from gradfold._torch_utils import gpus
+
+    with_gpus = [machine.host for machine in members if machine.gpus]
+    without = [machine.host for machine in members if not machine.gpus]
+    elsewhere = gpus.ON_OTHER_MACHINES if with_gpus else ""
+    os.environ[env.GPUS] = gpus.ON_THIS_MACHINE if me.gpus else elsewhere
+    if with_gpus and without:
+        logger.warning(
+            "PyTorch finds no GPU on %s, unlike on %s. All machines wait for the one that trains "
+            "on its CPU. Check `nvidia-smi` there",
+            ", ".join(without),
+            with_gpus[0],
+        )
+
+
+def _export(options: RunOptions, job: str, is_native: bool) -> None:
     """Sets the environment variables that workers inherit."""
     values = {
         env.JOB: job,
+        env.IS_NATIVE: "1" if is_native else "",
         env.COMPRESSION: options.compression,
         env.SYNC_EVERY: options.sync_every,
         env.OUTER_MOMENTUM: options.outer_momentum,

@@ -98,6 +98,10 @@ class Meter:
                 local_rank = int(os.environ.get("LOCAL_RANK", "0"))
                 progress.write(os.environ[env.PROGRESS], local_rank, self._progress)
 
+    def set_foreign_backend(self, name: str) -> None:
+        with self._lock:
+            self._progress.foreign_backend = name
+
     # -- Steps ------------------------------------------------------------------------------------
 
     def begin_loop(self, number: int, step: int, is_resuming: bool) -> None:

@@ -54,6 +54,7 @@ class Progress:
     metrics_version: int = 0  # rises with each change of `metrics`
     waited_seconds: float = 0.0  # for a collective that has stalled; otherwise 0
     waiting_for: str = ""  # such as "rank 2 on beta"
+    foreign_backend: str = ""  # such as "nccl", if the script waits where gradfold cannot measure
 
     def to_json(self) -> str:
         return json.dumps(self, default=vars, separators=(",", ":"))

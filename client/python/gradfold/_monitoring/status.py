@@ -97,6 +97,8 @@ class Status:
             yield name, f"{value:.4g}{self._trend(name)}"
         if self.goodput is not None:
             yield "goodput", f"{100 * self.goodput:.0f} % of {duration(self.history.seconds)}"
+        if backend := self.progress.foreign_backend:
+            yield "not measured", f"network and stragglers, because {backend} all-reduces"
 
     def checkpoint_facts(self) -> Iterator[tuple[str, str]]:
         if self.progress.loop is None:
@@ -141,17 +143,20 @@ class Status:
         measured = {n: m.progress for n, m in self._named_machines() if m.progress.cost.seconds}
         costs = with_stragglers(list(measured.values()))
         for name, cost in zip(measured, costs, strict=True):
-            times = [cost.seconds, cost.compute, cost.network, cost.straggler]
             is_straggler = _is_straggler(cost, costs)
             sent = size(cost.sent_bytes) if len(self.machines) > 1 else "-"
+            parts: list[float | None] = [cost.compute, cost.network, cost.straggler]
+            if measured[name].foreign_backend:
+                parts, is_straggler = [None, None, None], False
+            times = [duration(cost.seconds), *("?" if t is None else duration(t) for t in parts)]
             yield {
                 "name": name,
-                "compute_seconds": cost.compute,
-                "network_seconds": cost.network,
-                "straggler_seconds": cost.straggler,
+                "compute_seconds": parts[0],
+                "network_seconds": parts[1],
+                "straggler_seconds": parts[2],
                 "sent_bytes": max(cost.sent_bytes, 0.0),
                 "is_straggler": is_straggler,
-                "cells": [name, *map(duration, times), sent, "straggler" if is_straggler else ""],
+                "cells": [name, *times, sent, "straggler" if is_straggler else ""],
             }
 
     def interruption_rows(self) -> Iterator[dict[str, Any]]:

@@ -1,14 +1,13 @@
 """All differences between the versions of PyTorch. Other modules are written for the newest one.
 
-Before 2.14, Python cannot subclass Backend, and "gloo" and "nccl" are no plugins. There, a subclass
-of ProcessGroup passes each call on to gradfold's backend.
+Before 2.14, Python cannot subclass Backend. There, a subclass of ProcessGroup passes each call on
+to gradfold's backend.
 """
 
 import argparse
 import contextlib
 import functools
 import importlib
-import inspect
 import signal
 import threading
 import weakref
@@ -25,13 +24,22 @@ if TYPE_CHECKING:
     from torch.distributed.fsdp._fully_shard._fsdp_state import FSDPState
 
 BackendOptions = c10d._DistributedBackendOptions
-# Takes the options of the group, and those that the script gives to the backend.
-Creator = Callable[[BackendOptions, object], Any]
 
 _VERSION: Any = torch.__version__  # which can be compared with numbers
 _HAS_PYTHON_BACKENDS = hasattr(dist.Backend, "_ensure_backend_registered")  # from 2.14 on
 # Before 2.12, the profiler drops an event that another thread ends.
 HAS_ASYNCHRONOUS_EVENTS: bool = _VERSION >= (2, 12)
+
+
+def record_blocking_event(device: torch.device) -> Any:
+    """Records an event in the caller's stream. A thread that waits for it sleeps, whereas CUDA's
+    usual events keep a core busy. Older versions of torch.Event ignore `blocking`."""
+    if device.type != "cuda":
+        return torch.accelerator.current_stream(device).record_event()
+    event = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
+    event.record(torch.cuda.current_stream(device))
+    return event
+
 
 # -- Calls in progress ----------------------------------------------------------------------------
 
@@ -40,13 +48,14 @@ _asked = threading.local()  # .work: refers to the last Work whose future this t
 
 
 class Work(_Work):  # type: ignore[misc]
-    """The base of calls in progress. `future` is set by the subclass."""
+    """The base of calls in progress."""
 
-    future: torch.futures.Future[list[torch.Tensor]]
+    def future(self) -> torch.futures.Future[list[torch.Tensor]]:
+        raise NotImplementedError
 
     def get_future(self) -> torch.futures.Future[list[torch.Tensor]]:
         _asked.work = weakref.ref(self)
-        return self.future
+        return self.future()
 
 
 @functools.cache  # once for each name
@@ -104,83 +113,28 @@ class Backend(_Backend):  # type: ignore[misc]
         return self.calls_made()
 
 
-_creators: dict[str, Creator] = {}  # before 2.14: by the names that gradfold has taken
-_replaced: dict[str, Any] = {}  # from 2.14 on: PyTorch's own plugins, by their names
+def register_backend(create: Callable[[BackendOptions], Backend], devices: Sequence[str]) -> None:
+    """Registers the name "gradfold"."""
 
+    def create_plugin(options: BackendOptions, _backend_options: object) -> Any:
+        backend = create(options)
+        return backend if _HAS_PYTHON_BACKENDS else ProcessGroup(backend, options, devices)
 
-def register_backend(name: str, create: Creator, devices: Sequence[str]) -> None:
-    """The name may be that of one of PyTorch's own backends."""
     if _VERSION < (2, 16):
         for method in ("is_completed", "result", "source_rank", "_source_rank"):
             _forward_to_inner_work(method, method.lstrip("_"))
     if not _HAS_PYTHON_BACKENDS:
-        _creators.setdefault(name, create)
-        _redirect_new_groups(tuple(devices))
-        return
-    if name != "gradfold":
-        _own_plugin(name)
-    dist.Backend.register_backend(name, create, extended_api=True, devices=list(devices))
-
-
-def create_own_backend(name: str, options: BackendOptions, own_options: Any) -> Any:
-    """Creates a backend of PyTorch, also if gradfold has taken its name."""
-    place = options.store, options.group_rank, options.group_size
-    if _HAS_PYTHON_BACKENDS or name.upper() in dist.Backend._plugins:
-        plugin = _own_plugin(name)
-        if plugin.extended_api:
-            return plugin.creator_fn(options, own_options)
-        return plugin.creator_fn(*place, options.timeout)
-    if name == "gloo":
-        return c10d.ProcessGroupGloo(*place, options.timeout)
-    backend_type = getattr(c10d, f"ProcessGroup{name.upper()}")
-    own_options = own_options or backend_type.Options()
-    own_options._timeout = options.timeout
-    own_options.global_ranks_in_group = options.global_ranks_in_group
-    own_options.group_name = options.group_id
-    return backend_type(*place, own_options)
-
-
-def _own_plugin(name: str) -> Any:
-    if name not in _replaced:
-        if _HAS_PYTHON_BACKENDS:  # PyTorch registers its own backends when they are first needed
-            dist.Backend._ensure_backend_registered(name)
-        _replaced[name] = dist.Backend._plugins.get(name.upper())
-    return _replaced[name]
+        _show_groups_to_compiler_later()
+    dist.Backend.register_backend(
+        "gradfold", create_plugin, extended_api=True, devices=list(devices)
+    )
 
 
 # -- Process groups before 2.14 -------------------------------------------------------------------
 
 
 @functools.cache  # once
-def _redirect_new_groups(devices: tuple[str, ...]) -> None:
-    """A group that asks for a name in _creators is created with the plugin "gradfold"."""
-    module: Any = dist.distributed_c10d
-    original = module._new_process_group_helper
-    asked = threading.local()  # .name: for which the script has asked
-
-    def create(options: BackendOptions, own_options: object) -> Any:
-        backend = _creators[asked.name](options, own_options)
-        if isinstance(backend, Backend):
-            return ProcessGroup(backend, options, devices)
-        return backend
-
-    @functools.wraps(original)
-    def new_group(*args: Any, **kwargs: Any) -> Any:
-        call = inspect.signature(original).bind(*args, **kwargs)
-        backend = call.arguments["backend"]
-        names = module.BackendConfig(backend).get_device_backend_map().values()
-        taken = [name for name in _creators if name in names]
-        if not taken:
-            return original(*args, **kwargs)
-        asked.name = "nccl" if "nccl" in taken else taken[0]
-        call.arguments["backend"] = "gradfold"
-        group, store = original(*call.args, **call.kwargs)
-        if group in module._world.pg_map:  # for dist.get_backend()
-            module._world.pg_map[group] = backend, store
-        return group, store
-
-    module._new_process_group_helper = new_group
-    dist.Backend.register_backend("gradfold", create, extended_api=True, devices=list(devices))
+def _show_groups_to_compiler_later() -> None:
     after_import("torch._dynamo.variables.distributed", _show_groups_to_compiler)
 
 
@@ -272,6 +226,12 @@ class ProcessGroup(_ProcessGroup):  # type: ignore[misc]
 
     def recv_anysource(self, *args: Any) -> Any:
         return self.backend.recv_anysource(*args)
+
+    def _start_coalescing(self, device: torch.device) -> None:
+        self.backend.start_coalescing()
+
+    def _end_coalescing(self, device: torch.device) -> Any:
+        return self.backend.end_coalescing()
 
     def set_timeout(self, timeout: Any) -> None:
         self.backend.set_timeout(timeout)

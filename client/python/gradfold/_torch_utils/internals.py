@@ -1,6 +1,7 @@
 """Uses of names that PyTorch does not promise to keep. `compat` has those that vary by version."""
 
 import contextlib
+import datetime
 import functools
 import importlib
 import inspect
@@ -9,7 +10,7 @@ import sys
 import weakref
 from collections.abc import Callable, Sequence
 from types import FrameType
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 import torch
 import torch.distributed as dist
@@ -91,9 +92,94 @@ def refuse_collectives(
 def backend_of(process_group: dist.ProcessGroup) -> Any:
     """The backend for tensors on the CPU, or None."""
     try:
-        return process_group._get_backend(torch.device("cpu"))
+        backend = process_group._get_backend(torch.device("cpu"))
     except RuntimeError:
         return None
+    return getattr(backend, "wrapped_pg", backend)  # TORCH_DISTRIBUTED_DEBUG=DETAIL wraps it
+
+
+def default_store() -> Store:
+    return dist.distributed_c10d._get_default_store()
+
+
+class GroupRequest(NamedTuple):
+    """The arguments with which PyTorch creates a process group, on members and on other ranks."""
+
+    backend: str  # as the script has named it
+    ranks: list[int]  # empty for the default group
+    store: Store
+    timeout: datetime.timedelta
+
+
+def intercept_new_groups(
+    handler: Callable[[GroupRequest, Callable[[str], object]], object],
+) -> None:
+    """From now on, the handler makes each process group. It gets a function that creates the group
+    with any backend. PyTorch still reports the backend that the script has asked for."""
+    module: Any = dist.distributed_c10d
+    original = module._new_process_group_helper
+
+    @functools.wraps(original)
+    def new_group(*args: Any, **kwargs: Any) -> object:
+        call = inspect.signature(original).bind(*args, **kwargs)
+        given, stores = call.arguments, []
+        asked = given["backend"]
+
+        def create(backend: str) -> object:
+            if backend == asked:
+                group, store = original(*args, **kwargs)
+            else:
+                config = str(module.BackendConfig(asked))  # which raises for a wrong name
+                given["backend"] = module.Backend(backend)
+                group, store = original(*call.args, **call.kwargs)
+                if module._world.pg_map.get(group, [None])[0] == backend:
+                    module._world.pg_map[group] = asked, store
+                    module._world.pg_backend_config[group] = config
+            stores.append(store)
+            return group
+
+        ranks, timeout = list(given["global_ranks_in_group"]), given.get("timeout")
+        request = GroupRequest(
+            str(asked), ranks, given["store"], timeout or dist.default_pg_timeout
+        )
+        return handler(request, create), stores[0]
+
+    module._new_process_group_helper = new_group
+
+
+def split_groups_by_hand(cannot_split: Callable[[dist.ProcessGroup], bool]) -> None:
+    """Lets split_group() create new groups, for a parent whose backend cannot split itself.
+    PyTorch's own way gives a part one backend for all devices, where it needs NCCL and gloo."""
+    module: Any = dist.distributed_c10d
+    original = module.split_group
+
+    @functools.wraps(original)
+    def split_group(*args: Any, **kwargs: Any) -> object:
+        given = inspect.signature(original).bind(*args, **kwargs).arguments
+        parent = given.get("parent_pg") or module._get_default_group()
+        if not (given.get("split_ranks") and cannot_split(parent)):
+            return original(*args, **kwargs)
+        own = next((ranks for ranks in given["split_ranks"] if parent.rank() in ranks), None)
+        if own is None:
+            module._process_group_name([], use_hashed_name=True)  # all ranks count the new group
+            return dist.GroupMember.NON_GROUP_MEMBER
+        ranks = [dist.get_global_rank(parent, rank) for rank in own]
+        options = {key: given.get(key) for key in ("timeout", "pg_options", "group_desc")}
+        if ranks != sorted(ranks) and "sort_ranks" in inspect.signature(dist.new_group).parameters:
+            options["sort_ranks"] = False
+        backend = given.get("backend") or dist.get_backend(parent)
+        return module.new_group(ranks, backend=backend, use_local_synchronization=True, **options)
+
+    for owner in (module, dist):
+        setattr(owner, "split_group", split_group)  # noqa: B010
+
+
+def dtensor_of(shard: torch.Tensor, mesh: Any, placements: Any, shape: Any, stride: Any) -> Any:
+    """Like DTensor.from_local(), which would move the shard to the device of the mesh."""
+    from torch.distributed.tensor import DTensor  # slow, and needed only with FSDP2
+
+    empty = DTensor.from_local(shard.to("meta"), mesh, placements, shape=shape, stride=stride)
+    return cast(Any, DTensor)(shard, empty._spec, requires_grad=False)
 
 
 def divides_by_active_ranks(ddp: DistributedDataParallel) -> bool:

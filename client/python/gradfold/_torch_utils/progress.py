@@ -4,11 +4,13 @@ import functools
 
 from _gradfold_startup import sources
 from _gradfold_startup.reports import Kind, report
+from gradfold._torch_utils import gpus
 from gradfold._torch_utils.interrupt import interrupt
 
 
 def on_loop() -> None:
     """Is called when a training loop begins. Files that the script reads from now on are data."""
+    gpus.check_present()
     sources.stop()
     interrupt.watch()
 
@@ -18,3 +20,7 @@ def on_training() -> None:
     """Is called at each sign that the script trains."""
     on_loop()
     report(Kind.TRAINING)
+
+
+def has_trained() -> bool:
+    return on_training.cache_info().currsize > 0

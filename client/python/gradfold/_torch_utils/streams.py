@@ -1,25 +1,29 @@
-"""Copies between a device and the host, for which the script does not wait.
+"""Copies between a device and the host, through a few pinned buffers of one size.
 
-A device works through a queue, its stream, long after the script has started the work.
-1. to_host() lets a side stream wait for the caller's stream, and copy into pinned memory. So the
-   device computes during the copy.
-2. Any thread waits for the returned Copy before it reads the host's tensors.
-3. upload() copies in the caller's stream, so that later work of this stream sees the values.
+A device works through a queue, its stream, long after the script has started the work. It copies
+at full speed only from and to pinned memory, which cannot be swapped, and which PyTorch never
+gives back. So all copies take their turns in the same buffers, however large the model is.
 
-upload() takes any memory of the host, and passes the values through pinned memory.
-Copies are complete at once on the CPU, and on devices without streams.
+The thread that starts a copy also waits for it. So no tensor is freed during its copy, and no
+tensor needs record_stream(), after which a forked DataLoader could not free it.
 """
 
 import contextlib
 import functools
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
+from typing import Literal
 
 import torch
 
-Pairs = Iterable[tuple[torch.Tensor, torch.Tensor]]  # each has a target and its source
+from gradfold._torch_utils import compat
 
-_BATCH = 32 << 20  # bytes of one pinned buffer in upload()
-_streams: dict[torch.device, torch.Stream] = {}  # the side stream of each device
+Direction = Literal["to host", "to device"]
+
+BUFFER_BYTES = 32 << 20  # a power of two, to which PyTorch would round. DDP's usual bucket fits
+ALIGNMENT = 64  # bytes, of each tensor in a buffer
+
+_free_buffers: list[torch.Tensor] = []
+_side_streams: dict[tuple[torch.device, Direction], torch.Stream] = {}
 
 
 @functools.cache
@@ -31,122 +35,138 @@ def has_streams(device: torch.device) -> bool:
     return accelerator is not None and accelerator.type == device.type
 
 
-def host_empty(shape: Sequence[int], dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-    """Returns a contiguous tensor on the host for copies from and to `device`. PyTorch rounds
-    the size of pinned memory up to a power of two, and keeps freed memory for the next call."""
-    return torch.empty(shape, dtype=dtype, device="cpu", pin_memory=has_streams(device))
+def take_buffer() -> torch.Tensor:
+    """Returns BUFFER_BYTES of pinned memory. The caller limits how many buffers it holds."""
+    try:
+        return _free_buffers.pop()
+    except IndexError:
+        with torch.inference_mode(False):
+            return torch.empty(BUFFER_BYTES, dtype=torch.uint8, device="cpu", pin_memory=True)
 
 
-class Copy:
-    """Work that devices may not have finished. Any thread may use it."""
+def return_buffer(buffer: torch.Tensor) -> None:
+    """No copy may use the buffer any more. After an error, drop the buffer instead."""
+    _free_buffers.append(buffer)
 
-    def __init__(self, streams: Iterable[torch.Stream] = ()):
-        """Records all work that is queued in these streams."""
-        self._events = [(stream.device, stream.record_event()) for stream in streams]
 
-    def wait(self) -> None:
-        """Blocks this thread until the work is complete."""
-        for _, event in self._events:
-            event.synchronize()
-        self._events = []
+def synchronize(devices: Iterable[torch.device]) -> None:
+    """Sleeps until the caller's streams on these devices have done their work."""
+    for device in set(devices):
+        if has_streams(device):
+            compat.record_blocking_event(device).synchronize()
+
+
+class QueuedWork:
+    """All work that the caller's streams on some devices have now. Any thread may use it."""
+
+    def __init__(self, devices: Iterable[torch.device]):
+        self._events = {
+            device: torch.accelerator.current_stream(device).record_event() for device in devices
+        }
 
     def is_pending(self) -> bool:
         """True if a device has not finished the work. Does not block."""
         try:
-            return not all(event.query() for _, event in self._events)
+            return not all(event.query() for event in self._events.values())
         except RuntimeError:  # a failed device raises again in the next wait, which reports it
             return False
 
     def precede(self) -> None:
         """Lets later work of the caller's stream begin after this work. Does not block."""
-        for device, event in self._events:
+        for device, event in self._events.items():
             torch.accelerator.current_stream(device).wait_event(event)
 
 
-def streams_of(devices: Iterable[torch.device]) -> list[torch.Stream]:
-    """The caller's streams on these devices."""
-    return [
-        torch.accelerator.current_stream(device) for device in set(devices) if has_streams(device)
-    ]
-
-
-def started(devices: Iterable[torch.device]) -> Copy:
-    """Returns all work that the caller's streams on these devices have now."""
-    return Copy(streams_of(devices))
-
-
-def to_host(pairs: Pairs) -> Copy:
-    """Starts copies into tensors of host_empty(), or into contiguous parts of such tensors.
-
-    A source may be freed at once. Before anybody writes to a source, call precede() or wait()."""
-    by_device: dict[torch.device, list[tuple[torch.Tensor, torch.Tensor]]] = {}
-    for target, source in pairs:
-        if has_streams(source.device):
-            by_device.setdefault(source.device, []).append((target, source.detach()))
-        else:
-            target.copy_(source.detach())
-    for device, device_pairs in by_device.items():
-        ready = started([device])
-        with side_streams([device]):
-            ready.precede()
-            for target, source in device_pairs:
-                target.copy_(source, non_blocking=True)
-                source.record_stream(_side_stream(device))
-    return Copy(map(_side_stream, by_device))
-
-
-def on_host(tensors: Sequence[torch.Tensor]) -> tuple[list[torch.Tensor], Copy]:
-    """Like to_host(), into new tensors. Those of devices without streams stand for themselves."""
-    hosts = [
-        host_empty(tensor.shape, tensor.dtype, tensor.device)
-        if has_streams(tensor.device) and not tensor.is_sparse
-        else tensor
-        for tensor in tensors
-    ]
-    return hosts, to_host(
-        (host, tensor) for host, tensor in zip(hosts, tensors) if host is not tensor
-    )
-
-
-def upload(target: torch.Tensor, source: torch.Tensor) -> torch.Tensor:
-    """Like target.copy_(source), but does not wait for the target's device."""
-    if not has_streams(target.device) or source.device.type != "cpu":
-        return target.copy_(source)
-    for part, values in _chunks(target, source):
-        pinned = host_empty(values.shape, values.dtype, target.device)
-        part.copy_(pinned.copy_(values.detach()), non_blocking=True)
-    return target
-
-
-def _chunks(target: torch.Tensor, source: torch.Tensor) -> Pairs:
-    """Divides a large copy, if the tensors allow that."""
-    if (
-        _nbytes(source) <= _BATCH
-        or target.shape != source.shape
-        or not (target.is_contiguous() and source.is_contiguous())
-    ):
-        return [(target, source)]
-    length = _BATCH // source.element_size()
-    return zip(torch.split(target.detach().view(-1), length), torch.split(source.view(-1), length))
-
-
-def _nbytes(tensor: torch.Tensor) -> int:
-    return tensor.numel() * tensor.element_size()
-
-
 @contextlib.contextmanager
-def side_streams(devices: Iterable[torch.device]) -> Iterator[None]:
-    """In this block, the caller's streams are the side streams of these devices."""
+def side_streams(devices: Iterable[torch.device], direction: Direction) -> Iterator[None]:
+    """In this block, the caller's streams are side streams, so copies overlap with the script's
+    kernels. Each direction has its own, or a result would wait for the next gradients."""
     with contextlib.ExitStack() as stack:
         for device in devices:
             # Otherwise the end of the block would start CUDA on the first GPU, in a new thread.
             stack.enter_context(torch.accelerator.device_index(device.index))
-            stream = _side_stream(device)  # two threads cannot enter one object
+            if (device, direction) not in _side_streams:
+                _side_streams.setdefault((device, direction), torch.Stream(device))
+            stream = _side_streams[device, direction]  # two threads cannot enter one object
             stack.enter_context(
                 torch.Stream(stream.stream_id, stream.device_index, stream.device_type)
             )
         yield
 
 
-def _side_stream(device: torch.device) -> torch.Stream:
-    return _streams.get(device) or _streams.setdefault(device, torch.Stream(device))
+def split_rows(tensor: torch.Tensor, max_elements: int) -> Iterator[torch.Tensor]:
+    """Yields views of all elements in row-major order. The views depend only on the shape."""
+    if tensor.numel() <= max_elements:
+        yield tensor
+    elif len(tensor) == 1:
+        yield from split_rows(tensor[0], max_elements)
+    else:
+        for rows in torch.split(tensor, max(1, max_elements // tensor[0].numel())):
+            yield from split_rows(rows, max_elements)
+
+
+class Staging:
+    """Copies between devices and ordinary memory of the host, in the caller's streams.
+
+    The copies share one pinned buffer. The caller waits for the device when that buffer is full,
+    and at the end of the `with` block. Only then do the targets on the host have their values.
+    """
+
+    def __init__(self) -> None:
+        self._buffer: torch.Tensor | None = None
+        self._used_bytes = 0
+        self._devices: set[torch.device] = set()  # those that still use the buffer
+        self._arriving: list[tuple[torch.Tensor, torch.Tensor]] = []  # a target, and its values
+
+    def __enter__(self) -> "Staging":
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        if self._buffer is not None and error_type is None:
+            self._flush()
+            return_buffer(self._buffer)
+
+    def copy(self, target: torch.Tensor, source: torch.Tensor) -> None:
+        """Like target.copy_(source) for tensors of one shape, with any strides and dtypes."""
+        is_download = target.is_cpu and has_streams(source.device)
+        if not (is_download or (source.is_cpu and has_streams(target.device))):
+            target.copy_(source)
+            return
+        on_device = source if is_download else target
+        count = BUFFER_BYTES // on_device.element_size()
+        for part, values in zip(split_rows(target, count), split_rows(source, count), strict=True):
+            pinned = self._reserve(part.numel() * on_device.element_size(), on_device.device)
+            pinned = pinned.view(on_device.dtype).view(part.shape)
+            if is_download:
+                self._arriving.append((part, pinned.copy_(values, non_blocking=True)))
+            else:
+                part.copy_(pinned.copy_(values), non_blocking=True)
+
+    def _reserve(self, size_bytes: int, device: torch.device) -> torch.Tensor:
+        if self._buffer is None:
+            self._buffer = take_buffer()
+        if self._used_bytes + size_bytes > BUFFER_BYTES:
+            self._flush()
+        start = self._used_bytes
+        self._used_bytes += size_bytes + -size_bytes % ALIGNMENT
+        self._devices.add(device)
+        return self._buffer[start : start + size_bytes]
+
+    def _flush(self) -> None:
+        synchronize(self._devices)
+        for target, values in self._arriving:
+            target.copy_(values)
+        self._used_bytes, self._devices, self._arriving = 0, set(), []
+
+
+def on_host(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
+    """Returns contiguous copies of the dense tensors of devices, and host tensors themselves."""
+    results = []
+    with Staging() as staging:
+        for tensor in tensors:
+            if tensor.is_cpu:
+                results.append(tensor)
+            else:
+                results.append(torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu"))
+                staging.copy(results[-1], tensor.detach())
+    return results

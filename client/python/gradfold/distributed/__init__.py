@@ -2,9 +2,10 @@
 
 Scripts need not import this package. PyTorch finds it through entry points.
 
-A bucket of DDP takes this way: `_backend` gets the call, `_work` queues it, `_collectives` copies
-the tensor to the host, and `_group` submits it to the communicator of the C library.
-client/comm/engine.h tells the rest. `_comm_hook` takes part only with gradient compression.
+`_names` decides which groups get this backend. A bucket of DDP then takes this way: `_backend` gets
+the call, `_work` queues it, `_collectives` describes it, `_pieces` copies it to the host, and
+`_group` submits it to the communicator of the C library. client/comm/engine.h tells the rest.
+`_comm_hook` takes part only with gradient compression.
 """
 
 import re
@@ -40,14 +41,16 @@ def register(name: str = "gradfold", *, before_new_group: Callable[[], None] | N
     import torch
 
     from gradfold._torch_utils import compat
+    from gradfold.distributed import _names
 
-    def create(options: compat.BackendOptions, own_options: object) -> Any:
+    def create(options: compat.BackendOptions) -> Any:
         # Imported late, because register() may run during `import torch`.
         from gradfold.distributed import _backend
 
         if before_new_group is not None:
             before_new_group()
-        return _backend.create(name, options, own_options)
+        return _backend.create(_names.asked_name(), options)
 
     device = torch.accelerator.current_accelerator()
-    compat.register_backend(name, create, ["cpu", device.type] if device else ["cpu"])
+    compat.register_backend(create, ["cpu", device.type] if device else ["cpu"])
+    _names.replace(name)

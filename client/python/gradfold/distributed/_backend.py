@@ -7,24 +7,25 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar, cast
+from typing import TypeVar, cast
 
 import torch
 import torch.distributed as dist
 
-from _gradfold_startup import lifeline, world
 from gradfold._client import env
 from gradfold._torch_utils import compat, internals
 from gradfold._torch_utils.devices import RECORDING, check_device
 from gradfold._torch_utils.interrupt import interrupt
 from gradfold.distributed import _collectives as collectives
+from gradfold.distributed import _own_group
 from gradfold.distributed._bootstrap import Members, rendezvous
-from gradfold.distributed._collectives import Finish, Operation, Tensors
+from gradfold.distributed._collectives import Operation, Tensors
 from gradfold.distributed._comm_hook import watch_ddp
 from gradfold.distributed._compression import Bucket, chosen_compression
 from gradfold.distributed._group import Group
 from gradfold.distributed._p2p import PointToPoint
-from gradfold.distributed._work import Work, WorkQueue
+from gradfold.distributed._pieces import Finish
+from gradfold.distributed._work import Coalesced, Work, WorkQueue
 
 T = TypeVar("T")
 
@@ -33,12 +34,8 @@ _WITH_SEVERAL_COLLECTIVES = ("all_to_all", "barrier", "broadcast", "sparse_all_r
 _open_backends: list["Backend"] = []
 
 
-def create(name: str, options: compat.BackendOptions, own_options: object) -> Any:
-    """Returns the backend of a new group: PyTorch's own for a part of the ranks of one machine.
-
-    Args:
-        name: For which the script has asked.
-    """
+def create(name: str, options: compat.BackendOptions) -> "Backend":
+    """Returns the backend of a new group. name: that for which the script has asked"""
     for device in RECORDING:
         internals.refuse_collectives(device, check_device)
     is_default = not options.global_ranks_in_group
@@ -47,21 +44,8 @@ def create(name: str, options: compat.BackendOptions, own_options: object) -> An
     # With --sync-every, compression applies to pseudo-gradients instead of DDP's buckets.
     if not os.environ.get(env.SYNC_EVERY) and chosen_compression() != "none":
         watch_ddp()
-    lifeline.hold()
     members = rendezvous(options.store, options.group_rank, ranks, is_default, seconds)
-    if is_default:
-        world.note_group(len(ranks), len(set(members.machines)))
-    if members.is_local_subgroup:
-        return compat.create_own_backend(_local_backend(name), options, own_options)
     return Backend(name, members, seconds, is_default)
-
-
-def _local_backend(name: str) -> str:
-    """Returns "gloo" if the script has asked for it or has no accelerator, else the usual backend
-    of the accelerator."""
-    device = torch.accelerator.current_accelerator(check_available=True)
-    usual = dist.Backend.default_device_backend_map.get(device.type if device else "cpu")
-    return "gloo" if name == "gloo" or usual in (None, "gradfold") else str(usual)
 
 
 @atexit.register
@@ -113,16 +97,17 @@ class Backend(compat.Backend):
 
     def __init__(self, name: str, members: Members, seconds: float, is_default: bool):
         super().__init__(members.me, len(members.ranks))
+        self.members = members
         self.process = os.getpid()
         self.models = itertools.count(1)  # numbers for those that get a hook
         self._name, self._size = name, len(members.ranks)
-        self._ends_job = is_default and env.ATTEMPT_ID not in os.environ
+        self._is_default = is_default
         self._group = Group(members, seconds, is_shown=is_default)
         self._queue = WorkQueue(self._leave)
         self._p2p = PointToPoint(self._group)
         self._is_ending = False
         self._routes: list[WorkQueue | threading.Thread] = []  # to join
-        self._devices: set[torch.device] = set()  # with streams, of all calls so far
+        self._coalesced: list[Work] | None = None  # the calls since start_coalescing()
         _open_backends.append(self)
         interrupt.watch()
 
@@ -131,6 +116,8 @@ class Backend(compat.Backend):
 
     def set_timeout(self, timeout: datetime.timedelta) -> None:
         self._group.seconds = timeout.total_seconds()
+        if self._is_default:
+            _own_group.set_timeout(timeout.total_seconds())
 
     @property
     def timeout(self) -> datetime.timedelta:
@@ -139,7 +126,7 @@ class Backend(compat.Backend):
     @property
     def machines(self) -> list[list[int]]:
         """The global ranks of each machine."""
-        members = self._group.members
+        members = self.members
         ranks: dict[str, list[int]] = {}
         for rank, machine in zip(members.ranks, members.machines):
             ranks.setdefault(machine, []).append(rank)
@@ -174,17 +161,27 @@ class Backend(compat.Backend):
             _open_backends.remove(self)
             self.begin_shutdown()
             self._queue.join()
-            if self._ends_job:
-                self._group.end_job()
+            if self._is_default:
+                _own_group.leave()
+                if env.ATTEMPT_ID not in os.environ:
+                    self._group.end_job()
 
     def abort(self) -> None:
         self._group.stop.set()
         self.shutdown()
 
+    def start_coalescing(self) -> None:
+        self._coalesced = []
+
+    def end_coalescing(self) -> Coalesced:
+        works, self._coalesced = self._coalesced or [], None
+        return Coalesced(works)
+
     def _work(self, title: str, inputs: Tensors, outputs: Tensors) -> Work:
         work = Work(f"{self._name}:{title}", inputs, outputs)
         work.is_message = title.startswith(("send", "recv"))
-        self._devices |= work.devices
+        if self._coalesced is not None:
+            self._coalesced.append(work)
         return work
 
     def _start(
@@ -389,14 +386,8 @@ class Backend(compat.Backend):
     def barrier(self, options: internals.BarrierOptions) -> Work:
         """The options have a negative timeout if the script has given none."""
         seconds = options.timeout.total_seconds()
-        return self._start(
-            "barrier",
-            [],
-            [],
-            options,
-            collectives.barrier,
-            (seconds if seconds >= 0 else None, list(self._devices)),
-        )
+        arguments = (seconds if seconds >= 0 else None,)
+        return self._start("barrier", [], [], options, collectives.barrier, arguments)
 
     def monitored_barrier(
         self, options: internals.BarrierOptions, _wait_all_ranks: bool = False

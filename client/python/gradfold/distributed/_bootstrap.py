@@ -21,8 +21,6 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import torch.distributed as dist
-
 from _gradfold_startup import world
 from gradfold import errors
 from gradfold._client import env
@@ -46,7 +44,6 @@ class Members(NamedTuple):
         ranks: The numbers in the default group.
         machines: Equal for the ranks of one machine.
         is_colocated: All ranks and the servers are on one host, and share memory.
-        is_local_subgroup: The group lacks some ranks, is on one machine, and uses no server.
         server: None: that of the environment.
     """
 
@@ -58,7 +55,16 @@ class Members(NamedTuple):
     job: str
     server: str | None
     is_colocated: bool
-    is_local_subgroup: bool
+
+    def subset(self, ranks: Sequence[int], suffix: str) -> "Members":
+        """Returns the members of a child group. Takes ranks of this group, among them `me`."""
+        return self._replace(
+            me=ranks.index(self.me),
+            ranks=[self.ranks[rank] for rank in ranks],
+            hosts=[self.hosts[rank] for rank in ranks],
+            machines=[self.machines[rank] for rank in ranks],
+            name=f"{self.name}.{suffix}",
+        )
 
     def workers(self) -> list[list[int]]:
         """The ranks of each worker of the server. Without a link to spare, each rank is one."""
@@ -132,6 +138,7 @@ def rendezvous(
         raise Failure(f"rank {ranks[0]} cannot create the process group: {chosen['error']}")
     if is_default:
         _default.update(job=chosen["job"], server=chosen["server"])
+        world.note_group(len(ranks), len(set(chosen["machines"])))
     return Members(me, list(ranks), **chosen)
 
 
@@ -157,9 +164,6 @@ def _choose(
         _delete_earlier_parts(client, job, attempt)
         with contextlib.suppress(errors.NotFound):
             client.put(job, _NOTICE, None, exact=True)
-    is_local_subgroup = (
-        not is_default and len(hosts) < dist.get_world_size() and len(set(machines)) == 1
-    )
     return {
         "hosts": hosts,
         "machines": machines,
@@ -167,7 +171,6 @@ def _choose(
         "job": job,
         "server": server,
         "is_colocated": is_one_host and client.ping().shared_memory,
-        "is_local_subgroup": is_local_subgroup,
     }
 
 

@@ -1,28 +1,29 @@
-"""The collectives of torch.distributed, as segments for the communicator.
+"""The collectives of torch.distributed, as parts that go from ranks to ranks.
 
 Tensors may be on any device and have any strides. Inputs and outputs may share memory. Ranks are
-numbered within the group.
+numbered within the group. A contiguous tensor of a device moves in pieces, straight through pinned
+buffers. Other tensors of a device, and arithmetic that the server lacks, need a copy on the host.
 
 A function that returns a `Finish` only submits its collective. Calling the result waits for it, and
 writes the outputs. The other functions need several collectives, and wait themselves.
 """
 
 import hashlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import torch
 
-from gradfold._client.communicator import ALL_RANKS, Reduction, Segment
-from gradfold._torch_utils.memory import memory_of
-from gradfold._torch_utils.streams import has_streams, on_host, side_streams, started, upload
+from gradfold._client.communicator import ALL_RANKS, Reduction
+from gradfold._torch_utils import streams
+from gradfold._torch_utils.memory import memory_of, read_in_pieces
 from gradfold.distributed import _arithmetic
 from gradfold.distributed._compression import Bucket
-from gradfold.distributed._group import Group, Pending
+from gradfold.distributed._group import Group
+from gradfold.distributed._pieces import Finish, Part, transfer
 from gradfold.distributed._watchdog import Failure
 
 Tensors = Sequence[torch.Tensor]
-Finish = Callable[[], None]
 COMPARED_BYTES = 256 << 10  # a larger broadcast compares hashes of chunks of this size
 
 
@@ -31,30 +32,29 @@ class Operation(NamedTuple):
     factor: float | torch.Tensor | None = None  # by which each rank multiplies its input first
 
 
-def _on_host(tensors: Tensors) -> list[torch.Tensor]:
-    """Waits once for all tensors of a device."""
-    hosts, copy = on_host(tensors)
-    copy.wait()
-    return hosts
-
-
 def _is_plain(tensor: torch.Tensor) -> bool:
-    """True if the elements lie in order at data_ptr(), in the memory of the host."""
+    """True if the elements lie in order at data_ptr(), where a piece can get them."""
     return (
-        type(tensor) is torch.Tensor
-        and tensor.is_cpu
+        type(tensor) in (torch.Tensor, torch.nn.Parameter)
+        and (tensor.is_cpu or streams.has_streams(tensor.device))
         and tensor.is_contiguous()
         and not (tensor.is_conj() or tensor.is_neg())
     )
 
 
 def flat(tensor: torch.Tensor) -> torch.Tensor:
-    """The elements on the CPU, without a copy if they lie there in order."""
+    """The elements in order: a view if they lie so in memory, else a copy on the host.
+
+    `.data` keeps the version counter when the view is written, as gloo does."""
     if not _is_plain(tensor):
-        tensor = _on_host([tensor])[0].detach().cpu().resolve_conj().resolve_neg().contiguous()
-    if type(tensor) is not torch.Tensor and tensor.numel():  # its data_ptr() may mean nothing
-        return torch.from_numpy(memory_of(tensor.view(-1))).view(tensor.dtype)
-    return tensor.detach().as_strided((tensor.numel(),), (1,))  # one element can have any stride
+        tensor = streams.on_host([tensor])[0].detach().resolve_conj().resolve_neg().contiguous()
+        if type(tensor) is not torch.Tensor and tensor.numel():  # its data_ptr() may mean nothing
+            return torch.from_numpy(memory_of(tensor.view(-1))).view(tensor.dtype)
+    return tensor.data.as_strided((tensor.numel(),), (1,))  # one element can have any stride
+
+
+def flat_on_host(tensor: torch.Tensor) -> torch.Tensor:
+    return streams.on_host([flat(tensor)])[0]
 
 
 def host_empty(length: int, dtype: torch.dtype = torch.uint8) -> torch.Tensor:
@@ -80,9 +80,18 @@ def write(tensor: torch.Tensor, data: torch.Tensor) -> None:
         and tensor.nbytes == data.nbytes
     )
     if (tensor.numel() or data.numel()) and not is_in_place:
-        upload(tensor.data, data.view(torch.uint8).view(tensor.dtype).view(tensor.shape))
-        if has_streams(tensor.device):  # the script may free the tensor before the copy ends
-            tensor.record_stream(torch.accelerator.current_stream(tensor.device))
+        values = data.view(torch.uint8).view(tensor.dtype).view(tensor.shape)
+        with streams.Staging() as staging:
+            staging.copy(tensor.data, values)
+
+
+def _writing(wait: Finish, results: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> Finish:
+    def finish() -> None:
+        wait()
+        for output, data in results:
+            write(output, data)
+
+    return finish
 
 
 def _call(name: str, tensors: Tensors, *details: object) -> str:
@@ -109,37 +118,44 @@ def _reduce(
     output: torch.Tensor,
 ) -> Finish:
     """Reduces each input for its target. This rank is the target of at most one."""
-    tensors = [flat(tensor) for tensor in (_on_host(inputs) if len(inputs) > 1 else inputs)]
-    if operation.factor is not None:
-        factor = flat(operation.factor) if torch.is_tensor(operation.factor) else operation.factor
+    dtype, is_mean = inputs[0].dtype, operation.name == "AVG"
+    is_float = dtype.is_floating_point or dtype.is_complex
+    needs_arithmetic = (
+        operation.factor is not None
+        or operation.name in _arithmetic.OTHER_OPERATIONS
+        or (is_mean and not is_float)
+        or _arithmetic.summed_as(dtype.to_real()) != dtype.to_real()
+    )
+    tensors = [flat(tensor) for tensor in inputs]
+    if needs_arithmetic:
+        tensors = streams.on_host(tensors)
+    if (factor := operation.factor) is not None:
+        factor = flat_on_host(factor) if isinstance(factor, torch.Tensor) else factor
         tensors = [(tensor * factor).to(tensor.dtype) for tensor in tensors]
-    if tensors[0].is_complex():
-        tensors = [torch.view_as_real(tensor).view(-1) for tensor in tensors]
+    if dtype.is_complex:
+        tensors, dtype = [torch.view_as_real(t).view(-1) for t in tensors], dtype.to_real()
     own = next((i for i, rank in enumerate(targets) if rank in (ALL_RANKS, group.me)), None)
     if operation.name in _arithmetic.OTHER_OPERATIONS:
         return _combine(group, call, operation.name, tensors, targets, own, output)
 
-    dtype = tensors[0].dtype
     wide = _arithmetic.summed_as(dtype)
     if wide != dtype:
         tensors = [tensor.to(wide) for tensor in tensors]
-    result = tensors[own or 0]  # a single tensor is reduced in place
-    if len(tensors) > 1:
-        is_direct = output.dtype == wide
-        result = _landing(output, tensors) if is_direct else torch.empty_like(result)
-    segments = [
-        Segment(ALL_RANKS, target, tensor.numel(), tensor.data_ptr(), result.data_ptr())
+    result = tensors[own or 0]  # which is reduced in place if it is the output, or a copy of it
+    if inputs[0] is not output and result.data_ptr() != output.data_ptr():
+        is_direct = output.dtype == wide and not needs_arithmetic
+        result = _landing(output, tensors) if is_direct else host_empty(len(result), wide)
+    parts = [
+        Part(ALL_RANKS, target, tensor.nbytes, tensor, result)
         for tensor, target in zip(tensors, targets)
     ]
-    is_mean = operation.name == "AVG"
-    reduction: Reduction = "mean" if is_mean and dtype.is_floating_point else "sum"
-    kind = _arithmetic.name_of(wide), reduction
-    pending = group.exchange(call, segments, (tensors, result), kind)
+    reduction: Reduction = "mean" if is_mean and is_float else "sum"
+    wait = transfer(group, call, parts, (wide, reduction))
 
     def finish() -> None:
-        pending.wait()
+        wait()
         if own is not None:
-            is_divided = is_mean and reduction == "sum"
+            is_divided = is_mean and not is_float
             total = result.div(len(group.all), rounding_mode="trunc") if is_divided else result
             write(output, total if wide == dtype else total.to(dtype))
 
@@ -157,17 +173,15 @@ def _combine(
 ) -> Finish:
     """The server only adds. So a target gets the tensors of all ranks."""
     rows = [] if own is None else [torch.empty_like(tensors[own]) for _ in group.all]
-    segments = [
-        Segment(
-            rank, target, tensor.nbytes, tensor.data_ptr(), rows[rank].data_ptr() if rows else 0
-        )
+    parts = [
+        Part(rank, target, tensor.nbytes, tensor, rows[rank] if rows else None)
         for tensor, target in zip(tensors, targets)
         for rank in group.all
     ]
-    pending = group.exchange(call, segments, (tensors, rows))
+    wait = transfer(group, call, parts)
 
     def finish() -> None:
-        pending.wait()
+        wait()
         if rows:
             write(output, _arithmetic.combine(operation, rows))
 
@@ -183,18 +197,10 @@ def all_reduce(group: Group, tensor: torch.Tensor, operation: Operation) -> Fini
 
 
 def average(group: Group, tensor: torch.Tensor, bucket: Bucket) -> Finish:
-    call = _call("all_reduce", [tensor], f"{bucket.name}.{bucket.version}", bucket.compression)
-    mean = flat(tensor)
-    return _writing(group.average(call, bucket, mean), [(tensor, mean)])
-
-
-def _writing(pending: Pending, results: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> Finish:
-    def finish() -> None:
-        pending.wait()
-        for output, data in results:
-            write(output, data)
-
-    return finish
+    name = f"{bucket.name}.{bucket.first_piece}.{bucket.version}"
+    call, mean = _call("all_reduce", [tensor], name, bucket.compression), flat(tensor)
+    parts = [Part(ALL_RANKS, ALL_RANKS, mean.nbytes, mean, mean)]
+    return _writing(transfer(group, call, parts, (mean.dtype, "mean"), bucket), [(tensor, mean)])
 
 
 def reduce(group: Group, tensor: torch.Tensor, operation: Operation, root: int) -> Finish:
@@ -206,8 +212,6 @@ def reduce_scatter(
     group: Group, output: torch.Tensor, inputs: Tensors, operation: Operation
 ) -> Finish:
     call = _call("reduce_scatter", inputs, operation.name)
-    if len(inputs) == 1:  # which would be reduced in place
-        inputs = [flat(inputs[0]).clone()]
     return _reduce(group, call, operation, inputs, group.all, output)
 
 
@@ -231,7 +235,7 @@ def _all_reduce_sparse(group: Group, tensor: torch.Tensor, operation: Operation)
         places = places * size + index
     counts = _gather_numbers(group, call, [len(places)])
     rows = [host_empty(count, torch.int64) for (count,) in counts]
-    _gather_rows(group, call, rows, flat(places)).wait()
+    _gather_rows(group, call, rows, flat(places))()
     union = torch.unique(torch.cat(rows))
     values = own.values().new_zeros((len(union), *own.shape[len(shape) :]))
     values[torch.searchsorted(union, places)] = own.values()
@@ -256,61 +260,52 @@ def _all_reduce_sparse(group: Group, tensor: torch.Tensor, operation: Operation)
 
 def _gather_rows(
     group: Group, call: str, rows: Tensors, own: torch.Tensor, target: int = ALL_RANKS
-) -> Pending:
+) -> Finish:
     """Takes flat tensors. A rank that is not the target has no rows."""
-    segments = [
-        Segment(rank, target, row.nbytes, own.data_ptr(), row.data_ptr() if rows else 0)
+    parts = [
+        Part(rank, target, row.nbytes, own, row if rows else None)
         for rank, row in enumerate(rows or [own] * len(group.all))
     ]
-    return group.exchange(call, segments, (rows, own))
+    return transfer(group, call, parts)
 
 
 def _gather_numbers(group: Group, call: str, numbers: Sequence[int]) -> list[list[int]]:
     """Returns the lists of all ranks."""
     own = torch.tensor(numbers, dtype=torch.int64, device="cpu")
     rows = [torch.empty_like(own) for _ in group.all]
-    _gather_rows(group, call, rows, own).wait()
+    _gather_rows(group, call, rows, own)()
     return [row.tolist() for row in rows]
 
 
-def barrier(group: Group, seconds: float | None, devices: Sequence[torch.device]) -> None:
-    """Waits for all ranks.
-
-    Args:
-        seconds: Another timeout than that of the group.
-        devices: Of earlier calls, whose results the script may read after a barrier.
-    """
-    with side_streams(devices):
-        started(devices).wait()
+def barrier(group: Group, seconds: float | None) -> None:
+    """Waits for all ranks. seconds: another timeout than that of the group"""
     group.exchange("barrier()", [], None, seconds=seconds).wait()
 
 
 def broadcast(group: Group, tensor: torch.Tensor, root: int) -> None:
     """A large tensor is compared first, because DDP broadcasts frozen weights with the others."""
-    call, data = _call("broadcast", [tensor], _root(group, root)), flat(tensor)
-    starts = range(0, data.nbytes, COMPARED_BYTES)
-    differs = [[rank != root for rank in group.all]] * len(starts)
-    if len(starts) > 1:
-        memory = memory_of(data)
-        digests = [hashlib.sha256(memory[at : at + COMPARED_BYTES].data).digest() for at in starts]
-        own = torch.frombuffer(bytearray().join(d[:16] for d in digests), dtype=torch.uint8)
+    call, data = _call("broadcast", [tensor], _root(group, root)), flat(tensor).view(torch.uint8)
+    chunks = torch.split(data, COMPARED_BYTES)
+    differs = [[rank != root for rank in group.all]] * len(chunks)
+    if len(chunks) > 1:
+        digests = bytearray()
+        for memory in read_in_pieces(chunks):
+            digests += hashlib.sha256(memory.data).digest()[:16]
+        own = torch.frombuffer(digests, dtype=torch.uint8)
         rows = host_empty(len(group.all) * len(own)).view(len(group.all), -1)
-        _gather_rows(group, call, rows.unbind(), own).wait()
-        rows = rows.view(len(group.all), len(starts), -1)
+        _gather_rows(group, call, rows.unbind(), own)()
+        rows = rows.view(len(group.all), len(chunks), -1)
         differs = (rows != rows[root]).any(2).T.tolist()
-    segments = [
-        Segment(
-            root,
-            ALL_RANKS,
-            min(COMPARED_BYTES, data.nbytes - start),
-            data.data_ptr() + start,
-            data.data_ptr() + start if ranks[group.me] else 0,
-        )
-        for start, ranks in zip(starts, differs)
+    parts = [
+        Part(root, ALL_RANKS, len(chunk), chunk, chunk if ranks[group.me] else None)
+        for chunk, ranks in zip(chunks, differs)
         if any(ranks)
     ]
-    group.exchange(call, segments, data).wait()
-    if any(segment.recv for segment in segments):
+    count = streams.BUFFER_BYTES // COMPARED_BYTES  # the parts of one piece
+    starts = range(0, max(len(parts), 1), count)
+    for wait in [transfer(group, call, parts[start : start + count]) for start in starts]:
+        wait()
+    if any(part.recv is not None for part in parts):
         write(tensor, data)
 
 
@@ -328,8 +323,8 @@ def all_gather_single(group: Group, output: torch.Tensor, tensor: torch.Tensor) 
     is_in_place = own.data_ptr() == output.data_ptr() + group.me * own.nbytes
     whole = _landing(output, [] if is_in_place else [own])
     rows = whole.view(size, own.numel()).unbind()
-    pending = _gather_rows(group, _call("all_gather", [tensor] * size), rows, own)
-    return _writing(pending, [(output, whole)])
+    wait = _gather_rows(group, _call("all_gather", [tensor] * size), rows, own)
+    return _writing(wait, [(output, whole)])
 
 
 def gather(group: Group, outputs: Tensors, tensor: torch.Tensor, root: int) -> Finish:
@@ -339,14 +334,11 @@ def gather(group: Group, outputs: Tensors, tensor: torch.Tensor, root: int) -> F
 
 
 def scatter(group: Group, output: torch.Tensor, inputs: Tensors, root: int) -> Finish:
-    rows = [flat(tensor) for tensor in _on_host(inputs)]
+    rows = [flat(tensor) for tensor in inputs]
     own = _landing(output, rows)
-    segments = [
-        Segment(root, rank, own.nbytes, rows[rank].data_ptr() if rows else 0, own.data_ptr())
-        for rank in group.all
-    ]
+    parts = [Part(root, rank, own.nbytes, rows[rank] if rows else None, own) for rank in group.all]
     call = _call("scatter", [output], _root(group, root))
-    return _writing(group.exchange(call, segments, (rows, own)), [(output, own)])
+    return _writing(transfer(group, call, parts), [(output, own)])
 
 
 def all_to_all(group: Group, outputs: Tensors, inputs: Tensors) -> None:
@@ -361,9 +353,7 @@ def all_to_all(group: Group, outputs: Tensors, inputs: Tensors) -> None:
                 f"cannot finish {call}: {group.members.describe(source)} sends {sent} "
                 f"bytes to {group.members.describe(target)}, which expects {expected}"
             )
-    sent_rows = [flat(tensor) for tensor in _on_host(inputs)]
+    sent_rows = [flat(tensor) for tensor in inputs]
     rows = [_landing(output, sent_rows) for output in outputs]
-    segments = [
-        Segment(s, t, table[s][t], sent_rows[t].data_ptr(), rows[s].data_ptr()) for s, t in pairs
-    ]
-    _writing(group.exchange(call, segments, (sent_rows, rows)), zip(outputs, rows))()
+    parts = [Part(s, t, table[s][t], sent_rows[t], rows[s]) for s, t in pairs]
+    _writing(transfer(group, call, parts), zip(outputs, rows))()

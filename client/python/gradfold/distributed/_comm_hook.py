@@ -5,14 +5,19 @@ Only DDP knows which of its collectives carry gradients. All others stay exact.
 
 import functools
 import itertools
+import sys
 import weakref
-from typing import cast
+from typing import Literal, cast
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from gradfold._torch_utils import compat, internals
 from gradfold.distributed._compression import Bucket, chosen_compression, saves_bytes
+from gradfold.distributed._pieces import count_pieces
+
+# What has become of the gradients of DDP in this process
+_seen: set[Literal["compressed", "unsuitable", "other backend", "bypassed"]] = set()
 
 
 class _Hook:
@@ -23,7 +28,8 @@ class _Hook:
         self._compression = chosen_compression()
         self._number = next(internals.backend_of(ddp.process_group).models)
         self._buckets: dict[int, Bucket] = {}  # by DDP's index
-        self._parameter_ids: dict[int, list[int]] = {}
+        self._layouts: dict[int, tuple[int, list[int]]] = {}  # the first piece, and parameter ids
+        self._next_piece = 0
         self._versions = itertools.count()
 
     def __call__(
@@ -40,18 +46,25 @@ class _Hook:
             and not gradients.is_sparse
             and saves_bytes(self._compression, gradients.element_size())
         )
+        _seen.add("compressed" if compresses else "unsuitable")
+        if bucket.index() == 0:
+            self._next_piece = 0
         work: compat.Work = internals.backend_of(self._ddp.process_group).average(
             gradients, self._name(bucket) if compresses else None
         )
-        return work.future.then(lambda future: future.value()[0])
+        return work.future().then(lambda future: future.value()[0])
 
     def _name(self, bucket: internals.GradBucket) -> Bucket:
-        """DDP rebuilds its buckets after the first step. A new version drops their residuals."""
-        ids, index = list(map(id, bucket.parameters())), bucket.index()
-        if self._parameter_ids.get(index) != ids:
-            self._parameter_ids[index] = ids
-            name = f"model{self._number}.bucket{index}"
-            self._buckets[index] = Bucket(name, next(self._versions), self._compression)
+        """DDP rebuilds its buckets after the first step. The pieces are numbered through the whole
+        model, so the new ones replace the old ones, and free their residuals."""
+        index, first_piece = bucket.index(), self._next_piece
+        self._next_piece += count_pieces([bucket.buffer().nbytes])
+        layout = first_piece, list(map(id, bucket.parameters()))
+        if self._layouts.get(index) != layout:
+            self._layouts[index] = layout
+            version = next(self._versions)
+            name = f"model{self._number}"
+            self._buckets[index] = Bucket(name, version, self._compression, first_piece)
         return self._buckets[index]
 
 
@@ -62,8 +75,12 @@ def _needs_hook(ddp: DistributedDataParallel) -> bool:
 
 
 def _add_hook(ddp: DistributedDataParallel) -> None:
-    if _needs_hook(ddp):
-        internals.add_communication_hook(ddp, _Hook(ddp))
+    if not _needs_hook(ddp):
+        _seen.add("other backend")
+        return
+    if internals.bypasses_ddp_reducer(ddp):
+        _seen.add("bypassed")
+    internals.add_communication_hook(ddp, _Hook(ddp))
 
 
 def _reject_other_hook(ddp: DistributedDataParallel) -> None:
@@ -72,6 +89,24 @@ def _reject_other_hook(ddp: DistributedDataParallel) -> None:
             "cannot register a communication hook: the option --compression needs that "
             "of gradfold. Remove the option, or the script's hook"
         )
+
+
+def why_nothing_is_compressed() -> str | None:
+    """Returns None if a gradient of this process has been compressed."""
+    if "compressed" in _seen:
+        return None
+    if "unsuitable" in _seen:
+        return f"the gradients are sparse, or no wider than {chosen_compression()} already"
+    if "other backend" in _seen:
+        return "the process group of DDP lies within one machine, or has a backend of its own"
+    if "bypassed" in _seen:
+        return "DDP all-reduces without its reducer, which calls gradfold's hook"
+    deepspeed = sys.modules.get("deepspeed.comm")
+    tool = "DeepSpeed" if deepspeed and deepspeed.is_initialized() else "FSDP or all_reduce()"
+    return (
+        "no DistributedDataParallel model has all-reduced gradients, and gradfold cannot compress "
+        f"those of {tool}"
+    )
 
 
 @functools.cache  # once

@@ -9,9 +9,15 @@ DTYPES = {"bf16": "bf16", "int8": "i8_block", "int4": "i4_block"}  # on the wire
 
 
 class Bucket(NamedTuple):
+    """Each piece of a bucket has residuals, which the name and the piece's number identify."""
+
     name: str  # the same in each step, and on all ranks
-    version: int  # changes with the parameters
+    version: int  # changes with the parameters; a new one replaces the residuals
     compression: str
+    first_piece: int = 0
+
+    def of_piece(self, index: int) -> "Bucket":
+        return self._replace(first_piece=self.first_piece + index)
 
 
 def chosen_compression(default: str = "none") -> str:

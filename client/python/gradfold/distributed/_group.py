@@ -3,13 +3,14 @@
 This file only submits collectives, warns of stragglers, and turns errors into those of PyTorch.
 """
 
+import collections
 import contextlib
 import json
 import logging
 import math
 import os
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import torch
 
@@ -41,29 +42,33 @@ class Group:
     Args:
         seconds: The timeout of a collective that makes no progress.
         is_shown: The dashboard shows the collectives.
-        pair: Two ranks of `members`, for their messages. By default, the group has all ranks.
+        parent: A group with these and more ranks. A rank that has left it has left this one, too.
+
+    Attributes:
+        in_buffers: For each of the newest pieces of a device, a function that completes it.
     """
 
     def __init__(
-        self, members: Members, seconds: float, is_shown: bool, pair: tuple[int, int] | None = None
+        self, members: Members, seconds: float, is_shown: bool, parent: Members | None = None
     ) -> None:
         self.members, self.seconds = members, seconds
         self.calls = 0
         self.stop = threading.Event()
-        ranks = pair or range(len(members.ranks))
-        self.me, self.all = ranks.index(members.me), range(len(ranks))
+        self.in_buffers = collections.deque[Callable[[], None]]()
+        self.me, self.all = members.me, range(len(members.ranks))
         worker_of = {rank: i for i, local in enumerate(members.workers()) for rank in local}
-        name = PREFIX + members.name
         try:
             self._communicator = Communicator(
                 members.job,
-                f"{name}.{pair[0]}-{pair[1]}" if pair else name,
+                PREFIX + members.name,
                 self.me,
-                len(ranks),
+                len(self.all),
                 address=members.client().address,
-                members=[Member(worker_of[r], members.ranks[r], members.hosts[r]) for r in ranks],
-                servers=() if pair else _shard_servers(members, worker_of),
-                parent=name if pair else None,
+                members=[
+                    Member(worker_of[r], members.ranks[r], members.hosts[r]) for r in self.all
+                ],
+                servers=() if parent else _shard_servers(members, worker_of),
+                parent=PREFIX + parent.name if parent else None,
                 shown=is_shown,
             )
         except errors.Error as error:
@@ -96,23 +101,26 @@ class Group:
         call: str,
         segments: Sequence[Segment],
         memory: object,
-        kind: tuple[str, Reduction] | None = None,
+        kind: tuple[torch.dtype, Reduction] | None = None,
         seconds: float | None = None,
     ) -> "Pending":
         """Moves bytes, or with `kind` reduces elements. seconds: another timeout"""
         arguments = self._next_call(call, seconds)
+        names = (_arithmetic.name_of(kind[0]), kind[1]) if kind else None
         return Pending(
-            self, call, self._communicator.exchange_at(segments, kind, memory, arguments)
+            self, call, self._communicator.exchange_at(segments, names, memory, arguments)
         )
 
-    def average(self, call: str, bucket: Bucket, tensor: torch.Tensor) -> "Pending":
-        """Replaces a flat tensor by the mean, which is compressed between machines."""
+    def average(
+        self, call: str, bucket: Bucket, segment: Segment, dtype: torch.dtype, memory: object
+    ) -> "Pending":
+        """Replaces the elements of a segment by the mean, which is compressed between machines."""
         collective = self._communicator.quantize_at(
-            tensor.data_ptr(),
-            tensor.numel(),
-            _arithmetic.name_of(tensor.dtype),
-            (bucket.name, bucket.version, DTYPES[bucket.compression]),
-            tensor,
+            segment.send,
+            segment.length,
+            _arithmetic.name_of(dtype),
+            (f"{bucket.name}.{bucket.first_piece}", bucket.version, DTYPES[bucket.compression]),
+            memory,
             self._next_call(call, None),
         )
         return Pending(self, call, collective)

@@ -2,7 +2,8 @@
 
 A group meets in a Store on the server if it has the launcher's address or the launcher's size. The
 script may compute the ranks itself, as with mp.spawn(). All other groups meet as they would under
-torchrun, in a TCPStore of their rank 0.
+torchrun, in a TCPStore of their rank 0. So do all groups with --backend native: the threads of NCCL
+use their store at any time, also while Python ends, and must not need Python for that.
 """
 
 import contextlib
@@ -27,12 +28,21 @@ from gradfold.distributed._store import Store
 
 logger = logging.getLogger(__name__)
 
+_OWN_WAIT = (
+    "the script's own TCPStore at {} still waits for other ranks. Rank 0 must open it, and all "
+    "machines must reach it there, best at MASTER_ADDR:MASTER_PORT. init_process_group() without "
+    "a store and an address needs no open port"
+)
+_NATIVE_WAIT = (
+    "the TCPStore at {} still waits for other ranks. With --backend native, all ranks must reach "
+    "that port, as under torchrun"
+)
+
 
 def serve_workers() -> None:
-    """From now on, env:// and tcp:// lead to the server, and a TCPStore says why it waits."""
+    """From now on, env:// and tcp:// lead to the server."""
     for scheme in ("env", "tcp"):
         internals.wrap_rendezvous_handler(scheme, _meet)
-    _explain_waits_of(internals.TCPStore)
 
 
 def _meet(original: Callable[..., Iterator[object]], url: str, **options: Any) -> Iterator[object]:
@@ -83,25 +93,23 @@ def _claim(store: Store, rank: int, size: int, place: world.Place) -> None:
         )
 
 
-def _explain_waits_of(store_type: Any) -> None:
+def explain_waits(is_native: bool) -> None:
+    """From now on, a TCPStore says why it waits."""
+    store_type: Any = internals.TCPStore
     original = store_type.__init__
 
     @functools.wraps(original)
     def init(store: object, *args: object, **kwargs: object) -> None:
         address = {**dict(zip(("host_name", "port"), args)), **kwargs}
-        with _warning_if_slow(address.get("host_name"), address.get("port")):
+        where = f"{address.get('host_name')}:{address.get('port')}"
+        with _warning_if_slow((_NATIVE_WAIT if is_native else _OWN_WAIT).format(where)):
             original(store, *args, **kwargs)
 
     store_type.__init__ = init
 
 
 @contextlib.contextmanager
-def _warning_if_slow(host: object, port: object) -> Iterator[None]:
-    text = (
-        f"the script's own TCPStore at {host}:{port} still waits for other ranks. Rank 0 must open "
-        "it, and all machines must reach it there, best at MASTER_ADDR:MASTER_PORT. "
-        "init_process_group() without a store and an address needs no open port"
-    )
+def _warning_if_slow(text: str) -> Iterator[None]:
     timer = threading.Timer(FIRST_REPORT, logger.warning, [text])
     timer.daemon = True
     timer.start()

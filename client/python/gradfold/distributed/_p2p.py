@@ -15,7 +15,7 @@ from typing import NamedTuple
 import torch
 
 from gradfold._client.communicator import Segment
-from gradfold.distributed._collectives import flat, host_empty, write
+from gradfold.distributed._collectives import flat_on_host, host_empty, write
 from gradfold.distributed._group import Group
 from gradfold.distributed._watchdog import Failure, Wait
 from gradfold.distributed._work import Work, WorkQueue
@@ -31,7 +31,9 @@ class _Route:
     def transfer(self, data: torch.Tensor) -> None:
         """Sends a flat tensor, or fills it. Only the sender has a timeout."""
         if self._pair is None:
-            self._pair = Group(self._group.members, math.inf, is_shown=False, pair=self._ranks)
+            parent = self._group.members
+            members = parent.subset(self._ranks, "{}-{}".format(*self._ranks))
+            self._pair = Group(members, math.inf, is_shown=False, parent=parent)
             self._pair.stop = self._stop
         is_receiver = self._pair.me == 1
         segment = Segment(0, 1, data.nbytes, data.data_ptr(), data.data_ptr())
@@ -71,14 +73,14 @@ class PointToPoint:
                 route = _Route(group, group.me, target, group.stop)
                 self._senders[target] = route, WorkQueue(route.leave)
         if target == group.me:
-            work.run(lambda: self._arrive(target, tag, flat(tensor).clone()))
+            work.run(lambda: self._arrive(target, tag, flat_on_host(tensor).clone()))
             work.finish()
             return work
         route, queue = self._senders[target]
 
         def body() -> None:
             route.transfer(torch.tensor([tag, tensor.nbytes], device="cpu"))
-            route.transfer(flat(tensor))
+            route.transfer(flat_on_host(tensor))
 
         work.is_compound = True
         return queue.submit(work, body)

@@ -4,30 +4,36 @@ A call has two halves. Its *start* submits it to the communicator, and its *fini
 and writes the outputs. The buckets of DDP overlap, which keeps the link busy. Any other call runs
 alone: it may use the results of earlier ones, and callbacks of its future may make collectives.
 
-With tensors of a device, the script waits as it does with NCCL:
-1. A call notes the work that the caller's stream has. The side stream waits for this work.
-2. The start copies the inputs to the host, and waits once for the device.
-3. The finish begins to copy the results back in the side stream, and the call is complete.
-4. wait() and the future let the stream of their caller wait for these copies.
+With tensors of a device:
+1. A call notes the work that the caller's stream has. A side stream waits for this work.
+2. The start copies the inputs to the host in that stream, and the finish copies the results back.
+3. The call is complete when the results are on the device. So any stream can use them.
+
+An error of the device is the error of the call. But PyTorch needs the device even to pass an error
+through a future. If that fails, the script would wait for ever, so the process ends.
 """
 
 import collections
 import datetime
+import os
+import sys
 import threading
+import traceback
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import torch
 
+from _gradfold_startup.exceptions import report_exception
 from gradfold._monitoring.meter import Awaited, meter
 from gradfold._torch_utils import compat, internals
-from gradfold._torch_utils.streams import has_streams, side_streams, started
+from gradfold._torch_utils.streams import QueuedWork, has_streams, side_streams
 from gradfold.distributed._watchdog import TICK, Failure
 
 T = TypeVar("T")
 Start = Callable[[], Callable[[], None] | None]  # returns the finish, or has done everything
 
-_STARTED_MAX = 4  # calls; each of a device has a copy in pinned memory
+_STARTED_MAX = 4  # calls that the thread starts ahead of the oldest one
 
 
 class Work(compat.Work):
@@ -57,10 +63,10 @@ class Work(compat.Work):
         self.devices = {
             tensor.device for tensor in (*inputs, *outputs) if has_streams(tensor.device)
         }
-        self._ready = started(self.devices)
-        self._inner: Any = torch.futures.Future(devices=list(self.devices))
-        # C++ takes set_exception() for a result. Only an exception in then() is an error there.
-        self.future = self._inner.then(lambda inner: inner.value())
+        self._ready = QueuedWork(self.devices)
+        self._lock = threading.Lock()  # guards _finisher and the two futures
+        self._inner: Any = None
+        self._future: torch.futures.Future[list[torch.Tensor]] | None = None
         self._end_event = internals.begin_event(title, inputs)
 
     def run(self, body: Callable[[], T], is_first: bool = True) -> T | None:
@@ -69,7 +75,7 @@ class Work(compat.Work):
             with (
                 torch.inference_mode(any(map(torch.is_inference, self._outputs))),
                 torch.no_grad(),
-                side_streams(self.devices),
+                side_streams(self.devices, "to host"),
             ):
                 if is_first:
                     self._ready.precede()
@@ -91,16 +97,38 @@ class Work(compat.Work):
             self.measure_wait()
         return super().get_future()
 
-    def finish(self) -> None:
-        self._end_event()
-        self._inputs = []
-        self._finisher = threading.get_ident()
-        meter.end_wait(id(self))
-        with side_streams(self.devices):
+    def future(self) -> torch.futures.Future[list[torch.Tensor]]:
+        """Is made only on demand, because a future calls record_stream() for its tensors."""
+        with self._lock:
+            if self._future is None:
+                self._inner = torch.futures.Future(devices=list(self.devices))
+                # C++ takes set_exception() for a result. Only an exception in then() is an error.
+                future = self._inner.then(lambda inner: inner.value())
+                if self._finisher is not None:
+                    self._complete_future()
+                self._future = future  # after an error, no later caller gets an incomplete future
+            assert self._future is not None
+            return self._future
+
+    def _complete_future(self) -> None:
+        with side_streams(self.devices, "to device"):
             if self.error:
                 self._inner.set_exception(self.error)
             else:
                 self._inner.set_result(self._outputs)
+
+    def finish(self) -> None:
+        self._end_event()
+        self._inputs = []
+        with self._lock:
+            self._finisher = threading.get_ident()
+            has_future = self._future is not None
+        meter.end_wait(id(self))
+        if has_future:
+            try:
+                self._complete_future()
+            except Exception as error:
+                _end_process(self.error or error)
         self._done.set()
 
     def wait(self, timeout: datetime.timedelta | None = None) -> bool:
@@ -117,25 +145,45 @@ class Work(compat.Work):
                 self._done.wait()
         if self.error:
             raise self.error
-        self._show_outputs()
         return True
 
     def is_completed(self) -> bool:
-        if not self._done.is_set():
-            return False
-        self._show_outputs()
-        return True
-
-    def _show_outputs(self) -> None:
-        """Lets the caller's streams wait for the outputs."""
-        if self.devices and not self.error:
-            self._inner.wait()
+        return self._done.is_set()
 
     def result(self) -> list[torch.Tensor]:
         return self._outputs
 
     def source_rank(self) -> int:
         return self.source
+
+
+class Coalesced(compat.Work):
+    """The calls within PyTorch's _coalescing_manager(), which are made one by one."""
+
+    def __init__(self, works: list[Work]) -> None:
+        super().__init__()
+        self._works = works
+
+    def wait(self, timeout: datetime.timedelta | None = None) -> bool:
+        return all(work.wait(timeout) for work in self._works)
+
+    def is_completed(self) -> bool:
+        return all(work.is_completed() for work in self._works)
+
+    def future(self) -> torch.futures.Future[list[torch.Tensor]]:
+        futures: Any = [work.future() for work in self._works]
+        return torch.futures.collect_all(futures).then(
+            lambda _: [tensor for future in futures for tensor in future.value()]
+        )
+
+
+def _end_process(error: Exception) -> NoReturn:
+    try:
+        report_exception(error)
+        traceback.print_exception(error)
+        sys.stdout.flush()
+    finally:
+        os._exit(1)
 
 
 class _Entry:
