@@ -22,7 +22,7 @@ struct command {
 
 static const struct command commands[] = {
     {.name = "run", .summary = "run a PyTorch training script with fault tolerance"},
-    {.name = "check", .summary = "test whether gradfold is right and fast on this device"},
+    {.name = "check", .summary = "test whether gradfold is right on this machine's GPUs"},
     {.name = "checkpoints", .summary = "list or delete the checkpoints of gradfold run"},
     {.name = "export", .summary = "write the weights of a checkpoint for torch.load()"},
     {"create", "create a job from a JSON file", "FILE", "FILE", 1,

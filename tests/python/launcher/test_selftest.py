@@ -14,7 +14,10 @@ RIGHT = {
     "equal": True,
     "error": 1e-6,
     "bytes": 10**7,
-    "seconds": {"alone": 0.01, "gradfold": 0.02, "gloo": 0.03},
+    "seconds": {"alone": 0.01, "backend": 0.02, "gloo": 0.03},
+    "gpus": 2,
+    "peak_bytes": [100, 101],
+    "pinned_bytes": 1 << 27,
 }
 
 
@@ -49,6 +52,8 @@ def write(home, name, text):
         ({"equal": False}, "workers"),
         ({"error": 0.01}, "weights"),
         ({"error": math.nan}, "weights"),
+        ({"peak_bytes": [100, 150]}, "memory"),
+        ({"pinned_bytes": 1 << 29}, "memory"),
     ],
 )
 def test_each_wrong_result_makes_the_verdict_wrong(change, line):
@@ -59,11 +64,15 @@ def test_each_wrong_result_makes_the_verdict_wrong(change, line):
     ]
 
 
-@pytest.mark.parametrize("seconds, verdict", [(0.03, "right and fast"), (0.05, "right but slow")])
+@pytest.mark.parametrize("change", [{"distance": 0.01}, {"distance": 0.0, "equal": False}])
+def test_a_wrong_training_with_nccl_makes_the_verdict_wrong(change):
+    is_right, lines = judge(Results(**RIGHT), Results(**RIGHT | change))
+    assert not is_right and "WRONG" in lines["NCCL"]
+
+
+@pytest.mark.parametrize("seconds, verdict", [(0.05, "right here"), (0.07, "right but slow")])
 def test_the_speed_is_compared_with_gloo(seconds, verdict):
-    is_right, lines = judge(
-        Results(**RIGHT | {"seconds": RIGHT["seconds"] | {"gradfold": seconds}})
-    )
+    is_right, lines = judge(Results(**RIGHT | {"seconds": RIGHT["seconds"] | {"backend": seconds}}))
     assert is_right and verdict in lines["verdict"]
 
 
@@ -85,9 +94,9 @@ def test_a_training_that_hangs_is_stopped(tmp_path):
 @pytest.mark.parametrize(
     "gpu_count, fault, status, sentence",
     [
-        (0, "", 0, "gradfold is right"),
+        (0, "", 0, "PyTorch sees NO GPU"),
         pytest.param(1, "", 0, "gradfold is right", marks=pytest.mark.exhaustive),
-        pytest.param(2, "", 0, "gradfold is right", marks=pytest.mark.exhaustive),
+        (2, "", 0, "NCCL     right"),
         pytest.param(
             1,
             "torch.cuda.set_rng_state = lambda *_: None",
