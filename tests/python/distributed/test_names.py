@@ -82,6 +82,7 @@ def named(backend, is_bound, rank):
                 ("nccl", True, True, ["nccl", "nccl"]),
                 (PAIRS[0], True, True, ["nccl", "nccl"]),
                 ("gradfold", False, True, ["gradfold", "nccl"]),
+                ("cpu:gradfold,cuda:nccl", False, True, ["nccl", "nccl"]),
             ]
         ),
     ],
@@ -93,6 +94,18 @@ def test_a_name_works_in_the_world_and_within_a_machine(
     variables = {env.IS_NATIVE: "1" if is_native else ""}
     results = gpus.run(body, [2, 1], far.where, name, backend=None, **variables)
     assert results == [expected, expected, expected[:1]]
+
+
+def with_one_gpu(rank):
+    begin(None)
+    parts = [dist.split_group(split_ranks=[ranks]) for ranks in ([0, 1], [0, 1, 2])]
+    for part in parts[rank // 2 :]:
+        dist.all_reduce(total := torch.ones(1), group=part)
+        assert total == part.size()
+
+
+def test_ranks_that_share_a_gpu_can_split_their_group(far, name):
+    gpus.run(with_one_gpu, [2, 1], far.where, name, backend=None, gpus=1)
 
 
 def calls_of_the_scripts_group(rank):

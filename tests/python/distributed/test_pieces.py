@@ -60,6 +60,9 @@ def all_collectives(rank):
     for name, row in (("own row", rank), ("other row", (rank + 1) % SIZE)):
         inputs = own(wide)
         check(name, lambda x: dist.reduce_scatter_tensor(x, inputs.view(-1)), inputs[row], total)
+    listed = list(own(wide))
+    check("first input", lambda x: dist.reduce_scatter(x, listed), listed[0], total)
+    results["other inputs"] = torch.stack(listed[1:]).cpu().equal(wide[rank, 1:])
     check("all_to_all", lambda x: dist.all_to_all_single(x, x), own(wide), wide[:, rank])
     source = list(rows) if rank == 0 else None
     check("scatter", lambda x: dist.scatter(x, source, 0), empty(), wide[0, rank])

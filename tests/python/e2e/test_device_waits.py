@@ -56,10 +56,10 @@ def parallel(rank):
     return ddp, usual_cost(range(STEPS), functools.partial(plain_step, model, sgd(model), rank))
 
 
-def test_the_backend_sleeps_once_for_each_direction_of_a_collective(address, name):
+def test_the_backend_sleeps_for_the_inputs_and_for_both_copies_of_a_collective(address, name):
     for ddp, fsdp2 in gpus.run(parallel, [1, 1], address, name):
-        assert ddp <= 2 * (2 + 2)  # buckets, and buffers of two dtypes
-        assert fsdp2 <= 2 * 2
+        assert ddp <= 3 * (2 + 2)  # buckets, and buffers of two dtypes
+        assert fsdp2 <= 3 * 2
 
 
 def in_streams(rank):
@@ -100,7 +100,7 @@ def in_streams(rank):
         dist.all_to_all(rows, inputs)
         dist.reduce_scatter(x, rows)
         dist.all_gather(rows, x)
-    assert (count.waits, count.pageable_bytes) == (6, 0)
+    assert (count.waits, count.pageable_bytes) == (9, 0)
     assert [row.cpu().unique().tolist() for row in rows] == [[4], [6]]
 
     dist.all_reduce(late(1, 5000), async_op=True)  # the program frees this output

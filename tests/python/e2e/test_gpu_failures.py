@@ -11,11 +11,10 @@ import pytest
 import ranks
 import stores
 from gpus import DEVICE, torch
-from tensors import batch
+from tensors import batch, sha_of
 from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
 
 import gradfold.torch
-from gradfold._torch_utils import devices
 
 dist, nn = torch.distributed, torch.nn
 
@@ -122,7 +121,6 @@ class HalfMomentum(torch.optim.Optimizer):
 def peak_bytes(kind, last_step, _):
     """Returns the peak of GPU memory up to `last_step`, where the process leaves the loop."""
     stores.use(os.environ["GRADFOLD_JOB"])
-    devices._LARGE_BYTES = 1 << 20
     model = nn.Sequential(*(nn.Linear(256, 256) for _ in range(32)))
     if "fsdp2" in kind:
         options = {"offload_policy": CPUOffloadPolicy()} if "offload" in kind else {}
@@ -130,7 +128,7 @@ def peak_bytes(kind, last_step, _):
             fully_shard(part, **options)
     else:
         model.to(DEVICE)
-    model[:-1].requires_grad_("average" not in kind)
+    model[:-1].requires_grad_("frozen" not in kind)
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     optimizer = HalfMomentum(trained) if kind == "half" else torch.optim.AdamW(trained, fused=True)
     average = Average(model, "keeps" in kind) if "average" in kind else None
@@ -153,6 +151,35 @@ def test_a_resume_needs_no_more_memory_of_the_gpu_than_the_training(address, nam
         for last_step in (3, 5)
     )
     assert resumed <= first + (256 << 10)
+
+
+def test_an_object_gets_its_state_on_the_host_if_the_gpu_is_full(address, name):
+    """The frozen model and its average take 16 MiB."""
+    for last_step in (3, 5):
+        body = functools.partial(peak_bytes, "frozen average", last_step)
+        gpus.run(body, [1], address, name, FAKECUDA_MEGABYTES="23")
+
+
+def with_bucket_views(last_step, _):
+    stores.use(os.environ["GRADFOLD_JOB"])
+    torch.manual_seed(0)
+    layers = nn.Sequential(*(nn.Linear(256, 256, bias=False) for _ in range(32))).to(DEVICE)
+    model = nn.parallel.DistributedDataParallel(layers, gradient_as_bucket_view=True)
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    for step in gradfold.torch.steps(9, model, optimizer, every=2):
+        optimizer.zero_grad()
+        model(batch(step, 0, DEVICE, width=256)).square().mean().backward()
+        optimizer.step()
+        if step == last_step:
+            return sha_of(model.parameters()), ranks.said
+
+
+def test_a_full_gpu_resumes_although_ddp_has_kept_the_gradients_in_its_buckets(address, name):
+    """Weights, buckets and the optimizer's state take 32 MiB, and gradients 8 more."""
+    body = functools.partial(with_bucket_views, 3)
+    settings = {"FAKECUDA_MEGABYTES": "48"}
+    [(first, _)], [(resumed, said)] = (gpus.run(body, [1], address, name, **settings) for _ in "ab")
+    assert resumed == first and "no room for the gradients" in said[0]
 
 
 def resume_on(device, _):

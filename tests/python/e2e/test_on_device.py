@@ -19,6 +19,7 @@ from torch.distributed.fsdp import fully_shard
 
 import gradfold.torch
 from gradfold._torch_utils import streams
+from gradfold.distributed._work import Work
 
 nn, optim, dist = torch.nn, torch.optim, torch.distributed
 OPTIMIZERS = "SGD Adam NAdam RAdam Adamax ASGD Adagrad Adadelta RMSprop Rprop Adafactor".split()
@@ -30,7 +31,7 @@ WORDS = {
 }
 # Mistakes that a row can make on purpose: the method that then does nothing
 MISTAKES = {
-    "no_stream_waits": (streams.QueuedWork, "precede"),
+    "no_stream_waits": (Work, "_wait_for_caller"),
     "no_host_waits": (streams, "synchronize"),
 }
 

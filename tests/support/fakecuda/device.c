@@ -323,3 +323,35 @@ int nvmlDeviceGetCount_v2(unsigned *count)
     *count = installed_devices();
     return cudaSuccess;
 }
+
+/* PyTorch asks for the processes on a device when its memory is full, and requires that the other
+ * functions here exist. */
+
+int nvmlDeviceGetHandleByPciBusId_v2(const char *id, void **handle)
+{
+    (void)id;
+    *handle = NULL;
+    return cudaSuccess;
+}
+
+int nvmlDeviceGetComputeRunningProcesses(void *handle, unsigned *count, void *processes)
+{
+    (void)handle, (void)processes;
+    *count = 0;
+    return cudaSuccess;
+}
+
+int nvmlDeviceGetNvLinkRemoteDeviceType(void)
+{
+    return cudaErrorNotSupported;
+}
+
+int nvmlDeviceGetNvLinkRemotePciInfo_v2(void)
+{
+    return cudaErrorNotSupported;
+}
+
+int nvmlSystemGetCudaDriverVersion_v2(int *version)
+{
+    return cudaDriverGetVersion(version);
+}

@@ -9,6 +9,7 @@ With --sync-every, the synchronized weights and their optimizers go into a secon
 
 import collections.abc
 import itertools
+import logging
 from collections.abc import Collection, Hashable, Iterable, Mapping
 from typing import Any, TypeVar
 
@@ -49,6 +50,8 @@ from gradfold._torch_utils.devices import (
     was_on_device,
 )
 from gradfold._torch_utils.dtensor import inner_tensors, is_opaque, is_sharded, local
+
+logger = logging.getLogger(__name__)
 
 # The only key of a dictionary that stands for such a tensor in a state
 FROZEN, SHARD, _SPARSE = "gradfold.frozen", "gradfold.shard", "gradfold.sparse"
@@ -182,6 +185,21 @@ def _load_gradient(parameter: torch.Tensor, saved: torch.Tensor | None) -> None:
         parameter.grad.copy_(saved)
     else:
         parameter.grad = saved.to(parameter.device, copy=True)
+
+
+def _load_gradients(parameters: Mapping[str, torch.Tensor], saved: StateDict) -> None:
+    """With gradient_as_bucket_view, the gradients of a training lie in DDP's buckets. Loaded ones
+    cannot, so they are the only part of a checkpoint for which a full GPU may have no room."""
+    try:
+        for name, parameter in parameters.items():
+            _load_gradient(parameter, saved[name])
+    except torch.OutOfMemoryError:
+        for parameter in parameters.values():
+            parameter.grad = None
+        logger.warning(
+            "the GPU has no room for the gradients of the step before the checkpoint, so they are "
+            "left out. That changes nothing if the next step begins with zero_grad()"
+        )
 
 
 def with_replica(state: Any, replica: StateDict) -> Any:
@@ -421,7 +439,7 @@ class TrainingState:
             if name.startswith("?"):
                 parameter.copy_(state["loose"][name])
             parameter.requires_grad_(state["trained"][name])
-            _load_gradient(parameter, state["gradients"][name])
+        _load_gradients(self.parameters(), state["gradients"])
         for name, module in self._modules.named_modules():
             module.training = state["modes"].get(name, module.training)
         if is_own:

@@ -9,7 +9,6 @@ import torch
 
 WAS_ON_DEVICE = "gradfold_was_on_device"  # an attribute of tensors that unpack() has made
 RECORDING = ("lazy", "xla")  # types of devices that only record operations
-_LARGE_BYTES = 16 << 20  # a state for whose second copy a device may have no room
 _SEQUENCES = (list, tuple, collections.deque)
 
 
@@ -94,27 +93,19 @@ def was_on_device(value: object) -> list[torch.Tensor]:
 def load_state(obj: Stateful, state: Any, device: torch.device) -> None:
     """Calls load_state_dict() after placed(), because the object may keep the tensors.
 
-    An object with a large state, such as an EMA, first gets the tensors on the host. Either it
-    copies them to its device, and is done, or it keeps them, and so frees its old ones.
-    An object can name keys of its state that it always copies, in `keys_on_host`.
+    An object can name keys of its state that it always copies, in `keys_on_host`. If the device has
+    no room for a second copy of the state, the object gets all tensors on the host. That serves an
+    object which copies them, and one which keeps them fails at its next use.
     """
-    if device.type == "cpu" or next(tensors_in(state), None) is None:
-        obj.load_state_dict(state)
-    elif hasattr(obj, "__iter__"):  # the state_dict() of a loader would begin its iteration
-        obj.load_state_dict(placed(state, None, device))
-    elif keys := getattr(obj, "keys_on_host", None):
-        rest = {key: value for key, value in state.items() if key not in keys}
-        obj.load_state_dict(state | placed(rest, obj.state_dict(), device))
-    elif not _loads_from_host(obj, state):
-        obj.load_state_dict(placed(state, obj.state_dict(), device))
-
-
-def _loads_from_host(obj: Stateful, state: object) -> bool:
-    """Returns True if the object has loaded a large state, and has put it on its device."""
-    saved = was_on_device(state)
-    if sum(tensor.numel() * tensor.element_size() for tensor in saved) < _LARGE_BYTES:
-        return False
-    with contextlib.suppress(RuntimeError):  # the object mixes the tensors with its own
-        obj.load_state_dict(state)
-        return sum(not tensor.is_cpu for tensor in tensors_in(obj.state_dict())) >= len(saved)
-    return False
+    if device.type != "cpu" and next(tensors_in(state), None) is not None:
+        # The state_dict() of a loader would begin its iteration.
+        old = None if hasattr(obj, "__iter__") else obj.state_dict()
+        with contextlib.suppress(torch.OutOfMemoryError):
+            if keys := getattr(obj, "keys_on_host", None):
+                state = state | placed(
+                    {k: v for k, v in state.items() if k not in keys}, old, device
+                )
+            else:
+                state = placed(state, old, device)
+        del old
+    obj.load_state_dict(state)

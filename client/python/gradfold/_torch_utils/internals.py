@@ -159,16 +159,17 @@ def split_groups_by_hand(cannot_split: Callable[[dist.ProcessGroup], bool]) -> N
         parent = given.get("parent_pg") or module._get_default_group()
         if not (given.get("split_ranks") and cannot_split(parent)):
             return original(*args, **kwargs)
-        own = next((ranks for ranks in given["split_ranks"] if parent.rank() in ranks), None)
-        if own is None:
-            module._process_group_name([], use_hashed_name=True)  # all ranks count the new group
-            return dist.GroupMember.NON_GROUP_MEMBER
-        ranks = [dist.get_global_rank(parent, rank) for rank in own]
         options = {key: given.get(key) for key in ("timeout", "pg_options", "group_desc")}
-        if ranks != sorted(ranks) and "sort_ranks" in inspect.signature(dist.new_group).parameters:
+        options["backend"] = given.get("backend") or dist.get_backend(parent)
+        if "sort_ranks" in inspect.signature(dist.new_group).parameters:
             options["sort_ranks"] = False
-        backend = given.get("backend") or dist.get_backend(parent)
-        return module.new_group(ranks, backend=backend, use_local_synchronization=True, **options)
+        is_whole_world = parent.size() == dist.get_world_size()
+        own = dist.GroupMember.NON_GROUP_MEMBER
+        for part in given["split_ranks"]:
+            ranks = [dist.get_global_rank(parent, rank) for rank in part]
+            group = module.new_group(ranks, use_local_synchronization=not is_whole_world, **options)
+            own = group if parent.rank() in part else own
+        return own
 
     for owner in (module, dist):
         setattr(owner, "split_group", split_group)  # noqa: B010

@@ -49,38 +49,35 @@ def return_buffer(buffer: torch.Tensor) -> None:
     _free_buffers.append(buffer)
 
 
-def synchronize(devices: Iterable[torch.device]) -> None:
-    """Sleeps until the caller's streams on these devices have done their work."""
-    for device in set(devices):
-        if has_streams(device):
-            compat.record_blocking_event(device).synchronize()
-
-
 class QueuedWork:
     """All work that the caller's streams on some devices have now. Any thread may use it."""
 
     def __init__(self, devices: Iterable[torch.device]):
-        self._events = {
-            device: torch.accelerator.current_stream(device).record_event() for device in devices
-        }
+        self._events = [compat.record_blocking_event(device) for device in devices]
 
     def is_pending(self) -> bool:
         """True if a device has not finished the work. Does not block."""
         try:
-            return not all(event.query() for event in self._events.values())
+            return not all(event.query() for event in self._events)
         except RuntimeError:  # a failed device raises again in the next wait, which reports it
             return False
 
-    def precede(self) -> None:
-        """Lets later work of the caller's stream begin after this work. Does not block."""
-        for device, event in self._events.items():
-            torch.accelerator.current_stream(device).wait_event(event)
+    def wait(self) -> None:
+        """Sleeps until the work is complete."""
+        for event in self._events:
+            event.synchronize()
+
+
+def synchronize(devices: Iterable[torch.device]) -> None:
+    """Sleeps until the caller's streams on these devices have done their work."""
+    QueuedWork(filter(has_streams, set(devices))).wait()
 
 
 @contextlib.contextmanager
 def side_streams(devices: Iterable[torch.device], direction: Direction) -> Iterator[None]:
     """In this block, the caller's streams are side streams, so copies overlap with the script's
-    kernels. Each direction has its own, or a result would wait for the next gradients."""
+    kernels. Each direction has its own. All groups share them, so a side stream must never wait
+    for another stream: that one may wait for NCCL, and NCCL for a rank that needs this copy."""
     with contextlib.ExitStack() as stack:
         for device in devices:
             # Otherwise the end of the block would start CUDA on the first GPU, in a new thread.

@@ -38,7 +38,7 @@ def create(name: str, options: compat.BackendOptions) -> "Backend":
     """Returns the backend of a new group. name: that for which the script has asked"""
     for device in RECORDING:
         internals.refuse_collectives(device, check_device)
-    is_default = not options.global_ranks_in_group
+    is_default = not (options.global_ranks_in_group or dist.is_initialized())
     ranks = options.global_ranks_in_group or range(options.group_size)
     seconds = options.timeout.total_seconds()
     # With --sync-every, compression applies to pseudo-gradients instead of DDP's buckets.

@@ -83,6 +83,8 @@ def write(tensor: torch.Tensor, data: torch.Tensor) -> None:
         values = data.view(torch.uint8).view(tensor.dtype).view(tensor.shape)
         with streams.Staging() as staging:
             staging.copy(tensor.data, values)
+        if not data.is_cpu:
+            streams.synchronize([data.device])
 
 
 def _writing(wait: Finish, results: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> Finish:
@@ -142,7 +144,8 @@ def _reduce(
     if wide != dtype:
         tensors = [tensor.to(wide) for tensor in tensors]
     result = tensors[own or 0]  # which is reduced in place if it is the output, or a copy of it
-    if inputs[0] is not output and result.data_ptr() != output.data_ptr():
+    is_in_place = len(inputs) == 1 and inputs[0] is output
+    if not is_in_place and result.data_ptr() != output.data_ptr():
         is_direct = output.dtype == wide and not needs_arithmetic
         result = _landing(output, tensors) if is_direct else host_empty(len(result), wide)
     parts = [

@@ -62,14 +62,22 @@ def _create_group(request: internals.GroupRequest, create: Callable[[str], objec
     names = _names_in(request.backend)
     kinds = set(map(_kind_of, names))
     is_launched = env.ATTEMPT_ID in os.environ
-    is_default = not request.ranks
+    is_default = not (request.ranks or dist.is_initialized())  # RL tools make further worlds
     if is_launched:
         lifeline.hold()
         if is_default:
             gpus.check_present(asks_for_nccl="nccl" in kinds)
 
-    if kinds & _replaced:
-        backend = _own_backends(names) if _is_within_machine(request.ranks) else "gradfold"
+    if kinds & _replaced and _is_within_machine(request.ranks):
+        backend = _own_backends(names, may_share_gpus=True)
+    elif kinds <= _replaced:
+        backend = "gradfold"
+    elif kinds & _replaced:  # a list, of which gradfold serves only some devices
+        pairs = [pair.split(":") for pair in request.backend.lower().split(",")]
+        backend = ",".join(
+            f"{device}:{'gradfold' if _kind_of(name) in _replaced else name}"
+            for device, name in pairs
+        )
     elif names == [_NO_NAME] and is_launched:
         backend = _own_backends(names)
     else:
@@ -88,7 +96,8 @@ def _on_default_group(
     from gradfold.distributed import _own_group  # this module is loaded during `import torch`
 
     names = _names_in(backend)
-    meter.set_foreign_backend(names[-1] if backend != "gradfold" and group.size() > 1 else "")
+    foreign = [name for name in names if name != "gradfold" and group.size() > 1]
+    meter.set_foreign_backend(max(foreign, key=lambda name: name != "gloo", default=""))
     # The other ranks of a backend such as "fake" need not exist.
     if set(map(_kind_of, names)) & {"gradfold", "gloo", "nccl"}:
         _own_group.create(group, request.store, request.timeout.total_seconds())
@@ -105,13 +114,17 @@ def _is_within_machine(ranks: list[int]) -> bool:
     return members is not None and len({members.machines[rank] for rank in ranks}) == 1
 
 
-def _own_backends(names: list[str]) -> str:
-    """Returns gloo for the CPU, and for an accelerator the script's choice or the usual one."""
+def _own_backends(names: list[str], may_share_gpus: bool = False) -> str:
+    """Returns gloo for the CPU, and for an accelerator the script's choice or the usual one.
+
+    may_share_gpus: the usual one is gloo if workers share a GPU, which NCCL refuses"""
     if set(names) == {"gloo"}:
         return "gloo"
     device = torch.accelerator.current_accelerator(check_available=True)
     if device is None:
         return "gloo"
     usual = dist.Backend.default_device_backend_map.get(device.type, "gloo")
+    if may_share_gpus and int(os.environ.get("LOCAL_WORLD_SIZE", "1")) > gpus.count():
+        usual = "gloo"
     chosen = [name for name in (*names, usual) if name not in (_NO_NAME, "gloo", "gradfold")]
     return f"cpu:gloo,{device.type}:{chosen[0]}" if chosen else "gloo"

@@ -102,8 +102,7 @@ class _Piece:
         return self.buffer[start : start + size_bytes]
 
     def download(self) -> None:
-        """Also without inputs, this waits for the caller's stream, which may use the outputs."""
-        if self._devices:
+        if self._downloads:
             self._copy(self._downloads)
 
     def _copy(self, copies: _Copies) -> None:
@@ -145,7 +144,7 @@ def transfer(
 ) -> Finish:
     """Submits a collective. Returns a function that waits until the outputs are written.
 
-    With tensors of a device, this function waits for the caller's stream, and may wait for other
+    With tensors of a device, this function waits for their copies, and may wait for other
     ranks. An output may share memory only with the input of its own part, at the same address.
 
     Args:

@@ -5,8 +5,8 @@ and writes the outputs. The buckets of DDP overlap, which keeps the link busy. A
 alone: it may use the results of earlier ones, and callbacks of its future may make collectives.
 
 With tensors of a device:
-1. A call notes the work that the caller's stream has. A side stream waits for this work.
-2. The start copies the inputs to the host in that stream, and the finish copies the results back.
+1. A call notes the work that the caller's stream has. The start waits for this work.
+2. The start copies the inputs to the host in a side stream. The finish copies the results back.
 3. The call is complete when the results are on the device. So any stream can use them.
 
 An error of the device is the error of the call. But PyTorch needs the device even to pass an error
@@ -78,11 +78,14 @@ class Work(compat.Work):
                 side_streams(self.devices, "to host"),
             ):
                 if is_first:
-                    self._ready.precede()
+                    self._wait_for_caller()
                 return body()
         except Exception as error:
             self.error = error
             return None
+
+    def _wait_for_caller(self) -> None:
+        self._ready.wait()
 
     def measure_wait(self) -> None:
         """The script waits from now on, unless it goes on to another call."""
