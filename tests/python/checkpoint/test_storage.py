@@ -184,6 +184,22 @@ def test_a_torn_snapshot_or_a_failed_copy_leaves_the_older_file(run, name, monke
     assert run("replicated", [1]) == [(1, None)]
 
 
+def test_the_copy_of_an_older_snapshot_spares_what_a_worker_has_written_meanwhile(run, name):
+    store = LocalStore(stores.directory(name), snapshots=[stores.directory(name) / "snapshot0"])
+    run("replicated", [1], saves=[1])
+    older = store.snapshots[0].read_bytes()
+    run("replicated", [1], saves=[2], before=without_memory_for_snapshots)
+    [newer] = files(name, 0)
+    unfinished = newer.with_name("next.partial")
+    unfinished.touch()
+    store.snapshots[0].write_bytes(older)
+    assert store.persist() > 0 and newer.exists() and unfinished.exists()
+
+
+def without_memory_for_snapshots(rank, store):
+    store.snapshots = []
+
+
 def on_shared_volume(rank, store, first_machine):
     store.is_shared, store.snapshots = True, []
     store.directory = stores.directory(store.job, first_machine + rank)

@@ -303,9 +303,10 @@ class LocalStore:
                 make_blank(snapshot.path)
         mark = self.loop_directory(manifest.loop) / _COMPLETE_MARK
         for path in mark.parent.glob("*"):
-            final = re.match(r"step(\d+)-final-", path.name)
-            is_other = path != mark and f"-{manifest.id}-" not in path.name
-            if is_other and _replaces(manifest, int(final[1]) if final else 0, bool(final)):
+            old = re.match(r"step(\d+)-(final-)?", path.name)  # not a file that is being written
+            if old and f"-{manifest.id}-" not in path.name:
+                if not _replaces(manifest, int(old[1]), bool(old[2])):
+                    continue
                 with contextlib.suppress(OSError):  # NFS keeps a file that is still open
                     path.unlink()
         if not manifest.is_final:  # a loop of one step has no other checkpoint, and repeats it
@@ -316,7 +317,7 @@ class LocalStore:
 def _replaces(new: Manifest, old_step: int, is_old_final: bool) -> bool:
     if is_old_final:
         return new.is_final or new.step >= old_step
-    return not new.is_final
+    return not new.is_final and new.step >= old_step
 
 
 def _copy(snapshot: Archive, path: Path) -> None:
