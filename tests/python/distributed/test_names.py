@@ -105,7 +105,7 @@ def with_one_gpu(rank):
 
 
 def test_ranks_that_share_a_gpu_can_split_their_group(far, name):
-    gpus.run(with_one_gpu, [2, 1], far.where, name, backend=None, gpus=1)
+    gpus.run(with_one_gpu, [2, 1], far.where, name, backend=None, gpus=1, **{env.SHARES_GPUS: "1"})
 
 
 def calls_of_the_scripts_group(rank):

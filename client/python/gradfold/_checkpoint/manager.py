@@ -155,6 +155,7 @@ class _Accumulation:
 
     def __init__(self, optimizers: Iterable[torch.optim.Optimizer]) -> None:
         self._steps = 0  # of the loop, since the last one of an optimizer
+        self._has_stepped = False
         self._hooks = []
         for optimizer in optimizers:
             with contextlib.suppress(AttributeError):  # a wrapper that skips Optimizer.__init__()
@@ -162,12 +163,16 @@ class _Accumulation:
 
     @not_compiled
     def _after_optimizer_step(self, *_: object) -> None:
-        self._steps = 0
+        self._steps, self._has_stepped = 0, True
 
     def next_step(self) -> bool:
         """Returns True if no optimizer has made a step since the last call."""
         self._steps += 1
         return bool(self._hooks) and 1 < self._steps <= _MAX_ACCUMULATION
+
+    @property
+    def follows_optimizer_step(self) -> bool:
+        return self._has_stepped and self._steps <= 1
 
     def close(self) -> None:
         for hook in self._hooks:
@@ -459,6 +464,7 @@ class CheckpointManager:
         with self.ranks.fail_together():
             state, replica = self._state.state_dict()
             state["fingerprint"] = vars(self._fingerprint)
+            state["follows_optimizer_step"] = self._accumulation.follows_optimizer_step
             state["options"] = vars(self._hyperparameters)
             state["variables"] = self._variables.changed() if self._variables else {}
             return HashedState(state, replica)

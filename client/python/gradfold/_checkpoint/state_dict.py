@@ -187,18 +187,21 @@ def _load_gradient(parameter: torch.Tensor, saved: torch.Tensor | None) -> None:
         parameter.grad = saved.to(parameter.device, copy=True)
 
 
-def _load_gradients(parameters: Mapping[str, torch.Tensor], saved: StateDict) -> None:
+def _load_gradients(parameters: Mapping[str, torch.Tensor], state: StateDict) -> None:
     """With gradient_as_bucket_view, the gradients of a training lie in DDP's buckets. Loaded ones
-    cannot, so they are the only part of a checkpoint for which a full GPU may have no room."""
+    cannot, so a full GPU may have no room for them."""
+    allocated = [parameter for parameter in parameters.values() if parameter.grad is None]
     try:
         for name, parameter in parameters.items():
-            _load_gradient(parameter, saved[name])
+            _load_gradient(parameter, state["gradients"][name])
     except torch.OutOfMemoryError:
-        for parameter in parameters.values():
+        if not state.get("follows_optimizer_step") or len(allocated) < len(parameters):
+            raise
+        for parameter in allocated:
             parameter.grad = None
         logger.warning(
-            "the GPU has no room for the gradients of the step before the checkpoint, so they are "
-            "left out. That changes nothing if the next step begins with zero_grad()"
+            "the GPU has no room for the gradients that the optimizer has already used, so they "
+            "are left out. That changes nothing if the next step begins with zero_grad()"
         )
 
 
@@ -439,7 +442,7 @@ class TrainingState:
             if name.startswith("?"):
                 parameter.copy_(state["loose"][name])
             parameter.requires_grad_(state["trained"][name])
-        _load_gradients(self.parameters(), state["gradients"])
+        _load_gradients(self.parameters(), state)
         for name, module in self._modules.named_modules():
             module.training = state["modes"].get(name, module.training)
         if is_own:

@@ -124,6 +124,7 @@ class _Launcher:
         self._stack.callback(self._reports.poll)
         backend, reason = options.choose_backend(agent.workers, agent.gpus)
         _export(options, self._job, is_native=backend == "native")
+        os.environ[env.SHARES_GPUS] = "1" if agent.workers > agent.gpus else ""
         logger.info("backend %s (%s): %s", backend, reason, _BACKENDS[backend])
         snapshots = Snapshots(store, agent.workers, options.checkpoint_interval)
         with contextlib.closing(snapshots):

@@ -1,11 +1,13 @@
 """Which devices can work, and on which device a loaded tensor belongs."""
 
 import collections
-import contextlib
+import logging
 from collections.abc import Iterator
 from typing import Any, Protocol, TypeGuard
 
 import torch
+
+logger = logging.getLogger(__name__)
 
 WAS_ON_DEVICE = "gradfold_was_on_device"  # an attribute of tensors that unpack() has made
 RECORDING = ("lazy", "xla")  # types of devices that only record operations
@@ -100,12 +102,18 @@ def load_state(obj: Stateful, state: Any, device: torch.device) -> None:
     if device.type != "cpu" and next(tensors_in(state), None) is not None:
         # The state_dict() of a loader would begin its iteration.
         old = None if hasattr(obj, "__iter__") else obj.state_dict()
-        with contextlib.suppress(torch.OutOfMemoryError):
+        try:
             if keys := getattr(obj, "keys_on_host", None):
                 state = state | placed(
                     {k: v for k, v in state.items() if k not in keys}, old, device
                 )
             else:
                 state = placed(state, old, device)
+        except torch.OutOfMemoryError:
+            logger.warning(
+                "the GPU has no room for a second copy of the state of %s, so its "
+                "load_state_dict() gets tensors of the CPU, and must copy them into its own",
+                type(obj).__name__,
+            )
         del old
     obj.load_state_dict(state)

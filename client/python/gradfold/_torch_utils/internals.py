@@ -169,6 +169,8 @@ def split_groups_by_hand(cannot_split: Callable[[dist.ProcessGroup], bool]) -> N
             ranks = [dist.get_global_rank(parent, rank) for rank in part]
             group = module.new_group(ranks, use_local_synchronization=not is_whole_world, **options)
             own = group if parent.rank() in part else own
+        if not is_whole_world and own is dist.GroupMember.NON_GROUP_MEMBER:
+            module._process_group_name([], use_hashed_name=True)  # members have counted a group
         return own
 
     for owner in (module, dist):

@@ -83,7 +83,8 @@ def side_streams(devices: Iterable[torch.device], direction: Direction) -> Itera
             # Otherwise the end of the block would start CUDA on the first GPU, in a new thread.
             stack.enter_context(torch.accelerator.device_index(device.index))
             if (device, direction) not in _side_streams:
-                _side_streams.setdefault((device, direction), torch.Stream(device))
+                # Futures take the streams of the usual priority in turns, and let them wait.
+                _side_streams.setdefault((device, direction), torch.Stream(device, priority=-1))
             stream = _side_streams[device, direction]  # two threads cannot enter one object
             stack.enter_context(
                 torch.Stream(stream.stream_id, stream.device_index, stream.device_type)

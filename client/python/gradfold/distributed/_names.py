@@ -124,7 +124,7 @@ def _own_backends(names: list[str], may_share_gpus: bool = False) -> str:
     if device is None:
         return "gloo"
     usual = dist.Backend.default_device_backend_map.get(device.type, "gloo")
-    if may_share_gpus and int(os.environ.get("LOCAL_WORLD_SIZE", "1")) > gpus.count():
+    if may_share_gpus and os.environ.get(env.SHARES_GPUS):
         usual = "gloo"
     chosen = [name for name in (*names, usual) if name not in (_NO_NAME, "gloo", "gradfold")]
     return f"cpu:gloo,{device.type}:{chosen[0]}" if chosen else "gloo"
