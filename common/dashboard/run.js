@@ -37,7 +37,7 @@ class RunView {
     part(this.view, "no-interruptions").hidden = run.interruptions.length > 0;
     this.drawMachines(run);
     for (const [name, points] of Object.entries(run.curves).slice(0, SCALARS_MAX))
-      this.drawCurve(name, points);
+      this.drawCurve(name, points, run.interruptions);
   }
 
   /* The last report stays, but a state that can change is no longer known. */
@@ -80,14 +80,36 @@ class RunView {
     });
   }
 
-  drawCurve(name, points) {
+  /* A curve is drawn over steps, with a dashed line at the last step before each interruption. */
+  drawCurve(name, points, interruptions) {
+    this.interruptedSteps = interruptions.map(({step}) => step);
     if (!this.charts.has(name)) {
-      const options = {connectSeparatedPoints: false, includeZero: name.includes(" ")};
+      const options = {
+        connectSeparatedPoints: false,
+        includeZero: name.includes(" "),
+        xlabel: "step",
+        underlayCallback: (context, area, graph) => this.markInterruptions(context, area, graph),
+      };
       this.charts.set(name, new Chart(part(this.view, "curves"), name, options));
       this.charts.forEach((chart) => chart.graph?.resize());
     }
     this.charts.get(name).update([{name, color: theme("--accent"), width: 2}],
-                                 points.map(([time, value]) => [new Date(time * 1000), value]));
+                                 points.map(([step, value]) => [step, value]));
+  }
+
+  markInterruptions(context, area, graph) {
+    context.save();
+    context.strokeStyle = theme("--bad");
+    context.setLineDash([4, 4]);
+    context.beginPath();
+    for (const x of this.interruptedSteps.map((step) => graph.toDomXCoord(step))) {
+      if (x >= area.x && x <= area.x + area.w) {
+        context.moveTo(x, area.y);
+        context.lineTo(x, area.y + area.h);
+      }
+    }
+    context.stroke();
+    context.restore();
   }
 
   close() {

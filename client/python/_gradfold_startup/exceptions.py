@@ -4,7 +4,9 @@ import functools
 import sys
 from typing import Any, NoReturn
 
-from _gradfold_startup.reports import Kind, report
+from _gradfold_startup.messages import Raised, tell
+
+_has_failed_collective = False
 
 
 def watch() -> None:
@@ -16,7 +18,7 @@ def watch() -> None:
         """Hydra and argparse catch an exception, print it, and exit."""
         handled = sys.exc_info()[1]
         if isinstance(status, str):
-            report(Kind.EXCEPTION, f"SystemExit: {status}")
+            tell(Raised(f"SystemExit: {status}"))
         elif status and isinstance(handled, Exception):
             report_exception(handled)
         original(status)
@@ -30,17 +32,25 @@ def _on_event(event: str, arguments: tuple[Any, ...]) -> None:
 
 
 def report_exception(error: Exception) -> None:
-    text = " ".join(f"{type(error).__name__}: {error}".split())
-    report(Kind.CONSEQUENCE if _is_consequence(error) else Kind.EXCEPTION, text)
+    paragraph = str(error).strip().partition("\n\n")[0]  # PyTorch appends stacks to some errors
+    text = " ".join(f"{type(error).__name__}: {paragraph}".split())
+    tell(Raised(text, _is_consequence(error)))
+
+
+def note_failed_collective() -> None:
+    """Is called when a future gets the error of a collective. PyTorch loses its type there."""
+    global _has_failed_collective
+    _has_failed_collective = True
 
 
 def _is_consequence(error: BaseException) -> bool:
     """Returns True if this rank has only waited for another one, or has heard of its failure."""
     if getattr(error, "is_of_other_rank", False):
         return True
-    # DDP raises a plain RuntimeError with the text of a failed collective.
+    if _has_failed_collective and type(error) is RuntimeError:
+        return True
     kinds = type(error).__mro__
     is_ours = any(kind.__module__ == "gradfold.errors" for kind in kinds)
-    if is_ours or any(kind.__name__ == "DistError" for kind in kinds) or "Failure: " in str(error):
+    if is_ours or any(kind.__name__ == "DistError" for kind in kinds):
         return True
     return error.__cause__ is not None and _is_consequence(error.__cause__)

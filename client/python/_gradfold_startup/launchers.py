@@ -83,11 +83,11 @@ def _adapt_accelerate(launch: Any) -> None:
     launch.prepare_simple_launcher_cmd_env = prepare
 
 
-def _variables_of_worker(place: world.Place) -> dict[str, str]:
+def _variables_of_worker(place: world.WorldPosition) -> dict[str, str]:
     return {**place.variables(), _IS_WORKER: "1"}
 
 
-def _announce(launcher: str, place: world.Place, processes: int, machines: int) -> None:
+def _announce(launcher: str, place: world.WorldPosition, processes: int, machines: int) -> None:
     """processes, machines: what the inner launcher asks for"""
     if place.local_rank != 0:
         return

@@ -9,8 +9,8 @@ import random
 import sys
 from types import ModuleType
 
+from _gradfold_startup import messages
 from _gradfold_startup.imports import after_import
-from _gradfold_startup.reports import Kind, count_own, report
 
 VARIABLE = "GRADFOLD_RUN_SEED"  # a number that the launchers choose for each training run
 _IS_USED = "GRADFOLD_RUN_SEED_USED"
@@ -22,8 +22,7 @@ def set_initial_seeds() -> None:
     os.environ[_IS_USED] = "1"
     # A shell script may run one training several times, to measure the variance.
     script = sys.orig_argv[-len(sys.argv)][:200]  # unlike sys.argv, this has the name of a module
-    repetition = count_own(Kind.SEEDED, script)
-    report(Kind.SEEDED, script)
+    repetition = messages.count(messages.CountStarts(script))
     source = random.Random(f"{os.environ[VARIABLE]} {os.environ.get('RANK')} {repetition}")
     python_seed, numpy_seed, torch_seed = (source.getrandbits(32) for _ in range(3))
     process = os.getpid()

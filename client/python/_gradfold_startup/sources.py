@@ -6,7 +6,9 @@ import re
 import sys
 from typing import Any
 
-from _gradfold_startup.reports import Kind, report
+from _gradfold_startup.messages import FileRead, FileWritten, tell
+
+_Kind = type[FileRead] | type[FileWritten]
 
 _SUFFIXES = (
     ".cfg",
@@ -30,20 +32,20 @@ class _Watcher:
         self.is_training = False
         self.roots: list[str] = []
         self.arguments: set[str] = set()
-        self._seen: dict[str, Kind] = {}
+        self._seen: dict[str, _Kind] = {}
         self._counts = collections.Counter[str]()
 
     def on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Runs for each audit event of Python, and some of those are frequent."""
         if event == "open":
             is_write = arguments[2] & (os.O_WRONLY | os.O_RDWR)
-            self._note(arguments[0], Kind.WRITTEN if is_write else Kind.READ)
+            self._note(arguments[0], FileWritten if is_write else FileRead)
         elif event == "os.rename":
-            self._note(arguments[1], Kind.WRITTEN)
+            self._note(arguments[1], FileWritten)
         elif event == "exec" and getattr(arguments[0], "co_name", "") == "<module>":
-            self._note(arguments[0].co_filename, Kind.READ)
+            self._note(arguments[0].co_filename, FileRead)
 
-    def _note(self, file: object, kind: Kind) -> None:
+    def _note(self, file: object, kind: _Kind) -> None:
         if not isinstance(file, (str, os.PathLike)):
             return
         try:
@@ -51,7 +53,7 @@ class _Watcher:
             path = os.path.abspath(name) if name.endswith(_SUFFIXES) else ""
         except (OSError, TypeError):  # the script's own call decides whether that is an error
             return
-        if not path or self._seen.get(path) in (kind, Kind.WRITTEN):
+        if not path or self._seen.get(path) in (kind, FileWritten):
             return
         is_new = path not in self._seen
         if is_new and self.is_training:
@@ -62,7 +64,7 @@ class _Watcher:
         if path in self.arguments or self._is_local(path):
             self._seen[path] = kind
             self._counts[suffix] += is_new
-            report(kind, path)
+            tell(kind(path))
 
     def _is_local(self, path: str) -> bool:
         return not path.startswith(_SYSTEM) and any(

@@ -1,23 +1,21 @@
-"""The world as `gradfold run` has made it, and the warning if machines train apart.
+"""The world as `gradfold run` has made it.
 
 Scripts overwrite RANK and MASTER_ADDR, so each worker also gets its place in a variable of
-gradfold. The processes of a machine share notes, which are empty files in one directory.
+gradfold.
 """
 
 import json
-import logging
 import os
 from collections.abc import Mapping
 from typing import NamedTuple
 
-logger = logging.getLogger("gradfold.world")
+from _gradfold_startup.messages import GroupCreated, tell
 
-_NOTES = "GRADFOLD_NOTES"  # a directory of the launcher
 _PLACE = "GRADFOLD_PLACE"
 _JOINED = "GRADFOLD_RANK_PID"  # the process that has created a default process group
 
 
-class Place(NamedTuple):
+class WorldPosition(NamedTuple):
     """The fields have the names of torchrun's variables."""
 
     rank: int
@@ -33,22 +31,21 @@ class Place(NamedTuple):
         return {name.upper(): str(value) for name, value in self._asdict().items()}
 
 
-def begin(notes: str) -> None:
+def begin() -> None:
     """Is called by the launcher, which is no worker even if a worker has started it."""
-    os.environ[_NOTES] = notes
     os.environ.pop(_PLACE, None)
     forget_group()
 
 
 def remember_place(variables: dict[str, str]) -> None:
     """Is called by the launcher, with the variables that torchrun gives to one worker."""
-    types: Mapping[str, type] = Place.__annotations__
+    types: Mapping[str, type] = WorldPosition.__annotations__
     variables[_PLACE] = json.dumps([kind(variables[name.upper()]) for name, kind in types.items()])
 
 
-def place() -> Place | None:
+def place() -> WorldPosition | None:
     """Of the worker that this process is, or descends from. None without `gradfold run`."""
-    return Place(*json.loads(os.environ[_PLACE])) if _PLACE in os.environ else None
+    return WorldPosition(*json.loads(os.environ[_PLACE])) if _PLACE in os.environ else None
 
 
 def is_rank() -> bool:
@@ -62,21 +59,10 @@ def is_child_of_rank() -> bool:
 
 
 def note_group(size: int, machines: int) -> None:
-    """This process has created a default process group. Warns unless that spans all machines."""
-    me = place()
-    if me is None or is_rank():
-        return
-    os.environ[_JOINED] = str(os.getpid())
-    _note("group")
-    if machines < me.group_world_size and _note("apart"):
-        logger.warning(
-            "the machines train apart: the script's process group has %d rank(s), on %d of %d "
-            "machines. To train together, call init_process_group() without an address, a rank "
-            "and a world size",
-            size,
-            machines,
-            me.group_world_size,
-        )
+    """This process has created a default process group, which spans so many machines."""
+    if place() and not is_rank():
+        os.environ[_JOINED] = str(os.getpid())
+        tell(GroupCreated(size, machines))
 
 
 def forget_group() -> None:
@@ -84,25 +70,6 @@ def forget_group() -> None:
     os.environ.pop(_JOINED, None)
 
 
-def note_meeting() -> None:
+def note_meeting(size: int) -> None:
     """This process meets others for a group, whose backend may be another one than gradfold."""
-    _note("group")
-
-
-def warn_if_alone(machines: int) -> None:
-    """Warns once if no process of this machine has created a process group."""
-    if machines > 1 and _note("group"):
-        logger.warning(
-            "each of the %d machines works alone: the script has not called init_process_group(). "
-            "To train together, call it, and wrap the model in DistributedDataParallel",
-            machines,
-        )
-
-
-def _note(name: str) -> bool:
-    """Returns True for the first call with this name on this machine."""
-    try:
-        os.close(os.open(os.path.join(os.environ[_NOTES], name), os.O_CREAT | os.O_EXCL, 0o600))
-    except (KeyError, OSError):
-        return False
-    return True
+    tell(GroupCreated(size, None))

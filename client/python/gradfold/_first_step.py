@@ -22,7 +22,6 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
-from _gradfold_startup import world
 from gradfold._client import env
 from gradfold._log import once_per_machine
 from gradfold._monitoring.meter import meter
@@ -70,16 +69,9 @@ def install() -> None:
 def _before_optimizer_step(optimizer: Optimizer, *_: object) -> None:
     if torch.compiler.is_compiling():  # a graph break would be an error with fullgraph=True
         return
-    _on_first_step()
+    progress.on_training()
     for model in _unchecked:
         model.before_step(optimizer)
-
-
-@functools.cache  # once in a process
-def _on_first_step() -> None:
-    progress.on_training()
-    if place := world.place():
-        world.warn_if_alone(place.group_world_size)
 
 
 def _after_optimizer_step(optimizer: Optimizer, *_: object) -> None:

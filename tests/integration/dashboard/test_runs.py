@@ -133,7 +133,7 @@ def test_a_slow_link_a_straggler_a_crash_and_a_lost_machine(tmp_path):
         assert page.samples("interruptions_total") == {"": 2}
         assert 0 < page.samples("goodput_ratio")[""] < 1
         report = json.loads(fetch(f"{page.url}v1/jobs/training/run"))
-        assert report["curves"]["loss"][0][0] < report["interruptions"][-1]["time"]
+        assert report["curves"]["loss"][0][0] < report["interruptions"][-1]["step"]
         assert third.output().count("the network is the limit") == 1
 
         (network.held / "bug").touch()

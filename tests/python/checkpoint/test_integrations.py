@@ -12,9 +12,12 @@ import pytest
 torch = pytest.importorskip("torch")
 
 import recorded  # noqa: E402
+import stores  # noqa: E402
 from machines import Failure, die, weights_of  # noqa: E402
 from recorded import Model, with_accelerate, with_lightning, with_trainer  # noqa: E402
 from starts import assert_same, start  # noqa: E402
+
+from gradfold._checkpoint.local_store import LocalStore  # noqa: E402
 
 pytestmark = pytest.mark.skipif(
     not all(map(importlib.util.find_spec, ("transformers", "pytorch_lightning"))),
@@ -159,18 +162,21 @@ def test_a_trainer_that_has_stopped_on_sigterm_continues(address, name, is_jit):
     assert_same(run(name, is_stopped=False), run(None, is_stopped=False))
 
 
-def as_a_stage(again, reports, epochs):
-    """One of the commands of a shell script. They all have the same launcher's file."""
-    os.environ["GRADFOLD_REPORTS"] = str(reports)
+def as_a_stage(again, launchers, epochs):
+    """One of the commands of a shell script. They all have the same launcher."""
+    os.environ |= launchers[int(os.environ["RANK"])]
     return with_trainer(Model(), num_train_epochs=epochs)
 
 
-def test_each_training_of_a_shell_script_has_its_own_checkpoint(address, name, tmp_path):
-    reports = tmp_path / "reports"
+def test_each_training_of_a_shell_script_has_its_own_checkpoint(address, name):
     for resumed in ([], []), (["23"], ["11"]):  # two attempts
-        reports.write_bytes(b"")
+        directories = (stores.directory(name, machine) for machine in range(2))
+        launchers = [
+            stores.Launcher(LocalStore(path, snapshots=[path / "snapshot0"])).variables
+            for path in directories
+        ]
         for epochs, steps in zip((2, 1), resumed):
-            run = start(address, name, 2, as_a_stage, reports=reports, epochs=epochs)
+            run = start(address, name, 2, as_a_stage, launchers=launchers, epochs=epochs)
             assert re.findall(r"resumed from step (\d+)", run.said) == steps
 
 

@@ -3,8 +3,8 @@
 import math
 import os
 import re
+import signal
 import time
-from pathlib import Path
 
 import pytest
 
@@ -17,7 +17,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook  # noqa: E
 from torch.distributed.optim import ZeroRedundancyOptimizer  # noqa: E402
 from torch.optim import lr_scheduler  # noqa: E402
 
-from _gradfold_startup import reports  # noqa: E402
+from _gradfold_startup import messages  # noqa: E402
 from gradfold._launcher.checkpoint_commands import export  # noqa: E402
 from gradfold.torch import steps  # noqa: E402
 
@@ -94,11 +94,10 @@ def test_without_resume_the_old_options_stay_and_the_new_ones_are_named(address,
 
 
 def two_stages(again, first, signalled=False):
-    os.environ |= {"GRADFOLD_IS_RESUME_GIVEN": "1", reports.VARIABLE: "reports"}
-    Path("reports").touch()
+    os.environ["GRADFOLD_IS_RESUME_GIVEN"] = "1"
     list(steps(first, {}))
     if signalled:
-        reports.report(reports.Kind.SIGNAL, "SIGTERM")
+        messages.tell(messages.Signalled(signal.SIGTERM))
     return list(steps(3, {}, every=1))
 
 

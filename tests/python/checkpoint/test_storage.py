@@ -12,11 +12,12 @@ import stores
 from ranks import torch
 
 import gradfold.torch
-from gradfold._checkpoint import archive, host_memory, local_store, placement, replication
-from gradfold._checkpoint.local_store import ArchiveSet, LocalStore, WriteError
+from gradfold._checkpoint import archive, host_memory, placement, replication
+from gradfold._checkpoint.local_store import ArchiveSet, LocalStore
 from gradfold._checkpoint.manifest import Manifest, RankBlobs, total_size
 from gradfold._checkpoint.ranks import RankError, Ranks
 from gradfold._checkpoint.storage import CheckpointStorage, HashedState, IncompleteCheckpoint
+from gradfold._launcher import disk
 
 LARGE = 400_000  # elements; ranks that differ in so many are sharded
 
@@ -102,7 +103,8 @@ def run(far, name):
 
 
 def files(job, machine):
-    return sorted(stores.directory(job, machine).glob("*/*.*"))
+    directory = stores.directory(job, machine)
+    return sorted([*directory.glob("*/*.*"), *directory.glob("uncommitted/*/*")])
 
 
 def flip_a_bit(path):
@@ -170,17 +172,18 @@ def test_a_full_disk_is_named_and_harms_no_older_shard(run, name):
 def test_a_torn_snapshot_or_a_failed_copy_leaves_the_older_file(run, name, monkeypatch):
     store = LocalStore(stores.directory(name), snapshots=[stores.directory(name) / "snapshot0"])
     run("replicated", [1], saves=[1])
-    assert store.persist() > 0 and store.persist() == 0
+    write = stores.Launcher(store).write_snapshot
+    assert write().files and not write().files
     older = files(name, 0)
     run("replicated", [1], saves=[2])
-    monkeypatch.setattr(local_store, "write_at", no_space)
-    with pytest.raises(WriteError, match="No space"):
-        store.persist()
+    monkeypatch.setattr(disk, "write_at", no_space)
+    assert "No space" in write().error
+    monkeypatch.undo()
     flip_a_bit(store.snapshots[0])
-    assert store.persist() == 0
+    assert not write().files
     with open(store.snapshots[0], "r+b") as file:
         archive.ArchiveWriter(file.fileno(), store.complete_snapshots()[0].manifest, [])
-    assert store.persist() == 0 and files(name, 0) == older
+    assert not write().files and files(name, 0) == older
     assert run("replicated", [1]) == [(1, None)]
 
 
@@ -190,10 +193,23 @@ def test_the_copy_of_an_older_snapshot_spares_what_a_worker_has_written_meanwhil
     older = store.snapshots[0].read_bytes()
     run("replicated", [1], saves=[2], before=without_memory_for_snapshots)
     [newer] = files(name, 0)
-    unfinished = newer.with_name("next.partial")
+    unfinished = store.uncommitted_directory("1") / "next"
     unfinished.touch()
     store.snapshots[0].write_bytes(older)
-    assert store.persist() > 0 and newer.exists() and unfinished.exists()
+    assert stores.Launcher(store).write_snapshot().files
+    assert newer.exists() and unfinished.exists()
+
+
+def without_launcher(rank, store):
+    store.snapshots = []
+    os.environ["GRADFOLD_LAUNCHER"] = "has-ended:token"
+
+
+def test_a_worker_that_outlives_its_launcher_commits_and_deletes_nothing(run, name):
+    run("replicated", [1], saves=[1], before=without_memory_for_snapshots)
+    before = files(name, 0)
+    [(step, error)] = run("replicated", [1], saves=[2], before=without_launcher)
+    assert step == 1 and "cannot reach the launcher" in error and files(name, 0) == before
 
 
 def without_memory_for_snapshots(rank, store):
@@ -283,5 +299,6 @@ def test_with_diloco_each_machine_resumes_with_its_own_model_and_optimizer(far, 
     first, _, second = train((2, 1))
     assert first != second
     leader_alone = [stores.directory(name) / "snapshot0"]
-    assert LocalStore(stores.directory(name), snapshots=leader_alone).persist() == 0
+    store = LocalStore(stores.directory(name), snapshots=leader_alone)
+    assert not stores.Launcher(store).write_snapshot().files
     assert train((2, 1, 1)) == [first, first, second, first]

@@ -70,7 +70,10 @@ def train(again: bool, script_class: type[Script], mode: str, failure: Failure) 
         if script.rank == 0 and made_steps:
             other = stores.directory(os.environ["GRADFOLD_JOB"], 1)
             store = LocalStore(other, snapshots=[other / "snapshot0"])
-            wait_until(lambda: store.saved_steps() > made_steps[-1], "the other checkpoint")
+            wait_until(
+                lambda: any(a.manifest.step > made_steps[-1] for a in store.complete_snapshots()),
+                "the other checkpoint",
+            )
             reach(f"checkpoint {made_steps[-1] + 1}")
         original_finish(writer)
 

@@ -7,35 +7,37 @@ import subprocess
 import sys
 
 import pytest
+import stores
 
 import _gradfold_startup
-from _gradfold_startup import reports, seeds
+from _gradfold_startup import messages, seeds
 from gradfold._launcher import checkpoint_directory
+from gradfold._launcher.core.sources import Sources
 from gradfold._launcher.identity import Identity
-from gradfold._launcher.worker_reports import WorkerReports
 
 
 class Worker:
-    """Runs train.py with the variables of `gradfold run`, but without a launcher."""
+    """Runs train.py with the variables of `gradfold run`, and keeps what its launcher hears."""
 
     def __init__(self, directory):
         self._directory = directory
 
     def run(self, script, *arguments, **variables):
         (self._directory / "train.py").write_text(script)
-        identity = Identity.of(["train.py", *arguments], is_python_file=True)
-        self.reports = WorkerReports(self._directory.parent / "reports", identity, lambda _: None)
+        self.launcher = stores.Launcher()
         site = os.path.join(_gradfold_startup.__path__[0], "site")
         environment = os.environ | {
             "PYTHONPATH": os.pathsep.join([site, os.environ["PYTHONPATH"], "extra"]),
             "GRADFOLD_ATTEMPT_ID": "1",
             "RANK": "3",
-            reports.VARIABLE: str(self.reports.path),
+            **self.launcher.variables,
             seeds.VARIABLE: "7",
             **variables,
         }
         command = [sys.executable, "train.py", *arguments]
-        return subprocess.run(command, env=environment, capture_output=True, text=True).stdout
+        output = subprocess.run(command, env=environment, capture_output=True, text=True).stdout
+        self.reports = self.launcher.catch_up().workers
+        return output
 
 
 @pytest.fixture
@@ -65,9 +67,15 @@ def test_the_files_of_a_run_are_its_modules_and_what_it_only_reads_before_its_lo
         with open(path, "w") as file:
             file.write("0")
     worker.run(READS, "--config=../named.toml")
-    assert sorted(worker.reports.describe()["files"]) == sorted(expected)
+    sources = Sources(Identity.of(["train.py", "--config=../named.toml"], True))
+    for message in worker.launcher.heard:
+        if isinstance(message, (messages.FileRead, messages.FileWritten)):
+            sources.note(message)
+    [order] = sources.decide()
+    sources.on_hashed(sources.identity.hashes_of(order.names))
+    saved = sources.identity
+    assert sorted(saved.files) == sorted(expected)
 
-    saved = worker.reports.identity
     for path in expected[1:3] + others:
         with open(path, "w") as file:
             file.write("1")
@@ -90,8 +98,8 @@ def test_the_files_of_a_run_are_its_modules_and_what_it_only_reads_before_its_lo
 )
 def test_the_exception_of_a_worker_is_reported_with_its_rank(worker, script, text):
     worker.run(script)
-    failure = worker.reports.end_attempt("3", "ended with exit status 1")
-    assert failure.failure.startswith(f"rank 3 on {os.uname().nodename} {text}")
+    failure = worker.reports.failure(0, "3", exit_code=1)
+    assert failure.text.startswith(f"rank 3 on {os.uname().nodename} {text}")
 
 
 def test_a_real_exception_goes_before_an_earlier_one_of_a_rank_that_waited(worker):
@@ -101,8 +109,8 @@ def test_a_real_exception_goes_before_an_earlier_one_of_a_rank_that_waited(worke
         "subprocess.run([sys.executable, '-c', waits], env=os.environ | {'RANK': '2'})\n"
         "raise OSError('no data')"
     )
-    failure = worker.reports.end_attempt("2", "ended with exit status 1")
-    assert failure.failure.startswith("rank 3") and not failure.is_consequence
+    failure = worker.reports.failure(0, "2", exit_code=1)
+    assert failure.text.startswith("rank 3") and not failure.is_symptom
 
 
 @pytest.mark.parametrize("name, stops", [("SIGTERM", True), ("SIGUSR1", False)])
@@ -115,7 +123,8 @@ signal.signal(signal.{name}, lambda *_: print("handled"))
 signal.raise_signal(signal.{name})
 """
     assert worker.run(script) == "handled\n"
-    assert ("rank 3" in worker.reports.stop_signal().failure) == stops
+    failure = worker.reports.stop_signal(is_checkpointing=False)
+    assert failure.text.startswith("rank 3") if stops else failure is None
 
 
 DRAWS = """
@@ -189,7 +198,7 @@ def test_only_resume_takes_the_last_run_with_other_arguments(tmp_path):
         with contextlib.closing(checkpoint_directory.claim(tmp_path / job, True)) as directory:
             directory.record.identity = identity
             directory.record.default_name = repr(identity.arguments)
-            directory.save_record()
+            directory.save(directory.record)
             file = directory.path / "generation1-loop0/step1.ckpt"
             file.parent.mkdir(), file.touch(), os.utime(file, (seconds, seconds))
     for identity, resume, expected in [

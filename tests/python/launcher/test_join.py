@@ -14,11 +14,13 @@ from server import wait_until
 import gradfold
 from gradfold._launcher import addresses, checkpoint_directory
 from gradfold._launcher.checkpoint_directory import claim
-from gradfold._launcher.coordinator import Candidate, PeerCoordinator, best_candidate
+from gradfold._launcher.core.coordinator import best_server
+from gradfold._launcher.core.events import Server
 from gradfold._launcher.errors import LaunchError
 from gradfold._launcher.join import Join, ServerKeys
 from gradfold._launcher.machine_server import MachineServer
 from gradfold._launcher.options import parse_run_options
+from gradfold._launcher.peers import Peers
 
 SECRET = "the secret of these tests"
 
@@ -90,10 +92,10 @@ def test_the_printed_command_has_no_option_of_this_machine_alone():
 
 
 def test_reach_goes_before_votes_and_votes_before_age():
-    old, chosen, central = Candidate("a", 1, 2, 0), Candidate("b", 2, 2, 2), Candidate("c", 3, 3, 0)
-    assert best_candidate([old, chosen, central], 3, "b") == central
-    assert best_candidate([old, chosen, central], 2, "a") == chosen
-    assert best_candidate([central, old], 2, "c") == old
+    old, chosen, central = Server("a", 1, 2, 0), Server("b", 2, 2, 2), Server("c", 3, 3, 0)
+    assert best_server([old, chosen, central], 3, "b") == central
+    assert best_server([old, chosen, central], 2, "a") == chosen
+    assert best_server([central, old], 2, "c") == old
 
 
 def test_launchers_that_know_only_the_first_agree_on_its_successor(serve):
@@ -102,18 +104,14 @@ def test_launchers_that_know_only_the_first_agree_on_its_successor(serve):
     options = parse_run_options(["--nnodes", "2:3", "train.py"])
     with contextlib.ExitStack() as stack:
         first, *others = (
-            stack.enter_context(
-                contextlib.closing(PeerCoordinator(join, [], server, "job", options))
-            )
+            stack.enter_context(contextlib.closing(Peers(join, [], server, "job", options)))
             for server in servers
         )
 
         def agreed():
-            def choice(launcher):
-                with launcher.connect() as client:
-                    return client.ping().started_us
-
-            return len({choice(launcher) for launcher in others}) == 1
+            for launcher in others:
+                launcher.choice = best_server(launcher.reachable(), max_nodes=3).id
+            return len({launcher.choice for launcher in others}) == 1
 
         wait_until(lambda: all(len(launcher.peers()) == 2 for launcher in others), "all addresses")
         first.close()
@@ -142,7 +140,7 @@ def test_only_finished_jobs_in_the_default_directory_expire(tmp_path, monkeypatc
     for job, days in days_since_end.items():
         with contextlib.closing(claim(job, is_only_machine=True)) as directory:
             directory.record.finished_at = days and time.time() - days * 24 * 3600
-            directory.save_record()
+            directory.save(directory.record)
     checkpoint_directory.delete_expired()
     assert [job.name for job in days_since_end if job.exists()] == ["new", "stopped", "own"]
 

@@ -5,6 +5,7 @@ import json
 import os
 import re
 import signal
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -15,36 +16,32 @@ from test_fault_tolerance import is_running
 import gradfold
 from gradfold._launcher import link_rates
 from gradfold._launcher.addresses import Route, host_of, route_to, servers_of
-from gradfold._launcher.coordinator import FixedCoordinator
+from gradfold._launcher.core.machines import Attempt
 from gradfold._launcher.errors import AttemptAborted
-from gradfold._launcher.identity import Identity
 from gradfold._launcher.join import ServerKeys
 from gradfold._launcher.machine_server import MachineServer
-from gradfold._launcher.membership import Machine
-from gradfold._launcher.rendezvous import Rendezvous
+from gradfold._launcher.meeting import Meeting
 from gradfold._launcher.shard_servers import ShardServers
-from gradfold._launcher.worker_reports import WorkerReports
 
 
 class Launcher:
-    def __init__(self, stack, client, job, directory, listen, machines):
-        coordinator = FixedCoordinator(client.address, job, timeout=10)
-        reports = WorkerReports(directory / "reports", Identity(), lambda _: None)
-        me = Machine(directory.name, 1, machines, machines, max_restarts=9)
-        self.rendezvous = Rendezvous(client, job, me, 1e6, coordinator, reports)
-        stack.enter_context(self.rendezvous.joined())
+    def __init__(self, stack, client, job, directory, listen, rank, machines):
+        self._client, self._job, self._rank, self._number = client, job, rank, 0
+        self._hosts = [f"host{rank}" for rank in range(machines)]
         host = listen if listen.startswith("127.") else "127.0.0.1"
         self.server = MachineServer(directory, ServerKeys.random(), job, host, [0])
         stack.callback(self.server.close)
-        self.servers = ShardServers(self.rendezvous, listen, self.server)
-        stack.callback(self.servers.close)
+        self.servers = ShardServers(listen, self.server)
+        stack.callback(self.servers.stop_probing)
 
     def meet(self):
-        self.rendezvous.next_attempt(saved_steps=0)
+        """Returns the meeting of the next attempt."""
+        self._number += 1
+        attempt = Attempt(f"{self._number}-x", self._number, self._hosts, self._hosts)
+        return Meeting(self._client, self._job, attempt, self._rank, threading.Event())
 
     def start(self):
-        self.meet()
-        self.entries = json.loads(self.servers.negotiate())
+        self.entries = json.loads(self.servers.negotiate(self.meet()))
 
 
 @pytest.fixture
@@ -52,10 +49,11 @@ def launch(client, name, caplog, tmp_path_factory, monkeypatch):
     """Makes a launcher for each of these values of --listen."""
     caplog.set_level("INFO")
     monkeypatch.setenv("PATH", os.environ["GRADFOLD_BIN"], prepend=os.pathsep)
+    client.create_keys(name)
     with contextlib.ExitStack() as stack:
         yield lambda *values: [
-            Launcher(stack, client, name, tmp_path_factory.mktemp("host"), listen, len(values))
-            for listen in values
+            Launcher(stack, client, name, tmp_path_factory.mktemp("host"), *pair, len(values))
+            for pair in zip(values, range(len(values)))
         ]
 
 
@@ -103,12 +101,12 @@ def test_a_server_listens_only_at_its_own_address(launch):
     assert not server.listens_at(f"127.0.0.2:{server.port - 1}")
 
 
-def test_a_machine_that_leaves_ends_the_wait_of_the_others(launch):
-    a, b = launch("", "")
-    together(a.meet, b.meet)
-    b.rendezvous.leave("a test")
+def test_the_end_of_the_attempt_ends_the_wait_for_the_others(launch):
+    a, _ = launch("", "")
+    meeting = a.meet()
+    meeting.stop.set()
     with pytest.raises(AttemptAborted):
-        a.servers.negotiate()
+        a.servers.negotiate(meeting)
 
 
 HOSTS = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
@@ -133,13 +131,11 @@ def test_a_slow_machine_sums_less_and_a_restart_does_not_measure_again(launch, m
 
     monkeypatch.setattr(link_rates, "_read_rate", read_rate)
     launchers = launch(*HOSTS)
-    shares, slow = shares_of(launchers), launchers[1].rendezvous
-    assert sorted(shares) == [0, 1, 1] and shares[slow.rank] == 0
-    assert f"{slow.me.host} sums 0 % of the gradients, because its link is slow: 10 " in caplog.text
+    shares = shares_of(launchers)
+    assert shares == (1, 0, 1)
+    assert "host1 sums 0 % of the gradients, because its link is slow: 10 " in caplog.text
 
     monkeypatch.delattr(link_rates, "measure")
-    for launcher in launchers:
-        launcher.rendezvous.leave("a test")
     assert shares_of(launchers) == shares
 
 
@@ -161,10 +157,8 @@ def test_all_machines_get_the_same_rate_for_each_server(launch, address):
     shares_of(launchers)
 
     def measure(launcher):
-        launcher.rendezvous.leave("a test")
-        launcher.meet()
         servers = [(entry["address"], entry["token"]) for entry in launcher.entries]
-        return tuple(link_rates.measure(launcher.rendezvous, [*servers, (address, None)]))
+        return tuple(link_rates.measure(launcher.meet(), [*servers, (address, None)]))
 
     with ThreadPoolExecutor(len(launchers)) as pool:
         [rates] = set(pool.map(measure, launchers))

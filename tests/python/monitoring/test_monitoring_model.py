@@ -8,10 +8,12 @@ import random
 import statistics
 import subprocess
 import sys
+from unittest import mock
 
 import pytest
+import stores
 
-from gradfold._monitoring import advice, progress
+from gradfold._monitoring import advice
 from gradfold._monitoring.history import MAX_POINTS, History
 from gradfold._monitoring.meter import Awaited, Meter
 from gradfold._monitoring.progress import Progress, StepCost, with_stragglers
@@ -19,10 +21,10 @@ from gradfold._monitoring.status import MachineReport, Status
 
 
 class Worker:
-    """A meter, and the file of its launcher."""
+    """A meter, and its launcher."""
 
-    def __init__(self, path):
-        self.now, self._path = 0.0, path
+    def __init__(self):
+        self.now, self.launcher = 0.0, stores.Launcher()
         self.meter = Meter(lambda: self.now)
 
     def step(self, forward, backward, wait, device_lag=0.0):
@@ -40,15 +42,14 @@ class Worker:
 
     @property
     def progress(self):
-        return progress.read(self._path)
+        return self.launcher.catch_up().heard[-1]
 
 
 @pytest.fixture
-def worker(tmp_path, monkeypatch):
-    (tmp_path / "progress").touch()
-    monkeypatch.setenv("GRADFOLD_PROGRESS", str(tmp_path / "progress"))
-    monkeypatch.setenv("LOCAL_RANK", "0")
-    return Worker(tmp_path / "progress")
+def worker():
+    worker = Worker()
+    with mock.patch.dict(os.environ, worker.launcher.variables, LOCAL_RANK="0"):
+        yield worker
 
 
 @pytest.mark.parametrize("device_lag", [0.0, 5.0])
@@ -167,12 +168,13 @@ def test_no_advice_without_a_cause():
 
 def test_a_long_curve_keeps_its_shape_and_stays_json():
     history = History()
-    for second in range(20_000):
-        history.add_point("loss", second, math.nan if second % 7 == 0 else second / 100)
+    for step in range(20_000):
+        history.move_to(0, step)
+        history.add_point("loss", math.nan if step % 7 == 0 else step / 100)
     points = json.loads(json.dumps(history.curves["loss"], allow_nan=False))
     assert MAX_POINTS / 2 < len(points) <= MAX_POINTS
     assert points[0][0] < 200 and points[-1][0] > 19_800
-    assert all(value == pytest.approx(time / 100, rel=0.01) for time, value, _ in points if value)
+    assert all(value == pytest.approx(step / 100, rel=0.01) for step, value, _ in points if value)
 
 
 @pytest.mark.parametrize(

@@ -91,6 +91,7 @@ class ArchiveWriter:
 
     Args:
         mapping: Of the file's start. A copy into memory that is mapped takes half of the time.
+        archive_id: By default a random one.
     """
 
     def __init__(
@@ -99,8 +100,9 @@ class ArchiveWriter:
         manifest: Manifest,
         names: Iterable[str],
         mapping: mmap.mmap | None = None,
+        archive_id: str = "",
     ) -> None:
-        self.id = secrets.token_hex(4)
+        self.id = archive_id or secrets.token_hex(4)
         self._descriptor = descriptor
         self._mapping = mapping
         names = list(names)

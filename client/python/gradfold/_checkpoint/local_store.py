@@ -1,14 +1,12 @@
 """The checkpoints on this machine: snapshots in the launcher's memory, and files.
 
 Each local rank has one snapshot, which outlives its process. The launcher copies the snapshots to
-files from time to time. One lock for each snapshot keeps a worker and the launcher apart.
+files from time to time. A worker that writes its snapshot has that snapshot's lock for itself.
 
     JOB/MACHINE/generationG-loopL/stepS-CHECKPOINT-ARCHIVE.ckpt
 
-A loop that has ended keeps two checkpoints: that before its last step, and the final one.
-
-A file gets its name only when it is complete and on the disk. Older files are deleted after that,
-and only in the directory of this machine.
+A file gets that name only when it is complete and on the disk, and only from the launcher. Until
+then, it lies in JOB/MACHINE/uncommitted/ATTEMPT. _launcher/core/checkpoints.py tells the rest.
 """
 
 import contextlib
@@ -24,13 +22,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from gradfold._checkpoint.archive import Archive, DamagedArchive, is_blank, make_blank, write_at
+from _gradfold_startup.messages import Checkpoint
+from gradfold._checkpoint.archive import Archive, DamagedArchive, is_blank
 from gradfold._checkpoint.manifest import Manifest
 
 logger = logging.getLogger(__name__)
 
+UNCOMMITTED = "uncommitted"
 _COMPLETE_MARK = "complete"  # a file that says: this loop must not start from scratch
-_COPY_BYTES = 4 << 20
 _LOCK_POLL_SECONDS = 0.01
 
 
@@ -40,14 +39,19 @@ class WriteError(Exception):
 
 
 @contextlib.contextmanager
-def locked(snapshots: Sequence[Path], timeout: float = math.inf) -> Iterator[bool]:
-    """Locks snapshots. Yields False if some are still locked by others after `timeout` seconds."""
+def locked(
+    snapshots: Sequence[Path], timeout: float = math.inf, shared: bool = False
+) -> Iterator[bool]:
+    """Locks snapshots. Yields False if some are still locked by others after `timeout` seconds.
+
+    shared: only keeps writers out. So the stop of the workers does not wait for a copy to a file"""
     deadline = time.monotonic() + timeout
+    operation = fcntl.LOCK_SH if shared else fcntl.LOCK_EX
 
     def acquire(descriptor: int) -> bool:
         while True:
             try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                fcntl.flock(descriptor, operation | fcntl.LOCK_NB)
                 return True
             except BlockingIOError:
                 if time.monotonic() >= deadline:
@@ -62,6 +66,19 @@ def locked(snapshots: Sequence[Path], timeout: float = math.inf) -> Iterator[boo
         yield all(acquired)
 
 
+def commit(source: Path, path: Path) -> None:
+    """Renames a file whose bytes are on the disk, so that a power cut does not undo that."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    source.rename(path)
+    for directory in path.parents[:4]:  # the directories may be new, too
+        with contextlib.suppress(OSError):  # some network file systems cannot do this
+            descriptor = os.open(directory, os.O_RDONLY)
+            try:
+                os.fsync(descriptor)
+            finally:
+                os.close(descriptor)
+
+
 class NewFile:
     """A file that appears only through commit(). Call close() in any case. Raises OSError."""
 
@@ -72,14 +89,7 @@ class NewFile:
 
     def commit(self, path: Path) -> None:
         os.fsync(self.descriptor)
-        self._path.rename(path)
-        for directory in path.parents[:4]:  # the directories may be new, too
-            with contextlib.suppress(OSError):  # some network file systems cannot do this
-                descriptor = os.open(directory, os.O_RDONLY)
-                try:
-                    os.fsync(descriptor)
-                finally:
-                    os.close(descriptor)
+        commit(self._path, path)
 
     def close(self) -> None:
         os.close(self.descriptor)
@@ -185,25 +195,33 @@ class LocalStore:
     def loop_directory(self, loop: int) -> Path:
         return self.directory / f"generation{self.generation}-loop{loop}"
 
-    def path_of(self, manifest: Manifest, archive_id: str) -> Path:
-        kind = "-final" if manifest.is_final else ""
-        name = f"step{manifest.step}{kind}-{manifest.id}-{archive_id}.ckpt"
-        return self.loop_directory(manifest.loop) / name
+    def _directory_of(self, checkpoint: Checkpoint) -> Path:
+        return self.directory / f"generation{checkpoint.generation}-loop{checkpoint.loop}"
 
-    def replay_record(self, manifest: Manifest) -> Path:
+    def path_of(self, checkpoint: Checkpoint, archive_id: str) -> Path:
+        kind = "-final" if checkpoint.is_final else ""
+        name = f"step{checkpoint.step}{kind}-{checkpoint.id}-{archive_id}.ckpt"
+        return self._directory_of(checkpoint) / name
+
+    def uncommitted_directory(self, attempt_id: str) -> Path:
+        return self.directory / UNCOMMITTED / (attempt_id or "none")
+
+    def complete_mark(self, checkpoint: Checkpoint) -> Path:
+        return self._directory_of(checkpoint) / _COMPLETE_MARK
+
+    def replay_record(self, checkpoint: Checkpoint) -> Path:
         """The file that describes the step after a checkpoint. See ReplayCheck."""
-        return self.path_of(manifest, "next").with_suffix(".json")
+        return self.path_of(checkpoint, "next").with_suffix(".json")
 
-    def delete_replay_record(self, manifest: Manifest) -> None:
+    def replay_records(self) -> list[Path]:
+        return list(self.directory.glob("generation*/*-next.json"))
+
+    def delete_replay_record(self, checkpoint: Checkpoint) -> None:
         """Is called when a newer checkpoint exists. The record of a checkpoint file stays."""
-        record = self.replay_record(manifest)
-        if not any(record.parent.glob(self.path_of(manifest, "*").name)):
+        record = self.replay_record(checkpoint)
+        if not any(record.parent.glob(self.path_of(checkpoint, "*").name)):
             with contextlib.suppress(OSError):
                 record.unlink()
-
-    def delete_replay_records(self) -> None:
-        for record in self.directory.glob("generation*/*.json"):
-            record.unlink(missing_ok=True)
 
     def complete_snapshots(self) -> list[Archive]:
         archives = []
@@ -239,89 +257,9 @@ class LocalStore:
         machines = "*" if self.is_shared else self.directory.name
         return list(self.directory.parent.glob(f"{machines}/{pattern}"))
 
-    def _can_resume(self, manifest: Manifest) -> bool:
+    def can_resume(self, manifest: Manifest) -> bool:
         """Returns False if a local rank has not written its part, or if a checksum is wrong."""
         archives = ArchiveSet()
         self.scan(manifest.loop, archives)
         has_states = all(archives.has_all(manifest, rank.state) for rank in manifest.ranks)
         return has_states and archives.donor(manifest) is not None
-
-    def saved_steps(self) -> int:
-        """Returns the steps of the newest checkpoints on this machine, summed over all loops."""
-        archives = self.complete_snapshots()
-        for path in self.directory.glob(f"generation{self.generation}-*/*.ckpt"):
-            with contextlib.suppress(DamagedArchive, OSError):  # the workers report these
-                archives.append(Archive(path))
-        manifests = sorted((archive.manifest for archive in archives), key=lambda m: m.progress)
-        return sum({manifest.loop: manifest.step for manifest in manifests}.values())
-
-    def newest_file_step(self, loop: int) -> int | None:
-        """Returns the step of the newest file of a loop, by its name alone."""
-        names = " ".join(path.name for path in self.loop_directory(loop).glob("*.ckpt"))
-        return max(map(int, re.findall(r"step(\d+)-", names)), default=None)
-
-    def persist(self) -> int:
-        """Copies the snapshots to files. The caller has their locks.
-
-        Returns:
-            The bytes written, which are 0 if the files exist or the snapshots are incomplete.
-
-        Raises:
-            WriteError: The older files are unharmed.
-        """
-        snapshots = self.complete_snapshots()
-        if not snapshots or not self._can_resume(snapshots[0].manifest):
-            return 0
-        manifest, written, start_time = snapshots[0].manifest, 0, time.monotonic()
-        directory = self.loop_directory(manifest.loop)
-        try:
-            for snapshot in snapshots:
-                path = self.path_of(manifest, snapshot.id)
-                if snapshot.manifest.id == manifest.id and not path.exists():
-                    _copy(snapshot, path)
-                    written += snapshot.size
-            if written:
-                self.prune(manifest)
-        except OSError as error:
-            raise WriteError(directory, error) from error
-        if written:
-            logger.info(
-                "wrote the checkpoint of step %d to %s (%.1f MB, %.1f s)",
-                manifest.step,
-                directory,
-                written / 1e6,
-                time.monotonic() - start_time,
-            )
-        return written
-
-    def prune(self, manifest: Manifest) -> None:
-        """Deletes what the files of a checkpoint replace. The caller has the snapshots' locks."""
-        for snapshot in self.complete_snapshots():
-            old = snapshot.manifest
-            is_other = old.loop == manifest.loop and old.id != manifest.id
-            if is_other and _replaces(manifest, old.step, old.is_final):
-                make_blank(snapshot.path)
-        mark = self.loop_directory(manifest.loop) / _COMPLETE_MARK
-        for path in mark.parent.glob("*"):
-            old = re.match(r"step(\d+)-(final-)?", path.name)  # not a file that is being written
-            if old and f"-{manifest.id}-" not in path.name:
-                if not _replaces(manifest, int(old[1]), bool(old[2])):
-                    continue
-                with contextlib.suppress(OSError):  # NFS keeps a file that is still open
-                    path.unlink()
-        if not manifest.is_final:  # a loop of one step has no other checkpoint, and repeats it
-            with contextlib.suppress(OSError):  # the next file reports a full disk
-                mark.touch()
-
-
-def _replaces(new: Manifest, old_step: int, is_old_final: bool) -> bool:
-    if is_old_final:
-        return new.is_final or new.step >= old_step
-    return not new.is_final and new.step >= old_step
-
-
-def _copy(snapshot: Archive, path: Path) -> None:
-    with open(snapshot.path, "rb") as source, contextlib.closing(NewFile(path.parent)) as file:
-        for offset in range(0, snapshot.size, _COPY_BYTES):
-            write_at(file.descriptor, source.read(min(_COPY_BYTES, snapshot.size - offset)), offset)
-        file.commit(path)

@@ -23,7 +23,7 @@ from collections.abc import Iterable
 
 import torch
 
-from _gradfold_startup.reports import Kind, count_own, report
+from _gradfold_startup import messages
 from gradfold._checkpoint.fingerprint import Fingerprint
 from gradfold._checkpoint.hyperparameters import Hyperparameters, Overrides, learning_rates
 from gradfold._checkpoint.local_store import LocalStore
@@ -81,7 +81,7 @@ def skip_loop() -> None:
 @functools.cache
 def _loops_of_earlier_processes() -> int:
     """A shell script may run several trainings, one after the other. This is a collective call."""
-    return max(Ranks().gather(count_own(Kind.CHECKPOINTING), int))
+    return max(Ranks().gather(messages.count(messages.CountLoops()), int))
 
 
 def has_checkpoint() -> bool:
@@ -237,13 +237,13 @@ class CheckpointManager:
                 "disk space, use one loop for all epochs"
             )
 
-        if number > 0 and any(self.ranks.gather(count_own(Kind.SIGNAL, "SIGTERM"), int)):
+        if number > 0 and any(self.ranks.gather(messages.count(messages.WasTerminated()), int)):
             logger.warning(
                 "this loop saves no checkpoint: a signal may have cut the last one short"
             )
             self._common_steps, self._last_step = 0, -1
         progress.on_loop()
-        report(Kind.CHECKPOINTING, str(number))
+        messages.tell(messages.LoopBegun(number))
         with contextlib.suppress(OSError):  # later attempts see that this loop has begun
             store.loop_directory(number).mkdir(exist_ok=True)
 
@@ -355,7 +355,7 @@ class CheckpointManager:
             is_repeated = self._store.loop_directory(manifest.loop + 1).exists()
             on_difference = self._reject_other_loop if is_repeated else None
             self._replay_check.watch(
-                self._store.replay_record(manifest), manifest.step, on_difference
+                self._store.replay_record(manifest.summary), manifest.step, on_difference
             )
 
     def _reject_other_loop(self) -> None:
@@ -495,7 +495,7 @@ class CheckpointManager:
 def _fatal(problem: str) -> ValueError:
     """Tells the launcher that another attempt would fail, too. Returns the error to raise."""
     message = f"{problem}. To start from scratch, use `gradfold run --fresh`, or another job name"
-    report(Kind.FATAL, message)
+    messages.tell(messages.Refused(message))
     return ValueError(message)
 
 

@@ -9,6 +9,8 @@ import json
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from _gradfold_startup.messages import Checkpoint
+
 
 def blob_name(digest: str, size: int) -> str:
     return f"{digest}-{size}"
@@ -51,6 +53,13 @@ class Manifest:
     def progress(self) -> tuple[int, int, bool, str]:
         """Orders checkpoints. Steps alone would favor a lone machine, which waits for nobody."""
         return self.rank_steps, self.step, self.is_final, self.id
+
+    @property
+    def summary(self) -> Checkpoint:
+        """What the launcher needs to know."""
+        return Checkpoint(
+            self.id, self.generation, self.loop, self.step, self.rank_steps, self.is_final
+        )
 
     def ranks_of(self, machine: int) -> list[RankBlobs]:
         return [rank for rank in self.ranks if rank.machine == machine]

@@ -4,8 +4,9 @@ To save:
 1. Each rank hashes its blobs, and all ranks gather the manifest. `placement` decides the rest.
 2. If each machine keeps everything, the ranks first exchange the few blobs in which they differ.
    Then they overwrite their snapshots. That needs no other rank, so no remote failure can tear one.
-3. Otherwise, or if memory is short, or at the end of the loop, the ranks write new files. They
-   delete the older files only when the new ones are enough to resume.
+3. Otherwise, or if memory is short, or at the end of the loop, the ranks write new files. The
+   first rank of each machine asks its launcher to commit them, and says when they are enough to
+   resume. Only then does the launcher delete the older files.
 
 To resume:
 4. The ranks choose the newest checkpoint of which each blob is intact on some machine.
@@ -21,19 +22,21 @@ import mmap
 import os
 import secrets
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 import torch
 
+from _gradfold_startup import messages
 from gradfold._checkpoint import host_memory, placement, replication
 from gradfold._checkpoint.archive import ArchiveWriter
-from gradfold._checkpoint.local_store import ArchiveSet, LocalStore, NewFile, WriteError, locked
+from gradfold._checkpoint.local_store import ArchiveSet, LocalStore, WriteError, locked
 from gradfold._checkpoint.manifest import Manifest, RankBlobs, total_size
 from gradfold._checkpoint.ranks import RankError, Ranks
 from gradfold._checkpoint.replication import Chunk
 from gradfold._checkpoint.serialization import StateDict, from_blobs, to_blobs
+from gradfold._client import env
 from gradfold._log import once_per_machine
 from gradfold._torch_utils.memory import Bytes
 
@@ -74,7 +77,7 @@ class Saved:
 
 
 @dataclass(frozen=True)
-class _Offer:
+class _RankSummary:
     """What a rank tells the others before a save."""
 
     state: list[str]
@@ -130,7 +133,7 @@ class CheckpointStorage:
         """Raises RankError if some machine could not save. The previous checkpoint then stays."""
         self._is_training = True
         blobs = hashed.blobs
-        offer = _Offer(
+        offer = _RankSummary(
             state=hashed.state,
             replica=hashed.replica,
             snapshot_bytes=self._snapshot.stat().st_size if self._snapshot else None,
@@ -138,7 +141,8 @@ class CheckpointStorage:
             nonce=secrets.token_hex(6),
         )
         offers = [
-            _Offer(**json.loads(row)) for row in self._ranks.gather(json.dumps(vars(offer)), str)
+            _RankSummary(**json.loads(row))
+            for row in self._ranks.gather(json.dumps(vars(offer)), str)
         ]
         manifest = self._next_manifest(step, is_final, offers)
         plan = placement.plan_save(manifest)
@@ -151,12 +155,12 @@ class CheckpointStorage:
         in_memory = plan.is_replicated and not to_file and self._fits_in_memory(plan, offers)
         self._write(manifest, names, itertools.chain(received, own), in_memory, plan.is_replicated)
         if self.manifest and self._is_leader:
-            self._store.delete_replay_record(self.manifest)
+            self._store.delete_replay_record(self.manifest.summary)
         self.manifest = manifest
         location = "memory" if in_memory else str(self._store.loop_directory(self._loop))
         return Saved(total_size(blobs), location)
 
-    def _next_manifest(self, step: int, is_final: bool, offers: list[_Offer]) -> Manifest:
+    def _next_manifest(self, step: int, is_final: bool, offers: list[_RankSummary]) -> Manifest:
         rank_steps = step * self._ranks.size
         if self.manifest:
             rank_steps += self.manifest.rank_steps - self.manifest.step * self._ranks.size
@@ -173,7 +177,7 @@ class CheckpointStorage:
             ],
         )
 
-    def _fits_in_memory(self, plan: placement.SavePlan, offers: list[_Offer]) -> bool:
+    def _fits_in_memory(self, plan: placement.SavePlan, offers: list[_RankSummary]) -> bool:
         """All ranks of a machine get the same result."""
         growth = 0
         for rank in self._local_ranks:
@@ -191,28 +195,46 @@ class CheckpointStorage:
         in_memory: bool,
         is_replicated: bool,
     ) -> None:
-        """Writes the archive of each rank, and deletes older files. Raises RankError."""
-        path, failure = None, None
+        """Writes the archive of each rank, and has the files committed. Raises RankError."""
+        archive_id, failure = secrets.token_hex(4) if names and not in_memory else "", ""
+        path = self._store.uncommitted_directory(os.environ.get(env.ATTEMPT_ID, "")) / archive_id
         try:
-            if names and in_memory:
-                self._write_snapshot(manifest, names, chunks)
-            elif names:
-                path = self._write_file(manifest, names, chunks)
-        except OSError as error:
-            target = self._snapshot if in_memory else None
-            failure = WriteError(target or self._store.loop_directory(self._loop), error)
-        for _ in chunks:  # the other ranks need this one in their remaining collectives
-            pass
-        failures = self._ranks.gather(str(failure or ""), str)
-
-        needed = self._local_ranks if is_replicated else range(self._ranks.size)
-        if path and any(failures[rank] for rank in needed):
-            path.unlink(missing_ok=True)
-        elif path and self._is_leader:
-            with locked(self._store.snapshots):
-                self._store.prune(manifest)
+            try:
+                if archive_id:
+                    _write_file(path, manifest, names, chunks)
+                elif names:
+                    self._write_snapshot(manifest, names, chunks)
+            except OSError as error:
+                target = self._snapshot if in_memory else None
+                failure = str(WriteError(target or self._store.loop_directory(self._loop), error))
+            for _ in chunks:  # the other ranks need this one in their remaining collectives
+                pass
+            archive_ids, failures = zip(*self._ranks.gather([archive_id, failure], [str]))
+            if any(archive_ids):
+                failures += self._commit(manifest, archive_ids, failures, is_replicated)
+        finally:
+            if archive_id:
+                with contextlib.suppress(OSError):  # a committed file has another name
+                    path.unlink()
         if any(failures):
             raise RankError(next(filter(None, failures)))
+
+    def _commit(
+        self,
+        manifest: Manifest,
+        archive_ids: Sequence[str],
+        failures: Sequence[str],
+        is_replicated: bool,
+    ) -> tuple[str, ...]:
+        """Takes what each rank has written, and returns why each could not commit, or ""."""
+        needed = self._local_ranks if is_replicated else range(self._ranks.size)
+        own = [archive_ids[rank] for rank in self._local_ranks if archive_ids[rank]]
+        commits = self._is_leader and bool(own) and not any(failures[rank] for rank in needed)
+        failure = _request(messages.Commit(manifest.summary, own, is_replicated)) if commits else ""
+        results = tuple(self._ranks.gather(failure, str))
+        if commits and not is_replicated and not any(results):
+            _request(messages.Complete(manifest.summary))
+        return results
 
     def _write_snapshot(self, manifest: Manifest, names: list[str], chunks: Chunks) -> None:
         assert self._snapshot
@@ -221,16 +243,9 @@ class CheckpointStorage:
         lock = locked([self._snapshot] if self._is_training else [])
         with lock, open(self._snapshot, "r+b") as file:
             _fill(ArchiveWriter(file.fileno(), manifest, names, self._mapping), chunks)
+            messages.tell(messages.SnapshotSaved(manifest.summary))
             if self._mapping is None or len(self._mapping) < 0.9 * self._mapping.size():
                 self._mapping = mmap.mmap(file.fileno(), 0, mmap.MAP_SHARED | mmap.MAP_POPULATE)
-
-    def _write_file(self, manifest: Manifest, names: list[str], chunks: Chunks) -> Path:
-        with contextlib.closing(NewFile(self._store.loop_directory(self._loop))) as file:
-            writer = ArchiveWriter(file.descriptor, manifest, names)
-            _fill(writer, chunks)
-            path = self._store.path_of(manifest, writer.id)
-            file.commit(path)
-        return path
 
     # -- Resuming ---------------------------------------------------------------------------------
 
@@ -274,10 +289,7 @@ class CheckpointStorage:
 
     def _persist_other_loop(self) -> None:
         """This loop will overwrite the snapshot."""
-        try:
-            with locked(self._store.snapshots):
-                self._store.persist()
-        except WriteError as error:
+        if error := _request(messages.KeepSnapshot()):
             logger.warning("%s. A restart may repeat steps of another loop", error)
 
     def _plan_fetch(self, manifest: Manifest) -> _Fetch | None:
@@ -355,6 +367,21 @@ class CheckpointStorage:
             for archive in self._archives.archives.values():
                 archive.detach()
             self._archives = ArchiveSet()
+
+
+def _request(request: messages.Commit | messages.Complete | messages.KeepSnapshot) -> str:
+    """Returns the launcher's error, or ""."""
+    try:
+        return str(messages.ask(request))
+    except OSError as error:
+        return f"cannot reach the launcher on {os.uname().nodename}: {error.strerror or error}"
+
+
+def _write_file(path: Path, manifest: Manifest, names: list[str], chunks: Chunks) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with open(path, "xb") as file:
+        _fill(ArchiveWriter(file.fileno(), manifest, names, archive_id=path.name), chunks)
+        os.fsync(file.fileno())
 
 
 def _fill(writer: ArchiveWriter, chunks: Chunks) -> None:

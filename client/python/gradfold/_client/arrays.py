@@ -119,14 +119,14 @@ def check(array: object, what: str, writeable: bool = False) -> Array:
 # The arguments borrow the memory of the arrays. `id_of` returns the id of a node from its key.
 
 
-class Place(NamedTuple):
+class JobAndPart(NamedTuple):
     """The arguments `job` and `part` of the library's functions."""
 
     job: bytes
     part: Struct | None
 
 
-def _part_of(place: Place) -> Struct | None:
+def _part_of(place: JobAndPart) -> Struct | None:
     """A simple job has one part, which needs no gf_part. The server reads such pushes faster."""
     if place.part and (ffi.string(place.part.pointer.name) or place.part.pointer.number):
         return place.part
@@ -138,7 +138,7 @@ def _data_of(array: Array) -> CData:
 
 
 def push_arguments(
-    place: Place,
+    place: JobAndPart,
     id_of: Callable[[Key], int],
     round: int | None,
     worker: int,
@@ -186,7 +186,7 @@ def push_arguments(
 
 
 def pull_arguments(
-    place: Place,
+    place: JobAndPart,
     id_of: Callable[[Key], int],
     round: int | None,
     arrays: dict[Key, Array],

@@ -23,8 +23,8 @@ from gradfold._client.arrays import (
     Array,
     DType,
     Into,
+    JobAndPart,
     Key,
-    Place,
     Scalars,
     Tensors,
     milliseconds,
@@ -108,16 +108,16 @@ def _in_slices(call: Callable[[int], None], timeout_ms: int, slice_ms: int, agai
                 raise
 
 
-def _place(job: AnyJob) -> Place:
+def _place(job: AnyJob) -> JobAndPart:
     """The arguments `job` and `part` of a function of the library."""
     if isinstance(job, str):
-        return Place(job.encode(), None)
+        return JobAndPart(job.encode(), None)
     part = job.part if isinstance(job, Job) else job
     number = unsigned("number", part.number, 32)
-    return Place(part.job.encode(), Struct("gf_part", name=part.name.encode(), number=number))
+    return JobAndPart(part.job.encode(), Struct("gf_part", name=part.name.encode(), number=number))
 
 
-def _place_of_keys(job: AnyJob) -> Place:
+def _place_of_keys(job: AnyJob) -> JobAndPart:
     return _place(Part(job, KEYS_PART) if isinstance(job, str) else job)
 
 
@@ -419,7 +419,7 @@ class Client:
             self._call(lib.gf_job_create, spec, timeout=timeout, results=[created, handle])
         finally:
             lib.gf_spec_free(spec)
-        return self._remember(handle[0], Place(job, part), nodes, created[0])
+        return self._remember(handle[0], JobAndPart(job, part), nodes, created[0])
 
     def describe(self, job: AnyJob, timeout: float | None = None) -> Job:
         """Returns the current state of a job, or of one of its parts.
@@ -441,7 +441,7 @@ class Client:
     def _remember(
         self,
         handle: CData,
-        place: Place,
+        place: JobAndPart,
         nodes: tuple[Node, ...] | None = None,
         created: bool = False,
     ) -> Job:

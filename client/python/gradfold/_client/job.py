@@ -10,7 +10,7 @@ from gradfold._client.arrays import (
     NAMES,
     Array,
     DType,
-    Place,
+    JobAndPart,
     dtype_name,
     own_bfloat16,
     unsigned,
@@ -200,7 +200,7 @@ def _rounds(handle: CData) -> Iterator[Round]:
         )
 
 
-def job_of(handle: CData, place: Place, nodes: tuple[Node, ...] | None, created: bool) -> Job:
+def job_of(handle: CData, place: JobAndPart, nodes: tuple[Node, ...] | None, created: bool) -> Job:
     """Copies a gf_job. After gf_job_create(), the gf_job has no nodes: the caller passes them.
 
     Args:

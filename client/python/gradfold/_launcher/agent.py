@@ -1,12 +1,10 @@
-"""Lets torchrun's elastic agent start, monitor and stop the workers of this machine.
+"""Performs StartWorkers and StopWorkers with torchrun's elastic agent, in the main thread.
 
-1. torchrun asks the handler for a rendezvous, and assigns the ranks through the Store.
-2. While the workers run, torchrun asks whether machines wait. If so, it stops the workers, and
-   goes back to step 1.
-3. If a worker fails, torchrun returns. It is called again, because all machines together decide
-   when to give up.
-4. When the workers have succeeded, torchrun waits in the Store for the other machines. It has no
-   way from that wait to step 1. So the Store raises an exception, and torchrun is called again.
+1. The members of the attempt meet: they agree on their servers and on MASTER_ADDR.
+2. torchrun is called once for each attempt. It assigns the ranks through the Store, and starts and
+   watches the workers.
+3. It returns when they have ended. To stop them before, the handler raises torchrun's exception for
+   a signal, when torchrun asks whether machines wait.
 """
 
 import contextlib
@@ -14,10 +12,12 @@ import dataclasses
 import itertools
 import logging
 import os
+import queue
 import signal
 import sys
-import tempfile
+import threading
 from collections.abc import Callable, Iterator
+from types import FrameType
 
 import torch
 from torch.distributed import run as torchrun
@@ -26,147 +26,234 @@ from torch.distributed.elastic.multiprocessing import LogsDest, LogsSpecs, Signa
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
-from _gradfold_startup import seeds, world
+from _gradfold_startup import messages, seeds, world
 from _gradfold_startup.lifeline import Lifeline
-from _gradfold_startup.reports import VARIABLE as REPORTS_VARIABLE
+from gradfold import errors
+from gradfold._checkpoint.local_store import LocalStore, locked
 from gradfold._client import env, job_keys
-from gradfold._launcher import master_address
-from gradfold._launcher.errors import AttemptAborted, ExitStatus, JobFinished, LaunchError
+from gradfold._client.client import Client
+from gradfold._launcher import disk, links, master_address, session, threads
+from gradfold._launcher.core import events
+from gradfold._launcher.errors import AttemptAborted, ExitStatus, LaunchError
+from gradfold._launcher.inbox import Inbox
 from gradfold._launcher.machine_server import dying_with_launcher
+from gradfold._launcher.meeting import Meeting
 from gradfold._launcher.options import RunOptions
-from gradfold._launcher.rendezvous import Rendezvous
 from gradfold._launcher.shard_servers import ShardServers
-from gradfold._launcher.snapshots import Snapshots
-from gradfold._launcher.worker_reports import WorkerReports
+from gradfold._monitoring.history import History
 from gradfold._torch_utils import compat, gpus, internals
 from gradfold.distributed._store import Store
 
 _HAS_HASH_SEED = os.environ.get("PYTHONHASHSEED", "").isdecimal()  # the user's
+_CONNECT_SECONDS = 5.0  # of one try
+_POLL_SECONDS = 0.05  # a signal that another thread gets does not wake the main thread
 _log_numbers = itertools.count()
 
 
-class Agent:
-    """The workers of this machine. Raises LaunchError if torchrun rejects an option."""
+@dataclasses.dataclass
+class _Launch:
+    order: events.StartWorkers
+    stop: threading.Event = dataclasses.field(default_factory=threading.Event)
+    stop_signal: int = signal.SIGTERM
+    client: Client | None = None
 
-    def __init__(self, options: RunOptions, job: str, reports: WorkerReports) -> None:
+
+@dataclasses.dataclass(frozen=True)
+class _Past:
+    history: History
+    is_new: bool
+
+
+class Agent:
+    """The workers of this machine. Raises LaunchError if torchrun rejects an option.
+
+    Args:
+        store: Its snapshots may be added later.
+        lifeline: A path for the pipe of _gradfold_startup/lifeline.py.
+    """
+
+    def __init__(
+        self,
+        post: threads.Post,
+        options: RunOptions,
+        job: str,
+        inbox: Inbox,
+        servers: ShardServers,
+        store: LocalStore,
+        lifeline: str,
+    ) -> None:
         _silence_torchrun()
-        self._options = options
-        self._reports = reports
+        self._post, self._options, self._job = post, options, job
+        self._inbox, self._servers, self._store = inbox, servers, store
+        self._launches = queue.SimpleQueue[_Launch]()
+        self._launch: _Launch | None = None
+        self._has_signal = False
         self._handler: _RendezvousHandler
         elastic.rendezvous_handler_registry.register("gradfold", lambda _: self._handler)
-        self._lifeline = Lifeline(str(reports.path.with_name("lifeline")))
-        world.begin(notes=tempfile.mkdtemp(dir=reports.path.parent))
+        self._lifeline = Lifeline(lifeline)
+        world.begin()
         internals.control_stop_of_workers(options.shutdown_timeout, self._stopping)
+        internals.take_over_from_torchrun(self._on_signal)
         os.environ.pop("TORCH_ELASTIC_WORKER_IDENTICAL", None)  # machines may have other sizes
-        os.environ[REPORTS_VARIABLE] = str(reports.path)
         try:
             self._config, self._command = _configure_torchrun(options, job)
         except ValueError as error:
             raise LaunchError(f"torchrun rejects an option: {error}", ExitStatus.USAGE) from None
+        self.workers, self.gpus = self._config.nproc_per_node, gpus.count()
 
-    @property
-    def workers(self) -> int:
-        return self._config.nproc_per_node
+    # -- In the supervisor's thread ---------------------------------------------------------------
 
-    @property
-    def gpus(self) -> int:
-        return gpus.count()
+    def start(self, action: events.StartWorkers) -> None:
+        self._launch = _Launch(action)
+        self._launches.put(self._launch)
 
-    def run(
-        self,
-        rendezvous: Rendezvous,
-        servers: ShardServers,
-        snapshots: Snapshots,
-        on_attempt: Callable[[Rendezvous], None],
-    ) -> None:
-        """Runs the script until it succeeds on all machines. A signal raises KeyboardInterrupt."""
-        self._handler = _RendezvousHandler(
-            rendezvous, servers, snapshots, on_attempt, self._options.listen
-        )
-        try:
-            while not self._launch(rendezvous):
-                pass
-            world.warn_if_alone(len(rendezvous.attempt.members))
-        except SignalException:
-            raise KeyboardInterrupt from None
-        finally:  # torchrun has set its own handlers
-            for number in (signal.SIGINT, signal.SIGTERM):
-                signal.signal(number, signal.default_int_handler)
+    def stop(self, action: events.StopWorkers) -> None:
+        launch = self._launch
+        assert launch
+        launch.stop_signal = action.signal
+        launch.stop.set()
+        if launch.client:  # which ends a wait for a server that does not answer
+            threads.start(self._post, "stop", launch.client.close)
+
+    # -- In the main thread -----------------------------------------------------------------------
+
+    def serve(self, supervise: Callable[[], None]) -> None:
+        """Runs the supervisor in another thread, and performs its orders until that ends."""
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            if signal.getsignal(number) is not signal.SIG_IGN:
+                signal.signal(number, self._on_signal)
+        supervisor = threading.Thread(target=supervise, name="supervisor", daemon=True)
+        supervisor.start()
+        while supervisor.is_alive():
+            try:
+                launch = self._launches.get(timeout=_POLL_SECONDS)
+            except queue.Empty:
+                continue
+            self._inbox.post_after_messages(self._run(launch, supervisor))
+
+    def _on_signal(self, number: int, _: FrameType | None) -> None:
+        if self._has_signal and number == signal.SIGINT:  # the user does not want to wait
+            raise KeyboardInterrupt
+        self._has_signal = True
+        self._post(events.SignalReceived(number))
 
     @contextlib.contextmanager
     def _stopping(self) -> Iterator[None]:
-        seconds = self._options.shutdown_timeout
-        with self._handler.snapshots.untouched(), self._lifeline.stopping(seconds):
-            yield
+        """Waits for workers that are writing their snapshots, so that the stop tears none."""
+        with locked(self._store.snapshots, disk.LOCK_SECONDS, shared=True):
+            with self._lifeline.stopping(self._options.shutdown_timeout):
+                yield
 
-    def _launch(self, rendezvous: Rendezvous) -> bool:
-        """Calls torchrun once. Returns True if the script has succeeded on all machines."""
-        assert self._config.logs_specs
-        logs = _RestartCounter(
-            self._config.logs_specs, lambda: rendezvous.attempt.restarts, self._options.max_restarts
-        )
-        launch = elastic_launch(dataclasses.replace(self._config, logs_specs=logs), sys.executable)
+    def _run(self, launch: _Launch, supervisor: threading.Thread) -> events.WorkersEnded:
         try:
-            launch(*dying_with_launcher(*self._command))
-            rendezvous.finish()
-        except ChildFailedError as error:
-            failure = self._reports.end_attempt(*_describe(error))
-            saved_steps = self._handler.snapshots.store.saved_steps()
-            rendezvous.leave(failure.failure, failure, saved_steps=saved_steps)
-            return False
-        except AttemptAborted:
-            return False
-        except JobFinished:
-            pass
-        return True
+            with self._connect(launch) as client:
+                order = launch.order
+                meeting = Meeting(client, self._job, order.attempt, order.rank, launch.stop)
+                self._call_torchrun(launch, meeting, supervisor)
+            return events.WorkersEnded(has_succeeded=True)
+        except ChildFailedError as error:  # torchrun has ended the other workers with a signal
+            rank, failure = next(iter(error.failures.items()))
+            return events.WorkersEnded(failed_rank=str(rank), exit_code=failure.exitcode)
+        except (AttemptAborted, SignalException):
+            return events.WorkersEnded()
+        except Exception as error:
+            if launch.stop.is_set():  # and so the client is closed
+                return events.WorkersEnded()
+            if isinstance(error, (errors.NotFound, *session.NO_ANSWER)):
+                return events.WorkersEnded(server_error=str(error))
+            self._post(threads.crash_of(error))
+            return events.WorkersEnded()
+        finally:
+            self._servers.stop_probing()
+
+    def _connect(self, launch: _Launch) -> Client:
+        while not launch.stop.is_set():
+            with contextlib.suppress(errors.Unreachable, errors.DeadlineExceeded):
+                launch.client = Client(
+                    launch.order.address,
+                    connect_timeout=_CONNECT_SECONDS,
+                    call_timeout=links.TIMEOUT_SECONDS,
+                    shared_memory=False,
+                )
+                if not launch.stop.is_set():
+                    return launch.client
+                launch.client.close()
+        raise AttemptAborted
+
+    def _call_torchrun(
+        self, launch: _Launch, meeting: Meeting, supervisor: threading.Thread
+    ) -> None:
+        order = launch.order
+        if order.rank == 0:
+            meeting.delete_earlier_keys()
+        pasts = []
+        if len(order.attempt.members) > 1:
+            pasts = meeting.all_gather("history", _Past(order.history, order.is_new))
+        variables = self._variables(order) | {env.SHARD_SERVERS: self._servers.negotiate(meeting)}
+        master = master_address.agree(meeting, self._options.listen)
+        meeting.raise_if_aborted()
+        # A launcher that has been there all the time knows more than the file of a new one.
+        pasts = [past for past in pasts if not past.is_new] or pasts
+        self._post(events.MachinesMet([past.history for past in pasts]))
+
+        last_faults = self._servers.faults()
+
+        def watch() -> None:
+            nonlocal last_faults
+            if launch.stop.is_set() or not supervisor.is_alive():
+                raise SignalException("the attempt has ended", signal.Signals(launch.stop_signal))
+            if (faults := self._servers.faults()) != last_faults:
+                self._post(last_faults := faults)
+
+        self._handler = _RendezvousHandler(meeting, master, watch)
+        assert self._config.logs_specs
+        logs = _WorkerVariables(self._config.logs_specs, variables)
+        config = dataclasses.replace(self._config, logs_specs=logs)
+        elastic_launch(config, sys.executable)(*dying_with_launcher(*self._command))
+
+    def _variables(self, order: events.StartWorkers) -> dict[str, str]:
+        attempt, limit = order.attempt, self._options.max_restarts
+        elsewhere = gpus.ON_OTHER_MACHINES if order.others_have_gpus else ""
+        store = dataclasses.replace(self._store, generation=attempt.generation)
+        variables = {
+            messages.VARIABLE: self._inbox.variable,
+            seeds.VARIABLE: str(attempt.generation),
+            env.ATTEMPT_ID: attempt.id,
+            env.SERVER: order.address,
+            env.CHECKPOINTS: store.to_json(),
+            env.IS_RESUME_GIVEN: "1" if attempt.resume else "",
+            env.GPUS: gpus.ON_THIS_MACHINE if self.gpus else elsewhere,
+            env.SHARES_GPUS: "1" if self.workers > self.gpus else "",
+            "TORCHELASTIC_RESTART_COUNT": str(attempt.restarts),
+            "TORCHELASTIC_MAX_RESTARTS": str(attempt.restarts + 1 if limit is None else limit),
+        }
+        if not _HAS_HASH_SEED:
+            variables["PYTHONHASHSEED"] = str(attempt.generation % (2**32 - 1) + 1)
+        return variables
 
 
 class _RendezvousHandler(elastic.RendezvousHandler):
-    def __init__(
-        self,
-        rendezvous: Rendezvous,
-        servers: ShardServers,
-        snapshots: Snapshots,
-        on_attempt: Callable[[Rendezvous], None],
-        listen: str,
-    ) -> None:
-        self.snapshots = snapshots
-        self._listen = listen
-        self._rendezvous = rendezvous
-        self._servers = servers
-        self._on_attempt = on_attempt
+    """Tells torchrun of one attempt. `watch` is called again and again while the workers run."""
+
+    def __init__(self, meeting: Meeting, master: tuple[str, int], watch: Callable[[], None]):
+        self._meeting, self._master, self._watch = meeting, master, watch
 
     def next_rendezvous(self) -> elastic.RendezvousInfo:
-        rendezvous, checkpoints = self._rendezvous, self.snapshots.store
-        self.snapshots.hurry()
-        attempt = rendezvous.next_attempt(checkpoints.saved_steps())
-        self.snapshots.set_generation(attempt.generation, attempt.fresh)
-        self._on_attempt(rendezvous)
-        os.environ[env.ATTEMPT_ID] = attempt.id  # workers inherit the environment
-        os.environ[env.IS_RESUME_GIVEN] = "1" if attempt.resume else ""
-        os.environ[seeds.VARIABLE] = str(attempt.generation)
-        if not _HAS_HASH_SEED:
-            os.environ["PYTHONHASHSEED"] = str(attempt.generation % (2**32 - 1) + 1)
-        os.environ[env.CHECKPOINTS] = checkpoints.to_json()
-        os.environ[env.SHARD_SERVERS] = self._servers.negotiate()
-        prefix = f"{job_keys.attempt_prefix(attempt.id)}torchrun/"
-        store = Store(rendezvous.client, rendezvous.job, prefix, rendezvous.raise_if_aborted)
-        master = elastic.RendezvousStoreInfo(*master_address.agree(rendezvous, self._listen))
-        return elastic.RendezvousInfo(store, rendezvous.rank, len(attempt.members), master)
+        meeting = self._meeting
+        prefix = f"{job_keys.attempt_prefix(meeting.attempt.id)}torchrun/"
+        store = Store(meeting.client, meeting.job, prefix, meeting.raise_if_aborted)
+        master = elastic.RendezvousStoreInfo(*self._master)
+        return elastic.RendezvousInfo(store, meeting.rank, len(meeting.attempt.members), master)
 
     def num_nodes_waiting(self) -> int:
-        if not self._rendezvous.complete_seconds:
-            self.snapshots.hurry()
-        if reason := self._servers.reason_to_restart():
-            self._rendezvous.leave(reason)
-            return 1
-        return int(self._rendezvous.must_leave())
+        self._watch()
+        return 0
 
     def get_backend(self) -> str:
         return "gradfold"
 
     def get_run_id(self) -> str:
-        return self._rendezvous.job
+        return self._meeting.job
 
     def is_closed(self) -> bool:
         return False
@@ -178,14 +265,13 @@ class _RendezvousHandler(elastic.RendezvousHandler):
         return True
 
 
-class _RestartCounter(LogsSpecs):
-    """Gives the job's restart count to the workers. torchrun's own stays 0."""
+class _WorkerVariables(LogsSpecs):
+    """Adds variables to those that torchrun gives each worker, or replaces them."""
 
-    def __init__(self, inner: LogsSpecs, restarts: Callable[[], int], limit: int | None) -> None:
+    def __init__(self, inner: LogsSpecs, variables: dict[str, str]) -> None:
         super().__init__()
         self._inner = inner
-        self._restarts = restarts
-        self._limit = limit
+        self._variables = variables
 
     @property
     def root_log_dir(self) -> str:
@@ -197,11 +283,8 @@ class _RestartCounter(LogsSpecs):
         for variables in envs.values():
             variables["TORCHELASTIC_RESTART_COUNT"] = number
         destinations = self._inner.reify(envs)
-        restarts = self._restarts()
-        limit = restarts + 1 if self._limit is None else self._limit
         for variables in envs.values():
-            variables["TORCHELASTIC_RESTART_COUNT"] = str(restarts)
-            variables["TORCHELASTIC_MAX_RESTARTS"] = str(limit)
+            variables.update(self._variables)
             world.remember_place(variables)
         return destinations
 
@@ -234,11 +317,3 @@ def _silence_torchrun() -> None:
         for name in list(logging.root.manager.loggerDict):
             if name.startswith("torch.distributed."):
                 logging.getLogger(name).setLevel(logging.CRITICAL)
-
-
-def _describe(error: ChildFailedError) -> tuple[str, str]:
-    """Returns the rank that has failed, and how. torchrun has ended the others with a signal."""
-    rank, failure = next(iter(error.failures.items()))
-    if failure.exitcode > 0:
-        return str(rank), f"ended with exit status {failure.exitcode}"
-    return str(rank), f"was killed by {failure.signal_name()}"

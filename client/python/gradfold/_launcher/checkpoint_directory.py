@@ -16,9 +16,11 @@ import socket
 import time
 from pathlib import Path
 
+from gradfold import _records
 from gradfold._checkpoint.archive import Archive, DamagedArchive, UnknownFormat
-from gradfold._checkpoint.local_store import NewFile
+from gradfold._checkpoint.local_store import LocalStore, NewFile
 from gradfold._launcher.identity import Identity
+from gradfold._monitoring.history import History
 
 logger = logging.getLogger(__name__)
 
@@ -27,6 +29,7 @@ SECRET_FILE = "secret"  # in the directory of a job, in the default root only
 PREVIOUS = ".previous"  # after the name of a job, for the run that --fresh has set aside
 _LOCK_FILE = "lock"
 _RECORD_FILE = "machine.json"
+_HISTORY_FILE = "history.json"  # in the directory of a run's first loop
 
 
 def default_root() -> Path:
@@ -75,15 +78,29 @@ class MachineDirectory:
     def close(self) -> None:
         os.close(self._lock)
 
-    def save_record(self) -> None:
+    def save(self, record: MachineRecord) -> None:
         try:
-            with contextlib.closing(NewFile(self.path)) as file:
-                os.write(file.descriptor, json.dumps(self.record, default=vars).encode())
-                file.commit(self.path / _RECORD_FILE)
+            _write(self.path / _RECORD_FILE, json.dumps(record, default=vars).encode(), self.path)
         except OSError as error:
             logger.warning("cannot write to '%s': %s", self.path, error.strerror)
 
-    def set_aside(self, generation: int) -> None:
+    def _history_path(self, generation: int) -> Path:
+        return LocalStore(self.path, generation).loop_directory(0) / _HISTORY_FILE
+
+    def read_history(self, generation: int) -> History:
+        try:
+            return _records.decode(History, self._history_path(generation).read_bytes())
+        except (OSError, ValueError) as error:
+            logger.debug("cannot read the history in '%s': %s", self.path, error)
+            return History(generation)
+
+    def save_history(self, history: History) -> None:
+        try:
+            _write(self._history_path(history.generation), _records.encode(history), self.path)
+        except OSError as error:  # the checkpoints report a full disk
+            logger.debug("cannot write the history to '%s': %s", self.path, error)
+
+    def set_aside(self, generation: int, record: MachineRecord) -> None:
         """Makes the checkpoints of other runs a job of their own, in place of an earlier one."""
         runs = [
             path
@@ -93,7 +110,7 @@ class MachineDirectory:
         if not runs:
             return
         # A repeated command with --fresh must not replace a finished run by its own few steps.
-        suffix = f"{PREVIOUS}-finished" if self.record.finished_at else PREVIOUS
+        suffix = f"{PREVIOUS}-finished" if record.finished_at else PREVIOUS
         job = self.path.parent.with_name(self.path.parent.name + suffix)
         target = job / self.path.name
         try:
@@ -104,8 +121,7 @@ class MachineDirectory:
                     shutil.rmtree(path)
                 for path in runs:
                     path.rename(target / path.name)
-                previous.record = self.record
-                previous.save_record()
+                previous.save(record)
         except OSError as error:
             logger.warning("the previous checkpoint stays in '%s': %s", self.path, error)
         else:
@@ -123,6 +139,12 @@ class MachineDirectory:
             with contextlib.suppress(OSError):  # the user has put other files there
                 (job / SECRET_FILE).unlink(missing_ok=True)
                 job.rmdir()
+
+
+def _write(path: Path, content: bytes, directory: Path) -> None:
+    with contextlib.closing(NewFile(directory)) as file:
+        os.write(file.descriptor, content)
+        file.commit(path)
 
 
 def machine_directories(job: Path) -> list[Path]:
@@ -162,7 +184,7 @@ def claim(job: Path, is_only_machine: bool) -> MachineDirectory:
             if is_only_machine:
                 raise
     directory.record.host = host
-    directory.save_record()
+    directory.save(directory.record)
     return directory
 
 

@@ -21,13 +21,5 @@ class LaunchError(Exception):
         self.status = status
 
 
-class CoordinatorLost(Exception):
-    """The launchers must meet again, at another server or at one that has come back empty."""
-
-
-class JobFinished(BaseException):
-    """The script has succeeded on all machines. torchrun would swallow an Exception."""
-
-
 class AttemptAborted(BaseException):
-    """This machine has left the attempt during a wait. torchrun would swallow an Exception."""
+    """The supervisor has ended the attempt during a wait. torchrun would swallow an Exception."""

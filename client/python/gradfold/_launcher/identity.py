@@ -50,13 +50,16 @@ class Identity:
         return " ".join(map(os.path.basename, self.script.split(" ")))
 
     def name_of(self, path: str) -> str:
-        is_script = path == os.path.abspath(self.script)
-        return self.script_name if is_script else os.path.relpath(path)
+        """Takes an absolute path."""
+        is_script = path == os.path.normpath(os.path.join(self.directory, self.script))
+        return self.script_name if is_script else os.path.relpath(path, self.directory)
+
+    def hashes_of(self, names: Iterable[str]) -> dict[str, str]:
+        return {name: _hash(self.script if name == self.script_name else name) for name in names}
 
     def with_files(self, names: Iterable[str]) -> "Identity":
         """Returns a copy that has the current hashes of these files."""
-        hashes = {name: _hash(self.script if name == self.script_name else name) for name in names}
-        return dataclasses.replace(self, files=self.files | hashes)
+        return dataclasses.replace(self, files=self.files | self.hashes_of(names))
 
     def without_files(self, names: Iterable[str]) -> "Identity":
         kept = self.files.keys() - names

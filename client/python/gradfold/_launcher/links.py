@@ -1,13 +1,16 @@
 """Tests whether this machine can reach a server, also with packets of full size."""
 
 import logging
+import os
 import secrets
 import threading
 import time
 from collections.abc import Callable
 
 from gradfold import errors
+from gradfold._client import env
 from gradfold._client.client import Client
+from gradfold._launcher.errors import LaunchError
 
 logger = logging.getLogger(__name__)
 
@@ -29,6 +32,24 @@ def connect(address: str, token: str | None, job: str, seconds: float = _CONNECT
     )
     client.create_keys(job)
     return client
+
+
+def connect_to_coordinator(address: str, job: str, seconds: float) -> Client:
+    """Like connect(), to the only server at which the job can meet.
+
+    Raises:
+        LaunchError: The server refuses the token of the environment.
+    """
+    try:
+        return connect(address, None, job, seconds)
+    except (errors.Unauthenticated, errors.PermissionDenied) as error:
+        # Without a token, the library's message has the same advice, but not the job's name.
+        has_token = any(map(os.environ.get, (env.TOKEN, env.TOKEN_FILE)))
+        problem = str(error) if has_token else f"the server at {address} wants a token"
+        raise LaunchError(
+            f"cannot join job '{job}': {problem}. On the server's machine, 'gradfold token new "
+            f"--job {job}' prints the line that sets {env.TOKEN}"
+        ) from None
 
 
 def probe(client: Client, job: str) -> None:
@@ -67,7 +88,7 @@ class Link:
         heartbeat: Callable[[Client], None] = lambda client: None,
     ) -> None:
         self.address = address
-        self.error: errors.Error | None = None
+        self.error: Exception | None = None
         self._token = token
         self._job = job
         self._period = period
@@ -89,7 +110,7 @@ class Link:
             try:
                 with connect(self.address, self._token, self._job) as client:
                     self._keep_probing(client)
-            except errors.Error as error:
+            except Exception as error:  # also for wrong keys, which a later probe may not meet
                 logger.debug("cannot reach %s: %s", self.address, error)
                 self.error = error
                 self._closed.wait(_RETRY_SECONDS)

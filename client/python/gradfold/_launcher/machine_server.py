@@ -115,8 +115,9 @@ class MachineServer:
         direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         try:
             with direct.open(f"{self.dashboard}metrics", timeout=_RETRY_SECONDS) as answer:
-                return b"\ngradfoldd_http_requests_total 1\n" not in answer.read()
-        except (OSError, http.client.HTTPException):
+                samples = dict(line.rpartition(b" ")[::2] for line in answer)
+            return float(samples[b"gradfoldd_http_requests_total"]) > 1  # this request counts
+        except (KeyError, OSError, ValueError, http.client.HTTPException):
             return False
 
     def _supervise(self, ports: Sequence[int]) -> None:

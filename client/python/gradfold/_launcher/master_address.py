@@ -5,29 +5,29 @@ import socket
 
 from gradfold._launcher import addresses
 from gradfold._launcher.addresses import Route
-from gradfold._launcher.rendezvous import Rendezvous
+from gradfold._launcher.meeting import Meeting
 
 
 @dataclasses.dataclass(frozen=True)
-class _Offer:
+class _Endpoint:
     host: str  # of --listen, or ""
     port: int
     routes: list[Route]  # to the servers
 
 
-def agree(rendezvous: Rendezvous, listen: str) -> tuple[str, int]:
+def agree(meeting: Meeting, listen: str) -> tuple[str, int]:
     """Returns the address of machine 0, and a port that is free there. Raises AttemptAborted."""
     with socket.socket() as probe:
         probe.bind(("", 0))
         port = probe.getsockname()[1]
-    if len(rendezvous.attempt.members) == 1:
+    if len(meeting.attempt.members) == 1:
         return addresses.LOOPBACK, port
     host = addresses.split(listen)[0]
-    own = _Offer(
+    own = _Endpoint(
         "" if host in ("off", "0.0.0.0", "::") else host,
         port,
-        [addresses.route_to(server) for server in addresses.servers_of(rendezvous.client.address)],
+        [addresses.route_to(server) for server in addresses.servers_of(meeting.client.address)],
     )
-    offers = rendezvous.all_gather("master", own)
-    routes = [[Route(*route) for route in offer.routes] for offer in offers]
+    offers = meeting.all_gather("master", own)
+    routes = [offer.routes for offer in offers]
     return offers[0].host or addresses.host_of(routes[0], routes), offers[0].port

@@ -1,11 +1,9 @@
-"""`gradfold run`: sets this machine up, and takes part in attempts until the job ends.
+"""`gradfold run`: sets this machine up, and lets the supervisor take part in the job.
 
 1. Mistakes that need no PyTorch are reported first, because its import takes seconds.
 2. The launcher claims a checkpoint directory, and starts its server. If the checkpoint is that of
    a finished or a different command, the user must choose --resume or --fresh.
-3. It meets the others at the coordinator, and `agent` runs the workers. If the coordinator is lost,
-   the launcher repeats this step with the next one.
-4. However the command ends, the last snapshot goes to a file.
+3. From then on, core/supervisor.py decides everything, and `loop` performs that.
 """
 
 import contextlib
@@ -16,37 +14,45 @@ import importlib.util
 import json
 import logging
 import os
+import queue
 import re
+import secrets
 import shutil
 import socket
 import sys
 import tempfile
-import time
 from collections.abc import Sequence
 from pathlib import Path
 
 import _gradfold_startup
 from _gradfold_startup import seeds
+from gradfold import errors
 from gradfold._checkpoint.local_store import LocalStore
 from gradfold._client import env
-from gradfold._launcher import addresses, checkpoint_directory
+from gradfold._client.client import Client
+from gradfold._launcher import addresses, checkpoint_directory, links
 from gradfold._launcher.checkpoint_directory import SECRET_FILE, MachineDirectory
-from gradfold._launcher.coordinator import Coordinator, FixedCoordinator, PeerCoordinator
-from gradfold._launcher.errors import CoordinatorLost, ExitStatus, LaunchError
+from gradfold._launcher.core import events
+from gradfold._launcher.core.checkpoints import Checkpoints
+from gradfold._launcher.core.machines import Command
+from gradfold._launcher.core.state import Phase, Settings, State
+from gradfold._launcher.disk import Disk, create_snapshots
+from gradfold._launcher.errors import ExitStatus, LaunchError
 from gradfold._launcher.identity import Identity
+from gradfold._launcher.inbox import Inbox
 from gradfold._launcher.join import DEFAULT_PORT, Join, ServerKeys
+from gradfold._launcher.loop import Loop
 from gradfold._launcher.machine_server import MachineServer
-from gradfold._launcher.membership import Machine
-from gradfold._launcher.monitor import Monitor
 from gradfold._launcher.options import RunOptions, parse_run_options
-from gradfold._launcher.rendezvous import Rendezvous
+from gradfold._launcher.peers import Peers
+from gradfold._launcher.publisher import Publisher
 from gradfold._launcher.shard_servers import ShardServers
-from gradfold._launcher.snapshots import Snapshots
-from gradfold._launcher.worker_reports import WorkerReports
+from gradfold._monitoring import status
 from gradfold.distributed import check_pytorch
 
 logger = logging.getLogger(__name__)
 
+_RECONNECT_SECONDS = 60.0  # between two lines about a dedicated server that does not answer
 # Machines with one secret must meet even if their commands, and so their default names, differ.
 _UNNAMED_JOB = "training"
 _BACKENDS = {
@@ -98,93 +104,82 @@ class _Launcher:
         self._objection = self._find_objection() if has_run and not options.resume else ""
         if self._objection and options.nnodes.max == 1:
             raise LaunchError(self._objection)
-        self._reports = WorkerReports(self._private / "reports", identity, self._record_files)
+        self._identity = identity
         self._server: MachineServer | None = None
-        self._coordinator = self._start_network()
-        progress_path = self._private / "progress"
-        os.environ[env.PROGRESS] = str(progress_path)
-        self._monitor = Monitor(
-            options, self._name, self._job, self._server, self._store, progress_path
-        )
+        self._peers: Peers | None = None
+        self._start_network()
 
     def run(self) -> None:
-        with self._monitor:
-            if self._server:
-                logger.info("the dashboard is at %s#%s", self._server.dashboard, self._job)
-            self._train()
+        """Raises LaunchError after a failure, and KeyboardInterrupt after a signal."""
+        happenings = queue.SimpleQueue[events.Happening]()
+        publisher = Publisher(
+            happenings.put, self._job, self._server, self._options.server, self._directory.path
+        )
+        self._stack.callback(publisher.close)
+        publisher.show(status.before_the_job(self._name, "waiting", "the job starts"))
+        if self._server:
+            logger.info("the dashboard is at %s#%s", self._server.dashboard, self._job)
+        try:
+            state = self._supervise(happenings, publisher)
+        except (KeyboardInterrupt, LaunchError) as error:
+            word: status.State = "failed" if isinstance(error, LaunchError) else "stopped"
+            publisher.show(status.before_the_job(self._name, word, str(error)))
+            raise
 
-    def _train(self) -> None:
-        _import_torch()
-        from gradfold._launcher.agent import Agent
-
-        options = self._options
-        agent = Agent(options, self._job, self._reports)
-        store = self._store
-        machine = self._describe_machine(agent.workers, agent.gpus)
-        self._stack.callback(self._reports.poll)
-        backend, reason = options.choose_backend(agent.workers, agent.gpus)
-        _export(options, self._job, is_native=backend == "native")
-        os.environ[env.SHARES_GPUS] = "1" if agent.workers > agent.gpus else ""
-        logger.info("backend %s (%s): %s", backend, reason, _BACKENDS[backend])
-        snapshots = Snapshots(store, agent.workers, options.checkpoint_interval)
-        with contextlib.closing(snapshots):
-            while True:
-                client = self._coordinator.connect()
-                os.environ[env.SERVER] = client.address
-                rendezvous = Rendezvous(
-                    client, self._job, machine, options.grace, self._coordinator, self._reports
-                )
-                servers = ShardServers(rendezvous, options.listen, self._summing_server)
-                try:
-                    with (
-                        client,
-                        rendezvous.joined(self._is_own(client.address)),
-                        contextlib.closing(servers),
-                        self._monitor.following(rendezvous),
-                    ):
-                        agent.run(rendezvous, servers, snapshots, self._on_attempt)
-                    break
-                except CoordinatorLost as loss:
-                    level = logging.WARNING if rendezvous.attempt.id else logging.DEBUG
-                    logger.log(level, "%s. All workers restart from the checkpoint", loss)
-                    self._monitor.on_coordinator_lost(str(loss))
-                    machine = rendezvous.me
-        last_loop = self._reports.last_loop()
-        if last_loop >= 0 and store.loop_directory(last_loop + 1).exists():
+        end = state.end
+        if end is None or not state.is_over:
+            raise LaunchError("the supervisor has ended with an exception")
+        if end.phase is Phase.INTERRUPTED:
+            raise KeyboardInterrupt
+        if end.phase is Phase.FAILED:
+            text = f"giving up: {end.reason}" if end.is_of_job else end.reason
+            raise LaunchError(text, end.status or ExitStatus.FAILED)
+        last_loop = state.workers.last_loop
+        if last_loop >= 0 and self._store.loop_directory(last_loop + 1).exists():
             logger.warning(
                 "the script has had fewer checkpointed loops than in an earlier attempt. If it "
                 "skips finished loops, later ones have got their checkpoints, and are wrong"
             )
-        self._directory.record.finished_at = time.time()
-        self._directory.save_record()
         # The secret was printed to the log, so the next run gets a new one.
         self._secret_file.unlink(missing_ok=True)
 
-    def _on_attempt(self, rendezvous: Rendezvous) -> None:
-        record, attempt = self._directory.record, rendezvous.attempt
-        if attempt.fresh:
-            self._directory.set_aside(attempt.generation)
-        identity = self._reports.identity
-        if attempt.number == rendezvous.me.first_attempt:
-            record.identity = identity
-            record.default_name = "" if self._options.job else _default_name(self._options)
-            if self._changes and self._options.resume:
-                logger.info("resuming because of --resume, although %s", "; ".join(self._changes))
-                self._store.delete_replay_records()
-        elif changes := identity.changes_since(record.identity):
-            logger.warning("%s since the command was given. The job goes on", changes[0])
-        record.slot, record.finished_at = rendezvous.me.slot, None
-        if isinstance(self._coordinator, PeerCoordinator):
-            record.peers = self._coordinator.peers()
-        self._directory.save_record()
-        if self._options.nnodes.max > 1 and self._is_own(rendezvous.client.address):
-            logger.info("this machine coordinates the job")
-        if self._options.sync_every and len(attempt.members) == 1:
-            logger.warning(
-                "--sync-every has no effect on one machine, which all-reduces in every step"
-            )
-        _compare_gpus(rendezvous.me, rendezvous.view.members if rendezvous.view else [])
-        self._monitor.on_attempt(rendezvous)
+    def _supervise(
+        self, happenings: "queue.SimpleQueue[events.Happening]", publisher: Publisher
+    ) -> State:
+        """Returns the last state."""
+        _import_torch()
+        from gradfold._launcher.agent import Agent
+
+        options, store, post = self._options, self._store, happenings.put
+        inbox, servers = Inbox(post), ShardServers(options.listen, self._summing_server)
+        lifeline = str(self._private / "lifeline")
+        agent = Agent(post, options, self._job, inbox, servers, store, lifeline)
+        store.snapshots = create_snapshots(agent.workers)
+        backend, reason = options.choose_backend(agent.workers, agent.gpus)
+        _export(options, self._job, is_native=backend == "native")
+        logger.info("backend %s (%s): %s", backend, reason, _BACKENDS[backend])
+
+        disk = Disk(store)
+        files = disk.scan()
+        disk.tidy(files)
+        state = State.initial(
+            self._settings(),
+            self._command(agent.workers, agent.gpus),
+            self._identity,
+            self._directory.record,
+            Checkpoints(options.checkpoint_interval, files),
+            self._directory.read_history(store.generation),
+        )
+        if not self._peers:
+            state.servers = [events.Server(options.server or state.settings.own_address or "")]
+        performers = self._peers, agent, inbox, disk, self._directory, publisher
+        agent.serve(Loop(state, happenings, self._job, self._connect, *performers).run)
+        return state
+
+    def _connect(self, address: str) -> Client:
+        if self._peers:
+            return links.connect(address, None, self._job)
+        return links.connect_to_coordinator(address, self._job, _RECONNECT_SECONDS)
 
     @property
     def _summing_server(self) -> MachineServer | None:
@@ -192,18 +187,6 @@ class _Launcher:
         options = self._options
         is_hidden = options.nnodes.max == 1 or options.listen == "off"
         return None if options.server and is_hidden else self._server
-
-    def _is_own(self, address: str) -> bool:
-        return self._server is not None and address == self._server.local_address
-
-    def _record_files(self, identity: Identity) -> None:
-        """The record keeps the hashes with which the command has begun."""
-        record = self._directory.record
-        first = record.identity.files
-        files = {name: first.get(name) or digest for name, digest in identity.files.items()}
-        if files != first:
-            record.identity = dataclasses.replace(record.identity, files=files)
-            self._directory.save_record()
 
     def _choose_name(self, identity: Identity) -> str:
         options = self._options
@@ -223,9 +206,10 @@ class _Launcher:
             "--resume to continue from the checkpoint, or --fresh to start from scratch"
         )
 
-    def _describe_machine(self, workers: int, gpus: int) -> Machine:
-        options, store, identity = self._options, self._store, self._reports.identity
-        return Machine(
+    def _command(self, workers: int, gpus: int) -> Command:
+        options = self._options
+        return Command(
+            launcher=secrets.token_hex(4),
             host=socket.gethostname(),
             workers=workers,
             gpus=gpus,
@@ -238,12 +222,22 @@ class _Launcher:
             resume=options.resume,
             objection=self._objection,
             shared_options=options.shared(),
-            script=identity.script_name,
-            arguments=identity.arguments,
-            files=identity.files,
-            slot=self._directory.record.slot,
-            generation=store.generation,
-            saved_steps=store.saved_steps(),
+            script=self._identity.script_name,
+            arguments=self._identity.arguments,
+        )
+
+    def _settings(self) -> Settings:
+        options, home, directory = self._options, os.path.expanduser("~"), self._directory.path
+        is_at_home = directory.is_relative_to(home)
+        return Settings(
+            grace=options.grace,
+            directory=f"~/{directory.relative_to(home)}" if is_at_home else str(directory),
+            own_address=self._server.local_address if self._server else None,
+            has_peers=self._peers is not None,
+            default_name="" if options.job else _default_name(options),
+            changes=self._changes,
+            has_diloco=bool(options.sync_every),
+            wants_advice=options.compression == "none" and not options.sync_every,
         )
 
     def _prepare_default_root(self) -> Path:
@@ -276,22 +270,22 @@ class _Launcher:
         checkpoint_directory.delete_expired()
         return directory
 
-    def _start_network(self) -> Coordinator:
+    def _start_network(self) -> None:
         options, record = self._options, self._directory.record
         if options.server:
-            coordinator = FixedCoordinator(options.server, self._job, options.timeout)
+            _await_server(options.server, self._job, options.timeout)
             try:
                 self._start_server(ServerKeys.random(), [])
             except LaunchError as error:  # the dedicated server can sum everything
                 logger.warning("%s", error)
-            return coordinator
+            return
 
         for name in env.CREDENTIALS:  # these are meant for a dedicated server
             os.environ.pop(name, None)
         if options.nnodes.max == 1:
             server = self._start_server(ServerKeys.random(), [])
             os.environ[env.TOKEN] = server.token
-            return FixedCoordinator(server.local_address, self._job, options.timeout)
+            return
 
         join = options.join or Join.of_first_machine(self._secret_file)
         ports = [
@@ -302,11 +296,10 @@ class _Launcher:
         server = self._start_server(ServerKeys.from_secret(join.secret), ports)
         os.environ[env.TOKEN] = server.token
         record.port = server.port
-        self._directory.save_record()
-        peers = PeerCoordinator(join, record.peers, server, self._job, options)
-        self._stack.callback(peers.close)
-        peers.explain_how_to_join(is_first_attempt=True)
-        return peers
+        self._directory.save(record)
+        self._peers = Peers(join, record.peers, server, self._job, options)
+        self._stack.callback(self._peers.close)
+        self._peers.explain_how_to_join(is_first_attempt=True)
 
     def _start_server(self, keys: ServerKeys, preferred_ports: list[int]) -> MachineServer:
         host, port = addresses.split(self._options.listen)
@@ -338,21 +331,16 @@ def _check_script(options: RunOptions) -> None:
         )
 
 
-def _compare_gpus(me: Machine, members: list[Machine]) -> None:
-    """Tells the workers where GPUs have been found, and names the machines that have none."""
-    from gradfold._torch_utils import gpus
-
-    with_gpus = [machine.host for machine in members if machine.gpus]
-    without = [machine.host for machine in members if not machine.gpus]
-    elsewhere = gpus.ON_OTHER_MACHINES if with_gpus else ""
-    os.environ[env.GPUS] = gpus.ON_THIS_MACHINE if me.gpus else elsewhere
-    if with_gpus and without:
-        logger.warning(
-            "PyTorch finds no GPU on %s, unlike on %s. All machines wait for the one that trains "
-            "on its CPU. Check `nvidia-smi` there",
-            ", ".join(without),
-            with_gpus[0],
-        )
+def _await_server(address: str, job: str, seconds: float) -> None:
+    """Only the first wait for a dedicated server has a limit."""
+    try:
+        try:
+            links.connect_to_coordinator(address, job, min(seconds, 2)).close()
+        except errors.Unreachable as error:
+            logger.info("waiting %g s for the server at %s: %s", seconds, address, error)
+            links.connect_to_coordinator(address, job, seconds).close()
+    except errors.Unreachable as error:
+        raise LaunchError(str(error), ExitStatus.UNREACHABLE) from None
 
 
 def _export(options: RunOptions, job: str, is_native: bool) -> None:

@@ -7,7 +7,7 @@ problem, the gradients go through the coordinator.
 2. Each offers the address and the token of its server. Only workers of the job can read these.
 3. Each connects to all these servers, and reports which one it cannot reach.
 4. If the members have changed, they measure their links. `shares` says what each server sums.
-5. Each keeps probing the servers. If a link breaks while all members are present, the attempt ends.
+5. Each keeps probing the servers. If a link breaks, the supervisor ends the attempt.
 
 The machines' servers come first in the result. Dedicated servers follow: those of a list in
 --server that are on none of the machines. Only the address of a machine's own server can differ
@@ -27,14 +27,14 @@ from gradfold import errors
 from gradfold._client import env
 from gradfold._launcher import addresses, link_rates, links, shares
 from gradfold._launcher.addresses import Route
+from gradfold._launcher.core.events import LinksProbed
 from gradfold._launcher.machine_server import MachineServer
-from gradfold._launcher.rendezvous import Rendezvous
+from gradfold._launcher.meeting import Meeting
 
 logger = logging.getLogger(__name__)
 
 MAX_MACHINES = 64  # each machine has connections to all others
 _CONNECT_SECONDS = 2.0  # the wait behind a firewall. The kernel answers, however busy a machine is
-_BROKEN_SECONDS = 15.0  # a shorter outage is only a pause
 
 
 class _ShardingError(Exception):
@@ -42,7 +42,7 @@ class _ShardingError(Exception):
 
 
 @dataclasses.dataclass(frozen=True)
-class _Offer:
+class _Negotiation:
     problem: str = ""
     routes: list[Route] = dataclasses.field(default_factory=list)
     address: str = ""
@@ -59,75 +59,69 @@ class _Server:
 
 
 class ShardServers:
-    """The servers that sum gradients, in all attempts at one coordinator.
+    """The servers that sum gradients, in all attempts of this launcher.
 
     Args:
         listen: The value of --listen.
     """
 
-    def __init__(self, rendezvous: Rendezvous, listen: str, server: MachineServer | None) -> None:
-        self._rendezvous = rendezvous
+    def __init__(self, listen: str, server: MachineServer | None) -> None:
         self._listen = listen
         self._server = server
+        self._meeting: Meeting
         self._links: dict[int, links.Link] = {}  # by the rank of the machine
-        self._coordinator = links.Link(rendezvous.client.address, None, rendezvous.job, period=20)
-        self._has_warned = False
+        self._coordinator: links.Link | None = None
         self._rates: dict[tuple[str, ...], list[float]] = {}  # by the members, of one measurement
 
-    def close(self) -> None:
-        self._stop_probing()
-        self._coordinator.close()
-
-    def reason_to_restart(self) -> str | None:
-        """Returns why the workers cannot go on with the servers of this attempt, if that is so."""
-        if self._rendezvous.complete_seconds < _BROKEN_SECONDS:  # the rendezvous knows the cause
-            return None
-        error = self._coordinator.error
-        if error and not self._has_warned:
-            logger.warning("waiting for the network to %s: %s", self._coordinator.address, error)
-        self._has_warned = error is not None
-        for machine, link in self._links.items():
-            if link.error and link.silent_seconds > _BROKEN_SECONDS:
-                host = socket.gethostname()
-                return f"{host} can no longer reach machine {machine} at {link.address}"
-        return None
-
-    def _stop_probing(self) -> None:
+    def stop_probing(self) -> None:
         while self._links:
             self._links.popitem()[1].close()
+        if self._coordinator:
+            self._coordinator.close()
 
-    def negotiate(self) -> str:
-        """Returns GRADFOLD_SHARD_SERVERS for the current attempt. Raises AttemptAborted."""
-        self._stop_probing()
+    def faults(self) -> LinksProbed:
+        """Returns the links of the current attempt that do not work."""
+        silent = {
+            rank: (link.address, link.silent_seconds)
+            for rank, link in self._links.items()
+            if link.error
+        }
+        return LinksProbed(silent, str(self._coordinator and self._coordinator.error or ""))
+
+    def negotiate(self, meeting: Meeting) -> str:
+        """Returns GRADFOLD_SHARD_SERVERS for an attempt. Raises AttemptAborted."""
+        self.stop_probing()
+        self._meeting = meeting
+        self._coordinator = links.Link(meeting.client.address, None, meeting.job, period=20)
         servers = []
-        if len(self._rendezvous.attempt.members) > 1:
+        if len(self._meeting.attempt.members) > 1:
             try:
                 servers = self._agree()
             except _ShardingError as error:
-                address = self._rendezvous.client.address
+                address = self._meeting.client.address
                 if self._server and address == self._server.local_address:
                     address = "this machine"
                 logger.info("all gradients go through %s, because %s", address, error)
         return json.dumps([vars(server) for server in servers])
 
     def _agree(self) -> list[_Server]:
-        rank = self._rendezvous.rank
-        listed = addresses.servers_of(self._rendezvous.client.address)
+        rank = self._meeting.rank
+        listed = addresses.servers_of(self._meeting.client.address)
         offers = self._all_gather("routes", lambda: self._offer_routes(listed))
-        routes = [[Route(*route) for route in offer.routes] for offer in offers]
+        routes = [offer.routes for offer in offers]
 
         assert self._server
         host = addresses.split(self._listen)[0] or addresses.host_of(routes[rank], routes)
-        own = _Offer(
+        own = _Negotiation(
             address=addresses.joined(host, self._server.port),
             token=self._server.token,
-            rates=self._rates.get(tuple(self._rendezvous.attempt.members), []),
+            rates=self._rates.get(tuple(self._meeting.attempt.members), []),
         )
         offers = self._all_gather("servers", lambda: own)
         servers = [_Server(offer.address, offer.token, i) for i, offer in enumerate(offers)]
         servers[rank].address = self._server.local_address
 
-        job, own_server = self._rendezvous.job, self._server
+        job, own_server = self._meeting.job, self._server
         self._all_gather("reached", lambda: _probe_all(servers, job, rank, own_server))
         for machine, server in enumerate(servers):
             self._links[machine] = links.Link(server.address, server.token, job)
@@ -147,16 +141,16 @@ class ShardServers:
             logger.info("dedicated servers sum gradients: %s", ", ".join(dedicated))
         return servers
 
-    def _assign_shares(self, servers: list[_Server], offers: list[_Offer]) -> None:
+    def _assign_shares(self, servers: list[_Server], offers: list[_Negotiation]) -> None:
         machines = len(offers)
         rates = [1.0] * len(servers)
         is_one_host = len({addresses.split(offer.address)[0] for offer in offers}) == 1
         if len(servers) > 2 and not is_one_host:
             # A machine that left during the measurement has no result, and takes that of another.
             measured = max(offer.rates for offer in offers) or link_rates.measure(
-                self._rendezvous, [(server.address, server.token) for server in servers]
+                self._meeting, [(server.address, server.token) for server in servers]
             )
-            self._rates = {tuple(self._rendezvous.attempt.members): measured}
+            self._rates = {tuple(self._meeting.attempt.members): measured}
             if measured:
                 logger.debug("Mbit/s of the links: %s", [round(rate / 1e6) for rate in measured])
                 rates = shares.without_noise(measured, machines)
@@ -165,7 +159,7 @@ class ShardServers:
         self._report_slow_links(servers, rates)
 
     def _report_slow_links(self, servers: list[_Server], rates: list[float]) -> None:
-        attempt = self._rendezvous.attempt
+        attempt = self._meeting.attempt
         names = [host for host, member in zip(attempt.hosts, attempt.slots) if member]
         usual_rate = max(rates[: len(names)])
         names += [server.address for server in servers[len(names) :]]
@@ -181,31 +175,33 @@ class ShardServers:
                     usual_rate / 1e6,
                 )
 
-    def _all_gather(self, step: str, make_offer: Callable[[], _Offer]) -> list[_Offer]:
+    def _all_gather(self, step: str, make_offer: Callable[[], _Negotiation]) -> list[_Negotiation]:
         """Raises _ShardingError on all machines if make_offer() raises it on one."""
         try:
             offer = make_offer()
         except _ShardingError as error:
-            offer = _Offer(problem=f"{socket.gethostname()} {error}")
-        offers = self._rendezvous.all_gather(f"sharding/{step}", offer)
+            offer = _Negotiation(problem=f"{socket.gethostname()} {error}")
+        offers = self._meeting.all_gather(f"sharding/{step}", offer)
         for offer in offers:
             if offer.problem:
                 raise _ShardingError(offer.problem)
         return offers
 
-    def _offer_routes(self, listed: list[str]) -> _Offer:
+    def _offer_routes(self, listed: list[str]) -> _Negotiation:
         if self._listen == "off":
             raise _ShardingError("has --listen off")
         if not self._server:
             raise _ShardingError("has no server")
         if os.environ.get(env.INSECURE) in ("1", "on", "true", "yes"):
             raise _ShardingError(f"has {env.INSECURE}, and the servers of the machines need TLS")
-        if len(self._rendezvous.attempt.members) > MAX_MACHINES:
+        if len(self._meeting.attempt.members) > MAX_MACHINES:
             raise _ShardingError(f"is one of more than {MAX_MACHINES} machines")
-        return _Offer(routes=[addresses.route_to(address) for address in listed])
+        return _Negotiation(routes=[addresses.route_to(address) for address in listed])
 
 
-def _probe_all(servers: list[_Server], job: str, rank: int, own_server: MachineServer) -> _Offer:
+def _probe_all(
+    servers: list[_Server], job: str, rank: int, own_server: MachineServer
+) -> _Negotiation:
     # Containers on different hosts often have one address. A probe would reach the own server.
     for server in servers:
         if server.machine != rank and own_server.listens_at(server.address):
@@ -215,7 +211,7 @@ def _probe_all(servers: list[_Server], job: str, rank: int, own_server: MachineS
             )
     with ThreadPoolExecutor(len(servers)) as pool:
         list(pool.map(lambda server: _probe(server, job), servers))
-    return _Offer()
+    return _Negotiation()
 
 
 def _probe(server: _Server, job: str) -> None:

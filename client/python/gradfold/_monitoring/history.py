@@ -1,50 +1,136 @@
-"""The past of a run. Each launcher keeps it, and a new one takes it from the others."""
+"""The past of a run, as the supervisor has recorded it. It lies beside the checkpoint, and a new
+machine takes it from the others."""
 
+import enum
+import itertools
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 MAX_POINTS = 200  # of a curve
 _MAX_INTERRUPTIONS = 20  # that are kept with their cause
 
-Point = list[Any]  # seconds since 1970, a mean or None, and the number of values in that mean
+Point = list[Any]  # a step, a mean or None, and the number of values in that mean
+
+
+class CauseKind(enum.Enum):
+    WORKER = enum.auto()  # a worker has raised, was killed, or has ended with an error
+    REFUSAL = enum.auto()  # another attempt would fail, too: a wrong checkpoint, or other files
+    MACHINE = enum.auto()  # no contact with a launcher, which may be dead or cut off
+    LINK = enum.auto()  # two machines do not reach each other, although both are there
+    EMPTY_SERVER = enum.auto()  # the coordinating server has come back without the job
+    NEWCOMER = enum.auto()  # a machine has joined an elastic job
+    SIGNAL = enum.auto()  # this launcher was asked to stop
+    KILLED = enum.auto()  # this launcher has ended without a word, or its machine has
+    # These two only show that something else has happened.
+    SILENCE = enum.auto()  # the coordinating server does not answer
+    CONSEQUENCE = enum.auto()  # a worker has waited in vain, or the others have gone on
+
+
+@dataclass(frozen=True)
+class Cause:
+    kind: CauseKind
+    text: str
+    hosts: list[str] = field(default_factory=list)  # that the cause names; none for a server
+    time: float = 0.0  # seconds since 1970
+
+    @property
+    def is_symptom(self) -> bool:
+        return self.kind in (CauseKind.SILENCE, CauseKind.CONSEQUENCE)
+
+
+@dataclass
+class Interruption:
+    """The time from a last step to the next one."""
+
+    time: float  # of the last step, in seconds since 1970
+    step: int  # the position of that step on the curves
+    attempt: str  # the id of the attempt in which the interruption has begun
+    cause: Cause
+    seconds: float | None = None  # until the next step; None if none has followed
+    outcome: str = ""  # how the run went on
 
 
 @dataclass
 class History:
-    """All fields are JSON values.
+    """One run, from its first attempt on.
 
     Attributes:
-        seconds: Since the first attempt.
+        generation: Of the run's checkpoints.
+        seconds: Since the first attempt, without the times for which the user has stopped the run.
         kept_seconds: The time of those steps of earlier attempts that need no repeating.
-        interruptions: The newest ones. Each has its `time`, its `cause`, and the `seconds` until
-            the next step, which are None if none has followed. Then its `outcome` is empty.
+        interruptions: The newest ones.
+        loop_starts: For each checkpointed loop, the position of its step 0 on the curves.
+        running_at: When the history was saved, if its launcher went on after that.
     """
 
+    generation: int = 0
     seconds: float = 0.0
     kept_seconds: float = 0.0
     interruption_count: int = 0
-    interruptions: list[dict[str, Any]] = field(default_factory=list)
+    interruptions: list[Interruption] = field(default_factory=list)
     curves: dict[str, list[Point]] = field(default_factory=dict)
+    loop_starts: list[int] = field(default_factory=list)
+    position: int = 0  # of the newest step on the curves
+    running_at: float | None = None
 
-    def add_interruption(self, time: float, cause: str) -> None:
+    @property
+    def open_interruption(self) -> Interruption | None:
+        """The newest interruption, if no step has followed it."""
+        newest = self.interruptions[-1] if self.interruptions else None
+        return newest if newest and newest.seconds is None else None
+
+    def copy(self) -> "History":
+        """Points and causes never change, so the copy shares them."""
+        return replace(
+            self,
+            interruptions=[replace(interruption) for interruption in self.interruptions],
+            curves={name: list(points) for name, points in self.curves.items()},
+            loop_starts=list(self.loop_starts),
+        )
+
+    def add_interruption(self, time: float, attempt: str, cause: Cause) -> None:
         self.interruption_count += 1
-        self.interruptions.append({"time": time, "cause": cause, "seconds": None, "outcome": ""})
-        for points in self.curves.values():  # a gap
-            points.append([points[-1][0], None, 1])
+        self.interruptions.append(Interruption(time, self.position, attempt, cause))
         del self.interruptions[:-_MAX_INTERRUPTIONS]
 
-    def add_point(self, name: str, time: float, value: float) -> None:
-        """A long curve has means of equal periods. NaN and infinity leave a gap."""
+    def move_to(self, loop: int, step: int) -> bool:
+        """Sets the position. Repeated steps replace their points on the curves.
+
+        Returns False for a loop that has ended before, and whose last step a restart repeats.
+        """
+        while len(self.loop_starts) <= loop:
+            self.loop_starts.append(self.position)
+        if loop < len(self.loop_starts) - 1:
+            return False
+        position = self.loop_starts[loop] + step
+        if position < self.position:
+            for points in self.curves.values():
+                points[:] = [point for point in points if point[0] < position]
+        self.position = position
+        return True
+
+    def add_point(self, name: str, value: float) -> None:
+        """A long curve has means of equally many values. NaN and infinity leave a gap."""
         points = self.curves.setdefault(name, [])
-        points.append([round(time, 1), _rounded(value), 1])
+        points.append([self.position, _rounded(value), 1])
         if len(points) > MAX_POINTS:
-            start = points[0][0]
-            period = max(abs(time - start), 1.0) / (0.75 * MAX_POINTS)
-            periods: dict[int, list[Point]] = {}
-            for point in points:
-                periods.setdefault(int((point[0] - start) / period), []).append(point)
-            points[:] = [_merge(group) for group in periods.values()][-MAX_POINTS:]
+            size = sum(point[2] for point in points) / (0.75 * MAX_POINTS)
+            groups: dict[int, list[Point]] = {}
+            for point, end in zip(points, itertools.accumulate(point[2] for point in points)):
+                groups.setdefault(int(end / size), []).append(point)
+            points[:] = map(_merge, groups.values())
+
+    def drawn_curves(self) -> dict[str, list[Point]]:
+        """A loop over epochs logs many values in one step. These are spread over that step."""
+        curves: dict[str, list[Point]] = {}
+        for name, points in self.curves.items():
+            for step, equal in itertools.groupby(points, key=lambda point: point[0]):
+                group = list(equal)
+                curves.setdefault(name, []).extend(
+                    [round(step + i / len(group), 3), *point[1:]] for i, point in enumerate(group)
+                )
+        return curves
 
 
 def _rounded(value: float) -> float | None:
@@ -52,9 +138,10 @@ def _rounded(value: float) -> float | None:
 
 
 def _merge(points: list[Point]) -> Point:
-    finite = [point for point in points if point[1] is not None]
+    total = sum(count for _, _, count in points)
+    step = round(sum(step * count for step, _, count in points) / total)
+    finite = [(value, count) for _, value, count in points if value is not None]
     if not finite:
-        return points[0]
-    total = sum(count for _, _, count in finite)
-    time, value = (sum(point[i] * point[2] for point in finite) / total for i in (0, 1))
-    return [round(time, 1), _rounded(value), total]
+        return [step, None, total]
+    mean = sum(value * count for value, count in finite) / sum(count for _, count in finite)
+    return [step, _rounded(mean), total]

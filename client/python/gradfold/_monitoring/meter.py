@@ -15,11 +15,12 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import astuple
 from typing import NamedTuple
 
+from _gradfold_startup import messages
 from gradfold._client import env
-from gradfold._monitoring import progress
 from gradfold._monitoring.progress import Progress, StepCost
 
 STALL_SECONDS = 5.0  # a shorter wait for a collective is not reported
+_PUBLISHER = "GRADFOLD_METER_PID"
 _WINDOW_SECONDS = 30.0
 _SAMPLE_SECONDS = 0.25  # the shortest time between two samples of a window
 _METRIC_SECONDS = 1.0  # logged values are averaged for so long
@@ -89,14 +90,15 @@ class Meter:
 
     @property
     def is_on(self) -> bool:
-        return env.PROGRESS in os.environ
+        return messages.VARIABLE in os.environ
 
     def publish(self) -> None:
-        if self.is_on:
+        """A process that this one starts afterwards, as for an evaluation, publishes nothing."""
+        if self.is_on and os.environ.setdefault(_PUBLISHER, str(os.getpid())) == str(os.getpid()):
             with self._lock:
                 self._progress.attempt = os.environ.get(env.ATTEMPT_ID, "")
-                local_rank = int(os.environ.get("LOCAL_RANK", "0"))
-                progress.write(os.environ[env.PROGRESS], local_rank, self._progress)
+                fields = vars(self._progress) | {"cost": vars(self._progress.cost)}
+                messages.tell(messages.Progressed(fields))
 
     def set_foreign_backend(self, name: str) -> None:
         with self._lock:

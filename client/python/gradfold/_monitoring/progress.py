@@ -1,16 +1,7 @@
-"""What a worker tells its launcher about its steps. Each local rank overwrites a page of a file."""
+"""What a worker tells its launcher about its steps."""
 
-import contextlib
-import fcntl
-import functools
-import json
-import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from pathlib import Path
-from typing import Any
-
-_PAGE_BYTES = 4096
 
 
 @dataclass(frozen=True)
@@ -56,43 +47,14 @@ class Progress:
     waiting_for: str = ""  # such as "rank 2 on beta"
     foreign_backend: str = ""  # such as "nccl", if the script waits where gradfold cannot measure
 
-    def to_json(self) -> str:
-        return json.dumps(self, default=vars, separators=(",", ":"))
 
-    @classmethod
-    def from_fields(cls, fields: dict[str, Any]) -> "Progress":
-        return replace(cls(**fields), cost=StepCost(**fields["cost"]))
-
-
-@functools.cache
-def _open(path: str) -> int:
-    return os.open(path, os.O_WRONLY)
-
-
-def write(path: str, local_rank: int, progress: Progress) -> None:
-    """The first process of a rank keeps a lock on its page, so that its children cannot write.
-
-    Does nothing in a sandbox that hides the launcher's files.
-    """
-    page = progress.to_json().encode().ljust(_PAGE_BYTES)[:_PAGE_BYTES]
-    offset = local_rank * _PAGE_BYTES
-    with contextlib.suppress(OSError):
-        fcntl.lockf(_open(path), fcntl.LOCK_EX | fcntl.LOCK_NB, _PAGE_BYTES, offset)
-        os.pwrite(_open(path), page, offset)
-
-
-def read(path: Path) -> Progress | None:
-    """Returns the progress of the first local rank, with the cost of the slowest one."""
-    content = path.read_bytes()
-    ranks: dict[int, Progress] = {}
-    for offset in range(0, len(content), _PAGE_BYTES):
-        with contextlib.suppress(KeyError, TypeError, ValueError):  # blank, or being written
-            ranks[offset] = Progress.from_fields(json.loads(content[offset : offset + _PAGE_BYTES]))
-    if (first := ranks.get(0)) is None:
-        return None
-    current = [progress for progress in ranks.values() if progress.attempt == first.attempt]
-    longest = max(current, key=lambda progress: progress.waited_seconds)
-    slowest = max(current, key=lambda progress: progress.cost.compute)
+def of_machine(ranks: Mapping[int, Progress]) -> Progress:
+    """Returns the progress of local rank 0, with the cost of the slowest local rank."""
+    first = ranks[0]
+    if len(ranks) == 1:
+        return first
+    longest = max(ranks.values(), key=lambda progress: progress.waited_seconds)
+    slowest = max(ranks.values(), key=lambda progress: progress.cost.compute)
     return replace(
         first,
         cost=slowest.cost,

@@ -1,6 +1,7 @@
 """Turns the reports of all machines into answers. These functions use no server and no clock."""
 
 import math
+import os
 import re
 import statistics
 import time
@@ -23,8 +24,7 @@ class MachineReport:
     host: str
     rank: int
     progress: Progress
-    file_step: int | None  # of the newest checkpoint on the disk of this machine
-    is_coordinator: bool = False
+    file_step: int | None = None  # of the newest checkpoint on the disk of this machine
 
 
 @dataclass(frozen=True)
@@ -161,10 +161,20 @@ class Status:
 
     def interruption_rows(self) -> Iterator[dict[str, Any]]:
         for interruption in reversed(self.history.interruptions):
-            text = " ".join(interruption["cause"].split()).rstrip(".")
-            if interruption["seconds"] is not None:
-                text += f". After {duration(interruption['seconds'])}, {interruption['outcome']}"
-            yield interruption | {"text": text}
+            cause, seconds = interruption.cause, interruption.seconds
+            text = " ".join(cause.text.split()).rstrip(".")
+            if seconds is not None:
+                text += f". After {duration(seconds)}, {interruption.outcome}"
+            yield {
+                "time": interruption.time,
+                "step": interruption.step,
+                "kind": cause.kind.name.lower(),
+                "hosts": cause.hosts,
+                "cause": cause.text,
+                "seconds": seconds,
+                "outcome": interruption.outcome,
+                "text": text,
+            }
 
     def lines(self) -> Iterator[str]:
         """What `gradfold status` prints below the state."""
@@ -200,7 +210,7 @@ class Status:
             "machines": list(self.machine_rows()),
             "advice": self.advice,
             "interruptions": list(self.interruption_rows()),
-            "curves": self.history.curves,
+            "curves": self.history.drawn_curves(),
             "lines": list(self.lines()),
         }
 
@@ -229,6 +239,12 @@ class Status:
             if value is not None
         ]
         return f"{self.state}\n{self.detail}\n{''.join(lines)}"
+
+
+def before_the_job(name: str, state: State, reason: str) -> Status:
+    """The status of a launcher whose supervisor has not begun."""
+    host = os.uname().nodename
+    return Status(name, host, 0.0, state, reason, Progress(), [], History(), 0.0, "", "")
 
 
 def _is_straggler(own: StepCost, costs: list[StepCost]) -> bool:

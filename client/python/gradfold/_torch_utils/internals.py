@@ -240,6 +240,16 @@ def control_stop_of_workers(
     context.close = close
 
 
+def take_over_from_torchrun(on_signal: Callable[[int, FrameType | None], None]) -> None:
+    """torchrun installs this signal handler in the place of its own, which raises an exception at
+    any moment. And when its workers have succeeded, it does not wait for other machines."""
+    elastic = "torch.distributed.elastic"
+    processes: Any = importlib.import_module(f"{elastic}.multiprocessing.api")
+    processes._terminate_process_handler = on_signal
+    agent = importlib.import_module(f"{elastic}.agent.server.api").SimpleElasticAgent
+    agent._exit_barrier = lambda self: None
+
+
 # -- DDP and FSDP2, for DiLoCo --------------------------------------------------------------------
 
 

@@ -23,7 +23,7 @@ import threading
 import time
 from types import FrameType
 
-from _gradfold_startup.reports import Kind, report
+from _gradfold_startup import messages
 
 _STOP_SIGNALS = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2}
 _END = b"\0"  # no signal has this number
@@ -72,7 +72,7 @@ class Interrupt:
     def _read(self, reader: int) -> None:
         while numbers := os.read(reader, 256):
             for number in _STOP_SIGNALS.intersection(numbers):
-                report(Kind.SIGNAL, signal.Signals(number).name)
+                messages.tell(messages.Signalled(int(number)))
             if _END in numbers:
                 return
             if (

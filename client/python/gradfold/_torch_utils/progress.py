@@ -2,8 +2,7 @@
 
 import functools
 
-from _gradfold_startup import sources
-from _gradfold_startup.reports import Kind, report
+from _gradfold_startup import messages, sources
 from gradfold._torch_utils import gpus
 from gradfold._torch_utils.interrupt import interrupt
 
@@ -19,7 +18,7 @@ def on_loop() -> None:
 def on_training() -> None:
     """Is called at each sign that the script trains."""
     on_loop()
-    report(Kind.TRAINING)
+    messages.tell(messages.TrainingBegun())
 
 
 def has_trained() -> bool:

@@ -70,17 +70,17 @@ def _meet(original: Callable[..., Iterator[object]], url: str, **options: Any) -
         return
     store = store_at(f"{size}/{number}")
     _claim(store, rank, size, place)
-    world.note_meeting()
+    world.note_meeting(size)
     yield store, rank, size
 
 
-def _is_of_launcher(place: world.Place, address: str, size: int) -> bool:
+def _is_of_launcher(place: world.WorldPosition, address: str, size: int) -> bool:
     if address == f"{place.master_addr}:{place.master_port}":
         return True
     return size == place.world_size and not world.is_child_of_rank()
 
 
-def _claim(store: Store, rank: int, size: int, place: world.Place) -> None:
+def _claim(store: Store, rank: int, size: int, place: world.WorldPosition) -> None:
     """Raises RuntimeError if a process of another worker has this rank."""
     me = f"worker {place.rank} on {socket.gethostname()}"
     owner = store.compare_set(f"gradfold/owner/{rank}", "", me).decode()

@@ -102,7 +102,7 @@ def _on_default_group(
     if set(map(_kind_of, names)) & {"gradfold", "gloo", "nccl"}:
         _own_group.create(group, request.store, request.timeout.total_seconds())
     elif group.size() > 1:
-        world.note_meeting()
+        world.note_meeting(group.size())
 
 
 def _is_within_machine(ranks: list[int]) -> bool:

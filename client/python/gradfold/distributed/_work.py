@@ -24,7 +24,7 @@ from typing import Any, NoReturn, TypeVar
 
 import torch
 
-from _gradfold_startup.exceptions import report_exception
+from _gradfold_startup.exceptions import note_failed_collective, report_exception
 from gradfold._monitoring.meter import Awaited, meter
 from gradfold._torch_utils import compat, internals
 from gradfold._torch_utils.streams import QueuedWork, has_streams, side_streams
@@ -116,6 +116,8 @@ class Work(compat.Work):
     def _complete_future(self) -> None:
         with side_streams(self.devices, "to device"):
             if self.error:
+                if isinstance(self.error, Failure):
+                    note_failed_collective()
                 self._inner.set_exception(self.error)
             else:
                 self._inner.set_result(self._outputs)

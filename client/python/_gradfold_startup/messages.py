@@ -1,0 +1,198 @@
+"""All that a worker tells or asks its launcher. Each message is one datagram on one Unix socket.
+
+Datagrams need no connection, so any thread and any fork can send, and all arrive in one order. The
+socket has an abstract name, which a sandbox without the launcher's files reaches, too. Other users
+can see that name, so each message has a token from the worker's environment.
+"""
+
+import contextlib
+import json
+import os
+import socket
+from typing import Any, NamedTuple, get_args
+
+VARIABLE = "GRADFOLD_LAUNCHER"  # NAME:TOKEN of the socket
+ATTEMPT_ID = "GRADFOLD_ATTEMPT_ID"
+MAX_BYTES = 1 << 16
+_MAX_TEXT = 1000  # characters
+_PATIENCE_SECONDS = 1.0  # after which a worker checks that its launcher is still there
+
+
+class Checkpoint(NamedTuple):
+    """The fields are those of its manifest."""
+
+    id: str
+    generation: int
+    loop: int
+    step: int
+    rank_steps: int
+    is_final: bool
+
+
+# -- What a worker tells --------------------------------------------------------------------------
+
+
+class FileRead(NamedTuple):
+    path: str  # of a local module, or of a configuration file
+
+
+class FileWritten(NamedTuple):
+    path: str  # of a file that only looks like a configuration
+
+
+class GroupCreated(NamedTuple):
+    """The process has met others for a default process group."""
+
+    size: int
+    machines: int | None  # that the group spans; None if its backend does not tell
+
+
+class LoopBegun(NamedTuple):
+    number: int  # of the checkpointed loop
+
+
+class TrainingBegun(NamedTuple):
+    """An optimizer has begun its first step, or a checkpoint was saved."""
+
+
+class Progressed(NamedTuple):
+    fields: dict[str, Any]  # of a Progress
+
+
+class SnapshotSaved(NamedTuple):
+    checkpoint: Checkpoint
+
+
+class Signalled(NamedTuple):
+    number: int  # of a signal that may ask the script to stop
+
+
+class Raised(NamedTuple):
+    """An exception ends the process."""
+
+    text: str
+    is_consequence: bool = False  # its cause is in another rank, or in the network
+
+
+class Refused(NamedTuple):
+    """The script rejects its checkpoint, so another attempt would fail, too."""
+
+    text: str  # begins with "cannot"
+
+
+# -- What a worker asks. A request that concerns files gets an error text, or "" -------------------
+
+
+class CountStarts(NamedTuple):
+    """How often has this rank started the script before, in this attempt?"""
+
+    script: str
+
+
+class CountLoops(NamedTuple):
+    """How many checkpointed loops has this rank begun in this attempt?"""
+
+
+class WasTerminated(NamedTuple):
+    """Has a process of this rank got SIGTERM in this attempt?"""
+
+
+class Commit(NamedTuple):
+    """Makes files that the ranks of the machine have written a part of a checkpoint."""
+
+    checkpoint: Checkpoint
+    archives: list[str]  # the ids of the files
+    is_complete: bool  # the machine's files suffice, so older ones can go
+
+
+class Complete(NamedTuple):
+    """All machines have committed their parts of a checkpoint, so older ones can go."""
+
+    checkpoint: Checkpoint
+
+
+class KeepSnapshot(NamedTuple):
+    """Writes the snapshot to a file, because another loop will overwrite it."""
+
+
+class Ping(NamedTuple):
+    """Has no effect, and no answer."""
+
+
+Question = CountStarts | CountLoops | WasTerminated | Commit | Complete | KeepSnapshot
+Notice = (
+    FileRead
+    | FileWritten
+    | GroupCreated
+    | LoopBegun
+    | TrainingBegun
+    | Progressed
+    | SnapshotSaved
+    | Signalled
+    | Raised
+    | Refused
+    | Ping
+)
+_TYPES = {kind.__name__: kind for kind in (*get_args(Question), *get_args(Notice))}
+
+
+class Envelope(NamedTuple):
+    token: str
+    attempt: str
+    rank: str
+    local_rank: str
+    message: Question | Notice
+
+
+def encode(message: Question | Notice, token: str) -> bytes:
+    sender = [os.environ.get(name, "0") for name in (ATTEMPT_ID, "RANK", "LOCAL_RANK")]
+    fields = [value[:_MAX_TEXT] if isinstance(value, str) else value for value in message]
+    return json.dumps([token, *sender, type(message).__name__, fields]).encode()
+
+
+def decode(datagram: bytes) -> Envelope:
+    """Raises KeyError, TypeError or ValueError for other bytes than those of encode()."""
+    token, attempt, rank, local_rank, name, fields = json.loads(datagram)
+    message = _TYPES[name](*fields)
+    if hasattr(message, "checkpoint"):
+        message = message._replace(checkpoint=Checkpoint(*message.checkpoint))
+    return Envelope(str(token), attempt, rank, local_rank, message)
+
+
+def _launcher() -> tuple[str, str]:
+    """Returns the address of the socket, and the token."""
+    if VARIABLE not in os.environ:
+        raise ConnectionRefusedError("this process has no launcher")
+    name, _, token = os.environ[VARIABLE].partition(":")
+    return f"\0{name}", token
+
+
+def tell(message: Notice) -> None:
+    """Does nothing without a launcher."""
+    with contextlib.suppress(OSError):
+        address, token = _launcher()
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel:
+            channel.sendto(encode(message, token), address)
+
+
+def ask(question: Question) -> Any:
+    """Waits for the launcher's answer. Raises OSError if there is no launcher, or no longer."""
+    address, token = _launcher()
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel:
+        channel.bind("")  # any free name, to which the answer goes
+        channel.connect(address)  # so nobody else can answer
+        channel.send(encode(question, token))
+        channel.settimeout(_PATIENCE_SECONDS)
+        while True:
+            with contextlib.suppress(TimeoutError):
+                return json.loads(channel.recv(MAX_BYTES))
+            with contextlib.suppress(TimeoutError):
+                channel.send(encode(Ping(), token))
+
+
+def count(question: CountStarts | CountLoops | WasTerminated) -> int:
+    """Returns 0 without a launcher."""
+    try:
+        return int(ask(question))
+    except OSError:
+        return 0

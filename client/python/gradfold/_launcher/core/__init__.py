@@ -1,0 +1,20 @@
+"""All decisions of a launcher. Nothing here has a clock, a thread, or any input or output.
+
+Begin with `supervisor`, which has the phases and step(). `events` has all that comes in and goes
+out, and `state` all that is remembered. The other files are rules that the supervisor applies:
+
+    notes           what each event changes in the state
+    machines        what launchers tell each other, and what one of them sees of the job
+    admission       whether a new machine may join
+    ranks           who takes part in an attempt, with which rank, and when an attempt ends
+    restart_policy  whether the job gets another attempt
+    coordinator     at which server the launchers meet
+    checkpoints     when files are written and deleted
+    workers         what the workers of this machine have reported
+    sources         the hashes of the files that the script reads
+    chronicle       interruptions, goodput and curves
+    announcements   what the log says
+    overview        the status that the dashboard shows
+
+tests/python/launcher/simulation runs this code with failing servers, disks and cables.
+"""

@@ -1,0 +1,148 @@
+"""When the checkpoint files of this machine are written and deleted. Nobody else does either.
+
+1. Workers save into the *snapshot* in the launcher's memory. The launcher writes the first snapshot
+   to files at once, and later ones from time to time.
+2. Or workers write files themselves, and ask for their commit, which gives them their names.
+3. Files are deleted only when a complete checkpoint replaces them. If each machine has only a part,
+   the workers say when all machines have committed theirs.
+
+A loop that has ended keeps two checkpoints: that before its last step, and the final one.
+"""
+
+import collections
+import os.path
+from dataclasses import dataclass, field
+from logging import INFO, WARNING
+
+from _gradfold_startup.messages import Checkpoint, Commit
+from gradfold._launcher.core.events import (
+    Action,
+    Answer,
+    Asker,
+    CommitFiles,
+    DeleteFiles,
+    FilesCommitted,
+    Log,
+    SnapshotWritten,
+    WriteSnapshot,
+)
+
+_MIN_INTERVAL_SECONDS = 60.0
+_BYTES_PER_SECOND = 20e6  # the default limit of the average write rate, which spares the SSD
+
+
+def _progress(checkpoint: Checkpoint) -> tuple[int, int, bool]:
+    """The order in which a resume prefers checkpoints. See Manifest."""
+    return checkpoint.rank_steps, checkpoint.step, checkpoint.is_final
+
+
+def replaces(new: Checkpoint, old: Checkpoint) -> bool:
+    if (new.generation, new.loop) != (old.generation, old.loop) or new.id == old.id:
+        return False
+    if old.is_final:
+        return new.is_final or new.step >= old.step
+    return not new.is_final and _progress(new) >= _progress(old)
+
+
+@dataclass
+class Checkpoints:
+    """The methods return actions.
+
+    Attributes:
+        interval: Seconds between two files of the snapshot, or None to choose by their size.
+        files: All committed ones, by their paths.
+    """
+
+    interval: float | None
+    files: dict[str, Checkpoint] = field(default_factory=dict)
+    snapshot: Checkpoint | None = None
+    _is_unwritten: bool = False  # the snapshot is newer than the last write
+    _has_failed: bool = False  # the last write
+    _is_writing: bool = False
+    _due: float = 0.0  # the earliest time for the next write, unless that is urgent
+    _write_askers: list[Asker] = field(default_factory=list)
+    # Who waits for each CommitFiles and for each DeleteFiles, in their order
+    _commits: collections.deque[tuple[Commit, Asker]] = field(default_factory=collections.deque)
+    _deletions: collections.deque[Asker | None] = field(default_factory=collections.deque)
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._is_writing or self._commits or self._deletions)
+
+    def saved_steps(self, generation: int) -> int:
+        """Returns the steps of the newest checkpoints, summed over all loops."""
+        known = [
+            c for c in (*self.files.values(), self.snapshot) if c and c.generation == generation
+        ]
+        return sum({c.loop: max(c.step, 0) for c in sorted(known, key=_progress)}.values())
+
+    def newest_file_step(self, generation: int, loop: int) -> int | None:
+        known = [c for c in self.files.values() if (c.generation, c.loop) == (generation, loop)]
+        return max(known, key=_progress).step if any(c.id for c in known) else None
+
+    def on_snapshot(self, checkpoint: Checkpoint) -> None:
+        self.snapshot, self._is_unwritten = checkpoint, True
+
+    def forget_snapshot(self) -> None:
+        self.snapshot, self._is_unwritten, self._has_failed = None, False, False
+
+    def retry(self) -> None:
+        """A failed write is repeated only with the next snapshot, or after this call."""
+        self._is_unwritten |= self._has_failed
+
+    def keep_snapshot(self, asker: Asker) -> None:
+        self.retry()
+        self._write_askers.append(asker)
+
+    def decide(self, now: float, is_urgent: bool) -> list[Action]:
+        """is_urgent: the snapshot may be the last copy, or is about to be discarded"""
+        if self._is_writing or self._commits:  # a commit may replace the snapshot
+            return []
+        if self._is_unwritten and (is_urgent or self._write_askers or now >= self._due):
+            self._is_unwritten, self._is_writing = False, True
+            return [WriteSnapshot()]
+        askers, self._write_askers = self._write_askers, []
+        error = "the snapshot is only in memory" if self._has_failed else ""
+        return [Answer(asker, error) for asker in askers]
+
+    def on_written(self, event: SnapshotWritten, now: float) -> list[Action]:
+        self._is_writing, self._has_failed = False, bool(event.error)
+        self.files |= event.files
+        if event.error or event.files:
+            default = max(_MIN_INTERVAL_SECONDS, event.size_bytes / _BYTES_PER_SECOND)
+            self._due = now + (self.interval or default)
+        if event.error:
+            text = f"{event.error}. The newest checkpoint of this machine is only in memory"
+            return [Log(WARNING, text)]
+        if not event.files:
+            return []
+        path, checkpoint = next(iter(event.files.items()))
+        text = (
+            f"wrote the checkpoint of step {checkpoint.step} to {os.path.dirname(path)} "
+            f"({event.size_bytes / 1e6:.1f} MB, {event.seconds:.1f} s)"
+        )
+        return [*self.complete(checkpoint, None), Log(INFO, text)]
+
+    def commit(self, attempt: str, request: Commit, asker: Asker) -> list[Action]:
+        self._commits.append((request, asker))
+        return [CommitFiles(attempt, request.checkpoint, request.archives)]
+
+    def on_committed(self, event: FilesCommitted) -> list[Action]:
+        request, asker = self._commits.popleft()
+        self.files |= event.files
+        if request.is_complete and not event.error:
+            return self.complete(request.checkpoint, asker)
+        return [Answer(asker, event.error)]
+
+    def complete(self, checkpoint: Checkpoint, asker: Asker | None) -> list[Action]:
+        """The worker gets its answer after the deletion, so no disk needs room for three."""
+        if self.snapshot and replaces(checkpoint, self.snapshot):
+            self.forget_snapshot()
+        replaced = {path: old for path, old in self.files.items() if replaces(checkpoint, old)}
+        self.files = {path: old for path, old in self.files.items() if path not in replaced}
+        self._deletions.append(asker)
+        return [DeleteFiles(replaced, checkpoint)]
+
+    def on_deleted(self) -> list[Action]:
+        asker = self._deletions.popleft()
+        return [Answer(asker, "")] if asker else []

@@ -1,0 +1,181 @@
+"""Keeps the history of the run: its interruptions, its goodput, and its curves.
+
+An interruption begins where the supervisor notices it, and ends with the next step. Its first real
+cause stays. But a symptom may show before its cause, and a machine that has returned explains
+nothing that happens later. Such a cause is *tentative*, and yields to the next real one.
+"""
+
+from dataclasses import dataclass, field
+
+from gradfold._launcher.core.events import Action, SaveHistory
+from gradfold._launcher.core.machines import LEASE_SECONDS, Attempt, View
+from gradfold._monitoring.history import Cause, CauseKind, History
+from gradfold._monitoring.progress import Progress
+
+STEP_CURVE = "seconds a step"  # no logged name has spaces
+_POINT_SECONDS = 1.0  # between two points of that curve
+_SAVE_SECONDS = 30.0  # between two files, unless an interruption has changed
+
+
+def lost_contact(observer: str, hosts: list[str]) -> Cause:
+    """A machine cannot tell another one's death from a partition."""
+    return Cause(CauseKind.MACHINE, f"{observer} has lost contact with {', '.join(hosts)}", hosts)
+
+
+def lost_hosts(attempt: Attempt, launchers: list[str]) -> list[str]:
+    """Returns the members of an attempt that are not among these launchers."""
+    members = zip(attempt.launchers, attempt.member_hosts)
+    return [host for launcher, host in members if launcher not in launchers]
+
+
+@dataclass
+class Chronicle:
+    host: str
+    history: History  # at first that of an earlier launcher in this directory
+    attempt: Attempt = field(default_factory=Attempt)
+    progress: Progress = field(default_factory=Progress)  # the newest of this machine
+    step_time: float | None = None  # of the last step in this attempt
+    _time: float = 0.0  # up to which `history.seconds` counts
+    _is_tentative: bool = False
+    _has_resumed: bool = False  # the newest interruption has ended with this attempt's first step
+    _point_time: float = 0.0
+    _save_time: float = 0.0  # when the next file is due
+
+    @property
+    def is_interrupted(self) -> bool:
+        """The current attempt has an interruption that goes on."""
+        interruption = self.history.open_interruption
+        return interruption is not None and interruption.attempt == self.attempt.id
+
+    def advance(self, now: float) -> None:
+        if self.attempt.id:
+            self.history.seconds += now - self._time
+        self._time = now
+
+    # -- Interruptions ----------------------------------------------------------------------------
+
+    def interrupt(self, cause: Cause) -> None:
+        if not self.attempt.id:
+            return
+        if not self.is_interrupted:
+            self.history.add_interruption(self.step_time or self._time, self.attempt.id, cause)
+            self._has_resumed = False
+        else:
+            interruption = self.history.interruptions[-1]
+            known = interruption.cause
+            is_earlier = cause.kind is known.kind is CauseKind.WORKER and cause.time < known.time
+            if not (is_earlier or (self._is_tentative and not cause.is_symptom)):
+                return
+            interruption.cause = cause
+        self._is_tentative, self._save_time = cause.is_symptom, 0.0
+
+    def on_contact(self) -> None:
+        """The machines that were missed are there after all."""
+        self._doubt(CauseKind.MACHINE)
+
+    def _doubt(self, *kinds: CauseKind) -> None:
+        if self.is_interrupted and self.history.interruptions[-1].cause.kind in kinds:
+            self._is_tentative = True
+
+    def on_view(self, view: View) -> None:
+        """Takes the keys of the server at which the attempt has begun."""
+        attempt = self.attempt
+        leases = {machine.id for machine in view.leases}
+        lost = [host for id, host in zip(attempt.members, attempt.member_hosts) if id not in leases]
+        if lost and not view.attempt.has_ended:
+            self.interrupt(lost_contact(self.host, lost))
+        elif not lost:
+            self.on_contact()
+        for machine in view.leases:
+            if machine.last.id == attempt.id and machine.last.failure:
+                self.interrupt(machine.last.failure)
+
+    # -- Attempts ---------------------------------------------------------------------------------
+
+    def begin_attempt(self, attempt: Attempt) -> None:
+        history = self.history
+        if history.generation != attempt.generation:
+            self.history = History(attempt.generation)
+        elif self.attempt.id:
+            history.kept_seconds += self.saved_seconds
+            self._name_replaced(lost_hosts(self.attempt, attempt.launchers))
+        elif history.running_at is not None:
+            history.seconds += max(self._time - history.running_at, 0.0)
+            if not history.open_interruption:
+                text = f"the launcher on {self.host} was killed, or its machine went down"
+                cause = Cause(CauseKind.KILLED, text, [self.host])
+                history.add_interruption(history.running_at, "", cause)
+        self.attempt, self.step_time = attempt, None
+        self._has_resumed, self._save_time = False, 0.0
+
+    def _name_replaced(self, hosts: list[str]) -> None:
+        """Only the next attempt shows which launchers were lost for good. One that is back at once
+        has looked like an empty server, or like a newcomer."""
+        if hosts:
+            self._doubt(CauseKind.MACHINE, CauseKind.EMPTY_SERVER, CauseKind.NEWCOMER)
+            self.interrupt(lost_contact(self.host, hosts))
+
+    def adopt(self, histories: list[History], is_new: bool) -> None:
+        """A new launcher takes the longest history. Another one does so if it has missed a part."""
+        fitting = [other for other in histories if other.generation == self.history.generation]
+        longest = max(fitting, key=lambda history: history.seconds, default=None)
+        if longest and (is_new or longest.seconds > self.history.seconds + 2 * LEASE_SECONDS):
+            if not self.is_interrupted:
+                self.history, self._save_time = longest.copy(), 0.0
+
+    @property
+    def saved_seconds(self) -> float:
+        """The time of those steps of this attempt that a checkpoint has."""
+        return self.progress.saved_seconds if self.progress.attempt == self.attempt.id else 0.0
+
+    @property
+    def trained_seconds(self) -> float:
+        return self.progress.trained_seconds if self.progress.attempt == self.attempt.id else 0.0
+
+    # -- Steps ------------------------------------------------------------------------------------
+
+    def on_progress(self, progress: Progress, is_undisturbed: bool) -> None:
+        """is_undisturbed: the workers are meant to run, and all machines are there"""
+        has_stepped = progress.trained_seconds != self.trained_seconds
+        before, self.progress = self.progress, progress
+        has_logged = progress.metrics_version != before.metrics_version
+        if (has_stepped or has_logged) and self.history.move_to(progress.loop or 0, progress.step):
+            for name, value in progress.metrics.items() if has_logged else ():
+                self.history.add_point(name, value)
+            is_due = self._time >= self._point_time + _POINT_SECONDS
+            if has_stepped and is_due and progress.step_seconds:
+                self.history.add_point(STEP_CURVE, progress.step_seconds)
+                self._point_time = self._time
+        if has_stepped:
+            self.step_time = self._time
+            if is_undisturbed:
+                self._end_interruption()
+
+    def _end_interruption(self) -> None:
+        if interruption := self.history.open_interruption:
+            self._has_resumed, self._save_time = not self.is_interrupted, 0.0
+            interruption.seconds = max(self._time - interruption.time, 0.0)
+            interruption.outcome = "the run went on without a restart"
+        if self._has_resumed:  # a script with several loops resumes one after the other
+            hosts, step = ", ".join(self.attempt.member_hosts), self.progress.resumed_step
+            how = f"the run resumed from step {step:,}" if step else "the script started again"
+            self.history.interruptions[-1].outcome = f"{how} on {hosts}"
+
+    # -- The file ---------------------------------------------------------------------------------
+
+    def decide(self) -> list[Action]:
+        if not self.attempt.id or self._time < self._save_time:
+            return []
+        self._save_time = self._time + _SAVE_SECONDS
+        return [self._save(self.saved_seconds, running_at=self._time)]
+
+    def close(self, has_finished: bool) -> list[Action]:
+        if not self.attempt.id:
+            return []
+        kept_seconds = self.trained_seconds if has_finished else self.saved_seconds
+        return [self._save(kept_seconds, running_at=None)]
+
+    def _save(self, kept_seconds: float, running_at: float | None) -> SaveHistory:
+        history = self.history.copy()
+        history.kept_seconds, history.running_at = history.kept_seconds + kept_seconds, running_at
+        return SaveHistory(history)

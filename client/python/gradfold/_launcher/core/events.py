@@ -1,0 +1,343 @@
+"""All that the supervisor hears, and all that it orders. An action names the events that answer."""
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from _gradfold_startup.messages import Checkpoint, Notice, Question
+from gradfold._launcher.checkpoint_directory import MachineRecord
+from gradfold._launcher.core.machines import Attempt, Machine, View
+from gradfold._launcher.errors import ExitStatus
+from gradfold._monitoring.history import History
+from gradfold._monitoring.progress import Progress
+from gradfold._monitoring.status import MachineReport
+
+
+class Server(NamedTuple):
+    """A server at which the launchers could meet, as this machine sees it at one address."""
+
+    address: str
+    id: int = 0  # the time of the server's start
+    reached_by: int = 0  # launchers
+    chosen_by: int = 0
+
+
+class Asker(NamedTuple):
+    """Where the answer to a worker's question goes."""
+
+    address: bytes
+
+
+# -- Events: the launcher's own process -----------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Tick:
+    """Time has passed. Comes several times a second."""
+
+
+@dataclass(frozen=True)
+class SignalReceived:
+    number: int
+
+
+@dataclass(frozen=True)
+class Crashed:
+    """A thread has raised an exception with which the launcher cannot go on."""
+
+    text: str
+    status: ExitStatus = ExitStatus.FAILED
+
+
+# -- Events: servers. `connection` is the number from Connect -------------------------------------
+
+
+@dataclass(frozen=True)
+class ServersSeen:
+    servers: list[Server]  # all that answer now
+
+
+@dataclass(frozen=True)
+class Connected:
+    connection: int
+    lease_id: str
+    arrival: int
+
+
+@dataclass(frozen=True)
+class KeysRead:
+    connection: int
+    view: View
+
+
+@dataclass(frozen=True)
+class ServerSilent:
+    """A request has failed. Before Connected, that is the end of the connection."""
+
+    connection: int
+    error: str
+
+
+@dataclass(frozen=True)
+class JobLost:
+    """The server has come back empty."""
+
+    connection: int
+
+
+@dataclass(frozen=True)
+class LinksProbed:
+    """Some servers that sum gradients do not answer."""
+
+    silent: dict[int, tuple[str, float]]  # by rank: the address, and the seconds of silence
+    coordinator_error: str  # why large packets do not reach the coordinator, or ""
+
+
+@dataclass(frozen=True)
+class ReportsRead:
+    reports: list[MachineReport]  # of the other machines
+
+
+# -- Events: workers ------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class MachinesMet:
+    """All members are about to start their workers."""
+
+    histories: list[History]  # those that a new launcher may take over
+
+
+@dataclass(frozen=True)
+class WorkersEnded:
+    """No worker runs any more, and all their messages have arrived."""
+
+    has_succeeded: bool = False
+    failed_rank: str | None = None  # the first worker that torchrun has seen to fail
+    exit_code: int = 0  # of that worker; negative for a signal
+    server_error: str = ""  # why the machines could not meet
+
+
+@dataclass(frozen=True)
+class MessageReceived:
+    attempt: str
+    rank: str
+    message: Notice | Question
+    asker: Asker | None = None
+
+
+@dataclass(frozen=True)
+class ProgressReceived:
+    attempt: str
+    local_rank: int
+    progress: Progress
+
+
+# -- Events: disks --------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class FilesHashed:
+    hashes: dict[str, str]
+
+
+@dataclass(frozen=True)
+class DiskPrepared:
+    pass
+
+
+@dataclass(frozen=True)
+class SnapshotWritten:
+    """Without files, there was no complete snapshot, or there is an error."""
+
+    files: dict[str, Checkpoint]  # by their paths
+    size_bytes: int = 0
+    seconds: float = 0.0
+    error: str = ""
+
+
+@dataclass(frozen=True)
+class FilesCommitted:
+    files: dict[str, Checkpoint]  # by their paths; after an error, only some or none
+    error: str = ""
+
+
+@dataclass(frozen=True)
+class FilesDeleted:
+    pass
+
+
+Happening = (
+    Tick
+    | SignalReceived
+    | Crashed
+    | ServersSeen
+    | Connected
+    | KeysRead
+    | ServerSilent
+    | JobLost
+    | LinksProbed
+    | ReportsRead
+    | MachinesMet
+    | WorkersEnded
+    | MessageReceived
+    | ProgressReceived
+    | FilesHashed
+    | DiskPrepared
+    | SnapshotWritten
+    | FilesCommitted
+    | FilesDeleted
+)
+
+
+class Event(NamedTuple):
+    time: float  # seconds since 1970, from a clock that never jumps
+    what: Happening
+
+
+# -- Actions: servers -----------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Connect:
+    """Connected or ServerSilent follows, and then KeysRead after each change of the keys."""
+
+    connection: int
+    server: Server
+
+
+@dataclass(frozen=True)
+class Publish:
+    """Sets this machine's key, whose lease is renewed until Disconnect."""
+
+    machine: Machine
+
+
+@dataclass(frozen=True)
+class WriteAttempt:
+    """Has no effect unless the attempt's key still has this version."""
+
+    attempt: Attempt
+    version: int
+
+
+@dataclass(frozen=True)
+class Disconnect:
+    """Releases the lease, so that the other machines notice the departure at once."""
+
+    finished_attempt: str = ""  # the id of the attempt with which the job has finished
+
+
+@dataclass(frozen=True)
+class ExplainHowToJoin:
+    is_first_attempt: bool
+
+
+# -- Actions: workers -----------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class StartWorkers:
+    """MachinesMet follows unless the attempt ends before, and WorkersEnded in any case."""
+
+    attempt: Attempt
+    rank: int  # of this machine
+    address: str  # of the coordinator
+    history: History
+    is_new: bool  # this is the launcher's first attempt
+    others_have_gpus: bool
+
+
+@dataclass(frozen=True)
+class StopWorkers:
+    signal: int
+
+
+@dataclass(frozen=True)
+class Answer:
+    asker: Asker
+    value: int | str
+
+
+# -- Actions: disks. Those for checkpoints are performed in their order ---------------------------
+
+
+@dataclass(frozen=True)
+class HashFiles:
+    """FilesHashed follows."""
+
+    names: list[str]
+
+
+@dataclass(frozen=True)
+class PrepareDisk:
+    """DiskPrepared follows."""
+
+    generation: int  # if that is another one than before, the snapshots are discarded
+    set_aside: MachineRecord | None  # with --fresh: of the runs that become a job of their own
+    forgets_steps: bool  # the script has changed, so a repeated step may differ
+
+
+@dataclass(frozen=True)
+class WriteSnapshot:
+    """Copies the snapshot to files, and commits them. SnapshotWritten follows."""
+
+
+@dataclass(frozen=True)
+class CommitFiles:
+    """FilesCommitted follows."""
+
+    attempt: str
+    checkpoint: Checkpoint
+    archives: list[str]
+
+
+@dataclass(frozen=True)
+class DeleteFiles:
+    """FilesDeleted follows."""
+
+    files: dict[str, Checkpoint]
+    successor: Checkpoint  # which is complete
+
+
+@dataclass(frozen=True)
+class DeleteUncommitted:
+    """Deletes what the workers of an attempt have left."""
+
+    attempt: str
+
+
+@dataclass(frozen=True)
+class SaveRecord:
+    record: MachineRecord
+
+
+@dataclass(frozen=True)
+class SaveHistory:
+    history: History
+
+
+@dataclass(frozen=True)
+class Log:
+    level: int  # of the module logging
+    text: str
+
+
+Action = (
+    Connect
+    | Publish
+    | WriteAttempt
+    | Disconnect
+    | ExplainHowToJoin
+    | StartWorkers
+    | StopWorkers
+    | Answer
+    | HashFiles
+    | PrepareDisk
+    | WriteSnapshot
+    | CommitFiles
+    | DeleteFiles
+    | DeleteUncommitted
+    | SaveRecord
+    | SaveHistory
+    | Log
+)

@@ -1,0 +1,204 @@
+"""What the launchers of a job tell each other, through the key-value store of one server.
+
+Each launcher describes its `Machine` in a key with a lease. One more key has the newest `Attempt`.
+A machine waits if it is no member of that attempt, or has stopped its workers. When enough machines
+wait, any of them writes the next attempt.
+"""
+
+import functools
+import itertools
+from dataclasses import dataclass, field
+
+from gradfold._monitoring.history import Cause
+
+LEASE_SECONDS = 5.0  # of silence, after which a machine counts as lost
+
+
+@dataclass(frozen=True)
+class Command:
+    """What one `gradfold run` is. It never changes."""
+
+    launcher: str  # a random id
+    host: str
+    workers: int
+    min_nodes: int
+    max_nodes: int
+    gpus: int = 0  # that PyTorch has found at the start of the launcher
+    job_name: str = ""  # for messages
+    node_rank: int | None = None
+    max_restarts: int | None = None
+    fresh: bool = False  # --fresh
+    resume: bool = False  # --resume
+    objection: str = ""  # why the checkpoint of this machine needs --resume or --fresh
+    shared_options: dict[str, str] = field(default_factory=dict)  # see RunOptions.shared()
+    script: str = ""  # see Identity
+    arguments: list[str] = field(default_factory=list)
+
+
+@dataclass(frozen=True)
+class Lease:
+    """The stay of a launcher at one server.
+
+    A killed launcher keeps its lease for some seconds. So a machine counts as alive only when it
+    has acknowledged the newest arrival.
+    """
+
+    id: str = ""  # random
+    arrival: int = 0  # a number that rises with each arrival at the job
+    acknowledged: int = 0  # the highest `arrival` that this machine has seen
+    owns_server: bool = False
+    files: dict[str, str] = field(default_factory=dict)  # see Identity
+
+
+@dataclass(frozen=True)
+class LastAttempt:
+    """The newest attempt of a launcher, and how it has ended on that machine.
+
+    A server may be new, so the machines bring along all that the next attempt depends on.
+    """
+
+    id: str = ""
+    number: int = 0  # 0 if the launcher has had no attempt
+    first_number: int = 0  # of the launcher's first attempt
+    slot: int | None = None
+    generation: int = 0  # 0 if the machine has had no attempt, and has no checkpoint
+    restarts: int = 0  # like the next three fields, see Attempt
+    failures: int = 0
+    resume: bool = False
+    known_arguments: list[str] = field(default_factory=list)
+
+    is_checkpointing: bool = False  # workers of this launcher have begun automatic checkpoints
+    has_trained: bool = False  # workers of this launcher have made a step
+    has_succeeded: bool = False  # all workers have ended with exit status 0
+    reason: Cause | None = None  # why the machine has left the attempt
+    failure: Cause | None = None  # how one of its own workers has failed
+    has_stopped: bool = False  # the machine has left, no worker runs, and this record is final
+    runtime_seconds: float = 0.0
+    saved_steps: int = 0  # in the machine's checkpoints, after its workers
+
+
+@dataclass(frozen=True)
+class Machine:
+    command: Command
+    lease: Lease
+    last: LastAttempt
+
+    @property
+    def id(self) -> str:
+        return self.lease.id
+
+    @property
+    def host(self) -> str:
+        return self.command.host
+
+    @property
+    def is_new(self) -> bool:
+        """The launcher has had no attempt. Only then do its --fresh and its objection count."""
+        return self.last.number == 0
+
+
+@dataclass(frozen=True)
+class Attempt:
+    """One start of all workers on all machines."""
+
+    id: str = ""  # empty before the first attempt of a job
+    number: int = 0
+    slots: list[str | None] = field(default_factory=list)  # the ids of leases; None is free
+    hosts: list[str] = field(default_factory=list)  # the last host in each slot
+    launchers: list[str] = field(default_factory=list)  # of the members, by rank
+    world_size: int = 0
+    fresh: bool = False  # the job starts from scratch with this attempt
+    resume: bool = False  # a member has --resume, so the script's hyperparameters count
+    known_arguments: list[str] = field(default_factory=list)  # hashes, of all members so far
+    generation: int = 0  # of the checkpoints that count; new for each start from scratch
+    saved_steps: int = 0  # in the newest checkpoints before this attempt
+    restarts: int = 0  # after failed workers, since the command was given
+    failures: int = 0  # in a row before this attempt, without progress
+    failed_after_seconds: float = 0.0  # how long the workers ran before the last failure
+    is_finished: bool = False  # the script has succeeded on all machines
+    fatal_error: str = ""  # why the launchers give up
+    first_id: str = ""  # random; a server that has lost the job gets another one
+
+    @property
+    def members(self) -> list[str]:
+        """The ids of the leases, in the order of the ranks."""
+        return [lease_id for lease_id in self.slots if lease_id]
+
+    @property
+    def member_hosts(self) -> list[str]:
+        return [host for host, lease_id in zip(self.hosts, self.slots, strict=True) if lease_id]
+
+    @property
+    def has_ended(self) -> bool:
+        return self.is_finished or bool(self.fatal_error)
+
+
+@dataclass(frozen=True)
+class View:
+    """The keys of the job, as one read has returned them."""
+
+    attempt: Attempt
+    leases: list[Machine]
+    version: int = 0  # of the key of the attempt
+
+    @functools.cached_property
+    def present(self) -> list[Machine]:
+        """The members, the machines from another server, and the rest in the order of arrival."""
+        machines = self.leases
+        if self.attempt.has_ended:
+            machines = [machine for machine in machines if not self.is_member(machine)]
+        return sorted(machines, key=lambda m: (not self.is_member(m), m.is_new, m.lease.arrival))
+
+    @functools.cached_property
+    def members(self) -> list[Machine]:
+        return [machine for machine in self.present if self.is_member(machine)]
+
+    @functools.cached_property
+    def newcomers(self) -> list[Machine]:
+        return [machine for machine in self.present if not self.is_member(machine)]
+
+    @functools.cached_property
+    def running(self) -> list[Machine]:
+        """The machines whose launchers have started workers. Without any, the job is starting."""
+        return [m for m in self.present if not m.is_new or self.is_member(m)]
+
+    @functools.cached_property
+    def entered(self) -> list[Machine]:
+        """The members that have heard of the attempt, so that their `last` is about it."""
+        return [machine for machine in self.members if machine.last.id == self.attempt.id]
+
+    @functools.cached_property
+    def failures(self) -> list[tuple[Cause, Machine]]:
+        """How the workers of members have failed in this attempt, the first real failure first."""
+        failures = [(m.last.failure, m) for m in self.entered if m.last.failure]
+        return sorted(failures, key=lambda pair: (pair[0].is_symptom, pair[0].time))
+
+    @functools.cached_property
+    def is_complete(self) -> bool:
+        """All members of the attempt are there."""
+        return len(self.members) == len(self.attempt.members)
+
+    @property
+    def missing(self) -> dict[int, str]:
+        """The ranks and hosts of members without a lease, unless the host has a new launcher."""
+        if self.attempt.has_ended:
+            return {}
+        alive = {machine.id for machine in self.leases}
+        returned = {machine.host for machine in self.newcomers}
+        members = enumerate(zip(self.attempt.members, self.attempt.member_hosts, strict=True))
+        return {
+            rank: host
+            for rank, (lease_id, host) in members
+            if lease_id not in alive and host not in returned
+        }
+
+    def is_member(self, machine: Machine) -> bool:
+        return machine.lease.id in self.attempt.slots
+
+    def is_waiting(self, machine: Machine) -> bool:
+        if not self.is_member(machine):
+            return True
+        return machine.last.id == self.attempt.id and machine.last.has_stopped
+
+    def ahead_of(self, machine: Machine) -> list[Machine]:
+        return list(itertools.takewhile(lambda other: other.id != machine.id, self.present))

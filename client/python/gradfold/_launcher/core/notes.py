@@ -1,0 +1,199 @@
+"""Notes each event in the state. What concerns an attempt is decided later, by `supervisor`."""
+
+from dataclasses import replace
+from logging import DEBUG, INFO, WARNING
+
+from _gradfold_startup import messages
+from gradfold._launcher.core import announcements, coordinator, events
+from gradfold._launcher.core.chronicle import lost_contact
+from gradfold._launcher.core.coordinator import Connection
+from gradfold._launcher.core.events import Answer, DeleteUncommitted, SaveRecord
+from gradfold._launcher.core.machines import Lease, View
+from gradfold._launcher.core.state import End, Phase, State
+from gradfold._launcher.errors import ExitStatus
+from gradfold._monitoring import progress
+from gradfold._monitoring.history import Cause, CauseKind
+
+NO_SERVER = "the server of the job does not answer"
+_RECONNECT_SECONDS = 0.1
+
+
+def note(state: State, event: events.Happening) -> None:
+    match event:
+        case events.Tick():
+            _consider_moving(state)
+            announcements.explain_how_to_join(state)
+        case events.Connected() | events.KeysRead() | events.ServerSilent() | events.JobLost():
+            if state.connection and state.connection.number == event.connection:
+                _note_of_server(state, state.connection, event)
+        case events.ProgressReceived(attempt, local_rank, reported):
+            if attempt == state.attempt.id:
+                state.workers.progress[local_rank] = reported
+                _note_progress(state)
+        case events.MessageReceived():
+            _note_message(state, event)
+        case events.ServersSeen(servers):
+            state.servers = servers
+            _consider_moving(state)
+        case events.LinksProbed():
+            state.start.links = event
+            if not event.coordinator_error:
+                state.said.discard("network")
+        case events.ReportsRead(reports):
+            state.reports_time = state.now
+            if not state.end or len(reports) >= len(state.reports):  # some may have left already
+                state.reports = reports
+            announcements.advise(state)
+        case events.MachinesMet(histories):
+            state.start.have_met = True
+            state.chronicle.adopt(histories, state.attempt.number == state.me.last.first_number)
+        case events.WorkersEnded():
+            state.start.ended = event
+            state.actions.append(DeleteUncommitted(state.attempt.id))
+            if event.server_error and state.connection:
+                text = f"the server is lost: {event.server_error}"
+                state.connection.loss = state.connection.loss or Cause(CauseKind.SILENCE, text)
+        case events.SignalReceived(number):
+            reason = f"{state.me.host} has got a signal"
+            state.end = state.end or End(Phase.INTERRUPTED, reason, signal=number)
+        case events.Crashed(text, status):
+            state.end = state.end or End(Phase.FAILED, text, status)
+        case events.FilesHashed(hashes):
+            state.sources.on_hashed(hashes)
+            _record_files(state)
+        case events.DiskPrepared():
+            state.preparations -= 1
+        case events.SnapshotWritten():
+            state.actions += state.checkpoints.on_written(event, state.now)
+        case events.FilesCommitted():
+            state.actions += state.checkpoints.on_committed(event)
+        case events.FilesDeleted():
+            state.actions += state.checkpoints.on_deleted()
+
+
+# -- Servers --------------------------------------------------------------------------------------
+
+
+def _consider_moving(state: State) -> None:
+    connection = state.connection
+    if connection and connection.opened_at is not None and not connection.loss:
+        servers = state.servers
+        connection.loss = coordinator.reason_to_move(connection, servers, state.command, state.now)
+
+
+def _note_of_server(state: State, connection: Connection, event: object) -> None:
+    address = connection.server.address
+    match event:
+        case events.Connected(_, lease_id, arrival):
+            connection.opened_at = connection.content_at = state.now
+            connection.newest_arrival = arrival
+            is_own, files = address == state.settings.own_address, state.sources.identity.files
+            state.me = replace(state.me, lease=Lease(lease_id, arrival, arrival, is_own, files))
+        case events.ServerSilent(_, error) if connection.opened_at is None:
+            level = DEBUG if state.settings.has_peers else INFO
+            state.log(level, f"waiting for the server at {address}: {error}")
+            connection.loss = Cause(CauseKind.SILENCE, NO_SERVER)
+            state.connect_time = state.now + _RECONNECT_SECONDS
+        case events.ServerSilent(_, error):
+            if connection.view and not state.end:
+                announcements.report(state, f"waiting for the server at {address}: {error}")
+                _note_silence(state, connection)
+            connection.view = None
+        case events.KeysRead(_, view) if connection.first_id in ("", view.attempt.first_id):
+            _note_view(state, connection, view)
+        case _:  # a worker that connects to an empty server creates the job again
+            text = f"the server at {address} has come back without the job"
+            connection.loss = connection.loss or Cause(CauseKind.EMPTY_SERVER, text)
+            connection.view = None
+            state.chronicle.on_contact()
+
+
+def _note_silence(state: State, connection: Connection) -> None:
+    if not connection.first_id:  # the attempt has ended before, at another server
+        return
+    if connection.owner is None:
+        state.chronicle.interrupt(Cause(CauseKind.SILENCE, NO_SERVER))
+    else:
+        state.chronicle.interrupt(lost_contact(state.me.host, [connection.owner]))
+
+
+def _note_view(state: State, connection: Connection, view: View) -> None:
+    me, before = state.me, connection.view
+    if before is None or [m.id for m in view.leases] != [m.id for m in before.leases]:
+        connection.stable_since = state.now
+    connection.view = view
+    for machine in view.leases:
+        if machine.lease.arrival > connection.newest_arrival:
+            connection.newest_arrival = machine.lease.arrival
+            state.sources.reread()
+        if machine.lease.owns_server and machine.id != me.id:
+            connection.owner = machine.host
+        if me.is_new:  # the others compare this machine's copies of their files
+            state.sources.add(machine.lease.files)
+    if state.end:
+        return
+    # A lease that has expired during a silence is back only with the next renewal.
+    if connection.first_id and any(machine.id == me.id for machine in view.leases):
+        state.chronicle.on_view(view)
+    if view.is_member(me) and view.attempt.is_finished:
+        state.end = End(Phase.FINISHED)
+    elif view.is_member(me) and view.attempt.fatal_error:
+        state.end = End(Phase.FAILED, view.attempt.fatal_error, ExitStatus.FAILED, is_of_job=True)
+
+
+# -- Workers --------------------------------------------------------------------------------------
+
+
+def _note_progress(state: State) -> None:
+    if 0 in state.workers.progress:
+        view = state.view
+        is_undisturbed = state.phase is Phase.TRAINING and view is not None and view.is_complete
+        state.chronicle.on_progress(progress.of_machine(state.workers.progress), is_undisturbed)
+
+
+def _note_message(state: State, event: events.MessageReceived) -> None:
+    message, asker, checkpoints = event.message, event.asker, state.checkpoints
+    if event.attempt != state.attempt.id or not state.start.is_running:
+        if asker:  # a process that has outlived its attempt must change nothing
+            is_about_files = isinstance(
+                message, (messages.Commit, messages.Complete, messages.KeepSnapshot)
+            )
+            state.actions.append(Answer(asker, "its attempt has ended" if is_about_files else 0))
+        return
+    if (answer := state.workers.note(event.rank, message, state.now)) is not None and asker:
+        state.actions.append(Answer(asker, answer))
+    match message:
+        case messages.SnapshotSaved(checkpoint):
+            checkpoints.on_snapshot(checkpoint)
+        case messages.Commit() if asker:
+            state.actions += checkpoints.commit(event.attempt, message, asker)
+        case messages.Complete(checkpoint):
+            state.actions += checkpoints.complete(checkpoint, asker)
+        case messages.KeepSnapshot() if asker:
+            checkpoints.keep_snapshot(asker)
+        case messages.FileRead() | messages.FileWritten():
+            state.sources.note(message)
+            _record_files(state)
+            _record_files(state)
+        case messages.LoopBegun() if not state.me.last.is_checkpointing:
+            state.change_last(is_checkpointing=True)
+        case messages.TrainingBegun():
+            announcements.warn_if_alone(state)
+            if not state.me.last.has_trained:
+                state.change_last(has_trained=True)
+        case messages.GroupCreated(size, machines):
+            state.said.add("alone")
+            if machines is not None and machines < len(state.attempt.members):
+                state.log(WARNING, announcements.apart(size, machines, state.attempt), once="apart")
+
+
+def _record_files(state: State) -> None:
+    """The record keeps the hashes with which the command has begun."""
+    if "started" in state.said:
+        first = state.record.identity.files
+        current = state.sources.identity.files
+        files = {name: first.get(name) or digest for name, digest in current.items()}
+        if files != first:
+            identity = replace(state.record.identity, files=files)
+            state.record = replace(state.record, identity=identity)
+            state.actions.append(SaveRecord(state.record))

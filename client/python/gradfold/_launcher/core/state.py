@@ -1,0 +1,167 @@
+"""All that the supervisor remembers."""
+
+import enum
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from gradfold._launcher.checkpoint_directory import MachineRecord
+from gradfold._launcher.core.checkpoints import Checkpoints
+from gradfold._launcher.core.chronicle import Chronicle
+from gradfold._launcher.core.coordinator import Connection
+from gradfold._launcher.core.events import Action, LinksProbed, Log, Server, WorkersEnded
+from gradfold._launcher.core.machines import Attempt, Command, LastAttempt, Lease, Machine, View
+from gradfold._launcher.core.sources import Sources
+from gradfold._launcher.core.workers import Workers
+from gradfold._launcher.errors import ExitStatus
+from gradfold._launcher.identity import Identity
+from gradfold._monitoring.history import History
+from gradfold._monitoring.status import MachineReport
+
+
+class Phase(enum.Enum):
+    """`supervisor` tells what each phase means, and what ends it."""
+
+    JOINING = enum.auto()
+    WAITING = enum.auto()
+    STARTING = enum.auto()
+    TRAINING = enum.auto()
+    FINISHING = enum.auto()
+    STOPPING = enum.auto()
+    FINISHED = enum.auto()
+    FAILED = enum.auto()
+    INTERRUPTED = enum.auto()
+
+
+@dataclass(frozen=True)
+class End:
+    """How the command ends."""
+
+    phase: Phase  # FINISHED, FAILED or INTERRUPTED
+    reason: str = ""
+    status: ExitStatus | None = None  # after a failure
+    is_of_job: bool = False  # all machines give up, and not only this one
+    signal: int | None = None  # which the workers get, too
+
+
+@dataclass(frozen=True)
+class Settings:
+    """What concerns this machine alone."""
+
+    grace: float  # seconds
+    directory: str  # of the checkpoints
+    own_address: str | None  # of the launcher's own server
+    has_peers: bool = False  # any launcher's server can coordinate
+    default_name: str = ""  # see MachineRecord
+    changes: list[str] = field(default_factory=list)  # of the command, since the checkpoint
+    has_diloco: bool = False
+    wants_advice: bool = False  # the command has no option for a slow network
+
+
+@dataclass
+class Start:
+    """One start of this machine's workers."""
+
+    time: float = 0.0
+    is_ordered: bool = False  # StartWorkers
+    have_met: bool = False  # MachinesMet
+    ended: WorkersEnded | None = None
+    links: LinksProbed | None = None  # the newest probe, if that has found a fault
+    compared: set[tuple[str, str]] = field(default_factory=set)  # a launcher, and a file's name
+    compared_in: tuple[View | None, object] = (None, None)  # the view and the own files
+
+    @property
+    def is_running(self) -> bool:
+        return self.is_ordered and self.ended is None
+
+
+@dataclass
+class State:
+    settings: Settings
+    me: Machine
+    record: MachineRecord
+    sources: Sources
+    checkpoints: Checkpoints
+    chronicle: Chronicle
+    workers: Workers
+    servers: list[Server] = field(default_factory=list)
+
+    now: float = 0.0
+    phase: Phase = Phase.JOINING
+    phase_time: float = 0.0  # when the phase has begun
+    end: End | None = None  # once it is decided
+    attempt: Attempt = field(default_factory=Attempt)  # the newest that this machine has entered
+    start: Start = field(default_factory=Start)
+    connection: Connection | None = None
+    connection_count: int = 0
+    connect_time: float = 0.0  # the earliest for the next Connect
+    disk_generation: int = 0  # for which the disk is prepared, or will be
+    preparations: int = 0  # PrepareDisk without an answer
+    reports: list[MachineReport] = field(default_factory=list)  # of the other machines
+    reports_time: float = 0.0
+    waiting_for: str = ""  # as the log has said last
+    said: set[str] = field(default_factory=set)  # the topics that the log has only once
+    actions: list[Action] = field(default_factory=list)  # of the current step
+
+    @classmethod
+    def initial(
+        cls,
+        settings: Settings,
+        command: Command,
+        identity: Identity,
+        record: MachineRecord,
+        checkpoints: Checkpoints,
+        history: History,
+    ) -> "State":
+        """Takes what the launcher has found on its disk. The history names the last run there."""
+        generation = history.generation
+        last = LastAttempt(
+            slot=record.slot, generation=generation, saved_steps=checkpoints.saved_steps(generation)
+        )
+        return cls(
+            settings,
+            Machine(command, Lease(), last),
+            record,
+            Sources(identity),
+            checkpoints,
+            Chronicle(command.host, history),
+            Workers(command.host),
+            disk_generation=generation,
+        )
+
+    @property
+    def command(self) -> Command:
+        return self.me.command
+
+    @property
+    def view(self) -> View | None:
+        """None while no server answers."""
+        return self.connection.view if self.connection else None
+
+    @property
+    def rank(self) -> int:
+        """The number of this machine in its newest attempt."""
+        return self.attempt.launchers.index(self.command.launcher) if self.attempt.id else 0
+
+    @property
+    def is_grace_over(self) -> bool:
+        assert self.connection
+        return self.now > self.connection.stable_since + self.settings.grace
+
+    @property
+    def is_over(self) -> bool:
+        """The process can exit."""
+        has_ended = self.end is not None and self.phase is self.end.phase
+        return has_ended and self.connection is None and not self.checkpoints.is_busy
+
+    def log(self, level: int, text: str, once: str = "") -> None:
+        """once: a topic, on which only the first text is logged"""
+        if once not in self.said:
+            self.actions.append(Log(level, text))
+        if once:
+            self.said.add(once)
+
+    def change_last(self, **fields: Any) -> None:
+        self.me = replace(self.me, last=replace(self.me.last, **fields))
+
+    def change_lease(self, **fields: Any) -> None:
+        self.me = replace(self.me, lease=replace(self.me.lease, **fields))

@@ -1,0 +1,430 @@
+"""The one function that decides what a launcher does: an event comes in, and actions come out.
+
+    JOINING ──▶ WAITING ──▶ STARTING ──▶ TRAINING ──▶ FINISHING
+       ▲         │   ▲          │            │            │
+       └─────────┘   │          ▼            ▼            ▼
+                     └────────────────── STOPPING ◀───────┘
+
+    JOINING and WAITING ──▶ FINISHED, FAILED or INTERRUPTED
+
+| phase     | the launcher                        | until                                        |
+|-----------|-------------------------------------|----------------------------------------------|
+| JOINING   | connects to the best server         | it has a lease there                         |
+| WAITING   | waits for machines, and proposes an | an attempt has this machine, or the server   |
+|           | attempt when it has enough          | is lost                                      |
+| STARTING  | prepares the disk, and meets the    | all members are about to start their workers |
+|           | other members                       |                                              |
+| TRAINING  | watches its workers and the others  | its workers have succeeded                   |
+| FINISHING | waits for the others to succeed     | the job is marked as finished                |
+| STOPPING  | has left the attempt                | no worker runs                               |
+
+STARTING, TRAINING and FINISHING also end when there is a reason to leave the attempt. The end of
+the command is such a reason, so every end passes through STOPPING and WAITING. The end is decided
+by a signal, by the attempt's key, by the refusal of this machine, or by a crashed thread. In the
+last three phases, the launcher writes its snapshot, and waits until the others have heard the end.
+
+Each step first notes what has happened (`notes`). Then the function of the phase decides.
+"""
+
+from collections.abc import Callable
+from dataclasses import replace
+from logging import DEBUG, INFO, WARNING
+from signal import SIGTERM
+
+from gradfold._launcher.core import (
+    admission,
+    announcements,
+    coordinator,
+    notes,
+    ranks,
+    restart_policy,
+)
+from gradfold._launcher.core.coordinator import Connection
+from gradfold._launcher.core.events import (
+    Action,
+    Connect,
+    Disconnect,
+    Event,
+    PrepareDisk,
+    Publish,
+    SaveRecord,
+    StartWorkers,
+    StopWorkers,
+    WriteAttempt,
+)
+from gradfold._launcher.core.machines import LEASE_SECONDS, Attempt, LastAttempt, View
+from gradfold._launcher.core.state import End, Phase, Start, State
+from gradfold._launcher.core.workers import Workers
+from gradfold._launcher.errors import ExitStatus
+from gradfold._launcher.identity import different_files
+from gradfold._monitoring.history import Cause, CauseKind
+
+_REWRITE_SECONDS = 1.0  # after which an attempt is written again if its key has not changed
+_BROKEN_LINK_SECONDS = 15.0  # a shorter outage is only a pause
+# PyTorch calls no hook in a compiled optimizer. A script that runs so long trains in any case.
+_STARTUP_SECONDS = 600.0
+
+
+def step(state: State, event: Event) -> list[Action]:
+    """Changes the state, and returns what must be done. None of the actions may block."""
+    state.now, state.actions = event.time, []
+    state.chronicle.advance(event.time)
+    notes.note(state, event.what)
+    while (phase := _DECISIONS[state.phase](state)) is not state.phase:
+        state.phase, state.phase_time = phase, state.now
+
+    view = state.view
+    is_safe = state.phase in (Phase.TRAINING, Phase.FINISHING) and view and view.is_complete
+    state.actions += state.checkpoints.decide(state.now, is_urgent=not is_safe)
+    state.actions += state.sources.decide()
+    if not state.end:
+        state.actions += state.chronicle.decide()
+    _publish(state)
+    return state.actions
+
+
+# -- The phases. Each function returns the next phase, or its own ---------------------------------
+
+
+def _joining(state: State) -> Phase:
+    if state.end:
+        return _end(state, state.end)
+    if state.connection and state.connection.loss:
+        _disconnect(state)
+    if state.connection:
+        return Phase.JOINING if state.connection.opened_at is None else Phase.WAITING
+    server = coordinator.best_server(state.servers, state.command.max_nodes)
+    if server and state.now >= state.connect_time:
+        state.connection_count += 1
+        state.connection = Connection(state.connection_count, server, content_at=state.now)
+        state.actions.append(Connect(state.connection_count, server))
+    return Phase.JOINING
+
+
+def _waiting(state: State) -> Phase:
+    if state.end:
+        return _end(state, state.end)
+    connection = state.connection
+    assert connection and connection.opened_at is not None
+    if connection.loss:
+        return Phase.JOINING
+    view, me = connection.view, state.me
+    if view is None:
+        return Phase.WAITING
+    if view.is_member(me) and view.attempt.id != state.attempt.id:
+        _enter(state, connection, view)
+        return Phase.STARTING
+    has_waited = state.now > connection.opened_at + LEASE_SECONDS
+    if state.sources.is_current and (refusal := admission.refusal(view, me, has_waited)):
+        state.end = End(Phase.FAILED, refusal, ExitStatus.FAILED)
+        return _end(state, state.end)
+    members = ranks.next_members(view, me.command, state.is_grace_over)
+    if any(machine.id == me.id for machine in members):
+        _write_attempt(state, view, ranks.next_attempt(view, me, members, state.now))
+    elif not members:
+        announcements.report_missing(state, view)
+    return Phase.WAITING
+
+
+def _starting(state: State) -> Phase:
+    if _must_leave(state):
+        return Phase.STOPPING
+    if not state.start.is_ordered and _is_disk_ready(state):
+        _start_workers(state)
+    return Phase.TRAINING if state.start.have_met else Phase.STARTING
+
+
+def _training(state: State) -> Phase:
+    if _must_leave(state):
+        return Phase.STOPPING
+    if state.now > state.phase_time + _STARTUP_SECONDS and not state.me.last.has_trained:
+        state.change_last(has_trained=True)
+    ended = state.start.ended
+    if ended and ended.has_succeeded and state.sources.is_current:
+        state.change_last(has_succeeded=True)
+        return Phase.FINISHING
+    return Phase.TRAINING
+
+
+def _finishing(state: State) -> Phase:
+    if _must_leave(state):
+        return Phase.STOPPING
+    if view := state.view:
+        succeeded = [machine for machine in view.entered if machine.last.has_succeeded]
+        if len(succeeded) == len(state.attempt.members):
+            _write_attempt(state, view, replace(view.attempt, is_finished=True))
+    return Phase.FINISHING
+
+
+def _stopping(state: State) -> Phase:
+    if state.start.is_running or not (state.sources.is_current or state.end):
+        return Phase.STOPPING
+    if not state.end:
+        ended = state.start.ended
+        if ended and ended.failed_rank is not None:  # torchrun saw that before it got the order
+            failure = state.workers.failure(state.now, ended.failed_rank, ended.exit_code)
+            _note_failure(state, failure)
+        saved_steps = state.checkpoints.saved_steps(state.attempt.generation)
+        state.change_last(has_stopped=True, saved_steps=saved_steps)
+    return Phase.WAITING
+
+
+def _ended(state: State) -> Phase:
+    """The server of a launcher ends with it, so it stays until the others have read the end."""
+    if state.connection:
+        view, is_owner = state.view, state.me.lease.owns_server
+        has_end = view is not None and view.attempt.has_ended and view.is_member(state.me)
+        has_readers = view is not None and any(
+            view.is_member(machine) and machine.id != state.me.id for machine in view.leases
+        )
+        is_needed = is_owner and (has_end or state.connection.written[1] >= state.phase_time)
+        if not (is_needed and has_readers) or state.now > state.phase_time + 2 * LEASE_SECONDS:
+            _disconnect(state)
+    return state.phase
+
+
+_DECISIONS: dict[Phase, Callable[[State], Phase]] = {
+    Phase.JOINING: _joining,
+    Phase.WAITING: _waiting,
+    Phase.STARTING: _starting,
+    Phase.TRAINING: _training,
+    Phase.FINISHING: _finishing,
+    Phase.STOPPING: _stopping,
+    Phase.FINISHED: _ended,
+    Phase.FAILED: _ended,
+    Phase.INTERRUPTED: _ended,
+}
+
+
+# -- Entering an attempt --------------------------------------------------------------------------
+
+
+def _enter(state: State, connection: Connection, view: View) -> None:
+    attempt, before = view.attempt, state.me.last
+    announcements.announce_attempt(state, view)
+    connection.first_id = attempt.first_id
+    state.attempt, state.start = attempt, Start(state.now)
+    state.workers, state.reports = Workers(state.me.host), []
+    state.chronicle.begin_attempt(attempt)
+    last = LastAttempt(
+        id=attempt.id,
+        number=attempt.number,
+        first_number=before.first_number or attempt.number,
+        slot=attempt.slots.index(state.me.id),
+        generation=attempt.generation,
+        restarts=attempt.restarts,
+        failures=attempt.failures,
+        resume=attempt.resume,
+        known_arguments=attempt.known_arguments,
+        is_checkpointing=before.is_checkpointing,
+        has_trained=before.has_trained,
+        saved_steps=state.checkpoints.saved_steps(attempt.generation),
+    )
+    state.me = replace(state.me, last=last)
+    state.chronicle.on_view(view)
+
+
+def _is_disk_ready(state: State) -> bool:
+    """A restart of the same run does not wait for the disk."""
+    attempt, checkpoints = state.attempt, state.checkpoints
+    forgets_steps = state.command.resume and state.settings.changes and "changes" not in state.said
+    if attempt.generation != state.disk_generation or forgets_steps:
+        if checkpoints.saved_steps(state.disk_generation) and not (attempt.fresh or forgets_steps):
+            directory = state.settings.directory
+            state.log(WARNING, f"ignoring the checkpoint of another run in '{directory}'")
+        if forgets_steps:
+            changes = "; ".join(state.settings.changes)
+            state.log(INFO, f"resuming because of --resume, although {changes}", once="changes")
+        state.actions += checkpoints.decide(state.now, is_urgent=True)
+        if attempt.generation != state.disk_generation:
+            checkpoints.forget_snapshot()
+        set_aside = state.record if attempt.fresh else None
+        state.actions.append(PrepareDisk(attempt.generation, set_aside, bool(forgets_steps)))
+        state.disk_generation = attempt.generation
+        state.preparations += 1
+    return state.preparations == 0
+
+
+def _start_workers(state: State) -> None:
+    assert state.connection
+    record, settings, identity = state.record, state.settings, state.sources.identity
+    is_first = "started" not in state.said
+    state.said.add("started")
+    if is_first:
+        record = replace(record, identity=identity, default_name=settings.default_name)
+    elif changes := identity.changes_since(record.identity):
+        state.log(WARNING, f"{changes[0]} since the command was given. The job goes on")
+    if settings.has_peers:
+        by_id = {server.id: server.address for server in reversed(state.servers)}
+        record = replace(record, peers=sorted(set(by_id.values()) - {settings.own_address or ""}))
+    state.record = replace(record, slot=state.me.last.slot, finished_at=None)
+    members = state.view.members if state.view else []
+    start = StartWorkers(
+        state.attempt,
+        state.rank,
+        state.connection.server.address,
+        state.chronicle.history.copy(),
+        is_new=state.attempt.number == state.me.last.first_number,
+        others_have_gpus=any(machine.command.gpus for machine in members),
+    )
+    state.actions += [SaveRecord(state.record), start]
+    state.start.is_ordered = True
+
+
+# -- Leaving an attempt ---------------------------------------------------------------------------
+
+
+def _must_leave(state: State) -> bool:
+    """If so, this tells the other machines why, and orders the workers to stop."""
+    if not state.end:
+        reason = _reason_to_leave(state)
+        if reason is None:
+            return False
+        assert state.connection
+        if state.connection.loss:
+            state.log(WARNING, f"{reason.text}. All workers restart from the checkpoint")
+        else:
+            state.log(WARNING, f"{reason.text.rstrip('.')}. All workers stop")
+        state.change_last(reason=reason, runtime_seconds=state.now - state.start.time)
+        if not state.me.last.failure:  # a worker that is still ending may have reported its own
+            is_checkpointing = state.me.last.is_checkpointing
+            own = state.workers.failure(state.now) or state.workers.stop_signal(is_checkpointing)
+            _note_failure(state, own)
+        state.chronicle.interrupt(reason)
+        state.sources.reread()
+    if state.start.is_running:
+        state.actions.append(StopWorkers((state.end and state.end.signal) or SIGTERM))
+    return True
+
+
+def _reason_to_leave(state: State) -> Cause | None:
+    connection, ended = state.connection, state.start.ended
+    assert connection
+    if ended and ended.failed_rank is not None:
+        failure = state.workers.failure(state.now, ended.failed_rank, ended.exit_code)
+        return _note_failure(state, failure)
+    if ended and (failure := state.workers.stop_signal(state.me.last.is_checkpointing)):
+        return _note_failure(state, failure)
+    if connection.loss:
+        return connection.loss
+    view = connection.view
+    if view is None:
+        return None
+    if view.attempt.id != state.attempt.id:
+        return Cause(CauseKind.CONSEQUENCE, "the other machines went on without this one")
+    if difference := _compare_files(state, view):
+        return _note_failure(state, difference)
+    if reason := ranks.reason_to_leave(view, state.command, state.is_grace_over):
+        return reason
+    announcements.report_missing(state, view)
+    is_settled = view.is_complete and state.now > connection.stable_since + _BROKEN_LINK_SECONDS
+    return _broken_link(state) if is_settled else None  # otherwise the leases show the cause
+
+
+def _note_failure(state: State, failure: Cause | None) -> Cause | None:
+    if failure:
+        state.change_last(failure=failure)
+        state.chronicle.interrupt(failure)
+    return failure
+
+
+def _compare_files(state: State, view: View) -> Cause | None:
+    """The workers report most files only when they run. An automatic restart goes on anyway."""
+    me, start = state.me, state.start
+    if start.compared_in[0] is view and start.compared_in[1] is me.lease.files:
+        return None
+    start.compared_in = view, me.lease.files
+    for other in view.entered:
+        launcher = other.command.launcher
+        names = different_files(me.lease.files, other.lease.files) if other.id != me.id else []
+        names = [name for name in names if (launcher, name) not in start.compared]
+        if not names:
+            continue
+        start.compared.update((launcher, name) for name in names)
+        text = admission.describe_files(names, me, other)
+        is_first = state.attempt.number == me.last.first_number == other.last.first_number
+        if is_first and admission.binding_files(names, me):
+            return Cause(CauseKind.REFUSAL, text, [me.host, other.host], state.now)
+        state.log(WARNING, text)
+    return None
+
+
+def _broken_link(state: State) -> Cause | None:
+    links = state.start.links
+    if links is None:
+        return None
+    if links.coordinator_error:
+        assert state.connection
+        text = f"waiting for the network to {state.connection.server.address}"
+        state.log(WARNING, f"{text}: {links.coordinator_error}", once="network")
+    for rank, (address, seconds) in links.silent.items():
+        if seconds > _BROKEN_LINK_SECONDS:
+            text = f"{state.me.host} can no longer reach machine {rank} at {address}"
+            return Cause(CauseKind.LINK, text, [state.me.host, state.attempt.member_hosts[rank]])
+    return None
+
+
+# -- The end --------------------------------------------------------------------------------------
+
+
+def _end(state: State, end: End) -> Phase:
+    view, chronicle = state.view, state.chronicle
+    if end.phase is Phase.FINISHED:
+        announcements.warn_if_alone(state)
+        state.record = replace(state.record, finished_at=state.now)
+        state.actions.append(SaveRecord(state.record))
+    elif end.phase is Phase.INTERRUPTED:
+        chronicle.interrupt(Cause(CauseKind.SIGNAL, end.reason, [state.me.host], state.now))
+        if view and view.is_member(state.me) and not view.attempt.has_ended:
+            _end_job_without_restarts(state, view)
+    elif chronicle.is_interrupted:  # if that has only a symptom so far
+        chronicle.interrupt(Cause(CauseKind.REFUSAL, end.reason, [], state.now))
+    state.checkpoints.retry()
+    state.actions += chronicle.close(has_finished=end.phase is Phase.FINISHED)
+    return end.phase
+
+
+def _end_job_without_restarts(state: State, view: View) -> None:
+    """The other machines would wait in vain for this one to come back."""
+    last, command = state.me.last, state.command
+    may_restart = last.is_checkpointing or restart_policy.may_restart(view, command)
+    if not may_restart and (last.has_trained or restart_policy.is_last_attempt(view, command)):
+        reason = f"{restart_policy.NO_RESTART}. {command.host} was stopped by a signal"
+        assert state.connection
+        state.connection.written = (-1, 0.0)
+        _write_attempt(state, view, replace(view.attempt, fatal_error=reason))
+
+
+# -- The keys -------------------------------------------------------------------------------------
+
+
+def _write_attempt(state: State, view: View, attempt: Attempt) -> None:
+    assert state.connection
+    version, time = state.connection.written
+    if version != view.version or state.now > time + _REWRITE_SECONDS:
+        state.connection.written = view.version, state.now
+        state.actions.append(WriteAttempt(attempt, view.version))
+
+
+def _publish(state: State) -> None:
+    """A new machine is compared with the files that a restart would read. So this machine
+    acknowledges an arrival only when it has hashed its files again."""
+    connection, lease, files = state.connection, state.me.lease, state.sources.identity.files
+    if connection is None or connection.opened_at is None:
+        return
+    if state.sources.is_current:
+        acknowledged = max(lease.acknowledged, connection.newest_arrival)
+        if acknowledged != lease.acknowledged or files != lease.files:
+            state.change_lease(acknowledged=acknowledged, files=files)
+    if state.me is not connection.published:
+        connection.published = state.me
+        state.actions.append(Publish(state.me))
+
+
+def _disconnect(state: State) -> None:
+    assert state.connection
+    if state.connection.loss:
+        state.log(DEBUG, state.connection.loss.text)
+    has_finished = state.phase is Phase.FINISHED
+    state.actions.append(Disconnect(state.attempt.id if has_finished else ""))
+    state.connection, state.waiting_for = None, ""

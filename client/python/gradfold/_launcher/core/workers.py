@@ -1,0 +1,83 @@
+"""What the workers of this machine have reported in one attempt, and what follows from that."""
+
+import collections
+from dataclasses import dataclass, field
+from signal import SIGINT, SIGTERM, Signals
+
+from _gradfold_startup import messages
+from gradfold._monitoring.history import Cause, CauseKind
+from gradfold._monitoring.progress import Progress
+
+_RECENT_SECONDS = 60.0  # a subprocess whose exception is older has not ended its worker
+_MAX_ERRORS = 100
+
+
+@dataclass
+class Workers:
+    host: str
+    last_loop: int = -1  # the number of the newest checkpointed loop
+    progress: dict[int, Progress] = field(default_factory=dict)  # by the local rank
+    _errors: list[tuple[str, Cause]] = field(default_factory=list)  # with their ranks
+    _refusal: Cause | None = None
+    _signals: dict[tuple[str, int], float] = field(default_factory=dict)  # times by rank and number
+    _starts: collections.Counter[tuple[str, str]] = field(default_factory=collections.Counter)
+    _loops: collections.Counter[str] = field(default_factory=collections.Counter)  # by rank
+
+    def note(self, rank: str, message: object, now: float) -> int | None:
+        """Returns the answer if the message is a question about these workers."""
+        match message:
+            case messages.LoopBegun(number):
+                self._loops[rank] += 1
+                self.last_loop = max(self.last_loop, number)
+            case messages.Signalled(number):
+                self._signals.setdefault((rank, number), now)
+            case messages.Raised(text, is_consequence):
+                kind = CauseKind.CONSEQUENCE if is_consequence else CauseKind.WORKER
+                self._errors.append((rank, self._cause(kind, rank, f"has failed: {text}", now)))
+                del self._errors[:-_MAX_ERRORS]
+            case messages.Refused(text):
+                self._refusal = self._refusal or self._cause(CauseKind.REFUSAL, rank, text, now)
+            case messages.CountStarts(script):
+                self._starts[rank, script] += 1
+                return self._starts[rank, script] - 1
+            case messages.CountLoops():
+                return self._loops[rank]
+            case messages.WasTerminated():
+                return int((rank, SIGTERM) in self._signals)
+        return None
+
+    def _cause(self, kind: CauseKind, rank: str, text: str, time: float) -> Cause:
+        return Cause(kind, f"rank {rank} on {self.host} {text}", [self.host], time)
+
+    def failure(self, now: float, rank: str | None = None, exit_code: int = 0) -> Cause | None:
+        """Returns the first real failure so far, else one that follows from another, else None.
+
+        Args:
+            rank: The first worker that torchrun has seen to fail.
+            exit_code: Of that worker; negative for a signal.
+        """
+        if self._refusal:
+            return self._refusal
+        errors = [pair for pair in self._errors if pair[1].time > now - _RECENT_SECONDS]
+        if exit_code < 0:
+            errors = [(other, cause) for other, cause in errors if other != rank]
+        causes = [cause for _, cause in errors]
+        if rank is not None and all(other != rank for other, _ in errors):
+            causes.append(self._cause(CauseKind.WORKER, rank, _describe_exit(exit_code), now))
+        return min(causes, key=lambda cause: (cause.is_symptom, cause.time), default=None)
+
+    def stop_signal(self, is_checkpointing: bool) -> Cause | None:
+        """Returns a failure if a worker has handled a signal that asks it to stop."""
+        for (rank, number), time in self._signals.items():
+            # Other signals may only ask for a status. Repeating a last step does no harm then.
+            if number in (SIGTERM, SIGINT) or is_checkpointing:
+                text = f"has stopped after {Signals(number).name}"
+                return self._cause(CauseKind.WORKER, rank, text, time)
+        return None
+
+
+def _describe_exit(code: int) -> str:
+    if code >= 0:
+        return f"ended with exit status {code}"
+    names = {int(number): number.name for number in Signals}
+    return f"was killed by {names.get(-code, f'signal {-code}')}"

@@ -1,0 +1,153 @@
+"""Feeds the supervisor with events, and hands each of its actions to the thread that performs it.
+
+    workers' socket, keys, peers ──▶ ┌────────┐ ──▶ agent: torchrun, in the main thread
+    agent, disks, signals, ticks ──▶ │ step() │ ──▶ session: the lease, and the attempt's key
+                                     └────────┘ ──▶ one thread for checkpoints, one for small files
+
+This thread does no input or output but the log. So no disk can delay a decision.
+"""
+
+import contextlib
+import functools
+import logging
+import queue
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from gradfold._client.client import Client
+from gradfold._launcher import threads
+from gradfold._launcher.checkpoint_directory import MachineDirectory
+from gradfold._launcher.core import events
+from gradfold._launcher.core.state import State
+from gradfold._launcher.core.supervisor import step
+from gradfold._launcher.disk import Disk
+from gradfold._launcher.inbox import Inbox
+from gradfold._launcher.peers import Peers
+from gradfold._launcher.publisher import Publisher
+from gradfold._launcher.session import Session
+
+if TYPE_CHECKING:
+    from gradfold._launcher.agent import Agent  # which imports PyTorch
+
+logger = logging.getLogger(__name__)
+
+_TICK_SECONDS = 0.2
+
+
+class Loop:
+    """Runs the supervisor in the caller's thread.
+
+    Args:
+        events_queue: To which all threads post.
+        connect: Returns a client for the keys of the job at an address, or raises errors.Error.
+    """
+
+    def __init__(
+        self,
+        state: State,
+        events_queue: "queue.SimpleQueue[events.Happening]",
+        job: str,
+        connect: Callable[[str], Client],
+        peers: Peers | None,
+        agent: "Agent",
+        inbox: Inbox,
+        disk: Disk,
+        directory: MachineDirectory,
+        publisher: Publisher,
+    ) -> None:
+        self._state, self._queue, self._job, self._connect = state, events_queue, job, connect
+        self._peers, self._agent, self._inbox = peers, agent, inbox
+        self._disk, self._directory, self._publisher = disk, directory, publisher
+        self._checkpoint_thread = threads.TaskThread(events_queue.put, "checkpoints")
+        self._file_thread = threads.TaskThread(events_queue.put, "small files")
+        self._hash_thread = threads.TaskThread(events_queue.put, "hashes")
+        self._hint_thread = threads.TaskThread(events_queue.put, "hints")
+        self._session: Session | None = None
+        self._epoch = time.time() - time.monotonic()
+        self._tick_time = 0.0
+
+    def run(self) -> None:
+        """Returns when the command has ended."""
+        try:
+            self._take_turns()
+        except Exception as error:  # the workers must still stop, and the snapshot be written
+            self._queue.put(threads.crash_of(error))
+            self._take_turns()
+        if self._session:
+            self._session.wait()
+        self._file_thread.wait_until_idle()
+        self._checkpoint_thread.wait_until_idle()
+        self._publisher.follow(self._state, must_show=True)
+
+    def _take_turns(self) -> None:
+        while not self._state.is_over:
+            what, phase = self._next_event(), self._state.phase
+            actions = step(self._state, events.Event(self._epoch + time.monotonic(), what))
+            for action in actions:
+                self._perform(action)
+            self._publisher.follow(self._state, must_show=self._state.phase is not phase)
+
+    def _next_event(self) -> events.Happening:
+        if (seconds := self._tick_time - time.monotonic()) > 0:
+            with contextlib.suppress(queue.Empty):
+                return self._queue.get(timeout=seconds)
+        self._tick_time = time.monotonic() + _TICK_SECONDS
+        if self._peers and (servers := self._peers.reachable()) != self._state.servers:
+            return events.ServersSeen(servers)
+        return events.Tick()
+
+    def _perform(self, action: events.Action) -> None:
+        session, disk, directory = self._session, self._disk, self._directory
+        on_disk = self._checkpoint_thread.submit
+        match action:
+            case events.Log(level, text):
+                logger.log(level, "%s", text)
+
+            case events.Connect(number, server):
+                connect = functools.partial(self._connect, server.address)
+                self._session = Session(self._queue.put, number, self._job, connect)
+                if self._peers:
+                    self._peers.choice = server.id
+            case events.Publish() if session:
+                session.publish(action)
+            case events.WriteAttempt() if session:
+                session.write_attempt(action)
+            case events.Disconnect() if session:
+                session.disconnect(action)
+                if self._peers:
+                    self._peers.choice = None
+            case events.ExplainHowToJoin(is_first_attempt) if self._peers:
+                explain = functools.partial(self._peers.explain_how_to_join, is_first_attempt)
+                self._hint_thread.submit(explain, topic="join")
+
+            case events.StartWorkers():
+                self._agent.start(action)
+            case events.StopWorkers():
+                self._agent.stop(action)
+            case events.Answer():
+                self._inbox.answer(action)
+
+            case events.PrepareDisk():
+                on_disk(functools.partial(self._prepare_disk, action))
+            case events.WriteSnapshot():
+                on_disk(disk.write_snapshot)
+            case events.CommitFiles():
+                on_disk(functools.partial(disk.commit, action))
+            case events.DeleteFiles():
+                on_disk(functools.partial(disk.delete, action))
+            case events.DeleteUncommitted():
+                on_disk(functools.partial(disk.delete_uncommitted, action))
+
+            case events.SaveRecord(record):
+                self._file_thread.submit(lambda: directory.save(record), topic="record")
+            case events.SaveHistory(history):
+                self._file_thread.submit(lambda: directory.save_history(history), topic="history")
+            case events.HashFiles(names):
+                identity = self._state.sources.identity
+                self._hash_thread.submit(lambda: events.FilesHashed(identity.hashes_of(names)))
+
+    def _prepare_disk(self, action: events.PrepareDisk) -> events.DiskPrepared:
+        if action.set_aside:
+            self._directory.set_aside(action.generation, action.set_aside)
+        return self._disk.prepare(action)

@@ -1,0 +1,124 @@
+"""What must hold at every moment. These checks use no rule of the supervisor."""
+
+import collections
+
+from gradfold._launcher.core import events
+from gradfold._launcher.core.machines import LEASE_SECONDS
+from gradfold._monitoring.history import CauseKind
+
+
+class Checks:
+    """
+    Attributes:
+        failures: The attempt and the host of each worker that has failed by itself.
+        absences: When each launcher has last ended, left its server, or failed to reach it.
+        cuts: The pairs of hosts whose cable has been cut at some time.
+        faults: The kind of each other fault so far, with its host or with None.
+        completed: The ids of the checkpoints that have been on the disks with all their parts.
+    """
+
+    def __init__(self, world):
+        self._world = world
+        self.failures, self.completed = set(), set()
+        self.absences, self.cuts, self.faults = {}, set(), set()
+        self._ranks = {}  # the launcher of each attempt and rank
+        self._attempts = {}  # by the id: the attempt, the time of its key, and its server
+        self._parents, self._parts = {}, {}  # by the id of a checkpoint
+        self._newest = {}  # the newest complete checkpoint on the disks, by the generation
+        self._causes = {}  # the last one checked, by the launcher
+
+    # -- Ranks are unique -------------------------------------------------------------------------
+
+    def on_attempt(self, attempt, before, address):
+        self._attempts.setdefault(attempt.id, (attempt, self._world.now, address))
+        members = [machine for machine in before.leases if machine.id in attempt.slots]
+        if not attempt.has_ended and len(members) == len(attempt.members):
+            commands = [machine.command for machine in members]
+            assert all(c.min_nodes <= len(attempt.members) <= c.max_nodes for c in commands)
+            assert len(set(attempt.members)) == len(attempt.members), "a machine has two ranks"
+            saved = {machine.last.generation for machine in members} - {0}
+            assert attempt.fresh or not saved or attempt.generation in saved, "a run is forgotten"
+
+    def on_start(self, launcher, order):
+        attempt, name = order.attempt, launcher.state.command.launcher
+        assert not (launcher.workers and launcher.workers.is_running), "workers run twice"
+        assert self._attempts[attempt.id][0] == attempt, "one attempt has two sets of ranks"
+        assert (attempt.id, order.rank) not in self._ranks, "a rank is given twice"
+        assert attempt.launchers[order.rank] == name
+        self._ranks[attempt.id, order.rank] = name
+
+    # -- The newest checkpoint stays --------------------------------------------------------------
+
+    def on_checkpoint(self, checkpoint, parent, parts):
+        self._parents[checkpoint.id], self._parts[checkpoint.id] = parent, parts
+
+    def on_disk_action(self, launcher, action):
+        if isinstance(action, events.CommitFiles):
+            assert action.checkpoint.id != "orphan", "a worker commits after its attempt"
+
+    def on_files_changed(self, successor=None, is_disk_lost=False):
+        """successor: for which files were deleted"""
+        holders = collections.defaultdict(set)
+        for host in self._world.hosts.values():
+            for checkpoint in host.files.values():
+                holders[checkpoint].add(host.name)
+        newest = {}
+        for checkpoint in sorted(holders, key=lambda one: one.step):
+            if len(holders[checkpoint]) >= self._parts.get(checkpoint.id, 1):
+                self.completed.add(checkpoint.id)
+                newest[checkpoint.generation] = checkpoint
+        for generation, before in self._newest.items():
+            is_kept = generation in newest and newest[generation].step >= before.step
+            is_excused = is_disk_lost or (successor and self._is_merge(before, successor))
+            assert is_kept or is_excused, f"{before} is lost, and {newest.get(generation)} is left"
+        self._newest = newest
+
+    def _is_merge(self, lost, successor):
+        """The run has split, and the other branch has done at least as much work."""
+        ancestor = lost
+        while ancestor and ancestor != successor:
+            ancestor = self._parents.get(ancestor.id)
+        is_branch = ancestor is None and successor.generation == lost.generation
+        return (
+            is_branch and successor.id in self.completed and successor.rank_steps >= lost.rank_steps
+        )
+
+    # -- Each interruption has a fitting cause ----------------------------------------------------
+
+    def after_event(self, launcher):
+        interruptions = launcher.interruptions
+        if interruptions and self._causes.get(launcher) is not interruptions[-1].cause:
+            self._causes[launcher] = interruptions[-1].cause
+            assert self._fits(interruptions[-1]), f"a wrong cause: {interruptions[-1]}"
+
+    def on_absence(self, launcher):
+        self.absences[launcher.state.command.launcher] = self._world.now
+
+    def _fits(self, interruption):
+        kind, hosts = interruption.cause.kind, interruption.cause.hosts
+        if kind is CauseKind.WORKER:
+            return (interruption.attempt, *hosts) in self.failures
+        if kind in (CauseKind.SIGNAL, CauseKind.KILLED):
+            return (kind, *hosts) in self.faults
+        if kind is CauseKind.LINK:
+            return tuple(hosts) in self.cuts
+        if kind is CauseKind.EMPTY_SERVER:
+            return (kind, None) in self.faults
+        if kind is CauseKind.REFUSAL:
+            sources = {str(self._world.hosts[host].sources) for host in hosts}
+            is_by_worker = (interruption.attempt, *hosts) in self.failures
+            return is_by_worker or len(sources) > 1 or not hosts  # the last is the end of the job
+
+        attempt, time, address = self._attempts[interruption.attempt]
+        if kind is CauseKind.NEWCOMER:
+            most = self._world.launchers[0].state.command.max_nodes
+            return len(attempt.members) < most or hosts[0] not in attempt.member_hosts
+        absent = {
+            host
+            for host, launcher in zip(attempt.member_hosts, attempt.launchers, strict=True)
+            if self.absences.get(launcher, 0) > time - LEASE_SECONDS
+        }
+        if kind is CauseKind.MACHINE:  # who is cut off has lost the others
+            behind_cuts = {far for near, far in self.cuts if near in absent}
+            return bool(absent) and set(hosts) <= absent | behind_cuts | {address}
+        return bool(absent or self.failures or self.cuts or self.faults)  # a symptom

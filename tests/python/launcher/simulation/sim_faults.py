@@ -1,0 +1,169 @@
+"""A random job with random faults. `python sim_faults.py FIRST [LAST]` runs such seeds."""
+
+import functools
+import random
+import sys
+
+from sim_training import Script
+from sim_world import DEDICATED, World
+
+from _gradfold_startup import messages
+from gradfold._launcher.core.machines import LEASE_SECONDS
+from gradfold._launcher.core.state import Phase
+
+STORM_SECONDS = 25.0  # in which faults begin
+LONGEST_FAULT_SECONDS = 25.0
+PATIENCE_SECONDS = 200.0  # from the end of the last fault to the end of the run
+
+
+class Storm:
+    """The faults, and a user who gives the command again wherever it has ended too early."""
+
+    def __init__(self, seed):
+        rng = self._rng = random.Random(seed)
+        count = rng.choice([2, 2, 2, 2, 3, 3, 3, 3, 4, 4, 5, rng.randint(6, 8)])
+        self.names = [f"host{number}" for number in range(count)]
+        self._nodes = rng.choice([count, count, rng.randint(1, count)]), count
+        self._grace = rng.choice([3.0, 10.0])
+        script = Script(
+            steps=rng.randint(8, 20),
+            is_sharded=rng.random() < 0.25,
+            file_chance=rng.choice([0, 0.3]),
+            panic_chance=rng.choice([0, 0, 0.5]),
+            file_interval=rng.choice([None, 3.0]),
+        )
+        self.world = World(seed, rng.random() < 0.7, script)
+        self.calm_time = self.end_time = None  # of the last repair, and of the job's end
+        self._answered = set()  # launchers whose end the user has seen
+
+    def run(self):
+        world, rng = self.world, self._rng
+        for name in self.names:
+            world.after(2 * rng.random(), self._launch, name)
+        world.run(2)
+        self.calm_time = world.now + STORM_SECONDS + LONGEST_FAULT_SECONDS
+        for _ in range(rng.choice([1, 2, 3, 4, 6, 9])):
+            world.after(STORM_SECONDS * rng.random(), self._strike)
+        while self.end_time is None:
+            assert world.now < self.calm_time + PATIENCE_SECONDS, "the run does not end"
+            world.run(1)
+            self._look()
+        world.run(LONGEST_FAULT_SECONDS + 4 * LEASE_SECONDS, until=lambda: not world.living)
+        self._check_end()
+
+    def _launch(self, name, fresh=False):
+        if self.end_time is None and all(one.host.name != name for one in self.world.living):
+            self.world.launch(name, self._nodes, grace=self._grace, fresh=fresh)
+
+    def _look(self):
+        for launcher in self.world.launchers:
+            end = launcher.state.end
+            if end and (end.is_of_job or end.phase is Phase.FINISHED):
+                self.end_time = self.end_time or self.world.now
+            elif not launcher.is_alive and launcher not in self._answered:
+                self._answered.add(launcher)
+                reason = end.reason if end and end.phase is Phase.FAILED else ""
+                assert not reason or "--fresh" in reason or self._has_failed(launcher), reason
+                fresh = "Add --fresh" in reason or "this machine has no --fresh" in reason
+                launch = functools.partial(self._launch, launcher.host.name, fresh)
+                self.world.after(self._seconds(), launch)
+
+    def _has_failed(self, launcher):
+        """The workers of a new launcher must reach their loop, or else it gives up."""
+        is_untried = not launcher.state.me.last.is_checkpointing
+        return is_untried and self.world.checks.failures
+
+    def _check_end(self):
+        world = self.world
+        for launcher in world.launchers:
+            end = launcher.state.end
+            if end and end.is_of_job and "different runs" not in end.reason:
+                is_earned = len(world.checks.failures) >= 3 or self._has_failed(launcher)
+                assert is_earned, f"without a reason: {end.reason}"
+            if end and end.phase is Phase.FINISHED:
+                training = launcher.workers.training
+                assert len(training.workers) == len(launcher.state.attempt.members)
+                assert all(workers.has_succeeded for workers in training.workers)
+        # Who was away at the end cannot tell that from a lost machine, and waits for it.
+        for launcher in world.living:
+            absence = world.checks.absences.get(launcher.state.command.launcher, 0)
+            was_away = max(absence, launcher.start_time) > self.end_time - 2 * LEASE_SECONDS
+            assert was_away, f"{launcher.host.name} still waits"
+
+    # -- The faults -------------------------------------------------------------------------------
+
+    def _strike(self):
+        if self.end_time is None and self.world.living:
+            fault = self._rng.choice(self.FAULTS)
+            fault(self, self._rng.choice(self.world.living))
+
+    def _seconds(self):
+        return self._rng.choice([2, 8, LONGEST_FAULT_SECONDS]) * self._rng.random()
+
+    def fail_worker(self, launcher):
+        if launcher.workers:
+            launcher.workers.fail(self._rng.choice([None, messages.Raised("out of memory")]))
+
+    def kill(self, launcher):
+        launcher.kill()
+
+    def interrupt(self, launcher):
+        launcher.interrupt()
+
+    def lose_disk(self, launcher):
+        self.kill(launcher)
+        self.world.note(launcher.host.name, "* loses its disk")
+        self.world.hosts[launcher.host.name] = type(launcher.host)(launcher.host.name)
+        self.world.checks.on_files_changed(is_disk_lost=True)
+
+    def slow_disk(self, launcher):
+        self.world.note(launcher.host.name, "* the disk stands still")
+        launcher.host.slow_until = self.world.now + self._seconds()
+
+    def fill_disk(self, launcher):
+        launcher.host.full_until = self.world.now + self._seconds()
+
+    def pull_cable(self, launcher):
+        self.world.after(self._seconds(), self.world.cut(launcher.host.name))
+
+    def split(self, _):
+        side = self._rng.sample(self.names, self._rng.randint(1, len(self.names) - 1))
+        others = sorted(set(self.names) - set(side))
+        others, seconds = self._rng.choice([others, others[:1]]), self._seconds()
+        for name in side:
+            self.world.after(seconds, self.world.cut(name, others))
+
+    def stop_server(self, launcher):
+        world = self.world
+        address = launcher.host.name if world.has_peers else DEDICATED
+        if address in world.servers:
+            is_empty = world.has_peers or self._rng.random() < 0.5
+            seconds = 1.0 if world.has_peers else self._seconds()  # a launcher restarts its own
+            world.after(seconds, world.stop_server(address, is_empty))
+
+    def start_from_scratch(self, _):
+        for launcher in self.world.living:
+            launcher.kill()
+        for name in self.names:
+            self._launch(name, fresh=True)
+
+    FAULTS = (fail_worker, kill, pull_cable, split, stop_server, slow_disk) * 3
+    FAULTS += (interrupt, lose_disk, fill_disk) * 2 + (start_from_scratch,)
+
+
+def run_seed(seed):
+    """Raises AssertionError with the whole story."""
+    storm = Storm(seed)
+    try:
+        storm.run()
+    except AssertionError as error:
+        error.add_note(f"seed {seed}, {storm.world.script}\n{storm.world.story()}")
+        raise
+    return storm
+
+
+if __name__ == "__main__":
+    seeds = range(int(sys.argv[1]), int(sys.argv[-1]) + 1)
+    for seed in seeds:
+        story = run_seed(seed).world.story()
+    print(story if len(seeds) == 1 else f"{len(seeds)} seeds have passed")

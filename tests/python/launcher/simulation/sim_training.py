@@ -1,0 +1,204 @@
+"""The workers of an attempt. They make a step each second, and save like _checkpoint/storage.py."""
+
+import itertools
+import signal
+from typing import NamedTuple
+
+from _gradfold_startup import messages
+from _gradfold_startup.messages import Checkpoint
+from gradfold._launcher.core import events
+from gradfold._monitoring.progress import Progress
+
+
+class Script(NamedTuple):
+    steps: float = float("inf")
+    is_checkpointing: bool = True
+    is_training: bool = True  # otherwise it stays in its imports
+    is_sharded: bool = False  # each machine has a part of a checkpoint, in a file
+    file_chance: float = 0.0  # that a machine has no memory for a snapshot
+    panic_chance: float = 0.0  # each second, that a worker fails while another one is gone
+    file_interval: float | None = None  # --checkpoint-interval
+
+
+class Workers:
+    """Those of one machine in one attempt, with torchrun."""
+
+    def __init__(self, launcher, order):
+        self.launcher, self.order, self.name = launcher, order, launcher.host.name
+        self.is_running, self.is_stopping, self.has_succeeded = True, False, False
+        self._world, self._on_answer = launcher.world, {}
+        if order.attempt.id not in self._world.trainings:
+            self._world.trainings[order.attempt.id] = Training(self._world, order)
+        self.training = self._world.trainings[order.attempt.id]
+        self.training.workers.append(self)
+
+    def tell(self, message, asker=None):
+        rank = str(self.order.rank)
+        self.launcher.post(events.MessageReceived(self.order.attempt.id, rank, message, asker))
+
+    def ask(self, question, on_answer):
+        asker = events.Asker(self._world.rng.randbytes(8))
+        self._on_answer[asker] = on_answer
+        self.tell(question, asker)
+
+    def on_answer(self, action):
+        if on_answer := self._on_answer.pop(action.asker, None):
+            self._world.after(self._world.latency(), on_answer, action.value)
+
+    def stop(self):
+        self.is_stopping = True
+        self._world.after(self._world.latency(), self._end, events.WorkersEnded())
+
+    def succeed(self):
+        if self.is_running and not self.is_stopping:
+            self.has_succeeded = True
+            self._end(events.WorkersEnded(has_succeeded=True))
+
+    def fail(self, message=None):
+        """message: Raised or Refused. Without one, a signal has killed the worker"""
+        if not self.is_running:
+            return
+        if not (isinstance(message, messages.Raised) and message.is_consequence):
+            self._world.note(self.name, "* a worker fails")
+            self._world.checks.failures.add((self.order.attempt.id, self.name))
+        if message:
+            self.tell(message)
+        exit_code = 1 if message else -signal.SIGKILL
+        self._end(events.WorkersEnded(failed_rank=str(self.order.rank), exit_code=exit_code))
+
+    def _end(self, event):
+        if not self.is_running:
+            return
+        self.is_running = False
+        self._world.after(self._world.latency(), self.launcher.post, event)
+        if self._world.rng.random() < 0.1:  # a process has escaped torchrun, and saves later
+            orphan = Checkpoint("orphan", self.order.attempt.generation, 0, 10**6, 10**6, False)
+            request = messages.Commit(orphan, ["orphan"], is_complete=True)
+            self._world.after(self._world.rng.uniform(1, 5), self.ask, request, lambda _: None)
+
+
+class Training:
+    def __init__(self, world, order):
+        self.workers, self.step, self.resumed_step = [], 0, 0
+        self._world, self._attempt, self._coordinator = world, order.attempt, order.address
+        self._checkpoint = None  # the newest one
+        self._silent_since = {}  # by the pair of hosts
+        self._is_sharding = False  # the machines' servers sum the gradients
+        self._open_requests, self._has_failed_request = 0, False
+        self._next = self._meet
+        world.after(world.latency(), self._tick)
+
+    def _tick(self):
+        world, running = self._world, [one for one in self.workers if one.is_running]
+        if len(self.workers) == len(self._attempt.members) and not running:
+            return
+        world.after(1.0, self._tick)
+        if len(running) == len(self._attempt.members):
+            if self._next and self._is_connected() and not self._open_requests:
+                self._next()
+        elif self._next and self._next != self._meet:
+            for workers in running:
+                if world.rng.random() < workers.launcher.script.panic_chance:
+                    workers.fail(messages.Raised("connection closed", is_consequence=True))
+
+    def _is_connected(self):
+        world = self._world
+        if not self._is_sharding:
+            return all(world.server_at(self._coordinator, one.name) for one in self.workers)
+        if not (world.cut_cables or self._silent_since):
+            return True
+        pairs = itertools.permutations([one.name for one in self.workers], 2)
+        self._silent_since = {
+            pair: self._silent_since.get(pair, world.now)
+            for pair in pairs
+            if not world.reaches(*pair)
+        }
+        for one in self.workers:
+            silent = {
+                other.order.rank: (other.name, world.now - since)
+                for other in self.workers
+                if (since := self._silent_since.get((one.name, other.name)))
+            }
+            one.launcher.post(events.LinksProbed(silent, ""))
+        return not self._silent_since
+
+    def _meet(self):
+        pairs = itertools.combinations([one.name for one in self.workers], 2)
+        self._is_sharding = all(self._world.reaches(*pair) for pair in pairs)
+        orders = [one.order for one in self.workers] if len(self.workers) > 1 else []
+        histories = [order.history for order in [o for o in orders if not o.is_new] or orders]
+        for one in self.workers:
+            one.launcher.post(events.MachinesMet(histories))
+        self._next = self._resume
+
+    def _resume(self):
+        world, generation = self._world, self._attempt.generation
+        for one in self.workers:
+            for name in one.launcher.host.sources:
+                one.tell(messages.FileRead(f"/{name}"))
+        if not all(one.launcher.script.is_training for one in self.workers):
+            return
+        found = [
+            checkpoint
+            for launcher in (one.launcher for one in self.workers)
+            for checkpoint in (*launcher.host.files.values(), launcher.snapshot)
+            if checkpoint and checkpoint.generation == generation and not checkpoint.is_final
+            if not world.script.is_sharded or checkpoint.id in world.checks.completed
+        ]
+        self._checkpoint = max(found, key=lambda one: (one.rank_steps, one.step), default=None)
+        self.step = self.resumed_step = self._checkpoint.step if self._checkpoint else 0
+        for one in self.workers:
+            if one.launcher.script.is_checkpointing:
+                one.tell(messages.LoopBegun(0))
+            one.tell(messages.GroupCreated(len(self.workers), len(self.workers)))
+            one.tell(messages.TrainingBegun())
+        self._next = self._train
+
+    def _train(self):
+        script, attempt = self._world.script, self._attempt
+        if any(one.launcher.disk.is_copying for one in self.workers) and self.step % 2:
+            return  # the next snapshot waits for its lock, and a file does not
+        self.step += 1
+        seconds = float(self.step - self.resumed_step)
+        progress = Progress(attempt.id, 0, self.step, self.resumed_step, 0, 1.0, seconds)
+        progress.saved_step, progress.saved_seconds = self.step - 1, seconds - 1
+        for one in self.workers:
+            one.launcher.post(events.ProgressReceived(attempt.id, 0, progress))
+        if script.is_checkpointing:
+            self._save(is_final=self.step >= script.steps)
+        if self.step >= script.steps:
+            self._next = self.finish
+
+    def hang(self):
+        self._next = None
+
+    def finish(self):
+        self._next = None
+        for one in self.workers:
+            self._world.after(2 * self._world.rng.random(), one.succeed)
+
+    def _save(self, is_final):
+        world, parent = self._world, self._checkpoint
+        work = (self.step - (parent.step if parent else 0)) * len(self.workers)
+        work += parent.rank_steps if parent else 0
+        name, generation = f"{self._attempt.id}.{self.step}", self._attempt.generation
+        self._checkpoint = checkpoint = Checkpoint(name, generation, 0, self.step, work, is_final)
+        is_sharded = world.script.is_sharded
+        world.checks.on_checkpoint(checkpoint, parent, len(self.workers) if is_sharded else 1)
+        self._has_failed_request = False
+        for one in self.workers:
+            is_short = world.rng.random() < world.script.file_chance
+            if is_final or is_sharded or is_short or one.launcher.disk.is_copying:
+                self._open_requests += 1
+                one.ask(messages.Commit(checkpoint, ["x"], not is_sharded), self._on_committed)
+            else:
+                one.launcher.snapshot = checkpoint
+                one.tell(messages.SnapshotSaved(checkpoint))
+
+    def _on_committed(self, error):
+        self._open_requests -= 1
+        self._has_failed_request |= bool(error)
+        if self._world.script.is_sharded and not (self._open_requests or self._has_failed_request):
+            for one in self.workers:
+                if one.is_running:
+                    one.ask(messages.Complete(self._checkpoint), lambda _: None)

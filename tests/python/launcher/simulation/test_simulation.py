@@ -1,0 +1,83 @@
+"""The real step() of 2 to 8 launchers, under random faults. sim_checks.py has the invariants."""
+
+import dataclasses
+
+import pytest
+from sim_faults import run_seed
+
+from _gradfold_startup import messages
+from gradfold._launcher.core import checkpoints, chronicle, coordinator, ranks
+from gradfold._launcher.core.checkpoints import Checkpoints
+from gradfold._launcher.core.workers import Workers
+
+
+@pytest.mark.parametrize("count", [500, pytest.param(20_000, marks=pytest.mark.exhaustive)])
+def test_the_invariants_hold_and_the_run_ends(count):
+    finished = 0
+    for seed in range(count):
+        finished += any(one.ending == "finished" for one in run_seed(seed).world.launchers)
+    assert finished > 0.9 * count  # the others have given up, and with a reason
+
+
+def test_a_seed_has_one_story():
+    assert run_seed(1).world.story() == run_seed(1).world.story() != run_seed(2).world.story()
+
+
+def wrap(monkeypatch, owner, name, wrapper):
+    original = getattr(owner, name)
+    monkeypatch.setattr(owner, name, lambda *arguments: wrapper(original, *arguments))
+
+
+def an_older_snapshot_replaces_a_newer_file(monkeypatch):
+    """The race of gradfold 0.10.0."""
+    monkeypatch.setattr(checkpoints, "replaces", lambda new, old: new.id != old.id)
+    monkeypatch.setattr(Checkpoints, "forget_snapshot", lambda _: None)
+
+
+def a_shard_replaces_a_complete_checkpoint(monkeypatch):
+    def commit(original, self, attempt, request, asker):
+        return original(self, attempt, request._replace(is_complete=True), asker)
+
+    wrap(monkeypatch, Checkpoints, "commit", commit)
+
+
+def both_halves_of_a_split_job_have_one_attempt(monkeypatch):
+    def next_attempt(original, *arguments):
+        attempt = original(*arguments)
+        return dataclasses.replace(attempt, id=str(attempt.number))
+
+    wrap(monkeypatch, ranks, "next_attempt", next_attempt)
+
+
+def a_worker_that_has_waited_in_vain_is_blamed(monkeypatch):
+    def note(original, self, rank, message, now):
+        is_raised = isinstance(message, messages.Raised)
+        return original(self, rank, messages.Raised(message.text) if is_raised else message, now)
+
+    wrap(monkeypatch, Workers, "note", note)
+
+
+def the_observer_is_named_as_the_lost_machine(monkeypatch):
+    wrap(monkeypatch, chronicle, "lost_contact", lambda original, host, _: original(host, [host]))
+
+
+def nobody_leaves_a_dead_coordinator(monkeypatch):
+    monkeypatch.setattr(coordinator, "reason_to_move", lambda *_: None)
+
+
+@pytest.mark.parametrize(
+    "plant, complaint",
+    [
+        (an_older_snapshot_replaces_a_newer_file, "is lost, and"),
+        (a_shard_replaces_a_complete_checkpoint, "is lost, and"),
+        (both_halves_of_a_split_job_have_one_attempt, "one attempt has two sets of ranks"),
+        (a_worker_that_has_waited_in_vain_is_blamed, "a wrong cause: .*WORKER"),
+        (the_observer_is_named_as_the_lost_machine, "a wrong cause: .*MACHINE"),
+        (nobody_leaves_a_dead_coordinator, "the run does not end"),
+    ],
+)
+def test_a_planted_bug_is_found(monkeypatch, plant, complaint):
+    plant(monkeypatch)
+    with pytest.raises(AssertionError, match=complaint):
+        for seed in range(500):
+            run_seed(seed)
