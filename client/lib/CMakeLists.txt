@@ -2,7 +2,7 @@ gradfold_layer(lib
     SOURCES
         buffer.c
         client.c
-        drive.c
+        event_loop.c
         job.c
         jobs.c
         key_calls.c

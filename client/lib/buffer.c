@@ -9,8 +9,8 @@
 
 #include "base/mapping.h"
 #include "lib/op.h"
-#include "link/flight.h"
 #include "link/report.h"
+#include "link/request_queue.h"
 
 struct gf_buffer {
     gf_client *client; /* NULL after gf_close() */

@@ -11,8 +11,8 @@
 #include "lib/op.h"
 #include "lib/view.h"
 #include "link/clock.h"
-#include "link/flight.h"
 #include "link/report.h"
+#include "link/request_queue.h"
 #include "link/secure.h"
 
 enum {

@@ -1,6 +1,6 @@
 /* The handle.
  *
- * One lock guards the handle, its links and all requests. The driver (drive.h) releases the
+ * One lock guards the handle, its links and all requests. The driver (event_loop.h) releases the
  * lock while it sleeps in poll() and while it moves bytes.
  *
  * A handle has a link to each server of its address. The name of a job and the number of its part
@@ -10,7 +10,7 @@
 
 #include "base/servers.h"
 #include "gradfold/gradfold.h"
-#include "lib/drive.h"
+#include "lib/event_loop.h"
 #include "link/link.h"
 
 struct gf_client {

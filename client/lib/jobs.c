@@ -4,8 +4,8 @@
 
 #include "lib/op.h"
 #include "lib/spec.h"
-#include "link/flight.h"
 #include "link/report.h"
+#include "link/request_queue.h"
 
 enum {
     NAMES_MAX = 16384 /* of one server; gradfoldd has at most 4,096 jobs */

@@ -5,8 +5,8 @@
 
 #include "lib/op.h"
 #include "link/clock.h"
-#include "link/flight.h"
 #include "link/report.h"
+#include "link/request_queue.h"
 
 struct key_call {
     struct request request;

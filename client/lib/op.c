@@ -5,8 +5,8 @@
 #include "lib/pull.h"
 #include "lib/push.h"
 #include "link/clock.h"
-#include "link/flight.h"
 #include "link/report.h"
+#include "link/request_queue.h"
 
 struct gf_op *op_new(gf_client *client)
 {

@@ -9,8 +9,8 @@
 #include "lib/spec.h"
 #include "lib/view.h"
 #include "link/clock.h"
-#include "link/flight.h"
 #include "link/report.h"
+#include "link/request_queue.h"
 
 /* The server stops waiting this much earlier than the caller. So its answer, which says what is
  * missing, comes in time. */

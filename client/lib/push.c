@@ -10,8 +10,8 @@
 #include "base/checked.h"
 #include "base/shape.h"
 #include "lib/buffer.h"
-#include "link/flight.h"
 #include "link/report.h"
+#include "link/request_queue.h"
 #include "proto/frame.h"
 
 _Static_assert(__BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__, "tensors travel as they lie in memory");

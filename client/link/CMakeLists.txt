@@ -3,7 +3,7 @@ gradfold_layer(link
         address.c
         backoff.c
         dial.c
-        flight.c
+        request_queue.c
         hello.c
         lease.c
         link.c

@@ -6,8 +6,8 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "link/flight.h"
 #include "link/report.h"
+#include "link/request_queue.h"
 
 struct hello {
     struct request request;

@@ -4,8 +4,8 @@
 #include <stdlib.h>
 #include <unistd.h>
 
-#include "link/flight.h"
 #include "link/report.h"
+#include "link/request_queue.h"
 
 /* -- Segments ---------------------------------------------------------------------------------- */
 

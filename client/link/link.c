@@ -8,9 +8,9 @@
 #include <sys/random.h>
 
 #include "link/clock.h"
-#include "link/flight.h"
 #include "link/receive.h"
 #include "link/report.h"
+#include "link/request_queue.h"
 #include "link/secure.h"
 #include "tls/trust.h"
 

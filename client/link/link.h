@@ -4,7 +4,7 @@
  *      ▲           │            │            │          │
  *      └─ PAUSING ◄┴────────────┴────────────┴──────────┘  the connection was lost
  *
- * The driver (lib/drive.h) repeats these steps, which are a turn of the link:
+ * The driver (lib/event_loop.h) repeats these steps, which are a turn of the link:
  *
  *   1. link_send_begin() collects queued requests, and link_send_end() counts the sent bytes.
  *   2. The driver polls link_interest().
@@ -12,7 +12,7 @@
  *   4. link_tick() acts on everything that the earlier steps noted, and on deadlines.
  *
  * Steps 1 to 3 only note what happened: request_done(), request_again(), link_broke(), link_drop()
- * (flight.h). Only link_tick() opens, closes and changes connections. So no function loses its
+ * (request_queue.h). Only link_tick() opens, closes and changes connections. So no function loses its
  * request or its connection while it works on them.
  *
  * What can go wrong:

@@ -12,9 +12,9 @@
 #include <errno.h>
 #include <string.h>
 
-#include "link/flight.h"
 #include "link/reply.h"
 #include "link/report.h"
+#include "link/request_queue.h"
 
 enum {
     RECEIVE_BYTES_MAX = 1024 * 1024, /* size of one read for a body */

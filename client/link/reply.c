@@ -4,8 +4,8 @@
 
 #include "base/utf8.h"
 #include "link/clock.h"
-#include "link/flight.h"
 #include "link/report.h"
+#include "link/request_queue.h"
 #include "link/secure.h"
 
 enum {

@@ -14,8 +14,8 @@
 #include <string.h>
 
 #include "link/clock.h"
-#include "link/flight.h"
 #include "link/report.h"
+#include "link/request_queue.h"
 
 enum {
     SEND_BYTES_MAX = 1024 * 1024

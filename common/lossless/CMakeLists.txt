@@ -1,6 +1,6 @@
 gradfold_layer(lossless
     SOURCES
-        gauge.c
+        heuristic.c
         planes.c
         sections.c
     LINKS proto base PkgConfig::ZSTD

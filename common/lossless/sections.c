@@ -1,5 +1,5 @@
 /* Writing:
- *   1. Before each section, the gauge says whether compression saves time.
+ *   1. Before each section, the heuristic says whether compression saves time.
  *   2. A raw section goes directly from the caller's memory, in one write with its header. It can
  *      be longer than the caller's bytes, and then later writes continue it.
  *   3. Otherwise long buffers are encoded into `out`, and short ones are copied there. What the
@@ -47,7 +47,7 @@ struct sections {
     const struct transport *below;
     struct compressor *compressor;
 
-    struct gauge gauge;
+    struct heuristic heuristic;
     uint8_t header[SECTION_HEADER_BYTES]; /* of the raw section that is being written */
     size_t header_left;                   /* bytes of `header` that are not written yet */
     size_t write_left;                    /* bytes of that section that are not written yet */
@@ -211,10 +211,11 @@ static void add_section(struct sections *c, struct unused *from)
     size_t n = fewer(next.iov_len, PLANES_PLAIN_BYTES_MAX);
     size_t encoded = 0;
     if (n >= LONG_BYTES) {
-        const uint64_t began_ns = gauge_thread_ns();
+        const uint64_t began_ns = heuristic_thread_ns();
         n -= n % PLANES;
         encoded = planes_encode(&c->compressor->planes, next.iov_base, n, content);
-        gauge_note(&c->gauge, &c->compressor->allowance, n, encoded > 0 ? encoded : n, began_ns);
+        heuristic_note(&c->heuristic, &c->compressor->allowance, n, encoded > 0 ? encoded : n,
+                       began_ns);
     }
     if (encoded == 0)
         memcpy(content, next.iov_base, n);
@@ -235,9 +236,10 @@ static int write_some(struct stream *s, struct unused *from)
     struct sections *c = s->sections;
     if (c->write_left > 0)
         return write_raw(s, from);
-    const enum gauge_advice advice = gauge_advise(&c->gauge, &c->compressor->allowance, s->fd);
-    if (advice != GAUGE_ENCODE || !reserve_room(&c->out, OUT_ROOM)) {
-        begin_raw(c, advice == GAUGE_FAST_LINK ? FAST_RAW_BYTES : RAW_BYTES);
+    const enum heuristic_advice advice =
+        heuristic_advise(&c->heuristic, &c->compressor->allowance, s->fd);
+    if (advice != HEURISTIC_ENCODE || !reserve_room(&c->out, OUT_ROOM)) {
+        begin_raw(c, advice == HEURISTIC_FAST_LINK ? FAST_RAW_BYTES : RAW_BYTES);
         return write_raw(s, from);
     }
     while (from->n > 0 && c->out.end < OUT_ENOUGH_BYTES)

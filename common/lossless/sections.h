@@ -8,7 +8,7 @@
  * bytes before decoding. */
 #pragma once
 
-#include "lossless/gauge.h"
+#include "lossless/heuristic.h"
 #include "lossless/planes.h"
 #include "proto/transport.h"
 

@@ -331,7 +331,7 @@ GF_API gf_code gf_read(gf_client *client, const gf_read_args *args, gf_keys **ke
                        gf_error *error);
 GF_API void gf_keys_free(gf_keys *keys); /* NULL is allowed */
 
-/* -- Few bits -------------------------------------------------------------------------------------
+/* -- Quantization ---------------------------------------------------------------------------------
  *
  * These functions need no server. They return false, and do nothing, unless dtype is GF_BF16,
  * GF_I8_BLOCK or GF_I4_BLOCK. All memory is borrowed for the call, and must not overlap. */

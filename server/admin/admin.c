@@ -73,7 +73,8 @@ static void admin_configure(struct admin *admin, const struct admin_config *conf
     limits->request_ms = limits->request_ms == 0 ? 60000 : limits->request_ms;
     limits->stop_ms = limits->stop_ms == 0 ? 1000 : limits->stop_ms;
     list_init(&admin->tunnels);
-    uv_random(NULL, NULL, &admin->crowd.seed, sizeof admin->crowd.seed, 0, NULL);
+    uv_random(NULL, NULL, &admin->unauthenticated.seed, sizeof admin->unauthenticated.seed, 0,
+              NULL);
 }
 
 /* Returns an error of libuv. The admin is then freed, or will be by the loop. */

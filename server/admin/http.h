@@ -9,7 +9,7 @@
 #include "admin/admin.h"
 #include "admin/text.h"
 #include "core/round.h"
-#include "crowd/crowd.h"
+#include "unauthenticated/unauthenticated.h"
 
 struct admin {
     struct admin_config config;
@@ -37,8 +37,8 @@ struct admin {
     uint64_t descriptors; /* open descriptors of the process, for /metrics */
     uint64_t counted_ms;  /* when the descriptors were counted */
 
-    struct list tunnels; /* struct tunnel.link */
-    struct crowd crowd;  /* the tunnels, by the address of their client */
+    struct list tunnels;                    /* struct tunnel.link */
+    struct unauthenticated unauthenticated; /* the tunnels, by the address of their client */
     uint64_t period;     /* number of the last period in which a tunnel was ready */
     uint64_t tunnels_ns; /* time that all tunnels have had in that period */
 };

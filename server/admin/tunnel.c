@@ -52,7 +52,7 @@ struct lane {
 
 struct tunnel {
     struct list link;
-    struct crowd_place place;
+    struct unauthenticated_place place;
     struct admin *admin;
     struct stream outer; /* to the client */
     struct stream inner; /* to libmicrohttpd; closed before step 3 */
@@ -88,7 +88,7 @@ static void tunnel_close(struct tunnel *t)
     if (tunnel_kernel_sends(t))
         tcp_reset_at_close(t->outer.fd);
     list_remove(&t->link);
-    crowd_leave(&t->place);
+    unauthenticated_leave(&t->place);
     uv_close((uv_handle_t *)&t->timer, tunnel_on_closed);
     uv_close((uv_handle_t *)&t->outer_poll, tunnel_on_closed);
     if (t->inner.fd >= 0)
@@ -259,10 +259,10 @@ static void tunnel_on_ready(uv_poll_t *poll, int status, int events)
 
 void tunnels_add(struct admin *admin, int fd, const struct ip_address *peer)
 {
-    struct crowd *crowd = &admin->crowd;
-    if (crowd->n >= admin->config.limits.connections)
-        tunnel_close(
-            list_entry(crowd_most(crowd, crowd->n / 2)->places.next, struct tunnel, place.link));
+    struct unauthenticated *set = &admin->unauthenticated;
+    if (set->n >= admin->config.limits.connections)
+        tunnel_close(list_entry(unauthenticated_most(set, set->n / 2)->places.next, struct tunnel,
+                                place.link));
     struct tunnel *t = calloc(1, sizeof *t);
     if (!t || uv_poll_init(admin->timer.loop, &t->outer_poll, fd) != 0) {
         close(fd);
@@ -277,7 +277,7 @@ void tunnels_add(struct admin *admin, int fd, const struct ip_address *peer)
     t->inner = stream_of(&transport_tcp, -1);
     t->peer = *peer;
     list_append(&admin->tunnels, &t->link);
-    crowd_enter(crowd, crowd_address(crowd, &peer->any), &t->place);
+    unauthenticated_enter(set, unauthenticated_address(set, &peer->any), &t->place);
     admin->open++;
     uv_timer_start(&t->timer, tunnel_on_timer, ARRIVAL_MS, 0);
     tcp_set_options(fd);

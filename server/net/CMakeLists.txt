@@ -15,5 +15,5 @@ gradfold_layer(net
         ticket.c
         unix_file.c
         views.c
-    LINKS wire log core access crowd tls lossless proto PkgConfig::UV PkgConfig::XXHASH
+    LINKS wire log core access unauthenticated tls lossless proto PkgConfig::UV PkgConfig::XXHASH
 )

@@ -10,13 +10,13 @@
 #include "access/gate.h"
 #include "base/arena.h"
 #include "core/core.h"
-#include "crowd/crowd.h"
 #include "lossless/sections.h"
 #include "net/incoming.h"
 #include "net/net.h"
 #include "net/sender.h"
 #include "net/socket.h"
 #include "proto/frame.h"
+#include "unauthenticated/unauthenticated.h"
 
 enum {
     READ_BYTES = 64 << 10, /* the most that one read of headers, or of a dropped body, returns */
@@ -104,11 +104,11 @@ struct connection {
     char name[NET_NAME_MAX]; /* the client's address, for the log */
 
     enum connection_state state;
-    struct visitor visitor;   /* the client and its rights */
-    bool must_authenticate;   /* the client must show who it is (handshake.h) */
-    bool is_answered;         /* the client has entered handshakes.answered, and is silent since */
-    bool is_admitted;         /* the connection counts in handshakes.admitted */
-    struct crowd_place place; /* among the strangers; under the core's mutex */
+    struct visitor visitor; /* the client and its rights */
+    bool must_authenticate; /* the client must show who it is (handshake.h) */
+    bool is_answered;       /* the client has entered handshakes.answered, and is silent since */
+    bool is_admitted;       /* the connection counts in handshakes.admitted */
+    struct unauthenticated_place place; /* among the strangers; under the core's mutex */
     uint64_t opened_ms;
     bool rejected; /* there are too many connections: the core gets no event from this one */
     bool known;    /* the core has the peer; false after EVENT_PEER_LOST */

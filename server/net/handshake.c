@@ -4,7 +4,7 @@
  *    clients need a token (--local token). There is only limited room for unauthenticated clients.
  * 2. The first byte tells the protocol. 0x16 begins a TLS handshake. Everything else is plain.
  *    After an answer of TLS, a client needs a round trip, in which a flood would replace it. So it
- *    waits in the large crowd `answered`. With its next byte, it changes to `returned`, which is as
+ *    waits in the large set `answered`. With its next byte, it changes to `returned`, which is as
  *    small as `unknown`. So the work of strangers forms no long queue, and newcomers replace only
  *    clients that have made no progress.
  * 3. HTTP clients are told that this is the port for workers.
@@ -15,7 +15,7 @@
  * What can go wrong:
  *   1  too many unauthenticated clients: the oldest one of the address that has most is
  *      disconnected. So whoever holds many places cannot keep others out
- *   2  a crowd is full: as in step 1
+ *   2  a set is full: as in step 1
  *   2  the handshake fails: the connection is closed, and the log has the reason
  *   4  a plain client: the request is refused with advice
  *   4  too many known clients: the Hello is refused
@@ -33,7 +33,7 @@
 
 enum {
     HANDSHAKE_MS = 5000,
-    CROWD_MS = 2000,              /* replaces HANDSHAKE_MS while there are many handshakes */
+    BUSY_MS = 2000,               /* replaces HANDSHAKE_MS while there are many handshakes */
     HELLO_HEADER_BYTES = 8 << 10, /* of Hello, with a token */
     METHOD_BYTES = 4
 };
@@ -67,24 +67,25 @@ static bool is_unknown(const struct net *net, const struct stream *stream)
 }
 
 /* A client of the Unix socket can choose any address, so it counts by its user. */
-static struct crowd_owner *owner_of_stranger(struct crowd *crowd, const struct stream *stream)
+static struct unauthenticated_owner *owner_of_stranger(struct unauthenticated *set,
+                                                       const struct stream *stream)
 {
     const struct sockaddr_storage address = peer_address(stream);
     struct ucred process = {0};
     if (address.ss_family != AF_UNIX)
-        return crowd_address(crowd, (const struct sockaddr *)&address);
+        return unauthenticated_address(set, (const struct sockaddr *)&address);
     getsockopt(stream->fd, SOL_SOCKET, SO_PEERCRED, &process, &(socklen_t){sizeof process});
-    return crowd_owner(crowd, &process.uid, sizeof process.uid);
+    return unauthenticated_owner(set, &process.uid, sizeof process.uid);
 }
 
 /* Closes the owner's oldest connection. The mutex is held. name: gets the connection's name. */
-static void remove_oldest(const struct crowd_owner *owner, char name[static NET_NAME_MAX])
+static void remove_oldest(const struct unauthenticated_owner *owner, char name[static NET_NAME_MAX])
 {
     struct connection *oldest = list_entry(owner->places.next, struct connection, place.link);
     memcpy(name, oldest->name, sizeof oldest->name);
     oldest->must_close = true;
     shutdown(oldest->socket.stream.fd, SHUT_RD); /* wakes its loop, which frees the descriptor */
-    crowd_leave(&oldest->place);
+    unauthenticated_leave(&oldest->place);
 }
 
 static void warn_replaced(const struct net *net, const char *name)
@@ -98,18 +99,18 @@ static void warn_replaced(const struct net *net, const char *name)
 }
 
 /* Enters `unknown` or `returned`, unless another loop has replaced the connection. */
-static void enter(struct connection *c, struct crowd *crowd)
+static void enter(struct connection *c, struct unauthenticated *set)
 {
     char name[NET_NAME_MAX] = "";
     uv_mutex_lock(c->net->config.mutex);
     if (!c->must_close) {
-        struct crowd_owner *own = owner_of_stranger(crowd, &c->socket.stream);
+        struct unauthenticated_owner *own = owner_of_stranger(set, &c->socket.stream);
         if (own->n >= HANDSHAKES_PER_ADDRESS)
             remove_oldest(own, name);
-        else if (crowd->n >= HANDSHAKES_MAX)
-            remove_oldest(crowd_most(crowd, HANDSHAKES_MAX / 2), name);
-        crowd_leave(&c->place);
-        crowd_enter(crowd, own, &c->place);
+        else if (set->n >= HANDSHAKES_MAX)
+            remove_oldest(unauthenticated_most(set, HANDSHAKES_MAX / 2), name);
+        unauthenticated_leave(&c->place);
+        unauthenticated_enter(set, own, &c->place);
     }
     uv_mutex_unlock(c->net->config.mutex);
     warn_replaced(c->net, name);
@@ -118,16 +119,16 @@ static void enter(struct connection *c, struct crowd *crowd)
 /* A client stays where it is if the server has no descriptors for `answered`. */
 static void enter_answered(struct connection *c)
 {
-    struct crowd *answered = &c->net->config.handshakes->answered;
+    struct unauthenticated *answered = &c->net->config.handshakes->answered;
     char name[NET_NAME_MAX] = "";
     uv_mutex_lock(c->net->config.mutex);
     const unsigned places = c->net->config.handshakes->answered_places;
     c->is_answered = places > 0 && !c->must_close;
     if (c->is_answered) {
         if (answered->n >= places)
-            remove_oldest(crowd_most(answered, places / 2), name);
-        crowd_leave(&c->place);
-        crowd_enter(answered, owner_of_stranger(answered, &c->socket.stream), &c->place);
+            remove_oldest(unauthenticated_most(answered, places / 2), name);
+        unauthenticated_leave(&c->place);
+        unauthenticated_enter(answered, owner_of_stranger(answered, &c->socket.stream), &c->place);
     }
     uv_mutex_unlock(c->net->config.mutex);
     warn_replaced(c->net, name);
@@ -147,7 +148,7 @@ static bool take_place(struct connection *c)
     c->is_admitted = h->admitted < c->net->config.max_connections;
     h->admitted += c->is_admitted;
     if (c->is_admitted)
-        crowd_leave(&c->place);
+        unauthenticated_leave(&c->place);
     uv_mutex_unlock(c->net->config.mutex);
     return c->is_admitted;
 }
@@ -155,7 +156,7 @@ static bool take_place(struct connection *c)
 void handshake_leave(struct connection *c)
 {
     uv_mutex_lock(c->net->config.mutex);
-    crowd_leave(&c->place);
+    unauthenticated_leave(&c->place);
     c->net->config.handshakes->admitted -= c->is_admitted;
     uv_mutex_unlock(c->net->config.mutex);
 }
@@ -277,9 +278,9 @@ enum code handshake_check(struct connection *c, const Gradfold__V1__Request *mes
 static unsigned patience_ms(const struct connection *c)
 {
     uv_mutex_lock(c->net->config.mutex);
-    bool crowded = c->net->config.handshakes->unknown.n > HANDSHAKES_MAX / 2;
+    bool is_busy = c->net->config.handshakes->unknown.n > HANDSHAKES_MAX / 2;
     uv_mutex_unlock(c->net->config.mutex);
-    return crowded ? CROWD_MS : HANDSHAKE_MS;
+    return is_busy ? BUSY_MS : HANDSHAKE_MS;
 }
 
 void handshake_sweep(struct connection *c, uint64_t now_ms)

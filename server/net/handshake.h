@@ -7,8 +7,8 @@
 
 #include "base/error.h"
 #include "base/must.h"
-#include "crowd/crowd.h"
 #include "gradfold.pb-c.h"
+#include "unauthenticated/unauthenticated.h"
 
 struct connection;
 struct credentials;
@@ -35,10 +35,12 @@ struct handshakes {
     struct server *server;
 
     /* The connections of all nets. Used with the core's mutex held. */
-    struct crowd unknown;  /* unauthenticated clients, by their address */
-    struct crowd answered; /* unauthenticated clients that are silent since an answer of TLS */
-    struct crowd returned; /* unauthenticated clients that have sent bytes after an answer */
-    unsigned admitted;     /* known clients, for --max-connections */
+    struct unauthenticated unknown; /* unauthenticated clients, by their address */
+    struct unauthenticated
+        answered; /* unauthenticated clients that are silent since an answer of TLS */
+    struct unauthenticated
+        returned;      /* unauthenticated clients that have sent bytes after an answer */
+    unsigned admitted; /* known clients, for --max-connections */
 };
 
 /* Is there room for a new connection? Any thread can call this function. */

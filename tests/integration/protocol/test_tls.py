@@ -1,4 +1,4 @@
-# Tests handshake.c, secrets.c, tunnel.c, crowd.c, secure.c.
+# Tests handshake.c, secrets.c, tunnel.c, unauthenticated.c, secure.c.
 """TLS, with the ssl module of Python as the client. Tokens are tested in test_tokens.py."""
 
 import collections

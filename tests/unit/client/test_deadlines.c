@@ -1,4 +1,4 @@
-/* Tests flight.c, op.c. */
+/* Tests request_queue.c, op.c. */
 /* Deadlines: every call ends in time, and no longer uses the caller's memory. */
 #include "fixture.h"
 

@@ -1,4 +1,4 @@
-/* Tests drive.c, receive.c. */
+/* Tests event_loop.c, receive.c. */
 /* A transport that holds received bytes in the process, as TLS does. The library must read them
  * although the socket is not readable any more. */
 #include <errno.h>

@@ -14,8 +14,8 @@
 #include "link/address.h"
 #include "link/backoff.h"
 #include "link/clock.h"
-#include "link/flight.h"
 #include "link/request.h"
+#include "link/request_queue.h"
 
 static void assert_address(const char *text, const char *host, const char *port)
 {

@@ -1,4 +1,4 @@
-/* Tests drive.c, op.c. */
+/* Tests event_loop.c, op.c. */
 /* Several threads, and many operations, on one handle. */
 #include "fixture.h"
 

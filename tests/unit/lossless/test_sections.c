@@ -1,4 +1,4 @@
-/* Tests sections.c, planes.c, gauge.c.
+/* Tests sections.c, planes.c, heuristic.c.
  *
  * The transport below is in memory. The rate of the link and the clocks are simulated. */
 #include <errno.h>

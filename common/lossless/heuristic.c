@@ -1,4 +1,4 @@
-#include "lossless/gauge.h"
+#include "lossless/heuristic.h"
 
 #include <linux/tcp.h>
 #include <netinet/in.h>
@@ -30,17 +30,17 @@ static uint64_t read_clock_ns(clockid_t clock)
     return (uint64_t)now.tv_sec * 1000000000 + (uint64_t)now.tv_nsec;
 }
 
-uint64_t gauge_thread_ns(void)
+uint64_t heuristic_thread_ns(void)
 {
     return read_clock_ns(CLOCK_THREAD_CPUTIME_ID);
 }
 
-static size_t known_rates(const struct gauge *g)
+static size_t known_rates(const struct heuristic *g)
 {
-    return g->n_rates < GAUGE_RATES ? (size_t)g->n_rates : GAUGE_RATES;
+    return g->n_rates < HEURISTIC_RATES ? (size_t)g->n_rates : HEURISTIC_RATES;
 }
 
-static size_t rates_below(const struct gauge *g, double rate)
+static size_t rates_below(const struct heuristic *g, double rate)
 {
     size_t below = 0;
     for (size_t i = 0; i < known_rates(g); i++)
@@ -48,7 +48,7 @@ static size_t rates_below(const struct gauge *g, double rate)
     return below;
 }
 
-static bool is_slower_than(const struct gauge *g, double rate)
+static bool is_slower_than(const struct heuristic *g, double rate)
 {
     const size_t below = rates_below(g, rate);
     return below >= LOW_RATES_MIN && 3 * below >= known_rates(g);
@@ -56,7 +56,7 @@ static bool is_slower_than(const struct gauge *g, double rate)
 
 /* A traffic shaper lets a burst pass after each pause, and the kernel repeats that rate until the
  * link is busy again. So a slow link needs more bytes to show a high rate than a low one. */
-static void measure_link(struct gauge *g, int fd)
+static void measure_link(struct heuristic *g, int fd)
 {
     struct tcp_info info = {0};
     if (getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &(socklen_t){sizeof info}) != 0 ||
@@ -66,38 +66,40 @@ static void measure_link(struct gauge *g, int fd)
     if (info.tcpi_bytes_acked < g->acknowledged + (surprises ? BURST_BYTES : RATE_BYTES))
         return;
     g->acknowledged = info.tcpi_bytes_acked;
-    g->rates[g->n_rates++ % GAUGE_RATES] = info.tcpi_delivery_rate;
+    g->rates[g->n_rates++ % HEURISTIC_RATES] = info.tcpi_delivery_rate;
 }
 
-static bool is_surely_fast(const struct gauge *g)
+static bool is_surely_fast(const struct heuristic *g)
 {
-    return g->n_rates >= GAUGE_RATES && g->rates[(g->n_rates - 1) % GAUGE_RATES] >= FAST_RATE &&
+    return g->n_rates >= HEURISTIC_RATES &&
+           g->rates[(g->n_rates - 1) % HEURISTIC_RATES] >= FAST_RATE &&
            rates_below(g, FAST_RATE) <= LOW_RATES_MIN;
 }
 
-static bool is_trial_due(const struct gauge *g)
+static bool is_trial_due(const struct heuristic *g)
 {
     return g->acknowledged >= g->tried_at + TRY_BYTES;
 }
 
-enum gauge_advice gauge_advise(struct gauge *g, const struct allowance *allowance, int fd)
+enum heuristic_advice heuristic_advise(struct heuristic *g, const struct allowance *allowance,
+                                       int fd)
 {
     measure_link(g, fd);
     if (is_surely_fast(g))
-        return GAUGE_FAST_LINK;
+        return HEURISTIC_FAST_LINK;
     if (!is_slower_than(g, FAST_RATE) ||
         allowance->repaid_ns > read_clock_ns(CLOCK_MONOTONIC) + ALLOWANCE_NS)
-        return GAUGE_RAW;
+        return HEURISTIC_RAW;
     if (g->plain_bytes < SAMPLE_BYTES || is_trial_due(g))
-        return GAUGE_ENCODE;
+        return HEURISTIC_ENCODE;
     const double break_even_rate = 1e9 * g->saved_bytes / (COST_FACTOR * g->encoder_ns);
-    return is_slower_than(g, break_even_rate) ? GAUGE_ENCODE : GAUGE_RAW;
+    return is_slower_than(g, break_even_rate) ? HEURISTIC_ENCODE : HEURISTIC_RAW;
 }
 
-void gauge_note(struct gauge *g, struct allowance *allowance, size_t plain_bytes,
-                size_t encoded_bytes, uint64_t began_ns)
+void heuristic_note(struct heuristic *g, struct allowance *allowance, size_t plain_bytes,
+                    size_t encoded_bytes, uint64_t began_ns)
 {
-    double used_ns = (double)(gauge_thread_ns() - began_ns);
+    double used_ns = (double)(heuristic_thread_ns() - began_ns);
     const uint64_t now_ns = read_clock_ns(CLOCK_MONOTONIC);
     const double kept = is_trial_due(g) ? kept_at_trial : kept_at_section;
     g->tried_at = g->acknowledged;

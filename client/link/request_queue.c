@@ -1,4 +1,4 @@
-#include "link/flight.h"
+#include "link/request_queue.h"
 
 #include <inttypes.h>
 #include <stdlib.h>

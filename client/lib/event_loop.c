@@ -1,4 +1,4 @@
-#include "lib/drive.h"
+#include "lib/event_loop.h"
 
 #include <limits.h>
 #include <poll.h>

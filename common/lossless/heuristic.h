@@ -1,0 +1,52 @@
+/* Decides for one direction of a connection whether compression saves time.
+ *
+ *   1. The rate of the link is the lower third of the kernel's last delivery rates. Single rates
+ *      are far too high after a pause, and far too low while the receiver does not run.
+ *   2. The gain and the processor time of compression are measured on the real data.
+ *   3. Data is compressed if the link would need much longer for the saved bytes than the encoder
+ *      needs. If the link is slow but the data is unsuitable, a section is tried now and then.
+ *   4. Many connections can share one fast link, and then each has a low rate. So all connections
+ *      of a thread have one allowance of processor time. */
+#pragma once
+
+#include <stdbool.h>
+#include <stddef.h>
+#include <stdint.h>
+
+enum {
+    HEURISTIC_RATES = 12
+};
+
+/* All zero: a new one. */
+struct heuristic {
+    uint64_t rates[HEURISTIC_RATES]; /* bytes a second; a ring */
+    uint64_t n_rates;                /* rates since the connection began */
+    uint64_t acknowledged;           /* bytes that the peer had acknowledged at the last rate */
+    uint64_t tried_at;               /* `acknowledged` when the last section was encoded */
+    bool is_warm;                    /* a section was encoded; the first one pays for page faults */
+    double plain_bytes;              /* these three are sums in which old sections fade */
+    double saved_bytes;
+    double encoder_ns;
+};
+
+/* The processor time that the connections of a thread have used. All zero: a new one. */
+struct allowance {
+    uint64_t repaid_ns; /* the time at which the link will have repaid all compression so far */
+};
+
+enum heuristic_advice {
+    HEURISTIC_ENCODE,
+    HEURISTIC_RAW,      /* ask again soon */
+    HEURISTIC_FAST_LINK /* send raw, and ask again after some megabytes */
+};
+
+/* fd: a TCP socket. */
+enum heuristic_advice heuristic_advise(struct heuristic *heuristic,
+                                       const struct allowance *allowance, int fd);
+
+/* The processor time of the calling thread. */
+uint64_t heuristic_thread_ns(void);
+
+/* Notes that a section was encoded. began_ns: heuristic_thread_ns() before that. */
+void heuristic_note(struct heuristic *heuristic, struct allowance *allowance, size_t plain_bytes,
+                    size_t encoded_bytes, uint64_t began_ns);

@@ -1,1 +1,0 @@
-gradfold_layer(crowd SOURCES crowd.c LINKS base PkgConfig::XXHASH)

@@ -1,0 +1,1 @@
+gradfold_layer(unauthenticated SOURCES unauthenticated.c LINKS base PkgConfig::XXHASH)

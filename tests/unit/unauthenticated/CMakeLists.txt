@@ -1,0 +1,1 @@
+gradfold_test(test_unauthenticated SOURCES test_unauthenticated.c LINKS unauthenticated)
