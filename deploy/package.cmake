@@ -88,7 +88,7 @@ the package is also a backend of torch.distributed."
 set(CPACK_DEBIAN_PYTHON_PACKAGE_ARCHITECTURE all)
 if(TARGET gradfold)
     gradfold_package(gradfold gradfold net "command-line tool of the gradfold parameter server"
-        "Shows the state of jobs, creates and deletes them, and makes tokens.")
+        "Shows the state of jobs, deletes them, and makes tokens.")
     set(CPACK_DEBIAN_GRADFOLD_PACKAGE_SUGGESTS gradfoldd)
 endif()
 

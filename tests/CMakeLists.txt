@@ -57,7 +57,8 @@ target_include_directories(test_server PUBLIC support)
 add_library(core_rig STATIC support/core_rig.c support/record_store.c)
 target_link_libraries(core_rig PUBLIC core store)
 
-foreach(area base tls lossless access memory unauthenticated log options fold core store proto client wire net
+foreach(area base tls lossless access memory unauthenticated log options fold core store
+    proto client wire net
         admin)
     if(EXISTS ${CMAKE_CURRENT_SOURCE_DIR}/unit/${area}/CMakeLists.txt)
         add_subdirectory(unit/${area})

@@ -14,7 +14,6 @@ add_executable(gradfold
     python_command.c
     runs.c
     snapshot.c
-    spec_file.c
     token_command.c
     watch_commands.c
 )

@@ -10,7 +10,6 @@
 #include "output.h"
 
 #define COMMANDS(X) \
-    X(create)       \
     X(describe)     \
     X(close)        \
     X(delete)       \

@@ -1,11 +1,10 @@
-/* gradfold create, describe, close, delete, jobs and ping: one request each. */
+/* gradfold describe, close, delete, jobs and ping: one request each. */
 #include <inttypes.h>
 #include <string.h>
 
 #include "base/servers.h"
 #include "command.h"
 #include "interrupt.h"
-#include "spec_file.h"
 
 /* -- Connections. All functions print their errors. -- */
 
@@ -61,66 +60,58 @@ static enum exit_status fetch_job(gf_client *client, const char *name, gf_job **
     return print_call(code, &error, NULL, "find job", name);
 }
 
-/* -- create -- */
-
-const struct command_option create_options[] = {
-    {.name = "name",
-     .letter = 'n',
-     .value = "NAME",
-     .kind = OPTION_TEXT,
-     .help = "name of the job, instead of the name in FILE"},
-    OPTION_SERVER,
-    OPTION_TIMEOUT,
-    OPTION_JSON,
-    OPTION_QUIET,
-    OPTION_HELP,
-};
-
-static void print_created(const struct spec_file *file, bool created, uint64_t round)
-{
-    printf("job %s %s: %zu node%s, %" PRIu32 " worker%s; round %" PRIu64 " is open\n", file->name,
-           created ? "is created" : "exists already with the same spec", file->nodes,
-           text_plural(file->nodes), file->world_size, text_plural(file->world_size), round);
-}
-
-enum exit_status create_command(const struct command_line *line)
-{
-    struct spec_file file = {.spec = NULL};
-    gf_client *client = NULL;
-    gf_job *job = NULL;
-    gf_error error;
-    bool created = false;
-    enum exit_status status =
-        spec_file_read(line->operands[0], command_line_text(line, "name"), &file);
-    if (status == STATUS_DONE)
-        status = connect_to(command_line_text(line, "server"), line, &client);
-    if (status == STATUS_DONE) {
-        gf_code code = gf_job_create(client, file.spec, GF_DEFAULT_TIMEOUT, &created, &job, &error);
-        status = print_call(code, &error, file.name, "create job", file.name);
-    }
-    if (status == STATUS_DONE && command_line_on(line, "json"))
-        status = print_json(json_pack("{s:s, s:b, s:I}", "job", file.name, "created", created,
-                                      "open_round", (json_int_t)gf_job_open_round(job)),
-                            JSON_COMPACT);
-    else if (status == STATUS_DONE && !command_line_on(line, "quiet"))
-        print_created(&file, created, gf_job_open_round(job));
-    gf_job_free(job);
-    gf_close(client);
-    gf_spec_free(file.spec);
-    return status;
-}
-
 /* -- describe -- */
 
 const struct command_option describe_options[] = {
-    {.name = "spec",
-     .kind = OPTION_SWITCH,
-     .help = "print only the spec, as JSON for `gradfold create`"},
     OPTION_SERVER,
     OPTION_TIMEOUT,
     OPTION_JSON,
     OPTION_HELP,
 };
+
+static const char *const reductions[] = {"sum", "mean", NULL};
+static const char *const accumulations[] = {"exact", "in_order", NULL};
+static const char *const non_finites[] = {"reject", "propagate", NULL};
+static const char *const durabilities[] = {"server", "memory", NULL};
+
+static json_t *node_json(const gf_node *node)
+{
+    json_t *shape = json_array();
+    for (size_t i = 0; i < node->ndim; i++)
+        json_array_append_new(shape, json_integer((json_int_t)node->shape[i]));
+    /* The * leaves out a member that is NULL. */
+    return json_pack("{s:s*, s:s, s:o, s:o*, s:o*}", "name",
+                     node->name[0] != '\0' ? node->name : NULL, "dtype", gf_dtype_name(node->dtype),
+                     "shape", shape, "requires_grad", node->requires_grad ? NULL : json_false(),
+                     "expected", node->expected > 0 ? json_integer(node->expected) : NULL);
+}
+
+/* A newer server may have values that have no word here. */
+static const char *word_of(const char *const words[], int value)
+{
+    for (int i = 0; words[i] != NULL; i++)
+        if (i == value - 1)
+            return words[i];
+    return "unknown";
+}
+
+static json_t *spec_json(const gf_job *job)
+{
+    json_t *nodes = json_array();
+    gf_node node;
+    for (uint64_t id = 0; gf_job_node(job, id, &node); id++)
+        json_array_append_new(nodes, node_json(&node));
+    return json_pack("{s:s, s:I, s:I, s:I, s:s, s:s, s:s, s:I, s:s, s:b, s:I, s:o}", "name",
+                     gf_job_name(job), "world_size", (json_int_t)gf_job_world_size(job), "quorum",
+                     (json_int_t)gf_job_quorum(job), "grace_ms", (json_int_t)gf_job_grace_ms(job),
+                     "reduction", word_of(reductions, (int)gf_job_reduction(job)), "accumulation",
+                     word_of(accumulations, (int)gf_job_accumulation(job)), "non_finite",
+                     word_of(non_finites, (int)gf_job_non_finite(job)), "retain_rounds",
+                     (json_int_t)gf_job_retain_rounds(job), "durability",
+                     word_of(durabilities, (int)gf_job_durability(job)), "error_feedback",
+                     (int)gf_job_error_feedback(job), "round_bytes",
+                     (json_int_t)gf_job_round_bytes(job), "nodes", nodes);
+}
 
 static json_t *rounds_json(const gf_job *job)
 {
@@ -198,12 +189,10 @@ enum exit_status describe_command(const struct command_line *line)
     enum exit_status status = connect_to(command_line_text(line, "server"), line, &client);
     if (status == STATUS_DONE)
         status = fetch_job(client, line->operands[0], &job);
-    if (status == STATUS_DONE && command_line_on(line, "spec")) {
-        status = print_json(spec_file_json(job), JSON_INDENT(2));
-    } else if (status == STATUS_DONE && command_line_on(line, "json")) {
-        status = print_json(
-            json_pack("{s:o, s:o}", "spec", spec_file_json(job), "rounds", rounds_json(job)),
-            JSON_COMPACT);
+    if (status == STATUS_DONE && command_line_on(line, "json")) {
+        status =
+            print_json(json_pack("{s:o, s:o}", "spec", spec_json(job), "rounds", rounds_json(job)),
+                       JSON_COMPACT);
     } else if (status == STATUS_DONE) {
         print_rules(job);
         print_nodes(job);

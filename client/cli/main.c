@@ -25,11 +25,6 @@ static const struct command commands[] = {
     {.name = "check", .summary = "test whether gradfold is right on this machine's GPUs"},
     {.name = "checkpoints", .summary = "list or delete the checkpoints of gradfold run"},
     {.name = "export", .summary = "write the weights of a checkpoint for torch.load()"},
-    {"create", "create a job from a JSON file", "FILE", "FILE", 1,
-     "Creates the job that FILE describes in JSON; - reads standard input. If the job\n"
-     "exists with the same spec, the command succeeds. gradfold-create(1) explains\n"
-     "the fields.",
-     RUN(create)},
     {"describe", "show the nodes, rules and rounds of a job", "JOB", "JOB", 1,
      "Shows the nodes and rules of a job and the state of its rounds.", RUN(describe)},
     {"close", "close a round without the missing workers", "JOB", "JOB", 1,

@@ -44,7 +44,6 @@ static const struct {
     const char *text;
 } hints[] = {
     {GF_FUTURE_ROUND, "describe", "shows which round is open"},
-    {GF_ALREADY_EXISTS, "describe --spec", "prints the spec of the job that has this name"},
     {GF_DEADLINE_EXCEEDED, NULL, "use a longer --timeout"},
     {GF_NOT_FOUND, NULL, "`gradfold jobs` lists the jobs, `gradfold describe JOB` its rounds"},
     {GF_RESOURCE_EXHAUSTED, NULL, "`gradfold status` shows how much memory the server uses"},

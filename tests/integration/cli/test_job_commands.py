@@ -7,10 +7,10 @@ import unittest
 
 from server import Server
 from tool import DONE, FAILED, FILE, NOBODY, UNREACHABLE, USAGE, Case, binary, node
+from wire import MEAN
 
 # Valid arguments of each command.
 COMPLETE = (
-    ("create", "-"),
     ("describe", "j"),
     ("close", "j"),
     ("delete", "j"),
@@ -40,7 +40,7 @@ class Jobs(Case):
             node("e", "f16", [7], expected=3),
             node("f", "f64", [1], requires_grad=False),
         ]
-        job = self.create(nodes, world_size=3, quorum=3, reduction="mean")
+        job = self.create(nodes, world_size=3, quorum=3, reduction=MEAN)
         text = self.output("describe", job)
         for line in (
             rf"job {job}: 3 workers, mean, exact, ",
@@ -54,6 +54,10 @@ class Jobs(Case):
         self.push(job, worker=2)
         told = self.json("describe", job)
         self.assertEqual(told["spec"]["nodes"], [nodes[0], nodes[1], nodes[2], nodes[3]])
+        rules = ("quorum", "reduction", "accumulation", "non_finite", "durability")
+        self.assertEqual(
+            [told["spec"][rule] for rule in rules], [3, "mean", "exact", "reject", "server"]
+        )
         self.assertEqual(told["rounds"][0]["final_workers"], [2])
         self.assertIn("NOT_FOUND", self.error("describe", "nowhere"))
 
@@ -122,17 +126,16 @@ class Jobs(Case):
 
 class Common(Case):
     def test_a_server_that_is_away(self):
-        spec = '{"name": "j", "world_size": 1, "nodes": []}'
         for arguments in COMPLETE:
             said = self.error(
-                *arguments, "--server", NOBODY, "--timeout=100ms", stdin=spec, status=UNREACHABLE
+                *arguments, "--server", NOBODY, "--timeout=100ms", status=UNREACHABLE
             )
             self.assertIn(f"gradfold {arguments[0]}: cannot connect to '{NOBODY}': ", said)
             self.assertIn("CLIENT_UNREACHABLE", said)
             self.assertIn("--server or GRADFOLD_SERVER", said)
 
     def test_help_of_every_command(self):
-        for command in "create describe close delete jobs ping status top dashboard".split():
+        for command in "describe close delete jobs ping status top dashboard".split():
             long = self.output(command, "--help", "--nonsense")
             self.assertEqual(long, self.output("help", command))
             self.assertEqual(long, self.output(command, "-h"))

@@ -10,8 +10,6 @@ from test_tls import SecureServer, make_certificate, sign_certificate
 from test_tokens import narrow
 from tool import USAGE, Case
 
-SPEC = '{"name": "%s", "world_size": 1, "nodes": [{"dtype": "f32", "shape": [1]}]}'
-
 
 class Tokens(Case):
     @classmethod
@@ -46,9 +44,9 @@ class Tokens(Case):
     def test_a_new_token_is_for_one_training(self):
         line = self.output("token", "new", "--identity", self.server.identity, "--job", "digits-1")
         token = re.fullmatch(r"export GRADFOLD_TOKEN=(gf1,\S+,job=digits-1,role=\S+)\n", line)[1]
-        self.run_tool("create", "-q", "-", stdin=SPEC % "digits-1", GRADFOLD_TOKEN=token)
+        self.assertIn("NOT_FOUND", self.error("describe", "digits-1", GRADFOLD_TOKEN=token))
         for job in ("digits-10", "digits-1.x"):
-            said = self.error("create", "-q", "-", stdin=SPEC % job, GRADFOLD_TOKEN=token)
+            said = self.error("describe", job, GRADFOLD_TOKEN=token)
             self.assertIn(f"is for job digits-1, not for '{job}'", said)
         self.assertIn("this server wants a token", self.error("jobs"))
 
@@ -127,8 +125,7 @@ class Tokens(Case):
             [re.search(", (.*) until", self.may(token))[1] for token in tokens],
             ["worker 2", "worker 3", "worker 4"],
         )
-        spec = '{"name": "each", "world_size": 5, "nodes": [{"dtype": "f32", "shape": [1]}]}'
-        self.run_tool("create", "-q", "-", stdin=spec, GRADFOLD_TOKEN=tokens[0])
+        self.assertIn("NOT_FOUND", self.error("describe", "each", GRADFOLD_TOKEN=tokens[0]))
         said = self.error(
             "token", "new", "--identity", self.server.identity, "--each", status=USAGE
         )

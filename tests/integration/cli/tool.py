@@ -9,13 +9,14 @@ import unittest
 
 import server
 from case import push_message, tensor
-from wire import F32, OK, SCALE, new
+from wire import DTYPE_NAMES, F32, OK, SCALE, new
 from wire import node as wire_node
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__)))))
 SECONDS = 30 * SCALE
 DONE, FAILED, USAGE, FILE, UNREACHABLE, TIMEOUT, INTERRUPTED = 0, 1, 2, 3, 4, 5, 130
 NOBODY = "127.0.0.1:1"  # no server listens on this port
+DTYPES = {name: dtype for dtype, name in DTYPE_NAMES.items()}
 
 numbers = itertools.count(1)
 
@@ -120,11 +121,18 @@ class Case(unittest.TestCase):
         conn.close()
         self.assertEqual(reply.code, OK, reply)
 
-    def create(self, nodes, world_size=1, **spec):
+    def server_of(self, job):
+        return self.server
+
+    def create(self, nodes, world_size=1, **fields):
         """Creates a job with a new name and returns the name."""
         name = f"job-{next(numbers)}"
-        spec = {"name": name, "world_size": world_size, "nodes": nodes, **spec}
-        self.run_tool("create", "--quiet", "-", stdin=json.dumps(spec))
+        nodes = [wire_node(**{**one, "dtype": DTYPES[one["dtype"]]}) for one in nodes]
+        spec = new("JobSpec", name=name, nodes=nodes, world_size=world_size, **fields)
+        conn = self.server_of(name).connect()
+        reply = conn.call("create_job", spec=spec)
+        conn.close()
+        self.assertEqual(reply.code, OK, reply)
         return name
 
 
