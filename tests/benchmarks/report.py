@@ -5,8 +5,6 @@ import platform
 import shutil
 import subprocess
 
-from targets import targets
-
 NAME_COLUMNS = 44
 
 
@@ -70,19 +68,6 @@ def print_row(row):
         print(line + (f"{middle[1] / first[1]:10.2f}" if middle and first else ""), flush=True)
 
 
-def print_targets(rows):
-    found = list(targets(rows))
-    if not found:
-        return
-    print(f"\n{'target':76}{'wanted':>12}{'measured':>12}  (min - max)")
-    for t in found:
-        middle = extremes = "-"
-        if t.measured:
-            low, middle, high = (f"{value:,.{t.digits}f}" for value in t.measured)
-            extremes = f"({low} - {high})"
-        print(f"{t.what:76}{t.wanted:>12}{middle:>12}  {extremes:22} {t.verdict()}")
-
-
 def _named(spread):
     return spread and dict(zip(("min", "median", "max"), spread))
 
@@ -111,9 +96,5 @@ def as_json(rows):
                 ],
             }
             for row in rows
-        ],
-        "targets": [
-            {"target": t.what, "wanted": t.wanted, "measured": _named(t.measured), "met": t.met}
-            for t in targets(rows)
         ],
     }

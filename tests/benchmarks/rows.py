@@ -11,8 +11,6 @@ KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
 
 # The key in a report, its heading, and the number of digits.
 ROUND = (("round_ms", "round ms", 3), ("push_gbps", "push GB/s", 2), ("pull_gbps", "pull GB/s", 2))
-PIPELINED = (("pushes_per_s", "pushes/s", 0),)
-ONE = (("p50_us", "p50 µs", 1), ("p99_us", "p99 µs", 1))
 MEMORY = (
     ("peak_models", "peak, models", 2),
     ("peak_mib", "peak MiB", 0),
@@ -20,7 +18,6 @@ MEMORY = (
     ("shared_mib", "shared MiB", 0),
 )
 STEP = (("step_ms", "step ms", 1), ("peak_mib", "peak MiB", 0))
-SMALL_ROUND = 10000  # pushes in a round
 
 
 def bytes_text(n):
@@ -37,7 +34,6 @@ class Row:
     settings: dict
     metrics: tuple
     variants: list
-    repeat: int = 1  # short runs are repeated more often
     results: dict = field(default_factory=dict)  # for each variant: the reports of its runs
     failures: dict = field(default_factory=dict)  # for each variant that failed: the reason
     load_after: float = 0
@@ -46,16 +42,10 @@ class Row:
         """Runs each variant once, then each again, so that other load on the machine slows all
         of them."""
         self.results = {c.name: [] for c in self.variants}
-        try:
-            for run in range(runs * self.repeat):
-                for c in self.variants:
-                    self.run_once(c)
-                print(
-                    f"bench: {self.title}: run {run + 1} of {runs * self.repeat}", file=sys.stderr
-                )
-        finally:
+        for run in range(runs):
             for c in self.variants:
-                c.end()
+                self.run_once(c)
+            print(f"bench: {self.title}: run {run + 1} of {runs}", file=sys.stderr)
         self.load_after = os.getloadavg()[0]
 
     def run_once(self, variant):
@@ -169,32 +159,6 @@ def many_rows(bench, chosen, skipped):
         )
 
 
-def small_row(bench, chosen, title, mode, pushes, metrics):
-    w = [f"pushes={pushes}", f"round={min(pushes, SMALL_ROUND)}", f"mode={mode}"]
-    variants = [
-        bench.gradfold(f"gradfold {over}, {by}", program, over, w)
-        for over in ("tcp", "unix")
-        if over in chosen.transports
-        for by, program in (("library", "small_library"), ("frames", "small_frames"))
-    ]
-    variants.append(bench.program("echo tcp, frames", "small_frames", ["address=echo", *w]))
-    return Row("small", title, {"mode": mode, "pushes": pushes}, metrics, variants)
-
-
-def small_rows(bench, chosen, _):
-    yield small_row(
-        bench,
-        chosen,
-        "64-byte pushes over one connection, 1,024 at once",
-        "pipelined",
-        chosen.pushes,
-        PIPELINED,
-    )
-    yield small_row(
-        bench, chosen, "64-byte pushes, one at a time", "one", max(chosen.pushes // 20, 100), ONE
-    )
-
-
 def accumulation_rows(bench, chosen, _):
     workers, size = max(chosen.workers), max(chosen.sizes)
     variants = []
@@ -239,28 +203,6 @@ def state_rows(bench, chosen, _):
             for name, server in (("gradfold", ()), ("with state,", state))
         ],
     )
-    # During the first million pushes, a server gets the memory for its log. They are not measured.
-    # The difference is small, and other load changes within a second: so there are many short runs.
-    pushes = max(chosen.pushes // 10, 1)
-    small = [f"round={min(pushes, SMALL_ROUND)}", "mode=pipelined"]
-    yield Row(
-        "state",
-        "state in memory, 64-byte pushes",
-        {"pushes": pushes},
-        PIPELINED,
-        [
-            bench.gradfold(
-                f"{name} tcp",
-                "small_library",
-                "tcp",
-                [f"pushes={pushes}", *small],
-                server,
-                first_words=[f"pushes={5 * chosen.pushes}", *small],
-            )
-            for name, server in (("gradfold", ()), ("with state,", state))
-        ],
-        repeat=100,
-    )
 
 
 class Weighed:
@@ -272,9 +214,6 @@ class Weighed:
     @property
     def command(self):
         return self.variant.command
-
-    def end(self):
-        self.variant.end()
 
     def once(self):
         report = self.variant.once()
@@ -338,7 +277,6 @@ KINDS = {
     "training": training_rows,
     "round": round_rows,
     "many": many_rows,
-    "small": small_rows,
     "accumulation": accumulation_rows,
     "tls": tls_rows,
     "state": state_rows,

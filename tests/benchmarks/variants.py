@@ -27,14 +27,10 @@ def has_current_pytorch():
 
 
 class Variant:
-    """once() measures one run. Then `command` is the command line, with that of the server. end()
-    comes after the last run."""
+    """once() measures one run. Then `command` is the command line, with that of the server."""
 
     def __init__(self, name):
         self.name, self.command = name, None
-
-    def end(self):
-        pass
 
 
 class Program(Variant):
@@ -73,26 +69,6 @@ class Gradfold(Variant):
         return {**report, **server.memory()}
 
 
-class LastingGradfold(Gradfold):
-    """A variant whose runs all use one server. The program first runs with first_words, which is
-    not measured. So the measured runs can be short, and take turns before the load of the machine
-    changes."""
-
-    def __init__(self, *arguments, first_words):
-        super().__init__(*arguments)
-        self.first_words, self.running = first_words, None
-
-    def once(self):
-        if self.running is None:
-            self.running = self.new_server().__enter__()
-            self.once_with(self.running, self.first_words)
-        return self.once_with(self.running, self.words)
-
-    def end(self):
-        if self.running is not None:
-            self.running.__exit__()
-
-
 class Field:
     """Creates the variants of a build, and knows which other libraries are missing."""
 
@@ -110,15 +86,10 @@ class Field:
     def _program(self, name):
         return os.path.join(self.binaries, "bench", name)
 
-    def gradfold(self, name, program, over, words, server=(), first_words=None):
+    def gradfold(self, name, program, over, words, server=()):
         daemon = os.path.join(self.binaries, "gradfoldd")
         command = program if isinstance(program, list) else [self._program(program)]
-        arguments = (name, (daemon, [*self.server_arguments, *server]), command, over, words)
-        return (
-            LastingGradfold(*arguments, first_words=first_words)
-            if first_words
-            else Gradfold(*arguments)
-        )
+        return Gradfold(name, (daemon, [*self.server_arguments, *server]), command, over, words)
 
     def gradfold_round(self, over, words, name="gradfold", server=()):
         transport = "transport=shm" if over == "shm" else "transport=copy"
