@@ -29,7 +29,7 @@ def steps(total: int, *stateful: object, every: int | None = None) -> Iterable[i
     loader. Call `iter(loader)` after `steps()`.
 
     Checkpoints also include the attributes of a model that the loop changes: numbers, and lists,
-    arrays and tensors up to 1 MB. Names that begin with `_` are left out.
+    arrays and tensors up to 1 MiB each. Names that begin with `_` are left out.
 
     Each loop of a script has its own checkpoint. After a restart, a finished loop repeats its
     last step. A failed save is logged, and training continues. Weights that have become NaN or

@@ -1,9 +1,12 @@
-"""Checkpoints plain attributes of modules, such as a temperature or a running mean.
+"""Checkpoints what the loop changes in modules, and what their state_dict() lacks.
 
-Only attributes that differ from their initial values are saved, so a rank or another constant is
-not. Nor are modules, weights and unknown objects. If a module has replaced an unknown object, such
-as a large mask, an integer beside it may be its size. A restarted process makes its own mask, so
-of that module's scalars only floats are saved.
+The rule: a non-persistent buffer is saved if it differs from its initial value. So is an attribute,
+such as a temperature or a running mean, if it has at most 1 MiB and its name does not begin with
+"_". A larger attribute that changes gets a warning. Only for this warning, it is sampled.
+
+So a rank or another constant is not saved. Nor are modules, weights and unknown objects.
+If a module has replaced an unknown object, such as a large mask, an integer beside it may be its
+size. A restarted process makes its own mask, so of that module's scalars only floats are saved.
 
 A tensor on a device is copied there, because reading it would wait for the device. The copies are
 compared only when a checkpoint is saved.
@@ -17,6 +20,7 @@ import itertools
 import logging
 import marshal
 import math
+import weakref
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -24,8 +28,9 @@ import numpy as np
 import torch
 
 from gradfold._checkpoint.serialization import pack, unpack
-from gradfold._checkpoint.variables import fits
+from gradfold._checkpoint.variables import fits, hashes
 from gradfold._torch_utils.devices import device_of, placed, tensors_in
+from gradfold._torch_utils.dtensor import is_opaque
 from gradfold._torch_utils.internals import (
     own_buffers,
     own_modules,
@@ -39,7 +44,7 @@ logger = logging.getLogger(__name__)
 _INTERNAL = frozenset(vars(torch.nn.Module()))
 _PLAIN = (bool, int, float, str, type(None))
 _LISTS = (list, tuple, set, frozenset, collections.deque)
-_MAX_BYTES = 1 << 20  # bytes of all lists, arrays and so on that are saved
+_MAX_BYTES = 1 << 20  # of one list, array and so on that is saved
 _ITEM_BYTES = 64  # bytes that a number in a list counts
 
 
@@ -103,14 +108,6 @@ def _bits(value: Any) -> object:
     except ValueError:  # a tensor in a list, for example
         on_device = any(tensor.device.type != "cpu" for tensor in tensors_in(value))
         return _Copy(value) if on_device else pack(value).tobytes()
-
-
-def _bits_of_all(values: list[Any]) -> bytes | None:
-    """Returns the bits of all values in little time, or None if there is a tensor."""
-    try:
-        return marshal.dumps(values, 2)
-    except ValueError:
-        return None
 
 
 def _replace(old: Any, new: Any) -> Any:
@@ -207,7 +204,6 @@ class Attributes:
         self._places: list[Place] = []
         self._initial: list[object] = []
         self._large: dict[int, object] = {}  # a sample of each value that is too large to be saved
-        self._bits: bytes | None = None
         self._warned = False  # a warning has named an attribute that is too large
         self._discover()
 
@@ -227,8 +223,8 @@ class Attributes:
         self._count = sum(map(len, self._vars))
         self._places = [place for name, part in parts for place in _places_of(name, part)]
         self._objects = [place.get(key) for place, key, _ in self._places]
-        self._values, self._budget = list(self._objects), float(_MAX_BYTES)
-        self._sizes: dict[int, float] = {}  # bytes of each value that can change in place
+        self._values = list(self._objects)
+        self._mutable: set[int] = set()  # the saved values that can change in place
         self._large = {}
         for i in range(len(self._places)):
             self._snapshot(i)
@@ -241,15 +237,14 @@ class Attributes:
     def _snapshot(self, i: int) -> None:
         """Notes a value that is new, or whose content has changed."""
         value = self._values[i] = self._objects[i]
-        self._budget += self._sizes.pop(i, 0)
+        self._mutable.discard(i)
         if _is_plain(value) or "_buffers" not in self._places[i].container:  # see Buffers
             return
         size = _size(value)
-        if size <= self._budget:
+        if size <= _MAX_BYTES:
             self._values[i] = _bits(value)
             if type(value) is not tuple or not all(map(_is_plain, value)):
-                self._sizes[i] = size
-                self._budget -= size
+                self._mutable.add(i)
         elif size < math.inf:
             # A new tensor often has the address of the one that it replaces.
             is_new = i in self._large and isinstance(value, torch.Tensor)
@@ -262,16 +257,7 @@ class Attributes:
         before, self._objects = self._objects, [place.get(key) for place, key, _ in self._places]
         changed = [i for i, (old, new) in enumerate(zip(before, self._objects)) if old is not new]
         self._replaced.update((self._places[i].key, self._places[i].module) for i in changed)
-        bits = _bits_of_all([self._objects[i] for i in self._sizes])
-        if bits is None or bits != self._bits:
-            changed += [
-                i
-                for i in self._sizes
-                if before[i] is self._objects[i]
-                and (type(self._values[i]) is _Copy or self._values[i] != _bits(self._objects[i]))
-            ]
-        self._bits = bits
-        for i in changed:
+        for i in self._mutable.union(changed):
             self._snapshot(i)
 
     def state(self) -> dict[str, object]:
@@ -340,3 +326,75 @@ class Attributes:
                 elif isinstance(value, np.ndarray):
                     value = _replace(old, placed(unpack(value), old, device))
                 setattr(parts[part], key, value)
+
+
+def _numbers(module: torch.nn.Module) -> dict[str, Any]:
+    """The plain attributes of a module that are single numbers."""
+    return {
+        key: value
+        for key, value in vars(module).items()
+        if type(value) in (bool, int, float) or type(value) is torch.Tensor and not value.dim()
+    }
+
+
+class Buffers:
+    """The non-persistent buffers of a model. A checkpoint has those that the loop has changed.
+
+    As in Variables, loading fills only a buffer that the loop has not replaced. A replaced one may
+    be a cache whose size is a plain attribute. So the changed numbers of its module go with it."""
+
+    def __init__(self, model: torch.nn.Module):
+        self._model = model
+        self._initial = {
+            name: (weakref.ref(buffer), hashes(buffer)) for name, buffer in self._buffers().items()
+        }
+        self._initial_numbers = {path: _numbers(module) for path, module in model.named_modules()}
+
+    def _buffers(self) -> dict[str, torch.Tensor]:
+        persistent = self._model.state_dict()
+        return {
+            name: buffer
+            for name, buffer in self._model.named_buffers()
+            if name not in persistent
+            and buffer.layout == torch.strided
+            and not (buffer.is_meta or buffer.is_quantized or is_opaque(buffer))
+        }
+
+    def _changed_numbers(self, path: str) -> dict[str, Any]:
+        initial = self._initial_numbers.get(path, {})
+        return {
+            key: value
+            for key, value in _numbers(self._model.get_submodule(path)).items()
+            if value is not initial.get(key)
+        }
+
+    def state(self) -> dict[str, Any]:
+        filled, replaced = {}, {}
+        for name, buffer in self._buffers().items():
+            if name not in self._initial or self._initial[name][0]() is not buffer:
+                replaced[name] = buffer
+            elif hashes(buffer) != self._initial[name][1]:
+                filled[name] = buffer
+        paths = sorted({name.rpartition(".")[0] for name in replaced})
+        return {
+            "filled": filled,
+            "replaced": replaced,
+            "numbers": {path: self._changed_numbers(path) for path in paths},
+        }
+
+    def load(self, state: Mapping[str, Any]) -> None:
+        for name, value in {**state["filled"], **state["replaced"]}.items():
+            path, _, key = name.rpartition(".")
+            module = self._model.get_submodule(path)
+            old: Any = getattr(module, key, None)
+            if name in state["filled"] and fits(old, value):
+                old.copy_(value)
+                continue
+            near = next(self._model.parameters(), value) if old is None else old
+            if hasattr(module, key):
+                setattr(module, key, value.to(near.device, copy=True))
+            else:
+                module.register_buffer(key, value.to(near.device, copy=True), persistent=False)
+        for path, numbers in state["numbers"].items():
+            own = vars(self._model.get_submodule(path))
+            own.update(placed(numbers, own, device_of(self._model)))

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 import torch
 
-from gradfold._checkpoint.attributes import Attributes
+from gradfold._checkpoint.attributes import Attributes, Buffers
 from gradfold._checkpoint.optimizer_state import (
     check_scheduler,
     describe_optimizer,
@@ -36,7 +36,7 @@ from gradfold._checkpoint.serialization import (
     loading,
     without_functions,
 )
-from gradfold._checkpoint.variables import Buffers, Variables, fits, hashes
+from gradfold._checkpoint.variables import Variables, fits, hashes
 from gradfold._diloco.registry import registry
 from gradfold._torch_utils import gpus, internals, streams
 from gradfold._torch_utils.devices import (

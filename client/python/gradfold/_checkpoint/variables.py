@@ -1,6 +1,5 @@
-"""The variables of a loop that no state_dict() has: those of a dict, and non-persistent buffers."""
+"""The variables of a loop that no state_dict() has, which the script passes in a dict."""
 
-import weakref
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -8,8 +7,8 @@ import numpy as np
 import torch
 
 from gradfold._checkpoint.serialization import hash_of, hash_of_order
-from gradfold._torch_utils.devices import device_of, placed
-from gradfold._torch_utils.dtensor import is_opaque, is_sharded, local
+from gradfold._torch_utils.devices import placed
+from gradfold._torch_utils.dtensor import is_sharded, local
 
 _KEPT = "gradfold.kept"  # the only key of a dict that stands for an initial object in a state
 
@@ -109,75 +108,3 @@ class Variables:
         else:
             return value
         return initial
-
-
-def _numbers(module: torch.nn.Module) -> dict[str, Any]:
-    """The plain attributes of a module that are single numbers."""
-    return {
-        key: value
-        for key, value in vars(module).items()
-        if type(value) in (bool, int, float) or type(value) is torch.Tensor and not value.dim()
-    }
-
-
-class Buffers:
-    """The non-persistent buffers of a model. A checkpoint has those that the loop has changed.
-
-    As in Variables, loading fills only a buffer that the loop has not replaced. A replaced one may
-    be a cache whose size is a plain attribute. So the changed numbers of its module go with it."""
-
-    def __init__(self, model: torch.nn.Module):
-        self._model = model
-        self._initial = {
-            name: (weakref.ref(buffer), hashes(buffer)) for name, buffer in self._buffers().items()
-        }
-        self._initial_numbers = {path: _numbers(module) for path, module in model.named_modules()}
-
-    def _buffers(self) -> dict[str, torch.Tensor]:
-        persistent = self._model.state_dict()
-        return {
-            name: buffer
-            for name, buffer in self._model.named_buffers()
-            if name not in persistent
-            and buffer.layout == torch.strided
-            and not (buffer.is_meta or buffer.is_quantized or is_opaque(buffer))
-        }
-
-    def _changed_numbers(self, path: str) -> dict[str, Any]:
-        initial = self._initial_numbers.get(path, {})
-        return {
-            key: value
-            for key, value in _numbers(self._model.get_submodule(path)).items()
-            if value is not initial.get(key)
-        }
-
-    def state(self) -> dict[str, Any]:
-        filled, replaced = {}, {}
-        for name, buffer in self._buffers().items():
-            if name not in self._initial or self._initial[name][0]() is not buffer:
-                replaced[name] = buffer
-            elif hashes(buffer) != self._initial[name][1]:
-                filled[name] = buffer
-        paths = sorted({name.rpartition(".")[0] for name in replaced})
-        return {
-            "filled": filled,
-            "replaced": replaced,
-            "numbers": {path: self._changed_numbers(path) for path in paths},
-        }
-
-    def load(self, state: Mapping[str, Any]) -> None:
-        for name, value in {**state["filled"], **state["replaced"]}.items():
-            path, _, key = name.rpartition(".")
-            module = self._model.get_submodule(path)
-            old: Any = getattr(module, key, None)
-            if name in state["filled"] and fits(old, value):
-                old.copy_(value)
-                continue
-            near = next(self._model.parameters(), value) if old is None else old
-            if hasattr(module, key):
-                setattr(module, key, value.to(near.device, copy=True))
-            else:
-                module.register_buffer(key, value.to(near.device, copy=True), persistent=False)
-        for path, numbers in state["numbers"].items():
-            own = vars(self._model.get_submodule(path))
-            own.update(placed(numbers, own, device_of(self._model)))
