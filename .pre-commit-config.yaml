@@ -23,3 +23,25 @@ repos:
         language: system
         files: ^client/python/
         pass_filenames: false
+      - id: shellcheck
+        name: shellcheck
+        entry: shellcheck --severity=warning
+        language: system
+        types: [shell]
+      - id: patterns
+        name: no C calls that hide errors
+        entry: '(?<![\w.>])(v?sprintf|strn?cpy|strn?cat|ato(i|l|ll|f)|strtok|assert|u?sleep)\('
+        language: pygrep
+        files: ^(server|client|common|proto)/.*\.[ch]$
+      - id: patterns
+        name: no notes for later
+        entry: '\b(TO[D]O|FIX[M]E|X[X]X|HA[C]K)\b'
+        language: pygrep
+        types: [text]
+        exclude: ^tests/fuzz/corpus/
+      - id: patterns
+        name: no paths of one machine
+        entry: '(?<![\w.$}/-])/(home|root|work|workspace|mnt|Users|build)/[\w.]'
+        language: pygrep
+        types: [text]
+        exclude: ^tests/fuzz/corpus/

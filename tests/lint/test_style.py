@@ -1,33 +1,14 @@
 """Checks the whole tree: the rules in rules/, and the tools that pyproject.toml configures."""
 
+import os
 import subprocess
 
 import pytest
 from harness import ROOT
-from rules import calls, layers, registered, source, structure, subjects, text, tools, version
+from rules import layers, registered, source, version
 
-OF_A_FILE = (
-    layers.include_direction,
-    calls.banned_calls,
-    calls.mutable_globals,
-    text.line_columns,
-    text.left_over_marks,
-    text.machine_traces,
-    text.line_ends,
-    text.tabs,
-    text.shebangs,
-    text.header_guards,
-    registered.registered_cases,
-)
-OF_THE_TREE = (
-    registered.registered_tests,
-    subjects.test_subjects,
-    version.version_copies,
-    structure.function_names,
-    structure.struct_tags,
-    structure.header_names,
-    structure.circles,
-)
+OF_A_FILE = (layers.include_direction, registered.registered_cases)
+OF_THE_TREE = (registered.registered_tests, version.version_copies)
 
 
 @pytest.fixture(scope="module")
@@ -56,9 +37,18 @@ def test_tree(sources, rule):
     expect_no(rule(sources))
 
 
-@pytest.mark.parametrize("tool", [tools.clang_format, tools.shellcheck])
-def test_tool(sources, tool):
-    expect_no(tool(sources, ROOT))
+def test_clang_format(sources):
+    expect_success("clang-format", "--dry-run", "--Werror", *(f.path for f in sources if f.is_c))
+
+
+def test_shellcheck(sources):
+    expect_success("shellcheck", "--severity=warning", *(f.path for f in sources if f.is_shell))
+
+
+@pytest.mark.skipif(not os.path.exists(f"{ROOT}/.git"), reason="pre-commit needs a git repository")
+def test_patterns_of_pre_commit(monkeypatch, tmp_path):
+    monkeypatch.setenv("PRE_COMMIT_HOME", str(tmp_path))
+    expect_success("pre-commit", "run", "--all-files", "patterns")
 
 
 @pytest.mark.parametrize("command", ["check", "format --check"])

@@ -2,10 +2,8 @@
 
 import os
 import subprocess
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import cached_property
-
-from rules import c_text
 
 C_SUFFIXES = (".c", ".h")
 DATA_FOLDERS = ("tests/fuzz/corpus/",)  # inputs for the fuzz targets; some look like text
@@ -29,8 +27,6 @@ class Source:
 
     path: str
     text: str
-    executable: bool = False
-    findings: list = field(default_factory=list)
 
     @property
     def name(self):
@@ -48,28 +44,10 @@ class Source:
     def is_shell(self):
         return self.path.endswith(".sh") or self.shebang.endswith(("bash", "/sh"))
 
-    @property
-    def is_code(self):
-        return self.is_c or self.is_python or self.is_shell or self.name == "CMakeLists.txt"
-
     @cached_property
     def shebang(self):
         first = self.text.split("\n", 1)[0]
         return first if first.startswith("#!") else ""
-
-    @cached_property
-    def lines(self):
-        return self.text.split("\n")
-
-    @cached_property
-    def bare(self):
-        """The C code without comments, literals and preprocessor lines. Line numbers stay the
-        same."""
-        return c_text.strip(self.text)
-
-    @cached_property
-    def functions(self):
-        return c_text.functions(self.bare)
 
     def at(self, line, rule, message):
         return Finding(self.path, line, rule, message)
@@ -110,5 +88,5 @@ def load(top):
         except UnicodeDecodeError:
             continue
         if "\0" not in text:
-            sources.append(Source(path, text, os.access(full, os.X_OK)))
+            sources.append(Source(path, text))
     return sources
