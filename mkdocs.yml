@@ -62,6 +62,8 @@ nav:
       - security.md
   - Reference:
       - reference/cli.md
+      - reference/commands.md
+      - reference/server.md
       - reference/python.md
       - reference/c.md
       - reference/protocol.md

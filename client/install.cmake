@@ -2,23 +2,32 @@
 # files of pkg-config and find_package. A component is a Debian package (deploy/package.cmake).
 
 install(TARGETS gradfoldd RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR} COMPONENT gradfoldd)
-if(TARGET gradfold)
-    install(TARGETS gradfold RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR} COMPONENT gradfold)
-endif()
+install(TARGETS gradfoldctl RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR} COMPONENT gradfoldctl)
 install(TARGETS gradfold_shared gradfold_static
     LIBRARY DESTINATION ${CMAKE_INSTALL_LIBDIR} COMPONENT library NAMELINK_COMPONENT development
     ARCHIVE DESTINATION ${CMAKE_INSTALL_LIBDIR} COMPONENT development)
 install(DIRECTORY include/gradfold DESTINATION ${CMAKE_INSTALL_INCLUDEDIR} COMPONENT development
     FILES_MATCHING PATTERN "*.h")
 install(FILES LICENSE DESTINATION ${CMAKE_INSTALL_DOCDIR} COMPONENT unpackaged)
-foreach(page_of 1:gradfold 3:development 5:gradfoldd 8:gradfoldd)
-    string(REPLACE ":" ";" page_of ${page_of})
-    list(GET page_of 0 section)
-    list(GET page_of 1 component)
-    file(GLOB pages deploy/man/*.${section})
-    install(FILES ${pages} DESTINATION ${CMAKE_INSTALL_MANDIR}/man${section}
+
+# gradfold_manual(PROGRAM SECTION COMPONENT COMMAND) installs a manual page. The page is made from
+# the help of COMMAND during the installation, so a build for another CPU does not run programs.
+function(gradfold_manual program section component command)
+    set(page ${CMAKE_BINARY_DIR}/${program}.${section})
+    install(CODE "execute_process(COMMAND \"${CMAKE_SOURCE_DIR}/deploy/manual\" ${section}
+        \"${command}\" OUTPUT_FILE \"${page}\" COMMAND_ERROR_IS_FATAL ANY)"
         COMPONENT ${component})
-endforeach()
+    install(FILES ${page} DESTINATION ${CMAKE_INSTALL_MANDIR}/man${section} COMPONENT ${component})
+endfunction()
+
+function(gradfold_completion program component)
+    install(FILES deploy/completion.bash RENAME ${program} COMPONENT ${component}
+        DESTINATION ${CMAKE_INSTALL_DATADIR}/bash-completion/completions)
+endfunction()
+
+gradfold_manual(gradfoldd 8 gradfoldd $<TARGET_FILE:gradfoldd>)
+gradfold_manual(gradfoldctl 1 gradfoldctl $<TARGET_FILE:gradfoldctl>)
+gradfold_completion(gradfoldctl gradfoldctl)
 
 # gradfold.pc and gradfoldConfig.cmake have relative paths, so that an installed tree can be moved.
 set(GRADFOLD_PACKAGE_DIR ${CMAKE_INSTALL_LIBDIR}/cmake/gradfold)

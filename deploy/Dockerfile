@@ -28,8 +28,12 @@ RUN pip install --no-cache-dir $PIP_PACKAGES
 COPY --from=build /source/build/deb/packages/*.deb /packages/
 RUN apt-get update && \
     apt-get install -q -y --no-install-recommends /packages/gradfoldd_*.deb \
-        /packages/gradfold_*.deb /packages/libgradfold0_*.deb /packages/python3-gradfold_*.deb && \
+        /packages/gradfoldctl_*.deb /packages/libgradfold0_*.deb \
+        /packages/python3-gradfold_*.deb && \
     rm -rf /packages /var/lib/apt/lists/* /var/cache/apt/*
+# Debian's script has Debian's Python, which lacks PyTorch.
+RUN sed '1c#!/opt/venv/bin/python3' /usr/bin/gradfold >/opt/venv/bin/gradfold && \
+    chmod +x /opt/venv/bin/gradfold
 # A new volume gets the owner of the directory on which it is mounted.
 RUN install -d -m 0700 -o worker -g worker /checkpoints && \
     install -d -o worker -g worker /results /var/lib/worker
@@ -38,16 +42,16 @@ USER 1000:1000
 WORKDIR /var/lib/worker
 ENTRYPOINT ["gradfold", "run"]
 
-# The server, with the command-line tool for `docker exec`.
+# The server, with gradfoldctl for `docker exec`.
 FROM debian:trixie-slim
 # The user has a fixed number, as runAsNonRoot of Kubernetes requires.
 COPY --from=build /source/build/deb/packages/gradfoldd_*.deb \
-    /source/build/deb/packages/gradfold_*.deb /packages/
+    /source/build/deb/packages/gradfoldctl_*.deb /packages/
 RUN groupadd --system --gid 743 gradfold && \
     useradd --system --uid 743 --gid 743 --home-dir / --shell /usr/sbin/nologin gradfold && \
     apt-get update && \
     apt-get install -q -y --no-install-recommends systemd-standalone-sysusers \
-        /packages/gradfoldd_*.deb /packages/gradfold_*.deb && \
+        /packages/gradfoldd_*.deb /packages/gradfoldctl_*.deb && \
     rm -rf /packages /var/lib/apt/lists/* /var/cache/apt/* && \
     install -d -o gradfold -g gradfold /run/gradfold && \
     install -d -m 0700 -o gradfold -g gradfold /var/lib/gradfold

@@ -29,7 +29,7 @@ groups:
           severity: page
         annotations:
           summary: "job {{ $labels.exported_job }} waits for missing workers"
-          description: "Some workers have finished the open round, others have not. The round was opened {{ $value }} s ago. `gradfold status {{ $labels.exported_job }}` lists the missing workers."
+          description: "Some workers have finished the open round, others have not. The round was opened {{ $value }} s ago. `gradfoldctl status {{ $labels.exported_job }}` lists the missing workers."
 
       - alert: GradfoldWorkersGone
         expr: gradfoldd_job_silent_seconds > 300 and gradfoldd_job_final_workers == 0
@@ -37,7 +37,7 @@ groups:
           severity: page
         annotations:
           summary: "job {{ $labels.exported_job }} has no workers any more"
-          description: "The job has not ended, and no worker has pushed for {{ $value }} s. Start the workers again, or delete the job: `gradfold delete {{ $labels.exported_job }}`."
+          description: "The job has not ended, and no worker has pushed for {{ $value }} s. Start the workers again, or delete the job: `gradfoldctl delete {{ $labels.exported_job }}`."
 
       - alert: GradfoldRefusesWorkers
         # increase() misses the refusals of a new job before its first scrape.
@@ -75,7 +75,7 @@ groups:
           severity: ticket
         annotations:
           summary: "gradfoldd on {{ $labels.instance }} refuses jobs for lack of memory"
-          description: "`gradfold status` shows which jobs hold the memory. Delete a job, or increase --memory or the quota of the token."
+          description: "`gradfoldctl status` shows which jobs hold the memory. Delete a job, or increase --memory or the quota of the token."
 
       - alert: GradfoldRefusesConnections
         expr: increase(gradfoldd_connections_refused_total[5m]) > 0

@@ -32,7 +32,7 @@ services:
     networks: [workers, monitoring]
     ports:
       - 127.0.0.1:7433:7433
-      - 127.0.0.1:7434:7434 # for `gradfold status` and `gradfold dashboard`, with a token
+      - 127.0.0.1:7434:7434 # for `gradfoldctl status` and `gradfoldctl dashboard`, with a token
     restart: unless-stopped
     read_only: true
     cap_drop: [ALL]
@@ -89,10 +89,10 @@ services:
         sed -n '/BEGIN CERT/,/END CERT/p' /var/lib/gradfold/identity.pem >/tokens/server.crt
         while true; do
           install -m 400 -o 1000 /dev/null /worker-token/new
-          gradfold token new --quiet --job training --for 1h >/worker-token/new
+          gradfoldctl token new --quiet --job training --for 1h >/worker-token/new
           mv /worker-token/new /worker-token/token
           install -m 400 -o 65534 /dev/null /tokens/new
-          gradfold token new --quiet --role metrics --for 1h >/tokens/new
+          gradfoldctl token new --quiet --role metrics --for 1h >/tokens/new
           mv /tokens/new /tokens/prometheus
           sleep 20m
         done

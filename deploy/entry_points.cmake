@@ -9,3 +9,14 @@ list(TRANSFORM entry_points REPLACE "${entry_point}" "[\\1]\ngradfold = \\2\n")
 file(WRITE ${GRADFOLD_DIST_INFO}/entry_points.txt ${entry_points})
 file(WRITE ${GRADFOLD_DIST_INFO}/METADATA
     "Metadata-Version: 2.1\nName: gradfold\nVersion: ${PROJECT_VERSION}\n")
+
+# gradfold_script(PATH PYTHON) writes the console script of [project.scripts], as pip does.
+function(gradfold_script path python)
+    set(script "^gradfold = \"(.+):(.+)\"$")
+    file(STRINGS ${CMAKE_SOURCE_DIR}/pyproject.toml line REGEX "${script}")
+    string(REGEX REPLACE "${script}" "from \\1 import \\2\n\nsys.exit(\\2())" call "${line}")
+    file(GENERATE OUTPUT ${path} CONTENT "#!${python}\nimport sys\n\n${call}\n" FILE_PERMISSIONS
+        OWNER_READ OWNER_WRITE OWNER_EXECUTE GROUP_READ GROUP_EXECUTE WORLD_READ WORLD_EXECUTE)
+endfunction()
+
+gradfold_script(${CMAKE_RUNTIME_OUTPUT_DIRECTORY}/gradfold "/usr/bin/env python3")

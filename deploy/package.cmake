@@ -1,10 +1,10 @@
 # Debian packages: `cmake --workflow --preset deb` leaves them in build/deb/packages.
 #
 #   gradfoldd          the server, its systemd service and configuration
-#   gradfold           the command-line tool
+#   gradfoldctl        the tool for servers
 #   libgradfold0       the library
 #   libgradfold-dev    what building against it needs
-#   python3-gradfold   the Python package
+#   python3-gradfold   the Python package, with the command gradfold
 
 option(GRADFOLD_SERVICE "Install the systemd service, for the Debian packages" OFF)
 set(GRADFOLD_MAINTAINER "the gradfold authors <gradfold@localhost>" CACHE STRING
@@ -18,18 +18,26 @@ install(FILES deploy/gradfoldd@.service DESTINATION /lib/systemd/system COMPONEN
 install(FILES deploy/sysusers.conf DESTINATION /usr/lib/sysusers.d RENAME gradfoldd.conf
     COMPONENT gradfoldd)
 install(FILES deploy/gradfoldd.conf DESTINATION /etc/gradfold COMPONENT gradfoldd)
-install(FILES docs/operations.md docs/security.md docs/dashboard.md
+install(FILES docs/operations.md docs/security.md docs/dashboard.md docs/reference/server.md
     DESTINATION share/doc/gradfoldd COMPONENT gradfoldd)
+install(FILES docs/reference/commands.md DESTINATION share/doc/gradfoldctl COMPONENT gradfoldctl)
 install(FILES deploy/prometheus.yml deploy/alerts.yml deploy/grafana/dashboard.json
     DESTINATION share/doc/gradfoldd/examples COMPONENT gradfoldd)
 
 configure_file(deploy/debian/changelog.in ${CMAKE_BINARY_DIR}/changelog @ONLY)
 execute_process(COMMAND gzip -9nf ${CMAKE_BINARY_DIR}/changelog COMMAND_ERROR_IS_FATAL ANY)
 
-install(DIRECTORY client/python/gradfold client/python/_gradfold_startup
-    DESTINATION lib/python3/dist-packages COMPONENT python
+install(DIRECTORY client/python/gradfold client/python/_gradfold_command
+    client/python/_gradfold_startup DESTINATION lib/python3/dist-packages COMPONENT python
     PATTERN __pycache__ EXCLUDE)
 install(DIRECTORY ${GRADFOLD_DIST_INFO} DESTINATION lib/python3/dist-packages COMPONENT python)
+gradfold_script(${CMAKE_BINARY_DIR}/debian-python/gradfold /usr/bin/python3)
+install(PROGRAMS ${CMAKE_BINARY_DIR}/debian-python/gradfold DESTINATION bin COMPONENT python)
+install(CODE "set(ENV{PATH} \"${CMAKE_RUNTIME_OUTPUT_DIRECTORY}:$ENV{PATH}\")
+    set(ENV{PYTHONPATH} \"${CMAKE_SOURCE_DIR}/client/python\")
+    set(ENV{GRADFOLD_LIBRARY} \"$<TARGET_FILE:gradfold_shared>\")" COMPONENT python)
+gradfold_manual(gradfold 1 python ${CMAKE_BINARY_DIR}/debian-python/gradfold)
+gradfold_completion(gradfold python)
 
 set(CPACK_GENERATOR DEB)
 set(CPACK_PACKAGE_VENDOR "the gradfold authors")
@@ -64,7 +72,7 @@ function(gradfold_package component name section summary lines)
     set(documents ${CMAKE_INSTALL_DATADIR}/doc/${name})
     set(copyright ${CMAKE_BINARY_DIR}/copyright-${name})
     file(COPY_FILE ${CMAKE_SOURCE_DIR}/deploy/debian/copyright ${copyright})
-    if(name MATCHES "^gradfoldd?$") # only the programs contain the dashboard
+    if(name MATCHES "^gradfold(d|ctl)$") # only the programs contain the dashboard
         gradfold_notices(${copyright} all)
     endif()
     install(FILES ${copyright} DESTINATION ${documents} RENAME copyright COMPONENT ${component})
@@ -86,11 +94,15 @@ gradfold_package(python python3-gradfold python "summation service for distribut
 the package is also a backend of torch.distributed."
     "python3" "python3-cffi-backend" "python3-numpy" "python3-xxhash" "libgradfold0 (${this})")
 set(CPACK_DEBIAN_PYTHON_PACKAGE_ARCHITECTURE all)
-if(TARGET gradfold)
-    gradfold_package(gradfold gradfold net "command-line tool of the gradfold parameter server"
-        "Shows the state of jobs, deletes them, and makes tokens.")
-    set(CPACK_DEBIAN_GRADFOLD_PACKAGE_SUGGESTS gradfoldd)
-endif()
+set(CPACK_DEBIAN_PYTHON_PACKAGE_RECOMMENDS "gradfoldctl (${this})")
+gradfold_package(gradfoldctl gradfoldctl net "command-line tool of the gradfold parameter server"
+    "Shows the state of jobs, deletes them, and makes tokens.")
+set(CPACK_DEBIAN_GRADFOLDCTL_PACKAGE_SUGGESTS gradfoldd)
+# Up to 0.10.0, the package gradfold had the tool, as /usr/bin/gradfold.
+foreach(key GRADFOLDCTL PYTHON)
+    set(CPACK_DEBIAN_${key}_PACKAGE_CONFLICTS gradfold)
+    set(CPACK_DEBIAN_${key}_PACKAGE_REPLACES gradfold)
+endforeach()
 
 set(CPACK_DEBIAN_GRADFOLDD_PACKAGE_CONTROL_EXTRA
     ${CMAKE_SOURCE_DIR}/deploy/debian/conffiles

@@ -8,8 +8,8 @@ rule_files:
 
 scrape_configs:
   - job_name: gradfoldd
-    # Made by `gradfold token new --role metrics --quiet`, and the certificate in identity.pem. For a
-    # server that listens on 127.0.0.1 only, delete these lines.
+    # Made by `gradfoldctl token new --role metrics --quiet`, and the certificate in identity.pem.
+    # For a server that listens on 127.0.0.1 only, delete these lines.
     scheme: https
     authorization:
       credentials_file: /tokens/prometheus

@@ -1,6 +1,6 @@
 """MkDocs hooks that take content from the repository, so that no page has to copy it.
 
-    <!-- man: PATTERN -->      manual pages of deploy/man, converted by mandoc
+    <!-- help: PROGRAM -->     the help of a program and of its commands
     <!-- source: PATH -->      a source file
     <!-- readme: HEADING -->   a section of README.md
 
@@ -9,9 +9,11 @@ A link that leaves docs/ leads to a generated page that shows the file or direct
 
 import os
 import re
+import shutil
 import subprocess
 from pathlib import Path
 
+from mkdocs.exceptions import PluginError
 from mkdocs.structure.files import File, InclusionLevel
 
 DOCS = Path(__file__).resolve().parent
@@ -20,16 +22,12 @@ LINK = re.compile(r"\]\((?!https?:)([^)\s#]+)(#[^)\s]*)?\)")
 DIRECTIVE = re.compile(r"^<!-- (\w+): (.+) -->$", re.M)
 
 
-def manual_pages(pattern):
-    sections = []
-    for path in sorted((ROOT / "deploy/man").glob(pattern), key=lambda path: path.stem):
-        html = subprocess.check_output(["mandoc", "-Thtml", "-Ofragment", path], text=True)
-        html = re.sub(r'<table class="(head|foot)">.*?</table>', "", html, flags=re.S)
-        html = re.sub(r' id="[^"]*"| class="permalink" href="[^"]*"', "", html)
-        html = re.sub(r"(</?)h1\b", r"\1h3", html)
-        html = re.sub(r"(</?)h2\b", r"\1h4", html)
-        sections.append(f"## {path.stem}\n\n{html}")
-    return "\n\n".join(sections)
+def help_texts(program):
+    path = os.pathsep.join([os.environ.get("GRADFOLD_BIN", ""), *os.get_exec_path()])
+    found = shutil.which(program, path=path.lstrip(os.pathsep))
+    if found is None:
+        raise PluginError(f"cannot find '{program}' in PATH: run `pip install -e .`")
+    return subprocess.check_output([ROOT / "deploy/manual", "markdown", found], text=True)
 
 
 def source(name):
@@ -47,7 +45,7 @@ def readme_section(heading):
 
 
 def expand(directive):
-    handlers = {"man": manual_pages, "source": source, "readme": readme_section}
+    handlers = {"help": help_texts, "source": source, "readme": readme_section}
     return handlers[directive[1]](directive[2])
 
 

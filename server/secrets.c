@@ -65,7 +65,7 @@ static enum code make_identity(struct server *s, struct error *error)
     if (code == CODE_OK && made)
         log_info(s->log, LOG_GROUP_SERVER,
                  "made an identity; workers on other machines need a "
-                 "token: gradfold token new --job NAME",
+                 "token: gradfoldctl token new --job NAME",
                  LOG_TEXT("dir", s->identity));
     return code == CODE_OK && !exists ? hold_folder(s, error) : code;
 }

@@ -1,24 +1,19 @@
-# gradfold, the command-line tool. It contains the library, so it runs without installation.
+# gradfoldctl, the tool for servers. It contains the library, so it runs without installation.
 pkg_check_modules(CURL REQUIRED IMPORTED_TARGET libcurl)
 if(GRADFOLD_ALONE) # a static library does not name the libraries that it needs
     target_link_libraries(PkgConfig::CURL INTERFACE ${OPENSSL_LINK_LIBRARIES})
 endif()
 
-add_executable(gradfold
+add_executable(gradfoldctl
     http_client.c
     interrupt.c
     job_commands.c
     main.c
     output.c
     dashboard_command.c
-    python_command.c
-    runs.c
     snapshot.c
     token_command.c
     watch_commands.c
 )
-target_link_libraries(gradfold PRIVATE gradfold_static environment dashboard access tls base
+target_link_libraries(gradfoldctl PRIVATE gradfold_static environment dashboard access tls base
     PkgConfig::CURL PkgConfig::JANSSON)
-
-install(FILES ${PROJECT_SOURCE_DIR}/deploy/completion/gradfold
-    DESTINATION ${CMAKE_INSTALL_DATADIR}/bash-completion/completions COMPONENT gradfold)

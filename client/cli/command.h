@@ -1,9 +1,8 @@
-/* The commands of gradfold: each is a row of the table in main.c, a table of options and a
+/* The commands of gradfoldctl: each is a row of the table in main.c, a table of options and a
  * function.
  *
- * To add a command, add a row in main.c and below, a file or function, a manual page in
- * deploy/man, and its options in deploy/completion/gradfold. tests/integration/cli compares all of
- * them. */
+ * To add a command, add a row in main.c and below, and a file or function. The manual page, the
+ * reference and the completion of bash are made from the help. */
 #pragma once
 
 #include "base/command_line.h"
@@ -25,9 +24,6 @@
     enum exit_status name##_command(const struct command_line *line);
 COMMANDS(X)
 #undef X
-
-/* Continues as Python, which parses the arguments. Returns only after a failure. */
-enum exit_status python_command(const char *name, int argc, char **argv);
 
 /* Rows that several commands have. */
 #define OPTION_SERVER                                                             \

@@ -1,4 +1,4 @@
-/* gradfold dashboard shows the dashboard of all servers together, on this machine.
+/* gradfoldctl dashboard shows the dashboard of all servers together, on this machine.
  *
  * A browser asks this command, and the command asks the servers, with the token of the user. Its
  * answers look like those of gradfoldd:
@@ -239,9 +239,9 @@ static enum MHD_Result on_request(void *context, struct MHD_Connection *browser,
         return browser_json(browser,
                             refuse(MHD_HTTP_MISDIRECTED_REQUEST, "use 127.0.0.1 in the address"));
     if (strlen(url) <= n || CRYPTO_memcmp(url, dashboard->key, n) != 0)
-        return browser_json(
-            browser,
-            refuse(MHD_HTTP_NOT_FOUND, "use the whole address that 'gradfold dashboard' prints"));
+        return browser_json(browser,
+                            refuse(MHD_HTTP_NOT_FOUND,
+                                   "use the whole address that 'gradfoldctl dashboard' prints"));
     if (dashboard_has(url + n))
         return browser_send(browser, MHD_HTTP_OK, dashboard_file(url + n));
     return browser_json(browser, answer_json(dashboard, browser, url + n));

@@ -328,7 +328,7 @@ enum exit_status http_print_errors(const struct http_clients *all)
     if (first == NULL)
         return STATUS_DONE;
     if (first->not_found)
-        print_hint("`gradfold status` lists the jobs");
+        print_hint("`gradfoldctl status` lists the jobs");
     else if (first->status == STATUS_TIMEOUT)
         print_hint("use a longer --timeout");
     else if (first->status != STATUS_INTERRUPTED && !first->explained)

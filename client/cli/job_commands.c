@@ -1,4 +1,4 @@
-/* gradfold describe, close, delete, jobs and ping: one request each. */
+/* gradfoldctl describe, close, delete, jobs and ping: one request each. */
 #include <inttypes.h>
 #include <string.h>
 

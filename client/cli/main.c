@@ -1,7 +1,10 @@
-/* gradfold, the command-line tool: finds the command, reads its options and runs it.
+/* gradfoldctl, the tool for servers: finds the command, reads its options and runs it.
  *
  * The tool uses the public library and the HTTP interface of the server, so it works from any
- * machine. It contains the library, so it runs without installation. */
+ * machine. It contains the library, so it runs without installation, and needs no Python.
+ * The command `gradfold` of the Python package passes on the commands of this file. It
+ * starts this tool under its own name, which the help and the errors then show. */
+#include <errno.h>
 #include <limits.h>
 #include <string.h>
 
@@ -15,33 +18,32 @@ struct command {
     int operands_max;
     const char *about;
     const struct command_option *options;
-    enum exit_status (*run)(const struct command_line *line); /* NULL: see python_command() */
+    enum exit_status (*run)(const struct command_line *line);
 };
 
 #define RUN(name) .options = name##_options, .run = name##_command
 
 static const struct command commands[] = {
-    {.name = "run", .summary = "run a PyTorch training script with fault tolerance"},
-    {.name = "check", .summary = "test whether gradfold is right on this machine's GPUs"},
-    {.name = "checkpoints", .summary = "list or delete the checkpoints of gradfold run"},
-    {.name = "export", .summary = "write the weights of a checkpoint for torch.load()"},
     {"describe", "show the nodes, rules and rounds of a job", "JOB", "JOB", 1,
      "Shows the nodes and rules of a job and the state of its rounds.", RUN(describe)},
     {"close", "close a round without the missing workers", "JOB", "JOB", 1,
      "Closes a round with the pushes that it has, without waiting for the missing\n"
-     "workers.",
+     "workers. The next round opens. A closed round stays as it is.",
      RUN(close)},
     {"delete", "delete jobs", "JOB...", "JOB", INT_MAX,
      "Deletes jobs and their sums. Workers that wait for the job get the error\n"
-     "NOT_FOUND.",
+     "NOT_FOUND. If one job cannot be deleted, the others still are.",
      RUN(delete)},
     {"jobs", "list the jobs", "", NULL, 0, "Lists the names of all jobs, one on each line.",
      RUN(jobs)},
     {"ping", "test the connection to the server", "", NULL, 0,
-     "Shows the version of the server and how long a request takes.", RUN(ping)},
+     "Shows the version of the server, whether its jobs survive a restart, and how\n"
+     "long a request takes.",
+     RUN(ping)},
     {"status", "show the state of runs, servers and jobs", "[JOB]", NULL, 1,
-     "Shows the progress of each `gradfold run` of this machine or of a server. For\n"
-     "other jobs, shows which workers are missing, and with JOB all rounds.",
+     "Shows the progress of each `gradfold run` of a server. For other jobs, shows\n"
+     "which workers are missing, and with JOB all rounds. Unless you name a server,\n"
+     "`gradfold status` also shows the runs of this machine, which need no server.",
      RUN(status)},
     {"top", "show the state continuously, with rates", "", NULL, 0,
      "Shows the state of the server and its jobs with GB/s and rounds per second,\n"
@@ -49,8 +51,9 @@ static const struct command commands[] = {
      RUN(top)},
     {"dashboard", "show the dashboard of all servers in a browser", "", NULL, 0,
      "Shows the dashboard of gradfoldd for all servers together, until you press Ctrl-C.\n"
-     "Open the address that it prints in a browser on this machine. The servers can be\n"
-     "on other machines.",
+     "Open the address that it prints in a browser on this machine. The address has a\n"
+     "new secret each time. The servers can be on other machines: the command asks\n"
+     "them with GRADFOLD_TOKEN, so the browser needs no token.",
      RUN(dashboard)},
     {"token", "make, show and revoke the tokens that clients need",
      "new | show | revoke ID... | init DIR", "new", INT_MAX,
@@ -68,41 +71,40 @@ enum {
 
 static void print_all_help(void)
 {
-    printf("Usage: gradfold COMMAND [OPTION]... [ARGUMENT]...\n"
+    printf("Usage: %s COMMAND [OPTION]... [ARGUMENT]...\n"
            "Controls gradfoldd, which sums the gradients of distributed training.\n\n"
-           "Commands:\n");
+           "Commands:\n",
+           program_invocation_short_name);
     for (int i = 0; i < COMMAND_COUNT; i++)
         printf("  %-12s %s\n", commands[i].name, commands[i].summary);
-    printf("  %-12s %s\n", "help", "show the options of a command: gradfold help COMMAND");
+    printf("  %-12s show the options of a command: %s help COMMAND\n", "help",
+           program_invocation_short_name);
     printf("\nOptions:\n  -h, --help     print this help and exit\n"
            "      --version  print the version and exit\n\nExit status:\n");
 #define X(name, number, text) printf("  %-4d %s\n", number, text);
     EXIT_STATUSES(X)
 #undef X
-    printf("\nThe manual page gradfold(1) explains more.\n");
 }
 
 /* Without arguments: the most used commands. */
 static void print_first_steps(void)
 {
-    fputs("gradfold controls gradfoldd, which sums the gradients of distributed training.\n\n"
-          "  gradfold run train.py    run a PyTorch training script\n"
-          "  gradfold check           test gradfold on your GPU\n"
-          "  gradfold status          show how the training goes\n"
-          "  gradfold dashboard       show the jobs of a server in a browser\n"
-          "  gradfold token new       make a token for workers on other machines\n"
-          "  gradfold close digits    stop waiting for missing workers\n"
-          "  gradfold delete digits   delete a job\n\n"
-          "`gradfold help` lists all commands, `gradfold help status` the options of one.\n",
+    fputs("gradfoldctl controls gradfoldd, which sums the gradients of distributed training.\n\n"
+          "  gradfoldctl status          show which workers the jobs wait for\n"
+          "  gradfoldctl dashboard       show the jobs of a server in a browser\n"
+          "  gradfoldctl token new       make a token for workers on other machines\n"
+          "  gradfoldctl close digits    stop waiting for missing workers\n"
+          "  gradfoldctl delete digits   delete a job\n\n"
+          "`gradfoldctl help` lists all commands, `gradfoldctl help status` the options of one.\n",
           stdout);
 }
 
 static void print_command_help(const struct command *command)
 {
-    printf("Usage: gradfold %s [OPTION]...%s%s\n%s\n\nOptions:\n", command->name,
-           command->operands[0] == '\0' ? "" : " ", command->operands, command->about);
+    printf("Usage: %s %s [OPTION]...%s%s\n%s\n\nOptions:\n", program_invocation_short_name,
+           command->name, command->operands[0] == '\0' ? "" : " ", command->operands,
+           command->about);
     command_line_help(stdout, command->options);
-    printf("\nThe manual page gradfold-%s(1) explains more.\n", command->name);
 }
 
 /* -- Running -- */
@@ -119,8 +121,8 @@ static const struct command *find_command(const char *name)
     if (meant != NULL)
         print_failure(STATUS_USAGE, "unknown command '%s'; did you mean '%s'?", name, meant);
     else
-        print_failure(STATUS_USAGE, "unknown command '%s'; `gradfold help` lists the commands",
-                      name);
+        print_failure(STATUS_USAGE, "unknown command '%s'; `%s help` lists the commands", name,
+                      program_invocation_short_name);
     return NULL;
 }
 
@@ -137,8 +139,8 @@ static enum exit_status read_and_run(const struct command *command, int argc, ch
     else if (outcome == COMMAND_LINE_WRONG)
         status = print_failure(STATUS_USAGE, "%s", line.error);
     else if (command->operand != NULL && line.n_operands == 0)
-        status = print_failure(STATUS_USAGE, "%s is missing: gradfold %s %s", command->operand,
-                               command->name, command->operands);
+        status = print_failure(STATUS_USAGE, "%s is missing: %s %s %s", command->operand,
+                               program_invocation_short_name, command->name, command->operands);
     else
         status = command->run(&line);
     command_line_free(&line);
@@ -157,13 +159,9 @@ int main(int argc, char **argv)
     else if (help && argc == 2)
         print_all_help();
     else if (strcmp(name, "--version") == 0)
-        printf("gradfold %s\n", gf_version());
+        printf("%s %s\n", program_invocation_short_name, gf_version());
     else if ((command = find_command(help ? argv[2] : name)) == NULL)
         status = STATUS_USAGE;
-    else if (command->run == NULL && help)
-        status = python_command(command->name, 1, (char *[]){"--help"});
-    else if (command->run == NULL)
-        status = python_command(command->name, argc - 2, argv + 2);
     else if (help)
         print_command_help(command);
     else

@@ -18,7 +18,7 @@ void print_errors_of(const char *command)
 enum exit_status print_failure(enum exit_status status, const char *format, ...)
 {
     va_list args;
-    fprintf(stderr, "gradfold%s%s: ", current_command == NULL ? "" : " ",
+    fprintf(stderr, "%s%s%s: ", program_invocation_short_name, current_command == NULL ? "" : " ",
             current_command == NULL ? "" : current_command);
     va_start(args, format);
     vfprintf(stderr, format, args);
@@ -45,8 +45,9 @@ static const struct {
 } hints[] = {
     {GF_FUTURE_ROUND, "describe", "shows which round is open"},
     {GF_DEADLINE_EXCEEDED, NULL, "use a longer --timeout"},
-    {GF_NOT_FOUND, NULL, "`gradfold jobs` lists the jobs, `gradfold describe JOB` its rounds"},
-    {GF_RESOURCE_EXHAUSTED, NULL, "`gradfold status` shows how much memory the server uses"},
+    {GF_NOT_FOUND, NULL,
+     "`gradfoldctl jobs` lists the jobs, `gradfoldctl describe JOB` its rounds"},
+    {GF_RESOURCE_EXHAUSTED, NULL, "`gradfoldctl status` shows how much memory the server uses"},
     {GF_CLIENT_UNREACHABLE, NULL,
      "start gradfoldd, or give its address with --server or GRADFOLD_SERVER"},
 };
@@ -62,7 +63,7 @@ enum exit_status print_call(gf_code code, const gf_error *error, const char *job
         if (hints[i].code != code || (hints[i].command != NULL && job == NULL))
             continue;
         if (hints[i].command != NULL)
-            print_hint("`gradfold %s %s` %s", hints[i].command, job, hints[i].text);
+            print_hint("`gradfoldctl %s %s` %s", hints[i].command, job, hints[i].text);
         else
             print_hint("%s", hints[i].text);
         break;

@@ -1,11 +1,11 @@
-/* What gradfold prints: errors with a hint about the next step, JSON, and numbers for people. */
+/* What gradfoldctl prints: errors with a hint about the next step, JSON, and numbers for people. */
 #pragma once
 
 #include <gradfold/gradfold.h>
 #include <jansson.h>
 #include <stdio.h>
 
-/* `gradfold --help` shows this table. */
+/* `gradfoldctl --help` shows this table. */
 #define EXIT_STATUSES(X)                                                       \
     X(DONE, 0, "success")                                                      \
     X(FAILED, 1, "the server refused the request, or the command failed")      \
@@ -23,7 +23,7 @@ enum exit_status {
 
 /* -- Errors, on standard error -- */
 
-/* The command that later errors name: "gradfold close: cannot …". */
+/* The command that later errors name: "gradfoldctl close: cannot …". */
 void print_errors_of(const char *command);
 
 /* Prints an error and returns `status`. */

@@ -1,4 +1,4 @@
-/* gradfold token: makes, shows and revokes tokens. It works on files, without a connection.
+/* gradfoldctl token: makes, shows and revokes tokens. It works on files, without a connection.
  *
  * A new token comes from a wider one: that of --from or of the environment, else the root token of
  * the server on this machine. */
@@ -103,7 +103,7 @@ static const char *path_in(const char *folder, const char *name)
     return path;
 }
 
-/* `gradfoldd & gradfold token new` must work, although the first start makes the secrets. */
+/* `gradfoldd & gradfoldctl token new` must work, although the first start makes the secrets. */
 static void wait_for_secrets(const char *folder)
 {
     for (int ms = 0; ms < SECRETS_WAIT_MS && access(SERVICE_FOLDER, F_OK) != 0 &&
@@ -328,7 +328,7 @@ static enum exit_status revoke_tokens(const struct command_line *line)
         if (strlen(line->operands[i]) != TOKEN_ID_MAX - 1 ||
             strspn(line->operands[i], "0123456789abcdef") != TOKEN_ID_MAX - 1)
             return print_failure(STATUS_USAGE,
-                                 "'%s' is not the id of a token; `gradfold token show` and the "
+                                 "'%s' is not the id of a token; `gradfoldctl token show` and the "
                                  "server's log show ids such as 3f9a12bc",
                                  line->operands[i]);
     enum exit_status status = find_folder(line, folder);
@@ -354,7 +354,7 @@ static enum exit_status init_folder(const struct command_line *line)
     struct credentials *credentials = NULL;
     const char *folder = line->operands[1];
     if (line->n_operands != 2)
-        return print_failure(STATUS_USAGE, "DIR is missing: gradfold token init DIR");
+        return print_failure(STATUS_USAGE, "DIR is missing: gradfoldctl token init DIR");
     if (identity_open(folder, &made, &error) == CODE_OK) {
         const char *path = path_in(folder, IDENTITY_FILE);
         credentials =

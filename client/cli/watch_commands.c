@@ -1,5 +1,5 @@
-/* gradfold status prints the state of the servers and their jobs once. gradfold top prints it again
- * and again, with rates. */
+/* gradfoldctl status prints the state of the servers and their jobs once. gradfoldctl top prints it
+ * again and again, with rates. */
 #include <inttypes.h>
 #include <limits.h>
 #include <stdlib.h>
@@ -9,14 +9,15 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "base/utf8.h"
 #include "interrupt.h"
-#include "runs.h"
 #include "snapshot.h"
 
 enum {
     PATIENCE_MS = 10000, /* default timeout: a silent server must not hide the others for long */
     LABEL_MAX = 512,
-    SILENT_SHOWN = 10
+    SILENT_SHOWN = 10,
+    OLD_S = 15 /* the age from which the report of a run says how old it is */
 };
 
 /* -- Tables -- */
@@ -182,11 +183,42 @@ static void print_jobs(FILE *out, const struct snapshot *snapshot, const json_t 
         fprintf(out, "... and %zu more jobs\n", snapshot->all_jobs - i);
 }
 
+/* Any worker of a job can choose its texts, so they must not control the terminal. */
+static void print_clean(FILE *out, const char *before, const char *text)
+{
+    char *clean = strdup(text != NULL ? text : "");
+    if (clean != NULL) {
+        utf8_clean(clean);
+        fprintf(out, "%s%s", clean[0] != '\0' ? before : "", clean);
+    }
+    free(clean);
+}
+
+/* run: the JSON of /v1/jobs/NAME/run, whose sentences its launcher has written. is_long: not only
+ * the line with the state. */
+static void print_run(FILE *out, const json_t *run, bool is_long)
+{
+    size_t i;
+    json_t *line;
+    const double age_s = (double)time(NULL) - member_number(run, "time");
+    print_clean(out, "", member_text(run, "name"));
+    print_clean(out, "  ", member_text(run, "state"));
+    print_clean(out, " ", member_text(run, "detail"));
+    if (age_s > OLD_S && member_number(run, "time") > 0)
+        fprintf(out, " (%s ago)", text_ms((uint64_t)age_s * 1000).text);
+    fputc('\n', out);
+    json_array_foreach(is_long ? json_object_get(run, "lines") : NULL, i, line)
+    {
+        print_clean(out, "  ", json_string_value(line));
+        fputc('\n', out);
+    }
+}
+
 static void print_runs(FILE *out, const struct snapshot *snapshot, bool is_long)
 {
     for (size_t i = 0; i < json_array_size(snapshot->runs); i++) {
         fputs(is_long || i == 0 ? "\n" : "", out);
-        run_print(out, json_array_get(snapshot->runs, i), is_long);
+        print_run(out, json_array_get(snapshot->runs, i), is_long);
     }
 }
 
@@ -270,39 +302,22 @@ static void print_snapshot(const struct snapshot *snapshot, bool is_one_job)
     }
 }
 
-/* If a server does not answer, shows the others. Unless the user names a server, also shows the
- * runs of this machine, which need none. */
+/* If a server does not answer, shows the others. */
 enum exit_status status_command(const struct command_line *line)
 {
     static struct http_clients http;
     const struct snapshot_choice choice = {.job = line->n_operands > 0 ? line->operands[0] : NULL,
                                            .parts = command_line_on(line, "parts"),
                                            .jobs_max = SIZE_MAX};
-    const char *server = getenv("GRADFOLD_SERVER");
-    const bool names_server =
-        command_line_text(line, "admin") != NULL || (server != NULL && server[0] != '\0');
-    json_auto_t *runs = names_server || choice.parts ? NULL : runs_of_this_machine(choice.job);
     struct snapshot snapshot = {.servers = NULL};
     enum exit_status status = http_clients_open(&http, line);
     const bool taken = status == STATUS_DONE && snapshot_take(&snapshot, &http, &choice);
-    const bool has_runs = status == STATUS_DONE && json_array_size(runs) > 0;
-    if ((taken || has_runs) && command_line_on(line, "json")) {
-        json_array_extend(snapshot.runs, runs);
+    if (taken && command_line_on(line, "json"))
         status = print_json(snapshot_json(&snapshot), JSON_COMPACT);
-    } else {
-        runs_print(stdout, runs);
-        fputs(taken && has_runs ? "\n" : "", stdout);
-        if (taken)
-            print_snapshot(&snapshot, choice.job != NULL);
-    }
-    json_auto_t *others = runs != NULL && !has_runs && !taken ? runs_of_this_machine(NULL) : NULL;
-    if (status == STATUS_DONE && json_array_size(others) > 0 && choice.job != NULL) {
-        status = print_failure(STATUS_FAILED, "cannot find '%s' on this machine", choice.job);
-        print_hint("`gradfold status` lists the runs. Without --job, each machine names its own");
-        print_hint("if the job is on a server, name that server with --admin");
-    } else if (status == STATUS_DONE && !has_runs) {
+    else if (taken)
+        print_snapshot(&snapshot, choice.job != NULL);
+    if (status == STATUS_DONE)
         status = http_print_errors(&http);
-    }
     snapshot_free(&snapshot);
     http_clients_close(&http);
     return status;

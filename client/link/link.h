@@ -12,8 +12,8 @@
  *   4. link_tick() acts on everything that the earlier steps noted, and on deadlines.
  *
  * Steps 1 to 3 only note what happened: request_done(), request_again(), link_broke(), link_drop()
- * (request_queue.h). Only link_tick() opens, closes and changes connections. So no function loses its
- * request or its connection while it works on them.
+ * (request_queue.h). Only link_tick() opens, closes and changes connections. So no function loses
+ * its request or its connection while it works on them.
  *
  * What can go wrong:
  *   - The connection is lost. Requests without an answer are sent again on the next connection.

@@ -274,7 +274,7 @@ static bool is_revoked(const struct gate *gate, const struct token_ids *ids)
 static enum code refuse_revoked(const struct visitor *visitor, struct error *error)
 {
     return error_set(error, CODE_UNAUTHENTICATED,
-                     "the token %s was revoked; make a new one with 'gradfold token new'",
+                     "the token %s was revoked; make a new one with 'gradfoldctl token new'",
                      visitor->id);
 }
 

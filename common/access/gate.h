@@ -3,7 +3,7 @@
  * The folder of the server's secrets (gradfoldd --identity) has these files:
  *
  *   root.token   the token from which all others are made. The server writes it at its first start
- *   revoked      one token a line, which begins with its id. `gradfold token revoke` writes it
+ *   revoked      one token a line, which begins with its id. `gradfoldctl token revoke` writes it
  *
  * The server reads both again while it runs. All functions can be called from any thread. */
 #pragma once

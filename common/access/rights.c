@@ -183,7 +183,7 @@ enum code access_explain(enum denial denial, const struct rights *rights, const 
                              time_text(rights->until_s, until), time_text(now_s, now));
         return error_set(error, CODE_UNAUTHENTICATED,
                          "the token %s was valid until %s, and the server's clock says %s; make a "
-                         "new one with 'gradfold token new' (if GRADFOLD_TOKEN_FILE names its "
+                         "new one with 'gradfoldctl token new' (if GRADFOLD_TOKEN_FILE names its "
                          "file, programs need no restart)",
                          id, time_text(rights->until_s, until), time_text(now_s, now));
     case DENIED_ROLE:

@@ -1,4 +1,4 @@
-/* The command line of gradfoldd and gradfold. A table of options says what is accepted, checks
+/* The command line of gradfoldd and gradfoldctl. A table of options says what is accepted, checks
  * values, reads the environment and prints --help.
  *
  * An option is written --name VALUE, --name=VALUE, -n VALUE or -nVALUE. An option that is not on

@@ -1,4 +1,4 @@
-/* The dashboard, for gradfoldd and for `gradfold dashboard`. Both answer the same requests for
+/* The dashboard, for gradfoldd and for `gradfoldctl dashboard`. Both answer the same requests for
  * JSON. */
 #pragma once
 

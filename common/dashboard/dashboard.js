@@ -1,5 +1,5 @@
 /* The dashboard asks its server once a second while it is visible, and draws what it gets. The
- * server is gradfoldd, or `gradfold dashboard` for several of them.
+ * server is gradfoldd, or `gradfoldctl dashboard` for several of them.
  *
  *   #       all jobs         from v1/jobs
  *   #NAME   one job, live    from v1/jobs, v1/jobs/NAME and v1/jobs/NAME/rounds

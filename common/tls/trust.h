@@ -22,8 +22,8 @@ struct trust_options {
 struct trust;
 
 /* For clients without a token, whoever notices it. */
-#define TOKEN_IS_MISSING                                                                        \
-    "this server wants a token; on its machine, run 'gradfold token new --job NAME', then set " \
+#define TOKEN_IS_MISSING                                                                           \
+    "this server wants a token; on its machine, run 'gradfoldctl token new --job NAME', then set " \
     "GRADFOLD_TOKEN here"
 
 /* For clients with a token, or on another machine than the server. It stands behind an address. */

@@ -3,8 +3,8 @@
 # 1. Make the secrets, and a token for the workers of a training:
 #
 #      cd deploy/kubernetes
-#      gradfold token init secrets && touch secrets/revoked
-#      gradfold token new --identity secrets --job digits-1 --quiet > secrets/worker.token
+#      gradfoldctl token init secrets && touch secrets/revoked
+#      gradfoldctl token new --identity secrets --job digits-1 --quiet > secrets/worker.token
 #      sed -n '/BEGIN CERT/,/END CERT/p' secrets/identity.pem > secrets/server.crt
 #
 # 2. Push the image of deploy/Dockerfile to your registry, and write its name and version below.
@@ -12,7 +12,7 @@
 #
 # Workers get the address from the ConfigMap "gradfold-workers", and their token from the Secret of
 # that name. The workers of training.yaml need no server. To revoke a token, run
-# `gradfold token revoke --identity secrets ID`, and apply again.
+# `gradfoldctl token revoke --identity secrets ID`, and apply again.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

@@ -51,7 +51,7 @@ spec:
                 - sh
                 - -ec
                 - |
-                  token=$(gradfold token new --from /secrets/root.token --role metrics --for 1h --quiet)
+                  token=$(gradfoldctl token new --from /secrets/root.token --role metrics --for 1h --quiet)
                   printf '{"stringData": {"token": "%s"}}' "$token" > /new/secret
               securityContext: &least
                 readOnlyRootFilesystem: true

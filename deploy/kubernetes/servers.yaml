@@ -36,7 +36,7 @@ spec:
             - {name: GRADFOLDD_LOCAL, value: token} # a service mesh connects through loopback
             - {name: GRADFOLDD_STATE_DIR, value: /var/lib/gradfold/jobs}
             - {name: GRADFOLD_TOKEN_FILE, value: /secrets/root.token}
-          envFrom: # for `kubectl exec gradfold-0 -- gradfold status`
+          envFrom: # for `kubectl exec gradfold-0 -- gradfoldctl status`
             - configMapRef: {name: gradfold-workers}
           ports:
             - {name: workers, containerPort: 7433}
@@ -118,7 +118,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: prometheus}
       ports:
         - port: http
-  egress: # only for `kubectl exec gradfold-0 -- gradfold status`
+  egress: # only for `kubectl exec gradfold-0 -- gradfoldctl status`
     - to:
         - podSelector:
             matchLabels: {app: gradfold}

@@ -10,11 +10,11 @@ if(CMAKE_CROSSCOMPILING AND CMAKE_SYSTEM_PROCESSOR STREQUAL "aarch64")
     target_sources(absent PRIVATE ${CMAKE_CURRENT_LIST_DIR}/atomics.c)
 endif()
 target_compile_options(absent PRIVATE -w -fno-lto)
-foreach(target gradfold_shared gradfoldd gradfold)
+foreach(target gradfold_shared gradfoldd gradfoldctl)
     target_sources(${target} PRIVATE $<TARGET_OBJECTS:absent>)
 endforeach()
 
-install(TARGETS gradfoldd gradfold RUNTIME DESTINATION ${SKBUILD_SCRIPTS_DIR} COMPONENT wheel)
+install(TARGETS gradfoldd gradfoldctl RUNTIME DESTINATION ${SKBUILD_SCRIPTS_DIR} COMPONENT wheel)
 install(PROGRAMS $<TARGET_FILE:gradfold_shared> DESTINATION gradfold RENAME libgradfold.so.0
     COMPONENT wheel)
 

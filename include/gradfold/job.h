@@ -66,7 +66,7 @@ GF_API uint64_t gf_spec_add_node(gf_spec *spec, const char *name, gf_dtype dtype
                                  const uint64_t *shape, size_t ndim);
 
 /* The spec describes one part of the job. part: copied. internal: the part has no sums that people
- * care about, so `gradfold status` and the dashboard do not show it. */
+ * care about, so `gradfoldctl status` and the dashboard do not show it. */
 GF_API void gf_spec_set_part(gf_spec *spec, const gf_part *part, bool internal);
 
 /* The node has other numbers than gradients. The dashboard does not show their norm. */
@@ -98,7 +98,7 @@ GF_API void gf_spec_set_retain_rounds(gf_spec *spec, uint32_t rounds);
 
 /* The size of all pushes of one round, for which the server reserves memory. Larger rounds work if
  * the server has free memory. 0, the default: each node gets its expected contributions, or else
- * one from each worker. gradfoldd(8) has the formula for the memory of a job. */
+ * one from each worker. docs/reference/server.md has the formula for memory. */
 GF_API void gf_spec_set_round_bytes(gf_spec *spec, uint64_t bytes);
 
 /* -- A snapshot of a job --------------------------------------------------------------------------

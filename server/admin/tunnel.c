@@ -39,7 +39,7 @@ static const char plain_answer[] = "HTTP/1.1 426 Upgrade Required\r\n"
                                    "Connection: close\r\n"
                                    "Content-Type: text/plain\r\n\r\n"
                                    "Use https: " TOKEN_IS_MISSING "\n"
-                                   "For a browser, run 'gradfold dashboard' with that token, or "
+                                   "For a browser, run 'gradfoldctl dashboard' with that token, or "
                                    "start the server with GRADFOLDD_ADMIN_KEY.\n";
 
 /* Bytes on their way in one direction. */

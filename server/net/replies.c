@@ -320,7 +320,7 @@ static void name_holders(const struct connection *c, enum lack lack, struct erro
         *error = longer;
     }
     error_set(&longer, error->code, "%s. %s %s", error->message,
-              named > 0 ? "Free memory with 'gradfold delete JOB', or use a" : "Use a",
+              named > 0 ? "Free memory with 'gradfoldctl delete JOB', or use a" : "Use a",
               lack == LACK_OF_QUOTA ? "token with more" : "server with more");
     *error = longer;
 }

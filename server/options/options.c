@@ -19,7 +19,7 @@ const struct command_option options_table[] = {
      .value = "ADDR:PORT",
      .kind = OPTION_TEXT,
      .help = "accept workers on this address; port 0 chooses a free port. Repeat the\n"
-             "option, or separate addresses by commas, for several addresses;\n"
+             "option, or separate addresses by commas, for up to 16 addresses;\n"
              "off: only on --unix",
      .default_text = "127.0.0.1:7433",
      .variable = "GRADFOLDD_LISTEN"},
@@ -46,7 +46,7 @@ const struct command_option options_table[] = {
     {.name = "unix-mode",
      .value = "MODE",
      .kind = OPTION_TEXT,
-     .help = "file mode of the Unix socket, which decides who may connect",
+     .help = "octal file mode of the Unix socket, which decides who may connect",
      .default_text = "660",
      .variable = "GRADFOLDD_UNIX_MODE"},
     {.name = "port-file",
@@ -204,7 +204,7 @@ void options_print_help(FILE *out)
           out);
     command_line_help(out, options_table);
     fputs("\nSIGTERM and SIGINT stop the server. Exit status: 0 after a normal stop, 1 after\n"
-          "a failure, 2 for a wrong option or variable. gradfoldd(8) explains more.\n",
+          "a failure, 2 for a wrong option or variable, 3 after an I/O error of the disk.\n",
           out);
 }
 

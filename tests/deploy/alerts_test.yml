@@ -52,7 +52,7 @@ tests:
           - exp_labels: {severity: page, exported_job: digits, instance: a}
             exp_annotations:
               summary: "job digits waits for missing workers"
-              description: "Some workers have finished the open round, others have not. The round was opened 300 s ago. `gradfold status digits` lists the missing workers."
+              description: "Some workers have finished the open round, others have not. The round was opened 300 s ago. `gradfoldctl status digits` lists the missing workers."
 
   - name: a server that was upgraded once, and one that crashes again and again
     interval: 10s
@@ -94,7 +94,7 @@ tests:
           - exp_labels: {severity: page, exported_job: gone, instance: a}
             exp_annotations:
               summary: "job gone has no workers any more"
-              description: "The job has not ended, and no worker has pushed for 360 s. Start the workers again, or delete the job: `gradfold delete gone`."
+              description: "The job has not ended, and no worker has pushed for 360 s. Start the workers again, or delete the job: `gradfoldctl delete gone`."
 
   - name: refusals of a job have a reason
     interval: 10s
@@ -165,7 +165,7 @@ tests:
           - exp_labels: {severity: ticket, instance: a}
             exp_annotations:
               summary: "gradfoldd on a refuses jobs for lack of memory"
-              description: "`gradfold status` shows which jobs hold the memory. Delete a job, or increase --memory or the quota of the token."
+              description: "`gradfoldctl status` shows which jobs hold the memory. Delete a job, or increase --memory or the quota of the token."
       - alertname: GradfoldMemoryNearlyFull
         eval_time: 6m
         exp_alerts: []

@@ -140,7 +140,7 @@ class Template(unittest.TestCase):
                 STATE_DIRECTORY=folder,
                 GRADFOLDD_PORT_FILE=f"{folder}/ports",
             )
-            tool, address = os.path.join(server.BIN[0], "gradfold"), f"unix:{folder}/socket"
+            tool, address = os.path.join(server.BIN[0], "gradfoldctl"), f"unix:{folder}/socket"
             with subprocess.Popen(
                 [server.binary()], env=variables, stderr=subprocess.DEVNULL
             ) as process:
@@ -175,7 +175,7 @@ class Documentation(unittest.TestCase):
         self.assertGreater(len(packages), 4)
         for package in packages:
             self.assertIn(f"`{package}`", readme)
-        tool = os.path.join(server.BIN[0], "gradfold")
+        tool = os.path.join(server.BIN[0], "gradfoldctl")
         helps = run(server.binary(), "--help").stdout + run(tool, "help", "token").stdout
         known = re.findall(r"^ +(?:-\w, )?(--[\w-]+)", helps, re.M)
         for option in set(re.findall(r"`(--[a-z-]+)`", readme)) - {"--help", "--shm-size", "--ipc"}:
@@ -270,7 +270,8 @@ class Kubernetes(unittest.TestCase):
             if name.startswith("GRADFOLDD_"):
                 self.assertIn(f"{name}=", text_of("gradfoldd.conf"))
             else:  # of the tool
-                self.assertIn(f".It Ev {name}\n", text_of("man/gradfold.1"))
+                told = run(os.path.join(server.BIN[0], "gradfoldctl"), "help", "status").stdout
+                self.assertRegex(told + text_of("../docs/reference/commands.md"), rf"\b{name}\b")
 
     def test_clients_of_a_proxy_in_the_pod_need_a_token(self):
         """The proxy of a service mesh connects from a loopback address."""

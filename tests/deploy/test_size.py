@@ -1,4 +1,4 @@
-"""Compares the formula for memory in gradfoldd(8) with what a server says that a job needs."""
+"""Compares the formula for memory in docs/reference/server.md with what a server asks for."""
 
 import re
 

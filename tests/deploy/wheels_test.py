@@ -23,7 +23,7 @@ import tomllib
 TOP = pathlib.Path(__file__).resolve().parents[2]
 WORK = TOP / "build/manylinux"
 MACHINES = ("x86_64", "aarch64")
-TARGETS = ("gradfold_shared", "gradfoldd", "gradfold")
+TARGETS = ("gradfold_shared", "gradfoldd", "gradfoldctl")
 sys.path.insert(0, str(TOP / "tests/support"))
 
 from server import Server  # noqa: E402  (after the path is set)
@@ -147,6 +147,7 @@ class Files(unittest.TestCase):
             ours, theirs = configparser.ConfigParser(), configparser.ConfigParser()
             pyproject = tomllib.loads((TOP / "pyproject.toml").read_text("utf-8"))
             ours.read_dict(pyproject["project"]["entry-points"])
+            ours["console_scripts"] = pyproject["project"]["scripts"]
             theirs.read(unpacked(machine)["entry_points.txt"])
             self.assertEqual(ours, theirs)
 
@@ -193,7 +194,7 @@ class Machines(unittest.TestCase):
             self.assertEqual(sums(programs / "python", server), expected)
             jobs = run(
                 *qemu,
-                files["gradfold"],
+                files["gradfoldctl"],
                 "jobs",
                 GRADFOLD_SERVER="%s:%d" % server.address,
                 GRADFOLD_ADMIN="%s:%d" % server.admin,
@@ -204,10 +205,10 @@ class Machines(unittest.TestCase):
                 *qemu,
                 "-E",
                 f"LD_PRELOAD={files['libgradfold.so.0']}",
-                files["gradfold"],
+                files["gradfoldctl"],
                 "--version",
             ),
-            run(programs / "gradfold", "--version"),
+            run(programs / "gradfoldctl", "--version"),
         )
 
 
@@ -246,7 +247,7 @@ class Conda(unittest.TestCase):
                 str(old.resolve()), pathlib.Path(f"/proc/{server.process.pid}/maps").read_text()
             )
             sums(python, server)
-        run(*loader, self.prefix / "bin/gradfold", "--version")
+        run(*loader, self.prefix / "bin/gradfoldctl", "--version")
 
     def test_actionlint_accepts_the_workflows(self):
         run(self.prefix / "bin/actionlint", cwd=TOP)

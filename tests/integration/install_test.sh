@@ -134,15 +134,15 @@ no_build_paths()
 
 manual_pages()
 {
-    [[ -s $prefix/share/man/man8/gradfoldd.8 && -s $prefix/share/man/man1/gradfold.1 &&
-        -s $prefix/share/man/man1/gradfold-status.1 && -s $prefix/share/man/man3/libgradfold.3 ]]
+    grep -q 'max\\-connections' "$prefix/share/man/man8/gradfoldd.8" &&
+        grep -q 'GRADFOLDCTL STATUS' "$prefix/share/man/man1/gradfoldctl.1"
 }
 
 # The tool needs no shared library of gradfold. Its completion is installed, too.
 tool_runs()
 {
-    (cd / && env -u LD_LIBRARY_PATH "$prefix/bin/gradfold" help) &&
-        [[ -s $prefix/share/bash-completion/completions/gradfold ]]
+    (cd / && env -u LD_LIBRARY_PATH "$prefix/bin/gradfoldctl" help) &&
+        [[ -s $prefix/share/bash-completion/completions/gradfoldctl ]]
 }
 
 main()

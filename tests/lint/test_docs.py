@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import pytest
+from harness import BUILD
 from pages import TOP
 from rules import source
 
@@ -25,8 +26,9 @@ def test_mkdocs_builds_without_warnings(tmp_path):
 def anchors(path):
     markdown = path.read_text("utf-8")
     headings = re.findall(r"^#+ (.*)", markdown, re.M)
-    for pattern in re.findall(r"<!-- man: (.+) -->", markdown):
-        headings += [manual.stem for manual in TOP.glob(f"deploy/man/{pattern}")]
+    for program in re.findall(r"<!-- help: (.+) -->", markdown):
+        command = [TOP / "deploy/manual", "markdown", f"{BUILD}/bin/{program}"]
+        headings += re.findall(r"^## (.*)", subprocess.check_output(command, text=True), re.M)
     return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
 
 

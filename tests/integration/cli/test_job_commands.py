@@ -127,10 +127,8 @@ class Jobs(Case):
 class Common(Case):
     def test_a_server_that_is_away(self):
         for arguments in COMPLETE:
-            said = self.error(
-                *arguments, "--server", NOBODY, "--timeout=100ms", status=UNREACHABLE
-            )
-            self.assertIn(f"gradfold {arguments[0]}: cannot connect to '{NOBODY}': ", said)
+            said = self.error(*arguments, "--server", NOBODY, "--timeout=100ms", status=UNREACHABLE)
+            self.assertIn(f"gradfoldctl {arguments[0]}: cannot connect to '{NOBODY}': ", said)
             self.assertIn("CLIENT_UNREACHABLE", said)
             self.assertIn("--server or GRADFOLD_SERVER", said)
 
@@ -139,21 +137,21 @@ class Common(Case):
             long = self.output(command, "--help", "--nonsense")
             self.assertEqual(long, self.output("help", command))
             self.assertEqual(long, self.output(command, "-h"))
-            self.assertTrue(long.startswith(f"Usage: gradfold {command} "))
+            self.assertTrue(long.startswith(f"Usage: gradfoldctl {command} "))
             self.assertIn(f"  {command} ", self.output("help"))
         self.assertEqual(self.output("help"), self.output("--help"))
 
     def test_version(self):
-        self.assertRegex(self.output("--version"), r"^gradfold \d+\.\d+\.\d+\n$")
+        self.assertRegex(self.output("--version"), r"^gradfoldctl \d+\.\d+\.\d+\n$")
 
     def test_without_arguments_it_shows_examples(self):
         text = self.output()
         for command in ("status", "dashboard", "token", "close", "delete"):
-            self.assertRegex(text, rf"\n  gradfold {command} ")
+            self.assertRegex(text, rf"\n  gradfoldctl {command} ")
 
     def test_wrong_command_lines_are_refused_in_one_sentence(self):
         for arguments, expected in (
-            (("nonsense",), "unknown command 'nonsense'; `gradfold help`"),
+            (("nonsense",), "unknown command 'nonsense'; `gradfoldctl help`"),
             (("delte",), "unknown command 'delte'; did you mean 'delete'?"),
             (("help", "nonsense"), "unknown command 'nonsense'"),
             (("jobs", "x"), "unexpected argument 'x'"),

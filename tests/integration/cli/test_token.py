@@ -1,5 +1,5 @@
 # Tests token_command.c, environment.c.
-"""gradfold token, against servers that want one."""
+"""gradfoldctl token, against servers that want one."""
 
 import os
 import re

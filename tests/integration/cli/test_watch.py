@@ -1,5 +1,5 @@
 # Tests watch_commands.c, snapshot.c, http_client.c, interrupt.c, output.c.
-"""gradfold status and top, and output that only a terminal gets."""
+"""gradfoldctl status and top, and output that only a terminal gets."""
 
 import contextlib
 import fcntl

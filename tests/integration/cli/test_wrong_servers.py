@@ -153,7 +153,7 @@ class WrongServers(Case):
             "-c",
             script,
             "bash",
-            f"{TOP}/deploy/completion/gradfold",
+            f"{TOP}/deploy/completion.bash",
             binary(),
         ]
         environment = self.environment(GRADFOLD_SERVER=self.serve(Worker))

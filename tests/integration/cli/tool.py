@@ -1,4 +1,4 @@
-"""Runs gradfold in a new folder for each test."""
+"""Runs gradfoldctl in a new folder for each test."""
 
 import itertools
 import json
@@ -21,13 +21,14 @@ DTYPES = {name: dtype for dtype, name in DTYPE_NAMES.items()}
 numbers = itertools.count(1)
 
 
-def binary():
-    return os.path.join(server.BIN[0], "gradfold")
+def binary(name="gradfoldctl"):
+    return os.path.join(server.BIN[0], name)
 
 
 class Case(unittest.TestCase):
     """Starts a server for each class and a folder for each test."""
 
+    program = "gradfoldctl"
     server_options = ()
 
     @classmethod
@@ -45,6 +46,7 @@ class Case(unittest.TestCase):
         clean = {k: v for k, v in os.environ.items() if not k.startswith("GRADFOLD")}
         return {
             **clean,
+            "GRADFOLD_LIBRARY": os.environ["GRADFOLD_LIBRARY"],
             "GRADFOLD_SERVER": f"{host}:{port}",
             "GRADFOLD_ADMIN": admin,
             "GRADFOLD_TIMEOUT": f"{int(SECONDS)}s",
@@ -61,9 +63,9 @@ class Case(unittest.TestCase):
         return name
 
     def run_tool(self, *arguments, stdin="", status=DONE, **environment):
-        """Runs gradfold, checks the exit status and returns the finished process."""
+        """Runs the program, checks the exit status and returns the finished process."""
         done = subprocess.run(
-            [binary(), *map(str, arguments)],
+            [binary(self.program), *map(str, arguments)],
             input=stdin,
             capture_output=True,
             text=True,
@@ -72,7 +74,7 @@ class Case(unittest.TestCase):
             check=False,
             env=self.environment(**environment),
         )
-        said = f"gradfold {' '.join(map(str, arguments))}\n{done.stdout}{done.stderr}"
+        said = f"{self.program} {' '.join(map(str, arguments))}\n{done.stdout}{done.stderr}"
         self.assertEqual(done.returncode, status, said)
         for word in server.SANITIZER_WORDS:
             self.assertNotIn(word, done.stderr, said)

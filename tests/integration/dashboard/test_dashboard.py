@@ -157,7 +157,7 @@ class Dashboard(unittest.TestCase):
         self.assertNotIn("waits", self.browser.text())
         said = subprocess.run(
             [
-                os.path.join(os.path.dirname(binary()), "gradfold"),
+                os.path.join(os.path.dirname(binary()), "gradfoldctl"),
                 "status",
                 "--admin",
                 "{}:{}".format(*self.server.admin),
@@ -275,7 +275,7 @@ class Dashboard(unittest.TestCase):
 
     @pytest.mark.exhaustive
     def test_one_dashboard_shows_all_servers(self):
-        tool = os.path.join(os.path.dirname(binary()), "gradfold")
+        tool = os.path.join(os.path.dirname(binary()), "gradfoldctl")
         with Server() as other:
             addresses = ",".join("{}:{}".format(*one.admin) for one in (self.server, other))
             with gradfold.connect("{}:{}".format(*other.address)) as client:

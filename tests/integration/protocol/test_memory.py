@@ -178,7 +178,7 @@ class Admitted(MemoryCase):
                 replies = [self.create(conn, "j", size, workers) for conn in conns]
                 self.assertEqual([reply.code == OK for reply in replies], [fits] * workers)
                 needs = self.held_by("j") if fits else self.refused(replies[0])[0]
-                self.assertAlmostEqual(needs / size, 3 + 1 + 4, delta=0.05)  # gradfoldd(8)
+                self.assertAlmostEqual(needs / size, 3 + 1 + 4, delta=0.05)  # the formula
                 if fits:
                     with concurrent.futures.ThreadPoolExecutor(workers) as pool:
                         list(pool.map(work, range(workers), conns))
@@ -287,7 +287,7 @@ class Refusals(MemoryCase):
         self.assertEqual((free, free), (self.free_bytes(), 60 * MIB - large - small))
         self.assertEqual(self.metric("memory_refusals_total"), 1)
         status = subprocess.run(
-            [os.path.join(BIN[0], "gradfold"), "status"],
+            [os.path.join(BIN[0], "gradfoldctl"), "status"],
             check=True,
             capture_output=True,
             text=True,

@@ -185,7 +185,7 @@ class Tls(unittest.TestCase):
             own = server.token()
             os.rename(server.identity, server.identity + ".old")
             subprocess.run(
-                [os.path.join(BIN[0], "gradfold"), "token", "init", server.identity],
+                [os.path.join(BIN[0], "gradfoldctl"), "token", "init", server.identity],
                 check=True,
                 capture_output=True,
             )
@@ -295,7 +295,7 @@ class Tls(unittest.TestCase):
         conn = self.plain()
         reply = conn.call("hello", protocol=1, token=self.server.token())
         self.assertEqual(reply.code, UNAUTHENTICATED)
-        self.assertIn("gradfold token new", reply.message)
+        self.assertIn("gradfoldctl token new", reply.message)
         self.expect_end(conn)
 
     def test_a_plain_client_gets_no_answer_to_other_requests(self):
@@ -486,7 +486,7 @@ class Certificates(unittest.TestCase):
             for _ in range(2):
                 subprocess.run(
                     [
-                        os.path.join(BIN[0], "gradfold"),
+                        os.path.join(BIN[0], "gradfoldctl"),
                         "ping",
                         "--server",
                         "%s:%d" % server.address,
@@ -712,7 +712,7 @@ class Attacks(unittest.TestCase):
                     listener.settimeout(wire.DEADLINE)
                     tool = subprocess.Popen(
                         [
-                            os.path.join(BIN[0], "gradfold"),
+                            os.path.join(BIN[0], "gradfoldctl"),
                             "ping",
                             "--server",
                             "127.0.0.1:%d" % listener.getsockname()[1],

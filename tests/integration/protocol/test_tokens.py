@@ -509,7 +509,7 @@ class Http(TokenCase):
     def test_a_missing_or_wrong_token(self):
         status, text = self.get("/v1/jobs")
         self.assertEqual(status, 401)
-        self.assertIn("gradfold token new", json.loads(text)["error"]["message"])
+        self.assertIn("gradfoldctl token new", json.loads(text)["error"]["message"])
         forged = narrow(self.root, "job=a").replace("job=a", "job=b")
         self.assertEqual(self.get("/metrics", Authorization=f"Bearer {forged}")[0], 401)
 

@@ -16,7 +16,7 @@ torch = pytest.importorskip("torch")
 RECORDINGS = sorted(
     set(Path(HERE, "recorded").glob("*.tar.gz")) - {Path(HERE, "recorded/0.9.0.tar.gz")}
 )
-FILE_STATUS = 3  # of gradfold(1)
+FILE_STATUS = 3  # of `gradfold help`
 
 build = Build(BUILD)
 

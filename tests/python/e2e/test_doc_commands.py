@@ -40,7 +40,7 @@ def test_each_block_is_run_or_checked():
 
 
 def test_the_operator_makes_tokens_that_the_server_accepts(tmp_path):
-    several = pasted("docs/operations.md", "gradfold token init")
+    several = pasted("docs/operations.md", "gradfoldctl token init")
     token = pasted("docs/security.md", "--note alice")
     said = run_script(
         tmp_path,
@@ -54,8 +54,8 @@ def test_the_operator_makes_tokens_that_the_server_accepts(tmp_path):
         ip address add 10.9.0.1/32 dev lo
         for file in first second; do
             eval "$(grep ^export $file)"
-            gradfold jobs
-            gradfold token show
+            gradfoldctl jobs
+            gradfoldctl token show
         done""",
     )
     assert said.count("digits-1") >= 2 and "alice" in said, said

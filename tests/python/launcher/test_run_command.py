@@ -13,6 +13,7 @@ from harness import die_with_the_tests
 from network import Command, environment, needs_launcher
 from server import Server
 
+import _gradfold_command
 import _gradfold_startup
 import gradfold
 from gradfold._launcher.options import parse_run_options, run_parser
@@ -88,13 +89,15 @@ def test_only_one_machine_with_enough_gpus_keeps_nccl_by_default(words, workers,
     assert options.choose_backend(workers, gpus)[0] == backend
 
 
-def test_the_active_environment_needs_gradfold_and_pytorch(run, tmp_path):
+def test_the_python_of_the_script_needs_gradfold_and_pytorch(run, tmp_path):
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "env"], check=True)
-    python, active = tmp_path / "env/bin/python3", {"VIRTUAL_ENV": str(tmp_path / "env")}
-    assert f"cannot load the package gradfold in '{python}'" in said(
-        run("", "train.py", PYTHONPATH="", **active), 1
-    )
+    python = tmp_path / "env/bin/python3"
+    active = {"PATH": f"{python.parent}:{environment(tmp_path)['PATH']}"}  # the script uses env
     (tmp_path / "only").mkdir()
+    (tmp_path / "only/_gradfold_command").symlink_to(*_gradfold_command.__path__)
+    assert f"cannot load the package gradfold in '{python}'" in said(
+        run("", "train.py", PYTHONPATH=str(tmp_path / "only"), **active), 1
+    )
     numpy = os.path.dirname(sys.modules["numpy"].__file__)
     cffi = sys.modules["_cffi_backend"].__file__
     for path in (

@@ -4,4 +4,4 @@ foreach(noun http jobs metrics patience)
 endforeach()
 gradfold_test(test_admin_history SOURCES test_history.c LINKS admin core_rig PkgConfig::JANSSON)
 target_compile_definitions(test_admin_metrics PRIVATE
-    MANUAL="${PROJECT_SOURCE_DIR}/deploy/man/gradfoldd.8")
+    REFERENCE="${PROJECT_SOURCE_DIR}/docs/reference/server.md")

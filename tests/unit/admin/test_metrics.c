@@ -210,13 +210,13 @@ static void the_format_is_kept(void **state)
     answer_free(&a);
 }
 
-static void the_manual_names_every_metric(void **state)
+static void the_reference_names_every_metric(void **state)
 {
     struct fixture *f = *state;
-    static char manual[65536];
-    FILE *file = fopen(MANUAL, "re");
+    static char reference[65536];
+    FILE *file = fopen(REFERENCE, "re");
     assert_non_null(file);
-    manual[fread(manual, 1, sizeof manual - 1, file)] = '\0';
+    reference[fread(reference, 1, sizeof reference - 1, file)] = '\0';
     fclose(file);
     struct answer a = fixture_ask(f, "GET /metrics");
     for (const char *at = a.body; (at = strstr(at, "# TYPE gradfoldd_")) != NULL; at++) {
@@ -224,9 +224,9 @@ static void the_manual_names_every_metric(void **state)
         assert_int_equal(sscanf(at, "# TYPE %127s", name), 1);
         if (strncmp(name, "gradfoldd_results_", 18) == 0 ||
             strncmp(name, "gradfoldd_accumulators_", 23) == 0)
-            continue; /* the manual names these metrics together */
-        if (strstr(manual, name) == NULL)
-            fail_msg("the manual lacks %s", name);
+            continue; /* the reference names these metrics together */
+        if (strstr(reference, name) == NULL)
+            fail_msg("the reference lacks %s", name);
     }
     answer_free(&a);
 }
@@ -277,7 +277,7 @@ int main(void)
         METRICS_TEST(each_figure_of_the_core_has_its_name),
         METRICS_TEST(metrics_of_the_process_are_present),
         METRICS_TEST(the_format_is_kept),
-        METRICS_TEST(the_manual_names_every_metric),
+        METRICS_TEST(the_reference_names_every_metric),
         METRICS_TEST(promtool_accepts_the_metrics),
     };
     return cmocka_run_group_tests_name("admin_metrics", tests, NULL, NULL);

@@ -390,8 +390,8 @@ class Client:
 
         Raises:
             AlreadyExists: The job exists with another spec.
-            ResourceExhausted: The server cannot reserve the memory of the job. gradfoldd(8) has the
-                formula.
+            ResourceExhausted: The server cannot reserve the memory of the job. The reference has
+                the formula.
         """
         nodes = job_module.nodes_of(nodes)
         job, part = _place(Part(name) if isinstance(name, str) else name)

@@ -4,7 +4,7 @@ import enum
 
 
 class ExitStatus(enum.IntEnum):
-    """As in the manual page gradfold(1)."""
+    """As in `gradfold help`."""
 
     FAILED = 1
     USAGE = 2

@@ -47,8 +47,8 @@ def connect_to_coordinator(address: str, job: str, seconds: float) -> Client:
         has_token = any(map(os.environ.get, (env.TOKEN, env.TOKEN_FILE)))
         problem = str(error) if has_token else f"the server at {address} wants a token"
         raise LaunchError(
-            f"cannot join job '{job}': {problem}. On the server's machine, 'gradfold token new "
-            f"--job {job}' prints the line that sets {env.TOKEN}"
+            f"cannot join job '{job}': {problem}. On the server's machine, 'gradfoldctl token "
+            f"new --job {job}' prints the line that sets {env.TOKEN}"
         ) from None
 
 

@@ -147,7 +147,6 @@ class Parser(argparse.ArgumentParser):
             prog=f"gradfold {command}",
             usage=f"%(prog)s [OPTION]... {operands}".strip(),
             description=description,
-            epilog=f"The manual page gradfold-{command}(1) explains more.",
             allow_abbrev=False,
         )
         self.from_environment: list[str] = []  # defaults that variables have set, as options
@@ -157,6 +156,8 @@ class Parser(argparse.ArgumentParser):
 
     def add(self, names: str, variable: str = "", **settings: Any) -> None:
         """Adds an option in both of torchrun's spellings, with a default from the environment."""
+        if variable:
+            settings["help"] += f" [environment: {variable}]"
         if os.environ.get(variable):
             settings["default"] = os.environ[variable]
             self.from_environment.append(f"{names.split()[-1]}={os.environ[variable]}")
@@ -280,7 +281,7 @@ def _add_process_options(parser: Parser) -> None:
         help="restarts after failed workers; a lost machine never counts "
         "[default: 0; with automatic checkpoints, until three attempts in a row make no progress]",
     )
-    parser.add("--standalone", action="store_true", help="train alone, without a dedicated server")
+    parser.add("--standalone", action="store_true", help="train alone, and ignore GRADFOLD_SERVER")
     parser.add("-m --module", action="store_true", help="SCRIPT is a module, as for python -m")
     parser.add("--no-python", action="store_true", help="SCRIPT is an executable")
     # The default is shorter than torchrun's: Lightning catches SIGTERM, and waits for dead ranks.
@@ -298,14 +299,16 @@ def _add_job_options(parser: Parser) -> None:
     parser.add(
         "-s --server",
         metavar="ADDRESS",
-        help="HOST[:PORT] of a dedicated parameter server [default: a launcher's own]",
+        help="HOST[:PORT] of a dedicated parameter server, or a list with commas "
+        "[default: GRADFOLD_SERVER, or a launcher's own]",
     )
     parser.add(
         "-j --job",
         env.JOB,
         type=_job_name,
         metavar="NAME",
-        help="name of the training run [default: from the command and its directory]",
+        help="name of the training run, the same on all machines "
+        "[default: from the command and its directory]",
     )
     parser.add(
         "--listen",
@@ -362,7 +365,7 @@ def _add_job_options(parser: Parser) -> None:
         type=duration,
         default="30s",
         metavar="TIME",
-        help="how long to wait for the server at the start [default: 30s]",
+        help="how long to wait for the server at the start; later there is no limit [default: 30s]",
     )
 
 
@@ -408,7 +411,7 @@ def run_parser() -> Parser:
         "Runs a training script like torchrun, with fault tolerance. SCRIPT may also be a command "
         "in PATH. One machine needs no option. "
         "With --nnodes, the first machine prints the command for the others, which sets "
-        "GRADFOLD_JOIN. Options may also be spelled with underscores.",
+        "GRADFOLD_JOIN. Options stand before SCRIPT, and may also be spelled with underscores.",
     )
     _add_process_options(parser)
     _add_job_options(parser)

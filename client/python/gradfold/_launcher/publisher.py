@@ -122,7 +122,7 @@ def _best_effort() -> Iterator[None]:
 
 
 class StatusFile:
-    """A file that `gradfold status` finds on this machine. client/cli/runs.c reads it."""
+    """A file that `gradfold status` finds on this machine. _gradfold_command/status.py reads it."""
 
     def __init__(self, checkpoints: Path) -> None:
         """checkpoints: The directory that this launcher has locked."""

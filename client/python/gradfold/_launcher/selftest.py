@@ -76,9 +76,9 @@ def _running(command: list[str], log: Path) -> Iterator["subprocess.Popen[bytes]
 
 def _train(backend: str, processes: int, seconds: float, directory: Path) -> Results:
     """Runs the workers. Raises CheckFailed if they produce no results."""
-    tool = sys.argv[0]  # the program `gradfold`
+    gradfold = [sys.executable, sys.argv[0]]  # the console script
     worker = Path(__file__).with_name("selftest_worker.py")
-    run = [tool, "run", "--standalone", "--checkpoint-dir", str(directory)]
+    run = [*gradfold, "run", "--standalone", "--checkpoint-dir", str(directory)]
     run += ["--backend", backend, "--max-restarts", "1", "--nproc-per-node", str(processes)]
     run += [str(worker), str(directory), backend]
     with _running(run, directory / "log") as launcher:

@@ -1,0 +1,105 @@
+"""The command `gradfold`. It runs the commands that need Python, and passes on all others.
+
+To add a command, add a row to COMMANDS. Its function gets the arguments, and parses them with
+gradfold._launcher.options.Parser. The manual page, the reference and the completion of bash are
+made from the help.
+
+This package is outside the package gradfold, whose import loads NumPy and the C library. So a
+command such as `gradfold ping` starts quickly.
+"""
+
+import os
+import sys
+
+from _gradfold_command import gradfoldctl
+
+# For each name: the function, and the line in `gradfold help`
+COMMANDS = {
+    "run": (
+        "gradfold._launcher.run:main",
+        "run a PyTorch training script with fault tolerance",
+    ),
+    "check": (
+        "gradfold._launcher.selftest:main",
+        "test whether gradfold is right on this machine's GPUs",
+    ),
+    "checkpoints": (
+        "gradfold._launcher.checkpoint_commands:checkpoints",
+        "list or delete the checkpoints of gradfold run",
+    ),
+    "export": (
+        "gradfold._launcher.checkpoint_commands:export",
+        "write the weights of a checkpoint for torch.load()",
+    ),
+}
+
+_HELP = ("help", "--help", "-h")
+_FIRST_STEPS = """\
+gradfold runs distributed training, and controls gradfoldd, which sums gradients.
+
+  gradfold run train.py    run a PyTorch training script
+  gradfold check           test gradfold on your GPU
+  gradfold status          show how the training goes
+  gradfold dashboard       show the jobs of a server in a browser
+  gradfold token new       make a token for workers on other machines
+  gradfold close digits    stop waiting for missing workers
+  gradfold delete digits   delete a job
+
+`gradfold help` lists all commands, `gradfold help status` the options of one."""
+
+
+def _print_help() -> None:
+    print("Usage: gradfold COMMAND [OPTION]... [ARGUMENT]...")
+    print("Runs distributed training, and controls gradfoldd, which sums gradients.\n\nCommands:")
+    for name, (_, summary) in COMMANDS.items():
+        print(f"  {name:12} {summary}")
+    print(gradfoldctl.run(["help"]).stdout.partition("Commands:\n")[2], end="")
+
+
+def _run_own(name: str, arguments: list[str]) -> int:
+    import pkgutil
+
+    try:
+        from gradfold._launcher.cli import run_command
+
+        function = pkgutil.resolve_name(COMMANDS[name][0])
+    except ImportError as error:
+        sys.exit(
+            f"gradfold {name}: cannot load the package gradfold in '{sys.executable}': {error}. "
+            "Install gradfold with pip in the environment of your script"
+        )
+    # The launcher and its workers look for gradfoldd in PATH.
+    os.environ["PATH"] = os.pathsep.join([*os.get_exec_path(), gradfoldctl.script_directory()])
+    return run_command(name, function, arguments)
+
+
+def _dispatch(name: str, arguments: list[str]) -> int:
+    if name in _HELP and not arguments:
+        _print_help()
+        return 0
+    if name in _HELP:
+        name, arguments = arguments[0], ["--help"]
+    if name in COMMANDS:
+        return _run_own(name, arguments)
+    if name == "status":
+        from _gradfold_command import status
+
+        return status.main(arguments)
+
+    import difflib
+
+    if meant := difflib.get_close_matches(name, COMMANDS, n=1, cutoff=0.66):
+        print(f"gradfold: unknown command {name!r}; did you mean '{meant[0]}'?", file=sys.stderr)
+        return gradfoldctl.USAGE
+    gradfoldctl.replace_process([name, *arguments])
+
+
+def main() -> int:
+    """The console script. Returns the exit status."""
+    if len(sys.argv) == 1:
+        print(_FIRST_STEPS)
+        return 0
+    try:
+        return _dispatch(sys.argv[1], sys.argv[2:])
+    except KeyboardInterrupt:
+        return gradfoldctl.INTERRUPTED

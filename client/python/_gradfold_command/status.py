@@ -1,0 +1,199 @@
+"""`gradfold status` shows the runs of this machine, and then what `gradfoldctl status` shows.
+
+Each launcher of this user keeps a file with the report of its run, so these runs need no server. A
+report is the JSON of /v1/jobs/NAME/run. The launcher has written its sentences.
+"""
+
+import argparse
+import fcntl
+import json
+import os
+import re
+import signal
+import sys
+import time
+from pathlib import Path
+from typing import Any, NoReturn
+
+from _gradfold_command import gradfoldctl
+
+Run = dict[str, Any]
+
+_READS = 3  # of a file that its launcher is just overwriting
+_RUNS_SHOWN = 10
+_OLD_SECONDS = 15  # the age from which a report says how old it is
+_FINAL_STATES = ("finished", "failed", "stopped")
+_CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
+_DEFAULT_ADMIN = "127.0.0.1:7434"
+
+
+def _time(run: Run) -> float:
+    seconds = run.get("time")
+    return seconds if isinstance(seconds, int | float) and 0 < seconds < 2**63 else 0
+
+
+def _age_seconds(run: Run) -> int:
+    return int(int(time.time()) - _time(run))
+
+
+def _read_run(path: Path) -> Run | None:
+    """A launcher locks its file for as long as it runs. On a file system without locks, a new
+    report shows that the launcher runs."""
+    is_locked: bool | None = False
+    run = None
+    with open(path, "rb", buffering=0) as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            is_locked = True
+        except OSError:
+            is_locked = None
+        for _ in range(_READS):
+            file.seek(0)
+            try:
+                run = json.loads(file.read())
+                break
+            except (ValueError, RecursionError):
+                continue
+    if not isinstance(run, dict):
+        return None
+    has_ended = run.get("state") in _FINAL_STATES
+    if is_locked is None:
+        is_locked = _age_seconds(run) < _OLD_SECONDS and not has_ended
+    run["has_launcher"] = is_locked
+    if not is_locked and not has_ended:
+        run.update(state="unknown", detail="(its launcher here was killed)")
+    return run
+
+
+def _is_same_run(run: Run, other: Run) -> bool:
+    """The machines of one job may share a home directory. But two launchers that run on one
+    machine are two runs, also with the same name."""
+    both_run = run["has_launcher"] and other["has_launcher"]
+    run_side_by_side = both_run and run.get("host") == other.get("host")
+    return run.get("name") == other.get("name") and not run_side_by_side
+
+
+def runs_of_this_machine() -> list[Run]:
+    """Returns the runs with a launcher first, and then the newest."""
+    state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+    reports = []
+    for path in sorted(Path(state, "gradfold-status").glob("*.json")):
+        try:
+            report = _read_run(path)
+        except OSError:  # a launcher has just deleted an expired file
+            continue
+        if report is not None:
+            reports.append(report)
+    runs: list[Run] = []
+    for report in sorted(reports, key=lambda run: (not run["has_launcher"], -_time(run))):
+        if not any(_is_same_run(report, run) for run in runs):
+            runs.append(report)
+    return runs
+
+
+def _clean(text: object) -> str:
+    """Any worker of a job can choose its texts, so they must not control the terminal."""
+    return _CONTROL_CHARACTER.sub("?", text) if isinstance(text, str) else "?"
+
+
+def _duration(seconds: int) -> str:
+    if seconds < 60:
+        return f"{seconds:.1f} s"
+    if seconds < 3600:
+        return f"{seconds // 60} min {seconds % 60} s"
+    if seconds < 86400:
+        return f"{seconds // 3600} h {seconds % 3600 // 60} min"
+    return f"{seconds // 86400} d {seconds % 86400 // 3600} h"
+
+
+def _headline(run: Run) -> str:
+    line = f"{_clean(run.get('name'))}  {_clean(run.get('state'))}"
+    if detail := _clean(run.get("detail")):
+        line += f" {detail}"
+    if _time(run) and _age_seconds(run) > _OLD_SECONDS:
+        line += f" ({_duration(_age_seconds(run))} ago)"
+    return line
+
+
+def _as_text(runs: list[Run], of_server: str) -> str:
+    """Shows the first run, and those with a launcher, at length."""
+    lines = []
+    for i, run in enumerate(runs):
+        is_long = i == 0 or run["has_launcher"]
+        if not is_long and i >= _RUNS_SHOWN:
+            lines.append(f"... and {len(runs) - i} older runs")
+            break
+        lines.append(_headline(run))
+        if is_long and isinstance(run.get("lines"), list):
+            lines += [f"  {_clean(line)}".rstrip() for line in run["lines"]]
+        if is_long and i + 1 < len(runs):
+            lines.append("")
+    if of_server:
+        lines += ["", of_server.removesuffix("\n")]
+    return "\n".join(lines)
+
+
+def _as_json(runs: list[Run], of_server: str, errors: str) -> str:
+    if of_server:
+        status = json.loads(of_server)
+    else:
+        error = errors.partition("\n")[0].removeprefix("gradfold status: ")
+        status = {"server": {"address": _DEFAULT_ADMIN, "error": error}, "jobs": [], "runs": []}
+    status["runs"] += runs
+    return json.dumps(status, separators=(",", ":"))
+
+
+class _Parser(argparse.ArgumentParser):
+    """Knows only the options with which the runs of this machine are shown. gradfoldctl describes
+    and checks all options, and gets each command line that has another one."""
+
+    def __init__(self, arguments: list[str]) -> None:
+        super().__init__(add_help=False, allow_abbrev=False)
+        self._arguments = arguments
+        self.add_argument("-j", "--json", action="store_true")
+        self.add_argument("-t", "--timeout")
+        self.add_argument("job", nargs="?")
+
+    def error(self, message: str) -> NoReturn:
+        gradfoldctl.replace_process(["status", *self._arguments])
+
+
+def main(arguments: list[str]) -> int:
+    options = _Parser(arguments).parse_args(arguments)
+    names_server = os.environ.get("GRADFOLD_SERVER") or "GRADFOLD_ADMIN" in os.environ
+    all_runs = [] if names_server else runs_of_this_machine()
+    if not all_runs:
+        gradfoldctl.replace_process(["status", *arguments])
+    runs = [run for run in all_runs if options.job in (None, run.get("name"))]
+
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    server = gradfoldctl.run(["status", *arguments])
+    if server.returncode == gradfoldctl.USAGE or (server.stdout and not runs):
+        sys.stdout.write(server.stdout)
+        sys.stderr.write(server.stderr)
+        return server.returncode
+    if not runs:
+        print(
+            f"gradfold status: cannot find '{options.job}' on this machine\n"
+            "  next: `gradfold status` lists the runs. Without --job, each machine names its own\n"
+            "  next: if the job is on a server, name that server with --admin",
+            file=sys.stderr,
+        )
+        return gradfoldctl.FAILED
+    if options.json:
+        return _print(_as_json(runs, server.stdout, server.stderr))
+    return _print(_as_text(runs, server.stdout))
+
+
+def _print(text: str) -> int:
+    """Writes UTF-8 in every locale, as gradfoldctl does. Returns the exit status."""
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # for `gradfold status | head`
+    try:
+        with open(sys.stdout.fileno(), "w", encoding="utf-8", closefd=False) as output:
+            print(text, file=output)
+    except OSError as error:
+        message = f"gradfold status: cannot write to standard output: {error.strerror}"
+        print(message, file=sys.stderr)
+        return gradfoldctl.FILE
+    return 0
