@@ -48,7 +48,7 @@ _MAX_BYTES = 1 << 20  # of one list, array and so on that is saved
 _ITEM_BYTES = 64  # bytes that a number in a list counts
 
 
-class Place(NamedTuple):
+class AttributeLocation(NamedTuple):
     """Where an attribute is."""
 
     container: dict[str, object]  # the module's __dict__, or its buffers
@@ -160,14 +160,14 @@ def _may_load(part: torch.nn.Module, key: str) -> bool:
     )
 
 
-def _places_of(name: str, part: torch.nn.Module) -> list[Place]:
+def _places_of(name: str, part: torch.nn.Module) -> list[AttributeLocation]:
     """The attributes that belong to the script, and the buffers that are not saved."""
     if type(part).__module__.startswith("torch.nn.parallel"):
         return []
     own = [key for key in vars(part) if not _is_private(part, key)]
     return [
-        *(Place(vars(part), key, name) for key in own),
-        *(Place(own_buffers(part), key, name) for key in unsaved_buffers(part)),
+        *(AttributeLocation(vars(part), key, name) for key in own),
+        *(AttributeLocation(own_buffers(part), key, name) for key in unsaved_buffers(part)),
     ]
 
 
@@ -201,7 +201,7 @@ class Attributes:
         self._module = module
         self._objects: list[object] = []
         self._replaced: set[tuple[str, str]] = set()  # keys and modules that have had a new object
-        self._places: list[Place] = []
+        self._places: list[AttributeLocation] = []
         self._initial: list[object] = []
         self._large: dict[int, object] = {}  # a sample of each value that is too large to be saved
         self._warned = False  # a warning has named an attribute that is too large
