@@ -1,4 +1,4 @@
-# Tests run.c, runs.c.
+# Tests run.c.
 """What the dashboard, `gradfold status` and /metrics tell about runs whose truth is known."""
 
 import contextlib
