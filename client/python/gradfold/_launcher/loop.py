@@ -86,6 +86,8 @@ class Loop:
             actions = step(self._state, events.Event(self._epoch + time.monotonic(), what))
             for action in actions:
                 self._perform(action)
+            if self._peers:
+                self._peers.choice = self._state.choice
             self._publisher.follow(self._state, must_show=self._state.phase is not phase)
 
     def _next_event(self) -> events.Happening:
@@ -107,16 +109,12 @@ class Loop:
             case events.Connect(number, server):
                 connect = functools.partial(self._connect, server.address)
                 self._session = Session(self._queue.put, number, self._job, connect)
-                if self._peers:
-                    self._peers.choice = server.id
             case events.Publish() if session:
                 session.publish(action)
             case events.WriteAttempt() if session:
                 session.write_attempt(action)
             case events.Disconnect() if session:
                 session.disconnect(action)
-                if self._peers:
-                    self._peers.choice = None
             case events.ExplainHowToJoin(is_first_attempt) if self._peers:
                 explain = functools.partial(self._peers.explain_how_to_join, is_first_attempt)
                 self._hint_thread.submit(explain, topic="join")

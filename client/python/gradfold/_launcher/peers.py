@@ -43,7 +43,7 @@ class Peers:
         remembered: Addresses of servers from an earlier command.
 
     Attributes:
-        choice: The id of the server that the supervisor has chosen.
+        choice: The id of the server for which the supervisor votes.
     """
 
     def __init__(

@@ -110,14 +110,13 @@ class Checks:
             return is_by_worker or len(sources) > 1 or not hosts  # the last is the end of the job
 
         attempt, time, address = self._attempts[interruption.attempt]
-        if kind is CauseKind.NEWCOMER:
-            most = self._world.launchers[0].state.command.max_nodes
-            return len(attempt.members) < most or hosts[0] not in attempt.member_hosts
         absent = {
             host
             for host, launcher in zip(attempt.member_hosts, attempt.launchers, strict=True)
             if self.absences.get(launcher, 0) > time - LEASE_SECONDS
         }
+        if kind is CauseKind.NEWCOMER:
+            return hosts[0] in absent or hosts[0] not in attempt.member_hosts
         if kind is CauseKind.MACHINE:  # who is cut off has lost the others
             behind_cuts = {far for near, far in self.cuts if near in absent}
             return bool(absent) and set(hosts) <= absent | behind_cuts | {address}

@@ -135,17 +135,13 @@ class Launcher:
             case events.Log(_, text):
                 self.said.append(text)
                 world.note(host.name, text)
-            case events.Connect(_, server):
+            case events.Connect():
                 self.session = Session(self, action)
-                if self._peers:
-                    self._peers.choice = server.id
             case events.WriteAttempt():
                 self.session.write_attempt(action)
             case events.Disconnect():
                 self.session.disconnect()
                 self.session = None
-                if self._peers:
-                    self._peers.choice = None
             case events.StartWorkers():
                 world.checks.on_start(self, action)
                 self.starts.append(action)

@@ -128,13 +128,13 @@ class Peers:
     """Each launcher knows the addresses of all others."""
 
     def __init__(self, launcher):
-        self._launcher, self.choice = launcher, None
+        self._launcher = launcher
         self._answers = {}  # a Server and its time, by the address
 
     def reachable(self):
         world, name = self._launcher.world, self._launcher.host.name
         for address, server in world.servers.items():
             if world.reaches(name, address):
-                answer = server.announce(self._launcher, self.choice, address)
+                answer = server.announce(self._launcher, self._launcher.state.choice, address)
                 self._answers[address] = answer, world.now
         return [one for one, time in self._answers.values() if world.now < time + LEASE_SECONDS]

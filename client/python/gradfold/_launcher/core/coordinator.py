@@ -3,8 +3,9 @@
 With --server, or on one machine, there is only one. Otherwise every launcher's server can do it:
 
 1. Each launcher announces itself at all servers that it knows (`peers`).
-2. Each prefers the server that the most launchers reach, then the one that the most have chosen,
-   then the oldest. All launchers that reach a server see the same numbers for it.
+2. Each prefers the server that the most launchers reach, then the one at which the most are in an
+   attempt, then the oldest. All launchers that reach a server see the same numbers for it. Those
+   that only wait have no vote: the counts lag, so they could follow each other for ever.
 3. A launcher leaves a running attempt only for a server at which a new one could start. So a
    pulled cable is just a pause.
 

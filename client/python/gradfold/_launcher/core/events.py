@@ -18,7 +18,7 @@ class Server(NamedTuple):
     address: str
     id: int = 0  # the time of the server's start
     reached_by: int = 0  # launchers
-    chosen_by: int = 0
+    chosen_by: int = 0  # launchers that have entered an attempt there
 
 
 class Asker(NamedTuple):

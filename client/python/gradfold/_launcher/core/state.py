@@ -138,6 +138,11 @@ class State:
         return self.connection.view if self.connection else None
 
     @property
+    def choice(self) -> int | None:
+        """The id of the server for which this launcher votes."""
+        return self.connection.server.id if self.connection and self.connection.first_id else None
+
+    @property
     def rank(self) -> int:
         """The number of this machine in its newest attempt."""
         return self.attempt.launchers.index(self.command.launcher) if self.attempt.id else 0
