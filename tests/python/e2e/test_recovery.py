@@ -21,7 +21,7 @@ from server import wait_until  # noqa: E402
 from starts import start  # noqa: E402
 
 from gradfold._checkpoint.archive import ArchiveWriter  # noqa: E402
-from gradfold._checkpoint.local_store import LocalStore  # noqa: E402
+from gradfold._checkpoint.local_store import ArchiveSet, LocalStore  # noqa: E402
 from gradfold.torch import steps  # noqa: E402
 
 STEPS = 12
@@ -58,6 +58,12 @@ class Result:
     next_batch: list[list[float]]
 
 
+def newest_step(store: LocalStore) -> int:
+    archives = ArchiveSet()
+    store.scan(0, archives)
+    return max((manifest.step for manifest in archives.manifests), default=0)
+
+
 def train(again: bool, script_class: type[Script], mode: str, failure: Failure) -> Result:
     def reach(moment: str) -> None:
         marker = Path(moment)  # all attempts have one working directory
@@ -70,10 +76,7 @@ def train(again: bool, script_class: type[Script], mode: str, failure: Failure) 
         if script.rank == 0 and made_steps:
             other = stores.directory(os.environ["GRADFOLD_JOB"], 1)
             store = LocalStore(other, snapshots=[other / "snapshot0"])
-            wait_until(
-                lambda: any(a.manifest.step > made_steps[-1] for a in store.complete_snapshots()),
-                "the other checkpoint",
-            )
+            wait_until(lambda: newest_step(store) > made_steps[-1], "the other checkpoint")
             reach(f"checkpoint {made_steps[-1] + 1}")
         original_finish(writer)
 

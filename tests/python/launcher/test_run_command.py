@@ -6,12 +6,13 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 
 import pytest
 import xxhash
 from harness import die_with_the_tests
 from network import Command, environment, needs_launcher
-from server import Server
+from server import Server, wait_until
 
 import _gradfold_command
 import _gradfold_startup
@@ -310,3 +311,35 @@ def test_sigterm_writes_the_snapshot_for_a_second_command(run, tmp_path):
     [previous] = re.findall(r"`--job (\S+) --resume` continues it", text)
     longer = run(STEPS.replace("steps(5", "steps(7"), "--job", previous, "--resume", "train.py")
     assert re.findall(r"^step (\d)", said(longer, 0), re.M) == ["5", "6"]
+
+
+STALLING = """
+import logging, os, time
+def stalling(function):
+    def wait_and_call(*arguments):
+        while os.path.exists("stall") and "LOCAL_RANK" not in os.environ:
+            time.sleep(0.05)
+        return function(*arguments)
+    return wait_and_call
+os.fsync, logging.StreamHandler.emit = stalling(os.fsync), stalling(logging.StreamHandler.emit)
+"""
+
+
+def test_neither_a_stalled_disk_and_log_nor_a_second_ctrl_c_harms_a_stop(run, tmp_path):
+    needs_launcher()
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site/sitecustomize.py").write_text(STALLING)
+    (tmp_path / "hold").touch()
+    path = os.pathsep.join([str(tmp_path / "site"), os.environ["PYTHONPATH"]])
+    launcher = run(STEPS, "--monitor-interval", "10000", "train.py", PYTHONPATH=path)
+    launcher.wait_for("step 3\n")
+    wait_until(lambda: "wrote the checkpoint of step" in launcher.output(), "the first file")
+    [worker] = launcher.workers()
+    (tmp_path / "stall").touch()
+    launcher.process.send_signal(signal.SIGINT)
+    wait_until(lambda: not os.path.exists(f"/proc/{worker}"), "the end of the worker")
+    time.sleep(0.6)  # an earlier signal would count as a repetition
+    launcher.process.send_signal(signal.SIGINT)
+    time.sleep(0.6)
+    (tmp_path / "stall").unlink()
+    assert launcher.status() == 130 and "wrote the checkpoint of step 3" in launcher.output()

@@ -16,6 +16,7 @@ import queue
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from types import FrameType
 
@@ -47,6 +48,8 @@ from gradfold.distributed._store import Store
 _HAS_HASH_SEED = os.environ.get("PYTHONHASHSEED", "").isdecimal()  # the user's
 _CONNECT_SECONDS = 5.0  # of one try
 _POLL_SECONDS = 0.05  # a signal that another thread gets does not wake the main thread
+_REPETITION_SECONDS = 0.5  # within which two SIGINTs count as one
+_MONITOR_SECONDS = 0.1  # torchrun hears of a stop only when it checks its workers
 _log_numbers = itertools.count()
 
 
@@ -87,7 +90,7 @@ class Agent:
         self._inbox, self._servers, self._store = inbox, servers, store
         self._launches = queue.SimpleQueue[_Launch]()
         self._launch: _Launch | None = None
-        self._has_signal = False
+        self._interrupt_times: list[float] = []
         self._handler: _RendezvousHandler
         elastic.rendezvous_handler_registry.register("gradfold", lambda _: self._handler)
         self._lifeline = Lifeline(lifeline)
@@ -132,9 +135,14 @@ class Agent:
             self._inbox.post_after_messages(self._run(launch, supervisor))
 
     def _on_signal(self, number: int, _: FrameType | None) -> None:
-        if self._has_signal and number == signal.SIGINT:  # the user does not want to wait
-            raise KeyboardInterrupt
-        self._has_signal = True
+        """Only the third Ctrl-C abandons the checkpoint. A wrapper may pass each one on again."""
+        times = self._interrupt_times
+        if number == signal.SIGINT:
+            if times and time.monotonic() < times[-1] + _REPETITION_SECONDS:
+                return
+            times.append(time.monotonic())
+            if len(times) > 2:
+                raise KeyboardInterrupt
         self._post(events.SignalReceived(number))
 
     @contextlib.contextmanager
@@ -306,6 +314,7 @@ def _configure_torchrun(options: RunOptions, job: str) -> tuple[LaunchConfig, li
         args.log_dir = os.devnull  # torchrun would leave a temporary directory behind
     config, executable, arguments = torchrun.config_from_args(args)
     config = dataclasses.replace(config, run_id=job, rdzv_backend="gradfold", max_restarts=0)
+    config.monitor_interval = min(config.monitor_interval, _MONITOR_SECONDS)
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # nohup
         compat.keep_ignoring_sighup(config)
     # torchrun expands ${local_rank}, and would also turn $$ into $.

@@ -124,6 +124,8 @@ class Disk:
         except OSError as error:
             directory = store.loop_directory(checkpoint.loop)
             return events.FilesCommitted(files, str(WriteError(directory, error)))
+        except Exception as error:  # the worker and the supervisor wait for an answer
+            return events.FilesCommitted(files, f"cannot commit a file: {error!r}")
         return events.FilesCommitted(files)
 
     def delete(self, action: events.DeleteFiles) -> events.FilesDeleted:
@@ -131,7 +133,7 @@ class Disk:
             _delete(Path(path))
             _delete(self._store.replay_record(checkpoint))
         if not action.successor.is_final:  # a loop of one step has no other one, and repeats it
-            with contextlib.suppress(OSError):  # the next file reports a full disk
+            with contextlib.suppress(OSError, ValueError):  # the next file reports a full disk
                 self._store.complete_mark(action.successor).touch()
         return events.FilesDeleted()
 
@@ -140,7 +142,7 @@ class Disk:
 
 
 def _delete(path: Path) -> None:
-    with contextlib.suppress(OSError):  # NFS keeps a file that is still open
+    with contextlib.suppress(OSError, ValueError):  # NFS keeps a file that is still open
         path.unlink()
 
 

@@ -57,17 +57,25 @@ class Inbox:
             self._socket.sendto(data, socket.MSG_DONTWAIT, action.asker.address)
 
     def _receive(self) -> None:
+        """Goes on after an exception, because the end of the workers passes through here."""
         while True:
-            self._socket.settimeout(_PROGRESS_SECONDS if self._progress else None)
-            with contextlib.suppress(TimeoutError):
-                datagram, sender = self._socket.recvfrom(messages.MAX_BYTES)
-                if datagram == self._marker:
-                    self._post_progress()
-                    self._post(self._delayed.popleft())
-                else:
-                    self._read(datagram, sender)
-            if time.monotonic() > self._progress_time + _PROGRESS_SECONDS:
+            try:
+                self._receive_one()
+            except Exception as error:
+                self._post(threads.crash_of(error))
+                time.sleep(_PROGRESS_SECONDS)
+
+    def _receive_one(self) -> None:
+        self._socket.settimeout(_PROGRESS_SECONDS if self._progress else None)
+        with contextlib.suppress(TimeoutError):
+            datagram, sender = self._socket.recvfrom(messages.MAX_BYTES)
+            if datagram == self._marker:
                 self._post_progress()
+                self._post(self._delayed.popleft())
+            else:
+                self._read(datagram, sender)
+        if time.monotonic() > self._progress_time + _PROGRESS_SECONDS:
+            self._post_progress()
 
     def _read(self, datagram: bytes, sender: bytes | None) -> None:
         try:

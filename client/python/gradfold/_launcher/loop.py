@@ -4,7 +4,7 @@
     agent, disks, signals, ticks ──▶ │ step() │ ──▶ session: the lease, and the attempt's key
                                      └────────┘ ──▶ one thread for checkpoints, one for small files
 
-This thread does no input or output but the log. So no disk can delay a decision.
+This thread does no input or output. So no disk and no full pipe can delay a decision.
 """
 
 import contextlib
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _TICK_SECONDS = 0.2
+_LOG_SECONDS = 5.0  # the wait for the last lines
 
 
 class Loop:
@@ -63,6 +64,7 @@ class Loop:
         self._file_thread = threads.TaskThread(events_queue.put, "small files")
         self._hash_thread = threads.TaskThread(events_queue.put, "hashes")
         self._hint_thread = threads.TaskThread(events_queue.put, "hints")
+        self._log_thread = threads.TaskThread(events_queue.put, "log")
         self._session: Session | None = None
         self._epoch = time.time() - time.monotonic()
         self._tick_time = 0.0
@@ -74,10 +76,14 @@ class Loop:
         except Exception as error:  # the workers must still stop, and the snapshot be written
             self._queue.put(threads.crash_of(error))
             self._take_turns()
+        finally:
+            if not self._state.is_over:  # the last resort after a second exception
+                self._checkpoint_thread.submit(self._disk.write_snapshot)
+            self._checkpoint_thread.wait_until_idle()
         if self._session:
             self._session.wait()
         self._file_thread.wait_until_idle()
-        self._checkpoint_thread.wait_until_idle()
+        self._log_thread.wait_until_idle(_LOG_SECONDS)
         self._publisher.follow(self._state, must_show=True)
 
     def _take_turns(self) -> None:
@@ -104,7 +110,7 @@ class Loop:
         on_disk = self._checkpoint_thread.submit
         match action:
             case events.Log(level, text):
-                logger.log(level, "%s", text)
+                self._log_thread.submit(functools.partial(logger.log, level, "%s", text))
 
             case events.Connect(number, server):
                 connect = functools.partial(self._connect, server.address)

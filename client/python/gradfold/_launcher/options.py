@@ -36,7 +36,7 @@ _FORWARDED = {
     "--logs-specs": ("NAME", "entry point that chooses the log files"),
     "--event-log-handler": ("NAME", "handler for torchrun's events"),
     "--role": ("NAME", "name of the workers in logs"),
-    "--monitor-interval": ("SECONDS", "time between two checks of the workers"),
+    "--monitor-interval": ("SECONDS", "time between two checks of the workers; at most 0.1"),
     "--numa-binding": ("MODE", "bind workers to the CPUs near their GPU"),
     "--signals-to-handle": ("NAMES", "signals that are passed on to the workers"),
     "--virtual-local-rank": (None, "show each worker only its own GPU"),

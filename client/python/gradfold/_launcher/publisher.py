@@ -25,6 +25,7 @@ from gradfold._launcher.core.machines import LEASE_SECONDS
 from gradfold._launcher.core.state import Phase, State
 from gradfold._launcher.machine_server import MachineServer
 from gradfold._monitoring.status import FINAL_STATES, MachineReport, Status
+from gradfold._monitoring.status import State as ShownState
 
 logger = logging.getLogger(__name__)
 
@@ -64,6 +65,7 @@ class Publisher:
         self._is_first_machine = False  # which shows the run on the dedicated server
         self._thread = threads.TaskThread(post, "status")
         self._due = 0.0
+        self._shown: Status
 
     def follow(self, state: State, must_show: bool = False) -> None:
         """Is called in the supervisor's thread after each step."""
@@ -83,7 +85,7 @@ class Publisher:
 
     def show(self, status: Status, is_shared: bool = False) -> None:
         """is_shared: a dedicated server gets the status, too"""
-        status = dataclasses.replace(status, time=time.time())
+        self._shown = status = dataclasses.replace(status, time=time.time())
         summary, report = status.summary(), json.dumps(status.to_fields()).encode()
 
         def publish() -> None:
@@ -94,6 +96,10 @@ class Publisher:
                         server.publish(summary, report, status.state in FINAL_STATES)
 
         self._thread.submit(publish, topic="status")
+
+    def show_end(self, state: ShownState, reason: str) -> None:
+        """For an end that the supervisor has not reached."""
+        self.show(dataclasses.replace(self._shown, state=state, reason=reason))
 
     def close(self) -> None:
         self._thread.wait_until_idle(LEASE_SECONDS)

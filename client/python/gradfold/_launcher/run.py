@@ -123,7 +123,7 @@ class _Launcher:
             state = self._supervise(happenings, publisher)
         except (KeyboardInterrupt, LaunchError) as error:
             word: status.State = "failed" if isinstance(error, LaunchError) else "stopped"
-            publisher.show(status.before_the_job(self._name, word, str(error)))
+            publisher.show_end(word, str(error))
             raise
 
         end = state.end

@@ -1,4 +1,4 @@
-"""This launcher's keys at one coordinator. One thread writes them, and one reads those of all.
+"""This launcher's keys at one coordinator. One thread keeps its lease, and one reads all keys.
 
 The keys of the launchers, beside those of `job_keys`:
 
@@ -8,7 +8,8 @@ The keys of the launchers, beside those of `job_keys`:
     run/reports/        the progress of each machine, see `publisher`
     run/peers/          the launchers that reach this server, see `peers`
 
-Neither thread touches a disk, or waits for the supervisor. So neither can cost the lease.
+The thread of the lease waits neither for the supervisor nor for a disk. An attempt is written by a
+thread of its own, because a dedicated server answers only when its disk has the key.
 """
 
 import contextlib
@@ -73,6 +74,7 @@ class Session:
         self._changed = threading.Condition()
         self._machine: Machine | None = None
         self._is_published = True
+        self._client: Client  # from Connected on
         self._attempt: events.WriteAttempt | None = None
         self._departure: events.Disconnect | None = None
         self._was_silent = False  # the supervisor needs the keys again, even if they are the same
@@ -84,9 +86,12 @@ class Session:
             self._changed.notify_all()
 
     def write_attempt(self, action: events.WriteAttempt) -> None:
-        with self._changed:
-            self._attempt = action
-            self._changed.notify_all()
+        def write() -> None:
+            with self._reporting_errors():
+                self._put_attempt(self._client, action, LEASE_SECONDS)
+
+        self._attempt = action
+        threads.start(self._post, "attempt", write)
 
     def disconnect(self, action: events.Disconnect) -> None:
         with self._changed:
@@ -100,7 +105,7 @@ class Session:
     def _run(self) -> None:
         with contextlib.ExitStack() as stack:
             try:
-                client = stack.enter_context(self._connect())
+                self._client = client = stack.enter_context(self._connect())
                 arrival = client.put(self._job, ARRIVAL, self._lease_id.encode())
             except errors.Error as error:
                 self._post(events.ServerSilent(self._number, str(error)))
@@ -118,13 +123,12 @@ class Session:
         while True:
             with self._changed:
                 self._changed.wait_for(
-                    lambda: not self._is_published or self._attempt or self._departure,
+                    lambda: not self._is_published or self._departure,
                     _RENEWAL_SECONDS,
                 )
                 if self._departure:
                     return self._departure
                 machine, self._is_published = self._machine, True
-                attempt, self._attempt = self._attempt, None
             with self._reporting_errors():
                 if machine:
                     key, value = LEASES + self._lease_id, _records.encode(machine)
@@ -138,8 +142,6 @@ class Session:
                     )
                     # A renewal that names the version does not wait for the server's disk.
                     version = put(if_version=version) or put()
-                if attempt:
-                    self._put_attempt(client, attempt, LEASE_SECONDS)
 
     def _put_attempt(self, client: Client, action: events.WriteAttempt, seconds: float) -> None:
         value = _records.encode(action.attempt)

@@ -12,7 +12,7 @@ class Checks:
     Attributes:
         failures: The attempt and the host of each worker that has failed by itself.
         absences: When each launcher has last ended, left its server, or failed to reach it.
-        cuts: The pairs of hosts whose cable has been cut at some time.
+        cuts: The pairs of hosts whose cable has been cut, and when that has last been mended.
         faults: The kind of each other fault so far, with its host or with None.
         completed: The ids of the checkpoints that have been on the disks with all their parts.
     """
@@ -20,7 +20,7 @@ class Checks:
     def __init__(self, world):
         self._world = world
         self.failures, self.completed = set(), set()
-        self.absences, self.cuts, self.faults = {}, set(), set()
+        self.absences, self.cuts, self.faults = {}, {}, set()
         self._ranks = {}  # the launcher of each attempt and rank
         self._attempts = {}  # by the id: the attempt, the time of its key, and its server
         self._parents, self._parts = {}, {}  # by the id of a checkpoint
@@ -118,6 +118,6 @@ class Checks:
         if kind is CauseKind.NEWCOMER:
             return hosts[0] in absent or hosts[0] not in attempt.member_hosts
         if kind is CauseKind.MACHINE:  # who is cut off has lost the others
-            behind_cuts = {far for near, far in self.cuts if near in absent}
+            behind_cuts = {host for host, _ in self.cuts}
             return bool(absent) and set(hosts) <= absent | behind_cuts | {address}
         return bool(absent or self.failures or self.cuts or self.faults)  # a symptom

@@ -87,7 +87,10 @@ class Storm:
         # Who was away at the end cannot tell that from a lost machine, and waits for it.
         for launcher in world.living:
             absence = world.checks.absences.get(launcher.state.command.launcher, 0)
-            was_away = max(absence, launcher.start_time) > self.end_time - 2 * LEASE_SECONDS
+            cuts = [
+                time for (host, _), time in world.checks.cuts.items() if host == launcher.host.name
+            ]
+            was_away = max(absence, launcher.start_time, *cuts) > self.end_time - 2 * LEASE_SECONDS
             assert was_away, f"{launcher.host.name} still waits"
 
     # -- The faults -------------------------------------------------------------------------------

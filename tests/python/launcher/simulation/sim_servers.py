@@ -7,7 +7,7 @@ from gradfold._launcher.core.machines import LEASE_SECONDS, Attempt, View
 class Server:
     def __init__(self, world):
         self._world = world
-        self.id = int(world.now * 1e6) + world.rng.randrange(100)
+        self.id = int(world.now * 1e6) * 10**9 + world.rng.randrange(10**9)  # the time of the start
         self.has_job = False
         self._version = self.id  # so versions rise even if the keys are lost
         self.view = View(Attempt(), [])  # a new object after each change

@@ -84,11 +84,12 @@ class World:
         cables = {pair for other in others - {name} for pair in ((name, other), (other, name))}
         self.note(name, f"* is cut off from {sorted(others - {name})}")
         self.cut_cables |= cables
-        self.checks.cuts |= cables
+        self.checks.cuts |= dict.fromkeys(cables, float("inf"))
 
         def mend():
             self.note(name, "* has its cables again")
             self.cut_cables -= cables
+            self.checks.cuts |= dict.fromkeys(cables, self.now)
 
         return mend
 

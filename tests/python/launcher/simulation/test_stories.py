@@ -149,6 +149,21 @@ def test_machines_bring_ranks_and_counts_to_a_server_that_comes_back_empty(world
     assert (attempt.restarts, attempt.generation, attempt.fresh) == (1, generation, False)
 
 
+@pytest.mark.parametrize("victim", "ab")
+def test_a_machine_may_be_switched_off_after_its_success(victim):
+    world = World(has_peers=True)
+    launchers = {name: world.launch(name, 2) for name in "ab"}
+    ranks_in_attempt(1, *launchers.values())
+    early, (late,) = launchers.pop(victim), launchers.values()
+    early.workers.training.hang()
+    early.workers.succeed()
+    world.run(3)
+    early.kill()
+    world.run(20)
+    late.workers.succeed()
+    assert ending(late) == "finished"
+
+
 # -- Who may join ---------------------------------------------------------------------------------
 
 

@@ -5,8 +5,10 @@ cause stays. But a symptom may show before its cause, and a machine that has ret
 nothing that happens later. Such a cause is *tentative*, and yields to the next real one.
 """
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from _gradfold_startup.messages import Checkpoint
 from gradfold._launcher.core.events import Action, SaveHistory
 from gradfold._launcher.core.machines import LEASE_SECONDS, Attempt, View
 from gradfold._monitoring.history import Cause, CauseKind, History
@@ -14,7 +16,7 @@ from gradfold._monitoring.progress import Progress
 
 STEP_CURVE = "seconds a step"  # no logged name has spaces
 _POINT_SECONDS = 1.0  # between two points of that curve
-_SAVE_SECONDS = 30.0  # between two files, unless an interruption has changed
+_SAVE_SECONDS = 10.0  # between two files, unless an interruption or a checkpoint file has changed
 
 
 def lost_contact(observer: str, hosts: list[str]) -> Cause:
@@ -38,6 +40,7 @@ class Chronicle:
     _time: float = 0.0  # up to which `history.seconds` counts
     _is_tentative: bool = False
     _has_resumed: bool = False  # the newest interruption has ended with this attempt's first step
+    _filed_seconds: float = 0.0  # the part of `saved_seconds` that is on the disk
     _point_time: float = 0.0
     _save_time: float = 0.0  # when the next file is due
 
@@ -106,7 +109,7 @@ class Chronicle:
                 cause = Cause(CauseKind.KILLED, text, [self.host])
                 history.add_interruption(history.running_at, "", cause)
         self.attempt, self.step_time = attempt, None
-        self._has_resumed, self._save_time = False, 0.0
+        self._has_resumed, self._filed_seconds, self._save_time = False, 0.0, 0.0
 
     def _name_replaced(self, hosts: list[str]) -> None:
         """Only the next attempt shows which launchers were lost for good. One that is back at once
@@ -163,11 +166,19 @@ class Chronicle:
 
     # -- The file ---------------------------------------------------------------------------------
 
+    def on_files(self, checkpoints: Iterable[Checkpoint]) -> None:
+        """If the launcher is killed, only the steps in these files need no repeating."""
+        progress = self.progress
+        for checkpoint in checkpoints:
+            newer_steps = max((progress.saved_step or 0) - checkpoint.step, 0)
+            self._filed_seconds = max(self.saved_seconds - newer_steps * progress.step_seconds, 0)
+            self._save_time = 0.0
+
     def decide(self) -> list[Action]:
         if not self.attempt.id or self._time < self._save_time:
             return []
         self._save_time = self._time + _SAVE_SECONDS
-        return [self._save(self.saved_seconds, running_at=self._time)]
+        return [self._save(self._filed_seconds, running_at=self._time)]
 
     def close(self, has_finished: bool) -> list[Action]:
         if not self.attempt.id:

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from logging import DEBUG, INFO, WARNING
+from signal import SIGINT
 
 from _gradfold_startup import messages
 from gradfold._launcher.core import announcements, coordinator, events
@@ -53,6 +54,9 @@ def note(state: State, event: events.Happening) -> None:
             if event.server_error and state.connection:
                 text = f"the server is lost: {event.server_error}"
                 state.connection.loss = state.connection.loss or Cause(CauseKind.SILENCE, text)
+        case events.SignalReceived(number) if state.end and number == SIGINT:
+            text = "the workers stop, and the checkpoint is written. More Ctrl-C would abandon it"
+            state.log(WARNING, text, once="impatience")
         case events.SignalReceived(number):
             reason = f"{state.me.host} has got a signal"
             state.end = state.end or End(Phase.INTERRUPTED, reason, signal=number)
@@ -65,8 +69,10 @@ def note(state: State, event: events.Happening) -> None:
             state.preparations -= 1
         case events.SnapshotWritten():
             state.actions += state.checkpoints.on_written(event, state.now)
+            state.chronicle.on_files(event.files.values())
         case events.FilesCommitted():
             state.actions += state.checkpoints.on_committed(event)
+            state.chronicle.on_files(event.files.values())
         case events.FilesDeleted():
             state.actions += state.checkpoints.on_deleted()
 
@@ -130,6 +136,8 @@ def _note_view(state: State, connection: Connection, view: View) -> None:
             connection.owner = machine.host
         if me.is_new:  # the others compare this machine's copies of their files
             state.sources.add(machine.lease.files)
+    if view.attempt.id == state.attempt.id:
+        state.start.succeeded |= {m.id for m in view.entered if m.last.has_succeeded}
     if state.end:
         return
     # A lease that has expired during a silence is back only with the next renewal.

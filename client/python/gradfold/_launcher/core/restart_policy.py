@@ -13,6 +13,7 @@ from gradfold._monitoring.history import CauseKind
 MAX_FAILURES = 3  # in a row without progress, unless --max-restarts is given
 LONG_ATTEMPT_SECONDS = 600.0  # a script that runs so long may make progress without a checkpoint
 NO_RESTART = "the script has begun no automatic checkpoints, so a restart needs --max-restarts"
+_PLANNED = {CauseKind.NEWCOMER, CauseKind.MACHINE, CauseKind.LINK}  # reasons to stop workers
 _EARLY_CHECKPOINTS = 2  # each attempt saves after its first two steps, which is no progress
 
 
@@ -72,6 +73,9 @@ def _count_failure(view: View, command: Command, steps: int) -> Attempt:
         if cause.kind is CauseKind.REFUSAL:
             return replace(attempt, fatal_error=cause.text)
     cause, machine = view.failures[0]
+    reasons = {member.last.reason.kind for member in view.entered if member.last.reason}
+    if cause.is_symptom and reasons & _PLANNED:  # a worker has noticed the stop of another one
+        return attempt
     limit = command.max_restarts
     if limit is None and not may_restart(view, command):
         return replace(attempt, fatal_error=f"{NO_RESTART}. The cause: {cause.text}")

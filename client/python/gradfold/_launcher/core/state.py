@@ -65,6 +65,7 @@ class Start:
     is_ordered: bool = False  # StartWorkers
     have_met: bool = False  # MachinesMet
     ended: WorkersEnded | None = None
+    succeeded: set[str] = field(default_factory=set)  # the members that have shown their success
     links: LinksProbed | None = None  # the newest probe, if that has found a fault
     compared: set[tuple[str, str]] = field(default_factory=set)  # a launcher, and a file's name
     compared_in: tuple[View | None, object] = (None, None)  # the view and the own files

@@ -16,12 +16,13 @@
 |           | other members                       |                                              |
 | TRAINING  | watches its workers and the others  | its workers have succeeded                   |
 | FINISHING | waits for the others to succeed     | the job is marked as finished                |
-| STOPPING  | has left the attempt                | no worker runs                               |
+| STOPPING  | has left the attempt                | no worker runs, and files are hashed again   |
 
-STARTING, TRAINING and FINISHING also end when there is a reason to leave the attempt. The end of
-the command is such a reason, so every end passes through STOPPING and WAITING. The end is decided
-by a signal, by the attempt's key, by the refusal of this machine, or by a crashed thread. In the
-last three phases, the launcher writes its snapshot, and waits until the others have heard the end.
+A phase of an attempt also ends when there is a reason to leave the attempt. The end of the command
+is one, so even a success passes through STOPPING and WAITING. That end is decided by a signal, by
+the attempt's key, by the refusal of this machine, or by a crashed thread. In FINISHED, FAILED and
+INTERRUPTED, the launcher writes its snapshot. If its server coordinates, it also waits until the
+others have heard the end.
 
 Each step first notes what has happened (`notes`). Then the function of the phase decides.
 """
@@ -60,6 +61,7 @@ from gradfold._launcher.identity import different_files
 from gradfold._monitoring.history import Cause, CauseKind
 
 _REWRITE_SECONDS = 1.0  # after which an attempt is written again if its key has not changed
+_LAST_SECONDS = 60.0  # for which a success waits for a silent server, to tell the others
 _BROKEN_LINK_SECONDS = 15.0  # a shorter outage is only a pause
 # PyTorch calls no hook in a compiled optimizer. A script that runs so long trains in any case.
 _STARTUP_SECONDS = 600.0
@@ -147,12 +149,14 @@ def _training(state: State) -> Phase:
 
 
 def _finishing(state: State) -> Phase:
+    """A machine may be switched off after its success, even the coordinator."""
+    has_succeeded = {state.me.id, *state.start.succeeded}.issuperset(state.attempt.members)
+    if has_succeeded and state.view is None and state.now > state.phase_time + _LAST_SECONDS:
+        state.end = state.end or End(Phase.FINISHED)
     if _must_leave(state):
         return Phase.STOPPING
-    if view := state.view:
-        succeeded = [machine for machine in view.entered if machine.last.has_succeeded]
-        if len(succeeded) == len(state.attempt.members):
-            _write_attempt(state, view, replace(view.attempt, is_finished=True))
+    if has_succeeded and (view := state.view):
+        _write_attempt(state, view, replace(view.attempt, is_finished=True))
     return Phase.FINISHING
 
 
