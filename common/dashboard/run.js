@@ -35,6 +35,9 @@ class RunView {
     this.drawList("interruptions", run.interruptions, ({time, text}) => element("li", {},
       element("time", {}, whenText(new Date(time * 1000))), element("span", {}, text)));
     part(this.view, "no-interruptions").hidden = run.interruptions.length > 0;
+    this.drawList("ranks", run.ranks ?? [], ({lines: [headline, ...stacks]}) =>
+      element("li", {}, element("b", {}, headline), element("pre", {}, stacks.join("\n"))));
+    part(this.view, "ranks-section").hidden = !run.ranks?.length;
     this.drawMachines(run);
     for (const [name, points] of Object.entries(run.curves).slice(0, SCALARS_MAX))
       this.drawCurve(name, points, run.interruptions);

@@ -19,6 +19,8 @@ COMMANDS = {
         "gradfold._launcher.run:main",
         "run a PyTorch training script with fault tolerance",
     ),
+    "logs": ("gradfold._launcher.run_commands:logs", "print the log of a run on this machine"),
+    "stop": ("gradfold._launcher.run_commands:stop", "stop a run on all its machines"),
     "check": (
         "gradfold._launcher.selftest:main",
         "test whether gradfold is right on this machine's GPUs",
@@ -88,7 +90,8 @@ def _dispatch(name: str, arguments: list[str]) -> int:
 
     import difflib
 
-    if meant := difflib.get_close_matches(name, COMMANDS, n=1, cutoff=0.66):
+    meant = difflib.get_close_matches(name, COMMANDS, n=1, cutoff=0.66)
+    if meant and gradfoldctl.run(["help", name]).returncode:  # `top` is no mistake for `stop`
         print(f"gradfold: unknown command {name!r}; did you mean '{meant[0]}'?", file=sys.stderr)
         return gradfoldctl.USAGE
     gradfoldctl.replace_process([name, *arguments])

@@ -10,6 +10,7 @@ from typing import NoReturn
 FAILED = 1
 USAGE = 2
 FILE = 3
+UNREACHABLE = 4
 INTERRUPTED = 130
 
 

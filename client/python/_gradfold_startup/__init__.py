@@ -22,12 +22,13 @@ def on_start_of_python() -> None:
 
 @functools.cache  # once in a process
 def _watch_script() -> None:
-    from _gradfold_startup import exceptions, integrations, launchers, sources
+    from _gradfold_startup import exceptions, integrations, launchers, sources, stacks
 
     exceptions.watch()
     integrations.install()
     launchers.watch()
     sources.watch()
+    stacks.offer()
 
 
 def on_import_of_torch() -> None:

@@ -59,6 +59,12 @@ class Progressed(NamedTuple):
     fields: dict[str, Any]  # of a Progress
 
 
+class Waiting(NamedTuple):
+    """A collective takes long. Is sent each second."""
+
+    is_moving: bool  # it has sent or received data since the last message
+
+
 class SnapshotSaved(NamedTuple):
     checkpoint: Checkpoint
 
@@ -127,6 +133,7 @@ Notice = (
     | LoopBegun
     | TrainingBegun
     | Progressed
+    | Waiting
     | SnapshotSaved
     | Signalled
     | Raised

@@ -92,7 +92,7 @@ def test_a_slow_link_a_straggler_a_crash_and_a_lost_machine(tmp_path):
             machine.shell("tc qdisc add dev eth0 root tbf rate 10mbit burst 32kb latency 100ms")
         browser.look(1100)
         network.variables["GRADFOLD_LOSSLESS"] = "off"
-        network.join(PROGRAM)
+        network.join(PROGRAM, options=["--max-restarts", "1"])
         page = Page(browser, third)
 
         third.wait_for(r"the network is the limit.* --compression int8.* --sync-every \d+")

@@ -27,6 +27,7 @@ from torch.distributed.elastic.multiprocessing import LogsDest, LogsSpecs, Signa
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
+from _gradfold_command.run_files import STOP_SIGNAL
 from _gradfold_startup import messages, seeds, world
 from _gradfold_startup.lifeline import Lifeline
 from gradfold import errors
@@ -40,6 +41,7 @@ from gradfold._launcher.inbox import Inbox
 from gradfold._launcher.machine_server import dying_with_launcher
 from gradfold._launcher.meeting import Meeting
 from gradfold._launcher.options import RunOptions
+from gradfold._launcher.owner import Owner
 from gradfold._launcher.shard_servers import ShardServers
 from gradfold._monitoring.history import History
 from gradfold._torch_utils import compat, gpus, internals
@@ -64,7 +66,7 @@ class _Launch:
 @dataclasses.dataclass(frozen=True)
 class _Past:
     history: History
-    is_new: bool
+    has_gap: bool
 
 
 class Agent:
@@ -83,11 +85,12 @@ class Agent:
         inbox: Inbox,
         servers: ShardServers,
         store: LocalStore,
+        owner: Owner,
         lifeline: str,
     ) -> None:
         _silence_torchrun()
         self._post, self._options, self._job = post, options, job
-        self._inbox, self._servers, self._store = inbox, servers, store
+        self._inbox, self._servers, self._store, self._owner = inbox, servers, store, owner
         self._launches = queue.SimpleQueue[_Launch]()
         self._launch: _Launch | None = None
         self._interrupt_times: list[float] = []
@@ -122,7 +125,7 @@ class Agent:
 
     def serve(self, supervise: Callable[[], None]) -> None:
         """Runs the supervisor in another thread, and performs its orders until that ends."""
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, STOP_SIGNAL):
             if signal.getsignal(number) is not signal.SIG_IGN:
                 signal.signal(number, self._on_signal)
         supervisor = threading.Thread(target=supervise, name="supervisor", daemon=True)
@@ -132,7 +135,10 @@ class Agent:
                 launch = self._launches.get(timeout=_POLL_SECONDS)
             except queue.Empty:
                 continue
-            self._inbox.post_after_messages(self._run(launch, supervisor))
+            ended = self._run(launch, supervisor)
+            if lost := self._owner.replace_closed_output():  # which may explain a failure
+                self._post(lost)
+            self._inbox.post_after_messages(ended)
 
     def _on_signal(self, number: int, _: FrameType | None) -> None:
         """Only the third Ctrl-C abandons the checkpoint. A wrapper may pass each one on again."""
@@ -143,7 +149,8 @@ class Agent:
             times.append(time.monotonic())
             if len(times) > 2:
                 raise KeyboardInterrupt
-        self._post(events.SignalReceived(number))
+        is_for_job = number == STOP_SIGNAL
+        self._post(events.SignalReceived(signal.SIGTERM if is_for_job else number, is_for_job))
 
     @contextlib.contextmanager
     def _stopping(self) -> Iterator[None]:
@@ -196,12 +203,12 @@ class Agent:
             meeting.delete_earlier_keys()
         pasts = []
         if len(order.attempt.members) > 1:
-            pasts = meeting.all_gather("history", _Past(order.history, order.is_new))
+            pasts = meeting.all_gather("history", _Past(order.history, order.has_gap))
         variables = self._variables(order) | {env.SHARD_SERVERS: self._servers.negotiate(meeting)}
         master = master_address.agree(meeting, self._options.listen)
         meeting.raise_if_aborted()
         # A launcher that has been there all the time knows more than the file of a new one.
-        pasts = [past for past in pasts if not past.is_new] or pasts
+        pasts = [past for past in pasts if not past.has_gap] or pasts
         self._post(events.MachinesMet([past.history for past in pasts]))
 
         last_faults = self._servers.faults()

@@ -69,11 +69,13 @@ class Join:
         return cls(secret, [addresses.joined(host, port or DEFAULT_PORT) for host, port in pairs])
 
     @classmethod
-    def of_first_machine(cls, path: Path) -> "Join":
-        """Keeps a new secret in a file, so that the same command joins the same machines again."""
+    def of_first_machine(cls, path: Path, known: str = "") -> "Join":
+        """Keeps a new secret in a file, so that the same command joins the same machines again.
+
+        known: the secret of a file that may have been lost"""
         secret = path.read_text() if path.exists() else ""
         if len(secret) < MIN_SECRET_LENGTH:
-            secret = secrets.token_hex(16)
+            secret = known or secrets.token_hex(16)
             path.parent.mkdir(parents=True, exist_ok=True)
             with tempfile.NamedTemporaryFile("w", dir=path.parent, delete=False) as file:  # 0600
                 file.write(secret)

@@ -17,13 +17,15 @@ from typing import TYPE_CHECKING
 
 from gradfold._client.client import Client
 from gradfold._launcher import threads
-from gradfold._launcher.checkpoint_directory import MachineDirectory
+from gradfold._launcher.checkpoint_directory import MachineDirectory, MachineRecord
 from gradfold._launcher.core import events
 from gradfold._launcher.core.state import State
 from gradfold._launcher.core.supervisor import step
 from gradfold._launcher.disk import Disk
 from gradfold._launcher.inbox import Inbox
+from gradfold._launcher.owner import Owner
 from gradfold._launcher.peers import Peers
+from gradfold._launcher.processes import WorkerProcesses
 from gradfold._launcher.publisher import Publisher
 from gradfold._launcher.session import Session
 
@@ -56,6 +58,7 @@ class Loop:
         disk: Disk,
         directory: MachineDirectory,
         publisher: Publisher,
+        owner: Owner,
     ) -> None:
         self._state, self._queue, self._job, self._connect = state, events_queue, job, connect
         self._peers, self._agent, self._inbox = peers, agent, inbox
@@ -65,6 +68,9 @@ class Loop:
         self._hash_thread = threads.TaskThread(events_queue.put, "hashes")
         self._hint_thread = threads.TaskThread(events_queue.put, "hints")
         self._log_thread = threads.TaskThread(events_queue.put, "log")
+        self._process_thread = threads.TaskThread(events_queue.put, "processes")
+        self._notify_thread = threads.TaskThread(events_queue.put, "notify")
+        self._owner, self._processes = owner, WorkerProcesses()
         self._session: Session | None = None
         self._epoch = time.time() - time.monotonic()
         self._tick_time = 0.0
@@ -85,6 +91,7 @@ class Loop:
         self._file_thread.wait_until_idle()
         self._log_thread.wait_until_idle(_LOG_SECONDS)
         self._publisher.follow(self._state, must_show=True)
+        self._notify_thread.wait_until_idle()
 
     def _take_turns(self) -> None:
         while not self._state.is_over:
@@ -101,6 +108,8 @@ class Loop:
             with contextlib.suppress(queue.Empty):
                 return self._queue.get(timeout=seconds)
         self._tick_time = time.monotonic() + _TICK_SECONDS
+        if lost := self._owner.replace_closed_output():
+            return lost
         if self._peers and (servers := self._peers.reachable()) != self._state.servers:
             return events.ServersSeen(servers)
         return events.Tick()
@@ -111,6 +120,12 @@ class Loop:
         match action:
             case events.Log(level, text):
                 self._log_thread.submit(functools.partial(logger.log, level, "%s", text))
+            case events.Notify():
+                self._notify_thread.submit(functools.partial(self._owner.notify, action))
+            case events.MarkReady():
+                self._file_thread.submit(self._owner.mark_ready)
+            case events.MarkEnd():
+                self._file_thread.submit(self._owner.mark_end)
 
             case events.Connect(number, server):
                 connect = functools.partial(self._connect, server.address)
@@ -129,6 +144,10 @@ class Loop:
                 self._agent.start(action)
             case events.StopWorkers():
                 self._agent.stop(action)
+            case events.SampleWorkers():
+                self._process_thread.submit(functools.partial(self._processes.sample, action))
+            case events.TakeStacks():
+                self._process_thread.submit(functools.partial(self._processes.take_stacks, action))
             case events.Answer():
                 self._inbox.answer(action)
 
@@ -144,12 +163,17 @@ class Loop:
                 on_disk(functools.partial(disk.delete_uncommitted, action))
 
             case events.SaveRecord(record):
-                self._file_thread.submit(lambda: directory.save(record), topic="record")
+                self._file_thread.submit(lambda: self._save_record(record), topic="record")
             case events.SaveHistory(history):
                 self._file_thread.submit(lambda: directory.save_history(history), topic="history")
             case events.HashFiles(names):
                 identity = self._state.sources.identity
                 self._hash_thread.submit(lambda: events.FilesHashed(identity.hashes_of(names)))
+
+    def _save_record(self, record: MachineRecord) -> None:
+        """The first record is that of an attempt or of a spare. No later start is the first."""
+        self._directory.save(record)
+        self._owner.mark_started()
 
     def _prepare_disk(self, action: events.PrepareDisk) -> events.DiskPrepared:
         if action.set_aside:

@@ -88,6 +88,9 @@ class RunOptions:
     fresh: bool
     resume: bool
     no_integrations: bool
+    detach: bool
+    notify: str | None
+    hang_timeout: float | None  # seconds; 0 for off
     grace: float  # seconds
     timeout: float  # seconds
     backend: str
@@ -123,10 +126,11 @@ class RunOptions:
 
     def shared(self) -> dict[str, str]:
         """Returns the options that all machines must agree on, as a user would write them."""
-        min_nodes, max_nodes = self.nnodes
+        (min_nodes, max_nodes), limit = self.nnodes, self.hang_timeout
         values = {
             "--nnodes": max_nodes if min_nodes == max_nodes else f"{min_nodes}:{max_nodes}",
             "--max-restarts": self.max_restarts,
+            "--hang-timeout": f"{limit:g}s" if limit else (None if limit is None else "off"),
             "--backend native": "" if self.backend == "native" else None,
             "--sync-every": self.sync_every,
             "--outer-momentum": self.outer_momentum,
@@ -279,7 +283,8 @@ def _add_process_options(parser: Parser) -> None:
         type=integer_from(0),
         metavar="N",
         help="restarts after failed workers; a lost machine never counts "
-        "[default: 0; with automatic checkpoints, until three attempts in a row make no progress]",
+        "[default: 0; with automatic checkpoints, three attempts without progress, or an hour of "
+        "them if the script has worked before]",
     )
     parser.add("--standalone", action="store_true", help="train alone, and ignore GRADFOLD_SERVER")
     parser.add("-m --module", action="store_true", help="SCRIPT is a module, as for python -m")
@@ -357,7 +362,8 @@ def _add_job_options(parser: Parser) -> None:
         type=duration,
         default="30s",
         metavar="TIME",
-        help="with --nnodes MIN:MAX, how long to wait for a missing machine [default: 30s]",
+        help="how long to wait for a missing machine before a spare replaces it, or before the "
+        "others go on with --nnodes MIN:MAX [default: 30s]",
     )
     parser.add(
         "--timeout",
@@ -366,6 +372,27 @@ def _add_job_options(parser: Parser) -> None:
         default="30s",
         metavar="TIME",
         help="how long to wait for the server at the start; later there is no limit [default: 30s]",
+    )
+
+
+def _add_unattended_options(parser: Parser) -> None:
+    parser.add(
+        "--detach",
+        action="store_true",
+        help="run in the background, and start again after a killed launcher or a reboot",
+    )
+    parser.add(
+        "--notify",
+        metavar="COMMAND",
+        help="shell command that runs once when the job has waited for 5 minutes, gives up or "
+        "ends. It gets one line on its standard input, and in GRADFOLD_MESSAGE",
+    )
+    parser.add(
+        "--hang-timeout",
+        type=lambda string: 0.0 if string == "off" else duration(string),
+        metavar="TIME",
+        help="restart after so long without a step, even if ranks are busy; off: never restart "
+        "a hang [default: restart only if no rank has worked for 90s]",
     )
 
 
@@ -415,6 +442,7 @@ def run_parser() -> Parser:
     )
     _add_process_options(parser)
     _add_job_options(parser)
+    _add_unattended_options(parser)
     _add_bandwidth_options(parser)
     unset = argparse.SUPPRESS
     for names, (metavar, summary) in _FORWARDED.items():

@@ -25,16 +25,19 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import _gradfold_startup
+from _gradfold_command import keeper
+from _gradfold_command.run_files import RunFiles
 from _gradfold_startup import seeds
 from gradfold import errors
 from gradfold._checkpoint.local_store import LocalStore
 from gradfold._client import env
 from gradfold._client.client import Client
-from gradfold._launcher import addresses, checkpoint_directory, links
+from gradfold._launcher import addresses, checkpoint_directory, links, owner
 from gradfold._launcher.checkpoint_directory import SECRET_FILE, MachineDirectory
 from gradfold._launcher.core import events
 from gradfold._launcher.core.checkpoints import Checkpoints
 from gradfold._launcher.core.machines import Command
+from gradfold._launcher.core.restart_policy import NO_RESTART
 from gradfold._launcher.core.state import Phase, Settings, State
 from gradfold._launcher.disk import Disk, create_snapshots
 from gradfold._launcher.errors import ExitStatus, LaunchError
@@ -63,15 +66,20 @@ _BACKENDS = {
 
 def main(argv: Sequence[str]) -> int:
     options = parse_run_options(argv)
+    _check_script(options)
+    kept = owner.kept_files()
+    if options.detach and not kept:
+        return _detach(options, argv)
     if os.environ.pop(env.JOIN, None) and not options.join:  # workers get only a token
         logger.warning("ignoring %s, which is for several machines without --server", env.JOIN)
-    _check_script(options)
     if options.fresh and os.environ.get("SLURM_RESTART_COUNT", "0") != "0":
         logger.info("--fresh has no effect, because Slurm has requeued this job")
         options = dataclasses.replace(options, fresh=False)
+    is_restart = kept is not None and kept.started.exists()
+    options = dataclasses.replace(options, fresh=options.fresh and not is_restart)
     try:
         with contextlib.ExitStack() as stack:
-            _Launcher(options, stack).run()
+            _Launcher(options, stack, kept, is_restart).run()
     except KeyboardInterrupt:
         command = "The command without --fresh" if options.fresh else "The same command"
         logger.info("stopped by a signal. %s resumes from a checkpoint, if there is one", command)
@@ -79,18 +87,42 @@ def main(argv: Sequence[str]) -> int:
     return 0
 
 
-class _Launcher:
-    """All that outlives an attempt. The stack closes it."""
+def _detach(options: RunOptions, argv: Sequence[str]) -> int:
+    root = (options.checkpoint_dir or checkpoint_directory.default_root()).absolute()
+    name = _choose_name(options, root, _identity_of(options))
+    try:
+        return keeper.detach(RunFiles.of(name), list(argv), root, options.notify)
+    except (keeper.DetachError, OSError) as error:
+        raise LaunchError(f"cannot start job '{name}' in the background: {error}") from None
 
-    def __init__(self, options: RunOptions, stack: contextlib.ExitStack) -> None:
+
+class _Launcher:
+    """All that outlives an attempt. The stack closes it.
+
+    Args:
+        kept: The files of the run, if the keeper has started this launcher.
+        is_restart: An earlier launcher of the keeper has begun the run, so no question is asked.
+    """
+
+    def __init__(
+        self,
+        options: RunOptions,
+        stack: contextlib.ExitStack,
+        kept: RunFiles | None,
+        is_restart: bool,
+    ) -> None:
         self._options = options
         self._stack = stack
         temporary = stack.enter_context(tempfile.TemporaryDirectory(prefix="gradfold-run-"))
         self._private = Path(temporary).absolute()
         self._default_root = self._prepare_default_root()
         self._root = (options.checkpoint_dir or self._default_root).absolute()
-        identity = Identity.of(options.command, not (options.module or options.no_python))
-        self._name = options.job or self._choose_name(identity)
+        identity = _identity_of(options)
+        self._name = kept.name if kept else _choose_name(options, self._root, identity)
+        self._is_kept, self._is_restart = kept is not None, is_restart
+        self._owner = owner.Owner(kept or RunFiles.of(self._name), self._is_kept, options.notify)
+        stack.callback(self._owner.close)
+        stack.push(self._log_end)
         self._job = self._name if options.nnodes.max == 1 else options.job or _UNNAMED_JOB
         self._secret_file = self._default_root / self._name / SECRET_FILE
         self._directory = stack.enter_context(contextlib.closing(self._claim_directory()))
@@ -100,17 +132,30 @@ class _Launcher:
         has_run = self._store.generation != 0 and saved.script != "" and not options.fresh
         if has_run:
             identity = identity.with_files(saved.files)
-        self._changes = identity.changes_since(saved) if has_run else []
-        self._objection = self._find_objection() if has_run and not options.resume else ""
+        has_question = has_run and not is_restart
+        self._changes = identity.changes_since(saved) if has_question else []
+        self._objection = self._find_objection() if has_question and not options.resume else ""
         if self._objection and options.nnodes.max == 1:
             raise LaunchError(self._objection)
+        if is_restart and self._directory.record.is_last_attempt:
+            self._objection = f"the launcher has ended during the training, and {NO_RESTART}"
         self._identity = identity
         self._server: MachineServer | None = None
         self._peers: Peers | None = None
-        self._start_network()
+
+    def _log_end(self, _: object, error: BaseException | None, __: object) -> None:
+        """The terminal gets these lines from the callers."""
+        if isinstance(error, KeyboardInterrupt):
+            self._owner.write_last_line("stopped by a signal")
+        else:
+            self._owner.write_last_line(str(error) if error else "the job has finished")
 
     def run(self) -> None:
         """Raises LaunchError after a failure, and KeyboardInterrupt after a signal."""
+        if self._is_restart and self._directory.record.finished_at:
+            self._owner.mark_end()  # the launcher before this one did not get that far
+            return
+        self._start_network()
         happenings = queue.SimpleQueue[events.Happening]()
         publisher = Publisher(
             happenings.put, self._job, self._server, self._options.server, self._directory.path
@@ -153,7 +198,9 @@ class _Launcher:
         options, store, post = self._options, self._store, happenings.put
         inbox, servers = Inbox(post), ShardServers(options.listen, self._summing_server)
         lifeline = str(self._private / "lifeline")
-        agent = Agent(post, options, self._job, inbox, servers, store, lifeline)
+        agent = Agent(post, options, self._job, inbox, servers, store, self._owner, lifeline)
+        if self._is_restart and agent.gpus < (gpus := self._directory.record.gpus):
+            raise LaunchError(f"PyTorch finds {agent.gpus} of {gpus} GPUs. Check `nvidia-smi`")
         store.snapshots = create_snapshots(agent.workers)
         backend, reason = options.choose_backend(agent.workers, agent.gpus)
         _export(options, self._job, is_native=backend == "native")
@@ -172,7 +219,7 @@ class _Launcher:
         )
         if not self._peers:
             state.servers = [events.Server(options.server or state.settings.own_address or "")]
-        performers = self._peers, agent, inbox, disk, self._directory, publisher
+        performers = self._peers, agent, inbox, disk, self._directory, publisher, self._owner
         agent.serve(Loop(state, happenings, self._job, self._connect, *performers).run)
         return state
 
@@ -187,14 +234,6 @@ class _Launcher:
         options = self._options
         is_hidden = options.nnodes.max == 1 or options.listen == "off"
         return None if options.server and is_hidden else self._server
-
-    def _choose_name(self, identity: Identity) -> str:
-        options = self._options
-        resumed = identity if options.resume else None
-        name = checkpoint_directory.find_run(self._root, _default_name(options), resumed)
-        if name and options.resume:
-            logger.info("--resume takes job '%s', the last run of this script here", name)
-        return name or _default_name(options)
 
     def _find_objection(self) -> str:
         """Returns why only the user can say whether the checkpoint is to be resumed."""
@@ -220,6 +259,10 @@ class _Launcher:
             max_restarts=options.max_restarts,
             fresh=options.fresh,
             resume=options.resume,
+            has_changes=bool(self._changes),
+            is_restart=self._is_restart,
+            last_size=self._directory.record.size,
+            can_notify=options.notify is not None,
             objection=self._objection,
             shared_options=options.shared(),
             script=self._identity.script_name,
@@ -236,6 +279,8 @@ class _Launcher:
             has_peers=self._peers is not None,
             default_name="" if options.job else _default_name(options),
             changes=self._changes,
+            hang_timeout=options.hang_timeout,
+            is_kept=self._is_kept,
             has_diloco=bool(options.sync_every),
             wants_advice=options.compression == "none" and not options.sync_every,
         )
@@ -287,7 +332,8 @@ class _Launcher:
             os.environ[env.TOKEN] = server.token
             return
 
-        join = options.join or Join.of_first_machine(self._secret_file)
+        join = options.join or Join.of_first_machine(self._secret_file, self._owner.saved_secret())
+        self._owner.keep_secret(join.secret)
         ports = [
             *(addresses.split(server)[1] for server in join.servers),
             record.port,
@@ -314,6 +360,20 @@ class _Launcher:
             raise LaunchError(f"cannot start the server of this machine: {error}") from None
         self._stack.callback(self._server.close)
         return self._server
+
+
+def _identity_of(options: RunOptions) -> Identity:
+    return Identity.of(options.command, not (options.module or options.no_python))
+
+
+def _choose_name(options: RunOptions, root: Path, identity: Identity) -> str:
+    if options.job:
+        return options.job
+    resumed = identity if options.resume else None
+    name = checkpoint_directory.find_run(root, _default_name(options), resumed)
+    if name and options.resume:
+        logger.info("--resume takes job '%s', the last run of this script here", name)
+    return name or _default_name(options)
 
 
 def _check_script(options: RunOptions) -> None:

@@ -16,6 +16,9 @@ Point = list[Any]  # a step, a mean or None, and the number of values in that me
 class CauseKind(enum.Enum):
     WORKER = enum.auto()  # a worker has raised, was killed, or has ended with an error
     REFUSAL = enum.auto()  # another attempt would fail, too: a wrong checkpoint, or other files
+    HANG = enum.auto()  # no rank has worked for a long time
+    TIMEOUT = enum.auto()  # no step within --hang-timeout
+    OUTPUT = enum.auto()  # a worker has failed after its terminal or pipe was closed
     MACHINE = enum.auto()  # no contact with a launcher, which may be dead or cut off
     LINK = enum.auto()  # two machines do not reach each other, although both are there
     EMPTY_SERVER = enum.auto()  # the coordinating server has come back without the job

@@ -22,6 +22,7 @@ from gradfold._monitoring.progress import Progress, StepCost
 STALL_SECONDS = 5.0  # a shorter wait for a collective is not reported
 _PUBLISHER = "GRADFOLD_METER_PID"
 _WINDOW_SECONDS = 30.0
+_WAITING_SECONDS = 1.0
 _SAMPLE_SECONDS = 0.25  # the shortest time between two samples of a window
 _METRIC_SECONDS = 1.0  # logged values are averaged for so long
 _METRIC_NAME = re.compile(r"[A-Za-z0-9._-]{1,31}")
@@ -87,6 +88,7 @@ class Meter:
         self._logged: dict[str, list[float]] = {}  # the sum and the count since `_logged_time`
         self._logged_time = -_METRIC_SECONDS
         self._asked_time = 0.0  # when the servers were asked who is missing
+        self._waiting_time, self._has_moved = 0.0, False  # of the last Waiting, and since then
 
     @property
     def is_on(self) -> bool:
@@ -252,6 +254,13 @@ class Meter:
             if awaited.bucket_elements:
                 self._totals["gradient_wait"] += seconds
                 self._totals["last_bucket_elements"] += awaited.bucket_elements
+
+    def on_long_collective(self, is_moving: bool) -> None:
+        """Is called several times a second. A slow link needs too little CPU time to show there."""
+        self._has_moved |= is_moving
+        if self.is_on and self._clock() > self._waiting_time + _WAITING_SECONDS:
+            messages.tell(messages.Waiting(self._has_moved))
+            self._waiting_time, self._has_moved = self._clock(), False
 
     def on_stall(self, seconds: float, missing: Callable[[], str]) -> None:
         """Is called again and again while a collective makes no progress, and then with 0."""

@@ -6,11 +6,12 @@ import re
 import statistics
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from gradfold._monitoring.history import History
 from gradfold._monitoring.progress import Progress, StepCost, with_stragglers
+from gradfold._monitoring.ranks import RankReport
 from gradfold._monitoring.words import counted, duration, size
 
 State = Literal["running", "waiting", "restarting", "stopped", "failed", "finished"]
@@ -37,6 +38,8 @@ class Status:
         machines: Those that train in the current attempt, by rank.
         has_news: The reports of the other machines are up to date.
         directory: Of the checkpoints of the launcher's machine.
+        ranks: What each does, if steps have stopped.
+        spares: Their hosts.
     """
 
     name: str
@@ -51,6 +54,8 @@ class Status:
     directory: str
     advice: str
     has_news: bool = True
+    ranks: list[RankReport] = field(default_factory=list)
+    spares: list[str] = field(default_factory=list)
 
     @property
     def detail(self) -> str:
@@ -97,6 +102,8 @@ class Status:
             yield name, f"{value:.4g}{self._trend(name)}"
         if self.goodput is not None:
             yield "goodput", f"{100 * self.goodput:.0f} % of {duration(self.history.seconds)}"
+        if self.spares:
+            yield "spare" if len(self.spares) == 1 else "spares", " ".join(self.spares)
         if backend := self.progress.foreign_backend:
             yield "not measured", f"network and stragglers, because {backend} all-reduces"
 
@@ -176,12 +183,17 @@ class Status:
                 "text": text,
             }
 
+    def rank_lines(self) -> list[str]:
+        return [line for rank in self.ranks for line in rank.lines()]
+
     def lines(self) -> Iterator[str]:
         """What `gradfold status` prints below the state."""
         yield from _table([*self.facts(), *self.checkpoint_facts()])
         if rows := [row["cells"] for row in self.machine_rows()]:
             yield ""
             yield from _table([_COLUMNS, *rows])
+        if self.ranks:
+            yield from ("", *self.rank_lines())
         if self.advice:
             yield from ("", self.advice)
         if self.history.interruptions:
@@ -208,6 +220,12 @@ class Status:
             "checkpoint": list(self.checkpoint_facts()),
             "columns": _COLUMNS,
             "machines": list(self.machine_rows()),
+            "spares": self.spares,
+            "ranks": [
+                {"rank": rank.rank, "host": rank.host, "activity": rank.activity.name.lower()}
+                | {"lines": list(rank.lines())}
+                for rank in self.ranks
+            ],
             "advice": self.advice,
             "interruptions": list(self.interruption_rows()),
             "curves": self.history.drawn_curves(),

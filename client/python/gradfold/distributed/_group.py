@@ -152,7 +152,9 @@ class Group:
                 stall = self._communicator.stalled_seconds
                 if stall <= last_stall:
                     wait.progress()
-                last_stall = stall
+                is_moving, last_stall = 0 < stall < last_stall + TICK / 2, stall
+                if is_moving or not is_quiet:
+                    meter.on_long_collective(is_moving)
                 if not is_quiet:
                     meter.on_stall(stall, self._communicator.missing)
                 try:

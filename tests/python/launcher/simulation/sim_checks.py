@@ -11,6 +11,7 @@ class Checks:
     """
     Attributes:
         failures: The attempt and the host of each worker that has failed by itself.
+        idlers: The same for each worker that has been idle.
         absences: When each launcher has last ended, left its server, or failed to reach it.
         cuts: The pairs of hosts whose cable has been cut, and when that has last been mended.
         faults: The kind of each other fault so far, with its host or with None.
@@ -19,7 +20,7 @@ class Checks:
 
     def __init__(self, world):
         self._world = world
-        self.failures, self.completed = set(), set()
+        self.failures, self.idlers, self.completed = set(), set(), set()
         self.absences, self.cuts, self.faults = {}, {}, set()
         self._ranks = {}  # the launcher of each attempt and rank
         self._attempts = {}  # by the id: the attempt, the time of its key, and its server
@@ -98,8 +99,12 @@ class Checks:
         kind, hosts = interruption.cause.kind, interruption.cause.hosts
         if kind is CauseKind.WORKER:
             return (interruption.attempt, *hosts) in self.failures
-        if kind in (CauseKind.SIGNAL, CauseKind.KILLED):
-            return (kind, *hosts) in self.faults
+        if kind is CauseKind.HANG:
+            return all((interruption.attempt, host) in self.idlers for host in hosts)
+        if kind is CauseKind.TIMEOUT:
+            return any(one.state.settings.hang_timeout for one in self._world.launchers)
+        if kind in (CauseKind.SIGNAL, CauseKind.KILLED, CauseKind.OUTPUT):
+            return bool({(kind, *hosts), (kind, None)} & self.faults)
         if kind is CauseKind.LINK:
             return tuple(hosts) in self.cuts
         if kind is CauseKind.EMPTY_SERVER:
@@ -120,4 +125,4 @@ class Checks:
         if kind is CauseKind.MACHINE:  # who is cut off has lost the others
             behind_cuts = {host for host, _ in self.cuts}
             return bool(absent) and set(hosts) <= absent | behind_cuts | {address}
-        return bool(absent or self.failures or self.cuts or self.faults)  # a symptom
+        return bool(absent or self.failures or self.idlers or self.cuts or self.faults)  # a symptom

@@ -1,6 +1,7 @@
 """A random job with random faults. `python sim_faults.py FIRST [LAST]` runs such seeds."""
 
 import functools
+import math
 import random
 import sys
 
@@ -13,7 +14,7 @@ from gradfold._launcher.core.state import Phase
 
 STORM_SECONDS = 25.0  # in which faults begin
 LONGEST_FAULT_SECONDS = 25.0
-PATIENCE_SECONDS = 200.0  # from the end of the last fault to the end of the run
+PATIENCE_SECONDS = 1000.0  # from the end of the last fault to the end of the run
 
 
 class Storm:
@@ -22,7 +23,7 @@ class Storm:
     def __init__(self, seed):
         rng = self._rng = random.Random(seed)
         count = rng.choice([2, 2, 2, 2, 3, 3, 3, 3, 4, 4, 5, rng.randint(6, 8)])
-        self.names = [f"host{number}" for number in range(count)]
+        self.names = [f"host{number}" for number in range(count + rng.choice([0, 0, 1]))]
         self._nodes = rng.choice([count, count, rng.randint(1, count)]), count
         self._grace = rng.choice([3.0, 10.0])
         script = Script(
@@ -53,12 +54,12 @@ class Storm:
 
     def _launch(self, name, fresh=False):
         if self.end_time is None and all(one.host.name != name for one in self.world.living):
-            self.world.launch(name, self._nodes, grace=self._grace, fresh=fresh)
+            self.world.launch(name, self._nodes, grace=self._grace, fresh=fresh, can_notify=True)
 
     def _look(self):
         for launcher in self.world.launchers:
             end = launcher.state.end
-            if end and (end.is_of_job or end.phase is Phase.FINISHED):
+            if end and end.is_of_job:
                 self.end_time = self.end_time or self.world.now
             elif not launcher.is_alive and launcher not in self._answered:
                 self._answered.add(launcher)
@@ -77,13 +78,21 @@ class Storm:
         world = self.world
         for launcher in world.launchers:
             end = launcher.state.end
-            if end and end.is_of_job and "different runs" not in end.reason:
+            if (
+                end
+                and end.is_of_job
+                and end.phase is Phase.FAILED
+                and "different runs" not in end.reason
+            ):
                 is_earned = len(world.checks.failures) >= 3 or self._has_failed(launcher)
                 assert is_earned, f"without a reason: {end.reason}"
-            if end and end.phase is Phase.FINISHED:
+            if end and end.phase is Phase.FINISHED and not launcher.state.me.last.is_spare:
                 training = launcher.workers.training
                 assert len(training.workers) == len(launcher.state.attempt.members)
                 assert all(workers.has_succeeded for workers in training.workers)
+        ends = [text for text in world.notifications if "has waited" not in text]
+        is_whole = not (world.checks.cuts or world.checks.faults)
+        assert len(ends) == 1 or not is_whole, f"the end is reported {len(ends)} times"
         # Who was away at the end cannot tell that from a lost machine, and waits for it.
         for launcher in world.living:
             absence = world.checks.absences.get(launcher.state.command.launcher, 0)
@@ -144,6 +153,22 @@ class Storm:
             seconds = 1.0 if world.has_peers else self._seconds()  # a launcher restarts its own
             world.after(seconds, world.stop_server(address, is_empty))
 
+    def hang(self, launcher):
+        everybody = self.world.living if self._rng.random() < 0.3 else [launcher]
+        for workers in (one.workers for one in everybody if one.workers):
+            if workers.launcher.state.me.last.is_checkpointing:  # nothing ends an earlier hang
+                workers.stay_away(math.inf, is_working=False)
+
+    def evaluate(self, launcher):
+        if launcher.workers:
+            launcher.workers.stay_away(110, is_working=True)
+
+    def lose_data(self, _):
+        self.world.outage_until = self.world.now + self._seconds()
+
+    def close_terminal(self, launcher):
+        launcher.close_terminal()
+
     def start_from_scratch(self, _):
         for launcher in self.world.living:
             launcher.kill()
@@ -151,7 +176,8 @@ class Storm:
             self._launch(name, fresh=True)
 
     FAULTS = (fail_worker, kill, pull_cable, split, stop_server, slow_disk) * 3
-    FAULTS += (interrupt, lose_disk, fill_disk) * 2 + (start_from_scratch,)
+    FAULTS += (interrupt, lose_disk, fill_disk) * 2
+    FAULTS += (start_from_scratch, hang, evaluate, lose_data, close_terminal)
 
 
 def run_seed(seed):

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from sim_servers import Peers, Server, Session
 from sim_training import Workers
 
+from _gradfold_startup import messages
 from gradfold._launcher.checkpoint_directory import MachineRecord
 from gradfold._launcher.core import events, supervisor
 from gradfold._launcher.core.checkpoints import Checkpoints
@@ -43,15 +44,25 @@ class Launcher:
 
     Attributes:
         starts: Each StartWorkers so far.
+        has_final_end: With --detach, nothing would start the launcher again.
         snapshot: The Checkpoint in this launcher's memory.
     """
 
     def __init__(
-        self, world, host, nodes, grace=NEVER, script=None, sources=None, file="", **command
+        self,
+        world,
+        host,
+        nodes,
+        grace=NEVER,
+        script=None,
+        sources=None,
+        file="",
+        hang_timeout=None,
+        **command,
     ):
         self.world, self.host, self.script = world, host, script or world.script
         self.is_alive, self.start_time = True, world.now
-        self.starts, self.said = [], []
+        self.starts, self.said, self.has_final_end = [], [], False
         self.snapshot = self.workers = self.session = None
         self.disk = Disk(self)
         self._peers = Peers(self) if world.has_peers else None
@@ -59,12 +70,13 @@ class Launcher:
         host.sources = sources or host.sources
         least, most = nodes if isinstance(nodes, tuple) else (nodes, nodes)
         command.setdefault("shared_options", {"--nnodes": f"--nnodes {least}:{most}"})
-        command |= {"job_name": "job", "script": file}
+        command |= {"job_name": "job", "last_size": host.record.size, "script": file}
         has_files = any(file.generation == host.generation for file in host.files.values())
         self.generation = host.generation if has_files else 0
         has_history = host.history and host.history.generation == self.generation
+        address = host.name if world.has_peers else None
         self.state = State.initial(
-            Settings(grace, "", host.name if world.has_peers else None, world.has_peers),
+            Settings(grace, "", address, world.has_peers, hang_timeout=hang_timeout),
             Command(f"{world.rng.getrandbits(32):08x}", host.name, 1, least, most, **command),
             Identity(directory="/", files=dict(host.sources)),
             host.record,
@@ -99,6 +111,18 @@ class Launcher:
         self.world.note(self.host.name, "* the launcher gets SIGTERM")
         self.world.checks.faults.add((CauseKind.SIGNAL, self.host.name))
         self.post(events.SignalReceived(signal.SIGTERM))
+
+    def stop_job(self):
+        self.world.note(self.host.name, "* gradfold stop")
+        self.world.checks.faults.add((CauseKind.SIGNAL, None))
+        self.post(events.SignalReceived(signal.SIGTERM, is_for_job=True))
+
+    def close_terminal(self):
+        """The workers fail at their next print()."""
+        self.world.note(self.host.name, "* the terminal closes")
+        self.post(events.OutputLost("output"))
+        if self.workers:
+            self.workers.fail(messages.Raised("OSError: Input/output error"), is_own_fault=False)
 
     def post(self, what):
         if not self.is_alive:
@@ -157,7 +181,15 @@ class Launcher:
             case events.HashFiles(names):
                 hashes = {name: host.sources.get(name, "") for name in names}
                 world.after(world.latency(), self.post, events.FilesHashed(hashes))
-            case events.ExplainHowToJoin():
+            case events.SampleWorkers():
+                world.after(world.latency(), self.post, self.workers.sample())
+            case events.TakeStacks():
+                world.after(world.latency(), self.post, self.workers.stacks(action))
+            case events.Notify(text):
+                world.notifications.append(text)
+            case events.MarkEnd():
+                self.has_final_end = True
+            case events.ExplainHowToJoin() | events.MarkReady():
                 pass
             case _:
                 self.disk.submit(action)

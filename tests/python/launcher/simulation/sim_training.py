@@ -7,7 +7,9 @@ from typing import NamedTuple
 from _gradfold_startup import messages
 from _gradfold_startup.messages import Checkpoint
 from gradfold._launcher.core import events
+from gradfold._monitoring.history import CauseKind
 from gradfold._monitoring.progress import Progress
+from gradfold._monitoring.ranks import Frame, Stack
 
 
 class Script(NamedTuple):
@@ -18,6 +20,13 @@ class Script(NamedTuple):
     file_chance: float = 0.0  # that a machine has no memory for a snapshot
     panic_chance: float = 0.0  # each second, that a worker fails while another one is gone
     file_interval: float | None = None  # --checkpoint-interval
+    idle_wait: tuple[int, float] = (-1, 0.0)  # before this step, rank 0 always sleeps so long
+
+
+class Absence(NamedTuple):
+    end: float
+    is_working: bool
+    file: str
 
 
 class Workers:
@@ -27,6 +36,7 @@ class Workers:
         self.launcher, self.order, self.name = launcher, order, launcher.host.name
         self.is_running, self.is_stopping, self.has_succeeded = True, False, False
         self._world, self._on_answer = launcher.world, {}
+        self.cpu_seconds, self.absence = 0.0, None
         if order.attempt.id not in self._world.trainings:
             self._world.trainings[order.attempt.id] = Training(self._world, order)
         self.training = self._world.trainings[order.attempt.id]
@@ -45,6 +55,23 @@ class Workers:
         if on_answer := self._on_answer.pop(action.asker, None):
             self._world.after(self._world.latency(), on_answer, action.value)
 
+    def stay_away(self, seconds, is_working, file="train.py"):
+        """The script does something else than steps. With a debugger's file, a user looks at it."""
+        if self.is_running and self.launcher.state.start.have_met and not self.absence:
+            self._world.note(self.name, f"* {'works' if is_working else 'idles'} for {seconds} s")
+            self.absence = Absence(self._world.now + seconds, is_working, file)
+            if not is_working:
+                self._world.checks.idlers.add((self.order.attempt.id, self.name))
+
+    def sample(self):
+        usages = {self.order.rank: events.Usage(self.cpu_seconds, 0, False)}
+        return events.WorkersSampled(self.order.attempt.id, usages if self.is_running else {})
+
+    def stacks(self, action):
+        file, function = (self.absence.file, "away") if self.absence else ("train.py", "loop")
+        stack = Stack("python", [Frame(file, 1, function, is_own=True)])
+        return events.StacksTaken(action.attempt, {self.order.rank: [stack]})
+
     def stop(self):
         self.is_stopping = True
         self._world.after(self._world.latency(), self._end, events.WorkersEnded())
@@ -54,11 +81,13 @@ class Workers:
             self.has_succeeded = True
             self._end(events.WorkersEnded(has_succeeded=True))
 
-    def fail(self, message=None):
+    def fail(self, message=None, is_own_fault=True):
         """message: Raised or Refused. Without one, a signal has killed the worker"""
         if not self.is_running:
             return
-        if not (isinstance(message, messages.Raised) and message.is_consequence):
+        if not is_own_fault:
+            self._world.checks.faults.add((CauseKind.OUTPUT, self.name))
+        elif not (isinstance(message, messages.Raised) and message.is_consequence):
             self._world.note(self.name, "* a worker fails")
             self._world.checks.failures.add((self.order.attempt.id, self.name))
         if message:
@@ -85,6 +114,7 @@ class Training:
         self._silent_since = {}  # by the pair of hosts
         self._is_sharding = False  # the machines' servers sum the gradients
         self._open_requests, self._has_failed_request = 0, False
+        self._has_waited = False
         self._next = self._meet
         world.after(world.latency(), self._tick)
 
@@ -93,8 +123,16 @@ class Training:
         if len(self.workers) == len(self._attempt.members) and not running:
             return
         world.after(1.0, self._tick)
-        if len(running) == len(self._attempt.members):
-            if self._next and self._is_connected() and not self._open_requests:
+        for one in running:
+            one.absence = one.absence if one.absence and world.now < one.absence.end else None
+        is_complete = len(running) == len(self._attempt.members)
+        is_blocked = not (is_complete and self._is_connected()) or any(o.absence for o in running)
+        for one in running:
+            one.cpu_seconds += one.absence.is_working if one.absence else 1  # a wait spins
+            if is_blocked and not one.absence:
+                one.tell(messages.Waiting(is_moving=False))
+        if is_complete:
+            if self._next and not (is_blocked or self._open_requests):
                 self._next()
         elif self._next and self._next != self._meet:
             for workers in running:
@@ -126,7 +164,7 @@ class Training:
         pairs = itertools.combinations([one.name for one in self.workers], 2)
         self._is_sharding = all(self._world.reaches(*pair) for pair in pairs)
         orders = [one.order for one in self.workers] if len(self.workers) > 1 else []
-        histories = [order.history for order in [o for o in orders if not o.is_new] or orders]
+        histories = [order.history for order in [o for o in orders if not o.has_gap] or orders]
         for one in self.workers:
             one.launcher.post(events.MachinesMet(histories))
         self._next = self._resume
@@ -158,6 +196,13 @@ class Training:
         script, attempt = self._world.script, self._attempt
         if any(one.launcher.disk.is_copying for one in self.workers) and self.step % 2:
             return  # the next snapshot waits for its lock, and a file does not
+        if self._world.now < self._world.outage_until:
+            self._world.rng.choice(self.workers).fail(messages.Raised("no data"))
+            return
+        if self.step == script.idle_wait[0] and not self._has_waited:
+            self._has_waited = True
+            self.workers[0].stay_away(script.idle_wait[1], is_working=False)
+            return
         self.step += 1
         seconds = float(self.step - self.resumed_step)
         progress = Progress(attempt.id, 0, self.step, self.resumed_step, 0, 1.0, seconds)

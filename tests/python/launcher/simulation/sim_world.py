@@ -29,6 +29,8 @@ class World:
         self.servers = {} if has_peers else {DEDICATED: Server(self)}
         self.cut_cables = set()  # pairs of hosts, in both orders
         self.checks = Checks(self)
+        self.outage_until = 0.0  # each step fails, because the data cannot be read
+        self.notifications = []
         self.log = []  # the time, a host, and a text
         self._queue, self._order = [], itertools.count()
 

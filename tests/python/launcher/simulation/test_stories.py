@@ -1,11 +1,20 @@
 """What launchers do in particular situations. Each story runs with several seeds for its delays."""
 
 import pytest
-from sim_launcher import Host
+from sim_stories import (
+    causes,
+    ending,
+    finish,
+    has_said,
+    ranks_in_attempt,
+    wait,
+    wait_for,
+    with_checkpoint,
+)
 from sim_training import Script
 from sim_world import DEDICATED, World
 
-from _gradfold_startup.messages import Checkpoint, Raised, Refused
+from _gradfold_startup.messages import Raised, Refused
 from gradfold._launcher.core import events, overview, ranks
 from gradfold._launcher.core.machines import Attempt, Command, LastAttempt, Lease, Machine, View
 from gradfold._launcher.options import parse_run_options
@@ -19,49 +28,6 @@ IMPORTING = Script(is_training=False)
 @pytest.fixture(params=range(3))
 def world(request):
     return World(request.param)
-
-
-def wait(world, condition):
-    assert world.run(120, until=condition), world.story()
-
-
-def ranks_in_attempt(number, *launchers, seconds=3):
-    """Waits until just these launchers are in the attempt with this number, and lets them work."""
-    world = launchers[0].world
-    wait(world, lambda: all(o.starts and o.starts[-1].attempt.number == number for o in launchers))
-    world.run(seconds)
-    attempts = [launcher.state.attempt for launcher in launchers]
-    assert {(one.id, len(one.members)) for one in attempts} == {(attempts[0].id, len(launchers))}
-    assert attempts[0].number == number
-    return [launcher.starts[-1].rank for launcher in launchers]
-
-
-def has_said(launcher, text):
-    return any(text in line for line in launcher.said)
-
-
-def wait_for(launcher, text):
-    wait(launcher.world, lambda: has_said(launcher, text))
-
-
-def ending(launcher):
-    wait(launcher.world, lambda: launcher.ending)
-    return launcher.ending
-
-
-def finish(*launchers):
-    launchers[0].workers.training.finish()
-    assert {ending(launcher) for launcher in launchers} == {"finished"}
-
-
-def with_checkpoint(world, name, generation):
-    files = {"old": Checkpoint(f"of-{name}", generation, 0, 50, 50, False)}
-    world.hosts[name] = Host(name, files, generation)
-    return name
-
-
-def causes(launcher):
-    return [(one.cause.kind, *one.cause.hosts) for one in launcher.interruptions]
 
 
 # -- Ranks ----------------------------------------------------------------------------------------
@@ -104,15 +70,19 @@ def test_a_pulled_cable_causes_no_restart(world):
     assert len(a.starts) == len(b.starts) == 1
 
 
-def test_a_machine_that_comes_back_after_its_replacement_is_one_too_many(world):
+def test_a_machine_that_comes_back_after_its_replacement_becomes_a_spare(world):
     a, b = world.launch("a", 2), world.launch("b", 2)
     ranks_in_attempt(1, a, b)
     mend = world.cut("b")
     assert ranks_in_attempt(2, a, world.launch("c", 2)) == [0, 1]
     mend()
-    assert "it has all its machines (a, c)" in ending(b)
-    assert "it has all its machines (a, c)" in ending(world.launch("d", 2))
+    wait_for(b, "this machine is a spare for a, c")
     assert len(a.starts) == 2
+
+
+def test_a_job_of_one_machine_takes_no_spare(world):
+    ranks_in_attempt(1, world.launch("a", 1))
+    assert "it runs on a. Stop it there" in ending(world.launch("b", 1))
 
 
 def test_a_training_goes_on_with_fewer_machines_and_takes_them_back(world):
@@ -273,13 +243,13 @@ def test_max_restarts_counts_failed_workers_but_no_lost_machine(world):
 
 def test_all_give_up_after_three_failures_without_a_newer_checkpoint(world):
     a, b = world.launch("a", 2), world.launch("b", 2)
-    for number, step in enumerate([1, 10, 11, 20, 22, 24], 1):
+    for number, step in enumerate([1, 4, 5, 6], 1):
         ranks_in_attempt(number, a, b, seconds=0)
         wait(world, lambda step=step: a.workers.training.step == step)
         (a if number % 2 else b).workers.fail(Raised(f"failure {number}"))
-    last_time = "The last time, rank 1 on b has failed: failure 6"
+    last_time = "The last time, rank 1 on b has failed: failure 4"
     assert ending(a) == ending(b) == f"the script has failed 3 times without progress. {last_time}"
-    assert ranks_in_attempt(8, world.launch("a", 2), world.launch("b", 2)) == [0, 1]
+    assert ranks_in_attempt(6, world.launch("a", 2), world.launch("b", 2)) == [0, 1]
 
 
 def test_all_give_up_at_once_if_the_script_rejects_the_checkpoint(world):

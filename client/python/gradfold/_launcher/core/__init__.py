@@ -11,9 +11,11 @@ out, and `state` all that is remembered. The other files are rules that the supe
     coordinator     at which server the launchers meet
     checkpoints     when files are written and deleted
     workers         what the workers of this machine have reported
+    hangs           whether ranks work while no step is made, and when they restart
     sources         the hashes of the files that the script reads
     chronicle       interruptions, goodput and curves
     announcements   what the log says
+    notifications   when --notify runs, and on which machine
     overview        the status that the dashboard shows
 
 tests/python/launcher/simulation runs this code with failing servers, disks and cables.

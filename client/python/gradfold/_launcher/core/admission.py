@@ -21,11 +21,8 @@ def refusal(view: View, me: Machine, has_waited: bool) -> str | None:
             if conflict := _conflict(view, me, other):
                 return f"{prefix}: {conflict}"
         hosts = [machine.host for machine in ahead if view.is_member(machine)]
-        if len(hosts) >= me.command.max_nodes:
-            return (
-                f"{prefix}: it has all its machines ({', '.join(hosts)}). Stop one of them first, "
-                "or use another --job"
-            )
+        if len(hosts) >= me.command.max_nodes == 1:  # a spare could get no checkpoint
+            return f"{prefix}: it runs on {hosts[0]}. Stop it there, or use another --job"
         is_complete = hosts and len(hosts) == len(view.attempt.members)
         if is_complete and restart_policy.is_last_attempt(view, me.command):
             return f"{prefix} without a restart: {restart_policy.NO_RESTART}"
@@ -34,6 +31,12 @@ def refusal(view: View, me: Machine, has_waited: bool) -> str | None:
     if any(machine.id == me.id for machine in restart_policy.failed_newcomers(view, me.command)):
         return f"{prefix}, whose other machines stay: {view.failures[0][0].text}"
     return None
+
+
+def is_one_too_many(view: View, me: Machine) -> bool:
+    """A killed launcher still has its lease, but acknowledges nothing."""
+    ahead = [m for m in view.ahead_of(me) if m.lease.acknowledged >= me.lease.arrival]
+    return not view.is_member(me) and sum(map(view.is_member, ahead)) >= me.command.max_nodes > 1
 
 
 def _objects(view: View, machine: Machine) -> bool:
@@ -73,8 +76,10 @@ def _conflict(view: View, machine: Machine, other: Machine) -> str | None:
     command = machine.command
     if command.node_rank is not None and command.node_rank == other.command.node_rank:
         return f"{other.host} has --node-rank {command.node_rank}, too"
-    if not machine.is_new or (other.is_new and not view.is_member(other)):
+    if not machine.is_new:
         return None
+    if other.is_new and not view.is_member(other):  # else the attempt would end the job for good
+        return (command.is_restart and compare_code(machine, other)) or None
     if _has_other_run(machine, other):
         return (
             f"this machine has a checkpoint of another run than {other.host}. Add --fresh to "

@@ -7,6 +7,7 @@ from gradfold._launcher.core.events import ExplainHowToJoin
 from gradfold._launcher.core.machines import Attempt, View
 from gradfold._launcher.core.state import State
 from gradfold._launcher.identity import describe_arguments
+from gradfold._monitoring.words import duration
 
 
 def announce_attempt(state: State, view: View) -> None:
@@ -23,6 +24,13 @@ def announce_attempt(state: State, view: View) -> None:
         f"{attempt.members.index(me.id)} of {len(attempt.members)}, with {command.workers} of "
         f"{attempt.world_size} workers",
     )
+    if attempt.pause_seconds:
+        pause, left = attempt.pause_seconds, sum(restart_policy.PAUSES[attempt.failures - 1 :])
+        state.log(
+            WARNING,
+            f"the script has failed {attempt.failures} times in a row, but it has worked before. "
+            f"The next try is in {duration(pause)}, and the last one in about {duration(left)}",
+        )
     if command.fresh and me.is_new and not attempt.fresh:
         state.log(INFO, "--fresh has no effect, because the job runs on other machines")
     is_first = all(m.last.first_number in (0, attempt.number) for m in view.members)
@@ -62,7 +70,9 @@ def report_missing(state: State, view: View) -> None:
     present, command = view.present, state.command
     if all(machine.id != state.me.id for machine in view.leases):  # this is no news of the others
         return
-    if view.members and view.is_complete:
+    if state.me.last.is_spare:
+        report(state, overview.describe_spare(state, view))
+    elif view.members and view.is_complete:
         if not state.me.last.reason:
             report(state, "")
     elif len(present) >= command.max_nodes:
@@ -73,6 +83,10 @@ def report_missing(state: State, view: View) -> None:
         prospect = "Another machine can replace it"
         if restart_policy.is_last_attempt(view, command):
             prospect = "It must come back without a restart"
+        elif view.spares:
+            prospect = (
+                f"The spare {view.spares[0].host} replaces it after {state.settings.grace:g} s"
+            )
         elif len(present) >= command.min_nodes:
             prospect += f", or all go on without it after {state.settings.grace:g} s"
         report(state, f"{lost} lost: waiting for {', '.join(missing.values())}. {prospect}")
@@ -86,8 +100,9 @@ def report_missing(state: State, view: View) -> None:
 
 def explain_how_to_join(state: State) -> None:
     view = state.view
+    is_spare = state.me.last.is_spare
     is_full = view is not None and len(view.present) >= state.command.max_nodes
-    if state.settings.has_peers and state.waiting_for and not (is_full or state.end):
+    if state.settings.has_peers and state.waiting_for and not (is_full or state.end or is_spare):
         state.actions.append(ExplainHowToJoin(state.me.is_new))
 
 
@@ -108,6 +123,15 @@ def apart(size: int, machines: int, attempt: Attempt) -> str:
         f"of {len(attempt.members)} machines. To train together, call init_process_group() without "
         "an address, a rank and a world size"
     )
+
+
+def name_stragglers(state: State) -> None:
+    if overview.is_measured(state):
+        for row in overview.status(state).machine_rows():
+            if row["is_straggler"]:
+                text = f"{row['name']} is a straggler: the other machines wait for it in each step"
+                text += f". It computes for {duration(row['compute_seconds'])}"
+                state.log(INFO, text, once=f"straggler {row['name']}")
 
 
 def advise(state: State) -> None:

@@ -7,12 +7,14 @@ nothing that happens later. Such a cause is *tentative*, and yields to the next 
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from logging import INFO
 
 from _gradfold_startup.messages import Checkpoint
-from gradfold._launcher.core.events import Action, SaveHistory
-from gradfold._launcher.core.machines import LEASE_SECONDS, Attempt, View
+from gradfold._launcher.core.events import Action, Log, SaveHistory
+from gradfold._launcher.core.machines import Attempt, View
 from gradfold._monitoring.history import Cause, CauseKind, History
 from gradfold._monitoring.progress import Progress
+from gradfold._monitoring.words import duration
 
 STEP_CURVE = "seconds a step"  # no logged name has spaces
 _POINT_SECONDS = 1.0  # between two points of that curve
@@ -37,6 +39,7 @@ class Chronicle:
     attempt: Attempt = field(default_factory=Attempt)
     progress: Progress = field(default_factory=Progress)  # the newest of this machine
     step_time: float | None = None  # of the last step in this attempt
+    has_gap: bool = True  # this launcher has not been in the attempt before
     _time: float = 0.0  # up to which `history.seconds` counts
     _is_tentative: bool = False
     _has_resumed: bool = False  # the newest interruption has ended with this attempt's first step
@@ -108,6 +111,7 @@ class Chronicle:
                 text = f"the launcher on {self.host} was killed, or its machine went down"
                 cause = Cause(CauseKind.KILLED, text, [self.host])
                 history.add_interruption(history.running_at, "", cause)
+        self.has_gap = not self.attempt.id or attempt.number > self.attempt.number + 1
         self.attempt, self.step_time = attempt, None
         self._has_resumed, self._filed_seconds, self._save_time = False, 0.0, 0.0
 
@@ -118,13 +122,12 @@ class Chronicle:
             self._doubt(CauseKind.MACHINE, CauseKind.EMPTY_SERVER, CauseKind.NEWCOMER)
             self.interrupt(lost_contact(self.host, hosts))
 
-    def adopt(self, histories: list[History], is_new: bool) -> None:
-        """A new launcher takes the longest history. Another one does so if it has missed a part."""
+    def adopt(self, histories: list[History]) -> None:
+        """A launcher that has missed an attempt takes the longest history of the others."""
         fitting = [other for other in histories if other.generation == self.history.generation]
         longest = max(fitting, key=lambda history: history.seconds, default=None)
-        if longest and (is_new or longest.seconds > self.history.seconds + 2 * LEASE_SECONDS):
-            if not self.is_interrupted:
-                self.history, self._save_time = longest.copy(), 0.0
+        if longest and self.has_gap and not self.is_interrupted:
+            self.history, self._save_time = longest.copy(), 0.0
 
     @property
     def saved_seconds(self) -> float:
@@ -137,7 +140,7 @@ class Chronicle:
 
     # -- Steps ------------------------------------------------------------------------------------
 
-    def on_progress(self, progress: Progress, is_undisturbed: bool) -> None:
+    def on_progress(self, progress: Progress, is_undisturbed: bool) -> list[Action]:
         """is_undisturbed: the workers are meant to run, and all machines are there"""
         has_stepped = progress.trained_seconds != self.trained_seconds
         before, self.progress = self.progress, progress
@@ -151,10 +154,9 @@ class Chronicle:
                 self._point_time = self._time
         if has_stepped:
             self.step_time = self._time
-            if is_undisturbed:
-                self._end_interruption()
+        return self._end_interruption() if has_stepped and is_undisturbed else []
 
-    def _end_interruption(self) -> None:
+    def _end_interruption(self) -> list[Action]:
         if interruption := self.history.open_interruption:
             self._has_resumed, self._save_time = not self.is_interrupted, 0.0
             interruption.seconds = max(self._time - interruption.time, 0.0)
@@ -163,6 +165,9 @@ class Chronicle:
             hosts, step = ", ".join(self.attempt.member_hosts), self.progress.resumed_step
             how = f"the run resumed from step {step:,}" if step else "the script started again"
             self.history.interruptions[-1].outcome = f"{how} on {hosts}"
+        if interruption is None:
+            return []
+        return [Log(INFO, f"after {duration(interruption.seconds or 0)}, {interruption.outcome}")]
 
     # -- The file ---------------------------------------------------------------------------------
 

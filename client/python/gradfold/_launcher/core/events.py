@@ -9,6 +9,7 @@ from gradfold._launcher.core.machines import Attempt, Machine, View
 from gradfold._launcher.errors import ExitStatus
 from gradfold._monitoring.history import History
 from gradfold._monitoring.progress import Progress
+from gradfold._monitoring.ranks import Stack
 from gradfold._monitoring.status import MachineReport
 
 
@@ -27,6 +28,14 @@ class Asker(NamedTuple):
     address: bytes
 
 
+class Usage(NamedTuple):
+    """The counters of a worker and its children."""
+
+    cpu_seconds: float
+    moved_bytes: int
+    is_stopped: bool  # one of the processes
+
+
 # -- Events: the launcher's own process -----------------------------------------------------------
 
 
@@ -38,6 +47,14 @@ class Tick:
 @dataclass(frozen=True)
 class SignalReceived:
     number: int
+    is_for_job: bool = False  # `gradfold stop` wants all machines to stop
+
+
+@dataclass(frozen=True)
+class OutputLost:
+    """The terminal or pipe is closed. Workers that start from now on write to a file."""
+
+    path: str
 
 
 @dataclass(frozen=True)
@@ -132,6 +149,18 @@ class ProgressReceived:
     progress: Progress
 
 
+@dataclass(frozen=True)
+class WorkersSampled:
+    attempt: str
+    usages: dict[int, Usage]  # by the rank
+
+
+@dataclass(frozen=True)
+class StacksTaken:
+    attempt: str
+    stacks: dict[int, list[Stack]]  # by the rank
+
+
 # -- Events: disks --------------------------------------------------------------------------------
 
 
@@ -169,6 +198,7 @@ class FilesDeleted:
 Happening = (
     Tick
     | SignalReceived
+    | OutputLost
     | Crashed
     | ServersSeen
     | Connected
@@ -181,6 +211,8 @@ Happening = (
     | WorkersEnded
     | MessageReceived
     | ProgressReceived
+    | WorkersSampled
+    | StacksTaken
     | FilesHashed
     | DiskPrepared
     | SnapshotWritten
@@ -243,13 +275,28 @@ class StartWorkers:
     rank: int  # of this machine
     address: str  # of the coordinator
     history: History
-    is_new: bool  # this is the launcher's first attempt
+    has_gap: bool  # the launcher has not been in the attempt before this one
     others_have_gpus: bool
 
 
 @dataclass(frozen=True)
 class StopWorkers:
     signal: int
+
+
+@dataclass(frozen=True)
+class SampleWorkers:
+    """WorkersSampled follows."""
+
+    attempt: str
+
+
+@dataclass(frozen=True)
+class TakeStacks:
+    """StacksTaken follows."""
+
+    attempt: str
+    is_last: bool  # the workers are about to be stopped, so this may harm them
 
 
 @dataclass(frozen=True)
@@ -316,6 +363,24 @@ class SaveHistory:
     history: History
 
 
+# -- Actions: the user ----------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class MarkReady:
+    """Lets `gradfold run --detach` return."""
+
+
+@dataclass(frozen=True)
+class MarkEnd:
+    """Ends the automatic starts of --detach."""
+
+
+@dataclass(frozen=True)
+class Notify:
+    text: str
+
+
 @dataclass(frozen=True)
 class Log:
     level: int  # of the module logging
@@ -330,6 +395,8 @@ Action = (
     | ExplainHowToJoin
     | StartWorkers
     | StopWorkers
+    | SampleWorkers
+    | TakeStacks
     | Answer
     | HashFiles
     | PrepareDisk
@@ -339,5 +406,8 @@ Action = (
     | DeleteUncommitted
     | SaveRecord
     | SaveHistory
+    | MarkReady
+    | MarkEnd
+    | Notify
     | Log
 )

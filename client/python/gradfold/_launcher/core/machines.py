@@ -8,8 +8,10 @@ wait, any of them writes the next attempt.
 import functools
 import itertools
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from gradfold._monitoring.history import Cause
+from gradfold._monitoring.ranks import RankReport
 
 LEASE_SECONDS = 5.0  # of silence, after which a machine counts as lost
 
@@ -29,6 +31,10 @@ class Command:
     max_restarts: int | None = None
     fresh: bool = False  # --fresh
     resume: bool = False  # --resume
+    has_changes: bool = False  # the script is not that of the checkpoint, and may never have worked
+    is_restart: bool = False  # no person has given it, but the keeper of --detach
+    last_size: int = 0  # the machines in the last attempt of an earlier launcher
+    can_notify: bool = False  # --notify
     objection: str = ""  # why the checkpoint of this machine needs --resume or --fresh
     shared_options: dict[str, str] = field(default_factory=dict)  # see RunOptions.shared()
     script: str = ""  # see Identity
@@ -51,6 +57,22 @@ class Lease:
 
 
 @dataclass(frozen=True)
+class Quiet:
+    """What the ranks of a machine do while no step is made. See `hangs`."""
+
+    is_silent: bool = False  # none of them works
+    has_stacks: bool = False  # these are as new as the activities
+    ranks: list[RankReport] = field(default_factory=list)
+
+
+class IdleLimit(NamedTuple):
+    """What a job has learned about its idle waits. See `hangs`."""
+
+    seconds: float = 0.0
+    position: int = -1  # of the last step before a restart because of a hang
+
+
+@dataclass(frozen=True)
 class LastAttempt:
     """The newest attempt of a launcher, and how it has ended on that machine.
 
@@ -62,12 +84,20 @@ class LastAttempt:
     first_number: int = 0  # of the launcher's first attempt
     slot: int | None = None
     generation: int = 0  # 0 if the machine has had no attempt, and has no checkpoint
-    restarts: int = 0  # like the next three fields, see Attempt
+    restarts: int = 0  # like the next four fields, see Attempt
     failures: int = 0
+    unproven_steps: int = 0
     resume: bool = False
     known_arguments: list[str] = field(default_factory=list)
 
+    idle_limit: IdleLimit = IdleLimit()
+    is_spare: bool = False  # the machine has found the job full, and has had no attempt since
+    has_notified: bool = False  # the user knows of the current wait
+    quiet: Quiet | None = None
+
+    false_starts: int = 0  # failures of this launcher's workers before their first step
     is_checkpointing: bool = False  # workers of this launcher have begun automatic checkpoints
+    is_sharded: bool = False  # each machine has only a part of the checkpoint
     has_trained: bool = False  # workers of this launcher have made a step
     has_succeeded: bool = False  # all workers have ended with exit status 0
     reason: Cause | None = None  # why the machine has left the attempt
@@ -115,6 +145,10 @@ class Attempt:
     restarts: int = 0  # after failed workers, since the command was given
     failures: int = 0  # in a row before this attempt, without progress
     failed_after_seconds: float = 0.0  # how long the workers ran before the last failure
+    unproven_steps: int = 0  # those of `saved_steps` that an earlier version of the script has made
+    pause_seconds: float = 0.0  # before the workers start
+    notifier: str = ""  # the launcher that tells the user of the end
+    stopped_by: str = ""  # the host on which the user has stopped the job
     is_finished: bool = False  # the script has succeeded on all machines
     fatal_error: str = ""  # why the launchers give up
     first_id: str = ""  # random; a server that has lost the job gets another one
@@ -130,7 +164,7 @@ class Attempt:
 
     @property
     def has_ended(self) -> bool:
-        return self.is_finished or bool(self.fatal_error)
+        return self.is_finished or bool(self.fatal_error or self.stopped_by)
 
 
 @dataclass(frozen=True)
@@ -143,11 +177,32 @@ class View:
 
     @functools.cached_property
     def present(self) -> list[Machine]:
-        """The members, the machines from another server, and the rest in the order of arrival."""
-        machines = self.leases
+        """The members, the machines from another server, and the rest in the order of arrival.
+        Spares do not count."""
+        machines = [m for m in self.leases if self.is_member(m) or not m.last.is_spare]
         if self.attempt.has_ended:
             machines = [machine for machine in machines if not self.is_member(machine)]
         return sorted(machines, key=lambda m: (not self.is_member(m), m.is_new, m.lease.arrival))
+
+    @functools.cached_property
+    def spares(self) -> list[Machine]:
+        spares = [m for m in self.leases if m.last.is_spare and not self.is_member(m)]
+        return sorted(spares, key=lambda machine: machine.lease.arrival)
+
+    def candidates(self, is_grace_over: bool) -> list[Machine]:
+        """Spares wait for the grace, because a cable may come back. They have no checkpoint, or an
+        old one, so they need a machine that has the run. Shards survive only one lost machine."""
+        if not (is_grace_over and any(machine.last.generation for machine in self.present)):
+            return self.present
+        is_sharded = any(machine.last.is_sharded for machine in self.present)
+        return self.present + self.spares[: 1 if is_sharded else None]
+
+    def concerns(self, machine: Machine) -> bool:
+        """The machine ends when this attempt ends the job."""
+        was_away = machine.command.is_restart and machine.is_new and self.attempt.has_ended
+        was_away &= all(other.command.is_restart for other in self.present)  # or the user goes on
+        is_same_run = machine.last.generation == self.attempt.generation
+        return self.is_member(machine) or machine.last.is_spare or (was_away and is_same_run)
 
     @functools.cached_property
     def members(self) -> list[Machine]:

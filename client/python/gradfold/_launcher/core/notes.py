@@ -29,10 +29,17 @@ def note(state: State, event: events.Happening) -> None:
                 _note_of_server(state, state.connection, event)
         case events.ProgressReceived(attempt, local_rank, reported):
             if attempt == state.attempt.id:
-                state.workers.progress[local_rank] = reported
+                state.workers.on_progress(local_rank, reported, state.now)
                 _note_progress(state)
         case events.MessageReceived():
             _note_message(state, event)
+        case events.WorkersSampled(attempt, usages) if attempt == state.attempt.id:
+            state.watch.on_sampled(state.now, usages)
+        case events.StacksTaken(attempt, stacks) if attempt == state.attempt.id:
+            state.watch.on_stacks(stacks)
+        case events.OutputLost(path):
+            state.start.has_dead_output = state.start.is_ordered
+            state.log(WARNING, f"the terminal or pipe is closed. The output goes to '{path}'")
         case events.ServersSeen(servers):
             state.servers = servers
             _consider_moving(state)
@@ -45,9 +52,11 @@ def note(state: State, event: events.Happening) -> None:
             if not state.end or len(reports) >= len(state.reports):  # some may have left already
                 state.reports = reports
             announcements.advise(state)
+            announcements.name_stragglers(state)
         case events.MachinesMet(histories):
             state.start.have_met = True
-            state.chronicle.adopt(histories, state.attempt.number == state.me.last.first_number)
+            state.chronicle.adopt(histories)
+            state.begin_watch(usual_seconds=None)
         case events.WorkersEnded():
             state.start.ended = event
             state.actions.append(DeleteUncommitted(state.attempt.id))
@@ -57,11 +66,12 @@ def note(state: State, event: events.Happening) -> None:
         case events.SignalReceived(number) if state.end and number == SIGINT:
             text = "the workers stop, and the checkpoint is written. More Ctrl-C would abandon it"
             state.log(WARNING, text, once="impatience")
-        case events.SignalReceived(number):
-            reason = f"{state.me.host} has got a signal"
-            state.end = state.end or End(Phase.INTERRUPTED, reason, signal=number)
+        case events.SignalReceived(number, is_for_job):
+            host = state.me.host
+            reason = _stopped_on(host) if is_for_job else f"{host} has got a signal"
+            state.end = state.end or End(Phase.INTERRUPTED, reason, None, is_for_job, number)
         case events.Crashed(text, status):
-            state.end = state.end or End(Phase.FAILED, text, status)
+            state.end = state.end or End(Phase.FAILED, text, status, may_pass=True)
         case events.FilesHashed(hashes):
             state.sources.on_hashed(hashes)
             _record_files(state)
@@ -127,7 +137,7 @@ def _note_view(state: State, connection: Connection, view: View) -> None:
     me, before = state.me, connection.view
     if before is None or [m.id for m in view.leases] != [m.id for m in before.leases]:
         connection.stable_since = state.now
-    connection.view = view
+    connection.view, state.wait.end_notifier = view, view.attempt.notifier
     for machine in view.leases:
         if machine.lease.arrival > connection.newest_arrival:
             connection.newest_arrival = machine.lease.arrival
@@ -143,10 +153,16 @@ def _note_view(state: State, connection: Connection, view: View) -> None:
     # A lease that has expired during a silence is back only with the next renewal.
     if connection.first_id and any(machine.id == me.id for machine in view.leases):
         state.chronicle.on_view(view)
-    if view.is_member(me) and view.attempt.is_finished:
-        state.end = End(Phase.FINISHED)
-    elif view.is_member(me) and view.attempt.fatal_error:
+    if view.concerns(me) and view.attempt.is_finished:
+        state.end = End(Phase.FINISHED, is_of_job=True)
+    elif view.concerns(me) and view.attempt.fatal_error:
         state.end = End(Phase.FAILED, view.attempt.fatal_error, ExitStatus.FAILED, is_of_job=True)
+    elif view.concerns(me) and view.attempt.stopped_by:
+        state.end = End(Phase.INTERRUPTED, _stopped_on(view.attempt.stopped_by), is_of_job=True)
+
+
+def _stopped_on(host: str) -> str:
+    return f"the job was stopped on {host}"
 
 
 # -- Workers --------------------------------------------------------------------------------------
@@ -156,7 +172,11 @@ def _note_progress(state: State) -> None:
     if 0 in state.workers.progress:
         view = state.view
         is_undisturbed = state.phase is Phase.TRAINING and view is not None and view.is_complete
-        state.chronicle.on_progress(progress.of_machine(state.workers.progress), is_undisturbed)
+        own, before = progress.of_machine(state.workers.progress), state.chronicle.trained_seconds
+        state.actions += state.chronicle.on_progress(own, is_undisturbed)
+        if own.trained_seconds != before:
+            state.learn_silence(state.watch.silence(state.now))
+            state.begin_watch(own.step_seconds)
 
 
 def _note_message(state: State, event: events.MessageReceived) -> None:
@@ -173,8 +193,12 @@ def _note_message(state: State, event: events.MessageReceived) -> None:
     match message:
         case messages.SnapshotSaved(checkpoint):
             checkpoints.on_snapshot(checkpoint)
+        case messages.Waiting(is_moving) if event.rank.isdecimal():
+            state.watch.on_waiting(state.now, int(event.rank), is_moving)
         case messages.Commit() if asker:
             state.actions += checkpoints.commit(event.attempt, message, asker)
+            if not (message.is_complete or state.me.last.is_sharded):
+                state.change_last(is_sharded=True)
         case messages.Complete(checkpoint):
             state.actions += checkpoints.complete(checkpoint, asker)
         case messages.KeepSnapshot() if asker:

@@ -1,10 +1,11 @@
 """The status of the run, which the dashboard, /metrics and `gradfold status` show."""
 
-from gradfold._launcher.core import chronicle
-from gradfold._launcher.core.machines import LEASE_SECONDS
+from gradfold._launcher.core import chronicle, hangs
+from gradfold._launcher.core.machines import LEASE_SECONDS, View
 from gradfold._launcher.core.state import Phase, State
 from gradfold._monitoring import advice as advisor
 from gradfold._monitoring import progress
+from gradfold._monitoring.ranks import RankReport
 from gradfold._monitoring.status import MachineReport, Status
 from gradfold._monitoring.status import State as ShownState
 from gradfold._monitoring.words import duration
@@ -49,13 +50,31 @@ def status(state: State) -> Status:
         directory=state.settings.directory,
         advice=advice(state) or "",
         has_news=state.view is not None and state.end is None and has_reports,
+        ranks=_quiet_ranks(state),
+        spares=[machine.host for machine in state.view.spares] if state.view else [],
     )
+
+
+def _quiet_ranks(state: State) -> list[RankReport]:
+    view, is_on = state.view, state.phase in (Phase.TRAINING, Phase.FINISHING)
+    ranks = hangs.ranks_of(view.entered) if view and is_on else []
+    return ranks if any(rank.stacks for rank in ranks) else []
+
+
+def describe_spare(state: State, view: View) -> str:
+    if not view.present:
+        return "this machine is a spare, and waits for one that has trained. --fresh starts anew"
+    hosts = ", ".join(sorted(m.host for m in view.present if m.id != state.me.id))
+    grace = state.settings.grace
+    return f"this machine is a spare for {hosts}. It replaces one that stays away for {grace:g} s"
 
 
 def _describe(state: State) -> tuple[ShownState, str]:
     view, attempt, record = state.view, state.attempt, state.chronicle
     if state.end and state.phase in _FINAL_STATES:
         return _FINAL_STATES[state.phase], state.end.reason
+    if state.me.last.is_spare and view:
+        return "waiting", describe_spare(state, view)
     if not attempt.id:
         hosts, count = [m.host for m in view.present] if view else [], state.command.max_nodes
         if not 0 < len(hosts) < count:
@@ -68,6 +87,13 @@ def _describe(state: State) -> tuple[ShownState, str]:
         return "waiting", "the server of the job does not answer"
     interruption = record.history.open_interruption
     is_resuming = not record.trained_seconds and chronicle.STEP_CURVE in record.history.curves
+    if interruption and state.phase is Phase.PAUSING:
+        seconds = duration(max(state.phase_time + attempt.pause_seconds - state.now, 0))
+        return "restarting", f"{interruption.cause.text.rstrip('.')}. The next try is in {seconds}"
+    if ranks := _quiet_ranks(state):
+        since = f"no step for {duration(state.now - state.watch.since)}"
+        shown: ShownState = "waiting" if state.watch.silent_since else "running"
+        return shown, f"{since}: {hangs.describe(ranks)}"
     if interruption and (state.me.last.reason or is_resuming):
         return "restarting", interruption.cause.text
     for report in _reports(state):
@@ -93,16 +119,21 @@ def _lost_hosts(state: State) -> list[str]:
     return chronicle.lost_hosts(state.attempt, [m.command.launcher for m in view.leases])
 
 
-def advice(state: State) -> str | None:
-    """Returns None until all machines have measured enough steps, and "" if there is no advice."""
+def is_measured(state: State) -> bool:
+    """All machines have made enough steps for a judgement."""
     machines = [report.progress for report in _reports(state)]
-    is_measured = len(machines) == len(state.attempt.members) and all(
+    return len(machines) == len(state.attempt.members) and all(
         machine.attempt == state.attempt.id
         and not machine.foreign_backend
         and machine.measured_steps >= _ADVICE_STEPS
         and machine.trained_seconds >= _ADVICE_SECONDS
         for machine in machines
     )
-    if not (is_measured and state.settings.wants_advice):
+
+
+def advice(state: State) -> str | None:
+    """Returns None until all machines have measured enough steps, and "" if there is no advice."""
+    if not (is_measured(state) and state.settings.wants_advice):
         return None
+    machines = [report.progress for report in _reports(state)]
     return advisor.advise(progress.with_stragglers(machines))

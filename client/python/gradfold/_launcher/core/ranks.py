@@ -2,7 +2,7 @@
 
 Members keep their ranks, and so do machines that return. They leave an attempt when one of them has
 left it, or when a new machine can take a free slot. A missing member alone causes no restart,
-because its network may come back.
+because its network may come back. For the same reason, a spare takes its slot only after --grace.
 """
 
 import itertools
@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from gradfold._launcher.core import admission, restart_policy
-from gradfold._launcher.core.machines import Attempt, Command, Machine, View
+from gradfold._launcher.core.machines import Attempt, Command, LastAttempt, Machine, View
 from gradfold._monitoring.history import Cause, CauseKind
 
 
@@ -25,10 +25,14 @@ def reason_to_leave(view: View, command: Command, is_grace_over: bool) -> Cause 
         return view.failures[0][0]
     count = len(view.members)
     if count < command.max_nodes:
-        new = [m.host for m in view.newcomers if admission.is_compatible(view, m)]
+        others = [m for m in view.candidates(is_grace_over) if not view.is_member(m)]
+        new = [machine for machine in others if admission.is_compatible(view, machine)]
         is_closed = view.is_complete and restart_policy.is_last_attempt(view, command)
         if new and not is_closed and count + len(new) >= command.min_nodes:
-            return Cause(CauseKind.NEWCOMER, f"{new[0]} has joined", new[:1])
+            if new[0].last.is_spare and (lost := list(view.missing.values())):
+                text = f"{', '.join(lost)} did not come back, and {new[0].host} takes over"
+                return Cause(CauseKind.MACHINE, text, lost)
+            return Cause(CauseKind.NEWCOMER, f"{new[0].host} has joined", [new[0].host])
     if not view.is_complete and count >= command.min_nodes and is_grace_over:
         if lost := list(view.missing.values()):
             return Cause(CauseKind.MACHINE, f"{', '.join(lost)} did not come back", lost)
@@ -38,7 +42,7 @@ def reason_to_leave(view: View, command: Command, is_grace_over: bool) -> Cause 
 
 def next_members(view: View, command: Command, is_grace_over: bool) -> list[Machine]:
     """Returns the members of the next attempt, or [] if it is too early for that attempt."""
-    candidates = view.present[: command.max_nodes]
+    candidates = view.candidates(is_grace_over)[: command.max_nodes]
     if not all(map(view.is_waiting, candidates)):
         return []
     if restart_policy.is_last_attempt(view, command):  # the attempt only tells all of the end
@@ -49,9 +53,13 @@ def next_members(view: View, command: Command, is_grace_over: bool) -> list[Mach
         needed = len(view.attempt.members)
     else:
         needed = command.max_nodes
+    if candidates and not view.running and all(one.command.is_restart for one in candidates):
+        # The missing machines may have finished or stopped the job while these were away.
+        latest = max(view.present, key=lambda one: (one.last.generation, one.last.saved_steps))
+        needed = max(needed, latest.command.last_size)
     if len(candidates) < needed or restart_policy.failed_newcomers(view, command):
         return []
-    newest = max(machine.lease.arrival for machine in view.present)
+    newest = max(machine.lease.arrival for machine in view.present + candidates)
     for machine in candidates:
         if machine.lease.acknowledged < newest or not admission.is_compatible(view, machine):
             return []
@@ -94,8 +102,15 @@ def next_attempt(view: View, me: Machine, members: list[Machine], now: float) ->
         resume=any(m.command.resume if m.is_new else m.last.resume for m in deciders),
         known_arguments=sorted(arguments),
         generation=generation or 0,
+        unproven_steps=0 if fresh else _unproven_steps(view, members, newest),
         saved_steps=0 if fresh else restart_policy.saved_steps(members),
     )
+
+
+def _unproven_steps(view: View, members: list[Machine], newest: LastAttempt) -> int:
+    if not view.running and any(machine.command.has_changes for machine in members):
+        return restart_policy.saved_steps(members)
+    return newest.unproven_steps
 
 
 def _choose_generation(members: list[Machine], fresh: bool, now_us: int) -> int | None:
@@ -104,6 +119,7 @@ def _choose_generation(members: list[Machine], fresh: bool, now_us: int) -> int 
     A machine may bring checkpoints of another run with this name: --fresh cannot delete the files
     of an absent machine. Their steps say nothing, however high they are.
     """
+    members = [machine for machine in members if not machine.last.is_spare]
     if running := [machine.last for machine in members if not machine.is_new]:
         return max(running, key=lambda last: last.saved_steps).generation
     saved = [machine.last.generation for machine in members if machine.last.generation]

@@ -9,6 +9,7 @@ from gradfold._launcher.core.checkpoints import Checkpoints
 from gradfold._launcher.core.chronicle import Chronicle
 from gradfold._launcher.core.coordinator import Connection
 from gradfold._launcher.core.events import Action, LinksProbed, Log, Server, WorkersEnded
+from gradfold._launcher.core.hangs import Watch
 from gradfold._launcher.core.machines import Attempt, Command, LastAttempt, Lease, Machine, View
 from gradfold._launcher.core.sources import Sources
 from gradfold._launcher.core.workers import Workers
@@ -23,6 +24,7 @@ class Phase(enum.Enum):
 
     JOINING = enum.auto()
     WAITING = enum.auto()
+    PAUSING = enum.auto()
     STARTING = enum.auto()
     TRAINING = enum.auto()
     FINISHING = enum.auto()
@@ -39,8 +41,14 @@ class End:
     phase: Phase  # FINISHED, FAILED or INTERRUPTED
     reason: str = ""
     status: ExitStatus | None = None  # after a failure
-    is_of_job: bool = False  # all machines give up, and not only this one
+    is_of_job: bool = False  # all machines end, and not only this one
     signal: int | None = None  # which the workers get, too
+    may_pass: bool = False  # another launcher may have more luck
+
+    @property
+    def is_final(self) -> bool:
+        """Only the user may start the run again on this machine."""
+        return self.is_of_job or (self.phase is Phase.FAILED and not self.may_pass)
 
 
 @dataclass(frozen=True)
@@ -53,6 +61,8 @@ class Settings:
     has_peers: bool = False  # any launcher's server can coordinate
     default_name: str = ""  # see MachineRecord
     changes: list[str] = field(default_factory=list)  # of the command, since the checkpoint
+    hang_timeout: float | None = None  # seconds; 0 turns the restarts after hangs off
+    is_kept: bool = False  # --detach
     has_diloco: bool = False
     wants_advice: bool = False  # the command has no option for a slow network
 
@@ -64,6 +74,7 @@ class Start:
     time: float = 0.0
     is_ordered: bool = False  # StartWorkers
     have_met: bool = False  # MachinesMet
+    has_dead_output: bool = False  # the workers write to a closed terminal or pipe
     ended: WorkersEnded | None = None
     succeeded: set[str] = field(default_factory=set)  # the members that have shown their success
     links: LinksProbed | None = None  # the newest probe, if that has found a fault
@@ -73,6 +84,15 @@ class Start:
     @property
     def is_running(self) -> bool:
         return self.is_ordered and self.ended is None
+
+
+@dataclass
+class Wait:
+    """The time for which the job has stood still. See `notifications`."""
+
+    since: float | None = None
+    notifiers: list[Machine] = field(default_factory=list)  # in the newest view
+    end_notifier: str = ""  # see Attempt
 
 
 @dataclass
@@ -87,11 +107,14 @@ class State:
     servers: list[Server] = field(default_factory=list)
 
     now: float = 0.0
+    first_time: float = 0.0  # of the first event
     phase: Phase = Phase.JOINING
     phase_time: float = 0.0  # when the phase has begun
     end: End | None = None  # once it is decided
     attempt: Attempt = field(default_factory=Attempt)  # the newest that this machine has entered
     start: Start = field(default_factory=Start)
+    watch: Watch = field(default_factory=Watch)
+    wait: Wait = field(default_factory=Wait)
     connection: Connection | None = None
     connection_count: int = 0
     connect_time: float = 0.0  # the earliest for the next Connect
@@ -116,7 +139,10 @@ class State:
         """Takes what the launcher has found on its disk. The history names the last run there."""
         generation = history.generation
         last = LastAttempt(
-            slot=record.slot, generation=generation, saved_steps=checkpoints.saved_steps(generation)
+            slot=record.slot,
+            generation=generation,
+            saved_steps=checkpoints.saved_steps(generation),
+            is_spare=record.is_spare and not command.fresh and command.max_nodes > 1,
         )
         return cls(
             settings,
@@ -165,6 +191,15 @@ class State:
             self.actions.append(Log(level, text))
         if once:
             self.said.add(once)
+
+    def begin_watch(self, usual_seconds: float | None) -> None:
+        limit = self.settings.hang_timeout
+        self.watch = Watch(self.attempt.id, self.me.host, self.now, usual_seconds, limit)
+
+    def learn_silence(self, seconds: float) -> None:
+        """Takes the length of a silence that has ended by itself."""
+        if 3 * seconds > self.me.last.idle_limit.seconds:
+            self.change_last(idle_limit=self.me.last.idle_limit._replace(seconds=3 * seconds))
 
     def change_last(self, **fields: Any) -> None:
         self.me = replace(self.me, last=replace(self.me.last, **fields))

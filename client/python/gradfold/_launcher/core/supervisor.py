@@ -1,9 +1,9 @@
 """The one function that decides what a launcher does: an event comes in, and actions come out.
 
-    JOINING ──▶ WAITING ──▶ STARTING ──▶ TRAINING ──▶ FINISHING
-       ▲         │   ▲          │            │            │
-       └─────────┘   │          ▼            ▼            ▼
-                     └────────────────── STOPPING ◀───────┘
+    JOINING ──▶ WAITING ──▶ PAUSING ──▶ STARTING ──▶ TRAINING ──▶ FINISHING
+       ▲         │   ▲         │            │            │            │
+       └─────────┘   │         ▼            ▼            ▼            ▼
+                     └────────────────────── STOPPING ◀───────────────┘
 
     JOINING and WAITING ──▶ FINISHED, FAILED or INTERRUPTED
 
@@ -11,7 +11,8 @@
 |-----------|-------------------------------------|----------------------------------------------|
 | JOINING   | connects to the best server         | it has a lease there                         |
 | WAITING   | waits for machines, and proposes an | an attempt has this machine, or the server   |
-|           | attempt when it has enough          | is lost                                      |
+|           | attempt. A spare stays here         | is lost                                      |
+| PAUSING   | lets a fault pass before a restart  | the pause of the attempt is over; mostly 0 s |
 | STARTING  | prepares the disk, and meets the    | all members are about to start their workers |
 |           | other members                       |                                              |
 | TRAINING  | watches its workers and the others  | its workers have succeeded                   |
@@ -36,7 +37,9 @@ from gradfold._launcher.core import (
     admission,
     announcements,
     coordinator,
+    hangs,
     notes,
+    notifications,
     ranks,
     restart_policy,
 )
@@ -46,6 +49,8 @@ from gradfold._launcher.core.events import (
     Connect,
     Disconnect,
     Event,
+    MarkEnd,
+    MarkReady,
     PrepareDisk,
     Publish,
     SaveRecord,
@@ -53,7 +58,14 @@ from gradfold._launcher.core.events import (
     StopWorkers,
     WriteAttempt,
 )
-from gradfold._launcher.core.machines import LEASE_SECONDS, Attempt, LastAttempt, View
+from gradfold._launcher.core.machines import (
+    LEASE_SECONDS,
+    Attempt,
+    IdleLimit,
+    LastAttempt,
+    Machine,
+    View,
+)
 from gradfold._launcher.core.state import End, Phase, Start, State
 from gradfold._launcher.core.workers import Workers
 from gradfold._launcher.errors import ExitStatus
@@ -79,8 +91,11 @@ def step(state: State, event: Event) -> list[Action]:
     is_safe = state.phase in (Phase.TRAINING, Phase.FINISHING) and view and view.is_complete
     state.actions += state.checkpoints.decide(state.now, is_urgent=not is_safe)
     state.actions += state.sources.decide()
+    notifications.follow(state)
     if not state.end:
         state.actions += state.chronicle.decide()
+        _mark_ready(state)
+        _record_last_attempt(state)
     _publish(state)
     return state.actions
 
@@ -115,17 +130,30 @@ def _waiting(state: State) -> Phase:
         return Phase.WAITING
     if view.is_member(me) and view.attempt.id != state.attempt.id:
         _enter(state, connection, view)
-        return Phase.STARTING
+        return Phase.PAUSING
     has_waited = state.now > connection.opened_at + LEASE_SECONDS
     if state.sources.is_current and (refusal := admission.refusal(view, me, has_waited)):
-        state.end = End(Phase.FAILED, refusal, ExitStatus.FAILED)
+        may_pass = me.command.is_restart and not (me.command.objection or view.is_member(me))
+        state.end = End(Phase.FAILED, refusal, ExitStatus.FAILED, may_pass=may_pass)
         return _end(state, state.end)
+    if not me.last.is_spare and admission.is_one_too_many(view, me):
+        state.change_last(is_spare=True)
+        state.record = replace(state.record, is_spare=True, finished_at=None)
+        state.actions.append(SaveRecord(state.record))
     members = ranks.next_members(view, me.command, state.is_grace_over)
     if any(machine.id == me.id for machine in members):
         _write_attempt(state, view, ranks.next_attempt(view, me, members, state.now))
-    elif not members:
+    elif not members or me.last.is_spare:
         announcements.report_missing(state, view)
     return Phase.WAITING
+
+
+def _pausing(state: State) -> Phase:
+    state.start.time = state.now
+    if _must_leave(state):
+        return Phase.STOPPING
+    is_over = state.now >= state.phase_time + state.attempt.pause_seconds
+    return Phase.STARTING if is_over else Phase.PAUSING
 
 
 def _starting(state: State) -> Phase:
@@ -137,6 +165,7 @@ def _starting(state: State) -> Phase:
 
 
 def _training(state: State) -> Phase:
+    _watch_ranks(state)
     if _must_leave(state):
         return Phase.STOPPING
     if state.now > state.phase_time + _STARTUP_SECONDS and not state.me.last.has_trained:
@@ -152,7 +181,8 @@ def _finishing(state: State) -> Phase:
     """A machine may be switched off after its success, even the coordinator."""
     has_succeeded = {state.me.id, *state.start.succeeded}.issuperset(state.attempt.members)
     if has_succeeded and state.view is None and state.now > state.phase_time + _LAST_SECONDS:
-        state.end = state.end or End(Phase.FINISHED)
+        state.end = state.end or End(Phase.FINISHED, is_of_job=True)
+    _watch_ranks(state)
     if _must_leave(state):
         return Phase.STOPPING
     if has_succeeded and (view := state.view):
@@ -169,20 +199,34 @@ def _stopping(state: State) -> Phase:
             failure = state.workers.failure(state.now, ended.failed_rank, ended.exit_code)
             _note_failure(state, failure)
         saved_steps = state.checkpoints.saved_steps(state.attempt.generation)
-        state.change_last(has_stopped=True, saved_steps=saved_steps)
+        last = state.me.last
+        is_false_start = bool(last.failure and not last.failure.is_symptom and not last.has_trained)
+        state.change_last(
+            has_stopped=True,
+            saved_steps=saved_steps,
+            false_starts=last.false_starts + is_false_start,
+            quiet=None,
+        )
     return Phase.WAITING
 
 
 def _ended(state: State) -> Phase:
     """The server of a launcher ends with it, so it stays until the others have read the end."""
+    end, view = state.end, state.view
+    is_late = state.now > state.phase_time + 2 * LEASE_SECONDS
+    if end and end.is_of_job and end.signal and view and not (view.attempt.has_ended or is_late):
+        if view.attempt.id and view.concerns(state.me):  # `gradfold stop` has come here
+            _write_attempt(state, view, replace(view.attempt, stopped_by=state.me.host))
+            return state.phase
+    notifications.announce_end(state)
     if state.connection:
-        view, is_owner = state.view, state.me.lease.owns_server
-        has_end = view is not None and view.attempt.has_ended and view.is_member(state.me)
+        is_owner = state.me.lease.owns_server
+        has_end = view is not None and view.attempt.has_ended and view.concerns(state.me)
         has_readers = view is not None and any(
-            view.is_member(machine) and machine.id != state.me.id for machine in view.leases
+            view.concerns(machine) and machine.id != state.me.id for machine in view.leases
         )
         is_needed = is_owner and (has_end or state.connection.written[1] >= state.phase_time)
-        if not (is_needed and has_readers) or state.now > state.phase_time + 2 * LEASE_SECONDS:
+        if not (is_needed and has_readers) or is_late:
             _disconnect(state)
     return state.phase
 
@@ -190,6 +234,7 @@ def _ended(state: State) -> Phase:
 _DECISIONS: dict[Phase, Callable[[State], Phase]] = {
     Phase.JOINING: _joining,
     Phase.WAITING: _waiting,
+    Phase.PAUSING: _pausing,
     Phase.STARTING: _starting,
     Phase.TRAINING: _training,
     Phase.FINISHING: _finishing,
@@ -198,6 +243,24 @@ _DECISIONS: dict[Phase, Callable[[State], Phase]] = {
     Phase.FAILED: _ended,
     Phase.INTERRUPTED: _ended,
 }
+
+
+def _record_last_attempt(state: State) -> None:
+    """So an automatic start knows that it must not repeat the script from its first step."""
+    last = state.me.last
+    is_last = last.has_trained and not (last.is_checkpointing or state.command.max_restarts)
+    if "started" in state.said and is_last != state.record.is_last_attempt:
+        state.record = replace(state.record, is_last_attempt=is_last)
+        state.actions.append(SaveRecord(state.record))
+
+
+def _mark_ready(state: State) -> None:
+    """Most refusals have come by then, so the user sees them at the terminal."""
+    state.first_time = state.first_time or state.now
+    has_waited = state.now > state.first_time + LEASE_SECONDS + 2
+    if "ready" not in state.said and (state.attempt.id or state.me.last.is_spare or has_waited):
+        state.said.add("ready")
+        state.actions.append(MarkReady())
 
 
 # -- Entering an attempt --------------------------------------------------------------------------
@@ -218,9 +281,16 @@ def _enter(state: State, connection: Connection, view: View) -> None:
         generation=attempt.generation,
         restarts=attempt.restarts,
         failures=attempt.failures,
+        unproven_steps=attempt.unproven_steps,
+        idle_limit=hangs.longest(
+            [machine.last.idle_limit for machine in (state.me, *view.members)]
+        ),
+        has_notified=before.has_notified,
+        false_starts=before.false_starts,
         resume=attempt.resume,
         known_arguments=attempt.known_arguments,
         is_checkpointing=before.is_checkpointing,
+        is_sharded=before.is_sharded,
         has_trained=before.has_trained,
         saved_steps=state.checkpoints.saved_steps(attempt.generation),
     )
@@ -261,18 +331,59 @@ def _start_workers(state: State) -> None:
     if settings.has_peers:
         by_id = {server.id: server.address for server in reversed(state.servers)}
         record = replace(record, peers=sorted(set(by_id.values()) - {settings.own_address or ""}))
-    state.record = replace(record, slot=state.me.last.slot, finished_at=None)
+    state.record = replace(record, slot=state.me.last.slot, is_spare=False, finished_at=None)
+    state.record = replace(state.record, size=len(state.attempt.members), gpus=state.command.gpus)
     members = state.view.members if state.view else []
     start = StartWorkers(
         state.attempt,
         state.rank,
         state.connection.server.address,
         state.chronicle.history.copy(),
-        is_new=state.attempt.number == state.me.last.first_number,
+        has_gap=state.chronicle.has_gap,
         others_have_gpus=any(machine.command.gpus for machine in members),
     )
     state.actions += [SaveRecord(state.record), start]
     state.start.is_ordered = True
+
+
+# -- Hangs ----------------------------------------------------------------------------------------
+
+
+def _watch_ranks(state: State) -> None:
+    watch, is_running = state.watch, state.start.is_running
+    if is_running:
+        state.actions += watch.decide(state.now)
+    if (
+        quiet := watch.own_quiet(state.now, is_running, state.checkpoints.is_busy)
+    ) != state.me.last.quiet:
+        state.change_last(quiet=quiet)
+    members = _watched_members(state)
+    state.learn_silence(watch.follow(state.now, members))
+    if members:
+        state.actions += watch.report(state.now, members, _idle_seconds(state, members))
+
+
+def _watched_members(state: State) -> list[Machine] | None:
+    """Returns all members, if they are there and their workers are meant to run."""
+    view = state.view
+    if not (view and state.start.have_met and view.attempt.id == state.attempt.id):
+        return None
+    members = [state.me if machine.id == state.me.id else machine for machine in view.entered]
+    is_on = len(members) == len(state.attempt.members) and not any(m.last.reason for m in members)
+    return members if is_on else None
+
+
+def _idle_seconds(state: State, members: list[Machine]) -> float:
+    limit = hangs.longest([machine.last.idle_limit for machine in (state.me, *members)])
+    return hangs.seconds_of(limit, state.chronicle.history.position)
+
+
+def _hang(state: State) -> Cause | None:
+    members = state.watch.has_logged_stacks and _watched_members(state)
+    cause = members and state.watch.verdict(state.now, members, _idle_seconds(state, members))
+    return (
+        _note_failure(state, cause) if cause and cause.kind is CauseKind.TIMEOUT else cause or None
+    )
 
 
 # -- Leaving an attempt ---------------------------------------------------------------------------
@@ -294,6 +405,9 @@ def _must_leave(state: State) -> bool:
             is_checkpointing = state.me.last.is_checkpointing
             own = state.workers.failure(state.now) or state.workers.stop_signal(is_checkpointing)
             _note_failure(state, own)
+        if reason.kind is CauseKind.HANG:  # then each machine knows when the job is past that step
+            position = state.chronicle.history.position
+            state.change_last(idle_limit=IdleLimit(_idle_seconds(state, []), position))
         state.chronicle.interrupt(reason)
         state.sources.reread()
     if state.start.is_running:
@@ -320,12 +434,17 @@ def _reason_to_leave(state: State) -> Cause | None:
         return _note_failure(state, difference)
     if reason := ranks.reason_to_leave(view, state.command, state.is_grace_over):
         return reason
+    if hang := _hang(state):
+        return hang
     announcements.report_missing(state, view)
     is_settled = view.is_complete and state.now > connection.stable_since + _BROKEN_LINK_SECONDS
     return _broken_link(state) if is_settled else None  # otherwise the leases show the cause
 
 
 def _note_failure(state: State, failure: Cause | None) -> Cause | None:
+    if failure and failure.kind is CauseKind.WORKER and state.start.has_dead_output:
+        text = f"the terminal or pipe on {state.me.host} is closed, and {failure.text}"
+        failure = replace(failure, kind=CauseKind.OUTPUT, text=text)
     if failure:
         state.change_last(failure=failure)
         state.chronicle.interrupt(failure)
@@ -373,16 +492,20 @@ def _broken_link(state: State) -> Cause | None:
 
 def _end(state: State, end: End) -> Phase:
     view, chronicle = state.view, state.chronicle
-    if end.phase is Phase.FINISHED:
+    if end.is_of_job and state.me.last.is_spare:  # it has no part in the result
+        state.actions.append(SaveRecord(replace(state.record, is_spare=False)))
+    elif end.phase is Phase.FINISHED:
         announcements.warn_if_alone(state)
         state.record = replace(state.record, finished_at=state.now)
         state.actions.append(SaveRecord(state.record))
     elif end.phase is Phase.INTERRUPTED:
         chronicle.interrupt(Cause(CauseKind.SIGNAL, end.reason, [state.me.host], state.now))
-        if view and view.is_member(state.me) and not view.attempt.has_ended:
+        if view and view.is_member(state.me) and not (view.attempt.has_ended or end.is_of_job):
             _end_job_without_restarts(state, view)
     elif chronicle.is_interrupted:  # if that has only a symptom so far
         chronicle.interrupt(Cause(CauseKind.REFUSAL, end.reason, [], state.now))
+    if end.is_final:
+        state.actions.append(MarkEnd())
     state.checkpoints.retry()
     state.actions += chronicle.close(has_finished=end.phase is Phase.FINISHED)
     return end.phase
@@ -407,6 +530,8 @@ def _write_attempt(state: State, view: View, attempt: Attempt) -> None:
     version, time = state.connection.written
     if version != view.version or state.now > time + _REWRITE_SECONDS:
         state.connection.written = view.version, state.now
+        if attempt.has_ended:
+            attempt = replace(attempt, notifier=notifications.choose(view, attempt))
         state.actions.append(WriteAttempt(attempt, view.version))
 
 

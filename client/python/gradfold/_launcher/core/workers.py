@@ -1,7 +1,7 @@
 """What the workers of this machine have reported in one attempt, and what follows from that."""
 
 import collections
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from signal import SIGINT, SIGTERM, Signals
 
 from _gradfold_startup import messages
@@ -9,6 +9,7 @@ from gradfold._monitoring.history import Cause, CauseKind
 from gradfold._monitoring.progress import Progress
 
 _RECENT_SECONDS = 60.0  # a subprocess whose exception is older has not ended its worker
+_STALL_SECONDS = 5.0  # from the end of a stalled collective to the exception that it causes
 _MAX_ERRORS = 100
 
 
@@ -22,6 +23,12 @@ class Workers:
     _signals: dict[tuple[str, int], float] = field(default_factory=dict)  # times by rank and number
     _starts: collections.Counter[tuple[str, str]] = field(default_factory=collections.Counter)
     _loops: collections.Counter[str] = field(default_factory=collections.Counter)  # by rank
+    _last_stall: tuple[str, float] = ("", 0.0)  # for whom a rank has waited, and when
+
+    def on_progress(self, local_rank: int, progress: Progress, now: float) -> None:
+        self.progress[local_rank] = progress
+        if progress.waited_seconds:
+            self._last_stall = progress.waiting_for, now
 
     def note(self, rank: str, message: object, now: float) -> int | None:
         """Returns the answer if the message is a question about these workers."""
@@ -33,7 +40,11 @@ class Workers:
                 self._signals.setdefault((rank, number), now)
             case messages.Raised(text, is_consequence):
                 kind = CauseKind.CONSEQUENCE if is_consequence else CauseKind.WORKER
-                self._errors.append((rank, self._cause(kind, rank, f"has failed: {text}", now)))
+                cause = self._cause(kind, rank, f"has failed: {text}", now)
+                missing, time = self._last_stall
+                if is_consequence and missing and now < time + _STALL_SECONDS:
+                    cause = replace(cause, text=f"{missing} did not arrive, so {cause.text}")
+                self._errors.append((rank, cause))
                 del self._errors[:-_MAX_ERRORS]
             case messages.Refused(text):
                 self._refusal = self._refusal or self._cause(CauseKind.REFUSAL, rank, text, now)

@@ -1,0 +1,304 @@
+"""Hangs, --detach, logs and --notify with real processes. The simulation has their rules."""
+
+import json
+import os
+import re
+import signal
+import stat
+import subprocess
+import sys
+
+import pytest
+from network import SECONDS, needs_launcher
+from server import wait_until
+from unattended import Home
+
+from _gradfold_command import crontab, run_files
+from gradfold._launcher import processes
+from gradfold._launcher.core import events
+
+
+@pytest.fixture
+def home(tmp_path):
+    home = Home(tmp_path)
+    yield home
+    home.power_off()
+
+
+def wait_for(home, text, count=1, name="output"):
+    try:
+        wait_until(lambda: home.text(name).count(text) >= count, text, SECONDS, 0.05)
+    except AssertionError as error:
+        raise AssertionError(f"{error}\n{home.text(name)}") from None
+
+
+# -- Stacks ---------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def python(home):
+    """Starts a program with the stacks of a worker, and waits for its first line."""
+    started = []
+
+    def start(text):
+        (home.folder / "script.py").write_text(
+            f"import os, signal, time\nfrom _gradfold_startup import stacks\nstacks.offer()\n{text}"
+        )
+        words = [sys.executable, "-u", home.folder / "script.py"]
+        started.append(subprocess.Popen(words, env=home.variables, stdout=subprocess.PIPE))
+        return started[-1], started[-1].stdout.readline()
+
+    yield start
+    for process in started:
+        process.kill(), process.wait(), process.stdout.close()
+
+
+def own_functions(process_id):
+    def functions():
+        return [frame.function for frame in processes.stack_of(process_id).frames if frame.is_own]
+
+    return wait_until(functions, "a stack")
+
+
+def test_a_process_and_its_fork_have_their_own_stacks_unless_they_are_stopped(python):
+    parent, child = python("""
+def parent(): time.sleep(1000)
+def child(): print(os.getpid()), time.sleep(1000)
+parent() if os.fork() else child()
+""")
+    assert own_functions(parent.pid) == ["parent", "<module>"]
+    assert own_functions(int(child)) == ["child", "<module>"]
+    parent.send_signal(signal.SIGSTOP)
+    wait_until(lambda: "stopped" in processes.stack_of(parent.pid).remark, "the stop")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "signal.signal(stacks.SIGNAL, signal.SIG_DFL); print(); time.sleep(1000)",  # as Lightning
+        "os.execlp('sh', 'sh', '-c', 'echo; exec sleep 1000')",
+        "print()\nwhile True: sum(x for x in range(9))",
+    ],
+)
+def test_taking_stacks_harms_no_busy_process_and_none_without_the_handler(python, text):
+    process, _ = python(text)
+    for _ in range(3000):
+        assert processes.stack_of(process.pid)
+    assert process.poll() is None
+
+
+def test_a_read_and_a_sleep_go_on_after_a_stack(python):
+    process, _ = python("""
+reader, writer = os.pipe()
+print()
+began = time.monotonic()
+if not os.fork():
+    time.sleep(2), os.write(writer, b"x"), os._exit(0)
+time.sleep(1)
+print(time.monotonic() - began >= 1, os.read(reader, 1))
+""")
+    while process.poll() is None:
+        processes.stack_of(process.pid)
+    assert process.stdout.read() == b"True b'x'\n"
+
+
+def test_the_stacks_of_many_processes_are_no_work(python, home):
+    home.variables |= {"GRADFOLD_ATTEMPT_ID": "1-x", "RANK": "3"}
+    python("""
+for _ in range(12):
+    if not os.fork():
+        time.sleep(1000)
+time.sleep(0.5), print(), time.sleep(1000)
+""")
+    workers = processes.WorkerProcesses()
+    before = workers.sample(events.SampleWorkers("1-x")).usages[3]
+    stacks = workers.take_stacks(events.TakeStacks("1-x", is_last=False)).stacks[3]
+    assert sum(stack.count for stack in stacks) == 13
+    assert workers.sample(events.SampleWorkers("1-x")).usages[3].moved_bytes == before.moved_bytes
+
+
+# -- Hangs ----------------------------------------------------------------------------------------
+
+STUCK_LOADER = """
+import os, time, torch, gradfold.torch
+torch.distributed.init_process_group("gloo")
+class Data(torch.utils.data.Dataset):
+    def __len__(self):
+        return 100
+    def __getitem__(self, index):
+        if index == 8 and os.environ["RANK"] == "1" and not os.path.exists("has hung"):
+            open("has hung", "w").close()
+            time.sleep(1000)
+        return torch.ones(4)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+batches = iter(torch.utils.data.DataLoader(Data(), num_workers=1))
+for step in gradfold.torch.steps(12, model, optimizer):
+    model(next(batches)).sum().backward()
+    optimizer.step()
+    if step == 3 and os.environ["RANK"] == "0" and not os.path.exists("has hung"):
+        end = time.monotonic() + 20  # an evaluation that is longer than the limit
+        while time.monotonic() < end:
+            sum(range(300_000)), time.sleep(0.02)
+"""
+
+
+@pytest.mark.slow
+def test_an_evaluation_goes_on_and_a_stuck_data_loader_is_named_and_restarted(home):
+    needs_launcher()
+    (home.folder / "train.py").write_text(STUCK_LOADER)
+    notify = "cat >> messages; echo $GRADFOLD_MESSAGE >> messages; exit 3"
+    words = ["--detach", "--nproc-per-node", "2", "--notify", notify, "train.py"]
+    assert home.gradfold("run", *words)[0] == 0
+    wait_for(home, "__getitem__", name="log")
+
+    def is_in_status():
+        status = home.status()
+        activities = [rank["activity"] for rank in status.get("ranks", [])]
+        return activities == ["waiting", "idle"] and "__getitem__" in "".join(status["lines"])
+
+    wait_until(is_in_status, "the ranks in the status")
+    wait_for(home, "the job has finished", name="log")
+    log = home.text("log")
+    evaluation = log.partition(" is idle")[0]
+    assert re.search(r"no step for .*: rank 0 on \S+ works", evaluation), log
+    assert "attempt 2" not in evaluation and "train.py:" not in evaluation, log
+    assert re.search(r"no rank has worked for .*: rank 1 on \S+ is idle in <module>", log), log
+    assert "attempt 3" not in log and "--notify has ended with status 3" in log
+    first, second = (home.folder / "messages").read_text().splitlines()
+    assert first == second and "has finished at step 12" in first
+
+
+# -- --detach -------------------------------------------------------------------------------------
+
+WAITS = """
+import os, time, torch, gradfold.torch
+torch.distributed.init_process_group()
+for step in gradfold.torch.steps(5, torch.nn.Linear(1, 1), every=1):
+    print("step", step, os.environ["MARK"], os.environ["GRADFOLD_TOKEN"])
+    while step == 3 and os.path.exists("hold"):
+        sum(range(100_000)), time.sleep(0.02)
+"""
+
+
+@pytest.fixture
+def held(home):
+    needs_launcher()
+    (home.folder / "train.py").write_text(WAITS)
+    (home.folder / "hold").touch()
+    (home.folder / "crontab").write_text("0 1 * * * backup\n")
+    home.variables["MARK"] = "first"
+    return home
+
+
+@pytest.mark.slow
+def test_a_detached_run_outlives_its_launcher_and_a_reboot_and_then_leaves_nothing(held):
+    home = held
+    status, said = home.gradfold("run", "--detach", "--fresh", "--job", "night", "train.py")
+    assert status == 0 and home.crontab()[1] in said, said
+    assert "it runs already" in home.gradfold("run", "--detach", "--job", "night", "train.py")[1]
+    (directory,) = home.state.glob("gradfold-runs/night@*")
+    assert stat.S_IMODE((directory / "start.json").stat().st_mode) == 0o600
+    wait_for(home, "step 3 first")
+    wait_for(home, "wrote the checkpoint")
+
+    os.kill(*home.launchers(), signal.SIGKILL)
+    wait_for(home, "step 3 first", 2)
+    os.kill(*home.launchers(), signal.SIGTERM)  # as at a shutdown
+    wait_for(home, "stopped by a signal")
+    home.power_off()
+    (home.folder / "train.py").write_text(f"{WAITS}# an edit must not end the night\n")
+    (home.folder / "hold").unlink()
+    home.boot()
+    wait_for(home, "the job has finished", name="log")
+    wait_until(lambda: not home.processes(), "the end of the keeper")
+
+    assert home.crontab() == ["0 1 * * * backup"] and not (directory / "start.json").exists()
+    output = home.gradfold("logs", "night")[1]
+    assert output.count("step 0 ") == output.count("because of --fresh") == 1
+    assert re.search(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d step 4 first SECRET$", output, re.M)
+    assert "step 4" not in home.gradfold("logs", "--events")[1]
+
+
+@pytest.mark.slow
+def test_a_stopped_or_mistaken_run_is_never_started_again(held):
+    home = held
+    assert home.gradfold("run", "--detach", "train.py")[0] == 0
+    wait_for(home, "step 3")
+    before = home.crontab()
+    assert home.gradfold("stop")[0] == 0 and "wrote the checkpoint of step 3" in home.text("log")
+    assert home.crontab() == before[:1] and home.status()["state"] == "stopped"
+
+    (home.folder / "train.py").write_text(f"{WAITS}# an edit\n")
+    status, said = home.gradfold("run", "--detach", "train.py")
+    assert status == 1 and "Add --resume" in said and home.crontab() == before[:1]
+    (home.folder / "crontab").write_text("\n".join([*before, ""]))  # as if its removal had failed
+    home.boot()
+    wait_until(lambda: not home.processes(), "the end of all processes")
+    assert home.text("output").count("attempt ") == 1
+
+
+PLAIN = """
+import time, torch
+torch.optim.SGD([torch.zeros(1, requires_grad=True)], 0.1).step()
+print("trains")
+time.sleep(1000)
+"""
+
+
+@pytest.mark.slow
+def test_a_script_without_automatic_checkpoints_is_not_started_from_its_first_step(held):
+    home = held
+    (home.folder / "train.py").write_text(PLAIN)
+    assert home.gradfold("run", "--detach", "--notify", "cat > message", "train.py")[0] == 0
+    records = "gradfold-checkpoints/*/*/machine.json"
+    [record] = wait_until(lambda: list(home.state.glob(records)), "the record", SECONDS)
+    wait_until(lambda: json.loads(record.read_text())["is_last_attempt"], "a step", SECONDS)
+    wait_for(home, "trains")
+    os.kill(*home.launchers(), signal.SIGKILL)
+    wait_until(lambda: not home.processes(), "the end of all processes", SECONDS)
+    assert home.text("output").count("trains") == 1 and len(home.crontab()) == 1
+    assert "needs --max-restarts" in (home.folder / "message").read_text()
+
+
+def test_a_table_that_cannot_be_read_is_never_replaced(tmp_path, monkeypatch):
+    script, command = tmp_path / "run/100%", tmp_path / "crontab"
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(crontab.CronError, match="no cron"):
+        crontab.install(script)
+    command.write_text(
+        f'#!/bin/sh\n[ "$1" = -l ] || : > {tmp_path}/written\necho denied >&2\nexit 1'
+    )
+    command.chmod(0o755)
+    with pytest.raises(crontab.CronError, match="denied"):
+        crontab.install(script)
+    assert not (tmp_path / "written").exists() and r"100\%" in crontab.line_for(script)
+
+
+# -- Output ---------------------------------------------------------------------------------------
+
+
+def test_a_log_keeps_the_newest_lines_and_no_secret(tmp_path, monkeypatch):
+    monkeypatch.setattr(run_files, "MAX_LOG_BYTES", 1000)
+    log = run_files.LogFile(tmp_path / "log", run_files.Redactor({"GRADFOLD_JOIN": "hunter2@a"}))
+    reader, writer = os.pipe()
+    os.write(writer, b"".join(b"%d hunter2 \xff\r" % i for i in range(1000)) + b"no end")
+    os.close(writer)
+    log.copy_from(reader), log.close(), os.close(reader)
+    older, newer = ((tmp_path / name).read_text() for name in ("log.1", "log"))
+    assert len(os.listdir(tmp_path)) == 2 and len(older) <= 1000
+    assert "999 SECRET" in older + newer and newer.endswith(" no end\n") and "hunter" not in older
+
+
+@pytest.mark.slow
+def test_a_closed_pipe_uses_no_attempt(held):
+    home = held
+    words = ["gradfold", "run", "--max-restarts", "0", "train.py"]
+    with subprocess.Popen(
+        words, cwd=home.folder, env=home.variables, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+    ) as launcher:
+        next(line for line in launcher.stdout if line.startswith(b"step 3"))
+        launcher.stdout.close()
+        (home.folder / "hold").unlink()
+        assert launcher.wait(SECONDS) == 0, home.text("log")
+    assert "the terminal or pipe on" in home.text("log") and "step 4" in home.text("output")
