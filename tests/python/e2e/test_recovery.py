@@ -4,6 +4,7 @@ With DDP and FSDP2, the result is bitwise identical to that of gloo without grad
 DiLoCo changes bits. There, all ranks must end with equal weights, near those of an undisturbed run.
 """
 
+import contextlib
 import dataclasses
 import functools
 import os
@@ -20,7 +21,7 @@ from scripts import SCRIPTS, Accumulation, Buffers, MasterWeights, Overflow, Ran
 from server import wait_until  # noqa: E402
 from starts import start  # noqa: E402
 
-from gradfold._checkpoint.archive import ArchiveWriter  # noqa: E402
+from gradfold._checkpoint.archive import Archive, ArchiveWriter, DamagedArchive  # noqa: E402
 from gradfold._checkpoint.local_store import ArchiveSet, LocalStore  # noqa: E402
 from gradfold.torch import steps  # noqa: E402
 
@@ -59,8 +60,12 @@ class Result:
 
 
 def newest_step(store: LocalStore) -> int:
+    """A file is committed only when all ranks have written theirs."""
     archives = ArchiveSet()
     store.scan(0, archives)
+    for path in store.directory.glob("uncommitted/*/*"):
+        with contextlib.suppress(DamagedArchive, OSError):  # it is being written
+            archives.archives[path] = Archive(path)
     return max((manifest.step for manifest in archives.manifests), default=0)
 
 
