@@ -10,6 +10,7 @@ import sys
 
 import pytest
 from network import SECONDS, needs_launcher
+from pages import pasted
 from server import wait_until
 from unattended import Home
 
@@ -259,6 +260,19 @@ def test_a_script_without_automatic_checkpoints_is_not_started_from_its_first_st
     wait_until(lambda: not home.processes(), "the end of all processes", SECONDS)
     assert home.text("output").count("trains") == 1 and len(home.crontab()) == 1
     assert "needs --max-restarts" in (home.folder / "message").read_text()
+
+
+@pytest.mark.slow
+def test_the_command_of_the_guide_sends_a_mail_at_the_end(home):
+    needs_launcher()
+    (home.folder / "train.py").touch()
+    (home.folder / "mail").write_text('#!/bin/sh\necho "$* $(cat)" > mailbox\n')
+    (home.folder / "mail").chmod(0o755)
+    home.variables["PATH"] = f"{home.folder}{os.pathsep}{home.variables['PATH']}"
+    command = pasted("docs/unattended.md", "--detach")
+    subprocess.run(command, shell=True, cwd=home.folder, env=home.variables, check=True)
+    wait_until(lambda: not home.processes(), "the end of all processes", SECONDS)
+    assert re.search("me@example.org job .* has finished", (home.folder / "mailbox").read_text())
 
 
 def test_a_table_that_cannot_be_read_is_never_replaced(tmp_path, monkeypatch):
