@@ -152,5 +152,5 @@ held.result(model.parameters())
             network.release(batch)
         network.finish()
         assert network.results() == right and len(right) == 3
-        steps = re.findall(r"resumed from step (\d+)", third.output())
+        steps = re.findall(r"job .* resumed from step (\d+)", third.output())
         assert steps == (["4", "10"] if tool == "fsdp2" else ["2", "6"])
