@@ -1,7 +1,8 @@
 """What `gradfold run` does at the first optimizer step of every script, with or without steps().
 
 It tells the launcher that training has begun, and compares the replicas of each DDP model. They
-differ, for example, if only one machine had a checkpoint file that the script loads.
+differ, for example, if only one machine had a checkpoint file that the script loads. It also
+names libraries whose versions differ, and refuses a sharded training with a range of machines.
 
 Some steps later, it warns if --compression or --sync-every has had no effect.
 """
@@ -22,6 +23,7 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
+from gradfold._checkpoint import elasticity
 from gradfold._client import env
 from gradfold._log import once_per_machine
 from gradfold._monitoring.meter import meter
@@ -54,21 +56,35 @@ class _Unchecked:
 
 _unchecked: list[_Unchecked] = []
 _optimizer_steps = itertools.count(1)
+_comparisons = itertools.count()  # of models that span all ranks
+_known_optimizers: set[int] = set()
 
 
 @functools.cache  # once in a process
 def install() -> None:
-    internals.call_after(
-        DistributedDataParallel, "__init__", lambda ddp: _unchecked.append(_Unchecked(ddp))
-    )
+    internals.call_after(DistributedDataParallel, "__init__", _on_new_model)
+    elasticity.watch_wrappers()
     register_optimizer_step_pre_hook(_before_optimizer_step)
     register_optimizer_step_post_hook(_after_optimizer_step)
     atexit.register(_check_options_at_exit)
 
 
+def _on_new_model(ddp: DistributedDataParallel) -> None:
+    from gradfold.distributed import _meeting  # this module is loaded during `import torch`
+
+    _unchecked.append(_Unchecked(ddp))
+    _meeting.note_model(ddp)
+
+
 def _before_optimizer_step(optimizer: Optimizer, *_: object) -> None:
     if torch.compiler.is_compiling():  # a graph break would be an error with fullgraph=True
         return
+    if id(optimizer) not in _known_optimizers:
+        from gradfold.distributed import _versions
+
+        _versions.warn_of_differences()
+        elasticity.check_optimizer(optimizer)
+        _known_optimizers.add(id(optimizer))
     progress.on_training()
     for model in _unchecked:
         model.before_step(optimizer)
@@ -112,7 +128,13 @@ def _check_options() -> None:
 
 def _compare(ddp: DistributedDataParallel, optimizer: Optimizer) -> None:
     from gradfold._checkpoint.replica_check import DivergedReplicas, compare_replicas, is_sharded_by
+    from gradfold.distributed._own_group import meet
 
+    if internals.is_within_reduction(ddp):  # PyTorch's own error will tell the cause
+        return
+    is_on_all_ranks = ddp.process_group.size() == torch.distributed.get_world_size()
+    if is_on_all_ranks and not meet(f"first step {next(_comparisons)}"):
+        return
     if is_sharded_by(ddp, optimizer):  # the script has yet to broadcast the new weights
         return
     try:

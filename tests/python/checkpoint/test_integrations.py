@@ -284,6 +284,32 @@ def test_an_unsupported_script_runs_as_without_gradfold(address, name, script, o
     assert script is inside_steps or "saved a checkpoint" not in run.said
 
 
+def old_version_on_rank_1(model):
+    import transformers
+
+    if os.environ["RANK"] == "1":
+        transformers.__version__ = "5.5.4"
+    return with_trainer(model)
+
+
+def test_all_ranks_do_without_the_integration_if_one_has_an_old_version(address, name):
+    said = start(address, name, 2, killed, script=old_version_on_rank_1, dies=None).said
+    assert len(re.findall(r"but rank 1 on \S+ has 5.5.4", said)) == 1
+    assert "cannot resume this Trainer" in said and AUTOMATIC not in said
+
+
+def fewer_samples_on_rank_1(model):
+    trainer = recorded.make_trainer(model)
+    if os.environ["RANK"] == "1":
+        trainer.train_dataset = torch.utils.data.Subset(trainer.train_dataset, range(40))
+    trainer.train()
+
+
+def test_data_of_different_lengths_is_named_before_the_first_step(address, name):
+    with pytest.raises(Failure, match="different lengths: rank 0 plans 24 .* rank 1 plans 20"):
+        start(address, name, 2, killed, script=fewer_samples_on_rank_1, dies=None)
+
+
 def test_an_unsupported_script_that_asks_for_checkpoints_fails(address, name):
     with pytest.raises(Failure, match="TypeError: cannot resume .* older than 5.6"):
         start(address, name, 1, killed, script=old_version, every=2)

@@ -249,9 +249,9 @@ def counted_collectives(_):
     return dict(calls)
 
 
-def test_a_round_sends_only_its_fragments_and_buffers(run):
+def test_a_round_sends_only_its_fragments_its_buffers_and_its_rate(run):
     dtypes_of_buffers = 2
-    expected = {"all_reduce": 10, "broadcast": dtypes_of_buffers}
+    expected = {"all_reduce": 10, "broadcast": dtypes_of_buffers, "all_gather": 1}  # of the rates
     assert run(counted_collectives, (2, 1), every=50) == [expected, {}, expected]
 
 
@@ -323,6 +323,7 @@ def parts_after_averages(_):
         for _ in range(4):
             train(model, torch.optim.AdamW(model.parameters()), range(2))
             gradfold.torch.average_weights()
+            dist.barrier()  # the other rank may still be deleting an old part
             counts.append(sum("fragment" in p for p in client.parts(os.environ["GRADFOLD_JOB"])))
             dist.barrier()
     return counts

@@ -62,6 +62,67 @@ def test_the_exported_file_has_the_trained_weights(
     torch.testing.assert_close(dict(model.state_dict()), expected, rtol=0, atol=0)
 
 
+def language_model(kind):
+    import transformers
+
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2, "vocab_size": 16}
+    config = transformers.LlamaConfig(num_hidden_layers=1, tie_word_embeddings=True, **sizes)
+    if kind == "classifier":
+        config.pad_token_id = 0
+        return transformers.LlamaForSequenceClassification(config)
+    return transformers.LlamaForCausalLM(config)
+
+
+def logits_of(model):
+    return model.eval()(torch.arange(1, 5)[None]).logits
+
+
+def train_language_model(rank, kind, base):
+    import peft
+
+    stores.use(os.environ["GRADFOLD_JOB"])
+    model = language_model(kind)
+    if kind == "frozen layers":
+        model.save_pretrained(base)
+        model = type(model).from_pretrained(base)
+        model.model.layers.requires_grad_(False)
+    elif kind != "whole":
+        task = "SEQ_CLS" if kind == "classifier" else None  # which also trains the head
+        config = peft.LoraConfig(r=2, target_modules=["q_proj"], task_type=task)
+        model = peft.get_peft_model(model, config)
+    optimizer = torch.optim.AdamW(model.parameters(), 0.1)
+    container = torch.nn.ModuleDict({"inner": model})  # as a LightningModule
+    for _ in gradfold.torch.steps(2, model if kind == "adapter" else container, optimizer):
+        logits_of(model).square().mean().backward()
+        optimizer.step()
+    return logits_of(model).detach()
+
+
+@pytest.mark.parametrize("kind", ["whole", "frozen layers", "adapter", "classifier"])
+def test_from_pretrained_loads_the_exported_directory(far, name, tmp_path, kind):
+    peft, transformers = map(pytest.importorskip, ("peft", "transformers"))
+    body = functools.partial(train_language_model, kind=kind, base=tmp_path / "base")
+    [expected] = ranks.run(body, [1], far.where, name)
+    export(["-o", str(tmp_path / "model-0.5b"), str(stores.directory(name))])
+    if kind in ("whole", "frozen layers"):
+        model = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "model-0.5b")
+        assert model.lm_head.weight is model.model.embed_tokens.weight
+    else:
+        model = peft.PeftModel.from_pretrained(language_model(kind), tmp_path / "model-0.5b")
+    torch.testing.assert_close(logits_of(model), expected)
+
+
+def test_the_name_of_the_output_chooses_the_format(far, name, tmp_path):
+    safetensors = pytest.importorskip("safetensors.torch")
+    expected = ranks.run(functools.partial(train, mode="ddp"), [1, 1], far.where, name)[0]
+    for output, file in ("a.safetensors", "a.safetensors"), ("b.pt/", "b.pt/model.safetensors"):
+        export(["-o", f"{tmp_path}/{output}", str(stores.directory(name))])
+        torch.testing.assert_close(safetensors.load_file(tmp_path / file), expected, rtol=0, atol=0)
+    with pytest.raises(LaunchError, match=".gguf is not supported"):
+        export(["-o", f"{tmp_path}/c.gguf", str(stores.directory(name))])
+
+
 def test_a_job_is_listed_and_deleted_unless_it_runs(far, name, capsys):
     ranks.run(functools.partial(train, mode="ddp"), [1, 1], far.where, name)
     job = stores.directory(name).parent

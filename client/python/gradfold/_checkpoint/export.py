@@ -2,27 +2,42 @@
 
 import functools
 import json
-import logging
 import re
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 
 from gradfold._checkpoint.local_store import ArchiveSet
 from gradfold._checkpoint.manifest import Manifest
+from gradfold._checkpoint.names import plain_name
+from gradfold._checkpoint.pretrained import Layout
 from gradfold._checkpoint.serialization import StateDict, from_blobs
 from gradfold._checkpoint.state_dict import FROZEN, SHARD, with_replica
-
-logger = logging.getLogger(__name__)
 
 
 class MissingBlobs(Exception):
     """The files do not have the whole checkpoint."""
 
 
-def model_state_dict(archives: ArchiveSet, manifest: Manifest, model: int) -> StateDict:
-    """Returns a state dict for the model without wrappers such as DDP, with whole CPU tensors.
+@dataclass(frozen=True)
+class Model:
+    """A model without wrappers such as DDP.
+
+    Attributes:
+        weights: Its state dict, with whole tensors on the CPU.
+        frozen: The hashes of the parameters that the checkpoint omits, by their names.
+        layout: How transformers or PEFT would save the model, if it is one of theirs.
+    """
+
+    weights: StateDict
+    frozen: dict[str, list[int]]
+    layout: Layout | None
+
+
+def read_model(archives: ArchiveSet, manifest: Manifest, model: int) -> Model:
+    """Reads one model of a checkpoint.
 
     Args:
         model: The position of the model among those that the loop has checkpointed.
@@ -32,9 +47,11 @@ def model_state_dict(archives: ArchiveSet, manifest: Manifest, model: int) -> St
         ValueError: The checkpoint has no such model, or the model cannot be exported.
     """
 
+    state_of = functools.cache(functools.partial(_state_of, archives, manifest))
+
     @functools.cache
     def saved_by(rank: int) -> StateDict:
-        state = _state_of(archives, manifest, rank)
+        state = state_of(rank)
         if model >= len(state["models"]):
             raise ValueError(f"the checkpoint has {len(state['models'])} models, counted from 0")
         return dict(state["objects"][state["models"][model]])
@@ -42,23 +59,18 @@ def model_state_dict(archives: ArchiveSet, manifest: Manifest, model: int) -> St
     def shard_of(name: str, rank: int) -> torch.Tensor:
         return torch.as_tensor(saved_by(rank)[name][SHARD]["shard"])
 
-    weights, frozen = {}, 0
+    weights, frozen = {}, {}
     for name, value in saved_by(0).items():
+        key = plain_name(name.removeprefix("_orig_mod.module."))  # as release 0.10.0 has saved it
         if isinstance(value, dict) and FROZEN in value:
-            frozen += 1
+            frozen[key] = state_of(0)["frozen"][value[FROZEN]]
             continue
         if isinstance(value, dict) and SHARD in value:
             mesh, placements = json.loads(value[SHARD]["mesh"]), value[SHARD]["placements"]
             value = _unshard(mesh, placements, functools.partial(shard_of, name))
-        plain_name = name.removeprefix("_orig_mod.module.").replace("_orig_mod.", "")  # compiled
-        weights[plain_name] = value.detach() if isinstance(value, torch.Tensor) else value
-    if frozen:
-        logger.warning(
-            "checkpoints omit frozen parameters, here %d. Load the file into the base model with "
-            "strict=False",
-            frozen,
-        )
-    return weights
+        weights[key] = value.detach() if isinstance(value, torch.Tensor) else value
+    layouts = state_of(0).get("pretrained")  # release 0.10.0 has saved none
+    return Model(weights, frozen, layouts[model] if layouts else None)
 
 
 def _state_of(archives: ArchiveSet, manifest: Manifest, rank: int) -> Any:

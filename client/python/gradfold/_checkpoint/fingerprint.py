@@ -5,6 +5,7 @@ Whether it belongs to the same training run is the user's decision: see _launche
 
 from dataclasses import dataclass
 
+from gradfold._checkpoint.names import WRAPPER_TYPES, Spelling
 from gradfold._checkpoint.state_dict import TrainingState, short_name
 
 
@@ -27,12 +28,14 @@ class Fingerprint:
             is_sharded=state.is_sharded,
         )
 
-    def check(self, saved: "Fingerprint", is_same_world_size: bool) -> None:
+    def check(self, saved: "Fingerprint") -> None:
         """Raises ValueError if a checkpoint with the saved fingerprint cannot be loaded."""
-        if self.object_types != saved.object_types:
+        if len(self.object_types) != len(saved.object_types) or any(
+            own != other and own not in WRAPPER_TYPES and other not in WRAPPER_TYPES
+            for own, other in zip(self.object_types, saved.object_types)
+        ):
             raise ValueError(f"its checkpoint has other objects: {', '.join(saved.object_types)}")
-        if differences := self.parameters.items() ^ saved.parameters.items():
+        saved_parameters = Spelling(self.parameters).of_keys(saved.parameters)
+        if differences := self.parameters.items() ^ saved_parameters.items():
             name, _ = min(differences)
             raise ValueError(f"it has another model: the parameter {short_name(name)} differs")
-        if self.is_sharded and not is_same_world_size:
-            raise ValueError("its checkpoint is sharded over another number of ranks")

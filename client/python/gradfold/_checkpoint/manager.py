@@ -10,6 +10,8 @@
    which sets the script's variables again.
 6. The end of the loop saves a final checkpoint, for `gradfold export` and for a longer run. A
    `break` saves none. The next attempt repeats the last steps, and comes to the same `break`.
+7. Each check begins with a meeting of the ranks. If they do not stand at the same place, the check
+   is left for a later step. If that goes on, it is a warning.
 """
 
 import contextlib
@@ -24,11 +26,13 @@ from collections.abc import Iterable
 import torch
 
 from _gradfold_startup import messages
+from gradfold._checkpoint import elasticity, pretrained
 from gradfold._checkpoint.fingerprint import Fingerprint
 from gradfold._checkpoint.hyperparameters import Hyperparameters, Overrides, learning_rates
 from gradfold._checkpoint.local_store import LocalStore
+from gradfold._checkpoint.names import respell
 from gradfold._checkpoint.ranks import RankError, Ranks
-from gradfold._checkpoint.replica_check import InputCheck, ReplicaCheck
+from gradfold._checkpoint.replica_check import InputCheck, ReplicaCheck, ddp_models
 from gradfold._checkpoint.resume_checks import (
     LoopVariables,
     ReplayCheck,
@@ -44,7 +48,10 @@ from gradfold._log import once_per_machine
 from gradfold._monitoring.meter import meter
 from gradfold._torch_utils import progress
 from gradfold._torch_utils.devices import tensors_in
-from gradfold._torch_utils.internals import not_compiled
+from gradfold._torch_utils.dtensor import is_sharded
+from gradfold._torch_utils.internals import is_joining, is_within_reduction, not_compiled
+from gradfold.distributed import _versions
+from gradfold.distributed._own_group import meet
 
 logger = logging.getLogger(__name__)
 logger.addFilter(once_per_machine)
@@ -52,6 +59,12 @@ logger.addFilter(once_per_machine)
 _TARGET_OVERHEAD = 0.03  # the fraction of the training time that checkpoints may take
 _MANY_LOOPS = 3
 _MAX_ACCUMULATION = 256  # steps for which a checkpoint waits for a step of an optimizer
+_MANY_MISSES = 3  # checks in a row at which the ranks have not met
+_MAX_POSTPONEMENT = 256  # steps
+_FROM_SCRATCH = (
+    "To set the checkpoint aside and start from scratch, use `gradfold run --fresh`, or another "
+    "job name"
+)
 _LOG_SECONDS = 60.0  # between two INFO lines about saves
 
 _loop_count = 0  # of this process
@@ -137,6 +150,10 @@ class SaveSchedule:
         self.last_save = step
         self._plan(step, 0.0)
 
+    def postpone(self, step: int, misses: int) -> None:
+        """Each missed check costs a wait, so the distance doubles with the misses in a row."""
+        self.next_check = step + min(2 ** (misses - 1), _MAX_POSTPONEMENT)
+
     def _plan(self, step: int, seconds_since_save: float) -> None:
         if self._every:
             self.next_check = (step // self._every + 1) * self._every
@@ -220,13 +237,26 @@ class CheckpointManager:
         self._state = TrainingState(stateful)
         self._fingerprint = Fingerprint.of(self._state)
         self._variables = variables
+        if self._state.is_sharded:
+            has_shards = any(map(is_sharded, self._state.parameters().values()))
+            elasticity.refuse_range("FSDP2" if has_shards else "ZeRO (ZeroRedundancyOptimizer)")
+        _versions.warn_of_differences()
+        self._ddp_models = ddp_models(self._state.wrapped_modules)
+        self._misses = 0  # checks in a row at which the ranks have not met
+        self._layouts = [  # `gradfold export` reads those of rank 0
+            pretrained.layout_of(obj)
+            for obj in self._state.objects
+            if isinstance(obj, torch.nn.Module) and self.ranks.rank == 0
+        ]
+        meet(f"loop {_loop_count}")  # frees a rank that validates alone before the loop
         # With DDP's join(), a rank with fewer steps takes no part in later collectives.
-        totals = set(self.ranks.gather(total or 0, int))
+        self._unchecked_totals = self.ranks.gather(total or 0, int)
+        totals = set(self._unchecked_totals)
         self._common_steps = math.inf if len(totals) == 1 else min(totals)
         self._last_step = min(totals) - 1
         self._total = total or 0
 
-        loop = _loop_count
+        self._loop = loop = _loop_count
         number = _loops_of_earlier_processes() + loop
         skip_loop()
         if loop == 0:
@@ -278,10 +308,21 @@ class CheckpointManager:
 
     def _resume(self, start_time: float) -> None:
         is_same_size = self.ranks.size == self.saved_world_size
+        if self._state.is_sharded and not is_same_size:
+            raise _fatal(
+                f"cannot resume job '{self._job}' from step {self.step}: its checkpoint is sharded "
+                f"over another number of ranks, {self.saved_world_size} instead of "
+                f"{self.ranks.size}",
+                f"The checkpoint stays. Start the job with {self.saved_world_size} ranks again, or "
+                "take its weights with `gradfold export`",
+            )
         try:
             saved, hyperparameters, state = self.ranks.run_long(self._read)
             with self.ranks.fail_together():
-                self._fingerprint.check(saved, is_same_size)
+                self._fingerprint.check(saved)
+                if saved.parameters.keys() != self._fingerprint.parameters.keys():
+                    with loading():
+                        respell(state, self._state.objects)
                 self._state.check_frozen(state)
                 self._choose_hyperparameters(hyperparameters, state)
         except RankError as error:
@@ -392,17 +433,56 @@ class CheckpointManager:
         """Saves a checkpoint if one is due. The caller must be able to resume at this point."""
         self._finish_loading()
         meter.on_loop_step(step, self._total)
+        self._check_totals()
         is_accumulating = self._accumulation.next_step()
         if step == self._last_step and step > self._schedule.last_save:
-            self.save(step, to_file=True)  # now, so that the disk never needs room for three
+            if self._meet(step):
+                self.save(step, to_file=True)  # now, so that the disk never needs room for three
             return
-        if not self._schedule.next_check <= step < self._common_steps:
+        if not (self._schedule.next_check <= step < self._common_steps and self._meet(step)):
             return
         is_busy = self._skips_when_busy and self._storage.is_busy
         own = [time.monotonic() - self._last_save_time, is_accumulating, is_busy]
         seconds, accumulating, busy = zip(*self.ranks.gather(own, list), strict=True)
         if not (all(accumulating) or any(busy)) and self._schedule.is_due(step, max(seconds)):
             self.save(step)
+
+    def _check_totals(self) -> None:
+        """Runs before the first step, because a script may enter join() after steps()."""
+        totals, self._unchecked_totals = self._unchecked_totals, []
+        if len(set(totals)) < 2 or any(map(is_joining, self._ddp_models)):
+            return
+        most, fewest = max(totals), min(totals)
+        problem = (
+            f"the ranks have data of different lengths: rank {totals.index(most)} plans {most} "
+            f"steps, but rank {totals.index(fewest)} plans {fewest}. Give all machines the same "
+            "data and the same options"
+        )
+        if not self._variables and fewest > 0:  # a framework's loop would wait for ever
+            raise ValueError(f"cannot train one model: {problem}")
+        if self._ddp_models or self._state.is_sharded:
+            logger.warning("%s, or use DDP's join()", problem)
+
+    def _meet(self, step: int, is_final: bool = False) -> bool:
+        """Returns True if all ranks have finished the step before, and have come here."""
+        # With an unfinished all-reduce the replicas differ, and PyTorch is about to say why.
+        is_ready = not any(map(is_within_reduction, self._ddp_models))
+        if is_ready and meet(f"loop {self._loop}, step {step}, final {is_final}"):
+            self._misses = 0
+            return True
+        self._misses += 1
+        self._schedule.postpone(step, self._misses)
+        if self._misses == _MANY_MISSES or (is_final and self._misses < _MANY_MISSES):
+            logger.warning(
+                "no checkpoint of job '%s' is being saved after step %d: %s. Training continues, "
+                "but a restart would repeat these steps",
+                self._job,
+                self._schedule.last_save,
+                "the ranks do not stand at the same place between two steps, as within join()"
+                if is_ready
+                else "the last backward pass has not reached all parameters of DDP",
+            )
+        return False
 
     def _max_elapsed(self, start_time: float) -> float:
         return max(self.ranks.gather(time.monotonic() - start_time, float))
@@ -465,6 +545,7 @@ class CheckpointManager:
             state, replica = self._state.state_dict()
             state["fingerprint"] = vars(self._fingerprint)
             state["follows_optimizer_step"] = self._accumulation.follows_optimizer_step
+            state["pretrained"] = self._layouts
             state["options"] = vars(self._hyperparameters)
             state["variables"] = self._variables.changed() if self._variables else {}
             return HashedState(state, replica)
@@ -475,7 +556,7 @@ class CheckpointManager:
         self._finish_loading()
         meter.on_loop_step(step, self._total)
         registry.finish()
-        if self._common_steps == math.inf:
+        if self._common_steps == math.inf and self._meet(step, is_final=True):
             self.save(step, is_final=True, to_file=True)
         self.close()
 
@@ -486,15 +567,16 @@ class CheckpointManager:
         _open_managers.discard(self)
         self._loaded = None
         self._variables = None
+        self._ddp_models = []
         self._replay_check.close()
         self._input_check.close()
         self._accumulation.close()
         self._storage.release()
 
 
-def _fatal(problem: str) -> ValueError:
+def _fatal(problem: str, remedy: str = _FROM_SCRATCH) -> ValueError:
     """Tells the launcher that another attempt would fail, too. Returns the error to raise."""
-    message = f"{problem}. To start from scratch, use `gradfold run --fresh`, or another job name"
+    message = f"{problem}. {remedy}"
     messages.tell(messages.Refused(message))
     return ValueError(message)
 

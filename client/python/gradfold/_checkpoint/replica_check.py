@@ -127,6 +127,11 @@ def compare_replicas(
     return [name for name, _ in different]
 
 
+def ddp_models(modules: list[torch.nn.Module]) -> list[DistributedDataParallel]:
+    parts = (part for module in modules for part in module.modules())
+    return [part for part in parts if isinstance(part, DistributedDataParallel)]
+
+
 class ReplicaCheck:
     """Compares the replicas at each checkpoint. All ranks make the same calls."""
 

@@ -116,6 +116,8 @@ def _unwrapped(obj: object) -> object:
     """Libraries leave DDP out when a training goes on with one rank. No wrapper has a state."""
     if isinstance(obj, torch.nn.parallel.DistributedDataParallel):
         return _unwrapped(obj.module)
+    if (inner := internals.without_compiler(obj)) is not obj:
+        return _unwrapped(inner)
     if type(obj).__name__ == "AcceleratedOptimizer" and hasattr(obj, "optimizer"):
         return _unwrapped(obj.optimizer)
     return obj

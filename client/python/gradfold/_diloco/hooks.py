@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from _gradfold_startup import world
+from gradfold._diloco import learning_rates
 from gradfold._diloco.config import Config
 from gradfold._diloco.registry import registry
 from gradfold._diloco.synchronizer import Model, Synchronizer
@@ -156,6 +157,7 @@ def _after_optimizer_step(optimizer: Optimizer, *_: object) -> None:
         return
     if step == 1:
         _check_optimizer(optimizer)
+        learning_rates.optimizers.add(optimizer)
     if step == _CHECK_STEP:
         _check_master_weights(optimizer)
         if world.place() is None and (reason := why_nothing_is_synchronized()):  # see _first_step

@@ -19,6 +19,7 @@ import torch.distributed as dist
 
 from gradfold._diloco.config import Config
 from gradfold._diloco.fragments import BUCKET_ELEMENTS, Fragments, real_data
+from gradfold._diloco.learning_rates import RateCheck
 from gradfold._diloco.outer_optimizer import OuterOptimizer
 from gradfold._diloco.topology import Groups
 from gradfold._diloco.weight_copies import WeightCopies
@@ -65,6 +66,7 @@ class Synchronizer:
         self._has_reduced = False  # since the last forward pass
         self._loaded: Sequence[np.ndarray] = ()
         self._was_in_train_mode = self._trained_in_train_mode = False
+        self._rate_check = RateCheck()
         self._starts = 0
         self._steps = 0  # since the start
         self._sent = 0  # fragments since the start
@@ -162,7 +164,9 @@ class Synchronizer:
         index = self._sent % self._count
         self._sent += 1
         if self._outer:
-            assert self._fragments
+            assert self._fragments and self.model.groups.peers
+            if index == 0:
+                self._rate_check.send(self.trained, self.model.groups.peers)
             weights = self._fragments.download(index)
             self._in_flight = self._outer.step_async(index, weights, self._momentum())
 
@@ -193,6 +197,7 @@ class Synchronizer:
         if self._in_flight:
             self._in_flight.wait()
             self._in_flight = None
+            self._rate_check.compare()
 
     def _changed_frozen(self) -> list[torch.Tensor]:
         """Returns the frozen parameters that the script itself updates, such as an EMA teacher."""

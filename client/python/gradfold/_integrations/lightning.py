@@ -24,6 +24,7 @@ _PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 
 def fit(original: Callable[..., object], trainer: Any, *args: object, **kwargs: object) -> object:
     """Runs in the place of Trainer.fit()."""
+    support.tell_of_results_at_exit(trainer.default_root_dir)
     if not support.is_automatic() or any(isinstance(c, Hooks) for c in trainer.callbacks):
         return original(trainer, *args, **kwargs)
     if obstacle := _setup_obstacle(trainer):

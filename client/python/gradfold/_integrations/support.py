@@ -1,5 +1,7 @@
 """Decides whether gradfold can resume a library's loop, and tells the user."""
 
+import atexit
+import contextlib
 import functools
 import logging
 import os
@@ -7,9 +9,11 @@ import re
 import sys
 import traceback
 from collections.abc import Iterable
+from typing import Any
 
 import torch
 
+from _gradfold_startup import world
 from gradfold._checkpoint.manager import has_checkpoint, is_inside_loop, is_launched
 from gradfold._checkpoint.ranks import RankError, Ranks
 from gradfold._checkpoint.serialization import to_blobs, without_functions
@@ -17,6 +21,8 @@ from gradfold._checkpoint.state_dict import check_modules, check_stateful
 from gradfold._client import env
 from gradfold._log import once_per_machine
 from gradfold._torch_utils.devices import is_stateful
+from gradfold._torch_utils.progress import has_trained
+from gradfold.distributed import _own_group, _versions
 
 logger = logging.getLogger(__name__)
 logger.addFilter(once_per_machine)
@@ -40,9 +46,14 @@ def world_size() -> int:
 
 
 def version_obstacle(package: str) -> str | None:
+    """Counts the versions of all ranks, so that all choose the same integration."""
+    _versions.warn_of_differences()
     version, oldest = sys.modules[package].__version__, OLDEST[package]
     if _numbers(version) < _numbers(oldest):
         return f"{package} {version} is older than {oldest}"
+    for version, owner in _versions.of_all_ranks(package):
+        if _numbers(version) < _numbers(oldest):
+            return f"{package} {version} of {owner} is older than {oldest}"
     return None
 
 
@@ -73,6 +84,46 @@ def state_obstacle(objects: Iterable[object]) -> str | None:
     except RankError as error:
         return str(error)
     return None
+
+
+def compare_samples(dataset: Any) -> None:
+    """Warns unless all ranks have equally many samples. All ranks must make this call."""
+    samples = None
+    with contextlib.suppress(TypeError):  # a stream has no length
+        samples = len(dataset)
+    if not _own_group.meet("samples"):
+        return
+    counts = Ranks().gather(samples, (int, type(None)))
+    for rank, count in enumerate(counts):
+        if count != counts[0]:
+            logger.warning(
+                "the ranks have data of different lengths: rank 0 has %s samples, but rank %d has "
+                "%s. Each rank takes its share of the whole data, so all machines need the same",
+                counts[0],
+                rank,
+                count,
+            )
+            return
+
+
+def tell_of_results_at_exit(directory: object, is_on_each_machine: bool = False) -> None:
+    """Libraries print "saved to" on each machine, although only rank 0 has written the model."""
+    atexit.unregister(_tell_of_results)  # of an earlier training
+    if is_automatic() and not is_on_each_machine:
+        atexit.register(_tell_of_results, str(directory))
+
+
+def _tell_of_results(directory: str) -> None:
+    place, ranks = world.place(), _versions.of_all_ranks("torch")
+    is_spread = place is not None and place.group_world_size > 1 and len(ranks) > 1
+    if not (place and is_spread and has_trained()) or hasattr(sys, "last_value"):
+        return
+    logger.info(
+        "the results in '%s' are on %s: the model is saved by %s",
+        directory,
+        "this machine" if place.group_rank == 0 else "machine 0, not on this one",
+        ranks[0].owner,
+    )
 
 
 def refuse(obstacle: str, is_explicit: bool) -> None:

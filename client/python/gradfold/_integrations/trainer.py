@@ -77,9 +77,11 @@ def train(
             else:
                 if not is_explicit:  # before the progress bar begins
                     support.announce("the Trainer of transformers")
+                support.compare_samples(trainer.train_dataset)
                 if support.replaces(resume_from_checkpoint):
                     resume_from_checkpoint = None
                 _Resume(trainer, cleanup, is_explicit).attach()
+        support.tell_of_results_at_exit(trainer.args.output_dir, trainer.args.save_on_each_node)
         return original(trainer, resume_from_checkpoint, *args, **kwargs)
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from gradfold._checkpoint.archive import UnknownFormat
-from gradfold._checkpoint.local_store import ArchiveSet, NewFile
+from gradfold._checkpoint.local_store import ArchiveSet
 from gradfold._checkpoint.manifest import Manifest
 from gradfold._client import env
 from gradfold._launcher.checkpoint_directory import (
@@ -62,11 +62,16 @@ def export(argv: Sequence[str]) -> int:
     parser = Parser(
         "export",
         "JOB | DIRECTORY...",
-        "Writes the weights of the newest checkpoint as a state dict for torch.load(). With FSDP2, "
-        "name directories that together have all shards.",
+        "Writes the weights of the newest checkpoint. With FSDP2, name directories that together "
+        "have all shards.",
     )
     _add_root_option(parser)
-    parser.add("-o --output", type=Path, required=True, metavar="FILE", help="the file to write")
+    parser.add(
+        "-o --output",
+        required=True,
+        metavar="PATH",
+        help="a .safetensors file, a .pt file, or a directory for from_pretrained()",
+    )
     parser.add(
         "--model",
         type=integer_from(0),
@@ -82,23 +87,21 @@ def export(argv: Sequence[str]) -> int:
     )
     if importlib.util.find_spec("torch") is None:
         raise LaunchError("cannot find PyTorch: activate the environment of your script")
-    import torch
-
-    from gradfold._checkpoint.export import MissingBlobs, model_state_dict
+    from gradfold._checkpoint import model_files
+    from gradfold._checkpoint.export import MissingBlobs, read_model
 
     for manifest in _newest_first(archives):
         try:
-            weights = model_state_dict(archives, manifest, args.model)
+            count = model_files.write(read_model(archives, manifest, args.model), args.output)
         except MissingBlobs as error:
             logger.warning("%s", error)
             continue
         except (TypeError, ValueError) as error:
             raise LaunchError(f"cannot export step {manifest.step}: {error}") from None
-        with contextlib.closing(NewFile(args.output.parent)) as file:
-            with open(file.descriptor, "wb", closefd=False) as stream:
-                torch.save(weights, stream)
-            file.commit(args.output)
-        logger.info("wrote %d tensors of step %d to %s", len(weights), manifest.step, args.output)
+        except OSError as error:
+            problem = f"cannot write '{args.output}': {error.strerror or error}"
+            raise LaunchError(problem, ExitStatus.FILE) from None
+        logger.info("wrote %d tensors of step %d to %s", count, manifest.step, args.output)
         if not manifest.is_final:
             logger.info("these are not the final weights: the loop had not ended at that step")
         return 0

@@ -405,8 +405,10 @@ def _await_server(address: str, job: str, seconds: float) -> None:
 
 def _export(options: RunOptions, job: str, is_native: bool) -> None:
     """Sets the environment variables that workers inherit."""
+    fewest, most = options.nnodes
     values = {
         env.JOB: job,
+        env.MACHINE_RANGE: f"{fewest}:{most}" if fewest < most else "",
         env.IS_NATIVE: "1" if is_native else "",
         env.COMPRESSION: options.compression,
         env.SYNC_EVERY: options.sync_every,

@@ -7,6 +7,8 @@ import importlib
 import inspect
 import operator
 import sys
+import threading
+import traceback
 import weakref
 from collections.abc import Callable, Sequence
 from types import FrameType
@@ -316,6 +318,54 @@ def is_joining(ddp: DistributedDataParallel) -> bool:
 def has_reduced_gradients(ddp: DistributedDataParallel) -> bool:
     """True if the last forward pass has prepared an all-reduce in which all ranks take part."""
     return bool(ddp._lazy_init_ran and ddp.require_forward_param_sync) and not is_joining(ddp)
+
+
+def is_within_reduction(ddp: DistributedDataParallel) -> bool:
+    """True if a backward pass has left out some parameters, so DDP has not averaged all gradients.
+    The next forward pass then raises an error that says what to do."""
+    try:
+        if hasattr(ddp, "reducer"):
+            ddp.reducer._check_reducer_finalized()
+    except RuntimeError:
+        return True
+    return False
+
+
+def owes_buffer_broadcast(ddp: DistributedDataParallel) -> bool:
+    """True if a forward pass would broadcast the buffers first, and no thread is doing that now."""
+    if ddp._use_python_reducer or ddp._delay_all_reduce_all_params or hasattr(ddp, "buffer_hook"):
+        return False
+    if not ddp.will_sync_module_buffers():  # type: ignore[no-untyped-call]
+        return False
+    return not any(
+        "_sync_buffers" in frame.f_code.co_name and frame.f_locals.get("self") is ddp
+        for thread, top in sys._current_frames().items()
+        if thread != threading.get_ident()
+        for frame, _ in traceback.walk_stack(top)
+    )
+
+
+def broadcast_buffers_early(ddp: DistributedDataParallel) -> None:
+    """Makes the broadcast of the next forward pass now, as a pass without gradients would."""
+    ddp._sync_buffers()  # type: ignore[no-untyped-call]
+    ddp.require_forward_param_sync = False
+
+
+def collectives_begun(group: dist.ProcessGroup) -> int:
+    """Counts the collectives of this rank in a group. Returns 0 if the backend does not tell."""
+    if calls_made := getattr(backend_of(group), "calls_made", None):  # gradfold's backend
+        return int(calls_made())
+    count = 0
+    for device in group._device_types:
+        with contextlib.suppress(RuntimeError):
+            backend: Any = group._get_backend(device)
+            count += backend._get_sequence_number_for_group()
+    return count
+
+
+def without_compiler(model: object) -> object:
+    """Returns the module that torch.compile() has wrapped, or any other object itself."""
+    return own_modules(model)["_orig_mod"] if type(model).__name__ == "OptimizedModule" else model
 
 
 def is_called_by_ddp_reducer() -> bool:

@@ -93,7 +93,7 @@ def _create_group(request: internals.GroupRequest, create: Callable[[str], objec
 def _on_default_group(
     group: dist.ProcessGroup, request: internals.GroupRequest, backend: str
 ) -> None:
-    from gradfold.distributed import _own_group  # this module is loaded during `import torch`
+    from gradfold.distributed import _own_group, _versions  # too slow for `import torch`
 
     names = _names_in(backend)
     foreign = [name for name in names if name != "gradfold" and group.size() > 1]
@@ -101,6 +101,8 @@ def _on_default_group(
     # The other ranks of a backend such as "fake" need not exist.
     if set(map(_kind_of, names)) & {"gradfold", "gloo", "nccl"}:
         _own_group.create(group, request.store, request.timeout.total_seconds())
+        if own := _own_group.current():
+            _versions.exchange(own)
     elif group.size() > 1:
         world.note_meeting(group.size())
 

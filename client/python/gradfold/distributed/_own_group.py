@@ -20,6 +20,7 @@ from gradfold._torch_utils import internals
 from gradfold.distributed import _collectives as collectives
 from gradfold.distributed._bootstrap import Members, rendezvous
 from gradfold.distributed._group import Group
+from gradfold.distributed._meeting import Meetings
 
 
 class OwnGroup:
@@ -30,6 +31,7 @@ class OwnGroup:
         self.rank, self.size = members.me, len(members.ranks)
         self._group = Group(members, seconds, is_shown=False, parent=parent)
         self._subgroups: dict[tuple[int, ...], OwnGroup] = {}
+        self.meetings = None if parent else Meetings(members, self.all_gather)
 
     def all_gather(self, tensor: torch.Tensor) -> torch.Tensor:
         """Returns the tensors of all ranks, stacked."""
@@ -64,6 +66,8 @@ class OwnGroup:
             subgroup.set_timeout(seconds)
 
     def leave(self) -> None:
+        if self.meetings:
+            self.meetings.close()
         for subgroup in self._subgroups.values():
             subgroup.leave()
         if sys.exc_info()[0] or getattr(sys, "last_value", None):  # no rank may come any more
@@ -107,6 +111,23 @@ def own_group(process_group: dist.ProcessGroup | None = None) -> OwnGroup:
         create(default, internals.default_store(), timeout.total_seconds())
     assert _current
     return _current[0].subgroup(dist.get_process_group_ranks(process_group or default))
+
+
+def current() -> OwnGroup | None:
+    """Returns the group of all ranks, if there is one already."""
+    return _current[0] if _current else None
+
+
+def meet(place: str) -> bool:
+    """Returns True on all ranks if all come to this place. Only then may they make collectives.
+
+    Returns False instead of waiting for a rank that itself waits in a collective of the script.
+    """
+    if not dist.is_initialized() or dist.get_world_size() == 1:
+        return True
+    meetings = own_group().meetings
+    assert meetings
+    return meetings.meet(place)
 
 
 def set_timeout(seconds: float) -> None:
