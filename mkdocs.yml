@@ -50,6 +50,7 @@ nav:
       - compression.md
       - diloco.md
       - frameworks.md
+      - mirror.md
       - clusters.md
       - backend.md
       - dashboard.md

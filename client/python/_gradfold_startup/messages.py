@@ -14,6 +14,8 @@ from typing import Any, NamedTuple, get_args
 VARIABLE = "GRADFOLD_LAUNCHER"  # NAME:TOKEN of the socket
 ATTEMPT_ID = "GRADFOLD_ATTEMPT_ID"
 MAX_BYTES = 1 << 16
+MIRROR_OPTION = -1  # in the place of a loop's number, for the directory of --mirror
+PARTLY_SHARED = "partly shared"  # an answer to OpenMirror
 _MAX_TEXT = 1000  # characters
 _PATIENCE_SECONDS = 1.0  # after which a worker checks that its launcher is still there
 
@@ -121,11 +123,38 @@ class KeepSnapshot(NamedTuple):
     """Writes the snapshot to a file, because another loop will overwrite it."""
 
 
+class OpenMirror(NamedTuple):
+    """Restores a Trainer's checkpoints. The answer is the newest one's step, 0, or an error text.
+
+    This and the next two questions get their answer when all local ranks have asked.
+    """
+
+    loop: int
+    directory: list[str]  # the parts of its absolute path
+
+
+class Cut(NamedTuple):
+    """This rank is not inside of a save. For --mirror, the answer is the step at which to ask
+    again. For a Trainer, it is the step of the newest mirrored checkpoint."""
+
+    loop: int
+    step: int
+
+
+class CloseMirror(NamedTuple):
+    """Waits until each machine has all of a Trainer's checkpoints. The answer is as for Cut."""
+
+    loop: int
+
+
 class Ping(NamedTuple):
     """Has no effect, and no answer."""
 
 
-Question = CountStarts | CountLoops | WasTerminated | Commit | Complete | KeepSnapshot
+MirrorQuestion = OpenMirror | Cut | CloseMirror
+Question = (
+    CountStarts | CountLoops | WasTerminated | Commit | Complete | KeepSnapshot | MirrorQuestion
+)
 Notice = (
     FileRead
     | FileWritten

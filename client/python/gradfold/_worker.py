@@ -18,11 +18,12 @@ def prepare() -> None:
     except RuntimeError as error:  # the script has started another Python, which must not fail
         logger.debug("%s", error)
         return
-    from gradfold import _first_step
+    from gradfold import _first_step, _optimizer_cuts
     from gradfold.distributed import _init_method, _names
 
     is_native = bool(os.environ.get(env.IS_NATIVE))
     _first_step.install()
+    _optimizer_cuts.install()
     _names.install()
     _init_method.explain_waits(is_native)
     if not is_native:

@@ -16,8 +16,8 @@ def resume(trainer: Any, every: int | None = None) -> None:
     this function to choose the interval, or to get an error where gradfold cannot resume.
 
     When gradfold resumes, `resume_from_checkpoint` is ignored. `train()` raises the errors of
-    `gradfold.torch.steps()`, and TypeError if gradfold cannot resume it, as with DeepSpeed. Without
-    `gradfold run`, this call does nothing.
+    `gradfold.torch.steps()`, and TypeError if gradfold cannot resume it. Without `gradfold run`,
+    this call does nothing.
 
     Example:
         ```python
@@ -28,6 +28,7 @@ def resume(trainer: Any, every: int | None = None) -> None:
     Args:
         trainer: A `transformers.Trainer`, before `train()`.
         every: Steps between two checkpoints. By default, saving takes about 3 % of the time.
+            With DeepSpeed or FSDP1, the Trainer's `save_steps` counts instead.
 
     Raises:
         TypeError: The version of transformers is too old, or a subclass replaces the loop.

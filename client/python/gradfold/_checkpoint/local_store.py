@@ -22,9 +22,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from _gradfold_startup.messages import Checkpoint
+from _gradfold_startup.messages import MIRROR_OPTION, Checkpoint
 from gradfold._checkpoint.archive import Archive, DamagedArchive, is_blank
 from gradfold._checkpoint.manifest import Manifest
+from gradfold._mirror.store import RESUMABLE
 
 logger = logging.getLogger(__name__)
 
@@ -64,6 +65,14 @@ def locked(
             stack.callback(fcntl.flock, file, fcntl.LOCK_UN)  # a fork may have the file, too
         acquired = [acquire(file.fileno()) for file in files]
         yield all(acquired)
+
+
+def saved_files(loop_directories: Iterable[Path]) -> list[Path]:
+    """Returns the checkpoint files, and one file for each mirror that has a state."""
+    patterns = "*.ckpt", f"mirror*/{RESUMABLE}"
+    return [
+        file for path in loop_directories for pattern in patterns for file in path.glob(pattern)
+    ]
 
 
 def commit(source: Path, path: Path) -> None:
@@ -195,6 +204,12 @@ class LocalStore:
     def loop_directory(self, loop: int) -> Path:
         return self.directory / f"generation{self.generation}-loop{loop}"
 
+    def mirror_directory(self, loop: int) -> Path:
+        """The store of a Trainer's mirror, or of that of --mirror."""
+        if loop == MIRROR_OPTION:
+            return self.loop_directory(0) / "mirror"
+        return self.loop_directory(loop) / "mirror-of-trainer"
+
     def _directory_of(self, checkpoint: Checkpoint) -> Path:
         return self.directory / f"generation{checkpoint.generation}-loop{checkpoint.loop}"
 
@@ -249,9 +264,8 @@ class LocalStore:
         """Returns the generation that was last in use, or 0 if that has no file."""
         directories = sorted(self._glob("generation*-loop*"), key=lambda path: path.stat().st_mtime)
         numbers = re.findall(r"generation(\d+)", " ".join(path.name for path in directories))
-        return (
-            int(numbers[-1]) if numbers and self._glob(f"generation{numbers[-1]}-*/*.ckpt") else 0
-        )
+        has_files = numbers and saved_files(self._glob(f"generation{numbers[-1]}-*"))
+        return int(numbers[-1]) if has_files else 0
 
     def _glob(self, pattern: str) -> list[Path]:
         machines = "*" if self.is_shared else self.directory.name

@@ -91,6 +91,13 @@ def skip_loop() -> None:
     _loop_count += 1
 
 
+def take_loop_number() -> int:
+    """Returns the number of a loop that begins now. All ranks must make this call."""
+    number = _loops_of_earlier_processes() + _loop_count
+    skip_loop()
+    return number
+
+
 @functools.cache
 def _loops_of_earlier_processes() -> int:
     """A shell script may run several trainings, one after the other. This is a collective call."""
@@ -257,8 +264,7 @@ class CheckpointManager:
         self._total = total or 0
 
         self._loop = loop = _loop_count
-        number = _loops_of_earlier_processes() + loop
-        skip_loop()
+        number = take_loop_number()
         if loop == 0:
             self._state.check_loaders_not_started()
         if variables and loop + 1 == _MANY_LOOPS:

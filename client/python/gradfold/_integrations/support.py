@@ -158,11 +158,20 @@ def replaces(own_checkpoint: object) -> bool:
     if has_checkpoint():
         logger.info("gradfold's checkpoint replaces the one that the script asks for")
         return True
-    if not all(given):
+    _warn_unless_all(given)
+    return False
+
+
+def warn_of_one_sided(own_checkpoint: object) -> None:
+    """All ranks must make this call."""
+    _warn_unless_all(Ranks().gather(bool(own_checkpoint), bool))
+
+
+def _warn_unless_all(given: list[bool]) -> None:
+    if any(given) and not all(given):
         logger.warning(
             "the script resumes from its own checkpoint on rank %d, but not on rank %d. Copy that "
             "checkpoint to all machines, or delete it",
             given.index(True),
             given.index(False),
         )
-    return False

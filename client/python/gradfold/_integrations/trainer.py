@@ -12,7 +12,7 @@ import torch
 
 from gradfold._checkpoint.manager import CheckpointManager, skip_loop
 from gradfold._checkpoint.rng import Epoch
-from gradfold._integrations import support
+from gradfold._integrations import support, trainer_mirror
 from gradfold._integrations.patches import replaced
 from gradfold._log import once_per_machine
 from gradfold.torch import average_weights, log
@@ -74,6 +74,9 @@ def train(
         if is_explicit or support.is_automatic():
             if obstacle := _class_obstacle(trainer) or _setup_obstacle(trainer):
                 support.refuse(obstacle, is_explicit)
+            elif trainer_mirror.is_needed(trainer):
+                mirrored = trainer_mirror.Mirrored(trainer)
+                resume_from_checkpoint = mirrored.attach(cleanup, resume_from_checkpoint)
             else:
                 if not is_explicit:  # before the progress bar begins
                     support.announce("the Trainer of transformers")
@@ -96,10 +99,8 @@ def _class_obstacle(trainer: Any) -> str | None:
 
 
 def _setup_obstacle(trainer: Any) -> str | None:
-    if trainer.is_deepspeed_enabled:
-        return "it uses DeepSpeed"
-    if trainer.is_fsdp_enabled and not trainer.accelerator.is_fsdp2:
-        return "it uses FSDP1"
+    if trainer_mirror.is_needed(trainer) and (obstacle := trainer_mirror.obstacle(trainer)):
+        return obstacle
     if trainer.hp_search_backend is not None:
         return "it is a trial of a hyperparameter search"
     if trainer.args.world_size != support.world_size():

@@ -40,6 +40,7 @@ from gradfold._launcher.errors import AttemptAborted, ExitStatus, LaunchError
 from gradfold._launcher.inbox import Inbox
 from gradfold._launcher.machine_server import dying_with_launcher
 from gradfold._launcher.meeting import Meeting
+from gradfold._launcher.mirrors import Mirrors
 from gradfold._launcher.options import RunOptions
 from gradfold._launcher.owner import Owner
 from gradfold._launcher.shard_servers import ShardServers
@@ -61,6 +62,7 @@ class _Launch:
     stop: threading.Event = dataclasses.field(default_factory=threading.Event)
     stop_signal: int = signal.SIGTERM
     client: Client | None = None
+    mirrors: Mirrors | None = None
 
 
 @dataclasses.dataclass(frozen=True)
@@ -121,6 +123,10 @@ class Agent:
         if launch.client:  # which ends a wait for a server that does not answer
             threads.start(self._post, "stop", launch.client.close)
 
+    def ask_mirror(self, action: events.AskMirror) -> None:
+        if self._launch and self._launch.mirrors:
+            self._launch.mirrors.ask(action)
+
     # -- In the main thread -----------------------------------------------------------------------
 
     def serve(self, supervise: Callable[[], None]) -> None:
@@ -179,6 +185,8 @@ class Agent:
             self._post(threads.crash_of(error))
             return events.WorkersEnded()
         finally:
+            if launch.mirrors:
+                launch.mirrors.close()
             self._servers.stop_probing()
 
     def _connect(self, launch: _Launch) -> Client:
@@ -204,7 +212,14 @@ class Agent:
         pasts = []
         if len(order.attempt.members) > 1:
             pasts = meeting.all_gather("history", _Past(order.history, order.has_gap))
-        variables = self._variables(order) | {env.SHARD_SERVERS: self._servers.negotiate(meeting)}
+        servers = self._servers.negotiate(meeting)
+        store = dataclasses.replace(self._store, generation=order.attempt.generation)
+        variables = self._variables(order, store) | {env.SHARD_SERVERS: servers}
+        launch.mirrors = Mirrors(
+            self._post, self._inbox.answer, meeting, store, servers, self.workers
+        )
+        if self._options.mirror:
+            launch.mirrors.open_directory(self._options.mirror)
         master = master_address.agree(meeting, self._options.listen)
         meeting.raise_if_aborted()
         # A launcher that has been there all the time knows more than the file of a new one.
@@ -225,11 +240,11 @@ class Agent:
         logs = _WorkerVariables(self._config.logs_specs, variables)
         config = dataclasses.replace(self._config, logs_specs=logs)
         elastic_launch(config, sys.executable)(*dying_with_launcher(*self._command))
+        launch.mirrors.finish()
 
-    def _variables(self, order: events.StartWorkers) -> dict[str, str]:
+    def _variables(self, order: events.StartWorkers, store: LocalStore) -> dict[str, str]:
         attempt, limit = order.attempt, self._options.max_restarts
         elsewhere = gpus.ON_OTHER_MACHINES if order.others_have_gpus else ""
-        store = dataclasses.replace(self._store, generation=attempt.generation)
         variables = {
             messages.VARIABLE: self._inbox.variable,
             seeds.VARIABLE: str(attempt.generation),
@@ -237,6 +252,7 @@ class Agent:
             env.SERVER: order.address,
             env.CHECKPOINTS: store.to_json(),
             env.IS_RESUME_GIVEN: "1" if attempt.resume else "",
+            env.MIRROR: str(self._options.mirror or ""),
             env.GPUS: gpus.ON_THIS_MACHINE if self.gpus else elsewhere,
             env.SHARES_GPUS: "1" if self.workers > self.gpus else "",
             "TORCHELASTIC_RESTART_COUNT": str(attempt.restarts),

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from gradfold import _records
 from gradfold._checkpoint.archive import Archive, DamagedArchive, UnknownFormat
-from gradfold._checkpoint.local_store import LocalStore, NewFile
+from gradfold._checkpoint.local_store import LocalStore, NewFile, saved_files
 from gradfold._launcher.identity import Identity
 from gradfold._monitoring.history import History
 
@@ -109,7 +109,7 @@ class MachineDirectory:
         runs = [
             path
             for path in self.path.glob("generation*")
-            if not path.match(f"generation{generation}-*") and any(path.glob("*.ckpt"))
+            if not path.match(f"generation{generation}-*") and saved_files([path])
         ]
         if not runs:
             return
@@ -206,7 +206,7 @@ def find_run(root: Path, default_name: str, resumed: Identity | None) -> str | N
         if is_candidate and PREVIOUS not in path.parent.name:
             is_here = record.host == socket.gethostname()  # hosts may share a home directory
             with contextlib.suppress(FileNotFoundError):  # a running job has replaced a file
-                times = [file.stat().st_mtime for file in path.glob("generation*/*.ckpt")]
+                times = [file.stat().st_mtime for file in saved_files(path.glob("generation*"))]
                 runs += [(is_same, is_here, seconds, path.parent.name) for seconds in times]
     return max(runs)[-1] if runs else None
 

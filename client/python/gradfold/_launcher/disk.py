@@ -22,6 +22,7 @@ from gradfold._checkpoint.local_store import (
     locked,
 )
 from gradfold._launcher.core import events
+from gradfold._mirror.store import RESUMABLE
 
 logger = logging.getLogger(__name__)
 
@@ -50,6 +51,12 @@ class Disk:
                 if numbers := re.fullmatch(r"generation(\d+)-loop(\d+)", path.parent.name):
                     generation, loop = map(int, numbers.groups())
                     files[str(path)] = Checkpoint("", generation, loop, -1, -1, False)
+        for path in self._store.directory.glob(f"generation*-loop*/mirror*/{RESUMABLE}"):
+            with contextlib.suppress(OSError, ValueError):
+                generation, loop = map(int, re.findall(r"\d+", path.parent.parent.name))
+                if step := int(path.read_bytes()):
+                    store = path.parent
+                    files[str(store)] = Checkpoint(store.name, generation, loop, step, 0, False)
         return files
 
     def tidy(self, files: dict[str, Checkpoint]) -> None:

@@ -150,6 +150,8 @@ class Loop:
                 self._process_thread.submit(functools.partial(self._processes.take_stacks, action))
             case events.Answer():
                 self._inbox.answer(action)
+            case events.AskMirror():
+                self._agent.ask_mirror(action)
 
             case events.PrepareDisk():
                 on_disk(functools.partial(self._prepare_disk, action))

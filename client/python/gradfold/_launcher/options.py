@@ -83,6 +83,7 @@ class RunOptions:
     job: str | None
     checkpoint_dir: Path | None
     checkpoint_interval: float | None  # seconds
+    mirror: Path | None  # absolute
     listen: str
     dashboard: str
     fresh: bool
@@ -135,6 +136,7 @@ class RunOptions:
             "--sync-every": self.sync_every,
             "--outer-momentum": self.outer_momentum,
             "--compression": self.compression,
+            "--mirror": "" if self.mirror else None,
             "--no-integrations": "" if self.no_integrations else None,
         }
         return {
@@ -232,6 +234,17 @@ def _job_name(string: str) -> str:
     if not re.fullmatch(r"\w[\w.-]{0,127}", string, re.ASCII):
         raise argparse.ArgumentTypeError("needs a name of letters, digits, '.', '_' and '-'")
     return string
+
+
+def _mirrored_directory(string: str) -> Path:
+    path = Path(string).resolve()
+    if Path.cwd().is_relative_to(path):
+        raise argparse.ArgumentTypeError(
+            "needs a directory with only the script's results, and not the working directory"
+        )
+    if path.exists() and not path.is_dir():
+        raise argparse.ArgumentTypeError(f"needs a directory, but '{string}' is a file")
+    return path
 
 
 def _listen_address(string: str) -> str:
@@ -343,6 +356,13 @@ def _add_job_options(parser: Parser) -> None:
         type=duration,
         metavar="TIME",
         help="time between two checkpoint files [default: 1m, or more for a large model]",
+    )
+    parser.add(
+        "--mirror",
+        type=_mirrored_directory,
+        metavar="DIR",
+        help="the script's own checkpoints, which each machine gets before a restart, as from a "
+        "shared disk. The script resumes by its own code, and restarts need --max-restarts",
     )
     parser.add(
         "--resume",

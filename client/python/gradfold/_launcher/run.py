@@ -117,6 +117,12 @@ class _Launcher:
         self._private = Path(temporary).absolute()
         self._default_root = self._prepare_default_root()
         self._root = (options.checkpoint_dir or self._default_root).absolute()
+        if options.mirror and self._root.resolve().is_relative_to(options.mirror):
+            raise LaunchError(
+                f"cannot mirror '{options.mirror}': it contains gradfold's own checkpoints. Choose "
+                "another --checkpoint-dir",
+                ExitStatus.USAGE,
+            )
         identity = _identity_of(options)
         self._name = kept.name if kept else _choose_name(options, self._root, identity)
         self._is_kept, self._is_restart = kept is not None, is_restart

@@ -213,7 +213,12 @@ def _delete_earlier_parts(main: Client, job: str, attempt: str) -> None:
 def _attempt_tag(_process: int) -> str:
     """Begins the names of groups. An attempt can have several default backends at a time."""
     attempt = os.environ.get(env.ATTEMPT_ID) or secrets.token_hex()
-    return hashlib.sha256(attempt.encode()).hexdigest()[:8]
+    return prefix_of_attempt(attempt).removeprefix(PREFIX)
+
+
+def prefix_of_attempt(attempt_id: str) -> str:
+    """Parts whose names begin so stay during this attempt, and the next one deletes them."""
+    return PREFIX + hashlib.sha256(attempt_id.encode()).hexdigest()[:8]
 
 
 def _network_id() -> str:

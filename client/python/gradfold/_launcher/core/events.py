@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from _gradfold_startup.messages import Checkpoint, Notice, Question
+from _gradfold_startup.messages import Checkpoint, MirrorQuestion, Notice, Question
 from gradfold._launcher.checkpoint_directory import MachineRecord
 from gradfold._launcher.core.machines import Attempt, Machine, View
 from gradfold._launcher.errors import ExitStatus
@@ -191,6 +191,18 @@ class FilesCommitted:
 
 
 @dataclass(frozen=True)
+class MirrorCommitted:
+    """The machines have two copies of a Trainer's own checkpoint."""
+
+    files: dict[str, Checkpoint]  # by the path of the mirror's store
+
+
+@dataclass(frozen=True)
+class MirrorWorked:
+    """A mirror copies files, for which the workers may wait. Is posted each second."""
+
+
+@dataclass(frozen=True)
 class FilesDeleted:
     pass
 
@@ -218,6 +230,8 @@ Happening = (
     | SnapshotWritten
     | FilesCommitted
     | FilesDeleted
+    | MirrorCommitted
+    | MirrorWorked
 )
 
 
@@ -297,6 +311,14 @@ class TakeStacks:
 
     attempt: str
     is_last: bool  # the workers are about to be stopped, so this may harm them
+
+
+@dataclass(frozen=True)
+class AskMirror:
+    """The mirror answers the worker itself."""
+
+    question: MirrorQuestion
+    asker: Asker
 
 
 @dataclass(frozen=True)
@@ -398,6 +420,7 @@ Action = (
     | SampleWorkers
     | TakeStacks
     | Answer
+    | AskMirror
     | HashFiles
     | PrepareDisk
     | WriteSnapshot

@@ -85,6 +85,10 @@ def note(state: State, event: events.Happening) -> None:
             state.chronicle.on_files(event.files.values())
         case events.FilesDeleted():
             state.actions += state.checkpoints.on_deleted()
+        case events.MirrorCommitted(files):
+            state.checkpoints.files |= files
+        case events.MirrorWorked():
+            state.mirror_time = state.now
 
 
 # -- Servers --------------------------------------------------------------------------------------
@@ -184,7 +188,8 @@ def _note_message(state: State, event: events.MessageReceived) -> None:
     if event.attempt != state.attempt.id or not state.start.is_running:
         if asker:  # a process that has outlived its attempt must change nothing
             is_about_files = isinstance(
-                message, (messages.Commit, messages.Complete, messages.KeepSnapshot)
+                message,
+                (messages.Commit, messages.Complete, messages.KeepSnapshot, messages.OpenMirror),
             )
             state.actions.append(Answer(asker, "its attempt has ended" if is_about_files else 0))
         return
@@ -203,9 +208,10 @@ def _note_message(state: State, event: events.MessageReceived) -> None:
             state.actions += checkpoints.complete(checkpoint, asker)
         case messages.KeepSnapshot() if asker:
             checkpoints.keep_snapshot(asker)
+        case messages.OpenMirror() | messages.Cut() | messages.CloseMirror() if asker:
+            state.actions.append(events.AskMirror(message, asker))
         case messages.FileRead() | messages.FileWritten():
             state.sources.note(message)
-            _record_files(state)
             _record_files(state)
         case messages.LoopBegun() if not state.me.last.is_checkpointing:
             state.change_last(is_checkpointing=True)

@@ -121,6 +121,7 @@ class State:
     disk_generation: int = 0  # for which the disk is prepared, or will be
     preparations: int = 0  # PrepareDisk without an answer
     reports: list[MachineReport] = field(default_factory=list)  # of the other machines
+    mirror_time: float = 0.0  # when a mirror has last copied files
     reports_time: float = 0.0
     waiting_for: str = ""  # as the log has said last
     said: set[str] = field(default_factory=set)  # the topics that the log has only once

@@ -353,9 +353,8 @@ def _watch_ranks(state: State) -> None:
     watch, is_running = state.watch, state.start.is_running
     if is_running:
         state.actions += watch.decide(state.now)
-    if (
-        quiet := watch.own_quiet(state.now, is_running, state.checkpoints.is_busy)
-    ) != state.me.last.quiet:
+    is_saving = state.checkpoints.is_busy or state.now < state.mirror_time + hangs.WINDOW_SECONDS
+    if (quiet := watch.own_quiet(state.now, is_running, is_saving)) != state.me.last.quiet:
         state.change_last(quiet=quiet)
     members = _watched_members(state)
     state.learn_silence(watch.follow(state.now, members))

@@ -1,0 +1,204 @@
+"""Resumes a Trainer with DeepSpeed or FSDP1 from the checkpoints that the Trainer saves itself.
+
+gradfold cannot read the state of these engines. So the launchers mirror the `checkpoint-*`
+directories of this run, and a restart passes the newest whole one to train().
+"""
+
+import contextlib
+import importlib
+import logging
+import os
+import time
+from pathlib import Path
+from typing import Any
+
+from _gradfold_startup import messages, seeds
+from gradfold._checkpoint.manager import take_loop_number
+from gradfold._checkpoint.ranks import Ranks
+from gradfold._client import env
+from gradfold._integrations import support
+from gradfold._integrations.patches import replaced
+from gradfold._log import once_per_machine
+from gradfold._monitoring import words
+from gradfold._monitoring.meter import meter
+from gradfold._torch_utils import progress
+from gradfold.torch import log
+
+logger = logging.getLogger(__name__)
+logger.addFilter(once_per_machine)
+
+_Callback: Any = importlib.import_module("transformers").TrainerCallback
+_STATE_FILE = "trainer_state.json"  # the last file that rank 0 writes in a save
+_TIMED_STEPS = 3  # after the first one, for the estimate of the work that is at risk
+
+
+def is_needed(trainer: Any) -> bool:
+    is_fsdp1 = trainer.is_fsdp_enabled and not trainer.accelerator.is_fsdp2
+    return bool(trainer.is_deepspeed_enabled or is_fsdp1)
+
+
+def obstacle(trainer: Any) -> str | None:
+    args = trainer.args
+    engine = "DeepSpeed" if trainer.is_deepspeed_enabled else "FSDP1"
+    prefix = f"with {engine}, only the Trainer's own checkpoints can be resumed"
+    if args.save_strategy == "no":
+        return f'{prefix}, and save_strategy is "no"'
+    if args.save_only_model:
+        return f"{prefix}, and with save_only_model these have no optimizer"
+    if (mirrored := os.environ.get(env.MIRROR)) and _output(trainer).is_relative_to(mirrored):
+        return "--mirror has its output_dir, so the script must resume itself. Or remove --mirror"
+    return None
+
+
+def _output(trainer: Any) -> Path:
+    return Path(trainer.args.output_dir).resolve()
+
+
+class Mirrored(_Callback):  # type: ignore[misc]
+    """Serves one call of train(). Methods that have the name of the Trainer's replace them."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer, self._directory = trainer, _output(trainer)
+        self._loop = take_loop_number()
+        self._step_times: list[float] = []
+        self._is_open = False
+        names = ("_save_checkpoint", "_run_epoch", "_finalize_training")
+        self._originals = {name: getattr(trainer, name) for name in names}
+
+    def attach(self, cleanup: contextlib.ExitStack, own_checkpoint: object) -> object:
+        """Takes the script's value of resume_from_checkpoint, and returns that for the Trainer.
+
+        Raises:
+            RuntimeError: The machines no longer have the checkpoint.
+        """
+        progress.on_loop()
+        existed = isinstance(own_checkpoint, str | os.PathLike) and _is_whole(own_checkpoint)
+        answer = messages.ask(messages.OpenMirror(self._loop, list(self._directory.parts)))
+        if answer == messages.PARTLY_SHARED:
+            support.refuse(f"only some machines share '{self._directory}'", is_explicit=False)
+            return own_checkpoint
+        if isinstance(answer, str):
+            raise _refusal(answer)
+        self._is_open = True
+        messages.tell(messages.LoopBegun(self._loop))
+        for name in self._originals:
+            cleanup.enter_context(replaced(self._trainer, name, getattr(self, name)))
+        self._trainer.add_callback(self)
+        cleanup.callback(self._trainer.pop_callback, self)
+        cleanup.callback(meter.end_loop)
+        if answer:
+            return str(self._checkpoint_of(answer))
+        if isinstance(own_checkpoint, str | os.PathLike) and not _is_whole(own_checkpoint):
+            is_ours = Path(own_checkpoint).resolve().parent == self._directory
+            if is_ours and (existed or os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"):
+                # The script has chosen a checkpoint of this run that was never whole.
+                own_checkpoint = _newest(self._directory)
+        support.warn_of_one_sided(own_checkpoint)
+        return own_checkpoint
+
+    def _checkpoint_of(self, step: int) -> Path:
+        """In a shared directory, the Trainer may have replaced it just before the failure."""
+        path = self._directory / f"checkpoint-{step}"
+        if not _is_whole(path):
+            newest, run_time = _newest(self._directory), int(os.environ[seeds.VARIABLE]) / 1e6
+            if not newest or _step_of(newest) < step or _time_of(newest) < run_time:
+                raise _refusal(f"cannot resume from '{path}': it is no longer there")
+            path = Path(newest)
+        logger.info("the Trainer resumes from '%s'", path)
+        return path
+
+    def on_train_begin(self, args: object, state: Any, control: object, **_: object) -> None:
+        meter.begin_loop(self._loop, state.global_step, is_resuming=state.global_step > 0)
+
+    def _run_epoch(self, **kwargs: Any) -> None:
+        """After its last checkpoint, the Trainer would make one step too many."""
+        trainer = self._trainer
+        if trainer.state.global_step >= trainer.state.max_steps:
+            trainer.control.should_training_stop = True
+        else:
+            self._originals["_run_epoch"](**kwargs)
+
+    def on_step_begin(self, args: Any, state: Any, control: object, **_: object) -> None:
+        meter.on_loop_step(state.global_step, state.max_steps)
+        if len(self._step_times) <= _TIMED_STEPS + 1:
+            self._step_times.append(time.monotonic())
+            if len(self._step_times) > _TIMED_STEPS + 1:
+                self._report_risk(args, state)
+
+    def _report_risk(self, args: Any, state: Any) -> None:
+        steps = state.save_steps
+        if args.save_strategy == "epoch":
+            steps = state.max_steps // max(state.num_train_epochs, 1)
+        elif args.save_strategy != "steps":  # only a better result is saved
+            steps = state.max_steps
+        steps = min(steps, state.max_steps)
+        seconds = steps * (self._step_times[-1] - self._step_times[1]) / _TIMED_STEPS
+        logger.info(
+            "a failure costs the work since the Trainer's last mirrored checkpoint: up to %s, or "
+            "about %s, plus the time of the copy. save_steps changes that",
+            words.counted(steps, "step"),
+            words.duration(seconds),
+        )
+
+    def on_log(
+        self, args: object, state: Any, control: object, logs: dict[str, float], **_: object
+    ) -> None:
+        if "loss" in logs:
+            log(loss=logs["loss"])
+
+    def _save_checkpoint(self, *args: object, **kwargs: object) -> None:
+        step = self._trainer.state.global_step
+        path = self._directory / f"checkpoint-{step}"
+        path.mkdir(parents=True, exist_ok=True)  # so each machine finds it, if it is the best one
+        if os.environ.get("LOCAL_RANK", "0") == "0":
+            _remove_hard_links(path)
+        Ranks().gather(True, bool)
+        with meter.saving():
+            self._originals["_save_checkpoint"](*args, **kwargs)
+            Ranks().gather(True, bool)
+        if mirrored_step := messages.ask(messages.Cut(self._loop, step)):
+            meter.on_checkpoint(mirrored_step)
+
+    def _finalize_training(self, *args: object, **kwargs: object) -> object:
+        """Afterwards each machine has all shards, which load_best_model_at_end needs."""
+        state = self._trainer.state
+        meter.on_loop_step(state.global_step, state.max_steps)
+        if self._is_open:
+            self._is_open = False
+            if mirrored_step := messages.ask(messages.CloseMirror(self._loop)):
+                meter.on_checkpoint(mirrored_step)
+        return self._originals["_finalize_training"](*args, **kwargs)
+
+
+def _remove_hard_links(checkpoint: Path) -> None:
+    """A second save under one name would change the mirror's copies in place."""
+    for path in checkpoint.rglob("*"):
+        with contextlib.suppress(OSError):
+            if path.is_file() and path.lstat().st_nlink > 1:
+                path.unlink()
+
+
+def _is_whole(checkpoint: "str | os.PathLike[str]") -> bool:
+    return Path(checkpoint, _STATE_FILE).is_file()
+
+
+def _time_of(checkpoint: "str | os.PathLike[str]") -> float:
+    return Path(checkpoint, _STATE_FILE).stat().st_mtime
+
+
+def _step_of(checkpoint: str) -> int:
+    return int(checkpoint.rpartition("-")[2])
+
+
+def _newest(directory: Path) -> str | None:
+    paths = [
+        str(path)
+        for path in directory.glob("checkpoint-*")
+        if path.name.rpartition("-")[2].isdecimal() and _is_whole(path)
+    ]
+    return max(paths, key=_time_of, default=None)
+
+
+def _refusal(message: str) -> RuntimeError:
+    messages.tell(messages.Refused(message))
+    return RuntimeError(message)

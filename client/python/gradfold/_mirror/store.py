@@ -1,0 +1,171 @@
+"""What one machine keeps of a mirrored directory. All methods raise OSError.
+
+STORE/state-N.json  a state
+STORE/blobs/NAME    a version of a file, with that file's time of change
+STORE/begun         has the time at which the run has first used the directory on this machine
+STORE/resumable     has the step of the newest state. Is missing while all states are empty
+"""
+
+import contextlib
+import errno
+import logging
+import os
+import shutil
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+from gradfold import _records
+from gradfold._mirror.directory import SMALL_BYTES, Directory, Version, read_edges
+from gradfold._mirror.state import File, State
+
+logger = logging.getLogger(__name__)
+
+RESUMABLE = "resumable"
+_COPY_BYTES = 8 << 20
+_MAX_GROWTH_BYTES = 4 << 20  # of a log. A file that grows more is a save that has not ended
+
+
+class FileChanged(OSError):
+    def __init__(self, path: Path) -> None:
+        super().__init__(f"'{path}' has changed before it was copied")
+
+
+class Store:
+    """Args:
+    may_link: The tool never changes a file in place, so a hard link can stand for a copy.
+    on_progress: Is called often during a copy, and may raise an exception to end it.
+    """
+
+    def __init__(self, path: Path, may_link: bool, on_progress: Callable[[], None]) -> None:
+        self.path, self._may_link, self._on_progress = path, may_link, on_progress
+        self._blobs = path / "blobs"
+
+    def begin(self) -> int:
+        """Returns the time of the first call in this run, in nanoseconds since 1970."""
+        self._blobs.mkdir(parents=True, exist_ok=True)
+        with contextlib.suppress(FileExistsError):
+            (self.path / "begun").touch(exist_ok=False)
+        return (self.path / "begun").stat().st_mtime_ns
+
+    # -- States -----------------------------------------------------------------------------------
+
+    def states(self) -> list[State]:
+        states = []
+        for path in self.path.glob("state-*.json"):
+            try:
+                states.append(_records.decode(State, path.read_bytes()))
+            except (OSError, ValueError) as error:
+                logger.warning("cannot read '%s': %s", path, error)
+        return states
+
+    def write(self, state: State) -> None:
+        _sync(self._blobs)
+        self._write_file(f"state-{state.number}.json", _records.encode(state))
+        if state.files or state.step:
+            self._write_file(RESUMABLE, str(state.step).encode())
+        for directory in (self.path, *self.path.parents[:4]):  # the directories may be new, too
+            _sync(directory)
+
+    def _write_file(self, name: str, content: bytes) -> None:
+        partial = self.path / "partial"
+        with open(partial, "wb") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+        partial.rename(self.path / name)
+
+    def keep_only(self, states: Iterable[State], files: Iterable[File]) -> None:
+        names = {f"state-{state.number}.json" for state in states} | {file.blob for file in files}
+        for path in (*self.path.glob("state-*.json"), *self._blobs.glob("*")):
+            if path.name not in names:
+                with contextlib.suppress(OSError):  # NFS keeps a file that is still open
+                    path.unlink()
+
+    # -- Blobs ------------------------------------------------------------------------------------
+
+    def blob_of(self, file: File) -> Path:
+        return self._blobs / file.blob
+
+    def has(self, file: File) -> bool:
+        try:
+            return Version.of(self.blob_of(file).stat()).is_copy_of(file)
+        except OSError:
+            return False
+
+    def check_room(self, own: Iterable[File], foreign: Iterable[File], directory: Path) -> None:
+        """Leaves room for the tool's next save, which must not fail because of the mirror."""
+        own_bytes, needed = sum(file.size for file in own), sum(file.size for file in foreign)
+        is_one_disk = directory.exists() and directory.stat().st_dev == self.path.stat().st_dev
+        needed += 0 if is_one_disk and self._may_link else own_bytes
+        reserved = own_bytes if is_one_disk else 0
+        if needed and needed + reserved > shutil.disk_usage(self.path).free:
+            problem = f"the disk lacks room for {(needed + reserved) / 1e6:.1f} MB"
+            raise OSError(errno.ENOSPC, problem, str(self.path))
+
+    def take(self, file: File, version: Version, directory: Directory) -> None:
+        """Makes a blob of a file as it was at a scan. Raises FileChanged if that is too late."""
+        blob = self.blob_of(file)
+        blob.unlink(missing_ok=True)
+        if version.edges is not None and len(version.edges) == version.size <= SMALL_BYTES:
+            blob.write_bytes(version.edges)
+            self.seal(file)
+            return
+        try:
+            source = directory.open(file.path)
+        except FileNotFoundError:
+            raise FileChanged(directory.path / file.path) from None
+        try:
+            is_linked = self._link(directory.path / file.path, blob, file.size)
+            if not is_linked:
+                self._copy(source, blob, file.size)
+            now = Version.of(blob.lstat() if is_linked else os.fstat(source))
+            is_log = not is_linked and 0 < now.size - version.size <= _MAX_GROWTH_BYTES
+            has_edges = version.edges == read_edges(source, version.size)
+            if not (now.is_same(version) or (is_log and has_edges and now.inode == version.inode)):
+                raise FileChanged(directory.path / file.path)
+        finally:
+            os.close(source)
+        self.seal(file)
+
+    def seal(self, file: File) -> None:
+        """Is called when a blob has all its bytes. Only then does has() find it."""
+        blob = self.blob_of(file)
+        _sync(blob)
+        os.utime(blob, ns=(file.modified_ns, file.modified_ns))
+
+    def place(self, file: File, target: Path) -> None:
+        """Creates a file in the tool's directory."""
+        if not self._link(self.blob_of(file), target, file.size):
+            with open(self.blob_of(file), "rb") as source:
+                self._copy(source.fileno(), target, file.size)
+        target.chmod(file.mode & 0o777)
+        os.utime(target, ns=(file.modified_ns, file.modified_ns))
+
+    def _link(self, source: Path, target: Path, size: int) -> bool:
+        """Small files are copied, because people edit configurations in place."""
+        if self._may_link and size > SMALL_BYTES:
+            with contextlib.suppress(OSError):  # another file system
+                os.link(source, target, follow_symlinks=False)
+                return True
+        return False
+
+    def _copy(self, source: int, target: Path, size: int) -> None:
+        with open(target, "xb") as file:
+            offset = 0
+            while offset < size:
+                count = os.sendfile(file.fileno(), source, offset, min(_COPY_BYTES, size - offset))
+                if count == 0:  # the source has become shorter, which the caller finds
+                    return
+                offset += count
+                self._on_progress()
+
+
+def _sync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        if error.errno != errno.EINVAL:  # some network file systems cannot do this for a directory
+            raise
+    finally:
+        os.close(descriptor)

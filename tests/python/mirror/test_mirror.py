@@ -1,0 +1,270 @@
+"""Mirrors in threads, with a real server and real files. The oracle is one shared directory."""
+
+import contextlib
+import itertools
+import os
+import random
+import shutil
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import gradfold
+from gradfold import _records
+from gradfold._mirror import machines as machines_module
+from gradfold._mirror.cuts import Cuts
+from gradfold._mirror.directory import SMALL_BYTES, Directory
+from gradfold._mirror.machines import Machines, MirrorError, Stopped
+from gradfold._mirror.mirror import Mirror, PartlyShared
+from gradfold._mirror.state import State
+from gradfold._mirror.store import Store
+
+LARGE = 2 * SMALL_BYTES
+attempts = itertools.count()
+
+
+class Attempt:
+    """The mirrors of all machines. Machine i has the directory i/out, and the store i/store."""
+
+    def __init__(self, address, folders, is_trainer=False, outputs=None):
+        self.stop, self.fuse = threading.Event(), None  # fuse: collectives until the attempt ends
+        name, count = f"attempt{next(attempts)}", len(folders)
+        self._communicators = [
+            gradfold.Communicator("mirror", name, rank, count, address=address)
+            for rank in range(count)
+        ]
+        self.mirrors = []
+        for rank, folder in enumerate(folders):
+            machines = Machines(self._communicators[rank], self.stop, lambda *_: None)
+            machines._wait = self._with_fuse(machines._wait)
+            output = outputs[rank] if outputs else folder / "out"
+            directory = Directory(output, "checkpoint-*" if is_trainer else "*", folder)
+            store = Store(folder / "store", is_trainer, lambda: None)
+            self.mirrors.append(Mirror(directory, store, machines, is_whole=not is_trainer))
+
+    def _with_fuse(self, wait):
+        def wait_with_fuse(collective):
+            wait(collective)
+            if self.fuse is not None and next(self.fuse, None) is None:
+                self.stop.set()
+                raise Stopped
+
+        return wait_with_fuse
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        for communicator in self._communicators:
+            communicator.abort()
+            communicator.close()
+
+    def each(self, function):
+        with ThreadPoolExecutor(len(self.mirrors)) as pool:
+            return list(pool.map(function, self.mirrors))
+
+    def restore(self):
+        self.each(Mirror.restore)
+
+    def cut(self):
+        return {mirror: mirror.scan() for mirror in self.mirrors}
+
+    def commit(self, scans=None):
+        scans = scans or self.cut()
+
+        def commit(mirror):
+            if state := mirror.propose(0, scans[mirror]):
+                mirror.commit(state, scans[mirror])
+
+        self.each(commit)
+
+
+def contents(directory):
+    return {
+        str(path.relative_to(directory)): path.read_bytes() if path.is_file() else None
+        for path in directory.rglob("*")
+    }
+
+
+def write(path, data):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(data)
+
+
+def set_aside(folder):
+    paths = folder.glob("out.set-aside-*/**/*")
+    return {path.name: path.read_bytes() for path in paths if path.is_file()}
+
+
+@pytest.fixture
+def two(tmp_path):
+    return [tmp_path / "0", tmp_path / "1"]
+
+
+def save(generator, outputs, shared, number, is_trainer):
+    """Each machine writes a shard. Only the first one deletes, and has files that it overwrites."""
+    for rank, output in enumerate(outputs):
+        files = {f"checkpoint-{number}/shards/{rank}": generator.choice([0, 9, LARGE + rank])}
+        if rank == 0 and not is_trainer:
+            files |= {"ckpt.pt": LARGE, "latest": 4}
+        for path, size in files.items():
+            data = generator.randbytes(size)
+            write(output / path, data)
+            write(shared / path, data)
+    for directory in (outputs[0], shared):
+        shutil.rmtree(directory / f"checkpoint-{number - 2}", ignore_errors=True)
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_any_machine_may_lose_its_disk_at_any_moment(address, tmp_path, monkeypatch, seed):
+    monkeypatch.setattr(machines_module, "_ROUND_BYTES", LARGE // 2)
+    generator, is_trainer = random.Random(seed), seed % 2 == 1
+    folders, shared = [tmp_path / str(rank) for rank in range(2 + seed % 3)], tmp_path / "shared"
+    allowed, numbers = [{}], itertools.count()
+    for _ in range(6):
+        outputs = [folder / "out" for folder in folders]
+        with Attempt(address, folders, is_trainer) as attempt:
+            attempt.restore()
+            assert contents(outputs[0]) in allowed
+            assert all(contents(output) == contents(outputs[0]) for output in outputs)
+            allowed = [contents(outputs[0])]
+            shutil.rmtree(shared, ignore_errors=True)
+            if outputs[0].exists():
+                shutil.copytree(outputs[0], shared)
+            attempt.fuse = iter(range(generator.randrange(40 * len(folders))))
+            with contextlib.suppress(Stopped):
+                while True:
+                    save(generator, outputs, shared, next(numbers), is_trainer)
+                    allowed.append(contents(shared))
+                    attempt.commit()
+                    del allowed[:-1]
+        write(generator.choice(outputs) / "checkpoint-99/torn", b"half")
+        shutil.rmtree(generator.choice(folders))
+        generator.shuffle(folders)
+
+
+def test_a_file_that_changes_after_the_cut_voids_the_state_but_a_log_may_grow(address, two):
+    with Attempt(address, two) as attempt:
+        attempt.restore()
+        for name in ("ckpt.pt", "log"):
+            write(two[0] / "out" / name, b"1" * LARGE)
+        scans = attempt.cut()
+        with open(two[0] / "out/log", "ab") as log:
+            log.write(b"a later line")
+        attempt.commit(scans)
+
+        write(two[0] / "out/ckpt.pt", b"2" * LARGE)
+        scans = attempt.cut()
+        write(two[0] / "out/ckpt.pt", b"3" * (LARGE + 1))
+        with pytest.raises(MirrorError, match="ckpt.pt' has changed before it was copied"):
+            attempt.commit(scans)
+    shutil.rmtree(two[0])
+    with Attempt(address, two) as attempt:
+        attempt.restore()
+    assert contents(two[0] / "out") == {"ckpt.pt": b"1" * LARGE, "log": b"1" * LARGE}
+
+
+def test_files_that_the_run_has_not_written_are_set_aside(address, two):
+    write(two[0] / "out/old/a", b"first")
+    write(two[1] / "out/old/a", b"second")
+    with Attempt(address, two) as attempt:
+        attempt.restore()
+        assert contents(two[1] / "out") == {"old": None, "old/a": b"first"}
+        assert set_aside(two[1]) == {"a": b"second"}
+        shutil.rmtree(two[1] / "out/old")
+        attempt.commit()
+        assert contents(two[0] / "out") == {} and set_aside(two[0]) == {"a": b"first"}
+    write(two[0] / "out/notes", b"mine")
+    with Attempt(address, two) as attempt:
+        attempt.restore()
+    assert contents(two[0] / "out") == {} and set_aside(two[0])["notes"] == b"mine"
+
+
+def test_the_checkpoints_of_an_earlier_run_stay_where_they_are(address, two):
+    write(two[0] / "out/checkpoint-500/model", b"earlier")
+    os.utime(two[0] / "out/checkpoint-500/model", (1, 1))
+    for _ in range(2):
+        with Attempt(address, two, is_trainer=True) as attempt:
+            attempt.restore()
+            write(two[0] / "out/README.md", b"no checkpoint")
+            write(two[0] / "out/checkpoint-4/model", b"new")
+            attempt.commit()
+    assert (two[0] / "out/checkpoint-500/model").exists()
+    assert os.listdir(two[1] / "out") == ["checkpoint-4"]
+
+
+def test_links_are_neither_read_nor_written_through(address, two, tmp_path, caplog):
+    write(tmp_path / "elsewhere/private", b"private")
+    with Attempt(address, two) as attempt:
+        attempt.restore()
+        write(two[0] / "out/data/private", b"public")
+        (two[0] / "out/link").symlink_to(tmp_path / "elsewhere")
+        (two[1] / "out/data").symlink_to(tmp_path / "elsewhere")
+        attempt.commit()
+        attempt.each(Mirror.complete_directories)
+    assert contents(two[1] / "out") == {"data": None, "data/private": b"public"}
+    assert contents(tmp_path / "elsewhere") == {"private": b"private"}
+    assert "links are not mirrored" in caplog.text
+
+
+@pytest.mark.parametrize("path", ["../a", "/a", "a/../../b", "", "a//b"])
+def test_a_state_with_a_path_that_leaves_the_directory_is_refused(path):
+    file = f'{{"path":"{path}","blob":"{16 * "0"}","size":0,"modified_ns":0,"mode":0,"machine":0}}'
+    for fields in (f'{{"files":[{file}]}}', f'{{"directories":["{path}"]}}'):
+        with pytest.raises(ValueError, match="leaves the mirrored directory"):
+            _records.decode(State, fields.encode())
+
+
+def test_a_shared_directory_is_left_alone(address, two, tmp_path):
+    write(tmp_path / "shared/torn", b"half")
+    with Attempt(address, two, outputs=[tmp_path / "shared"] * 2) as attempt:
+        attempt.restore()
+        assert all(mirror.is_shared for mirror in attempt.mirrors)
+    assert contents(tmp_path / "shared") == {"torn": b"half"} and not two[0].exists()
+    outputs = [tmp_path / "shared", tmp_path / "shared", tmp_path / "own"]
+    with Attempt(address, [*two, tmp_path / "2"], outputs=outputs) as attempt:
+        with pytest.raises(PartlyShared):
+            attempt.restore()
+
+
+def test_a_full_disk_leaves_the_state_before(address, two, monkeypatch):
+    with Attempt(address, two) as attempt:
+        attempt.restore()
+        write(two[0] / "out/a", b"1" * LARGE)
+        attempt.commit()
+        write(two[0] / "out/a", b"2" * LARGE)
+        store = attempt.mirrors[1]._store
+        with monkeypatch.context() as patch:
+            patch.setattr(store, "_blobs", two[1] / "missing")  # so each write fails
+            with pytest.raises(MirrorError):
+                attempt.commit()
+    shutil.rmtree(two[0])
+    with Attempt(address, two) as attempt:
+        attempt.restore()
+    assert contents(two[0] / "out") == {"a": b"1" * LARGE}
+
+
+def test_two_lost_disks_are_an_error_and_no_start_from_scratch(address, two, tmp_path):
+    folders = [*two, tmp_path / "2"]
+    with Attempt(address, folders) as attempt:
+        attempt.restore()
+        write(two[0] / "out/a", b"1")
+        attempt.commit()
+    for folder in two:
+        shutil.rmtree(folder)
+    with Attempt(address, folders) as attempt, pytest.raises(MirrorError, match="on none of these"):
+        attempt.restore()
+
+
+def test_machines_with_slow_and_fast_scans_have_a_recent_common_cut():
+    costs, steps, step_seconds = [0.001, 0.3], 100_000, 0.05
+    machines, held_seconds = [Cuts() for _ in costs], 0.0
+    for step in range(1, steps):
+        for cuts, seconds in zip(machines, costs):
+            if step >= cuts.next_step:
+                cuts.add(step, None, step * step_seconds, seconds)
+                held_seconds += seconds
+        if step % 997 == 0:
+            assert step - max(machines[0].scans.keys() & machines[1].scans.keys()) <= 4096
+    assert held_seconds < 0.025 * steps * step_seconds
