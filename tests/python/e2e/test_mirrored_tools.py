@@ -15,12 +15,27 @@ pytest.importorskip("torch")
 import network as networks  # noqa: E402
 from network import Network, environment  # noqa: E402
 from pages import pasted  # noqa: E402
-from test_tools import HOLD, trainer_options, write_model_and_data  # noqa: E402
+from test_tools import trainer_options, write_model_and_data  # noqa: E402
+
+# The sitecustomize.py of the machines. DeepSpeed makes several optimizer steps in a Trainer's step.
+SITE = """
+import cpu_as_gpu
+from _gradfold_startup.imports import after_import
+
+def watch(module):
+    import held
+    module.DefaultFlowCallback.on_step_begin = (
+        lambda self, args, state, control, **_: held.before(state.global_step)
+    )
+
+after_import("transformers.trainer_callback", watch)
+cpu_as_gpu.install()
+"""
 
 FABRIC = """
 import os, held, lightning, torch
 
-fabric = lightning.Fabric("cpu", "ddp", devices=1, num_nodes=int(os.environ["WORLD_SIZE"]))
+fabric = lightning.Fabric(accelerator="cpu", strategy="ddp", devices=1, num_nodes=2)
 fabric.launch()
 torch.manual_seed(0)
 model = torch.nn.Linear(300, 300)
@@ -99,7 +114,9 @@ def zero(stage):
         pytest.param(zero(2), marks=pytest.mark.slow, id="zero2"),
         pytest.param(zero(3), marks=pytest.mark.exhaustive, id="zero3"),
         pytest.param(
-            {"fsdp": True, "fsdp_config": {"version": 1}}, marks=pytest.mark.exhaustive, id="fsdp1"
+            {"fsdp": "full_shard", "fsdp_config": {"version": 1}},
+            marks=pytest.mark.exhaustive,
+            id="fsdp1",
         ),
     ],
 )
@@ -115,8 +132,7 @@ def test_trl_resumes_with_no_option_and_no_changed_line(tmp_path, monkeypatch, e
             options[name] = tmp_path / f"{name}.json"
     command = ["trl", "sft", *(f"--{name}={value}" for name, value in options.items())]
     (tmp_path / "site").mkdir()
-    site = f"{HOLD}\nimport cpu_as_gpu\ncpu_as_gpu.install()\n"
-    (tmp_path / "site/sitecustomize.py").write_text(site)
+    (tmp_path / "site/sitecustomize.py").write_text(SITE)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path / "site"), prepend=":")
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     monkeypatch.setattr(networks, "SECONDS", 3 * networks.SECONDS)  # the tools import a lot

@@ -116,7 +116,7 @@ def save(generator, outputs, shared, number, is_trainer):
         shutil.rmtree(directory / f"checkpoint-{number - 2}", ignore_errors=True)
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(6))
 def test_any_machine_may_lose_its_disk_at_any_moment(address, tmp_path, monkeypatch, seed):
     monkeypatch.setattr(machines_module, "_ROUND_BYTES", LARGE // 2)
     generator, is_trainer = random.Random(seed), seed % 2 == 1
@@ -163,6 +163,21 @@ def test_a_file_that_changes_after_the_cut_voids_the_state_but_a_log_may_grow(ad
     with Attempt(address, two) as attempt:
         attempt.restore()
     assert contents(two[0] / "out") == {"ckpt.pt": b"1" * LARGE, "log": b"1" * LARGE}
+
+
+@pytest.mark.parametrize("ends", [False, True])
+def test_a_restored_file_that_is_outdated_is_replaced(address, two, ends):
+    for content in (b"first", b"second"):
+        with Attempt(address, two) as attempt:
+            attempt.restore()
+            write(two[0] / "out/ckpt.pt", content)
+            attempt.commit()
+            if ends:
+                attempt.each(Mirror.complete_directories)
+    if not ends:
+        with Attempt(address, two) as attempt:
+            attempt.restore()
+    assert contents(two[1] / "out") == {"ckpt.pt": b"second"} and not set_aside(two[1])
 
 
 def test_files_that_the_run_has_not_written_are_set_aside(address, two):

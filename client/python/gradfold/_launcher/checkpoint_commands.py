@@ -145,7 +145,7 @@ def _newest_first(archives: ArchiveSet) -> list[Manifest]:
 
 def _row(job: Path) -> tuple[str, ...] | None:
     stats = []
-    for path in _files(job):
+    for path in (*_files(job), *job.glob("machine-*/generation*/mirror*/blobs/*")):
         with contextlib.suppress(FileNotFoundError):  # a running job has replaced it
             stats.append(path.stat())
     if not stats:

@@ -287,6 +287,7 @@ class _Launcher:
             changes=self._changes,
             hang_timeout=options.hang_timeout,
             is_kept=self._is_kept,
+            has_mirror=options.mirror is not None,
             has_diloco=bool(options.sync_every),
             wants_advice=options.compression == "none" and not options.sync_every,
         )

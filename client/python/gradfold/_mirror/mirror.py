@@ -2,7 +2,7 @@
 
 import collections
 import contextlib
-import logging
+import itertools
 import os
 import secrets
 from dataclasses import dataclass, field, replace
@@ -11,8 +11,6 @@ from gradfold._mirror.directory import PROBE_PREFIX, Directory, Scan, Version
 from gradfold._mirror.machines import Machines, MirrorError, Pair
 from gradfold._mirror.state import Changes, File, State, next_state, parents_of
 from gradfold._mirror.store import Store
-
-logger = logging.getLogger(__name__)
 
 
 class PartlyShared(MirrorError):
@@ -169,10 +167,9 @@ class Mirror:
         directory, scan = self.directory, self.directory.scan()
         wanted = {file.path: file for file in self.state.files}
         written = collections.defaultdict(list)
-        for state in own_states:
-            for file in state.files:
-                if not file.is_adopted:
-                    written[file.path].append(file)
+        for file in itertools.chain(self._store.local_files(), *(one.files for one in own_states)):
+            if not file.is_adopted:
+                written[file.path].append(file)
         for path, version in scan.files.items():
             if path in wanted and version.is_copy_of(wanted[path]):
                 continue
@@ -185,6 +182,8 @@ class Mirror:
         self._add_missing_files()
         self._base = self._newest = directory.scan()
         self._base_files = wanted
+        with contextlib.suppress(OSError):  # outdated files are then set aside, and not deleted
+            self._store.write_local_files(wanted.values())
 
     def _add_missing_files(self) -> None:
         directory = self.directory
@@ -263,6 +262,7 @@ class Mirror:
         self._removed_directories &= scan.directories
         with contextlib.suppress(OSError):  # the next restart removes what stays
             self._pass_deletions_on(before)
+            store.write_local_files(self._base_files.values())
 
     def _kept(self, files: list[File]) -> list[File]:
         machines = self._machines
@@ -275,21 +275,33 @@ class Mirror:
     def _pass_deletions_on(self, before: State) -> None:
         """Removes what the workers of another machine have deleted, unless it has changed here."""
         directory, paths = self.directory, {file.path for file in self.state.files}
-        for file in before.files:
-            if file.path not in paths and self._copy_in_directory(file):
-                if file.is_adopted:
-                    directory.set_aside(file.path)
-                else:
-                    (directory.path / file.path).unlink()
+        for file in self._base_files.values():
+            if file.path not in paths:
+                self._remove(file)
         for path in sorted(set(before.directories) - set(self.state.directories), reverse=True):
             if directory.remove_if_empty(path):
                 self._removed_directories.add(path)
         directory.report_set_aside()
 
+    def _remove(self, file: File) -> None:
+        """Does nothing if the directory has another version."""
+        if not self._copy_in_directory(file):
+            return
+        if file.is_adopted:
+            self.directory.set_aside(file.path)
+        else:
+            (self.directory.path / file.path).unlink()
+
     # -- After the last cut -----------------------------------------------------------------------
 
     def complete_directories(self) -> None:
         """Gives each machine the files of the others, such as the final model."""
+
+        def complete() -> None:
+            for outdated in set(self._base_files.values()) - set(self.state.files):
+                self._remove(outdated)
+            self._add_missing_files()
+
         if not self.is_shared and self._fetch(self.state):
-            self._machines.together(self._add_missing_files)
+            self._machines.together(complete)
             self._store.keep_only([self.state], self._kept(self.state.files))

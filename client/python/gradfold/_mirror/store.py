@@ -2,6 +2,7 @@
 
 STORE/state-N.json  a state
 STORE/blobs/NAME    a version of a file, with that file's time of change
+STORE/local.json    the versions that this machine's directory has, also outdated ones
 STORE/begun         has the time at which the run has first used the directory on this machine
 STORE/resumable     has the step of the newest state. Is missing while all states are empty
 """
@@ -50,8 +51,17 @@ class Store:
     # -- States -----------------------------------------------------------------------------------
 
     def states(self) -> list[State]:
+        return self._read("state-*.json")
+
+    def local_files(self) -> list[File]:
+        return [file for state in self._read("local.json") for file in state.files]
+
+    def write_local_files(self, files: Iterable[File]) -> None:
+        self._write_file("local.json", _records.encode(State(files=list(files))))
+
+    def _read(self, pattern: str) -> list[State]:
         states = []
-        for path in self.path.glob("state-*.json"):
+        for path in self.path.glob(pattern):
             try:
                 states.append(_records.decode(State, path.read_bytes()))
             except (OSError, ValueError) as error:

@@ -34,11 +34,14 @@ def announce_attempt(state: State, view: View) -> None:
     if command.fresh and me.is_new and not attempt.fresh:
         state.log(INFO, "--fresh has no effect, because the job runs on other machines")
     is_first = all(m.last.first_number in (0, attempt.number) for m in view.members)
+    has_checkpoints = state.settings.has_mirror or any(
+        m.last.is_checkpointing for m in view.members
+    )
     if attempt.fresh:
         state.log(INFO, "the job starts from scratch, because of --fresh")
     elif attempt.saved_steps and is_first and not command.resume:
         state.log(INFO, "the job has a checkpoint. Use --fresh to start from scratch")
-    elif me.last.has_trained and not any(m.last.is_checkpointing for m in view.members):
+    elif me.last.has_trained and not has_checkpoints:
         state.log(
             WARNING,
             "the job has no checkpoint, so the script starts with whatever it loads itself. "

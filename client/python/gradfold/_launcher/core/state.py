@@ -63,6 +63,7 @@ class Settings:
     changes: list[str] = field(default_factory=list)  # of the command, since the checkpoint
     hang_timeout: float | None = None  # seconds; 0 turns the restarts after hangs off
     is_kept: bool = False  # --detach
+    has_mirror: bool = False
     has_diloco: bool = False
     wants_advice: bool = False  # the command has no option for a slow network
 
