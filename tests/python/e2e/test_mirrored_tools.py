@@ -12,10 +12,10 @@ import pytest
 
 pytest.importorskip("torch")
 
-import network as networks  # noqa: E402
-from network import Network, environment  # noqa: E402
-from pages import pasted  # noqa: E402
-from test_tools import trainer_options, write_model_and_data  # noqa: E402
+import network as networks
+from network import Network, environment
+from pages import pasted
+from test_tools import trainer_options, write_model_and_data
 
 # The sitecustomize.py of the machines. DeepSpeed makes several optimizer steps in a Trainer's step.
 SITE = """
@@ -114,7 +114,7 @@ def zero(stage):
         pytest.param(zero(2), marks=pytest.mark.slow, id="zero2"),
         pytest.param(zero(3), marks=pytest.mark.exhaustive, id="zero3"),
         pytest.param(
-            {"fsdp": "full_shard", "fsdp_config": {"version": 1}},
+            {"fsdp": "full_shard", "fsdp_config": {"version": 1, "sync_module_states": False}},
             marks=pytest.mark.exhaustive,
             id="fsdp1",
         ),
