@@ -75,6 +75,7 @@ def train(
             if obstacle := _class_obstacle(trainer) or _setup_obstacle(trainer):
                 support.refuse(obstacle, is_explicit)
             elif trainer_mirror.is_needed(trainer):
+                support.compare_samples(trainer.train_dataset)
                 mirrored = trainer_mirror.Mirrored(trainer)
                 resume_from_checkpoint = mirrored.attach(cleanup, resume_from_checkpoint)
             else:
