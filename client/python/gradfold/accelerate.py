@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 
+from gradfold._checkpoint.data_position import is_stream
 from gradfold._checkpoint.manager import CheckpointManager, check_interval, is_launched
 from gradfold._checkpoint.rng import Epoch, batch_size_of
 from gradfold._checkpoint.state_dict import check_stateful
@@ -86,12 +87,13 @@ def resume(
             every,
         )
     step, is_own = (manager.step, manager.is_own) if manager else (0, True)
+    has_same_ranks = manager is None or manager.has_same_ranks
     if step > 0:
         accelerator.step = counter["batches"]
     number, begins_step = epoch.number, True
     try:
         while number < end and step < last:
-            epoch.begin(number, [loader], is_own, batch_samples, accumulation)
+            epoch.begin(number, [loader], is_own, has_same_ranks, batch_samples, accumulation)
             order.begin()
             if epoch.is_resized:
                 accelerator.step = 0
@@ -122,6 +124,8 @@ def resume(
 
 def _rest_of_epoch(accelerator: Any, loader: Any, epoch: Epoch) -> Iterator[Any]:
     loader.set_epoch(epoch.number)
+    if is_launched() and is_stream(loader):
+        return epoch.rest_of_stream(loader)
     rest = accelerator.skip_first_batches(loader, epoch.completed) if epoch.completed else loader
     rest.set_epoch(epoch.number)
     batches: Iterator[Any] = iter(rest)

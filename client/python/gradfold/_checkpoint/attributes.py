@@ -44,7 +44,7 @@ logger = logging.getLogger(__name__)
 _INTERNAL = frozenset(vars(torch.nn.Module()))
 _PLAIN = (bool, int, float, str, type(None))
 _LISTS = (list, tuple, set, frozenset, collections.deque)
-_MAX_BYTES = 1 << 20  # of one list, array and so on that is saved
+MAX_BYTES = 1 << 20  # of one list, array and so on that is saved
 _ITEM_BYTES = 64  # bytes that a number in a list counts
 
 
@@ -60,7 +60,7 @@ def _is_plain(value: object) -> bool:
     return type(value) in _PLAIN or isinstance(value, np.number)  # an Enum is not plain
 
 
-def _size(value: Any) -> float:
+def size_of(value: Any) -> float:
     """Estimates the bytes of numbers, strings, arrays and tensors in the usual containers.
 
     Returns infinity if there is anything else, such as a weight or a result computed from weights.
@@ -80,8 +80,8 @@ def _size(value: Any) -> float:
         return math.inf
     size: float = _ITEM_BYTES
     for item in value:
-        size += _size(item)
-        if size > _MAX_BYTES:
+        size += size_of(item)
+        if size > MAX_BYTES:
             break
     return size
 
@@ -110,7 +110,7 @@ def _bits(value: Any) -> object:
         return _Copy(value) if on_device else pack(value).tobytes()
 
 
-def _replace(old: Any, new: Any) -> Any:
+def replace_content(old: Any, new: Any) -> Any:
     """Returns the new value. If possible, this is the old object with the new content, because
     other modules may use the same one."""
     if isinstance(new, torch.Tensor):
@@ -125,13 +125,13 @@ def _replace(old: Any, new: Any) -> Any:
     ):
         old[...] = new
     elif isinstance(new, dict):
-        pairs = {key: _replace((old or {}).get(key), item) for key, item in new.items()}
+        pairs = {key: replace_content((old or {}).get(key), item) for key, item in new.items()}
         old = new if old is None else old
         old.clear()
         old.update(pairs)
     elif type(new) in (list, collections.deque):
         items = [
-            _replace(was, item)
+            replace_content(was, item)
             for was, item in zip(itertools.chain(old or (), itertools.repeat(None)), new)
         ]
         old = new if old is None else old
@@ -240,8 +240,8 @@ class Attributes:
         self._mutable.discard(i)
         if _is_plain(value) or "_buffers" not in self._places[i].container:  # see Buffers
             return
-        size = _size(value)
-        if size <= _MAX_BYTES:
+        size = size_of(value)
+        if size <= MAX_BYTES:
             self._values[i] = _bits(value)
             if type(value) is not tuple or not all(map(_is_plain, value)):
                 self._mutable.add(i)
@@ -324,7 +324,7 @@ class Attributes:
                         objects[value[1]] = placed(unpack(value[0]), old, device)
                     value = objects[value[1]]
                 elif isinstance(value, np.ndarray):
-                    value = _replace(old, placed(unpack(value), old, device))
+                    value = replace_content(old, placed(unpack(value), old, device))
                 setattr(parts[part], key, value)
 
 

@@ -27,6 +27,7 @@ import torch
 
 from _gradfold_startup import messages
 from gradfold._checkpoint import elasticity, pretrained
+from gradfold._checkpoint.data_position import warn_of_shuffle_buffer
 from gradfold._checkpoint.fingerprint import Fingerprint
 from gradfold._checkpoint.hyperparameters import Hyperparameters, Overrides, learning_rates
 from gradfold._checkpoint.local_store import LocalStore
@@ -104,10 +105,15 @@ def _loops_of_earlier_processes() -> int:
     return max(Ranks().gather(messages.count(messages.CountLoops()), int))
 
 
+def storage_of_next_loop() -> CheckpointStorage:
+    """All ranks must make this call."""
+    store = LocalStore.from_json(os.environ[env.CHECKPOINTS])
+    return CheckpointStorage(Ranks(), store, _loops_of_earlier_processes() + _loop_count)
+
+
 def has_checkpoint() -> bool:
     """True if the next loop of an integration will resume. All ranks must make this call."""
-    store = LocalStore.from_json(os.environ[env.CHECKPOINTS])
-    storage = CheckpointStorage(Ranks(), store, _loops_of_earlier_processes() + _loop_count)
+    storage = storage_of_next_loop()
     try:
         storage.restore()
     except IncompleteCheckpoint:
@@ -359,6 +365,7 @@ class CheckpointManager:
                 "checkpoint stays. Set a new rate after steps(), or use --fresh"
             )
         warn_of_persistent_workers()
+        warn_of_shuffle_buffer(self._state.objects)
         if self._variables:
             self._variables.warn_of_lost(state["variables"])
 
@@ -414,6 +421,11 @@ class CheckpointManager:
         if not os.environ.get(env.IS_RESUME_GIVEN):
             raise _fatal(f"{problem}. If it has skipped none, add --resume")
         logger.warning("%s", problem)
+
+    @property
+    def has_same_ranks(self) -> bool:
+        """True if as many ranks have saved the checkpoint as there are now."""
+        return self.saved_world_size == self.ranks.size
 
     def load(self) -> None:
         """Loads the checkpoint again, if the loop has not made a step yet."""

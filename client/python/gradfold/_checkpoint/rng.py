@@ -4,13 +4,16 @@ gradfold never uses or seeds a generator of the script. So a training run gets t
 numbers with and without gradfold.
 """
 
+import itertools
 import random
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from types import ModuleType
 from typing import Any
 
 import numpy as np
 import torch
+
+from gradfold._checkpoint.data_position import Stream, is_of_accelerate, skip
 
 Generator = torch.Generator | random.Random | np.random.Generator | np.random.RandomState
 GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
@@ -129,11 +132,13 @@ class Epoch:
         number: The index of the epoch.
         completed: The batches of this epoch that are done.
         is_resized: The epoch continues with batches or steps of another number of samples.
+        stream: Has the states of the data, if that is a stream with state_dict().
     """
 
     def __init__(self) -> None:
         self.number = self.completed = 0
         self.is_resized = False
+        self.stream = Stream()
         self._batch_samples = self._accumulation = 1
         self._initial_rng: dict[str, Any] = {}
         self._is_loaded = False
@@ -141,17 +146,21 @@ class Epoch:
     def begin(
         self,
         number: int,
-        loaders: Iterable[object],
+        loaders: Sequence[object],
         is_own: bool,
+        has_same_ranks: bool,
         batch_samples: int,
         accumulation: int,
     ) -> None:
         """Call this before iterating. After loading, it restores the position in the data.
 
+        All ranks must make this call.
+
         Args:
             number: The index of the epoch.
             loaders: Their generators get the states from the first beginning of this epoch.
             is_own: The loaded state is this rank's own.
+            has_same_ranks: As many ranks have saved their states as there are now.
             batch_samples: The samples in one batch of all ranks together.
             accumulation: The batches in one step.
         """
@@ -167,6 +176,7 @@ class Epoch:
             self.completed = steps * accumulation
         elif not self._is_loaded:
             self.completed = 0
+        self.stream.begin(loaders, accumulation, self._is_loaded and is_same and has_same_ranks)
         self.number, self._is_loaded = number, False
         self._batch_samples, self._accumulation = batch_samples, accumulation
         self._initial_rng = {
@@ -174,12 +184,33 @@ class Epoch:
             "loaders": {path: state_of(generator) for path, generator in generators.items()},
         }
 
+    def rest_of_stream(self, loader: Iterable[Any]) -> Iterator[Any]:
+        """Yields the batches of a stream that are not completed. Call this after begin()."""
+        batches = self._recorded(loader)
+        skip(batches, self.completed - self.stream.start)
+        yield from batches
+
+    def _recorded(self, loader: Iterable[Any]) -> Iterator[Any]:
+        with self.stream.positioned():
+            batches = iter(loader)
+            upcoming = list(itertools.islice(batches, 1))
+        position = self.stream.start
+        if is_of_accelerate(loader):
+            position += 1  # it reads one batch ahead
+        while upcoming:
+            position += 1
+            self.stream.record(position, self.completed)
+            yield upcoming.pop()
+            upcoming = list(itertools.islice(batches, 1))
+
     def state_dict(self) -> dict[str, Any]:
         position = [self.number, self.completed, self._batch_samples, self._accumulation]
-        return {"position": position, "rng": self._initial_rng}
+        stream = self.stream.state_at(self.completed)
+        return {"position": position, "rng": self._initial_rng, "stream": stream}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if not self._initial_rng:  # a second load must not undo begin()
             position = map(int, state["position"])
             self.number, self.completed, self._batch_samples, self._accumulation = position
             self._initial_rng, self._is_loaded = state["rng"], True
+            self.stream.load(state.get("stream", {}))

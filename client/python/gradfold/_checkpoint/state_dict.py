@@ -8,6 +8,7 @@ With --sync-every, the synchronized weights and their optimizers go into a secon
 """
 
 import collections.abc
+import copy
 import itertools
 import logging
 from collections.abc import Collection, Hashable, Iterable, Mapping
@@ -88,7 +89,7 @@ def check_modules(model: torch.nn.Module) -> None:
 def lacks_scheduler(objects: Iterable[object]) -> bool:
     """True if one of the optimizers has a scheduler that cannot be among these objects. PyTorch's
     schedulers, except ReduceLROnPlateau, write "initial_lr" into their optimizer."""
-    objects = [_unwrapped(obj) for obj in objects if obj is not None]
+    objects = [unwrapped(obj) for obj in objects if obj is not None]
     plain = (
         torch.nn.Module,
         torch.optim.Optimizer,
@@ -112,14 +113,14 @@ def _storage_key(tensor: torch.Tensor) -> Hashable:
     return tensor.data_ptr(), tensor.device, tensor.dtype, tensor.shape, tensor.stride()
 
 
-def _unwrapped(obj: object) -> object:
+def unwrapped(obj: object) -> object:
     """Libraries leave DDP out when a training goes on with one rank. No wrapper has a state."""
     if isinstance(obj, torch.nn.parallel.DistributedDataParallel):
-        return _unwrapped(obj.module)
+        return unwrapped(obj.module)
     if (inner := internals.without_compiler(obj)) is not obj:
-        return _unwrapped(inner)
+        return unwrapped(inner)
     if type(obj).__name__ == "AcceleratedOptimizer" and hasattr(obj, "optimizer"):
-        return _unwrapped(obj.optimizer)
+        return unwrapped(obj.optimizer)
     return obj
 
 
@@ -240,7 +241,7 @@ class TrainingState:
     def __init__(self, objects: Iterable[object]):
         objects = [obj for obj in objects if obj is not None]
         self.wrapped_modules = [obj for obj in objects if isinstance(obj, torch.nn.Module)]
-        self.objects = list(map(_unwrapped, objects))
+        self.objects = list(map(unwrapped, objects))
         self._modules = torch.nn.ModuleList(self._of_kind(torch.nn.Module))
         check_modules(self._modules)
         self.optimizers = self._of_kind(torch.optim.Optimizer)
@@ -422,6 +423,8 @@ class TrainingState:
         """Loads a state. Unless it is this rank's own, skips loaders and RNG state."""
         parameters = self.parameters()
         state, device = _Restorer(parameters).restore(state), device_of(self._modules)
+        # After an EarlyLoad, a frozen parameter may have values that only the checkpoint has.
+        self.frozen_hashes = {name: self.frozen_hashes[name] for name in state["frozen"]}
         for used in filter(streams.has_streams, self._devices):
             torch.accelerator.synchronize(used)  # Lightning builds DDP in another stream
         for optimizer in self._replaceable:
@@ -480,6 +483,24 @@ class TrainingState:
         if inner is not optimizer:
             for group, options in zip(optimizer.param_groups, saved["options"]):
                 group.update(options, params=group["params"])
+
+
+def restored(saved: object, model: torch.nn.Module) -> Any:
+    """Returns a part of a checkpoint with the frozen parameters and the meshes of its one model."""
+    modules = torch.nn.ModuleList([model])
+    return _Restorer(dict(modules.named_parameters())).restore(saved)
+
+
+@torch.no_grad()
+def load_object(obj: Any, saved: StateDict, model: torch.nn.Module) -> None:
+    """Loads the one model of a checkpoint, an optimizer or a scheduler, without a TrainingState."""
+    if obj is model:
+        TrainingState._load_module(model, saved, device_of(model))
+    elif isinstance(obj, torch.optim.Optimizer):
+        load_optimizer(torch.nn.ModuleList([model]), obj, saved)
+    else:
+        check_scheduler(obj, saved)
+        load_state(obj, copy.deepcopy(saved), device_of(model))
 
 
 class _Restorer:

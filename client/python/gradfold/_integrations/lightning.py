@@ -4,28 +4,45 @@ import contextlib
 import dataclasses
 import functools
 import importlib
+import itertools
+import logging
 import math
 import os
 import signal
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
 
+from gradfold._checkpoint.callbacks import CallbackAttributes
+from gradfold._checkpoint.data_position import is_a, is_stream, skip
+from gradfold._checkpoint.early_load import EarlyLoad
 from gradfold._checkpoint.manager import CheckpointManager, has_had_loop, is_launched, skip_loop
 from gradfold._checkpoint.rng import Epoch, batch_size_of
-from gradfold._integrations import support
-from gradfold._integrations.patches import replaced
+from gradfold._checkpoint.state_dict import restored
+from gradfold._checkpoint.variables import hashes
+from gradfold._integrations import best_model, loggers, support
+from gradfold._log import once_per_machine
+from gradfold._torch_utils.devices import tensors_in
+from gradfold._torch_utils.patches import replaced
 from gradfold.torch import average_weights, log
 
+logger = logging.getLogger(__name__)
+logger.addFilter(once_per_machine)
+
 _PACKAGES = ("lightning.pytorch", "pytorch_lightning")
+_END = object()  # no iterator yields it
 
 
 def fit(original: Callable[..., object], trainer: Any, *args: object, **kwargs: object) -> object:
     """Runs in the place of Trainer.fit()."""
     support.tell_of_results_at_exit(trainer.default_root_dir)
-    if not support.is_automatic() or any(isinstance(c, Hooks) for c in trainer.callbacks):
+    if any(isinstance(callback, Hooks) for callback in trainer.callbacks):
+        with _preparing(trainer):
+            return original(trainer, *args, **kwargs)
+    if not support.is_automatic():
         return original(trainer, *args, **kwargs)
     if obstacle := _setup_obstacle(trainer):
         support.refuse(obstacle, is_explicit=False)
@@ -33,9 +50,28 @@ def fit(original: Callable[..., object], trainer: Any, *args: object, **kwargs: 
     hooks = _callback_class(_package_of(trainer))(every=None, is_explicit=False)
     trainer.callbacks = trainer._callback_connector._reorder_callbacks([*trainer.callbacks, hooks])
     try:
-        return original(trainer, *args, **kwargs)
+        with _preparing(trainer):
+            return original(trainer, *args, **kwargs)
     finally:
         trainer.callbacks = [callback for callback in trainer.callbacks if callback is not hooks]
+
+
+def _preparing(trainer: Any) -> contextlib.AbstractContextManager[None]:
+    """Lightning has no hook between making the process group and starting the loggers."""
+    if is_a(trainer.strategy.launcher, "_MultiProcessingLauncher"):  # it pickles the Trainer
+        return contextlib.nullcontext()
+    original = trainer._data_connector.prepare_data
+
+    def prepare_data() -> None:
+        original()
+        _last_hooks(trainer).prepare(trainer)
+
+    return replaced(trainer._data_connector, "prepare_data", prepare_data)
+
+
+def _last_hooks(trainer: Any) -> "Hooks":
+    """The module's configure_callbacks() may have added the script's own callback."""
+    return [callback for callback in trainer.callbacks if isinstance(callback, Hooks)][-1]
 
 
 def _package_of(trainer: Any) -> str:
@@ -49,17 +85,13 @@ def _callback_class(package: str) -> type:
     return type("Resume", (Hooks, importlib.import_module(package).Callback), {})
 
 
-def _is_a(obj: object, *class_names: str) -> bool:
-    return any(kind.__name__ in class_names for kind in type(obj).__mro__)
-
-
 def _setup_obstacle(trainer: Any) -> str | None:
     """Raises RuntimeError if the Trainer is not made for the ranks of `gradfold run`."""
     if obstacle := support.caller_obstacle():
         return obstacle
-    if any(_is_a(c, "LearningRateFinder", "BatchSizeFinder") for c in trainer.callbacks):
+    if any(is_a(c, "LearningRateFinder", "BatchSizeFinder") for c in trainer.callbacks):
         return "it runs Lightning's tuner"
-    if _is_a(trainer.strategy.launcher, "_MultiProcessingLauncher"):
+    if is_a(trainer.strategy.launcher, "_MultiProcessingLauncher"):
         return 'it starts its own processes (use strategy="ddp")'
     if trainer.num_nodes * trainer.num_devices != support.world_size():
         if not has_had_loop():
@@ -67,9 +99,9 @@ def _setup_obstacle(trainer: Any) -> str | None:
         return "it does not use all ranks"  # such as a probe on rank 0, after the real training
     if obstacle := support.version_obstacle(_package_of(trainer).partition(".")[0]):
         return obstacle
-    if _is_a(trainer.strategy, "DeepSpeedStrategy"):
+    if is_a(trainer.strategy, "DeepSpeedStrategy"):
         return "it uses DeepSpeed"
-    if _is_a(trainer.strategy, "FSDPStrategy"):
+    if is_a(trainer.strategy, "FSDPStrategy"):
         return "it uses FSDP1"
     if trainer.world_size != support.world_size():
         return f"its {type(trainer.strategy).__name__} does not use all ranks"
@@ -87,16 +119,33 @@ def _other_world(trainer: Any) -> str:
 
 
 class _Checkpoint:
-    """Lightning's own checkpoint, without what other objects of the state or the script have."""
+    """Lightning's own checkpoint, without what other objects of the state or the script have.
+
+    Attributes:
+        attributes: The plain attributes of the callbacks.
+        first_batch: The hashes of the first batch of this epoch, if the script may position the
+            data itself.
+    """
 
     # Lightning copies these weights into models, so the device needs no further copy of them.
     keys_on_host = ("state_dict", "current_model_state")
 
     def __init__(self, trainer: Any):
         self._trainer, self._connector = trainer, trainer._checkpoint_connector
+        with_state = [callback for callback in trainer.callbacks if _saves_state(callback)]
+        module = trainer.lightning_module
+        self.attributes = CallbackAttributes(trainer.callbacks, with_state, module)
+        self.first_batch: list[list[int]] = []
 
     def state_dict(self) -> dict[str, Any]:
+        loggers.flush_lightning(self._trainer)
         checkpoint = self._connector.dump_checkpoint(weights_only=False)
+        checkpoint["gradfold"] = {
+            "attributes": self.attributes.state(),
+            "first_batch": self.first_batch,
+            "loggers": loggers.of_lightning(self._trainer),
+            "time": time.time(),
+        }
         return {
             key: value
             for key, value in checkpoint.items()
@@ -104,13 +153,92 @@ class _Checkpoint:
         }
 
     def load_state_dict(self, checkpoint: dict[str, Any]) -> None:
-        connector, fit_loop = self._connector, self._trainer.fit_loop
-        connector._loaded_checkpoint = dict(checkpoint)
-        for part in ("model", "datamodule", "callbacks", "precision_plugin_state", "loops"):
+        _restore(self._trainer, checkpoint, "model", "datamodule", "callbacks")
+        _restore_loops(self._trainer, checkpoint)
+        own = checkpoint.get("gradfold", {})
+        self.attributes.load(own.get("attributes", {}))
+        self.first_batch = own.get("first_batch", [])
+
+
+def _saves_state(callback: object) -> bool:
+    """True if the callback has its own state_dict() or on_save_checkpoint()."""
+    own = [kind for kind in type(callback).__mro__ if kind.__name__ != "Callback"]
+    return any({"state_dict", "on_save_checkpoint"} & vars(kind).keys() for kind in own)
+
+
+def _restore(trainer: Any, checkpoint: dict[str, Any], *parts: str) -> None:
+    connector = trainer._checkpoint_connector
+    with replaced(connector, "_loaded_checkpoint", dict(checkpoint)):
+        for part in parts:
             getattr(connector, f"restore_{part}")()
-        connector._loaded_checkpoint = {}
-        for loop in (fit_loop, fit_loop.epoch_loop, fit_loop.epoch_loop.val_loop):
-            loop.on_iteration_done()  # Lightning would guess at which moment the state was taken
+
+
+def _restore_loops(trainer: Any, checkpoint: dict[str, Any]) -> None:
+    _restore(trainer, checkpoint, "precision_plugin_state", "loops")
+    fit_loop = trainer.fit_loop
+    for loop in (fit_loop, fit_loop.epoch_loop, fit_loop.epoch_loop.val_loop):
+        loop.on_iteration_done()  # Lightning would guess at which moment the state was taken
+
+
+class _Start:
+    """Loads gradfold's checkpoint at the moments at which Lightning loads `ckpt_path`.
+
+    Attributes:
+        schedulers: Those that the module has configured.
+    """
+
+    def __init__(self, trainer: Any):
+        self.schedulers: list[object] = []
+        self._trainer, self._early = trainer, EarlyLoad()
+        self._checkpoint: dict[str, Any] = {}
+        self._cleanup = contextlib.ExitStack()
+        connector = trainer._checkpoint_connector
+        self._original_start, self._original_setup = connector.resume_start, trainer.strategy.setup
+        self._cleanup.enter_context(replaced(connector, "resume_start", self._load_modules))
+        if not self._early.is_resuming:
+            return
+        self._cleanup.enter_context(replaced(trainer.strategy, "setup", self._setup))
+        self._cleanup.enter_context(replaced(connector, "restore_training_state", self._load_loops))
+        with self._early.attempt():
+            self._checkpoint = self._early.state_of(_Checkpoint)
+            epoch_loop = self._checkpoint["loops"]["fit_loop"]["epoch_loop.state_dict"]
+            runs = self._checkpoint.get("gradfold", {}).get("loggers", [])
+            loggers.continue_lightning(trainer, runs, epoch_loop["_batches_that_stepped"])
+        for callback in trainer.callbacks:
+            if is_a(callback, "SaveConfigCallback"):  # of LightningCLI; it refuses its own old file
+                callback.overwrite = True
+
+    def _load_modules(self, path: object = None, *args: object, **kwargs: object) -> None:
+        self._original_start(None if support.replaces(path) else path, *args, **kwargs)
+        trainer, checkpoint = self._trainer, self._checkpoint
+        if not checkpoint:
+            return
+        saved_time = checkpoint.get("gradfold", {}).get("time", math.inf)
+        best_model.continue_lightning(trainer, checkpoint["callbacks"], saved_time, self._cleanup)
+        for part in ("model", "datamodule", "callbacks"):
+            with self._early.attempt():
+                _restore(trainer, restored(checkpoint, trainer.lightning_module), part)
+
+    def _setup(self, trainer: Any) -> None:
+        self._original_setup(trainer)
+        self.schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+
+    def _load_loops(self) -> None:
+        trainer = self._trainer
+        self._early.load_optimizers(trainer.lightning_module, trainer.optimizers, self.schedulers)
+        with self._early.attempt():
+            _restore_loops(trainer, self._checkpoint)
+
+    def end_loading(self) -> None:
+        self._checkpoint = {}
+        self._early.close()
+
+    def warn_of_failure(self) -> None:
+        self._early.warn_of_failure()
+
+    def close(self) -> None:
+        self.end_loading()
+        self._cleanup.close()
 
 
 class Hooks:
@@ -118,17 +246,20 @@ class Hooks:
 
     def __init__(self, every: int | None, is_explicit: bool):
         self._every, self._is_explicit = every, is_explicit
+        self._is_prepared = False  # prepare() has been called for this fit()
         self._is_pending = False  # fit() is supported, and its loop has not begun
+        self._start: _Start | None = None
         self._loop: _Loop | None = None
 
     def setup(self, trainer: Any, module: object, stage: str) -> None:
-        """Lightning has made the process group, and will now read `ckpt_path`."""
-        if stage != "fit":
-            return
-        self._is_pending = False
-        # The module's configure_callbacks() may have added the script's own callback.
-        hooks = [callback for callback in trainer.callbacks if isinstance(callback, Hooks)]
-        if not is_launched() or self is not hooks[-1]:
+        if stage == "fit" and not self._is_prepared:  # fit() is not wrapped
+            self.prepare(trainer)
+        self._is_prepared = False
+
+    def prepare(self, trainer: Any) -> None:
+        """Lightning has made the process group, and has not read `ckpt_path` yet."""
+        self._is_prepared, self._is_pending = True, False
+        if not is_launched() or self is not _last_hooks(trainer):
             return
         if obstacle := _setup_obstacle(trainer):
             is_tuning = any(
@@ -136,19 +267,13 @@ class Hooks:
             )
             support.refuse(obstacle, self._is_explicit and not is_tuning)
             return
-        self._is_pending = True
-        connector = trainer._checkpoint_connector
-
-        def resume_start(path: object = None, *args: object, **kwargs: object) -> None:
-            del connector.resume_start
-            connector.resume_start(None if support.replaces(path) else path, *args, **kwargs)
-
-        connector.resume_start = resume_start
+        self._is_pending, self._start = True, _Start(trainer)
 
     def on_train_start(self, trainer: Any, module: object) -> None:
-        if not self._is_pending:
+        if not (self._is_pending and self._start):
             return
-        loop = _Loop(trainer)
+        self._start.end_loading()
+        loop = _Loop(trainer, self._start.schedulers)
         if obstacle := support.state_obstacle(loop.stateful):
             support.refuse(obstacle, self._is_explicit)
             return
@@ -156,6 +281,7 @@ class Hooks:
             support.announce("Lightning")
         self._loop, self._is_pending = loop, False
         loop.open(self._every)
+        self._start.warn_of_failure()
 
     def on_train_batch_end(self, trainer: Any, module: object, outputs: Any, *_: object) -> None:
         if not self._loop:
@@ -170,26 +296,35 @@ class Hooks:
     def on_fit_end(self, trainer: Any, module: object) -> None:
         if self._is_pending:  # Lightning makes no loop after a checkpoint of its last epoch
             skip_loop()
-        self._loop, self._is_pending = None, False
+        self._close()
 
     def on_exception(self, trainer: Any, module: object, exception: BaseException) -> None:
-        loop, self._loop = self._loop, None
-        if loop:
-            loop.close()
+        self._close()
+
+    def _close(self) -> None:
+        parts = self._loop, self._start
+        self._loop = self._start = None
+        self._is_prepared = self._is_pending = False
+        for part in parts:
+            if part:
+                part.close()
 
 
 class _Loop:
     """Serves one call of fit()."""
 
-    def __init__(self, trainer: Any):
+    def __init__(self, trainer: Any, configured_schedulers: list[object]):
         self._trainer, self._epoch, self._plan = trainer, Epoch(), {"should_stop": False}
         self._is_stopped = False
         self._cleanup = contextlib.ExitStack()
+        self._checkpoint = _Checkpoint(trainer)
+        # StochasticWeightAveraging removes the module's schedulers when it has loaded a state.
+        schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         self.stateful = [
-            _Checkpoint(trainer),
+            self._checkpoint,
             trainer.strategy.model,
             *trainer.optimizers,
-            *(config.scheduler for config in trainer.lr_scheduler_configs),
+            *(schedulers or configured_schedulers),
             self._epoch,
             self._plan,
         ]
@@ -228,29 +363,50 @@ class _Loop:
     def _begin_epoch(self, fetcher: Any) -> None:
         trainer, manager, epoch = self._trainer, self._manager, self._epoch
         loaders = trainer.fit_loop._combined_loader.flattened
-        batch_samples = batch_size_of(loaders[0]) * trainer.world_size
-        accumulation = trainer.accumulate_grad_batches
-        epoch.begin(trainer.current_epoch, loaders, manager.is_own, batch_samples, accumulation)
+        sizes = batch_size_of(loaders[0]) * trainer.world_size, trainer.accumulate_grad_batches
+        epoch.begin(trainer.current_epoch, loaders, manager.is_own, manager.has_same_ranks, *sizes)
         self._original_start(fetcher)
         if self._must_skip:
             self._must_skip = False
             self._skip_batches(fetcher)
             manager.load()
+            self._checkpoint.attributes.apply()
             trainer.fit_loop._combined_loader_states_to_load = []
             self._plan_remaining_steps()
+        else:
+            self._checkpoint.first_batch = _first_batch(trainer, fetcher)
 
     def _skip_batches(self, fetcher: Any) -> None:
         fit_loop, manager = self._trainer.fit_loop, self._manager
         states = fit_loop._combined_loader_states_to_load
-        is_same = manager.saved_world_size == manager.ranks.size and not self._epoch.is_resized
-        if is_same and len(states) == len(fit_loop._combined_loader.flattened):  # all are stateful
+        completed, stream = self._epoch.completed, self._epoch.stream
+        is_same = manager.has_same_ranks and not self._epoch.is_resized
+        if stream.start:
+            with stream.positioned():
+                iter(fetcher)
+                _peek(fetcher)
+            fetcher.fetched += stream.start
+            skip(_remaining(fetcher), completed - stream.start)
+        elif is_same and len(states) == len(
+            fit_loop._combined_loader.flattened
+        ):  # all are stateful
             fit_loop._combined_loader._load_state_dicts(states)
             iter(fetcher)
-            fetcher.fetched += self._epoch.completed
+            fetcher.fetched += completed
+        elif is_same and completed and self._has_script_moved_data(fetcher):
+            logger.info(
+                "the data begins with another batch than before the restart. gradfold skips no "
+                "batches, because the script has probably set the position itself"
+            )
+            fetcher.fetched += completed
         else:
-            for _ in range(self._epoch.completed):  # iter(fetcher) would restart the loader
-                if next(fetcher, None) is None:
-                    break
+            skip(_remaining(fetcher), completed)
+
+    def _has_script_moved_data(self, fetcher: Any) -> bool:
+        """Lightning's own resume skips nothing. So scripts do that, by the step or by a state."""
+        saved = self._checkpoint.first_batch
+        has_moved = bool(saved) and _first_batch(self._trainer, fetcher) != saved
+        return all(self._manager.ranks.gather(has_moved, bool))
 
     def _plan_remaining_steps(self) -> None:
         """The batches and steps before the checkpoint may have had another number of samples."""
@@ -268,6 +424,7 @@ class _Loop:
     def _advance(self, fetcher: Any) -> None:
         trainer, manager = self._trainer, self._manager
         self._epoch.completed = trainer.fit_loop.epoch_loop.batch_progress.current.completed
+        self._epoch.stream.record(fetcher.fetched, self._epoch.completed)
         if self._epoch.completed % trainer.accumulate_grad_batches == 0 and not fetcher.done:
             self._plan["should_stop"] = trainer.should_stop
             manager.before_step(trainer.global_step)
@@ -290,6 +447,43 @@ class _Loop:
 
     def close(self) -> None:
         self._cleanup.close()
+
+
+def _remaining(iterator: Any) -> Iterator[Any]:
+    """Lightning's iterators begin again when a `for` loop calls iter() on them."""
+    return iter(functools.partial(next, iterator), _END)
+
+
+def _peek(fetcher: Any) -> object:
+    """Returns the next batch, or None, and leaves it in the fetcher."""
+    if getattr(fetcher, "batches", None):
+        return fetcher.batches[0]
+    if not is_a(fetcher, "_PrefetchDataFetcher"):  # training_step() reads the batches itself
+        return None
+    upcoming = list(itertools.islice(_remaining(fetcher.iterator), 1))
+    fetcher.iterator = itertools.chain(upcoming, _remaining(fetcher.iterator))
+    return upcoming[0] if upcoming else None
+
+
+def _first_batch(trainer: Any, fetcher: Any) -> list[list[int]]:
+    """Returns hashes of the next batch if a script could position this kind of data, or []."""
+    loader = trainer.fit_loop._combined_loader.flattened[0]
+    samplers = [getattr(loader, name, None) for name in ("sampler", "batch_sampler")]
+    has_own_sampler = any(
+        sampler is not None and not type(sampler).__module__.startswith("torch.")
+        for sampler in samplers
+    )
+    has_state = trainer.datamodule is not None and bool(trainer.datamodule.state_dict())
+    if not (is_stream(loader) or has_own_sampler or has_state):
+        return []
+    tensors = [
+        tensor
+        for tensor in tensors_in(_peek(fetcher))
+        if tensor.layout == torch.strided and not tensor.is_nested and tensor.numel()
+    ]
+    # Random augmentations change images, but not their labels.
+    integers = [tensor for tensor in tensors if not tensor.is_floating_point()]
+    return [hashes(tensor) for tensor in integers or tensors]
 
 
 def _has_made_last_step(trainer: Any) -> bool:

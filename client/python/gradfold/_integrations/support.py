@@ -40,6 +40,11 @@ def is_automatic() -> bool:
     return is_launched() and os.environ.get(env.INTEGRATIONS) != "off"
 
 
+def is_resume_given() -> bool:
+    """True under `gradfold run --resume`, after which the user may have changed the script."""
+    return bool(os.environ.get(env.IS_RESUME_GIVEN))
+
+
 def world_size() -> int:
     """The number of ranks that `gradfold run` has started."""
     return int(os.environ.get("WORLD_SIZE", "1"))

@@ -1,20 +1,26 @@
 """Resumes the Trainer of `transformers`. A checkpoint is taken when a step has read its batches."""
 
 import contextlib
+import copy
 import importlib
 import inspect
 import logging
 import os
-from collections.abc import Callable, Mapping
+import sys
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
 
+from gradfold._checkpoint.callbacks import CallbackAttributes
+from gradfold._checkpoint.data_position import is_stream
+from gradfold._checkpoint.early_load import EarlyLoad
 from gradfold._checkpoint.manager import CheckpointManager, skip_loop
 from gradfold._checkpoint.rng import Epoch
-from gradfold._integrations import support, trainer_mirror
-from gradfold._integrations.patches import replaced
+from gradfold._checkpoint.state_dict import unwrapped
+from gradfold._integrations import best_model, loggers, support, trainer_mirror
 from gradfold._log import once_per_machine
+from gradfold._torch_utils.patches import replaced
 from gradfold.torch import average_weights, log
 
 logger = logging.getLogger(__name__)
@@ -118,10 +124,12 @@ class _Progress:
     Attributes:
         extra_steps: The steps that were made, minus those that the same samples would take now.
             It is 0 until the number of samples in a step changes.
+        attributes: The plain attributes of the callbacks, once the training has begun.
     """
 
     def __init__(self, trainer: Any):
         self.extra_steps = 0
+        self.attributes: CallbackAttributes | None = None
         self._trainer = trainer
         optional = [*support.NEWER_TRAINER_SUMS, *_TRL_SUMS]
         self._sums = [*_SUMS, *(name for name in optional if name in vars(trainer))]
@@ -131,6 +139,10 @@ class _Progress:
             if callable(getattr(callback, "state", None))
         ]
 
+    def watch_attributes(self) -> None:
+        callbacks = self._trainer.callback_handler.callbacks
+        self.attributes = CallbackAttributes(callbacks, self._callbacks, self._trainer.model)
+
     def state_dict(self) -> dict[str, Any]:
         trainer = self._trainer
         return {
@@ -139,6 +151,8 @@ class _Progress:
             "loss": trainer._tr_loss,
             "extra_steps": self.extra_steps,
             "callbacks": [callback.state().get("attributes", {}) for callback in self._callbacks],
+            "attributes": self.attributes.state() if self.attributes else {},
+            "loggers": loggers.of_trainer(trainer),
         }
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
@@ -152,11 +166,29 @@ class _Progress:
                 setattr(owner, name, values.get(name, getattr(owner, name, None)))
         trainer._tr_loss.copy_(saved["loss"])
         self.extra_steps = saved["extra_steps"]
+        if self.attributes:
+            self.attributes.load(saved.get("attributes", {}))
         best = trainer.state.best_model_checkpoint
         if best and not os.path.isdir(best):
             trainer.state.best_model_checkpoint = None
-            if trainer.args.should_save:
-                logger.warning("the best checkpoint so far is not on this machine: %r", best)
+            if trainer.args.should_save and self.attributes:  # not in the EarlyLoad
+                best_model.warn_of_loss(best)
+
+
+class _Batches:
+    """Stands for the loader of a stream, and yields the rest of an epoch."""
+
+    def __init__(self, loader: Any, epoch: Epoch):
+        self._loader, self._epoch = loader, epoch
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._epoch.rest_of_stream(self._loader)
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
 
 
 class _Resume(_Callback):  # type: ignore[misc]
@@ -166,24 +198,67 @@ class _Resume(_Callback):  # type: ignore[misc]
         self._trainer, self._cleanup, self._is_explicit = trainer, cleanup, is_explicit
         self._manager: CheckpointManager | None = None
         self._originals = {name: getattr(trainer, name) for name in _PATCHED}
+        self._original_begin = trainer.callback_handler.on_train_begin
+        self._until_first_epoch = cleanup.enter_context(contextlib.ExitStack())
 
     def attach(self) -> None:
         for name in _PATCHED:
             self._cleanup.enter_context(replaced(self._trainer, name, getattr(self, name)))
+        handler = self._trainer.callback_handler
+        self._cleanup.enter_context(replaced(handler, "on_train_begin", self._begin))
         self._trainer.add_callback(self)
         self._cleanup.callback(self._trainer.pop_callback, self)
         self._cleanup.callback(self._close)
 
     def _init_training_state(self, *args: object, **kwargs: object) -> object:
-        """Notes where the script's own checkpoint begins."""
+        """Returns the epoch at which the loop begins, and the batches to skip in that epoch."""
+        self._close()  # auto_find_batch_size begins again
         original = self._originals["_init_training_state"]
         self._first_epoch, self._first_batch = original(*args, **kwargs)
+        self._early = EarlyLoad()
+        if self._early.is_resuming:
+            with self._early.attempt():
+                epoch = Epoch()
+                epoch.load_state_dict(self._early.state_of(Epoch))
+                # With fewer ranks, the epoch may lie beyond the plan: see _run_epoch().
+                return max(min(epoch.number, self._trainer.state.num_train_epochs - 1), 0), 0
         return self._first_epoch, self._first_batch
 
-    def on_train_begin(self, args: object, state: Any, control: Any, **_: object) -> None:
-        self._close()  # auto_find_batch_size begins again
+    def _begin(self, args: Any, state: Any, control: object, **kwargs: object) -> object:
+        """Runs in the place of the call of on_train_begin() of all callbacks."""
+        trainer, early = self._trainer, self._early
+        runs = None
+        with contextlib.closing(early):
+            if early.is_resuming:
+                runs = self._load_early()
+            with contextlib.ExitStack() as hooks:
+                if runs is not None:
+                    hooks.enter_context(loggers.continuing_trainer(trainer, runs))
+                control = self._original_begin(args, state, control, **kwargs)
+        self._open(args, state)
+        if self._manager and self._manager.is_resuming:
+            early.warn_of_failure()
+            # The first attempt has made that evaluation. Another one counts for early stopping.
+            self._until_first_epoch.enter_context(replaced(args, "eval_on_start", False))
+        return control
+
+    def _load_early(self) -> Mapping[str, Any] | None:
+        """Returns the runs of the loggers."""
+        trainer, early = self._trainer, self._early
+        model = unwrapped(trainer.model_wrapped)
+        assert isinstance(model, torch.nn.Module)
+        early.load_model(model)
+        early.load_optimizers(model, [trainer.optimizer], [trainer.lr_scheduler])
+        with early.attempt():
+            saved = early.state_of(_Progress)
+            _Progress(trainer).load_state_dict(copy.deepcopy(saved))
+            return dict(saved.get("loggers", {}))
+        return None
+
+    def _open(self, args: object, state: Any) -> None:
         trainer = self._trainer
         self._progress, self._epoch = _Progress(trainer), Epoch()
+        self._progress.watch_attributes()
         stateful = [
             trainer.model_wrapped,
             trainer.optimizer,
@@ -205,6 +280,7 @@ class _Resume(_Callback):  # type: ignore[misc]
             self._first_epoch, self._first_batch = self._epoch.number, 0
 
     def _run_epoch(self, **kwargs: Any) -> None:
+        self._until_first_epoch.close()
         if not self._manager:
             self._originals["_run_epoch"](**kwargs)
             return
@@ -228,15 +304,18 @@ class _Resume(_Callback):  # type: ignore[misc]
         trainer, epoch = self._trainer, self._epoch
         accumulation = trainer.args.gradient_accumulation_steps
         loaders = [kwargs["train_dataloader"]]
-        epoch.begin(kwargs["epoch"], loaders, manager.is_own, _batch_samples(trainer), accumulation)
+        sizes = _batch_samples(trainer), accumulation
+        epoch.begin(kwargs["epoch"], loaders, manager.is_own, manager.has_same_ranks, *sizes)
         if not self._must_skip:
             if kwargs["epoch"] == self._first_epoch:
                 epoch.completed = self._first_batch
-            self._originals["_run_epoch"](**kwargs)
+            self._run_original_epoch(kwargs)
             return
 
         self._must_skip = False
-        if trainer.args.ignore_data_skip:
+        if self._progress.attributes:
+            self._progress.attributes.apply()
+        if trainer.args.ignore_data_skip and not epoch.stream.start:
             epoch.completed = 0
         self._plan_remaining_steps(manager, kwargs["num_update_steps_per_epoch"])
         if trainer.state.global_step >= trainer.state.max_steps:
@@ -248,7 +327,24 @@ class _Resume(_Callback):  # type: ignore[misc]
             "resume_from_checkpoint": os.devnull if epoch.completed else None,
         }
         with replaced(trainer, "_load_rng_state", lambda _: None):  # skip batches, but read no file
-            self._originals["_run_epoch"](**kwargs | position)
+            self._run_original_epoch(kwargs | position)
+
+    def _run_original_epoch(self, kwargs: dict[str, Any]) -> None:
+        """The Trainer reads a stream again in silence, so gradfold skips its batches instead."""
+        loader, epoch = kwargs["train_dataloader"], self._epoch
+        with contextlib.ExitStack() as patches:
+
+            def skip_first_batches(loader: object, *_: object, **__: object) -> _Batches:
+                patches.close()
+                return _Batches(loader, epoch)
+
+            if epoch.completed and (is_stream(loader) or epoch.stream.has_state):
+                module = sys.modules["transformers.trainer"]
+                patches.enter_context(replaced(module, "skip_first_batches", skip_first_batches))
+                patches.enter_context(replaced(self._trainer.args, "ignore_data_skip", False))
+            elif epoch.stream.has_state:
+                kwargs = kwargs | {"train_dataloader": _Batches(loader, epoch)}
+            self._originals["_run_epoch"](**kwargs)
 
     def _plan_remaining_steps(self, manager: CheckpointManager, steps_per_epoch: int) -> None:
         """The Trainer plans as if all steps had today's number of samples."""
@@ -291,7 +387,9 @@ class _Resume(_Callback):  # type: ignore[misc]
     def _finalize_training(self, *args: object, **kwargs: object) -> object:
         if self._manager:
             self._manager.finish(self._trainer.state.global_step)
-        return self._originals["_finalize_training"](*args, **kwargs)
+        self._until_first_epoch.close()
+        with best_model.on_all_ranks(self._trainer):
+            return self._originals["_finalize_training"](*args, **kwargs)
 
     def _close(self) -> None:
         manager, self._manager = self._manager, None

@@ -17,11 +17,11 @@ from gradfold._checkpoint.manager import take_loop_number
 from gradfold._checkpoint.ranks import Ranks
 from gradfold._client import env
 from gradfold._integrations import support
-from gradfold._integrations.patches import replaced
 from gradfold._log import once_per_machine
 from gradfold._monitoring import words
 from gradfold._monitoring.meter import meter
 from gradfold._torch_utils import progress
+from gradfold._torch_utils.patches import replaced
 from gradfold.torch import log
 
 logger = logging.getLogger(__name__)

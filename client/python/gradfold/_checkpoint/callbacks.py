@@ -1,0 +1,154 @@
+"""Checkpoints the plain attributes of a library's callbacks, such as the best loss so far.
+
+The rule is that of `attributes`: a value is saved if the loop has changed it, and if it consists of
+numbers, strings and tensors of at most 1 MiB. What a callback sets when the training starts belongs
+to its process, and so does a reading of the clock.
+
+A callback may make an object at its first use, such as a file, and note that in a flag. If a
+restarted process lacks such an object, the callback keeps all of its initial attributes.
+"""
+
+import collections
+import logging
+import math
+import time
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import torch
+
+from gradfold._checkpoint.attributes import MAX_BYTES, replace_content, size_of
+from gradfold._checkpoint.serialization import pack, unpack
+from gradfold._log import once_per_machine
+from gradfold._torch_utils.devices import device_of, placed, tensors_in
+
+logger = logging.getLogger(__name__)
+logger.addFilter(once_per_machine)
+
+# Their callbacks save what they need. Their other attributes describe progress bars and files.
+_LIBRARIES = ("gradfold", "transformers", "lightning", "pytorch_lightning")
+_BASES = ("Callback", "TrainerCallback", "ExportableState")
+
+
+def _is_of_library(kind: type) -> bool:
+    return kind.__module__.partition(".")[0] in _LIBRARIES and kind.__name__ not in _BASES
+
+
+def _packed(value: object) -> bytes | None:
+    """Returns None if the value is too large, or not plain."""
+    return pack(value).tobytes() if size_of(value) <= MAX_BYTES else None
+
+
+class _Callback:
+    """The attributes of one callback."""
+
+    def __init__(self, callback: object, model: torch.nn.Module):
+        self._callback, self._model = callback, model
+        self._extends_library = any(map(_is_of_library, type(callback).__mro__))
+        self._start_time = time.time()
+        self._initial = {key: _packed(value) for key, value in self._attributes().items()}
+        self._loaded: set[str] = set()
+
+    def _attributes(self) -> dict[str, Any]:
+        return {
+            key: value
+            for key, value in getattr(self._callback, "__dict__", {}).items()
+            if not (self._extends_library and key.startswith("_"))
+        }
+
+    def state(self) -> dict[str, Any]:
+        values, objects, weights = {}, [], []
+        for key, value in self._attributes().items():
+            if type(value) is float and self._start_time <= value <= time.time():
+                continue
+            data = _packed(value)
+            if data is None:
+                objects.append(key)
+                if self._has_weights(value):
+                    weights.append(key)
+            elif key in self._loaded or data != self._initial.get(key):
+                values[key] = torch.frombuffer(bytearray(data), dtype=torch.uint8)
+        return {"values": values, "objects": objects, "weights": weights}
+
+    def _has_weights(self, value: object) -> bool:
+        """True for a copy of a model, and for other large tensors that the model does not have."""
+        if isinstance(value, torch.nn.Module):
+            tensors = list(value.parameters())
+        elif size_of(value) < math.inf:
+            tensors = list(tensors_in(value))
+        else:
+            return False
+        return bool(tensors) and not any(tensors[0] is own for own in self._model.parameters())
+
+    def missing(self, state: Mapping[str, Any]) -> list[str]:
+        """The objects that the callback had in the checkpoint's process, but has not made here."""
+        own = self._attributes()
+        return [key for key in state["objects"] if size_of(own.get(key)) <= MAX_BYTES]
+
+    def load(self, state: Mapping[str, Any]) -> None:
+        if self.missing(state):
+            return
+        own = vars(self._callback)
+        for key, data in state["values"].items():
+            # Another process may set only data of the callback, and no method.
+            if not callable(getattr(self._callback, key, None)):
+                value = placed(unpack(data.cpu().numpy()), own.get(key), device_of(self._model))
+                own[key] = replace_content(own.get(key), value)
+                self._loaded.add(key)
+
+
+class CallbackAttributes:
+    """Make this object after the hooks that start a training.
+
+    Args:
+        with_state: The callbacks of which the library saves a state. They get no warning.
+    """
+
+    def __init__(
+        self, callbacks: Iterable[object], with_state: Iterable[object], model: torch.nn.Module
+    ):
+        self._callbacks: dict[str, _Callback] = {}
+        self._silent: set[str] = set()
+        self._saved: Mapping[str, Any] = {}
+        counts: collections.Counter[str] = collections.Counter()
+        has_state = set(map(id, with_state))
+        for callback in callbacks:
+            if not _is_of_library(type(callback)):
+                kind = type(callback).__name__
+                counts[kind] += 1
+                name = kind if counts[kind] == 1 else f"{kind} (number {counts[kind]})"
+                self._callbacks[name] = _Callback(callback, model)
+                if id(callback) in has_state:
+                    self._silent.add(name)
+
+    def state(self) -> dict[str, Any]:
+        return {name: callback.state() for name, callback in self._callbacks.items()}
+
+    def load(self, state: Mapping[str, Any]) -> None:
+        """Takes a result of state(), for apply()."""
+        self._saved = state
+
+    @torch.no_grad()
+    def apply(self) -> None:
+        """Sets the loaded attributes. Call this after the hooks that start the resumed epoch."""
+        saved, self._saved = self._saved, {}
+        for name, callback in self._callbacks.items():
+            if name not in saved:
+                continue
+            callback.load(saved[name])
+            missing = callback.missing(saved[name])
+            if name in self._silent:
+                continue
+            if missing and saved[name]["values"]:
+                logger.warning(
+                    "the callback %s begins anew, because no checkpoint can have its attribute %s",
+                    name,
+                    missing[0],
+                )
+            elif saved[name]["weights"]:
+                logger.warning(
+                    "the checkpoint lacks the attribute %s of the callback %s. If the training "
+                    "changes that attribute, make it a part of the model",
+                    saved[name]["weights"][0],
+                    name,
+                )
