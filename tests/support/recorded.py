@@ -37,7 +37,7 @@ def samples():
     return [{"labels": label} for label in range(SAMPLES)]
 
 
-def make_trainer(model, batch=2, accumulate=1, kind=None, **options):
+def make_trainer(model, batch=2, accumulate=1, kind=None, data=None, callbacks=None, **options):
     import transformers
 
     defaults = {"num_train_epochs": 2, "save_strategy": "no", "use_cpu": True}
@@ -50,7 +50,8 @@ def make_trainer(model, batch=2, accumulate=1, kind=None, **options):
         **defaults | options,
     )
     kind = kind or transformers.Trainer
-    return kind(model, args, train_dataset=samples(), eval_dataset=samples()[:4])
+    data = samples() if data is None else data
+    return kind(model, args, train_dataset=data, eval_dataset=samples()[:4], callbacks=callbacks)
 
 
 def with_trainer(model, every=None, **options):
@@ -62,19 +63,19 @@ def with_trainer(model, every=None, **options):
     return steps
 
 
-def with_accelerate(model, every=None, batch=2, accumulate=1):
+def with_accelerate(model, every=None, batch=2, accumulate=1, data=None):
     import accelerate
 
     import gradfold.accelerate
 
     accelerator = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=accumulate)
-    model, optimizer, loader = accelerator.prepare(
+    model, optimizer, batches = accelerator.prepare(
         model,
         torch.optim.SGD(model.parameters(), 0.01),
-        torch.utils.data.DataLoader(samples(), batch, shuffle=True),
+        loader(batch, data),
     )
     counter = {"steps": 0}
-    for inputs in gradfold.accelerate.resume(accelerator, loader, counter, epochs=2, every=every):
+    for inputs in gradfold.accelerate.resume(accelerator, batches, counter, epochs=2, every=every):
         with accelerator.accumulate(model):
             accelerator.backward(model(**inputs)["loss"])
             optimizer.step(), optimizer.zero_grad()
@@ -100,10 +101,10 @@ def make_lightning(model, package="pytorch_lightning", **options):
         "num_nodes": int(os.environ.get("WORLD_SIZE", 1)),
         "max_epochs": 2,
         "enable_checkpointing": False,
+        "logger": False,
     }
     trainer = lightning.Trainer(
         accelerator="cpu",
-        logger=False,
         enable_progress_bar=False,
         enable_model_summary=False,
         **defaults | options,
@@ -111,13 +112,17 @@ def make_lightning(model, package="pytorch_lightning", **options):
     return trainer, module
 
 
-def loader(batch=2):
+def loader(batch=2, data=None):
+    """data: a stream, or None for the shuffled samples"""
+    if data is not None:
+        return torch.utils.data.DataLoader(data, batch)
     return torch.utils.data.DataLoader(samples(), batch, shuffle=True)
 
 
-def with_lightning(model, every=None, batch=2, accumulate=1, ckpt_path=None, **options):
+def with_lightning(model, every=None, batch=2, accumulate=1, ckpt_path=None, data=None, **options):
     if every:
-        options["callbacks"] = [importlib.import_module("gradfold.lightning").Resume(every)]
+        resume = importlib.import_module("gradfold.lightning").Resume(every)
+        options["callbacks"] = [*options.get("callbacks", []), resume]
     trainer, module = make_lightning(model, accumulate_grad_batches=accumulate, **options)
-    trainer.fit(module, loader(batch), ckpt_path=ckpt_path)
+    trainer.fit(module, loader(batch, data), ckpt_path=ckpt_path)
     return trainer.global_step

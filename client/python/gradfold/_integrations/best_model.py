@@ -85,23 +85,40 @@ def continue_lightning(
         saved_time: When gradfold's checkpoint was saved, in seconds since 1970.
         cleanup: Is closed at the end of fit().
     """
-    for callback in trainer.checkpoint_callbacks:
-        if not is_a(callback, "ModelCheckpoint"):
-            continue
-        state = states.get(callback.state_key, {})
-        directory, best = state.get("dirpath"), state.get("best_model_path")
-        is_local = bool(directory) and "://" not in directory
-        if trainer.is_global_zero and is_local and best and not os.path.exists(best):
-            # The callback deletes its best file when a lost step has saved a better one.
-            if not any(Path(directory).glob(f"*{callback.FILE_EXTENSION}")):
-                warn_of_loss(best)
-        if support.is_resume_given():  # another run may have used the directory in the meantime
-            continue
+    if support.is_resume_given():  # another run may have used the directory in the meantime
+        return
+    for callback in _model_checkpoints(trainer):
+        directory = states.get(callback.state_key, {}).get("dirpath")
         # The callback forgets its best files in another directory, such as one with a new date.
-        kept = directory if is_local and os.path.isdir(directory) else None
+        kept = directory if directory and os.path.isdir(directory) else None
         callback.dirpath = Ranks().gather(kept, (str, type(None)))[0] or callback.dirpath
         exists = functools.partial(_file_exists, callback.file_exists, saved_time, time.time())
         cleanup.enter_context(replaced(callback, "file_exists", exists))
+
+
+def forget_lost_files(trainer: Any) -> None:
+    """Makes each ModelCheckpoint choose among the files that exist. All ranks must make this call.
+
+    A file is lost with the disk of rank 0, or a lost step has replaced it by a better one.
+    """
+    for callback in _model_checkpoints(trainer):
+        own = [path for path in callback.best_k_models if not callback._fs.exists(path)]
+        lost = Ranks().gather(own, [str])[0]
+        if not lost:
+            continue
+        if trainer.is_global_zero and callback.best_model_path in lost:
+            if not any(Path(callback.dirpath).glob(f"*{callback.FILE_EXTENSION}")):
+                warn_of_loss(callback.best_model_path)
+        scores = {path: score for path, score in callback.best_k_models.items() if path not in lost}
+        ranking = sorted(scores, key=scores.__getitem__, reverse=callback.mode == "max")
+        callback.best_k_models = scores
+        callback.best_model_path = ranking[0] if ranking else ""
+        callback.best_model_score = scores.get(callback.best_model_path)
+        callback.kth_best_model_path = ""  # is set again when there are save_top_k files
+
+
+def _model_checkpoints(trainer: Any) -> list[Any]:
+    return [callback for callback in trainer.callbacks if is_a(callback, "ModelCheckpoint")]
 
 
 def _file_exists(

@@ -25,7 +25,7 @@ from gradfold._checkpoint.state_dict import restored
 from gradfold._checkpoint.variables import hashes
 from gradfold._integrations import best_model, loggers, support
 from gradfold._log import once_per_machine
-from gradfold._torch_utils.devices import tensors_in
+from gradfold._torch_utils.devices import is_stateful, tensors_in
 from gradfold._torch_utils.patches import replaced
 from gradfold.torch import average_weights, log
 
@@ -371,6 +371,7 @@ class _Loop:
             self._skip_batches(fetcher)
             manager.load()
             self._checkpoint.attributes.apply()
+            best_model.forget_lost_files(trainer)
             trainer.fit_loop._combined_loader_states_to_load = []
             self._plan_remaining_steps()
         else:
@@ -390,10 +391,13 @@ class _Loop:
         elif is_same and len(states) == len(
             fit_loop._combined_loader.flattened
         ):  # all are stateful
-            fit_loop._combined_loader._load_state_dicts(states)
-            iter(fetcher)
-            fetcher.fetched += completed
-        elif is_same and completed and self._has_script_moved_data(fetcher):
+            # At the beginning of a stream, the state is that after the batch which was read ahead.
+            if completed or self._has_other_start(fetcher) or not self._checkpoint.first_batch:
+                fit_loop._combined_loader._load_state_dicts(states)
+                iter(fetcher)
+                fetcher.fetched += completed
+        elif is_same and completed and self._has_other_start(fetcher):
+            # Lightning's own resume skips nothing. So scripts do that, by the step or by a state.
             logger.info(
                 "the data begins with another batch than before the restart. gradfold skips no "
                 "batches, because the script has probably set the position itself"
@@ -402,8 +406,8 @@ class _Loop:
         else:
             skip(_remaining(fetcher), completed)
 
-    def _has_script_moved_data(self, fetcher: Any) -> bool:
-        """Lightning's own resume skips nothing. So scripts do that, by the step or by a state."""
+    def _has_other_start(self, fetcher: Any) -> bool:
+        """True if the first batch of each rank differs from the first one of the saved epoch."""
         saved = self._checkpoint.first_batch
         has_moved = bool(saved) and _first_batch(self._trainer, fetcher) != saved
         return all(self._manager.ranks.gather(has_moved, bool))
@@ -468,6 +472,8 @@ def _peek(fetcher: Any) -> object:
 def _first_batch(trainer: Any, fetcher: Any) -> list[list[int]]:
     """Returns hashes of the next batch if a script could position this kind of data, or []."""
     loader = trainer.fit_loop._combined_loader.flattened[0]
+    if is_stateful(loader) and not getattr(fetcher, "batches", None):
+        return []  # reading ahead would change its state
     samplers = [getattr(loader, name, None) for name in ("sampler", "batch_sampler")]
     has_own_sampler = any(
         sampler is not None and not type(sampler).__module__.startswith("torch.")
