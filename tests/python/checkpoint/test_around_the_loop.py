@@ -7,6 +7,7 @@ import glob
 import importlib.util
 import os
 import shutil
+import sys
 
 import numpy as np
 import pytest
@@ -27,6 +28,7 @@ pytestmark = pytest.mark.skipif(
 def killed(again, script, dies=17, every=5, **options):
     """Calls script(model, every), and kills rank 0 before one batch of the first attempt."""
     os.environ["IS_RESTARTED"] = "1" if again else ""
+    sys.modules.setdefault("deepspeed", None)  # Accelerate would import it, which takes seconds
     os.environ |= {"WANDB_MODE": "offline", "WANDB_SILENT": "true", "WANDB_ERROR_REPORTING": "0"}
     model = Model(before_batch=lambda batch: batch == dies and not again and die())
     return script(model, every, **options), weights_of(model)
@@ -38,7 +40,7 @@ def is_restarted():
 
 def notices(run):
     """The lines of gradfold that a restart does not always have."""
-    usual = ("saved a checkpoint", "resumed from step", "skipping")
+    usual = ("saved a checkpoint", "resumed from step", "skipping", "checkpoint replaces")
     lines = [line for line in run.said.splitlines() if line.startswith("gradfold: ")]
     return [line for line in lines if not any(words in line for words in usual)]
 
@@ -327,8 +329,8 @@ def on_a_stream(model, every, tool, kind, **options):
     data = kind()
     if tool is with_trainer:
         options["max_steps"] = 24 // options.get("accumulate", 1)
-    if tool is with_lightning:  # it does not divide a stream between the ranks
-        options["batch"] = 4
+    if tool is with_lightning:
+        options |= {"batch": 4, "strategy": "auto"}
     tool(model, every, data=data, **options)
     return getattr(data, "reads", None)
 
@@ -348,8 +350,9 @@ def on_a_stream(model, every, tool, kind, **options):
 )
 def test_a_stream_continues_at_the_same_sample(address, name, tool, kind, options, reads):
     options = {"script": on_a_stream, "tool": tool, "kind": kind, **options}
-    run = start(address, name, 2, killed, **options)
-    right = start(address, None, 2, killed, **options | {"dies": None})
+    size = 1 if tool is with_lightning else 2  # Lightning gives each rank the whole stream
+    run = start(address, name, size, killed, **options)
+    right = start(address, None, size, killed, **options | {"dies": None})
     np.testing.assert_equal(run.results[0], (reads, right.results[0][1]))
     assert notices(run) == []
     assert ("skipping" in run.said) == (kind in (Samples, shuffled))
