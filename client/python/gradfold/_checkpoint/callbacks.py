@@ -72,6 +72,7 @@ class _Callback:
 
     def _has_weights(self, value: object) -> bool:
         """True for a copy of a model, and for other large tensors that the model does not have."""
+        tensors: list[torch.Tensor]
         if isinstance(value, torch.nn.Module):
             tensors = list(value.parameters())
         elif size_of(value) < math.inf:
@@ -102,6 +103,7 @@ class CallbackAttributes:
 
     Args:
         with_state: The callbacks of which the library saves a state. They get no warning.
+        model: Has the weights that a callback may refer to without a warning.
     """
 
     def __init__(

@@ -60,7 +60,7 @@ def _source_of(loader: Any) -> Any:
 
 def _has_shuffle_buffer(obj: object) -> bool:
     """True for a shuffled stream of the package `datasets`, and for its loader."""
-    parts = [getattr(_dataset_of(obj), "_ex_iterable", None)]
+    parts: list[Any] = [getattr(_dataset_of(obj), "_ex_iterable", None)]
     for part in parts:  # the list grows
         if hasattr(part, "ex_iterable"):
             parts.append(part.ex_iterable)

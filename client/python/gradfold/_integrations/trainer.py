@@ -140,8 +140,12 @@ class _Progress:
         ]
 
     def watch_attributes(self) -> None:
-        callbacks = self._trainer.callback_handler.callbacks
-        self.attributes = CallbackAttributes(callbacks, self._callbacks, self._trainer.model)
+        trainer = self._trainer
+        models = torch.nn.ModuleList([trainer.model])
+        if isinstance(reference := getattr(trainer, "ref_model", None), torch.nn.Module):  # of TRL
+            models.append(reference)
+        callbacks = trainer.callback_handler.callbacks
+        self.attributes = CallbackAttributes(callbacks, self._callbacks, models)
 
     def state_dict(self) -> dict[str, Any]:
         trainer = self._trainer
