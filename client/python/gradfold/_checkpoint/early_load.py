@@ -20,6 +20,7 @@ from typing import Any
 import torch
 
 from gradfold._checkpoint.manager import storage_of_next_loop
+from gradfold._checkpoint.names import respell
 from gradfold._checkpoint.ranks import RankError, Ranks
 from gradfold._checkpoint.serialization import StateDict, loading
 from gradfold._checkpoint.state_dict import load_object, restored, unwrapped, with_replica
@@ -66,7 +67,17 @@ class EarlyLoad:
         indices = [index for index, name in enumerate(types) if name == kind.__name__]
         return self._state["objects"][indices[number]]
 
+    def take_names(self, model: torch.nn.Module) -> None:
+        """The saved model may have had other wrappers, such as that of torch.compile()."""
+        with self.attempt():
+            index = self._state["models"][0]
+            if self._state["objects"][index].keys() != model.state_dict().keys():
+                objects: list[object] = [None] * len(self._state["objects"])
+                objects[index] = model
+                respell(self._state, objects)
+
     def load_model(self, model: torch.nn.Module) -> None:
+        self.take_names(model)
         with self.attempt():
             saved = self._state["objects"][self._state["models"][0]]
             load_object(model, restored(saved, model), model)

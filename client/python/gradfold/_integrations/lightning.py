@@ -215,6 +215,7 @@ class _Start:
             return
         saved_time = checkpoint.get("gradfold", {}).get("time", math.inf)
         best_model.continue_lightning(trainer, checkpoint["callbacks"], saved_time, self._cleanup)
+        self._early.take_names(trainer.lightning_module)
         for part in ("model", "datamodule", "callbacks"):
             with self._early.attempt():
                 _restore(trainer, restored(checkpoint, trainer.lightning_module), part)
