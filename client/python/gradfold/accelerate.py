@@ -103,7 +103,7 @@ def resume(
             for batch in _rest_of_epoch(accelerator, loader, epoch):
                 if manager and begins_step:
                     counter["batches"] = accelerator.step
-                    manager.before_step(step)
+                    manager.before_step(step, epoch.lacks_position)
                 yield batch
                 epoch.completed += 1
                 begins_step = accelerator.sync_gradients

@@ -2,6 +2,7 @@
 
 The oracle is the library's own resume, or an undisturbed run. An epoch has 12 steps."""
 
+import collections
 import csv
 import glob
 import importlib.util
@@ -192,6 +193,34 @@ def test_callbacks_end_as_in_an_undisturbed_run(address, name, options):
     assert "resumed from step 15" in run.said and notices(run) == []
 
 
+class Plain:
+    def __init__(self, **attributes):
+        vars(self).update(attributes)
+
+
+def restored(model, initial, **changed):
+    """Returns a callback of a new process. initial: gives its attributes at the start"""
+    from gradfold._checkpoint.callbacks import CallbackAttributes
+
+    old, new = Plain(**initial()), Plain(**initial())
+    saving, loading = (CallbackAttributes([callback], [], model) for callback in (old, new))
+    vars(old).update(changed)
+    loading.load(saving.state())
+    loading.apply()
+    return new
+
+
+def test_restoring_a_callback_overwrites_no_weight_and_names_what_is_lost(caplog):
+    model = torch.nn.Linear(1, 1, bias=False)
+    weight, best = model.weight.item(), {"weight": torch.full((1, 1), 7.0)}
+    new = restored(model, lambda: {"best": model.state_dict()}, best=best, losses=[0.0] * 20_000)
+    assert new.best == best and model.weight.item() == weight
+    assert "lacks the attribute losses" in caplog.text
+    counts = collections.defaultdict(int, a=1)
+    assert restored(model, lambda: {"counts": None}, counts=counts).counts is None
+    assert "begins anew" in caplog.text
+
+
 def opens_a_file_late(model, every):
     import transformers
 
@@ -377,6 +406,43 @@ def test_lightning_skips_nothing_if_the_script_has_positioned_its_stream(address
     run = start(address, name, 2, killed, script=positioned_by_a_hook)
     assert_same(run, start(address, None, 2, killed, script=positioned_by_a_hook, dies=None))
     assert "skips no batches" in run.said
+
+
+class Endless(Stream):
+    """Goes on in the next epoch where the last one has left it."""
+
+    position = 0
+
+    def __iter__(self):
+        while True:
+            self.position += 1
+            yield {"labels": self.position % recorded.SAMPLES}
+
+    def load_state_dict(self, state):
+        self.position = state["position"]
+
+
+class Masked(Samples):
+    def __iter__(self):
+        for sample in super().__iter__():
+            yield sample | {"mask": np.random.default_rng().integers(0, 2, 64)}
+
+
+def with_odd_data(model, every, kind):
+    options = {"max_epochs": 5, "limit_train_batches": 5} if kind is Endless else {"max_epochs": 1}
+    trainer, module = recorded.make_lightning(model, strategy="auto", **options)
+    trainer.callbacks.append(importlib.import_module("gradfold.lightning").Resume(every))
+    module.on_after_batch_transfer = lambda batch, _: {"labels": batch["labels"]}
+    trainer.fit(module, recorded.loader(2, kind()))
+    return trainer.global_step
+
+
+@pytest.mark.parametrize("kind", [Endless, Masked])
+def test_lightning_rewinds_neither_an_endless_stream_nor_one_with_random_masks(address, name, kind):
+    options = {"script": with_odd_data, "kind": kind}
+    run = start(address, name, 1, killed, **options)
+    assert_same(run, start(address, None, 1, killed, dies=None, **options))
+    assert "resumed from step" in run.said and notices(run) == []
 
 
 def steps_on_a_shuffled_stream(model, every):

@@ -126,6 +126,7 @@ def test_trl_resumes_with_no_option_and_no_changed_line(tmp_path, monkeypatch, e
     write_model_and_data(tmp_path)
     options = trainer_options(tmp_path) | engine | {"dataset_name": str(tmp_path / "data")}
     options |= {"use_cpu": False, "dataloader_pin_memory": False, "save_total_limit": 2}
+    options["report_to"] = "tensorboard"
     for name in ("deepspeed", "fsdp_config"):
         if name in options:
             (tmp_path / f"{name}.json").write_text(json.dumps(options[name]))
@@ -143,6 +144,8 @@ def test_trl_resumes_with_no_option_and_no_changed_line(tmp_path, monkeypatch, e
         lost, other, shared = lose_machine_0(network, 8, "mirrored '.*/checkpoint-6'")
         assert re.search("the Trainer resumes from '.*/checkpoint-6'", lost.output())
         assert "a failure costs the work since" in other.output()
+        loggers = {path.read_text() for path in lost.folder.glob("out/*/gradfold_loggers.json")}
+        assert loggers == {(shared / "out/checkpoint-6/gradfold_loggers.json").read_text()}
         assert "gradfold: cannot" not in network.outputs()
         for machine in (lost, other):  # only rank 0 deletes old checkpoints
             names = {path.name for path in machine.folder.glob("out/checkpoint-*")}

@@ -110,11 +110,11 @@ def _bits(value: Any) -> object:
         return _Copy(value) if on_device else pack(value).tobytes()
 
 
-def replace_content(old: Any, new: Any) -> Any:
+def replace_content(old: Any, new: Any, overwrites_tensors: bool = True) -> Any:
     """Returns the new value. If possible, this is the old object with the new content, because
     other modules may use the same one."""
     if isinstance(new, torch.Tensor):
-        return old.copy_(new) if fits(old, new) else new
+        return old.copy_(new) if overwrites_tensors and fits(old, new) else new
     if not isinstance(old, type(new)):
         old = None
     if (
@@ -125,13 +125,16 @@ def replace_content(old: Any, new: Any) -> Any:
     ):
         old[...] = new
     elif isinstance(new, dict):
-        pairs = {key: replace_content((old or {}).get(key), item) for key, item in new.items()}
+        pairs = {
+            key: replace_content((old or {}).get(key), item, overwrites_tensors)
+            for key, item in new.items()
+        }
         old = new if old is None else old
         old.clear()
         old.update(pairs)
     elif type(new) in (list, collections.deque):
         items = [
-            replace_content(was, item)
+            replace_content(was, item, overwrites_tensors)
             for was, item in zip(itertools.chain(old or (), itertools.repeat(None)), new)
         ]
         old = new if old is None else old

@@ -36,7 +36,24 @@ def _is_of_library(kind: type) -> bool:
 
 def _packed(value: object) -> bytes | None:
     """Returns None if the value is too large, or not plain."""
-    return pack(value).tobytes() if size_of(value) <= MAX_BYTES else None
+    return pack(value).tobytes() if _size_of(value) <= MAX_BYTES else None
+
+
+def _size_of(value: object) -> float:
+    try:
+        return size_of(value)
+    except RecursionError:  # a container that contains itself
+        return math.inf
+
+
+def _lacks_factory(old: object, new: object) -> bool:
+    """True if a defaultdict of the checkpoint has none in this process to give it its factory."""
+    if isinstance(new, collections.defaultdict) and not isinstance(old, collections.defaultdict):
+        return True
+    if not isinstance(new, dict):
+        return isinstance(new, (list, tuple)) and any(_lacks_factory(None, item) for item in new)
+    known = old if isinstance(old, dict) else {}
+    return any(_lacks_factory(known.get(key), item) for key, item in new.items())
 
 
 class _Callback:
@@ -57,45 +74,53 @@ class _Callback:
         }
 
     def state(self) -> dict[str, Any]:
-        values, objects, weights = {}, [], []
+        values, objects, lost = {}, [], []
         for key, value in self._attributes().items():
             if type(value) is float and self._start_time <= value <= time.time():
                 continue
             data = _packed(value)
             if data is None:
-                objects.append(key)
-                if self._has_weights(value):
-                    weights.append(key)
+                if _size_of(value) == math.inf:
+                    objects.append(key)
+                if self._is_lost(key, value):
+                    lost.append(key)
             elif key in self._loaded or data != self._initial.get(key):
                 values[key] = torch.frombuffer(bytearray(data), dtype=torch.uint8)
-        return {"values": values, "objects": objects, "weights": weights}
+        return {"values": values, "objects": objects, "lost": lost}
 
-    def _has_weights(self, value: object) -> bool:
-        """True for a copy of a model, and for other large tensors that the model does not have."""
+    def _is_lost(self, key: str, value: object) -> bool:
+        """True for a copy of a model, for other large tensors that the model does not have, and
+        for plain data that has grown too large."""
         tensors: list[torch.Tensor]
         if isinstance(value, torch.nn.Module):
             tensors = list(value.parameters())
-        elif size_of(value) < math.inf:
-            tensors = list(tensors_in(value))
-        else:
+        elif _size_of(value) == math.inf:
             return False
+        elif not (tensors := list(tensors_in(value))):
+            return self._initial.get(key, b"") is not None
         return bool(tensors) and not any(tensors[0] is own for own in self._model.parameters())
 
     def missing(self, state: Mapping[str, Any]) -> list[str]:
         """The objects that the callback had in the checkpoint's process, but has not made here."""
         own = self._attributes()
-        return [key for key in state["objects"] if size_of(own.get(key)) <= MAX_BYTES]
+        return [key for key in state["objects"] if _size_of(own.get(key)) <= MAX_BYTES]
 
-    def load(self, state: Mapping[str, Any]) -> None:
-        if self.missing(state):
-            return
-        own = vars(self._callback)
+    def load(self, state: Mapping[str, Any]) -> list[str]:
+        """Sets all attributes or none. Returns those that keep the others from being set."""
+        own, values = vars(self._callback), {}
         for key, data in state["values"].items():
             # Another process may set only data of the callback, and no method.
             if not callable(getattr(self._callback, key, None)):
-                value = placed(unpack(data.cpu().numpy()), own.get(key), device_of(self._model))
-                own[key] = replace_content(own.get(key), value)
-                self._loaded.add(key)
+                device = device_of(self._model)
+                values[key] = placed(unpack(data.cpu().numpy()), own.get(key), device)
+        obstacles = self.missing(state)
+        obstacles += [key for key, value in values.items() if _lacks_factory(own.get(key), value)]
+        if not obstacles:
+            for key, value in values.items():
+                # A tensor of the callback may be a weight of the model, so none is overwritten.
+                own[key] = replace_content(own.get(key), value, overwrites_tensors=False)
+            self._loaded.update(values)
+        return obstacles
 
 
 class CallbackAttributes:
@@ -137,8 +162,7 @@ class CallbackAttributes:
         for name, callback in self._callbacks.items():
             if name not in saved:
                 continue
-            callback.load(saved[name])
-            missing = callback.missing(saved[name])
+            missing = callback.load(saved[name])
             if name in self._silent:
                 continue
             if missing and saved[name]["values"]:
@@ -147,10 +171,10 @@ class CallbackAttributes:
                     name,
                     missing[0],
                 )
-            elif saved[name]["weights"]:
+            elif saved[name]["lost"]:
                 logger.warning(
-                    "the checkpoint lacks the attribute %s of the callback %s. If the training "
-                    "changes that attribute, make it a part of the model",
-                    saved[name]["weights"][0],
+                    "the checkpoint lacks the attribute %s of the callback %s, which is a model or "
+                    "larger than 1 MiB. If the training depends on it, make it a part of the model",
+                    saved[name]["lost"][0],
                     name,
                 )

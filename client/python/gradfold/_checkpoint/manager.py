@@ -447,8 +447,10 @@ class CheckpointManager:
         self._storage.release()
 
     @not_compiled
-    def before_step(self, step: int) -> None:
-        """Saves a checkpoint if one is due. The caller must be able to resume at this point."""
+    def before_step(self, step: int, prefers_later: bool = False) -> None:
+        """Saves a checkpoint if one is due. The caller must be able to resume at this point.
+
+        prefers_later: a checkpoint that is due waits for a step without this flag"""
         self._finish_loading()
         meter.on_loop_step(step, self._total)
         self._check_totals()
@@ -459,7 +461,7 @@ class CheckpointManager:
             return
         if not (self._schedule.next_check <= step < self._common_steps and self._meet(step)):
             return
-        is_busy = self._skips_when_busy and self._storage.is_busy
+        is_busy = prefers_later or (self._skips_when_busy and self._storage.is_busy)
         own = [time.monotonic() - self._last_save_time, is_accumulating, is_busy]
         seconds, accumulating, busy = zip(*self.ranks.gather(own, list), strict=True)
         if not (all(accumulating) or any(busy)) and self._schedule.is_due(step, max(seconds)):

@@ -184,6 +184,13 @@ class Epoch:
             "loaders": {path: state_of(generator) for path, generator in generators.items()},
         }
 
+    @property
+    def lacks_position(self) -> bool:
+        """True at the start of a later epoch, until a stream has a state. That stream may go on
+        where the last epoch has left it, which a new process could not know."""
+        stream = self.stream
+        return self.number > 0 and stream.has_state and not stream.state_at(self.completed)
+
     def rest_of_stream(self, loader: Iterable[Any]) -> Iterator[Any]:
         """Yields the batches of a stream that are not completed. Call this after begin()."""
         batches = self._recorded(loader)

@@ -399,9 +399,10 @@ class _Loop:
                 fetcher.fetched += completed
         elif is_same and completed and self._has_other_start(fetcher):
             # Lightning's own resume skips nothing. So scripts do that, by the step or by a state.
-            logger.info(
+            logger.warning(
                 "the data begins with another batch than before the restart. gradfold skips no "
-                "batches, because the script has probably set the position itself"
+                "batches, because the script has probably set the position itself. If the data "
+                "is only random, this epoch repeats its first batches"
             )
             fetcher.fetched += completed
         else:
@@ -410,7 +411,9 @@ class _Loop:
     def _has_other_start(self, fetcher: Any) -> bool:
         """True if the first batch of each rank differs from the first one of the saved epoch."""
         saved = self._checkpoint.first_batch
-        has_moved = bool(saved) and _first_batch(self._trainer, fetcher) != saved
+        now = _first_batch(self._trainer, fetcher) if saved else []
+        # A random mask differs, too. So one equal tensor shows that the samples are the same.
+        has_moved = now != saved and not any(old and old == new for old, new in zip(saved, now))
         return all(self._manager.ranks.gather(has_moved, bool))
 
     def _plan_remaining_steps(self) -> None:
@@ -432,7 +435,7 @@ class _Loop:
         self._epoch.stream.record(fetcher.fetched, self._epoch.completed)
         if self._epoch.completed % trainer.accumulate_grad_batches == 0 and not fetcher.done:
             self._plan["should_stop"] = trainer.should_stop
-            manager.before_step(trainer.global_step)
+            manager.before_step(trainer.global_step, self._epoch.lacks_position)
             if any(manager.ranks.gather(self._is_stopped, bool)):
                 manager.save(trainer.global_step)
                 raise SystemExit(128 + signal.SIGTERM)
@@ -490,7 +493,12 @@ def _first_batch(trainer: Any, fetcher: Any) -> list[list[int]]:
     ]
     # Random augmentations change images, but not their labels.
     integers = [tensor for tensor in tensors if not tensor.is_floating_point()]
-    return [hashes(tensor) for tensor in integers or tensors]
+    return [[] if _is_constant(tensor) else hashes(tensor) for tensor in integers or tensors]
+
+
+def _is_constant(tensor: torch.Tensor) -> bool:
+    """True for an attention mask of ones, for example, which other samples have, too."""
+    return tensor.numel() > 1 and bool((tensor == tensor.flatten()[0]).all())
 
 
 def _has_made_last_step(trainer: Any) -> bool:

@@ -369,7 +369,7 @@ class _Resume(_Callback):  # type: ignore[misc]
     def get_batch_samples(self, *args: object, **kwargs: object) -> object:
         samples = self._originals["get_batch_samples"](*args, **kwargs)
         if samples[0] and self._manager:
-            self._manager.before_step(self._trainer.state.global_step)
+            self._manager.before_step(self._trainer.state.global_step, self._epoch.lacks_position)
             self._epoch.completed += self._trainer.args.gradient_accumulation_steps
         return samples
 

@@ -6,6 +6,7 @@ directories of this run, and a restart passes the newest whole one to train().
 
 import contextlib
 import importlib
+import json
 import logging
 import os
 import time
@@ -16,7 +17,7 @@ from _gradfold_startup import messages, seeds
 from gradfold._checkpoint.manager import take_loop_number
 from gradfold._checkpoint.ranks import Ranks
 from gradfold._client import env
-from gradfold._integrations import support
+from gradfold._integrations import loggers, support
 from gradfold._log import once_per_machine
 from gradfold._monitoring import words
 from gradfold._monitoring.meter import meter
@@ -29,6 +30,7 @@ logger.addFilter(once_per_machine)
 
 _Callback: Any = importlib.import_module("transformers").TrainerCallback
 _STATE_FILE = "trainer_state.json"  # the last file that rank 0 writes in a save
+_LOGGERS_FILE = "gradfold_loggers.json"  # in a checkpoint: the runs of TensorBoard and W&B
 _TIMED_STEPS = 3  # after the first one, for the estimate of the work that is at risk
 
 
@@ -87,7 +89,9 @@ class Mirrored(_Callback):  # type: ignore[misc]
         cleanup.callback(self._trainer.pop_callback, self)
         cleanup.callback(meter.end_loop)
         if answer:
-            return str(self._checkpoint_of(answer))
+            checkpoint = self._checkpoint_of(answer)
+            self._continue_loggers(checkpoint, cleanup)
+            return str(checkpoint)
         if isinstance(own_checkpoint, str | os.PathLike) and not _is_whole(own_checkpoint):
             is_ours = Path(own_checkpoint).resolve().parent == self._directory
             if is_ours and (existed or os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"):
@@ -106,6 +110,19 @@ class Mirrored(_Callback):  # type: ignore[misc]
             path = Path(newest)
         logger.info("the Trainer resumes from '%s'", path)
         return path
+
+    def _continue_loggers(self, checkpoint: Path, cleanup: contextlib.ExitStack) -> None:
+        runs = {}
+        with contextlib.suppress(OSError, ValueError):  # the training had no logger
+            runs = json.loads((checkpoint / _LOGGERS_FILE).read_bytes())
+        handler = self._trainer.callback_handler
+        original = handler.on_train_begin
+
+        def begin(*args: object, **kwargs: object) -> object:
+            with loggers.continuing_trainer(self._trainer, runs):
+                return original(*args, **kwargs)
+
+        cleanup.enter_context(replaced(handler, "on_train_begin", begin))
 
     def on_train_begin(self, args: object, state: Any, control: object, **_: object) -> None:
         meter.begin_loop(self._loop, state.global_step, is_resuming=state.global_step > 0)
@@ -152,6 +169,9 @@ class Mirrored(_Callback):  # type: ignore[misc]
         path.mkdir(parents=True, exist_ok=True)  # so each machine finds it, if it is the best one
         if os.environ.get("LOCAL_RANK", "0") == "0":
             _remove_hard_links(path)
+        runs = loggers.of_trainer(self._trainer)
+        if self._trainer.is_world_process_zero() and any(runs.values()):
+            (path / _LOGGERS_FILE).write_text(json.dumps(runs), "utf-8")
         Ranks().gather(True, bool)
         with meter.saving():
             self._originals["_save_checkpoint"](*args, **kwargs)

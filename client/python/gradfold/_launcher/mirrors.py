@@ -39,6 +39,7 @@ Answer = Callable[[events.Answer], None]
 _LAST_CUT = 1 << 62
 _POLL_SECONDS = 0.1
 _HOLD_SECONDS = 2.0  # for which ranks wait at an optimizer step for the other local ranks
+_MANY_TIMEOUTS = 5  # of that wait, in a row
 _QUESTION_SECONDS = 0.001  # that a worker needs to ask its launcher
 _RETRY_SECONDS = 10.0  # the least time from a second failed copy to the next try
 _REPORT_SECONDS = 15.0  # between two lines about a long copy
@@ -164,7 +165,7 @@ class _Runner:
 
     def _serve_workers(self) -> None:
         held: list[events.AskMirror] = []
-        hold_time = 0.0
+        hold_time, timeouts = 0.0, 0
         while not self._mirrors.stop.is_set():
             with contextlib.suppress(queue.Empty):
                 action = self.questions.get(timeout=_POLL_SECONDS)
@@ -180,12 +181,17 @@ class _Runner:
             question = held[0].question
             if [action.question for action in held] == [question] * self._mirrors.workers:
                 self._answer(held, self._perform(question))
-                held = []
+                held, timeouts = [], 0
             elif not self._is_trainer and time.monotonic() > hold_time + _HOLD_SECONDS:
                 assert isinstance(question, messages.Cut)
                 self._cuts.skip(question.step)
                 self._answer(held, self._next_step)
-                held = []
+                held, timeouts = [], timeouts + 1
+                if timeouts == _MANY_TIMEOUTS:
+                    logger.warning(
+                        "--mirror copies nothing, because the ranks of this machine do not make "
+                        "the same optimizer steps. A restart would go back to the last state"
+                    )
 
     def _is_past(self, question: messages.MirrorQuestion) -> bool:
         is_step = isinstance(question, messages.Cut) and not self._is_trainer
@@ -301,6 +307,13 @@ class _Runner:
             if self._mirrors.stop.wait(_POLL_SECONDS):
                 raise Stopped
         self._start_time = self._report_time = time.monotonic()
+        if self._failures:  # the other machines would get old files under the final names
+            logger.warning(
+                "the last files of '%s' are only on the machines that have written them, mostly "
+                "machine 0. Files with these names on other machines are outdated",
+                self._path,
+            )
+            return
         try:
             self._mirror.complete_directories()
         except MirrorError as error:
@@ -329,6 +342,7 @@ class _Runner:
         self._start_time = self._report_time = time.monotonic()
         state = mirror.propose(step if self._is_trainer else 0, scan)
         if state is None:
+            self._failures = 0
             return True
         new = set(state.files) - set(before.files)
         paths = {file.path for file in new}
@@ -338,7 +352,7 @@ class _Runner:
         try:
             mirror.commit(state, scan)
         except MirrorError as error:
-            self._on_failure(error)
+            self._on_failure(error, is_last=step == _LAST_CUT)
             return True
         now = time.monotonic()
         self._restless_states = self._restless_states + 1 if is_restless else 0
@@ -356,12 +370,14 @@ class _Runner:
         self._tell_supervisor()
         return True
 
-    def _on_failure(self, error: MirrorError) -> None:
+    def _on_failure(self, error: MirrorError, is_last: bool) -> None:
         """A file that changes once during its copy is no reason for a warning."""
         now = time.monotonic()
         self._failures += 1
         self._rest_time = now + max(3 * (now - self._start_time), _RETRY_SECONDS)
-        if self._failures == 2 or self._is_trainer:
+        if is_last:
+            logger.warning("cannot mirror '%s': %s", self._path, error)
+        elif self._failures == 2 or self._is_trainer:
             logger.warning(
                 "cannot mirror '%s': %s. Training continues, but a restart would go back to the "
                 "last mirrored state",

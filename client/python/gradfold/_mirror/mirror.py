@@ -3,6 +3,7 @@
 import collections
 import contextlib
 import itertools
+import logging
 import os
 import secrets
 from dataclasses import dataclass, field, replace
@@ -11,6 +12,8 @@ from gradfold._mirror.directory import PROBE_PREFIX, Directory, Scan, Version
 from gradfold._mirror.machines import Machines, MirrorError, Pair
 from gradfold._mirror.state import Changes, File, State, next_state, parents_of
 from gradfold._mirror.store import Store
+
+logger = logging.getLogger(__name__)
 
 
 class PartlyShared(MirrorError):
@@ -62,9 +65,16 @@ class Mirror:
     def restore(self) -> None:
         """Makes the directory equal to the newest whole state. Raises PartlyShared, too."""
         machines, store = self._machines, self._store
+        was_deleted = not self.directory.path.exists() and store.is_resumable
         self.is_shared = self._find_sharing() if machines.count > 1 else not self._is_whole
         if self.is_shared and self._is_whole:
+            store.keep_only([], [])  # of an attempt on one machine, and outdated from now on
             return
+        if was_deleted:
+            logger.warning(
+                "'%s' is gone, so the mirror brings it back. To start from scratch, add --fresh",
+                self.directory.path,
+            )
         machines.together(self._begin)
         own_states = store.states()
         states = [state for offer in machines.gather(_States(own_states)) for state in offer.states]
@@ -122,8 +132,10 @@ class Mirror:
         offers = self._machines.gather(replace(changes, written=adopted))
         self.commit(next_state(self.state, 0, offers), scans[0])
 
-    def _fetch(self, state: State) -> bool:
-        """Brings each file into the store or the directory of each machine, if that is possible."""
+    def _fetch(self, state: State, reserved_bytes: int = 0) -> bool:
+        """Brings each file into the store or the directory of each machine, if that is possible.
+
+        reserved_bytes: must stay free on the disk"""
         machines, store, directory = self._machines, self._store, self.directory
         intact = {file.blob for file in state.files if store.has(file)}
         versions = {file.blob: self._copy_in_directory(file) for file in state.files}
@@ -147,6 +159,12 @@ class Mirror:
                 taken.append(file)
 
         def take() -> None:
+            incoming = [file for file in state.files if file.blob not in present]
+            missing = [file for file in state.files if directory.version_of(file.path) is None]
+            is_one_disk = store.is_on_disk_of(directory.path)
+            store.check_room(
+                taken + (missing if is_one_disk else []), incoming, directory.path, reserved_bytes
+            )
             for file in taken:
                 version = versions[file.blob]
                 assert version
@@ -245,7 +263,7 @@ class Mirror:
 
         def take() -> None:
             foreign = [file for file in self._kept(new) if file.machine != machines.rank]
-            store.check_room(own, foreign, self.directory.path)
+            store.check_room(own, foreign, self.directory.path, sum(file.size for file in own))
             for file in own:
                 store.take(file, scan.files[file.path], self.directory)
 
@@ -302,6 +320,11 @@ class Mirror:
                 self._remove(outdated)
             self._add_missing_files()
 
-        if not self.is_shared and self._fetch(self.state):
-            self._machines.together(complete)
+        sizes = collections.Counter[str]()  # the script may have yet to save its model
+        for file in self.state.files if not self._is_whole else []:
+            sizes[file.path.partition("/")[0]] += file.size
+        try:
+            if not self.is_shared and self._fetch(self.state, max(sizes.values(), default=0)):
+                self._machines.together(complete)
+        finally:
             self._store.keep_only([self.state], self._kept(self.state.files))

@@ -50,6 +50,10 @@ class Store:
 
     # -- States -----------------------------------------------------------------------------------
 
+    @property
+    def is_resumable(self) -> bool:
+        return (self.path / RESUMABLE).exists()
+
     def states(self) -> list[State]:
         return self._read("state-*.json")
 
@@ -102,14 +106,26 @@ class Store:
         except OSError:
             return False
 
-    def check_room(self, own: Iterable[File], foreign: Iterable[File], directory: Path) -> None:
-        """Leaves room for the tool's next save, which must not fail because of the mirror."""
-        own_bytes, needed = sum(file.size for file in own), sum(file.size for file in foreign)
-        is_one_disk = directory.exists() and directory.stat().st_dev == self.path.stat().st_dev
-        needed += 0 if is_one_disk and self._may_link else own_bytes
-        reserved = own_bytes if is_one_disk else 0
-        if needed and needed + reserved > shutil.disk_usage(self.path).free:
-            problem = f"the disk lacks room for {(needed + reserved) / 1e6:.1f} MB"
+    def is_on_disk_of(self, directory: Path) -> bool:
+        existing = next(path for path in (directory, *directory.parents) if path.exists())
+        return existing.stat().st_dev == self.path.stat().st_dev
+
+    def check_room(
+        self, copied: Iterable[File], received: Iterable[File], directory: Path, reserved_bytes: int
+    ) -> None:
+        """Raises OSError unless the disk has room for these files.
+
+        Args:
+            copied: Between this store and the tool's directory.
+            reserved_bytes: For the tool's next save, which must not fail because of the mirror.
+        """
+        is_one_disk = self.is_on_disk_of(directory)
+        needed = sum(file.size for file in received)
+        if not (is_one_disk and self._may_link):
+            needed += sum(file.size for file in copied)
+        reserved_bytes = reserved_bytes if is_one_disk else 0
+        if needed and needed + reserved_bytes > shutil.disk_usage(self.path).free:
+            problem = f"the disk lacks room for {(needed + reserved_bytes) / 1e6:.1f} MB"
             raise OSError(errno.ENOSPC, problem, str(self.path))
 
     def take(self, file: File, version: Version, directory: Directory) -> None:
@@ -146,8 +162,12 @@ class Store:
     def place(self, file: File, target: Path) -> None:
         """Creates a file in the tool's directory."""
         if not self._link(self.blob_of(file), target, file.size):
-            with open(self.blob_of(file), "rb") as source:
-                self._copy(source.fileno(), target, file.size)
+            try:
+                with open(self.blob_of(file), "rb") as source:
+                    self._copy(source.fileno(), target, file.size)
+            except Exception:
+                target.unlink(missing_ok=True)
+                raise
         target.chmod(file.mode & 0o777)
         os.utime(target, ns=(file.modified_ns, file.modified_ns))
 
