@@ -2,6 +2,7 @@
 
 #include <string.h>
 
+#include "base/fused.h"
 #include "gradfold/gradfold.h"
 
 enum {
@@ -149,9 +150,20 @@ void arithmetic_reduce(gf_dtype dtype, gf_reduction reduction, const uint8_t *co
                         count, result);
         return;
     }
-    for (size_t first = 0; first < count; first += BLOCK)
-        reduce_floats(dtype, reduction == GF_MEAN, inputs, n_inputs, first * width,
-                      count - first < BLOCK ? count - first : BLOCK, result);
+    const struct fused_sum few = {.dtype = (enum dtype)dtype,
+                                  .terms = inputs,
+                                  .n_terms = n_inputs,
+                                  .is_mean = reduction == GF_MEAN,
+                                  .keeps_negative_zero = true};
+    const bool is_fused = fused_sum_applies(&few);
+    const size_t step = is_fused ? FUSED_SUM_STEP : BLOCK;
+    for (size_t first = 0; first < count; first += step) {
+        if (is_fused)
+            first = fused_sum(&few, first, count, result);
+        if (first < count)
+            reduce_floats(dtype, few.is_mean, inputs, n_inputs, first * width,
+                          count - first < step ? count - first : step, result);
+    }
 }
 
 float arithmetic_largest(const float *floats, size_t count)
@@ -163,4 +175,73 @@ float arithmetic_largest(const float *floats, size_t count)
         largest = magnitude > largest ? magnitude : largest;
     }
     return float_of_bits((uint32_t)largest);
+}
+
+/* -- Quantization, in batches that stay in the cache ------------------------------------------- */
+
+/* A batch as an array of its own. The widest format is bfloat16. */
+struct batch_array {
+    uint8_t bytes[2 * FUSED_BATCH];
+};
+
+static struct fused_batch batch_from(gf_dtype format, size_t count, size_t first)
+{
+    return fused_batch_at((enum dtype)format, count, first,
+                          count - first < FUSED_BATCH ? count - first : FUSED_BATCH);
+}
+
+/* `elements` and `residuals` begin at the batch, and `wire` is the whole array. */
+static void quantize_batch(const struct fused_batch *batch, gf_dtype dtype, const uint8_t *elements,
+                           float *residuals, uint8_t *wire)
+{
+    if (fused_quantize(batch, (enum dtype)dtype, elements, residuals, wire))
+        return;
+    float floats[FUSED_BATCH];
+    struct batch_array array;
+    const size_t scales_bytes = (size_t)dtype_scales_bytes(batch->format, batch->n);
+    arithmetic_to_floats(dtype, elements, batch->n, floats);
+    gf_quantize((gf_dtype)batch->format, floats, batch->n, residuals, array.bytes);
+    memcpy(wire + batch->scales_offset, array.bytes, scales_bytes);
+    memcpy(wire + batch->codes_offset, array.bytes + scales_bytes,
+           (size_t)dtype_elements_bytes(batch->format, batch->n));
+}
+
+/* Raises *largest to the largest finite magnitude of the batch. */
+static void dequantize_batch(const struct fused_batch *batch, const uint8_t *wire, gf_dtype dtype,
+                             uint8_t *elements, float *largest)
+{
+    if (fused_dequantize(batch, wire, (enum dtype)dtype, elements, largest))
+        return;
+    float floats[FUSED_BATCH];
+    struct batch_array array;
+    const size_t scales_bytes = (size_t)dtype_scales_bytes(batch->format, batch->n);
+    memcpy(array.bytes, wire + batch->scales_offset, scales_bytes);
+    memcpy(array.bytes + scales_bytes, wire + batch->codes_offset,
+           (size_t)dtype_elements_bytes(batch->format, batch->n));
+    gf_dequantize((gf_dtype)batch->format, array.bytes, batch->n, floats);
+    const float magnitude = arithmetic_largest(floats, batch->n);
+    *largest = magnitude > *largest ? magnitude : *largest;
+    arithmetic_from_floats(dtype, floats, batch->n, elements);
+}
+
+void arithmetic_quantize(gf_dtype dtype, gf_dtype format, const uint8_t *elements, size_t count,
+                         float *residuals, uint8_t *wire)
+{
+    const size_t width = (size_t)gf_dtype_bytes(dtype, 1);
+    for (size_t first = 0; first < count; first += FUSED_BATCH) {
+        const struct fused_batch batch = batch_from(format, count, first);
+        quantize_batch(&batch, dtype, elements + first * width, residuals + first, wire);
+    }
+}
+
+float arithmetic_dequantize(gf_dtype format, gf_dtype dtype, const uint8_t *wire, size_t count,
+                            uint8_t *elements)
+{
+    const size_t width = (size_t)gf_dtype_bytes(dtype, 1);
+    float largest = 0;
+    for (size_t first = 0; first < count; first += FUSED_BATCH) {
+        const struct fused_batch batch = batch_from(format, count, first);
+        dequantize_batch(&batch, wire, dtype, elements + first * width, &largest);
+    }
+    return largest;
 }

@@ -14,3 +14,13 @@ void arithmetic_from_floats(gf_dtype dtype, const float *floats, size_t count, u
 
 /* Returns the largest magnitude that is finite, or 0. */
 float arithmetic_largest(const float *floats, size_t count);
+
+/* Converts the elements to float32 and applies gf_quantize() with the residuals. `elements` and
+ * `wire` must not overlap. */
+void arithmetic_quantize(gf_dtype dtype, gf_dtype format, const uint8_t *elements, size_t count,
+                         float *residuals, uint8_t *wire);
+
+/* Applies gf_dequantize() and converts the result to the dtype. Returns the largest finite
+ * magnitude before the conversion, or 0. `elements` and `wire` must not overlap. */
+float arithmetic_dequantize(gf_dtype format, gf_dtype dtype, const uint8_t *wire, size_t count,
+                            uint8_t *elements);

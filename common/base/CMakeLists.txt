@@ -5,6 +5,7 @@ gradfold_layer(base SOURCES
     dtype.c
     error.c
     folders.c
+    fused.c
     heap.c
     mapping.c
     must.c
@@ -12,3 +13,6 @@ gradfold_layer(base SOURCES
     shape.c
     utf8.c
 )
+
+# The sums depend on no optimization of other layers.
+set_source_files_properties(fused.c PROPERTIES COMPILE_OPTIONS -fno-lto)

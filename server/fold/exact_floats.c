@@ -19,8 +19,9 @@
  *
  * Reading. The exact sum is rounded once, by the fastest of three ways that is exact:
  *
- *   one pass   no accumulator and at most eight tensors of the node's dtype, all of weight 1: all
- *              in registers
+ *   one pass   no accumulator and at most eight tensors of the node's dtype, whose weights are 1 or
+ *              cancel in a mean: all in registers. Two of f32, or up to eight of bf16, are added
+ *              in f32 (base/fused.h)
  *   scratch    the accumulator's state and the other tensors are added in the first cache level
  *   wide       a chunk that needs tier 2 is summed again, in integers
  *
@@ -42,6 +43,7 @@
 #include <math.h>
 #include <string.h>
 
+#include "base/fused.h"
 #include "fold/kernels.h"
 #include "fold/policy.h"
 #include "fold/wide.h"
@@ -255,13 +257,23 @@ static void read_wide(const struct readout *r, uint64_t block, struct block_span
     kernels_chosen()->of[r->rule->dtype].finish(values, NULL, out_at(r, out, at), CHUNK, divisor);
 }
 
+/* Divides the sum of the group's elements, without their weights, by `divisor`. */
 static void read_one_pass(const struct readout *r, uint64_t block, struct block_span span,
-                          const struct group *g, void *out)
+                          const struct group *g, uint64_t divisor, void *out)
 {
     const struct float_kernels *kernels = &kernels_chosen()->of[r->rule->dtype];
     unsigned n = span_padded(span);
     unsigned at = 0;
-    while ((at = (unsigned)kernels->sum(g, out, at, n, r->divisor)) < n) {
+    const struct fused_sum few = {
+        .dtype = g->dtype, .terms = g->data, .n_terms = g->count, .is_mean = divisor > 1};
+    if (kernels_chosen()->uses_fused && (divisor == 1 || divisor == g->count) &&
+        fused_sum_applies(&few)) {
+        /* A chunk that is declined twice leaves the rest of the block to the general code. */
+        while ((at = (unsigned)fused_sum(&few, at, n, out)) < n &&
+               kernels->sum(g, out, at, at + CHUNK, divisor) > at)
+            at += CHUNK;
+    }
+    while ((at = (unsigned)kernels->sum(g, out, at, n, divisor)) < n) {
         read_wide(r, block, span, at, out);
         at += CHUNK;
     }
@@ -398,13 +410,25 @@ static void next_group(const struct readout *r, struct block_span span, uint64_t
         *next = group_take(g, r->terms, *next, r->n, span);
 }
 
+/* Is the result a mean in which all contributions have one weight, as when all machines have
+ * equally many ranks? The group has all contributions, and no scales. */
+static bool weights_cancel(const struct readout *r, const struct group *g)
+{
+    for (unsigned k = 0; k < g->count; k++)
+        if (g->scales[0][k] * g->count != (double)r->divisor)
+            return false;
+    return true;
+}
+
 /* The group has all contributions. Returns false if no kernel can sum them in one pass. */
 static bool read_whole_group(const struct readout *r, uint64_t block, struct block_span span,
                              const struct group *g, void *out)
 {
     struct code_sums codes = {.unit = INT_MAX};
     if (g->dtype == r->rule->dtype && !g->scaled)
-        read_one_pass(r, block, span, g, out);
+        read_one_pass(r, block, span, g, r->divisor, out);
+    else if (g->dtype == r->rule->dtype && weights_cancel(r, g))
+        read_one_pass(r, block, span, g, g->count, out);
     else if (r->rule->dtype == DTYPE_F32 && r->divisor == 1 && code_sums_are_exact(&codes, g))
         kernels_chosen()->of[g->dtype].sum_codes(g, out, span_padded(span));
     else

@@ -5,6 +5,7 @@
 #include <string.h>
 
 #include "base/checked.h"
+#include "base/fused.h"
 #include "fold/kernels.h"
 #include "fold/policy.h"
 
@@ -273,6 +274,24 @@ static void keep_residuals(const float *sums, const double *values, float *resid
     }
 }
 
+/* The usual case of read_encoded(): few tensors of the node's dtype, and no accumulator. Returns
+ * false, and has written nothing, in other cases. */
+static bool read_fused(const struct readout *r, const struct fused_batch *batch,
+                       const float *before, float *after, unsigned char *out)
+{
+    if (!kernels_chosen()->uses_fused || r->acc != NULL || r->n == 0 || r->n > FUSED_TERMS_MAX ||
+        r->divisor > DIVISOR_MAX || r->rule->accumulation != ACCUMULATION_EXACT)
+        return false;
+    struct fused_arrays in = {.n_arrays = (size_t)r->n, .divisor = (uint32_t)r->divisor};
+    for (size_t k = 0; k < in.n_arrays; k++) {
+        if (r->terms->tensors[k].dtype != batch->format)
+            return false;
+        in.arrays[k] = r->terms->tensors[k].data;
+        in.weights[k] = term_weight(r->terms, k);
+    }
+    return fused_requantize(batch, &in, before, after, out);
+}
+
 /* Writes all blocks that are encoded together with `block`, their first. feedback: NULL is
  * allowed. */
 static void read_encoded(const struct readout *r, enum dtype dtype, const struct feedback *feedback,
@@ -284,10 +303,13 @@ static void read_encoded(const struct readout *r, enum dtype dtype, const struct
     const uint64_t left = elements - first;
     const unsigned most = encoded_blocks(dtype) * FOLD_BLOCK;
     const unsigned n = left < most ? (unsigned)left : most;
-    for (unsigned i = 0; i * FOLD_BLOCK < n; i++)
-        must(read_block(r, block + i, elements, (unsigned char *)(sums + i * FOLD_BLOCK)));
     const float *before =
         feedback == NULL || feedback->before == NULL ? NULL : feedback->before + first;
+    const struct fused_batch batch = fused_batch_at(dtype, elements, first, n);
+    if (read_fused(r, &batch, before, feedback == NULL ? NULL : feedback->after + first, out))
+        return;
+    for (unsigned i = 0; i * FOLD_BLOCK < n; i++)
+        must(read_block(r, block + i, elements, (unsigned char *)(sums + i * FOLD_BLOCK)));
     for (unsigned i = 0; before != NULL && r->n > 0 && i < n; i++)
         sums[i] += before[i];
     const unsigned each = dtype_scale_elements(dtype);

@@ -22,7 +22,7 @@ struct float_kernels {
                        const struct group *group, size_t from, size_t n);
 
     /* Writes the rounded sum of one group, divided by divisor, in tiers 0 and 1. out has the
-     * group's dtype and may be one of its tensors. The group must not be scaled. */
+     * group's dtype and may be one of its tensors. The group's factors are ignored. */
     size_t (*sum)(const struct group *group, void *out, size_t from, size_t n, uint64_t divisor);
 
     /* Tier 2, not for f64: adds the finite values of the group's first chunk to the planes, and
@@ -54,6 +54,7 @@ struct float_kernels {
 
 struct kernels {
     const char *name;
+    bool uses_fused; /* the kernels of base/fused.h get the first try */
 
     /* Converts planes to doubles, rounded to odd. A `special` that is not finite wins. */
     void (*round_planes)(int64_t planes[][CHUNK], const double *special, double *out);

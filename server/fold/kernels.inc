@@ -461,6 +461,7 @@ PLANE_KERNEL(i4_block, I4_BLOCK)
 
 const struct kernels KERNELS = {
     .name = KERNELS_NAME,
+    .uses_fused = LANES > 2,
     .round_planes = round_planes,
     .of = {ROW(f32, F32, add_planes_f32), ROW(f64, F64, NULL), ROW(f16, F16, add_planes_f16),
            ROW(bf16, BF16, add_planes_bf16), CODE_ROW(i8_block, I8_BLOCK),

@@ -10,6 +10,9 @@ foreach(name tape grads accumulator error_feedback finite squares fold_changing
     gradfold_test(test_${name} SOURCES test_${name}.c LINKS fold_trials definition)
 endforeach()
 
+gradfold_test(test_fused SOURCES test_fused.c LINKS fold_trials)
+gradfold_test(test_leader_arithmetic SOURCES test_leader_arithmetic.c LINKS fold_trials comm)
+
 # Measures; prints; is no test.
 add_executable(fold_speed fold_speed.c)
 target_link_libraries(fold_speed PRIVATE fold)
