@@ -24,6 +24,7 @@ static bool make_loop(struct server *s, struct io_loop *l)
         .mutex = &s->mutex,
         .counters = &l->counters,
         .nets = s->nets,
+        .all_counters = s->net_counters,
         .n_nets = s->n_loops,
         .max_body_bytes = s->options->max_body_bytes,
         .unix_path = s->unix_path[0] != '\0' ? s->unix_path : NULL,
@@ -47,6 +48,7 @@ static bool make_loop(struct server *s, struct io_loop *l)
         .ctx = l,
     };
     l->server = s;
+    s->net_counters[l - s->loops] = &l->counters;
     l->net = s->nets[l - s->loops] = net_new(&config);
     if (!l->uv && uv_loop_init(&l->own) == 0)
         l->uv = &l->own;
@@ -58,7 +60,8 @@ bool loops_new(struct server *s, uv_loop_t *first)
     s->n_loops = (unsigned)s->options->io_threads;
     s->loops = calloc(s->n_loops, sizeof *s->loops);
     s->nets = calloc(s->n_loops, sizeof *s->nets);
-    if (!s->loops || !s->nets)
+    s->net_counters = calloc(s->n_loops, sizeof *s->net_counters);
+    if (!s->loops || !s->nets || !s->net_counters)
         return false;
     s->loops[0].uv = first;
     for (unsigned i = 0; i < s->n_loops; i++)
@@ -134,4 +137,5 @@ void loops_free(struct server *s)
     }
     free(s->loops);
     free(s->nets);
+    free(s->net_counters);
 }

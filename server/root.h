@@ -71,7 +71,8 @@ struct server {
 
     struct io_loop *loops;
     unsigned n_loops;
-    struct net **nets; /* the net of each loop */
+    struct net **nets;                  /* the net of each loop */
+    struct net_counters **net_counters; /* of each loop */
 
     /* For the first loop's thread only. */
     struct admin *admin; /* NULL: none, or closed */

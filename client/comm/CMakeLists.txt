@@ -7,10 +7,12 @@ gradfold_layer(comm
         comm.c
         engine.c
         group.c
+        lanes.c
         machine.c
         plan.c
         roster.c
         shards.c
+        transfer.c
     LINKS lib
 )
 

@@ -70,8 +70,6 @@ void buckets_free(struct buckets *buckets)
     list_move(&buckets->all, &buckets->replaced);
     list_each (entry, &buckets->all)
         bucket_free(list_entry(entry, struct bucket, entry));
-    free(buckets->floats);
-    buckets->floats = NULL;
 }
 
 static uint64_t count_of_chunk(const struct bucket *bucket, uint64_t index)
@@ -123,10 +121,12 @@ static bool bucket_is_idle(struct bucket *bucket)
     bool is_idle = !bucket->is_in_step;
     for (size_t i = 0; i < bucket->n_shards; i++) {
         struct bucket_shard *shard = &bucket->shards[i];
-        if (trip_has_ended(&shard->closing))
+        if (trip_has_ended(&shard->closing)) {
             trip_clear(&shard->closing);
-        else
+            trip_release(&shard->closing);
+        } else {
             is_idle = false;
+        }
         if (shard->deletion != NULL && !gf_op_test(shard->deletion))
             is_idle = false;
     }
@@ -175,10 +175,8 @@ gf_code buckets_begin_step(struct buckets *buckets, const struct shards *shards,
                          old->format == collective->bucket.format &&
                          old->count == collective->segments->count &&
                          old->chunk_count == plan->chunk_count;
-    if (buckets->floats == NULL)
-        buckets->floats = malloc(CHUNK_BYTES_MAX);
     if (!is_same || old->is_spoiled) {
-        next = buckets->floats != NULL ? bucket_new(shards, plan, buckets->steps) : NULL;
+        next = bucket_new(shards, plan, buckets->steps);
         if (next == NULL)
             return report(error, GF_CLIENT_NO_MEMORY, "no memory for the residuals of a bucket");
         next->usual = is_same ? old->usual : 0;
@@ -214,24 +212,28 @@ static gf_spec *bucket_spec(const struct bucket *bucket, const struct shards *sh
     return spec;
 }
 
-gf_code bucket_send(struct buckets *buckets, struct bucket *bucket, const struct shards *shards,
+void bucket_book(struct bucket *bucket, const struct shards *shards, const struct chunk *chunk,
+                 struct trip *trip)
+{
+    trip_book(trip, shards, &bucket->shards[bucket->places[chunk->index].shard].part, false, true);
+}
+
+gf_code bucket_send(const struct bucket *bucket, const struct shards *shards,
                     const struct chunk *chunk, const uint8_t *data, uint8_t *wire,
                     struct trip *trip, gf_error *error)
 {
     const struct chunk_place place = bucket->places[chunk->index];
-    struct shard_part *part = &bucket->shards[place.shard].part;
     const uint64_t count = chunk->count;
-    arithmetic_to_floats(chunk->collective->dtype, data, chunk->count, buckets->floats);
-    gf_quantize(bucket->format, buckets->floats, chunk->count,
-                bucket->residuals + chunk->index * bucket->chunk_count, wire);
+    arithmetic_quantize(chunk->collective->dtype, bucket->format, data, chunk->count,
+                        bucket->residuals + chunk->index * bucket->chunk_count, wire);
     const gf_push_args push = {.sequence = 1 + place.node,
                                .tensors = &(gf_tensor){place.node, bucket->format, &count, 1, wire},
                                .n_tensors = 1,
                                .weight = shards->group->local_size};
     trip->gradients[0] = (gf_gradient){
         .node = place.node, .data = wire, .bytes = gf_dtype_bytes(bucket->format, count)};
-    gf_spec *spec = part->creator == NULL ? bucket_spec(bucket, shards, place.shard) : NULL;
-    return trip_start(trip, shards, part, spec, push, 1, error);
+    gf_spec *spec = trip->creates ? bucket_spec(bucket, shards, place.shard) : NULL;
+    return trip_start(trip, shards, spec, push, 1, error);
 }
 
 /* All workers have pushed to the buckets' successor, so they have left these parts. */
@@ -244,7 +246,7 @@ static gf_code delete_replaced(struct buckets *buckets, const struct shards *sha
         for (size_t i = 0; bucket->last_step == step && i < bucket->n_shards; i++) {
             const struct shard_part *part = &bucket->shards[i].part;
             if (code == GF_OK && part->creator != NULL)
-                code = job_delete_start(part->creator->client, shards->group->job,
+                code = job_delete_start(part->shard->connections->client, shards->group->job,
                                         &(gf_part){part->name, part->shard->number}, GF_NO_TIMEOUT,
                                         &bucket->shards[i].deletion, error);
         }
@@ -266,21 +268,25 @@ static gf_code bucket_end_step(struct buckets *buckets, struct bucket *bucket,
         struct bucket_shard *shard = &bucket->shards[i];
         shard->closing.gradients[0] = (gf_gradient){
             .node = shard->n_nodes, .data = &shard->closing.ignored, .bytes = sizeof(float)};
-        if (shard->n_nodes > 0)
-            code = trip_start(&shard->closing, shards, &shard->part, NULL,
-                              (gf_push_args){.final = true}, 1, error);
+        if (shard->n_nodes > 0) {
+            trip_book(&shard->closing, shards, &shard->part, true, false);
+            code = trip_start(&shard->closing, shards, NULL, (gf_push_args){0}, 1, error);
+        }
     }
     return code;
 }
 
-gf_code bucket_receive(struct buckets *buckets, struct bucket *bucket, const struct shards *shards,
-                       const struct chunk *chunk, const uint8_t *wire, uint8_t *result,
-                       gf_error *error)
+float bucket_receive(const struct bucket *bucket, const struct chunk *chunk, const uint8_t *wire,
+                     uint8_t *result)
 {
-    gf_dequantize(bucket->format, wire, chunk->count, buckets->floats);
-    const float largest = arithmetic_largest(buckets->floats, chunk->count);
+    return arithmetic_dequantize(bucket->format, chunk->collective->dtype, wire, chunk->count,
+                                 result);
+}
+
+gf_code bucket_retire(struct buckets *buckets, struct bucket *bucket, const struct shards *shards,
+                      const struct chunk *chunk, float largest, gf_error *error)
+{
     bucket->largest = largest > bucket->largest ? largest : bucket->largest;
-    arithmetic_from_floats(chunk->collective->dtype, buckets->floats, chunk->count, result);
     return chunk->is_last ? bucket_end_step(buckets, bucket, shards, error) : GF_OK;
 }
 

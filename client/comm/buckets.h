@@ -21,7 +21,6 @@ struct buckets {
     struct list all;
     struct list replaced; /* their parts are deleted when all workers have begun the next bucket */
     uint64_t steps;       /* of all buckets */
-    float *floats;        /* one chunk */
 };
 
 void buckets_init(struct buckets *buckets);
@@ -31,15 +30,22 @@ void buckets_free(struct buckets *buckets);
 gf_code buckets_begin_step(struct buckets *buckets, const struct shards *shards,
                            const struct plan *plan, struct bucket **bucket, gf_error *error);
 
-/* Quantizes a chunk into `wire`, and pulls its mean to the same place. data may be `wire`. */
-gf_code bucket_send(struct buckets *buckets, struct bucket *bucket, const struct shards *shards,
+/* Books the trip of a chunk. */
+void bucket_book(struct bucket *bucket, const struct shards *shards, const struct chunk *chunk,
+                 struct trip *trip);
+
+/* Quantizes a chunk into `wire`, and pulls its mean to the same place. For any lane. */
+gf_code bucket_send(const struct bucket *bucket, const struct shards *shards,
                     const struct chunk *chunk, const uint8_t *data, uint8_t *wire,
                     struct trip *trip, gf_error *error);
 
-/* Dequantizes the mean of a chunk. result may be `wire`. The last chunk ends the step. */
-gf_code bucket_receive(struct buckets *buckets, struct bucket *bucket, const struct shards *shards,
-                       const struct chunk *chunk, const uint8_t *wire, uint8_t *result,
-                       gf_error *error);
+/* Dequantizes the mean of a chunk, and returns its largest magnitude. For any lane. */
+float bucket_receive(const struct bucket *bucket, const struct chunk *chunk, const uint8_t *wire,
+                     uint8_t *result);
+
+/* Takes the results of bucket_receive() in the order of the chunks. The last one ends the step. */
+gf_code bucket_retire(struct buckets *buckets, struct bucket *bucket, const struct shards *shards,
+                      const struct chunk *chunk, float largest, gf_error *error);
 
 /* Frees what has ended in the background. */
 void buckets_tidy(struct buckets *buckets);

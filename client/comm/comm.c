@@ -13,14 +13,13 @@ enum {
 
 static void comm_free(gf_comm *comm)
 {
+    lanes_free(&comm->lanes);
     machine_close(&comm->machine, NULL);
     shards_free(&comm->shards);
     group_free(&comm->group);
     if (comm->wake_fd >= 0)
         close(comm->wake_fd);
     pthread_mutex_destroy(&comm->lock);
-    free(comm->inputs);
-    free(comm->fds);
     free(comm);
 }
 
@@ -37,8 +36,11 @@ static gf_code comm_start(gf_comm *comm, const gf_comm_options *options, gf_erro
         return code;
     comm->timeout_ms = options->timeout_ms != 0 ? options->timeout_ms : COLLECTIVE_TIMEOUT_MS;
     comm->is_shown = options->shown;
-    comm->calls.shard = &comm->shards.list[MAIN_SHARD];
-    snprintf(comm->calls.name, sizeof comm->calls.name, "%s.calls", comm->group.name);
+    for (size_t i = 0; i < CALL_SLOTS; i++) {
+        struct shard_part *calls = &comm->calls[i];
+        calls->shard = &comm->shards.list[MAIN_SHARD];
+        snprintf(calls->name, sizeof calls->name, "%s.calls%.0zu", comm->group.name, i);
+    }
     return engine_start(comm, error);
 }
 
@@ -77,7 +79,7 @@ void gf_comm_destroy(gf_comm *comm)
     pthread_mutex_unlock(&comm->lock);
     engine_wake(comm);
     pthread_join(comm->thread, NULL);
-    roster_leave(&comm->roster, comm->completed, comm->is_shown ? comm->calls.name : "");
+    roster_leave(&comm->roster, comm->completed, comm->is_shown ? comm->calls->name : "");
     comm_free(comm);
 }
 

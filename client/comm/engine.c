@@ -1,15 +1,13 @@
 #include "comm/engine.h"
 
-#include <stdlib.h>
 #include <string.h>
 #include <sys/eventfd.h>
 
-#include "comm/arithmetic.h"
 #include "link/clock.h"
 #include "link/report.h"
 
 enum {
-    ISSUES_OF_TURN = 4, /* after so many chunks, the engine sends what it has prepared */
+    COPIES_OF_TURN = 4, /* after so many chunks, a follower wakes its leader */
     CONNECT_MS = 5      /* between two attempts of a follower to reach its leader */
 };
 
@@ -22,25 +20,6 @@ static gf_collective *oldest_collective(const gf_comm *comm)
 {
     const struct list *first = list_first(&comm->begun);
     return first != NULL ? list_entry(first, gf_collective, entry) : NULL;
-}
-
-static void copy_chunk(uint8_t *to, const uint8_t *from, size_t bytes)
-{
-    if (to != NULL && to != from)
-        memcpy(to, from, bytes);
-}
-
-static const uint8_t *own_input(const struct chunk *chunk)
-{
-    return (const uint8_t *)chunk->segment->send + chunk->offset;
-}
-
-/* Returns NULL if this rank needs no result. */
-static uint8_t *own_output(const gf_comm *comm, const struct chunk *chunk)
-{
-    const gf_segment *segment = chunk->segment;
-    const bool is_wanted = segment_has_target(segment, comm->group.rank) && segment->recv != NULL;
-    return is_wanted ? (uint8_t *)segment->recv + chunk->offset : NULL;
 }
 
 /* -- Failures ---------------------------------------------------------------------------------- */
@@ -112,7 +91,7 @@ static void issue_as_follower(gf_comm *comm, const struct chunk *chunk, bool *is
     if (chunk->segment == NULL)
         memcpy(entry, &chunk->collective->signature, sizeof(struct signature));
     else if (segment_has_source(chunk->segment, comm->group.rank))
-        memcpy(entry, own_input(chunk), chunk->bytes);
+        memcpy(entry, chunk_input(chunk), chunk->bytes);
     atomic_store(&leader->mailbox->ready, comm->issued + 1);
 }
 
@@ -125,23 +104,13 @@ static const struct neighbour *late_follower(const gf_comm *comm)
     return NULL;
 }
 
-static gf_spec *calls_spec(const gf_comm *comm)
-{
-    const uint64_t count = 1;
-    gf_spec *spec = shard_part_spec(&comm->shards, &comm->calls, !comm->is_shown);
-    if (spec != NULL)
-        gf_spec_mark_auxiliary(spec, gf_spec_add_node(spec, "calls", GF_I64, &count, 1));
-    return spec;
-}
-
-static gf_code issue_call(gf_comm *comm, struct transfer *transfer, bool *is_issued,
-                          gf_error *error)
+static void issue_call(gf_comm *comm, struct transfer *transfer, bool *is_issued)
 {
     const gf_collective *collective = transfer->chunk.collective;
-    const uint64_t count = 1;
-    *is_issued = !comm->calls.is_busy;
+    struct shard_part *calls = &comm->calls[(collective->number - 1) % CALL_SLOTS];
+    *is_issued = !calls->is_busy;
     if (!*is_issued)
-        return GF_OK;
+        return;
     transfer->hash = collective->signature.hash;
     for (size_t i = 0; i < comm->machine.n; i++) {
         const uint8_t *theirs = neighbour_entry(&comm->machine.neighbours[i], comm->issued);
@@ -150,32 +119,9 @@ static gf_code issue_call(gf_comm *comm, struct transfer *transfer, bool *is_iss
     if (transfer->calls_differ) /* no sum of hashes is negative, so all machines notice */
         transfer->hash = INT64_MIN / comm->group.workers;
     transfer->sum_of_hashes = transfer->hash;
-    if (comm->group.workers == 1 && !comm->is_shown)
-        return GF_OK;
-    const gf_push_args push = {.final = true,
-                               .tensors = &(gf_tensor){0, GF_I64, &count, 1, &transfer->hash},
-                               .n_tensors = 1};
-    transfer->trip.gradients[0] =
-        (gf_gradient){.data = &transfer->sum_of_hashes, .bytes = sizeof(int64_t)};
-    gf_spec *spec = comm->calls.creator == NULL ? calls_spec(comm) : NULL;
-    return trip_start(&transfer->trip, &comm->shards, &comm->calls, spec, push, 1, error);
-}
-
-/* Returns what this machine contributes to a chunk, or NULL. */
-static const uint8_t *gather_inputs(gf_comm *comm, const struct transfer *transfer)
-{
-    const struct chunk *chunk = &transfer->chunk;
-    size_t n = 0;
-    if (segment_has_source(chunk->segment, comm->group.rank))
-        comm->inputs[n++] = own_input(chunk);
-    for (size_t i = 0; i < comm->machine.n; i++)
-        if (segment_has_source(chunk->segment, comm->machine.neighbours[i].rank))
-            comm->inputs[n++] = neighbour_entry(&comm->machine.neighbours[i], comm->issued);
-    if (n <= 1)
-        return n == 1 ? comm->inputs[0] : NULL;
-    arithmetic_reduce(chunk->collective->dtype, chunk->collective->reduction, comm->inputs, n,
-                      chunk->count, transfer->buffer);
-    return transfer->buffer;
+    transfer->is_shown = comm->is_shown && calls == comm->calls;
+    if (comm->group.workers > 1 || transfer->is_shown)
+        trip_book(&transfer->trip, &comm->shards, calls, true, false);
 }
 
 static bool crosses_machines(const struct comm_group *group, const gf_segment *segment)
@@ -185,54 +131,43 @@ static bool crosses_machines(const struct comm_group *group, const gf_segment *s
     return group->members[segment->source].worker != group->members[segment->target].worker;
 }
 
-/* A sum may overwrite its push: the server answers the push first, so it is never repeated then. */
-static gf_code issue_exact(gf_comm *comm, struct transfer *transfer, struct shard_part *slot,
-                           gf_error *error)
-{
-    const struct chunk *chunk = &transfer->chunk;
-    const bool is_sum = chunk->collective->dtype != 0;
-    const size_t padding = is_sum ? 0 : -chunk->bytes % sizeof(int64_t);
-    const uint8_t *push = gather_inputs(comm, transfer);
-    uint8_t *output = own_output(comm, chunk), *pull = NULL;
-    const bool is_wanted =
-        comm->machine.n > 0 ? group_is_local(&comm->group, chunk->segment->target) : output != NULL;
-    if (is_wanted && (is_sum || push == NULL))
-        pull = output != NULL && padding == 0 ? output : transfer->buffer;
-    transfer->result = pull != NULL ? pull : is_sum ? NULL : push;
-    if (push != NULL && (padding > 0 || slot_reads_in_place(&comm->shards, &comm->plan, slot))) {
-        copy_chunk(transfer->buffer, push, chunk->bytes);
-        memset(transfer->buffer + chunk->bytes, 0, padding);
-        push = transfer->buffer;
-    }
-    return trip_through_slot(&transfer->trip, &comm->shards, &comm->plan, slot, push, pull, error);
-}
-
 static gf_code issue_data(gf_comm *comm, struct transfer *transfer, bool *is_issued,
                           gf_error *error)
 {
     const struct chunk *chunk = &transfer->chunk;
-    struct shard_part *slot = NULL;
     gf_code code = GF_OK;
-    transfer->buffer = (uint8_t *)gf_buffer_data(comm->shards.chunk_memory) +
-                       comm->issued % WINDOW_CHUNKS * CHUNK_BYTES_MAX;
     if (!crosses_machines(&comm->group, chunk->segment)) {
         *is_issued = true;
-        transfer->result = gather_inputs(comm, transfer);
-        return GF_OK;
-    }
-    if (chunk->collective->bucket.name == NULL) {
+    } else if (chunk->collective->bucket.name == NULL) {
+        struct shard_part *slot = NULL;
         code = shards_take_slot(&comm->shards, &comm->plan, &slot, error);
         *is_issued = slot != NULL;
-        return *is_issued ? issue_exact(comm, transfer, slot, error) : code;
+        if (*is_issued)
+            trip_book(&transfer->trip, &comm->shards, slot, true, !chunk->is_small);
+    } else {
+        if (chunk->index == 0)
+            code = buckets_begin_step(&comm->buckets, &comm->shards, &comm->plan, &comm->bucket,
+                                      error);
+        transfer->bucket = comm->bucket;
+        *is_issued = comm->bucket != NULL;
+        if (*is_issued)
+            bucket_book(comm->bucket, &comm->shards, chunk, &transfer->trip);
     }
-    if (chunk->index == 0)
-        code = buckets_begin_step(&comm->buckets, &comm->shards, &comm->plan, &comm->bucket, error);
-    transfer->bucket = comm->bucket;
-    *is_issued = comm->bucket != NULL;
-    return *is_issued ? bucket_send(&comm->buckets, comm->bucket, &comm->shards, chunk,
-                                    gather_inputs(comm, transfer), transfer->buffer,
-                                    &transfer->trip, error)
-                      : code;
+    return code;
+}
+
+static void give_to_lane(gf_comm *comm, struct transfer *transfer)
+{
+    const struct shard_connection *connection = transfer->trip.connection;
+    struct lane *lanes = comm->lanes.list;
+    if (connection != NULL)
+        lane_give(&lanes[connection->lane], transfer);
+    else if (transfer->chunk.segment != NULL)
+        lane_give(&lanes[transfer->chunk.is_small ? 0 : transfer->number % comm->lanes.n],
+                  transfer);
+    else
+        atomic_store(&transfer->is_done, true);
+    comm->in_flight++;
 }
 
 /* Returns false if all chunks are issued. */
@@ -246,7 +181,7 @@ static bool plan_next_collective(gf_comm *comm)
         comm->progress_ms = clock_now_ms();
     list_remove(first);
     list_append(&comm->begun, first);
-    plan_begin(&comm->plan, collective, comm->shards.n_summing);
+    plan_begin(&comm->plan, collective);
     for (size_t i = 0; comm->machine.is_leader && i < comm->machine.n; i++)
         atomic_store(&comm->machine.neighbours[i].mailbox->begun, collective->number);
     return true;
@@ -261,21 +196,25 @@ static gf_code issue_next(gf_comm *comm, bool *is_issued, gf_error *error)
         transfer_at(comm, comm->issued - 1)->calls_differ)
         return GF_OK;
     transfer->chunk = comm->plan.next;
+    transfer->number = comm->issued;
+    transfer->trip.part = NULL;
     transfer->bucket = NULL;
     transfer->result = NULL;
+    atomic_store(&transfer->is_done, false);
     if (!comm->machine.is_leader)
         issue_as_follower(comm, &transfer->chunk, is_issued);
     else if (late_follower(comm) != NULL)
         return GF_OK;
     else if (transfer->chunk.segment == NULL)
-        code = issue_call(comm, transfer, is_issued, error);
+        issue_call(comm, transfer, is_issued);
     else
         code = issue_data(comm, transfer, is_issued, error);
     if (code != GF_OK)
         return cannot_finish(comm, code, error->message, error);
     if (*is_issued) {
+        if (comm->machine.is_leader)
+            give_to_lane(comm, transfer);
         comm->issued++;
-        comm->trips_in_flight += transfer->trip.part != NULL;
         plan_advance(&comm->plan);
     }
     return GF_OK;
@@ -285,37 +224,29 @@ static gf_code issue_next(gf_comm *comm, bool *is_issued, gf_error *error)
 
 static void retire_as_follower(gf_comm *comm, const struct chunk *chunk)
 {
-    if (chunk->segment != NULL)
-        copy_chunk(own_output(comm, chunk),
-                   neighbour_entry(comm->machine.neighbours, comm->retired), chunk->bytes);
+    uint8_t *output = chunk->segment != NULL ? chunk_output(chunk, comm->group.rank) : NULL;
+    if (output != NULL)
+        memcpy(output, neighbour_entry(comm->machine.neighbours, comm->retired), chunk->bytes);
 }
 
 static gf_code retire_as_leader(gf_comm *comm, struct transfer *transfer, gf_error *error)
 {
     const struct chunk *chunk = &transfer->chunk;
-    gf_code code = trip_outcome(&transfer->trip, error);
+    gf_code code = transfer->outcome.code;
+    trip_release(&transfer->trip);
     if (code == GF_NOT_FOUND || code == GF_FUTURE_ROUND || code == GF_UNAVAILABLE)
         return server_was_lost(comm, transfer->trip.part->shard->address, error);
-    trip_clear(&transfer->trip);
-    if (code == GF_OK && transfer->bucket != NULL) {
-        uint8_t *output = own_output(comm, chunk);
-        transfer->result = output;
-        code = bucket_receive(&comm->buckets, transfer->bucket, &comm->shards, chunk,
-                              transfer->buffer, output, error);
-    }
+    if (code != GF_OK)
+        return cannot_finish(comm, code, transfer->outcome.message, error);
+    if (transfer->bucket != NULL)
+        code = bucket_retire(&comm->buckets, transfer->bucket, &comm->shards, chunk,
+                             transfer->largest, error);
     if (code != GF_OK)
         return cannot_finish(comm, code, error->message, error);
     if (chunk->segment == NULL &&
         (transfer->calls_differ || transfer->sum_of_hashes != transfer->hash * comm->group.workers))
         return calls_differ(comm, error);
-    if (transfer->result != NULL)
-        copy_chunk(own_output(comm, chunk), transfer->result, chunk->bytes);
-    for (size_t i = 0; i < comm->machine.n; i++) {
-        const struct neighbour *follower = &comm->machine.neighbours[i];
-        if (transfer->result != NULL && segment_has_target(chunk->segment, follower->rank))
-            copy_chunk(neighbour_entry(follower, comm->retired), transfer->result, chunk->bytes);
-    }
-    for (size_t i = 0; i < comm->machine.n; i++) /* only now: the result may lie in a mailbox */
+    for (size_t i = 0; i < comm->machine.n; i++)
         atomic_store(&comm->machine.neighbours[i].mailbox->done, comm->retired + 1);
     return GF_OK;
 }
@@ -325,7 +256,7 @@ static bool can_retire(gf_comm *comm)
     if (comm->retired == comm->issued)
         return false;
     if (comm->machine.is_leader)
-        return trip_has_ended(&transfer_at(comm, comm->retired)->trip);
+        return atomic_load(&transfer_at(comm, comm->retired)->is_done);
     return atomic_load(&comm->machine.neighbours->mailbox->done) > comm->retired;
 }
 
@@ -334,8 +265,13 @@ static gf_code retire_all(gf_comm *comm, gf_error *error)
     const gf_error success = {.code = GF_OK};
     const uint64_t before = comm->retired;
     size_t in_flight = 0;
-    for (uint64_t number = comm->retired; number < comm->issued; number++)
-        in_flight += !trip_has_ended(&transfer_at(comm, number)->trip);
+    for (uint64_t number = before; comm->machine.is_leader && number < comm->issued; number++) {
+        struct transfer *transfer = transfer_at(comm, number);
+        if (atomic_load(&transfer->is_done))
+            trip_release(&transfer->trip);
+        else
+            in_flight++;
+    }
     while (can_retire(comm)) {
         struct transfer *transfer = transfer_at(comm, comm->retired);
         if (!comm->machine.is_leader)
@@ -349,9 +285,9 @@ static gf_code retire_all(gf_comm *comm, gf_error *error)
             collective_complete(transfer->chunk.collective, &success);
         }
     }
-    if (in_flight < comm->trips_in_flight || comm->retired > before)
+    if (in_flight < comm->in_flight || comm->retired > before)
         comm->progress_ms = clock_now_ms();
-    comm->trips_in_flight = in_flight;
+    comm->in_flight = in_flight;
     if (comm->machine.is_leader && comm->retired > before)
         machine_wake(&comm->machine);
     return GF_OK;
@@ -381,11 +317,12 @@ static void publish_stall(gf_comm *comm)
 {
     const struct neighbour *neighbour = awaited_neighbour(comm);
     const struct trip *trip = &transfer_at(comm, comm->retired)->trip;
+    const bool is_away = comm->retired < comm->issued && trip->part != NULL;
     pthread_mutex_lock(&comm->lock);
     comm->stall = (struct stall){.since_ms = is_leader_waiting(comm) ? 0 : comm->progress_ms,
                                  .rank = neighbour != NULL ? neighbour->rank : GF_ALL_RANKS,
-                                 .part = trip->part != NULL ? *trip->part : comm->calls,
-                                 .round = trip->part != NULL ? trip->round : UINT64_MAX};
+                                 .part = is_away ? *trip->part : *comm->calls,
+                                 .round = is_away ? trip->round : UINT64_MAX};
     pthread_mutex_unlock(&comm->lock);
 }
 
@@ -449,18 +386,17 @@ static gf_code supervise(gf_comm *comm, gf_error *error)
 /* Sends, waits unless there is more to do, and receives. */
 static gf_code engine_poll(gf_comm *comm, bool has_more, gf_error *error)
 {
-    struct shards *shards = &comm->shards;
-    struct pollfd *neighbours = comm->fds + shards->n_clients, *wake = neighbours + comm->machine.n;
+    struct lane *lane = comm->lanes.list;
+    struct pollfd *neighbours = lane_other_fds(lane), *wake = neighbours + comm->machine.n;
     int timeout_ms = list_empty(&comm->begun) ? -1 : TICK_MS;
     eventfd_t count;
     if (!machine_interest(&comm->machine, neighbours))
         timeout_ms = list_empty(&comm->begun) ? TICK_MS : CONNECT_MS;
     *wake = (struct pollfd){.fd = comm->wake_fd, .events = POLLIN};
-    drive_together(shards->clients, shards->n_clients, comm->fds, comm->machine.n + 1,
-                   has_more ? 0 : timeout_ms);
+    lane_turn(lane, comm->machine.n + 1, has_more ? 0 : timeout_ms);
     if (wake->revents != 0)
         eventfd_read(comm->wake_fd, &count);
-    const struct shard *restarted = list_empty(&comm->begun) ? NULL : shards_restarted(shards);
+    const struct shard *restarted = list_empty(&comm->begun) ? NULL : lanes_restarted(&comm->lanes);
     if (restarted != NULL)
         return server_was_lost(comm, restarted->address, error);
     return machine_receive(&comm->machine, neighbours, error);
@@ -470,9 +406,10 @@ static gf_code engine_turn(gf_comm *comm, gf_error *error)
 {
     const uint64_t before = comm->issued;
     bool is_issued = true;
-    while (is_issued && comm->issued < before + ISSUES_OF_TURN)
+    while (is_issued && (comm->machine.is_leader || comm->issued < before + COPIES_OF_TURN))
         if (issue_next(comm, &is_issued, error) != GF_OK)
             return error->code;
+    lanes_wake(&comm->lanes);
     if (!comm->machine.is_leader && comm->issued > before)
         machine_wake(&comm->machine);
     if (supervise(comm, error) != GF_OK ||
@@ -503,8 +440,7 @@ static void *engine_run(void *data)
     gf_error outcome;
     while (take_orders(comm, &outcome) && engine_turn(comm, &outcome) == GF_OK)
         ;
-    for (size_t i = 0; i < WINDOW_CHUNKS; i++) /* from here on, no memory of a caller is used */
-        trip_clear(&comm->transfers[i].trip);
+    lanes_stop(&comm->lanes);
     buckets_free(&comm->buckets);
     machine_close(&comm->machine, outcome.code != GF_CLIENT_CANCELLED ? &outcome : NULL);
     pthread_mutex_lock(&comm->lock);
@@ -522,12 +458,12 @@ static void *engine_run(void *data)
 
 gf_code engine_start(gf_comm *comm, gf_error *error)
 {
-    comm->inputs = calloc(comm->group.local_size, sizeof *comm->inputs);
-    comm->fds = calloc(comm->shards.n_clients + comm->machine.n + 1, sizeof *comm->fds);
     comm->wake_fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
-    if (comm->inputs == NULL || comm->fds == NULL || comm->wake_fd < 0)
-        return report(error, GF_CLIENT_SYSTEM, "no memory or descriptor for a communicator");
-    return thread_start_quiet(&comm->thread, engine_run, comm, error);
+    if (comm->wake_fd < 0)
+        return report(error, GF_CLIENT_SYSTEM, "no descriptor for a communicator");
+    const gf_code code = lanes_init(&comm->lanes, &comm->shards, &comm->machine, comm->wake_fd,
+                                    comm->machine.n + 1, error);
+    return code == GF_OK ? thread_start_quiet(&comm->thread, engine_run, comm, error) : code;
 }
 
 void engine_wake(gf_comm *comm)

@@ -2,10 +2,11 @@
  *
  * 1. Callers append collectives to `submitted`. The engine cuts them into chunks (plan.h).
  * 2. It *issues* chunks in their order, up to WINDOW_CHUNKS ahead. A follower writes its data to
- *    its mailbox (machine.h). A leader adds the data of its machine, and starts a trip to a server
- *    (shards.h, buckets.h). The end of a collective does not stop this, so the links stay busy.
- * 3. It *retires* chunks in the same order: the result goes to the targets. The last chunk
- *    completes its collective.
+ *    its mailbox (machine.h). A leader books a trip to a server (shards.h, buckets.h), and gives the
+ *    chunk to one of its threads (lanes.h). The end of a collective does not stop this, so the
+ *    links stay busy.
+ * 3. It *retires* the chunks that are done, in the same order. The last chunk completes its
+ *    collective.
  *
  * The first chunk of a collective sums the hashes of the calls. So no collective completes unless
  * all ranks make the same call.
@@ -19,20 +20,8 @@
  * complete. */
 #pragma once
 
-#include "comm/buckets.h"
-#include "comm/machine.h"
+#include "comm/lanes.h"
 #include "comm/roster.h"
-
-/* A chunk in flight. */
-struct transfer {
-    struct chunk chunk;
-    struct trip trip;
-    struct bucket *bucket; /* NULL: the chunk is exact */
-    uint8_t *buffer;       /* a leader's: CHUNK_BYTES_MAX in shards.chunk_memory */
-    const uint8_t *result; /* where a leader finds the result; NULL: its machine needs none */
-    int64_t hash, sum_of_hashes;
-    bool calls_differ; /* on this machine */
-};
 
 /* What the oldest collective waits for. */
 struct stall {
@@ -62,19 +51,18 @@ struct gf_comm {
     struct comm_machine machine;
     struct roster roster;
     struct buckets buckets;
-    struct shard_part calls;
-    struct list waiting; /* collectives without an issued chunk */
-    struct list begun;   /* the other collectives that are not complete */
+    struct lanes lanes;
+    struct shard_part calls[CALL_SLOTS]; /* take turns; the dashboard shows the first one */
+    struct list waiting;                 /* collectives without an issued chunk */
+    struct list begun;                   /* the other collectives that are not complete */
     struct plan plan;
     struct bucket *bucket; /* of the plan, from its first chunk of data on */
     struct transfer transfers[WINDOW_CHUNKS];
     uint64_t issued, retired; /* chunks */
     uint64_t completed;       /* collectives */
-    size_t trips_in_flight;
-    uint64_t progress_ms;   /* when a chunk has last ended, or a first collective has come */
-    uint64_t checked_ms;    /* when the roster was last read */
-    const uint8_t **inputs; /* room for one pointer for each rank of this machine */
-    struct pollfd *fds;     /* the connections, the neighbours, and wake_fd */
+    size_t in_flight;         /* chunks that lanes have not done */
+    uint64_t progress_ms;     /* when a chunk has last ended, or a first collective has come */
+    uint64_t checked_ms;      /* when the roster was last read */
 };
 
 /* Starts the thread of a communicator whose other parts are ready. */

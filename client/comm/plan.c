@@ -13,33 +13,29 @@ static enum home find_home(const gf_collective *collective)
     return home;
 }
 
-/* A power of two, so that each chunk begins with a block of quantization. */
-static size_t choose_chunk_bytes(uint64_t total_bytes, size_t n_shards)
+/* A power of two, so that each chunk begins with a block of quantization. If possible, all chunks
+ * fit into the slots at once, because each further turn of the slots takes a round trip. */
+static size_t choose_chunk_bytes(uint64_t total_bytes)
 {
     size_t bytes = CHUNK_BYTES_MIN;
-    while (bytes < CHUNK_BYTES_MAX && 2 * bytes * CHUNKS_OF_SHARD * n_shards <= total_bytes)
+    while (bytes < CHUNK_BYTES_MAX && bytes * (LARGE_SLOTS / 2) < total_bytes)
         bytes *= 2;
     return bytes;
 }
 
-void plan_begin(struct plan *plan, gf_collective *collective, size_t n_shards)
+void plan_begin(struct plan *plan, gf_collective *collective)
 {
     const size_t element_bytes = collective_element_bytes(collective);
-    const bool is_quantized = collective->bucket.name != NULL;
-    uint64_t total = 0;
+    uint64_t total_bytes = 0;
     for (size_t i = 0; i < collective->n_segments; i++)
-        total += collective->segments[i].count;
-    *plan = (struct plan){.is_small = !is_quantized && total * element_bytes <= SMALL_BYTES,
-                          .home = find_home(collective)};
-    size_t bytes = choose_chunk_bytes(total * element_bytes, n_shards);
-    if (plan->is_small)
-        bytes = SMALL_CHUNK_BYTES;
-    plan->chunk_count = bytes / element_bytes;
-    if (is_quantized && plan->chunk_count > CHUNK_BYTES_MAX / sizeof(float))
-        plan->chunk_count = CHUNK_BYTES_MAX / sizeof(float);
+        total_bytes += collective->segments[i].count * element_bytes;
+    const bool is_small = collective->bucket.name == NULL && total_bytes <= SMALL_BYTES;
+    const size_t bytes = is_small ? SMALL_CHUNK_BYTES : choose_chunk_bytes(total_bytes);
+    *plan = (struct plan){.chunk_count = bytes / element_bytes, .home = find_home(collective)};
     for (size_t i = 0; i < collective->n_segments; i++)
         plan->left += (collective->segments[i].count + plan->chunk_count - 1) / plan->chunk_count;
-    plan->next = (struct chunk){.collective = collective, .is_last = plan->left == 0};
+    plan->next =
+        (struct chunk){.collective = collective, .is_last = plan->left == 0, .is_small = is_small};
 }
 
 void plan_advance(struct plan *plan)

@@ -20,17 +20,16 @@ struct chunk {
     uint64_t offset;           /* bytes, in the segment */
     size_t count;              /* elements */
     size_t bytes;
-    bool is_last; /* of the collective */
+    bool is_last;  /* of the collective */
+    bool is_small; /* the collective uses only the main server, and the first lane */
 };
 
 struct plan {
     struct chunk next;  /* collective NULL: there is none */
     size_t chunk_count; /* elements of a full chunk */
     uint64_t left;      /* chunks after `next` */
-    bool is_small;
     enum home home;
 };
 
-/* n_shards: the number of servers that sum */
-void plan_begin(struct plan *plan, gf_collective *collective, size_t n_shards);
+void plan_begin(struct plan *plan, gf_collective *collective);
 void plan_advance(struct plan *plan);

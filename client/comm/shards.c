@@ -2,6 +2,7 @@
 
 #include <netinet/in.h>
 #include <netinet/tcp.h>
+#include <sched.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -11,6 +12,8 @@
 
 enum {
     PING_MS = 1000,
+    DEFAULT_LANES_MAX = 4, /* these fill 10 Gbit/s */
+    CORES_OF_LANE = 3,     /* one for the lane, one for a server, and one for loading data */
     NAMED_WORKERS_MAX = 8,
     /* After a lost packet, CUBIC needs many round trips to get back to its rate. With 0.1 % loss, a
      * connection carries about 450 Mbit/s divided by the milliseconds of a round trip. */
@@ -18,6 +21,28 @@ enum {
 };
 
 /* -- Connecting -------------------------------------------------------------------------------- */
+
+/* Returns 0 if GRADFOLD_THREADS is no valid number. */
+static size_t lanes_wanted(const struct comm_group *group, const gf_comm_options *options)
+{
+    const char *variable = getenv("GRADFOLD_THREADS");
+    size_t wanted = options->threads;
+    cpu_set_t cores;
+    if (wanted == 0 && variable != NULL && variable[0] != '\0') {
+        char *end = NULL;
+        wanted = strtoul(variable, &end, 10);
+        if (*end != '\0' || wanted == 0)
+            return 0;
+    }
+    if (wanted == 0 && sched_getaffinity(0, sizeof cores, &cores) == 0) {
+        const size_t all = (size_t)CPU_COUNT(&cores);
+        wanted = all > group->local_size ? (all - group->local_size) / CORES_OF_LANE : 0;
+        wanted = wanted < DEFAULT_LANES_MAX ? wanted : DEFAULT_LANES_MAX;
+    }
+    if (wanted > LANES_MAX)
+        return 0;
+    return wanted == 0 || options->parent != NULL || group->rank != group->leader ? 1 : wanted;
+}
 
 /* Divides the connections of a link between the servers behind it. */
 static size_t connections_wanted(const struct shards *shards, const gf_client *client)
@@ -29,10 +54,13 @@ static size_t connections_wanted(const struct shards *shards, const gf_client *c
     const size_t others = shards->n_summing > 1 ? shards->n_summing - 1 : 1;
     const size_t needed = info.tcpi_rtt / ROUND_TRIP_US_OF_CONNECTION / others / shards->divisor;
     const size_t wanted = shards->connections > 0 ? shards->connections : needed;
-    return wanted < 1 ? 1 : wanted < CONNECTIONS_MAX ? wanted : CONNECTIONS_MAX;
+    const size_t lanes = shards->n_lanes, of_lane = (wanted + lanes - 1) / lanes;
+    const size_t most = CONNECTIONS_MAX / lanes;
+    return lanes * (of_lane < 1 ? 1 : of_lane < most ? of_lane : most);
 }
 
-/* Only the first connection is made at once. It tells the round trip, and the server's start. */
+/* The first connection is made at once. It tells the round trip, and the server's start. Of the
+ * others, only those that share memory are made at once. Each lane gets equally many. */
 static gf_code shard_connect(struct shards *shards, struct shard *shard, const gf_options *options,
                              gf_error *error)
 {
@@ -43,11 +71,17 @@ static gf_code shard_connect(struct shards *shards, struct shard *shard, const g
     shard->started_us = client->links->server.started_us;
     const size_t wanted = shard->share > 0 ? connections_wanted(shards, client) : 1;
     while (code == GF_OK) {
-        shards->clients[shards->n_clients++] = client;
-        shard->connections[shard->n_connections++].client = client;
+        const size_t index = shard->n_connections % shards->n_lanes;
+        struct shard_lane *lane = &shards->lanes[index];
+        lane->clients[lane->n_clients++] = client;
+        shard->connections[shard->n_connections++] =
+            (struct shard_connection){.client = client, .lane = index};
         if (shard->n_connections == wanted)
             break;
-        code = client_open(shard->address, options, &client, error);
+        if (shard->connections->client->links->shared)
+            code = gf_connect(shard->address, options, &client, error);
+        else
+            code = client_open(shard->address, options, &client, error);
     }
     return code;
 }
@@ -126,14 +160,22 @@ static bool shard_shares_memory(const struct shard *shard)
     return shard->connections->client->links->shared;
 }
 
+/* A lane may have twice its share of the window, because lanes are not equally fast. */
 static gf_code make_chunk_memory(struct shards *shards, gf_error *error)
 {
     shards->local = shards->list;
     for (struct shard *shard = shards->list; shard < shards->list + shards->n; shard++)
         if (shard->share > 0 && shard->n_connections > 0 && shard_shares_memory(shard))
             shards->local = shard;
-    return gf_buffer_new(shards->local->connections->client, WINDOW_CHUNKS * CHUNK_BYTES_MAX,
-                         &shards->chunk_memory, error);
+    const size_t lanes = shards->n_lanes;
+    const size_t chunks = lanes <= 2 ? WINDOW_CHUNKS : 2 * WINDOW_CHUNKS / lanes;
+    gf_code code = GF_OK;
+    for (size_t i = 0; i < lanes && code == GF_OK; i++) {
+        const struct shard *local = shards->local;
+        gf_client *maker = i < local->n_connections ? local->connections[i].client : local->control;
+        code = gf_buffer_new(maker, chunks * CHUNK_BYTES_MAX, &shards->lanes[i].memory, error);
+    }
+    return code;
 }
 
 gf_code shards_init(struct shards *shards, const struct comm_group *group,
@@ -148,6 +190,11 @@ gf_code shards_init(struct shards *shards, const struct comm_group *group,
     if (options->n_servers > SHARD_SERVERS_MAX ||
         (options->n_servers > 0 && options->servers == NULL))
         wrong = "it can have at most 128 servers";
+    shards->n_lanes = lanes_wanted(group, options);
+    if (shards->n_lanes == 0)
+        return report(error, GF_INVALID_ARGUMENT,
+                      "cannot use the number of threads (GRADFOLD_THREADS): it must be 1 to %d",
+                      LANES_MAX);
     if (wrong != NULL)
         return report(error, GF_INVALID_ARGUMENT, "cannot use the servers of '%s': %s", group->name,
                       wrong);
@@ -157,8 +204,12 @@ gf_code shards_init(struct shards *shards, const struct comm_group *group,
     client.size = sizeof client;
     const size_t most = listed.n + options->n_servers;
     shards->list = calloc(most, sizeof *shards->list);
-    shards->clients = calloc(most * CONNECTIONS_MAX, sizeof(gf_client *));
-    if (shards->list == NULL || shards->clients == NULL)
+    bool has_memory = shards->list != NULL;
+    for (size_t i = 0; i < shards->n_lanes; i++) {
+        shards->lanes[i].clients = calloc(most * CONNECTIONS_MAX, sizeof(gf_client *));
+        has_memory &= shards->lanes[i].clients != NULL;
+    }
+    if (!has_memory)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for the servers");
     const gf_code code = shards_add_all(shards, options, &listed, &client, error);
     return code == GF_OK && group->rank == group->leader ? make_chunk_memory(shards, error) : code;
@@ -166,9 +217,12 @@ gf_code shards_init(struct shards *shards, const struct comm_group *group,
 
 void shards_free(struct shards *shards)
 {
-    for (size_t i = 0; i < shards->n_clients; i++)
-        gf_close(shards->clients[i]);
-    gf_buffer_free(shards->chunk_memory);
+    for (struct shard_lane *lane = shards->lanes; lane < shards->lanes + shards->n_lanes; lane++) {
+        for (size_t i = 0; i < lane->n_clients; i++)
+            gf_close(lane->clients[i]);
+        gf_buffer_free(lane->memory);
+        free(lane->clients);
+    }
     for (size_t kind = 0; kind < SLOT_KINDS; kind++) {
         free(shards->small[kind].slots);
         for (size_t i = 0; i < shards->n; i++)
@@ -176,14 +230,13 @@ void shards_free(struct shards *shards)
     }
     for (size_t i = 0; i < shards->n; i++)
         gf_close(shards->list[i].control);
-    free(shards->clients);
     free(shards->list);
 }
 
-const struct shard *shards_restarted(const struct shards *shards)
+const struct shard *shards_restarted(const struct shards *shards, size_t lane)
 {
     for (const struct shard *shard = shards->list; shard < shards->list + shards->n; shard++) {
-        for (size_t i = 0; i < shard->n_connections; i++) {
+        for (size_t i = lane; i < shard->n_connections; i += shards->n_lanes) {
             const struct link *link = shard->connections[i].client->links;
             if (link->state == LINK_READY && link->server.started_us != shard->started_us)
                 return shard;
@@ -225,16 +278,16 @@ static bool ring_create(struct slot_ring *ring, const struct shards *shards, str
                         const struct plan *plan)
 {
     const gf_collective *collective = plan->next.collective;
-    const size_t fair =
-        (size_t)((uint64_t)LARGE_SLOTS / shards->divisor * shard->share / shards->all_shares);
+    const uint64_t scaled = (uint64_t)LARGE_SLOTS / shards->divisor * shard->share;
+    const size_t fair = (size_t)((scaled + shards->all_shares - 1) / shards->all_shares);
     const char *dtype = collective->dtype != 0 ? gf_dtype_name(collective->dtype) : "bytes";
-    ring->n = plan->is_small ? SMALL_SLOTS : fair > LARGE_SLOTS_MIN ? fair : LARGE_SLOTS_MIN;
+    ring->n = plan->next.is_small ? SMALL_SLOTS : fair > LARGE_SLOTS_MIN ? fair : LARGE_SLOTS_MIN;
     ring->slots = calloc(ring->n, sizeof *ring->slots);
     for (size_t i = 0; ring->slots != NULL && i < ring->n; i++) {
         ring->slots[i].shard = shard;
         snprintf(ring->slots[i].name, PART_NAME_BYTES, "%s.%s%s.%s%td.%zu", shards->group->name,
                  dtype, collective->reduction == GF_MEAN ? "-mean" : "",
-                 plan->is_small ? "small" : "large", shard - shards->list, i);
+                 plan->next.is_small ? "small" : "large", shard - shards->list, i);
     }
     return ring->slots != NULL;
 }
@@ -244,9 +297,9 @@ gf_code shards_take_slot(struct shards *shards, const struct plan *plan, struct 
 {
     const struct chunk *chunk = &plan->next;
     const size_t kind = 2 * chunk->collective->dtype + (chunk->collective->reduction == GF_MEAN);
-    struct shard *home = plan->is_small ? shards->list : home_of_chunk(shards, plan);
+    struct shard *home = plan->next.is_small ? shards->list : home_of_chunk(shards, plan);
     struct shard *shard = home ? home : shards_least_loaded(shards, &shards->loads, chunk->bytes);
-    struct slot_ring *ring = plan->is_small ? &shards->small[kind] : &shard->large[kind];
+    struct slot_ring *ring = plan->next.is_small ? &shards->small[kind] : &shard->large[kind];
     *slot = NULL;
     if (ring->slots == NULL && !ring_create(ring, shards, shard, plan))
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for the slots of a server");
@@ -272,11 +325,11 @@ gf_spec *shard_part_spec(const struct shards *shards, const struct shard_part *p
 }
 
 /* Node i has 2^i elements. */
-static gf_spec *slot_spec(const struct shards *shards, const struct plan *plan,
+static gf_spec *slot_spec(const struct shards *shards, const struct chunk *chunk,
                           const struct shard_part *slot, gf_dtype dtype)
 {
-    const gf_collective *collective = plan->next.collective;
-    const uint64_t bytes = plan->is_small ? SMALL_CHUNK_BYTES : CHUNK_BYTES_MAX;
+    const gf_collective *collective = chunk->collective;
+    const uint64_t bytes = chunk->is_small ? SMALL_CHUNK_BYTES : CHUNK_BYTES_MAX;
     gf_spec *spec = shard_part_spec(shards, slot, true);
     if (spec == NULL)
         return NULL;
@@ -287,19 +340,19 @@ static gf_spec *slot_spec(const struct shards *shards, const struct plan *plan,
     return spec;
 }
 
-bool slot_reads_in_place(const struct shards *shards, const struct plan *plan,
-                         const struct shard_part *slot)
+bool trip_reads_in_place(const struct trip *trip, const struct shards *shards,
+                         const struct chunk *chunk)
 {
-    return !plan->is_small && slot->shard == shards->local && shard_shares_memory(slot->shard);
+    return !chunk->is_small && trip->part->shard == shards->local &&
+           trip->connection->client->links->shared;
 }
 
-gf_code trip_through_slot(struct trip *trip, const struct shards *shards, const struct plan *plan,
-                          struct shard_part *slot, const uint8_t *push, uint8_t *pull,
-                          gf_error *error)
+gf_code trip_through_slot(struct trip *trip, const struct shards *shards, const struct chunk *chunk,
+                          const uint8_t *push, uint8_t *pull, gf_error *error)
 {
-    const gf_collective *collective = plan->next.collective;
+    const gf_collective *collective = chunk->collective;
     const gf_dtype dtype = collective->dtype != 0 ? collective->dtype : GF_I64;
-    const uint64_t width = gf_dtype_bytes(dtype, 1), count = (plan->next.bytes + width - 1) / width;
+    const uint64_t width = gf_dtype_bytes(dtype, 1), count = (chunk->bytes + width - 1) / width;
     gf_tensor tensors[TRIP_NODES_MAX];
     uint64_t shapes[TRIP_NODES_MAX], offset = 0;
     size_t n = 0;
@@ -314,71 +367,88 @@ gf_code trip_through_slot(struct trip *trip, const struct shards *shards, const 
     }
     if (pull == NULL)
         trip->gradients[0] = (gf_gradient){.data = &trip->ignored, .bytes = width};
-    trip->copy_of_view = slot_reads_in_place(shards, plan, slot) ? pull : NULL;
+    trip->copy_of_view = trip_reads_in_place(trip, shards, chunk) ? pull : NULL;
     const gf_push_args args = {
-        .final = true,
         .tensors = tensors,
         .n_tensors = push != NULL ? n : 0,
         .weight = collective->reduction == GF_MEAN ? shards->group->local_size : 1};
-    gf_spec *spec = slot->creator == NULL ? slot_spec(shards, plan, slot, dtype) : NULL;
-    return trip_start(trip, shards, slot, spec, args, pull != NULL ? n : 1, error);
+    gf_spec *spec = trip->creates ? slot_spec(shards, chunk, trip->part, dtype) : NULL;
+    return trip_start(trip, shards, spec, args, pull != NULL ? n : 1, error);
 }
 
 /* -- Trips ------------------------------------------------------------------------------------- */
 
-static struct shard_connection *choose_connection(const struct shard_part *part)
+/* Each server's chunks go to the lanes in turn, because a remote server costs more than a local
+ * one. Of a lane's connections, one that has stalled after a lost packet gets fewer. */
+static struct shard_connection *choose_connection(const struct shards *shards, struct shard *shard,
+                                                  bool is_spread)
 {
-    struct shard *shard = part->shard;
-    struct shard_connection *best = shard->connections;
-    if (part->round == 0 && part->creator != NULL)
-        return part->creator;
-    for (size_t i = 1; i < shard->n_connections; i++)
-        if (shard->connections[i].bytes_in_flight < best->bytes_in_flight)
+    const size_t lanes = shards->n_lanes;
+    const size_t lane = is_spread && shard->n_connections >= lanes ? shard->next_lane++ % lanes : 0;
+    struct shard_connection *best = &shard->connections[lane];
+    for (size_t i = lane + lanes; i < shard->n_connections; i += lanes)
+        if (shard->connections[i].trips < best->trips)
             best = &shard->connections[i];
     return best;
 }
 
-gf_code trip_start(struct trip *trip, const struct shards *shards, struct shard_part *part,
-                   gf_spec *spec, gf_push_args push, size_t n_gradients, gf_error *error)
+void trip_book(struct trip *trip, const struct shards *shards, struct shard_part *part,
+               bool is_final, bool is_spread)
 {
-    const gf_part name = {part->name, part->shard->number};
-    gf_code code = GF_OK;
+    /* A final push is booked only when the earlier trips of its part have ended. */
+    const bool follows_creation = part->round == 0 && part->creator != NULL && !is_final;
     trip->part = part;
     trip->round = part->round;
-    trip->n_gradients = n_gradients;
-    trip->connection = choose_connection(part);
-    if (part->creator == NULL) {
+    trip->creates = part->creator == NULL;
+    trip->is_final = is_final;
+    trip->connection =
+        follows_creation ? part->creator : choose_connection(shards, part->shard, is_spread);
+    trip->connection->trips++;
+    if (trip->creates)
         part->creator = trip->connection;
-        code = spec == NULL ? report(error, GF_CLIENT_NO_MEMORY, "no memory for a part")
-                            : job_create_start(part->creator->client, spec, GF_NO_TIMEOUT,
-                                               &trip->creation, error);
+    if (is_final) {
+        part->round++;
+        part->is_busy = true;
     }
+}
+
+void trip_release(struct trip *trip)
+{
+    if (trip->connection == NULL)
+        return;
+    if (trip->is_final)
+        trip->part->is_busy = false;
+    trip->connection->trips--;
+    trip->connection = NULL;
+}
+
+gf_code trip_start(struct trip *trip, const struct shards *shards, gf_spec *spec, gf_push_args push,
+                   size_t n_gradients, gf_error *error)
+{
+    const gf_part name = {trip->part->name, trip->part->shard->number};
+    gf_client *client = trip->connection->client;
+    gf_code code = GF_OK;
+    trip->n_gradients = n_gradients;
+    if (trip->creates)
+        code = spec == NULL ? report(error, GF_CLIENT_NO_MEMORY, "no memory for a part")
+                            : job_create_start(client, spec, GF_NO_TIMEOUT, &trip->creation, error);
     gf_spec_free(spec);
     push.size = sizeof push;
     push.job = shards->group->job;
     push.part = &name;
-    push.round = part->round;
+    push.round = trip->round;
+    push.final = trip->is_final;
     push.worker = shards->group->worker;
     push.timeout_ms = GF_NO_TIMEOUT;
     const gf_pull_args pull = {.size = sizeof pull,
                                .job = push.job,
                                .part = &name,
-                               .round = part->round,
+                               .round = trip->round,
                                .gradients = trip->gradients,
                                .n_gradients = n_gradients,
                                .view = trip->copy_of_view != NULL,
                                .timeout_ms = GF_NO_TIMEOUT};
-    if (code == GF_OK)
-        code = transfer_start(trip->connection->client, &push, &pull, &trip->op, error);
-    if (code != GF_OK)
-        return code;
-    trip->bytes = trip->op->push->body_bytes + trip->gradients[0].bytes;
-    trip->connection->bytes_in_flight += trip->bytes;
-    if (push.final) {
-        part->round++;
-        part->is_busy = true;
-    }
-    return GF_OK;
+    return code == GF_OK ? transfer_start(client, &push, &pull, &trip->op, error) : code;
 }
 
 static void copy_view(struct trip *trip)
@@ -396,16 +466,12 @@ static void copy_view(struct trip *trip)
 
 bool trip_has_ended(struct trip *trip)
 {
-    if (trip->part == NULL)
+    if (trip->op == NULL)
         return true;
     if (!gf_op_test(trip->op) || (trip->creation != NULL && !gf_op_test(trip->creation)))
         return false;
     if (trip->copy_of_view != NULL)
         copy_view(trip);
-    if (trip->bytes > 0 && trip->part->round == trip->round + 1)
-        trip->part->is_busy = false;
-    trip->connection->bytes_in_flight -= trip->bytes;
-    trip->bytes = 0;
     return true;
 }
 
@@ -419,12 +485,8 @@ void trip_clear(struct trip *trip)
 {
     gf_op_free(trip->op);
     gf_op_free(trip->creation);
-    if (trip->bytes > 0)
-        trip->connection->bytes_in_flight -= trip->bytes;
-    trip->part = NULL;
     trip->op = trip->creation = NULL;
     trip->copy_of_view = NULL;
-    trip->bytes = 0;
 }
 
 /* -- Who is missing ---------------------------------------------------------------------------- */

@@ -8,10 +8,10 @@
  * All workers use the slots of a server in the same order. Their number limits the bytes in flight.
  * Dividing a link between these bytes is left to TCP.
  *
- * A server on this machine reads large chunks in `chunk_memory`, and shows their sums as views.
+ * A server on this machine reads large chunks in the memory of their lane, and shows their sums as views.
  *
- * Parts are in memory only, so that no step waits for a disk. Only the engine's thread calls these
- * functions, unless a comment says otherwise. */
+ * Parts are in memory only, so that no step waits for a disk. The engine's thread books trips, and
+ * the lane of a trip's connection (lanes.h) does the rest. */
 #pragma once
 
 #include "comm/plan.h"
@@ -25,7 +25,15 @@ enum {
 
 struct shard_connection {
     gf_client *client;
-    uint64_t bytes_in_flight;
+    size_t lane;  /* whose thread alone uses the client */
+    size_t trips; /* that are booked */
+};
+
+/* The connections of one lane. */
+struct shard_lane {
+    gf_client **clients;
+    size_t n_clients;
+    gf_buffer *memory; /* for chunks; NULL for a follower */
 };
 
 struct shard_part {
@@ -51,6 +59,7 @@ struct shard {
     gf_client *control;  /* for blocking calls, by any thread */
     struct shard_connection connections[CONNECTIONS_MAX];
     size_t n_connections; /* 0 for a follower */
+    size_t next_lane;     /* which gets the next large chunk */
     struct slot_ring large[SLOT_KINDS];
 };
 
@@ -70,18 +79,18 @@ struct shards {
     bool has_homes; /* each worker has a server, all with equal shares, and there are no others */
     struct shard_loads loads;
     struct slot_ring small[SLOT_KINDS];
-    gf_client **clients; /* of all connections */
-    size_t n_clients;
-    struct shard *local;     /* the server that has made chunk_memory */
-    gf_buffer *chunk_memory; /* WINDOW_CHUNKS chunks; NULL for a follower */
+    struct shard_lane lanes[LANES_MAX];
+    size_t n_lanes;
+    struct shard *local; /* the server that has made the memory of the lanes */
 };
 
 /* One push with its pull. */
 struct trip {
-    struct shard_part *part; /* NULL: no trip is in flight */
-    struct shard_connection *connection;
+    struct shard_part *part;             /* NULL: no trip is in flight */
+    struct shard_connection *connection; /* NULL: the trip is released */
     uint64_t round;
-    uint64_t bytes; /* counted in connection->bytes_in_flight */
+    bool creates;  /* the part */
+    bool is_final; /* the push */
     gf_op *creation;
     gf_op *op;
     gf_gradient gradients[TRIP_NODES_MAX];
@@ -99,33 +108,42 @@ void shards_free(struct shards *shards);
 struct shard *shards_least_loaded(const struct shards *shards, const struct shard_loads *loads,
                                   uint64_t bytes);
 
-/* Returns a server that has restarted since the first connection, or NULL. */
-const struct shard *shards_restarted(const struct shards *shards);
-
 /* Takes the slot for the plan's next chunk. *slot is NULL while that slot is busy. */
 gf_code shards_take_slot(struct shards *shards, const struct plan *plan, struct shard_part **slot,
                          gf_error *error);
 
-/* Is a chunk cheaper for this slot if it lies in chunk_memory? */
-bool slot_reads_in_place(const struct shards *shards, const struct plan *plan,
-                         const struct shard_part *slot);
+/* Takes the part's open round and a connection. A final push ends that round for this worker.
+ * is_spread: any lane may carry the trip, and not only the first one. */
+void trip_book(struct trip *trip, const struct shards *shards, struct shard_part *part,
+               bool is_final, bool is_spread);
+
+/* Frees the slot and the connection of a trip that has ended. May be called again. */
+void trip_release(struct trip *trip);
+
+/* -- For the thread of a lane -- */
+
+/* Returns a server that has restarted since the first connection, or NULL. */
+const struct shard *shards_restarted(const struct shards *shards, size_t lane);
+
+/* Is the chunk cheaper for this trip if it lies in the lane's memory? */
+bool trip_reads_in_place(const struct trip *trip, const struct shards *shards,
+                         const struct chunk *chunk);
 
 /* Sends a chunk through its slot. push, pull: its bytes, padded to a multiple of 8 if they are
  * moved; NULL: this worker has or needs none. They may be equal. */
-gf_code trip_through_slot(struct trip *trip, const struct shards *shards, const struct plan *plan,
-                          struct shard_part *slot, const uint8_t *push, uint8_t *pull,
-                          gf_error *error);
+gf_code trip_through_slot(struct trip *trip, const struct shards *shards, const struct chunk *chunk,
+                          const uint8_t *push, uint8_t *pull, gf_error *error);
 
 /* Returns the spec of a part without nodes, or NULL without memory. */
 gf_spec *shard_part_spec(const struct shards *shards, const struct shard_part *part, bool internal);
 
-/* Starts a trip in the part's open round, and pulls `n_gradients` of trip->gradients.
- * spec: is freed; needed only while part->creator is NULL. push: its job, part, round and worker
- * are set here. */
-gf_code trip_start(struct trip *trip, const struct shards *shards, struct shard_part *part,
-                   gf_spec *spec, gf_push_args push, size_t n_gradients, gf_error *error);
+/* Starts a booked trip, and pulls `n_gradients` of trip->gradients.
+ * spec: is freed; needed only if the trip creates its part. push: its job, part, round, worker and
+ * `final` are set here. */
+gf_code trip_start(struct trip *trip, const struct shards *shards, gf_spec *spec, gf_push_args push,
+                   size_t n_gradients, gf_error *error);
 
-/* Is the trip over, or is there none? Also copies its view, and frees its slot and connection. */
+/* Is the trip over, or is there none? Also copies its view. */
 bool trip_has_ended(struct trip *trip);
 
 /* The outcome of a trip that has ended. */
@@ -134,7 +152,8 @@ gf_code trip_outcome(const struct trip *trip, gf_error *error);
 /* Frees the operations, and cancels them if they are in flight. */
 void trip_clear(struct trip *trip);
 
-/* Adds the workers that have not pushed in a round, or a server that does not answer. Blocks, and
- * any thread may call it. */
+/* -- For any thread -- */
+
+/* Adds the workers that have not pushed in a round, or a server that does not answer. Blocks. */
 void shards_name_missing(const struct shards *shards, const struct shard_part *part, uint64_t round,
                          struct words *words);

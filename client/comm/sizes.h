@@ -5,16 +5,17 @@
 enum {
     CHUNK_BYTES_MIN = 32 << 10,
     CHUNK_BYTES_MAX = 256 << 10, /* fits a CPU's cache, and makes the cost of a request small */
-    CHUNKS_OF_SHARD = 32,        /* a collective has about so many chunks on each server, or more */
     SMALL_BYTES = 64 << 10,      /* a collective up to this size uses only the main server */
     SMALL_CHUNK_BYTES = 16 << 10,
     WINDOW_CHUNKS = 64,  /* in flight at most */
     LARGE_SLOTS = 32,    /* of one kind, on all servers together */
     LARGE_SLOTS_MIN = 4, /* of one kind, on each server */
     SMALL_SLOTS = 8,
+    CALL_SLOTS = 8, /* calls in flight at most */
     SHARD_SERVERS_MAX = 128,
     CHILD_DIVISOR = 4, /* a rank can have many children, so each has fewer slots and connections */
     CONNECTIONS_MAX = 16, /* to one server */
+    LANES_MAX = CONNECTIONS_MAX,
     DESCRIPTION_BYTES = 201,
     COMM_NAME_MAX = 128,
     BUCKET_NAME_MAX = 64,

@@ -438,6 +438,12 @@ int sections_wrap(struct stream *s, struct compressor *compressor, size_t bare_b
     return 0;
 }
 
+void sections_move(struct stream *s, struct compressor *compressor)
+{
+    if (s->sections)
+        s->sections->compressor = compressor;
+}
+
 void compressor_free(struct compressor *compressor)
 {
     planes_free(&compressor->planes);

@@ -34,3 +34,6 @@ void compressor_free(struct compressor *compressor);
  * early: bytes of sections that the caller has read already; copied. */
 MUST_USE int sections_wrap(struct stream *stream, struct compressor *compressor, size_t bare_bytes,
                            struct iovec early);
+
+/* Another thread uses the stream from now on, with its compressor. The stream may be unwrapped. */
+void sections_move(struct stream *stream, struct compressor *compressor);

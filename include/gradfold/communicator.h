@@ -11,7 +11,7 @@
  * docs/collectives.md has a complete program. The rules of gradfold.h for arguments apply.
  *
  * ORDER. All ranks submit the same collectives in the same order, and those complete in that order.
- * Submitting never waits. A thread of the communicator does the work, and begins the next
+ * Submitting never waits. Threads of the communicator do the work, and begin the next
  * collective before the last one is complete. So a collective must not use the results of one that
  * is still in flight.
  *
@@ -82,10 +82,14 @@ typedef struct gf_comm_options {
     const char *parent;
     uint32_t timeout_ms;  /* how long a collective may make no progress; 0: 30 minutes */
     uint32_t connections; /* to each summing server, at most 16; 0: as the round trip needs */
-    bool shown;           /* the dashboard shows a round for each collective */
+    bool shown;           /* the dashboard shows a round for every eighth collective */
+    /* That add, quantize and encrypt for this machine, at most 16. Machines may differ, and no
+     * result depends on it. 0: the variable GRADFOLD_THREADS, or 1 to 4 as the cores allow. A
+     * communicator with a parent has one. */
+    size_t threads;
 } gf_comm_options;
 
-/* Connects to the servers, and starts a thread. Does not wait for the other ranks.
+/* Connects to the servers, and starts the threads. Does not wait for the other ranks.
  * comm: the caller's until gf_comm_destroy(). Returns the errors of gf_connect(). */
 GF_API gf_code gf_comm_init(const gf_comm_options *options, gf_comm **comm, gf_error *error);
 

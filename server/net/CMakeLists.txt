@@ -1,5 +1,6 @@
 gradfold_layer(net
     SOURCES
+        balance.c
         handshake.c
         connection.c
         heartbeat.c

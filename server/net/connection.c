@@ -401,6 +401,7 @@ static void connection_close(struct connection *c)
     list_remove(&c->dirty);
     list_remove(&c->again);
     list_remove(&c->passing);
+    balance_sweep(c, 0);
     sender_drop(&c->sender);
     return_pulls(c);
     handshake_leave(c);
@@ -508,10 +509,23 @@ static void act_on_notes(struct connection *c, bool readable)
         wait(c, wants_bytes(c));
 }
 
+static void connection_on_unpolled(uv_handle_t *handle)
+{
+    struct connection *c = handle->data;
+    if (!balance_move(c)) {
+        list_remove(&c->link);
+        connection_open(c);
+    }
+}
+
 /* A handshake costs much more than a request. So all strangers together get one tick of the coarse
  * clock, a few milliseconds, in each pass of the loop. */
 void connection_turn(struct connection *c, bool readable)
 {
+    if (c->is_moving) { /* connection_open() gives it a turn */
+        list_remove(&c->dirty);
+        return;
+    }
     if (c->is_answered)
         handshake_wake(c);
     if (connection_rests(c)) {
@@ -524,6 +538,11 @@ void connection_turn(struct connection *c, bool readable)
     act_on_notes(c, readable);
     if (began_ms > 0 && coarse_now_ms() > began_ms)
         c->net->strangers_rest = true;
+    if (balance_wants_move(c)) {
+        c->is_moving = true;
+        list_remove(&c->again);
+        uv_close((uv_handle_t *)&c->socket.poll, connection_on_unpolled);
+    }
 }
 
 static void connection_on_ready(struct socket *socket, bool readable, bool writable)
@@ -624,6 +643,7 @@ void connection_sweep(struct connection *c, uint64_t now_ms)
 {
     if (c->state == CONNECTION_CLOSED)
         return;
+    balance_sweep(c, now_ms);
     check_progress(c, now_ms);
     check_bodies(c);
     heartbeat_sweep(c, now_ms);
@@ -680,6 +700,7 @@ bool connection_open(struct connection *c)
 {
     struct net *net = c->net;
     if (socket_open(&c->socket, net->loop, connection_on_ready) != 0) {
+        must(!c->is_moving); /* libuv itself aborts if epoll refuses a socket that it has had */
         handshake_leave(c);
         connection_free(c);
         return false;
@@ -687,6 +708,7 @@ bool connection_open(struct connection *c)
     if (c->socket.stream.transport == &transport_tcp)
         tcp_set_options(c->socket.stream.fd);
     c->socket.poll.data = c;
+    c->is_moving = false;
     c->opened_ms = uv_now(net->loop);
     list_append(&net->connections, &c->link);
     connection_set_dirty(c);

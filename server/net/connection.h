@@ -1,7 +1,7 @@
 /* What the files of this folder share: a loop's net, and a connection.
  *
  * The files call each other in one direction:
- * net.c → listener.c → connection.c → incoming.c → handshake.c, heartbeat.c, sharing.c →
+ * net.c → listener.c → connection.c → balance.c, incoming.c → handshake.c, heartbeat.c, sharing.c →
  * replies.c → sender.c, views.c, socket.c.
  * The lower files note in the connection what happened, and call connection_set_dirty().
  * connection_turn() acts on the notes. */
@@ -117,6 +117,12 @@ struct connection {
     _Atomic bool abandoned;  /* the client has a new connection; noted by any loop */
     uint64_t goodbye_by_ms;  /* when GOODBYE ends; 0: responses are still leaving */
 
+    /* Spreading over the loops. */
+    uint64_t marked_bytes; /* that had moved in both directions at `marked_ms` */
+    uint64_t marked_ms;
+    bool is_busy;   /* the connection counts in connections_busy */
+    bool is_moving; /* to another loop: the connection has no turns until it is open again */
+
     /* Reading. */
     struct frame_reader reader;
     struct {
@@ -218,6 +224,17 @@ void connection_farewell(struct connection *connection);
 
 /* Ends the connection if it made too little progress. */
 void connection_sweep(struct connection *connection, uint64_t now_ms);
+
+/* -- balance.c -- */
+
+/* Is called at the end of a turn. Returns true if the connection is better in another loop. */
+bool balance_wants_move(struct connection *connection);
+
+/* Gives a connection that is not polled to another loop. Returns false if it stays after all. */
+bool balance_move(struct connection *connection);
+
+/* The connection no longer counts as busy if it has moved little for some time, or is closed. */
+void balance_sweep(struct connection *connection, uint64_t now_ms);
 
 /* -- authorize.c -- */
 

@@ -189,6 +189,7 @@ void net_close(struct net *net, uint64_t farewell_ms, void (*closed)(void *ctx),
     must(!net->closed);
     net->farewell_ms = farewell_ms;
     net->closed = closed;
+    net->config.counters->is_closing = true;
     net->closed_ctx = ctx;
     uv_async_send(&net->wakeup);
     uv_mutex_unlock(net->config.mutex);

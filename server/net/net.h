@@ -4,7 +4,7 @@
  * A server has one core, one mutex, and a net for each I/O loop. A loop steps the core with the
  * mutex held, and then carries out the core's actions. Only the thread of its loop uses a net,
  * except for functions that say otherwise. The first net accepts connections and spreads them over
- * all nets. */
+ * all nets. A busy connection may move to another net later. */
 #pragma once
 
 #include <stdbool.h>
@@ -25,6 +25,8 @@ struct visitor;
 /* Counters of one net. Any thread can read them. */
 struct net_counters {
     atomic_uint connections_open; /* increased by the net that listens */
+    atomic_uint connections_busy; /* see balance.c */
+    bool is_closing;              /* the net takes no more connections; under the core's mutex */
     struct counter connections_accepted;
     struct counter connections_refused;
     struct counter connections_timed_out;
@@ -42,7 +44,8 @@ struct net_config {
     uv_mutex_t *mutex;
     struct log *log; /* NULL: none */
     struct net_counters *counters;
-    struct net *const *nets; /* all nets of the server */
+    struct net *const *nets;                  /* all nets of the server */
+    struct net_counters *const *all_counters; /* of these nets */
     unsigned n_nets;
     uint64_t max_body_bytes;
     const char *unix_path;           /* NULL: the server has no Unix socket */

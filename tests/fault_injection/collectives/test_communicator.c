@@ -1,6 +1,8 @@
-/* Tests collective.c, comm.c, engine.c, group.c, machine.c, plan.c, roster.c, shards.c. */
+/* Tests collective.c, comm.c, engine.c, group.c, lanes.c, machine.c, plan.c, roster.c, shards.c,
+ * client/comm/transfer.c. */
 /* The servers are real. Each rank is a thread, so that sanitizers see both sides of a mailbox. All
- * values are small integers, whose sums need no oracle but arithmetic. */
+ * values are small integers, whose sums need no oracle but arithmetic. The machines of a trial have
+ * different numbers of threads. */
 #include <math.h>
 #include <pthread.h>
 #include <setjmp.h>
@@ -99,7 +101,8 @@ static void *run_rank(void *data)
                                      .servers = shards,
                                      .n_servers = SERVERS,
                                      .connections = (uint32_t)(trial->seed % 2 * 3),
-                                     .timeout_ms = trial->timeout_ms};
+                                     .timeout_ms = trial->timeout_ms,
+                                     .threads = 1 + (trial->seed + 3 + 3 * me->rank) % 4};
     if (gf_comm_init(&options, &comm, error) == GF_OK)
         error->code = trial->body(comm, trial, me->rank, error);
     if (trial->all_have_ended != NULL)

@@ -1,4 +1,4 @@
-/* Tests loops.c, replies.c. */
+/* Tests balance.c, loops.c, replies.c. */
 /* Several I/O loops serve one core. Decisions made by one loop reach the connections of the others.
  * Clients connect one after the other, so the test knows the loop of each client. */
 #include <poll.h>
@@ -148,6 +148,33 @@ static void a_round_that_one_loop_closes_is_pulled_on_all(void **state)
     free(floats);
 }
 
+static unsigned busy_on(const struct fixture *f, unsigned loop)
+{
+    return atomic_load(&f->served.server[0]->loops[loop].counters.connections_busy);
+}
+
+/* Both clients begin on the first loop. One moves in the middle of a push or of a reply. */
+static void busy_connections_move_apart_and_lose_no_byte(void **state)
+{
+    struct fixture *f = *state;
+    for (unsigned round = 0; round < 6; round++) {
+        struct wire *w = &f->clients[round % 2 * LOOPS];
+        float *floats = wire_floats(ELEMENTS, (float)round);
+        wire_create(w, "j", ELEMENTS, 1);
+        wire_pull(w, "j", 10, 20000);
+        wire_push_header(w, "j", ELEMENTS, 0, 1, true);
+        wire_write(w, floats, ELEMENTS * sizeof(float));
+        assert_int_equal(wire_receive(w), CODE_OK);
+        assert_int_equal(wire_receive(w), CODE_OK);
+        assert_memory_equal(w->body, floats, ELEMENTS * sizeof(float));
+        delete_j(w);
+        free(floats);
+    }
+    assert_int_equal(busy_on(f, 0), 1);
+    assert_int_equal(busy_on(f, 1) + busy_on(f, 2), 1);
+    assert_int_equal(open_on(f, 0) + open_on(f, 1) + open_on(f, 2), CLIENTS);
+}
+
 /* The timer belongs to the first loop. The clients belong to others. */
 static void a_deadline_passes_on_another_loop(void **state)
 {
@@ -251,6 +278,7 @@ int main(void)
         cmocka_unit_test_setup_teardown(the_connection_limit_counts_all_loops, setup_few, teardown),
         TEST(a_round_that_one_loop_closes_is_pulled_on_all),
         TEST(a_deadline_passes_on_another_loop),
+        TEST(busy_connections_move_apart_and_lose_no_byte),
         TEST(staging_that_one_loop_frees_is_granted_to_another),
         TEST(a_body_that_another_loop_refuses_is_dropped),
         TEST(a_client_that_leaves_before_its_answer_leaks_nothing),
