@@ -1,5 +1,6 @@
 gradfold_layer(lossless
     SOURCES
+        cores.c
         heuristic.c
         planes.c
         sections.c

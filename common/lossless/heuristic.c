@@ -14,6 +14,7 @@ enum {
     SAMPLE_BYTES = 32 << 10,       /* encoded before the sums count */
     COST_FACTOR = 3,               /* encoding, decoding, and a margin for other work */
     OUTLIER_FACTOR = 3,
+    CORES_NS = 200 * 1000 * 1000, /* between two readings of the cores' times */
     ALLOWANCE_NS = 100 * 1000 * 1000
 };
 
@@ -22,6 +23,15 @@ static const double kept_at_section = 0.9;
 static const double kept_at_trial = 0.1;
 
 static const double saved_share_min = 1.0 / 32; /* limits what a trial takes from the allowance */
+
+/* With idle cores, a thread may encode for this share of its time. It also decodes and encrypts. */
+static const double encoding_share_max = 1.0 / 3;
+
+/* Compression itself takes idle cores away, so it needs more to begin than to go on. */
+static const double idle_cores_to_begin = 1.5;
+static const double idle_cores_to_go_on = 0.5;
+
+static const double delay_share_max = 3; /* as if four threads shared one allowance */
 
 static uint64_t read_clock_ns(clockid_t clock)
 {
@@ -54,6 +64,16 @@ static bool is_slower_than(const struct heuristic *g, double rate)
     return below >= LOW_RATES_MIN && 3 * below >= known_rates(g);
 }
 
+/* A full link has a queue, which makes the round trip longer. Without a queue, a rate can be low
+ * because the program had nothing to send, or because a window was too small for the round trip. */
+static bool has_spare_capacity(const struct heuristic *g, const struct tcp_info *info)
+{
+    const uint64_t window_us = info->tcpi_rwnd_limited + info->tcpi_sndbuf_limited - g->window_us;
+    const bool is_limited =
+        info->tcpi_delivery_rate_app_limited || 2 * window_us > info->tcpi_busy_time - g->busy_us;
+    return is_limited && info->tcpi_rtt <= (uint64_t)info->tcpi_min_rtt * 5 / 4;
+}
+
 /* A traffic shaper lets a burst pass after each pause, and the kernel repeats that rate until the
  * link is busy again. So a slow link needs more bytes to show a high rate than a low one. */
 static void measure_link(struct heuristic *g, int fd)
@@ -62,17 +82,51 @@ static void measure_link(struct heuristic *g, int fd)
     if (getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &(socklen_t){sizeof info}) != 0 ||
         info.tcpi_delivery_rate == 0)
         return;
-    const bool surprises = info.tcpi_delivery_rate >= FAST_RATE && is_slower_than(g, FAST_RATE);
+    uint64_t rate = info.tcpi_delivery_rate;
+    if (rate < FAST_RATE && has_spare_capacity(g, &info))
+        rate = FAST_RATE; /* is not slow, and not surely fast */
+    const bool surprises = rate >= FAST_RATE && is_slower_than(g, FAST_RATE);
     if (info.tcpi_bytes_acked < g->acknowledged + (surprises ? BURST_BYTES : RATE_BYTES))
         return;
     g->acknowledged = info.tcpi_bytes_acked;
-    g->rates[g->n_rates++ % HEURISTIC_RATES] = info.tcpi_delivery_rate;
+    g->busy_us = info.tcpi_busy_time;
+    g->window_us = info.tcpi_rwnd_limited + info.tcpi_sndbuf_limited;
+    g->rates[g->n_rates++ % HEURISTIC_RATES] = rate;
+}
+
+static double increase(uint64_t before, uint64_t after)
+{
+    return before > 0 && after > before ? (double)(after - before) : 0;
+}
+
+static void measure_cores(struct allowance *a, uint64_t now_ns)
+{
+    if (a->read_ns > 0 && now_ns < a->read_ns + CORES_NS)
+        return;
+    const struct core_times times = cores_read_times();
+    const double idle_cores =
+        increase(a->times.idle_ns, times.idle_ns) / (double)(now_ns - a->read_ns + 1);
+    const double delay_share = increase(a->times.delayed_ns, times.delayed_ns) /
+                               (increase(a->times.running_ns, times.running_ns) + 1);
+    a->has_idle_cores =
+        idle_cores >= (a->has_idle_cores ? idle_cores_to_go_on : idle_cores_to_begin);
+    a->delay_share = delay_share < delay_share_max ? delay_share : delay_share_max;
+    a->times = times;
+    a->read_ns = now_ns;
+}
+
+/* The share of a busy link's time for which the encoder may run, if it saves a share of bytes. */
+static double encoding_share(const struct allowance *a, double saved_share)
+{
+    if (!a->has_idle_cores)
+        return saved_share / COST_FACTOR;
+    return saved_share < encoding_share_max ? saved_share : encoding_share_max;
 }
 
 static bool is_surely_fast(const struct heuristic *g)
 {
     return g->n_rates >= HEURISTIC_RATES &&
-           g->rates[(g->n_rates - 1) % HEURISTIC_RATES] >= FAST_RATE &&
+           g->rates[(g->n_rates - 1) % HEURISTIC_RATES] > FAST_RATE &&
            rates_below(g, FAST_RATE) <= LOW_RATES_MIN;
 }
 
@@ -81,18 +135,21 @@ static bool is_trial_due(const struct heuristic *g)
     return g->acknowledged >= g->tried_at + TRY_BYTES;
 }
 
-enum heuristic_advice heuristic_advise(struct heuristic *g, const struct allowance *allowance,
-                                       int fd)
+enum heuristic_advice heuristic_advise(struct heuristic *g, struct allowance *allowance, int fd)
 {
     measure_link(g, fd);
     if (is_surely_fast(g))
         return HEURISTIC_FAST_LINK;
-    if (!is_slower_than(g, FAST_RATE) ||
-        allowance->repaid_ns > read_clock_ns(CLOCK_MONOTONIC) + ALLOWANCE_NS)
+    if (!is_slower_than(g, FAST_RATE))
+        return HEURISTIC_RAW;
+    const uint64_t now_ns = read_clock_ns(CLOCK_MONOTONIC);
+    measure_cores(allowance, now_ns);
+    if (allowance->repaid_ns > now_ns + ALLOWANCE_NS)
         return HEURISTIC_RAW;
     if (g->plain_bytes < SAMPLE_BYTES || is_trial_due(g))
         return HEURISTIC_ENCODE;
-    const double break_even_rate = 1e9 * g->saved_bytes / (COST_FACTOR * g->encoder_ns);
+    const double share = encoding_share(allowance, g->saved_bytes / g->plain_bytes);
+    const double break_even_rate = 1e9 * share * g->plain_bytes / g->encoder_ns;
     return is_slower_than(g, break_even_rate) ? HEURISTIC_ENCODE : HEURISTIC_RAW;
 }
 
@@ -122,5 +179,7 @@ void heuristic_note(struct heuristic *g, struct allowance *allowance, size_t pla
         share = saved_share_min;
     if (allowance->repaid_ns < now_ns)
         allowance->repaid_ns = now_ns;
-    allowance->repaid_ns += (uint64_t)(COST_FACTOR * used_ns / share);
+    if (!allowance->has_idle_cores)
+        used_ns *= 1 + allowance->delay_share;
+    allowance->repaid_ns += (uint64_t)(used_ns / encoding_share(allowance, share));
 }

@@ -1,2 +1,3 @@
 gradfold_test(test_sections SOURCES test_sections.c LINKS lossless)
-target_link_options(test_sections PRIVATE -Wl,--wrap=getsockopt,--wrap=clock_gettime)
+target_link_options(test_sections PRIVATE
+    -Wl,--wrap=getsockopt,--wrap=clock_gettime,--wrap=cores_read_times)

@@ -1,6 +1,6 @@
 /* Tests sections.c, planes.c, heuristic.c.
  *
- * The transport below is in memory. The rate of the link and the clocks are simulated. */
+ * The transport below is in memory. The rate of the link, the clocks and the cores are simulated. */
 #include <errno.h>
 #include <linux/tcp.h>
 #include <setjmp.h>
@@ -30,6 +30,10 @@ static struct {
     bool stutters; /* the transport takes and gives random numbers of bytes */
     bool holds;    /* the transport has unsent bytes after some writes, as TLS has */
     uint64_t rate, thread_ns, section_ns, now_ns;
+    struct tcp_info info;  /* what the kernel says beside the rate */
+    bool has_small_window; /* the peer's window is the limit all the time */
+    uint64_t idle_cores;
+    uint64_t delay_factor; /* the thread waits so many times as long as it runs */
     unsigned seed;
 } rig;
 
@@ -48,9 +52,20 @@ int __wrap_getsockopt(int fd, int level, int name, void *value, socklen_t *size)
 int __wrap_getsockopt(int fd, int level, int name, void *value, socklen_t *size)
 {
     (void)fd, (void)level, (void)name, (void)size;
-    *(struct tcp_info *)value =
-        (struct tcp_info){.tcpi_delivery_rate = rig.rate, .tcpi_bytes_acked = rig.wire_end};
+    rig.info.tcpi_delivery_rate = rig.rate;
+    rig.info.tcpi_bytes_acked = rig.wire_end;
+    rig.info.tcpi_busy_time = rig.now_ns / 1000;
+    rig.info.tcpi_rwnd_limited = rig.has_small_window ? rig.info.tcpi_busy_time : 0;
+    *(struct tcp_info *)value = rig.info;
     return 0;
+}
+
+struct core_times __wrap_cores_read_times(void);
+struct core_times __wrap_cores_read_times(void)
+{
+    return (struct core_times){.idle_ns = 1 + rig.idle_cores * rig.now_ns,
+                               .running_ns = 1 + rig.thread_ns,
+                               .delayed_ns = 1 + rig.delay_factor * rig.thread_ns};
 }
 
 int __wrap_clock_gettime(clockid_t clock, struct timespec *now);
@@ -238,6 +253,57 @@ static void fast_link_never_runs_the_encoder(void **state)
     expect_data(0, DATA_BYTES);
 }
 
+static void low_rate_without_a_queue_is_no_slow_link(void **state)
+{
+    (void)state;
+    rig.info.tcpi_min_rtt = 20000;
+    rig.info.tcpi_rtt = 21000;
+    rig.info.tcpi_delivery_rate_app_limited = 1;
+    send_data(0, 1 << 20);
+    rig.info.tcpi_delivery_rate_app_limited = 0;
+    rig.has_small_window = true;
+    send_data(1 << 20, 2 << 20);
+    assert_null(rig.compressor.planes.encoder);
+    rig.info.tcpi_rtt = 40000;
+    assert_true(send_data(2 << 20, DATA_BYTES) < 0.5);
+}
+
+/* Sends the data a few times, with a pause before each. Returns the share of the last time. */
+static double send_steps(int steps, uint64_t pause_ns)
+{
+    double share = 0;
+    for (int step = 0; step < steps; step++) {
+        rig.now_ns += pause_ns;
+        rig.wire_end = 0;
+        open_end(&rig.writer, 0, 0);
+        share = send_data(0, DATA_BYTES);
+    }
+    return share;
+}
+
+static void gigabit_link_gets_few_bytes_only_with_idle_cores(void **state)
+{
+    (void)state;
+    rig.rate = 125 * 1000 * 1000;
+    rig.section_ns = PLANES_PLAIN_BYTES_MAX * 9 / 4;
+    rig.idle_cores = 1;
+    assert_true(send_steps(2, 1000000000) > 0.9);
+    rig.idle_cores = 2;
+    rig.compressor.allowance.times.idle_ns = 1 + rig.idle_cores * rig.now_ns;
+    assert_true(send_steps(2, 1000000000) < 0.5);
+    rig.idle_cores = 0;
+    assert_true(send_steps(2, 1000000000) > 0.9);
+}
+
+static void thread_that_waits_for_a_core_encodes_less(void **state)
+{
+    (void)state;
+    rig.section_ns = PLANES_PLAIN_BYTES_MAX * 2;
+    assert_true(send_steps(8, 0) < 0.45);
+    rig.delay_factor = 3;
+    assert_true(send_steps(8, 0) > 0.55);
+}
+
 static void slow_processor_only_tries(void **state)
 {
     (void)state;
@@ -310,6 +376,9 @@ int main(void)
         TEST(bytes_around_the_switch_arrive),
         TEST(slow_link_gets_few_bytes),
         TEST(fast_link_never_runs_the_encoder),
+        TEST(low_rate_without_a_queue_is_no_slow_link),
+        TEST(gigabit_link_gets_few_bytes_only_with_idle_cores),
+        TEST(thread_that_waits_for_a_core_encodes_less),
         TEST(slow_processor_only_tries),
         TEST(compression_returns_after_random_data),
         TEST(connections_of_a_thread_share_the_allowance),
