@@ -76,23 +76,27 @@ def asynchronous(rank, folder):
     ] == [([[2, 5]], compat.HAS_ASYNCHRONOUS_EVENTS)]
 
 
-def callbacks(rank, folder):
+def callbacks(rank, folder, is_late):
     """Rank 0 submits behind a call in progress, and rank 1 with an empty queue."""
     x, y, z = (torch.tensor([value]) for value in (1.0, 10.0, 100.0))
     if rank:
-        ranks.await_file(folder / "attached0")
-    earlier = dist.broadcast(torch.zeros(1), 0, async_op=True)
+        ranks.await_file(folder / f"attached0{is_late}")
+    earlier = dist.barrier(async_op=True)
     if rank:
         earlier.wait()
     if rank == 2:  # which comes last, and makes the calls in the order that the others must have
-        ranks.await_file(folder / "attached1")
-        for tensor in (x, z, y):
+        ranks.await_file(folder / f"attached1{is_late}")
+        for tensor in (x, y, z) if is_late else (x, z, y):
             dist.all_reduce(tensor)
     else:
-        first, second = (dist.all_reduce(tensor, async_op=True) for tensor in (x, y))
+        first = dist.all_reduce(x, async_op=True)
+        if is_late:
+            dist.all_reduce(y, async_op=True)
         first.get_future().then(lambda _: dist.all_reduce(z))
-        (folder / f"attached{rank}").touch()
-        second.wait()
+        if not is_late:
+            dist.all_reduce(y, async_op=True)
+        (folder / f"attached{rank}{is_late}").touch()
+    dist.barrier()
     assert (x, y, z) == (3, 30, 300)
 
 
@@ -141,7 +145,8 @@ def everything(folder, rank):
     one_strided_element()
     sparse(rank)
     asynchronous(rank, folder)
-    callbacks(rank, folder)
+    callbacks(rank, folder, is_late=False)
+    callbacks(rank, folder, is_late=True)
     dependent_calls()
     messages(rank)
     groups(rank)

@@ -451,3 +451,30 @@ def on_new_fsdp_root(callback: Callable[[FsdpRoot], None]) -> None:
 
     call_before(FSDPState, "_root_pre_forward", before_forward)
     call_after(FSDPState, "_root_post_backward_final_callback", after_backward)
+
+
+FSDP_GROUP_MODULE = "torch.distributed.fsdp._fully_shard._fsdp_param_group"
+
+
+def prefetch_asynchronously(module: Any, has_backend: Callable[[dist.ProcessGroup], bool]) -> None:
+    """Lets FSDP2 go on during a prefetch. It uses a blocking call in a side stream, which with
+    NCCL blocks only that stream, but with a backend on the host blocks the script.
+
+    Args:
+        module: PyTorch's module FSDP_GROUP_MODULE.
+        has_backend: Tells for which process groups to do that.
+    """
+    original = module.FSDPParamGroup._prefetch_unshard
+
+    @functools.wraps(original)
+    def prefetch(target: Any, *args: object, **kwargs: object) -> None:
+        is_async = target.unshard_async_op
+        group = getattr(target.mesh_info, "shard_process_group", None)
+        if not torch.compiler.is_compiling() and group is not None and has_backend(group):
+            target.unshard_async_op = True
+        try:
+            original(target, *args, **kwargs)
+        finally:
+            target.unshard_async_op = is_async
+
+    module.FSDPParamGroup._prefetch_unshard = staticmethod(prefetch)

@@ -10,6 +10,7 @@ tensor needs record_stream(), after which a forked DataLoader could not free it.
 
 import contextlib
 import functools
+import threading
 from collections.abc import Iterable, Iterator
 from typing import Literal
 
@@ -47,6 +48,32 @@ def take_buffer() -> torch.Tensor:
 def return_buffer(buffer: torch.Tensor) -> None:
     """No copy may use the buffer any more. After an error, drop the buffer instead."""
     _free_buffers.append(buffer)
+
+
+class SharedBuffer:
+    """A pinned buffer with several users, on any threads. The last user returns the buffer."""
+
+    def __init__(self) -> None:
+        self._buffer: torch.Tensor | None = take_buffer()
+        self._used_bytes = self._users = 0
+        self._lock = threading.Lock()
+
+    def reserve(self, size_bytes: int) -> torch.Tensor | None:
+        """Returns None if the buffer is full or was returned. Takes a multiple of ALIGNMENT."""
+        with self._lock:
+            start, end = self._used_bytes, self._used_bytes + size_bytes
+            if self._buffer is None or end > len(self._buffer):
+                return None
+            self._used_bytes, self._users = end, self._users + 1
+            return self._buffer[start:end]
+
+    def release(self) -> None:
+        """Ends one reservation, which no copy may use any more. Do not call this after an error."""
+        with self._lock:
+            self._users -= 1
+            if self._users == 0 and self._buffer is not None:
+                return_buffer(self._buffer)
+                self._buffer = None
 
 
 class QueuedWork:

@@ -2,6 +2,7 @@
 
 import atexit
 import datetime
+import functools
 import itertools
 import os
 import sys
@@ -12,6 +13,7 @@ from typing import TypeVar, cast
 import torch
 import torch.distributed as dist
 
+from _gradfold_startup.imports import after_import
 from gradfold._client import env
 from gradfold._torch_utils import compat, internals
 from gradfold._torch_utils.devices import RECORDING, check_device
@@ -29,7 +31,7 @@ from gradfold.distributed._work import Coalesced, Work, WorkQueue
 
 T = TypeVar("T")
 
-_WITH_SEVERAL_COLLECTIVES = ("all_to_all", "barrier", "broadcast", "sparse_all_reduce")
+_WITH_SEVERAL_COLLECTIVES = ("all_to_all", "barrier", "sparse_all_reduce")
 
 _open_backends: list["Backend"] = []
 
@@ -44,8 +46,20 @@ def create(name: str, options: compat.BackendOptions) -> "Backend":
     # With --sync-every, compression applies to pseudo-gradients instead of DDP's buckets.
     if not os.environ.get(env.SYNC_EVERY) and chosen_compression() != "none":
         watch_ddp()
+    _watch_fsdp2()
     members = rendezvous(options.store, options.group_rank, ranks, is_default, seconds)
     return Backend(name, members, seconds, is_default)
+
+
+@functools.cache  # once
+def _watch_fsdp2() -> None:
+    def has_backend(group: dist.ProcessGroup) -> bool:
+        return isinstance(internals.backend_of(group), Backend)
+
+    after_import(
+        internals.FSDP_GROUP_MODULE,
+        lambda module: internals.prefetch_asynchronously(module, has_backend),
+    )
 
 
 @atexit.register
@@ -69,6 +83,10 @@ def _operation(options: internals.ReduceOptions, tensors: Tensors) -> Operation:
     if name == "PREMUL_SUM":
         return Operation("SUM", compat.premul_factor(reduce_op))
     return Operation(name)
+
+
+def _has_tensor_factor(argument: object) -> bool:
+    return isinstance(argument, Operation) and isinstance(argument.factor, torch.Tensor)
 
 
 def _check(name: str, tensors: Tensors, count: int, like: torch.Tensor, times: int = 1) -> None:
@@ -193,6 +211,7 @@ class Backend(compat.Backend):
         collective: Callable[..., Finish | None],
         *calls: Sequence[object],
         is_bucket: bool = False,
+        is_compound: bool = False,
     ) -> Work:
         """Queues `collective(group, *arguments)` for the arguments of each call."""
 
@@ -205,7 +224,9 @@ class Backend(compat.Backend):
             return None
 
         work = self._work(title, inputs, outputs)
-        work.is_compound = len(calls) != 1 or title in _WITH_SEVERAL_COLLECTIVES
+        work.is_compound = is_compound or len(calls) != 1 or title in _WITH_SEVERAL_COLLECTIVES
+        if not work.is_compound:  # an earlier call may write the factor, which is not an input
+            work.is_compound = any(map(_has_tensor_factor, calls[0]))
         work.is_bucket = is_bucket and not work.is_compound
         return self._queue.submit(work, start, not getattr(options, "asyncOp", True))
 
@@ -287,7 +308,15 @@ class Backend(compat.Backend):
 
     def broadcast(self, tensors: Tensors, options: internals.RootOptions) -> Work:
         arguments = _only(tensors), self._root(options)
-        return self._start("broadcast", tensors, tensors, options, collectives.broadcast, arguments)
+        return self._start(
+            "broadcast",
+            tensors,
+            tensors,
+            options,
+            collectives.broadcast,
+            arguments,
+            is_compound=tensors[0].numel() * tensors[0].element_size() > collectives.COMPARED_BYTES,
+        )
 
     def allgather(self, outputs: Sequence[Tensors], inputs: Tensors, options: object) -> Work:
         return self.allgather_coalesced(

@@ -8,11 +8,11 @@ A function that returns a `Finish` only submits its collective. Calling the resu
 writes the outputs. The other functions need several collectives, and wait themselves.
 """
 
-import hashlib
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import torch
+import xxhash
 
 from gradfold._client.communicator import ALL_RANKS, Reduction
 from gradfold._torch_utils import streams
@@ -285,15 +285,16 @@ def barrier(group: Group, seconds: float | None) -> None:
     group.exchange("barrier()", [], None, seconds=seconds).wait()
 
 
-def broadcast(group: Group, tensor: torch.Tensor, root: int) -> None:
-    """A large tensor is compared first, because DDP broadcasts frozen weights with the others."""
+def broadcast(group: Group, tensor: torch.Tensor, root: int) -> Finish:
+    """A large tensor is compared first, because DDP broadcasts frozen weights with the others.
+    This function waits for that comparison."""
     call, data = _call("broadcast", [tensor], _root(group, root)), flat(tensor).view(torch.uint8)
     chunks = torch.split(data, COMPARED_BYTES)
     differs = [[rank != root for rank in group.all]] * len(chunks)
     if len(chunks) > 1:
         digests = bytearray()
         for memory in read_in_pieces(chunks):
-            digests += hashlib.sha256(memory.data).digest()[:16]
+            digests += xxhash.xxh3_128_digest(memory.data)
         own = torch.frombuffer(digests, dtype=torch.uint8)
         rows = host_empty(len(group.all) * len(own)).view(len(group.all), -1)
         _gather_rows(group, call, rows.unbind(), own)()
@@ -306,10 +307,15 @@ def broadcast(group: Group, tensor: torch.Tensor, root: int) -> None:
     ]
     count = streams.BUFFER_BYTES // COMPARED_BYTES  # the parts of one piece
     starts = range(0, max(len(parts), 1), count)
-    for wait in [transfer(group, call, parts[start : start + count]) for start in starts]:
-        wait()
-    if any(part.recv is not None for part in parts):
-        write(tensor, data)
+    waits = [transfer(group, call, parts[start : start + count]) for start in starts]
+
+    def finish() -> None:
+        for wait in waits:
+            wait()
+        if any(part.recv is not None for part in parts):
+            write(tensor, data)
+
+    return finish
 
 
 def all_gather(group: Group, outputs: Tensors, tensor: torch.Tensor) -> Finish:

@@ -26,6 +26,7 @@ from gradfold._client.communicator import (
     ShardServer,
 )
 from gradfold._monitoring.meter import meter
+from gradfold._torch_utils.streams import SharedBuffer
 from gradfold.distributed import _arithmetic
 from gradfold.distributed._bootstrap import PREFIX, Members
 from gradfold.distributed._compression import DTYPES, Bucket
@@ -45,7 +46,7 @@ class Group:
         parent: A group with these and more ranks. A rank that has left it has left this one, too.
 
     Attributes:
-        in_buffers: For each of the newest pieces of a device, a function that completes it.
+        in_buffers: The newest pinned buffers, each with the functions that complete its pieces.
     """
 
     def __init__(
@@ -54,7 +55,7 @@ class Group:
         self.members, self.seconds = members, seconds
         self.calls = 0
         self.stop = threading.Event()
-        self.in_buffers = collections.deque[Callable[[], None]]()
+        self.in_buffers = collections.deque[tuple[SharedBuffer, list[Callable[[], None]]]]()
         self.me, self.all = members.me, range(len(members.ranks))
         worker_of = {rank: i for i, local in enumerate(members.workers()) for rank in local}
         try:

@@ -6,8 +6,9 @@
 3. The communicator reads the buffer, and writes the result into the same place.
 4. The result goes from there to the device, and the buffer serves a later piece.
 
-A group has few pieces in buffers at a time. The thread that needs a buffer completes the oldest
-piece itself, so a large collective never depends on another thread.
+A group has few buffers at a time, and small pieces share one. The thread that needs a buffer
+completes the pieces of the oldest one itself, so a large collective never depends on another
+thread.
 """
 
 import threading
@@ -41,6 +42,12 @@ class Part(NamedTuple):
     send: torch.Tensor | None
     recv: torch.Tensor | None
 
+    def tensors_of(self, rank: int) -> tuple[torch.Tensor | None, torch.Tensor | None]:
+        """Returns `send` and `recv`, as far as they count on this rank."""
+        send = self.send if self.source in (ALL_RANKS, rank) else None
+        recv = self.recv if self.target in (ALL_RANKS, rank) else None
+        return send, recv
+
 
 def _rounded_up(number: int, unit: int) -> int:
     return number + -number % unit
@@ -58,11 +65,18 @@ def _unit_bytes(sizes: Sequence[int]) -> int:
 
 
 class _Piece:
-    """One collective of the communicator."""
+    """One collective of the communicator. With tensors of a device, it has memory in a buffer."""
 
-    def __init__(self, me: int, element_bytes: int) -> None:
+    def __init__(
+        self,
+        me: int,
+        element_bytes: int,
+        buffer: streams.SharedBuffer | None,
+        memory: torch.Tensor | None,
+    ) -> None:
         self.segments: list[Segment] = []
-        self.buffer: torch.Tensor | None = None
+        self.memory = memory
+        self._buffer = buffer
         self._me, self._element_bytes = me, element_bytes
         self._used_bytes = 0
         self._downloads: _Copies = []
@@ -74,8 +88,7 @@ class _Piece:
 
     def add(self, part: Part, start: int, end: int) -> None:
         """Adds a range of the bytes of a part."""
-        send = part.send if part.source in (ALL_RANKS, self._me) else None
-        recv = part.recv if part.target in (ALL_RANKS, self._me) else None
+        send, recv = part.tensors_of(self._me)
         pinned, addresses = None, []
         for tensor, is_sent in ((send, True), (recv, False)):
             if tensor is None or start == end:
@@ -95,11 +108,10 @@ class _Piece:
         self.segments.append(Segment(part.source, part.target, length, *addresses))
 
     def _reserve(self, size_bytes: int) -> torch.Tensor:
-        if self.buffer is None:
-            self.buffer = streams.take_buffer()
+        assert self.memory is not None
         start = self._used_bytes
         self._used_bytes += _rounded_up(size_bytes, streams.ALIGNMENT)
-        return self.buffer[start : start + size_bytes]
+        return self.memory[start : start + size_bytes]
 
     def download(self) -> None:
         if self._downloads:
@@ -130,9 +142,25 @@ class _Piece:
             except Exception as error:
                 self._error = error
                 raise
-            if self.buffer is not None:
-                streams.return_buffer(self.buffer)
-            self._pending = self.buffer = None
+            if self._buffer is not None:
+                self._buffer.release()
+            self._pending = self._buffer = self.memory = None
+
+
+def _pinned_piece(group: Group, element_bytes: int, size_bytes: int) -> _Piece:
+    """Returns a piece in the newest buffer of the group, or else in another buffer."""
+    buffers = group.in_buffers
+    memory = buffers[-1][0].reserve(size_bytes) if buffers else None
+    if memory is None:
+        while len(buffers) >= _BUFFERS_MAX:
+            for complete in buffers.popleft()[1]:
+                complete()
+        buffers.append((streams.SharedBuffer(), []))
+        memory = buffers[-1][0].reserve(size_bytes)
+    buffer, completions = buffers[-1]
+    piece = _Piece(group.me, element_bytes, buffer, memory)
+    completions.append(piece.complete)
+    return piece
 
 
 def transfer(
@@ -156,16 +184,30 @@ def transfer(
     count = count_pieces(sizes)
     steps = [_rounded_up(-(-size // count), _unit_bytes(sizes)) for size in sizes]
     tensors = [tensor for part in parts for tensor in (part.send, part.recv) if tensor is not None]
-    is_on_host = all(tensor.is_cpu for tensor in tensors)
+    are_pinned = [
+        any(tensor is not None and not tensor.is_cpu for tensor in part.tensors_of(group.me))
+        for part in parts
+    ]
+    element_bytes = kind[0].itemsize if kind else 1
     pieces = []
     for index in range(count):
-        while not is_on_host and len(group.in_buffers) >= _BUFFERS_MAX:
-            group.in_buffers.popleft()()
-        piece = _Piece(group.me, kind[0].itemsize if kind else 1)
-        for part, size, step in zip(parts, sizes, steps, strict=True):
-            piece.add(part, min(index * step, size), min((index + 1) * step, size))
+        ranges = [
+            (min(index * step, size), min((index + 1) * step, size))
+            for size, step in zip(sizes, steps, strict=True)
+        ]
+        pinned_bytes = sum(
+            _rounded_up(end - start, streams.ALIGNMENT)
+            for (start, end), is_pinned in zip(ranges, are_pinned, strict=True)
+            if is_pinned
+        )
+        if pinned_bytes:
+            piece = _pinned_piece(group, element_bytes, pinned_bytes)
+        else:
+            piece = _Piece(group.me, element_bytes, None, None)
+        for part, (start, end) in zip(parts, ranges, strict=True):
+            piece.add(part, start, end)
         piece.download()
-        memory = tensors, piece.buffer
+        memory = tensors, piece.memory
         if bucket and kind:
             pending = group.average(
                 call, bucket.of_piece(index), piece.segments[0], kind[0], memory
@@ -174,8 +216,6 @@ def transfer(
             pending = group.exchange(call, piece.segments, memory, kind)
         piece.expect(pending)
         pieces.append(piece)
-        if piece.buffer is not None:
-            group.in_buffers.append(piece.complete)
 
     def finish() -> None:
         for piece in pieces:

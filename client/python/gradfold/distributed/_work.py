@@ -1,8 +1,14 @@
 """Calls in progress, and the threads that make them.
 
 A call has two halves. Its *start* submits it to the communicator, and its *finish* waits for that
-and writes the outputs. The buckets of DDP overlap, which keeps the link busy. Any other call runs
-alone: it may use the results of earlier ones, and callbacks of its future may make collectives.
+and writes the outputs. Calls start and finish in their order, and they overlap, which keeps the
+link busy. But a call starts only after the end of each earlier call that:
+- writes memory that the call uses, or reads memory that the call writes,
+- consists of several collectives, or
+- has a future already, because a callback may make collectives, or write any tensor.
+
+A callback's collectives follow the calls that were made before its future. So all ranks have the
+same order, whether the callback runs at once or later.
 
 With tensors of a device:
 1. A call notes the work that the caller's stream has. The start waits for this work.
@@ -15,6 +21,9 @@ through a future. If that fails, the script would wait for ever, so the process 
 
 import collections
 import datetime
+import functools
+import itertools
+import math
 import os
 import sys
 import threading
@@ -33,7 +42,29 @@ from gradfold.distributed._watchdog import TICK, Failure
 T = TypeVar("T")
 Start = Callable[[], Callable[[], None] | None]  # returns the finish, or has done everything
 
-_STARTED_MAX = 4  # calls that the thread starts ahead of the oldest one
+_Span = tuple[float, float]  # the first address of a tensor, and the address after its last byte
+
+_STARTED_MAX = 32  # calls that overlap
+
+_numbers = itertools.count(1)  # tell the order in which calls and their futures were made
+
+
+def _span_of(tensor: torch.Tensor) -> _Span:
+    """A tensor whose addresses are unknown counts as all memory."""
+    if type(tensor) not in (torch.Tensor, torch.nn.Parameter) or tensor.layout != torch.strided:
+        return 0, math.inf
+    if tensor.numel() == 0:
+        return 0, 0
+    last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride()))
+    return tensor.data_ptr(), tensor.data_ptr() + (last + 1) * tensor.element_size()
+
+
+def _intersect(spans: Sequence[_Span], others: Sequence[_Span]) -> bool:
+    return any(
+        start < other_end and other_start < end
+        for start, end in spans
+        for other_start, other_end in others
+    )
 
 
 class Work(compat.Work):
@@ -46,8 +77,10 @@ class Work(compat.Work):
 
     Attributes:
         is_compound: The start itself waits for collectives, so the script must not run it.
-        is_bucket: The call is independent of the buckets before it.
+        is_bucket: The call reduces gradients of DDP. The callbacks of its future make no calls.
         is_message: The call is a send or a receive.
+        number: Rises with each call and each future.
+        future_number: The number of the future, or 0 if there is none.
     """
 
     def __init__(self, title: str, inputs: Sequence[torch.Tensor], outputs: Sequence[torch.Tensor]):
@@ -57,6 +90,7 @@ class Work(compat.Work):
         self.tick: Callable[[], None] = lambda: None  # called again and again during wait()
         self.give_up: Callable[[Failure], bool] = lambda error: False  # True: the call will end
         self.is_compound = self.is_bucket = self.is_message = False
+        self.number, self.future_number = next(_numbers), 0
         self._inputs, self._outputs = list(inputs), list(outputs)
         self._done = threading.Event()
         self._finisher: int | None = None  # the thread that runs the callbacks of the future
@@ -68,6 +102,22 @@ class Work(compat.Work):
         self._inner: Any = None
         self._future: torch.futures.Future[list[torch.Tensor]] | None = None
         self._end_event = internals.begin_event(title, inputs)
+
+    def must_follow(self, earlier: "Work") -> bool:
+        """True if this call may start only after the end of the earlier call."""
+        if self.is_compound or earlier.is_compound:
+            return True
+        if earlier.future_number and not earlier.is_bucket:
+            return True
+        return _intersect(self._written, earlier._used) or _intersect(self._used, earlier._written)
+
+    @functools.cached_property
+    def _written(self) -> list[_Span]:
+        return [_span_of(tensor) for tensor in self._outputs]
+
+    @functools.cached_property
+    def _used(self) -> list[_Span]:
+        return list({*self._written, *map(_span_of, self._inputs)})
 
     def run(self, body: Callable[[], T], is_first: bool = True) -> T | None:
         """Notes an exception as the error of the call."""
@@ -104,6 +154,7 @@ class Work(compat.Work):
         """Is made only on demand, because a future calls record_stream() for its tensors."""
         with self._lock:
             if self._future is None:
+                self.future_number = next(_numbers)
                 self._inner = torch.futures.Future(devices=list(self.devices))
                 # C++ takes set_exception() for a result. Only an exception in then() is an error.
                 future = self._inner.then(lambda inner: inner.value())
@@ -196,6 +247,8 @@ class _Entry:
         self.work = work
         self.start: Start | None = start  # None once a thread has taken it
         self.is_started = False
+        self.follows = 0  # the number of the newest call that must end before this one starts
+        self.has_calling_callback = False  # a callback of the future has made a collective
         self.finish: Callable[[], None] | None = None
 
 
@@ -228,16 +281,20 @@ class WorkQueue:
         is_simple = is_synchronous and not (work.devices or work.is_compound)
         if (work.is_bucket or is_synchronous) and not is_callback:
             work.measure_wait()
+        if is_callback:
+            self._run_calls_before_callback()
         if is_callback or (is_simple and not self._entries and not internals.is_profiling()):
             self._start(entry, start)
             self._finish(entry)
             return work
         with self._changed:
+            recent = itertools.islice(reversed(self._entries), _STARTED_MAX)
+            entry.follows = next((e.work.number for e in recent if work.must_follow(e.work)), 0)
             self._entries.append(entry)
-            if not work.devices and self._next_to_start(len(self._entries)) is entry:
+            if not work.devices and self._next_to_start() is entry:
                 entry.start = None
                 self._start(entry, start)
-            elif self._starter is None and work.is_bucket:
+            elif self._starter is None and len(self._entries) > 1 and not work.is_compound:
                 self._starter = threading.Thread(
                     target=self._keep_starting, name="gradfold", daemon=True
                 )
@@ -254,21 +311,20 @@ class WorkQueue:
     def join(self) -> None:
         self._finisher.join()
 
-    def _next_to_start(self, most: int) -> _Entry | None:
+    def _next_to_start(self) -> _Entry | None:
         """Returns the first call that is not started, if it may run beside those before it."""
-        for position, entry in zip(range(most), self._entries):
-            work = entry.work
+        unfinished = set()
+        for entry in itertools.islice(self._entries, _STARTED_MAX):
             if not entry.is_started:
-                is_free = entry.start and not work.is_compound and (work.is_bucket or position == 0)
-                return entry if is_free else None
-            if not work.is_bucket:
-                break
+                is_free = entry.start and not entry.work.is_compound
+                return entry if is_free and entry.follows not in unfinished else None
+            unfinished.add(entry.work.number)
         return None
 
     def _keep_starting(self) -> None:
         while True:
             with self._changed:
-                while not (entry := self._next_to_start(_STARTED_MAX)):
+                while not (entry := self._next_to_start()):
                     if self._is_closed:
                         return
                     self._changed.wait()
@@ -291,17 +347,39 @@ class WorkQueue:
     def _take_oldest(self) -> _Entry | None:
         """Returns the oldest call once it is started, or None at the end."""
         with self._changed:
-            while not (self._entries and (self._entries[0].is_started or self._entries[0].start)):
-                if self._is_closed and not self._entries:
+            while not self._entries:
+                if self._is_closed:
                     return None
                 self._changed.wait()
             entry = self._entries[0]
+        self._ensure_started(entry)
+        return entry
+
+    def _ensure_started(self, entry: _Entry) -> None:
+        """The calls before this one must have written their outputs."""
+        with self._changed:
+            while not (entry.is_started or entry.start):
+                self._changed.wait()
             start, entry.start = entry.start, None
         if start:
             self._start(entry, start)
             with self._changed:
                 self._changed.notify_all()
-        return entry
+
+    def _run_calls_before_callback(self) -> None:
+        """Runs the calls that are older than the future whose callback makes a collective."""
+        with self._changed:
+            if not (self._entries and self._entries[0].is_started):  # a compound call is running
+                return
+            oldest, *others = self._entries
+        if oldest.has_calling_callback:
+            return
+        oldest.has_calling_callback = True
+        for entry in others:
+            if entry.work.number > oldest.work.future_number:
+                break
+            self._ensure_started(entry)
+            self._write_outputs(entry)
 
     def _start(self, entry: _Entry, start: Start) -> None:
         entry.work.error = self._error
@@ -311,8 +389,12 @@ class WorkQueue:
             self._error = self._error or entry.work.error
         entry.is_started = True
 
-    def _finish(self, entry: _Entry) -> None:
-        if entry.finish:
-            entry.work.run(entry.finish, is_first=False)
+    def _write_outputs(self, entry: _Entry) -> None:
+        finish, entry.finish = entry.finish, None
+        if finish:
+            entry.work.run(finish, is_first=False)
             self._error = self._error or entry.work.error
+
+    def _finish(self, entry: _Entry) -> None:
+        self._write_outputs(entry)
         entry.work.finish()
