@@ -37,7 +37,8 @@ def start(stack, command, **options):
 class Host:
     """A network and a host name. A sleeping process keeps them."""
 
-    def __init__(self, stack, name):
+    def __init__(self, stack, name, switch=None):
+        self.switch = switch
         keeper = start(
             stack,
             [
@@ -60,6 +61,17 @@ class Host:
         subprocess.run([*self.enter, "sh", "-ec", "\n".join(lines)], check=True)
 
 
+def limit_link(host, number, mbit):
+    """Sets the rate of a machine's link in both directions. 0 removes the limit."""
+    burst_kb = max(_BURST_KB, int(mbit) // 4)
+    for owner, device in ((host.switch, f"port{number}"), (host, "eth0")):
+        if mbit:
+            limit = f"tbf rate {mbit}mbit burst {burst_kb}kb latency 20ms"
+            owner.shell(f"tc qdisc replace dev {device} root {limit}")
+        else:
+            owner.shell(f"tc qdisc del dev {device} root 2>/dev/null || true")
+
+
 def _lose_packets(host, percent):
     """Drops arriving packets at random. Without gso_max_segs, one packet would hold 64 kB."""
     host.shell(
@@ -80,7 +92,7 @@ def machines(mbits, round_trip_ms, binaries, loss_percent=0, congestion_control=
     congestion_control: of all connections, whatever a program asks for"""
     with contextlib.ExitStack() as stack:
         switch = Host(stack, "switch")
-        hosts = [Host(stack, f"host{number}") for number in range(len(mbits))]
+        hosts = [Host(stack, f"host{number}", switch) for number in range(len(mbits))]
         if round_trip_ms:
             start(
                 stack,
@@ -93,8 +105,6 @@ def machines(mbits, round_trip_ms, binaries, loss_percent=0, congestion_control=
         else:
             switch.shell("ip link add name lan up type bridge")
         for number, (host, mbit) in enumerate(zip(hosts, mbits)):
-            burst_kb = max(_BURST_KB, int(mbit) // 4)
-            limit = f"root tbf rate {mbit}mbit burst {burst_kb}kb latency 20ms"
             switch.shell(
                 f"ip link add name port{number} index {_FIRST_PORT + number} up "
                 f"{'' if round_trip_ms else 'master lan'} type veth peer name eth0 "
@@ -110,8 +120,7 @@ def machines(mbits, round_trip_ms, binaries, loss_percent=0, congestion_control=
                 ),
             )
             if mbit:
-                switch.shell(f"tc qdisc add dev port{number} {limit}")
-                host.shell(f"tc qdisc add dev eth0 {limit}")
+                limit_link(host, number, mbit)
             if loss_percent:
                 _lose_packets(host, loss_percent)
             if congestion_control:

@@ -21,7 +21,7 @@ _READ_METRICS = """import urllib.request
 print(urllib.request.urlopen("http://127.0.0.1:7434/metrics").read().decode())"""
 
 
-def environment(build, home):
+def environment(build, home, checkout=TOP):
     inherited = {
         name: value
         for name, value in os.environ.items()
@@ -33,7 +33,7 @@ def environment(build, home):
         "HOME": home,
         "TMPDIR": home,
         "PATH": os.pathsep.join(programs),
-        "PYTHONPATH": f"{TOP}/client/python:{build}/python",
+        "PYTHONPATH": f"{checkout}/client/python:{build}/python",
         "GLOO_SOCKET_IFNAME": "eth0",
         "GRADFOLD_LIBRARY": str(build / "client/libgradfold.so.0"),
         "GRADFOLDD_IDENTITY": f"{home}/identity",
