@@ -130,9 +130,12 @@ def test_stragglers_are_found_also_if_they_take_turns():
     assert [cost.network for cost in with_stragglers(machines)] == pytest.approx([network] * 3)
 
 
-def simulated_cost(bytes_per_second, element_bytes):
+HOST = advice.Host()
+
+
+def simulated_cost(bytes_per_second, element_bytes, elements=1e7):
     """Ten equal buckets queue for a link. Two machines each send the size of the gradients."""
-    forward, backward, elements, link_free = 0.5, 1.0, 1e7, 0.0
+    forward, backward, link_free = 0.5, 1.0, 0.0
     transfer = elements / 10 * element_bytes / bytes_per_second
     for bucket in range(1, 11):
         link_free = max(link_free, backward * bucket / 10) + transfer
@@ -151,19 +154,32 @@ def simulated_cost(bytes_per_second, element_bytes):
 @pytest.mark.parametrize("rate", [1e6, 5e6, 1e7, 2e7])
 def test_the_prediction_is_that_of_a_simulated_link(rate):
     costs = [simulated_cost(rate, 4)] * 2
-    prediction = advice.predict(costs)
+    prediction = advice.predict(costs, HOST)
     assert prediction.int8_seconds == pytest.approx(simulated_cost(rate, 1).seconds)
     assert prediction.sync_every * 1.5 > 1e7 * 0.53 / rate
     assert 1.5 < prediction.diloco_seconds < 1.55
-    assert f"1.5 s with --sync-every {prediction.sync_every}. Both" in advice.advise(costs)
+    text = advice.advise(costs, HOST)
+    assert text.startswith("the network is the limit") and "native" not in text
+    assert f"int8, or 1.5 s with --sync-every {prediction.sync_every}. Both" in text
+
+
+def test_compression_is_not_recommended_where_the_cpu_is_the_limit():
+    costs = [simulated_cost(1e9 / advice._EXACT_NS_PER_BYTE, 2, elements=1e9)] * 2
+    text = advice.advise(costs, HOST)
+    assert text.startswith("the host's CPU is the limit") and "--backend native" in text
+    assert "--compression" not in text
+    for host in (advice.Host(cores=16), advice.Host(cores=5, chosen_threads=4)):
+        text = advice.advise(costs, host)
+        assert "--compression int8" in text and "native" not in text
+    assert "--backend native" in advice.advise(costs, advice.Host(ranks=4, cores=16))
 
 
 def test_no_advice_without_a_cause():
     slow = simulated_cost(1e6, 4)
-    assert advice.advise([simulated_cost(1e8, 4)] * 2) == advice.advise([slow]) == ""
-    assert advice.advise([dataclasses.replace(slow, straggler=slow.wait)] * 2) == ""
+    assert advice.advise([simulated_cost(1e8, 4)] * 2, HOST) == advice.advise([slow], HOST) == ""
+    assert advice.advise([dataclasses.replace(slow, straggler=slow.wait)] * 2, HOST) == ""
     sharded = dataclasses.replace(slow, gradient_wait=0, gradient_elements=0)
-    assert advice.advise([sharded] * 2).endswith("waits for the network")
+    assert advice.advise([sharded] * 2, HOST).endswith("waits for the network")
 
 
 def test_a_long_curve_keeps_its_shape_and_stays_json():

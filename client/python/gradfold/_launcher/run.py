@@ -278,6 +278,7 @@ class _Launcher:
     def _settings(self) -> Settings:
         options, home, directory = self._options, os.path.expanduser("~"), self._directory.path
         is_at_home = directory.is_relative_to(home)
+        threads = os.environ.get(env.THREADS, "")
         return Settings(
             grace=options.grace,
             directory=f"~/{directory.relative_to(home)}" if is_at_home else str(directory),
@@ -290,6 +291,8 @@ class _Launcher:
             has_mirror=options.mirror is not None,
             has_diloco=bool(options.sync_every),
             wants_advice=options.compression == "none" and not options.sync_every,
+            cores=len(os.sched_getaffinity(0)),
+            chosen_threads=int(threads) if threads.isdecimal() else 0,
         )
 
     def _prepare_default_root(self) -> Path:

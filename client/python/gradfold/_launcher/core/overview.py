@@ -136,4 +136,6 @@ def advice(state: State) -> str | None:
     if not (is_measured(state) and state.settings.wants_advice):
         return None
     machines = [report.progress for report in _reports(state)]
-    return advisor.advise(progress.with_stragglers(machines))
+    settings = state.settings
+    host = advisor.Host(state.command.workers, settings.cores, settings.chosen_threads)
+    return advisor.advise(progress.with_stragglers(machines), host)

@@ -66,6 +66,8 @@ class Settings:
     has_mirror: bool = False
     has_diloco: bool = False
     wants_advice: bool = False  # the command has no option for a slow network
+    cores: int = 1  # that the workers may use
+    chosen_threads: int = 0  # of a communicator, by GRADFOLD_THREADS
 
 
 @dataclass
