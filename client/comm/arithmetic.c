@@ -245,3 +245,57 @@ float arithmetic_dequantize(gf_dtype format, gf_dtype dtype, const uint8_t *wire
     }
     return largest;
 }
+
+/* -- DiLoCo's outer step. The change of a batch never leaves the cache ------------------------- */
+
+void arithmetic_outer_send(const gf_outer_args *outer, size_t first, size_t count, gf_dtype format,
+                           float *residuals, uint8_t *wire)
+{
+    const float factor = (float)outer->factor;
+    float change[FUSED_BATCH];
+    for (size_t done = 0; done < count; done += FUSED_BATCH) {
+        const struct fused_batch batch = batch_from(format, count, done);
+        const float *weights = outer->weights + first + done;
+        const float *parameters = outer->parameters + first + done;
+        for (size_t i = 0; i < batch.n; i++)
+            change[i] = (weights[i] - parameters[i]) * factor;
+        quantize_batch(&batch, GF_F32, (const uint8_t *)change, residuals + done, wire);
+    }
+}
+
+static void step_plainly(const float *restrict change, size_t n, float *restrict parameters,
+                         float *restrict weights)
+{
+    for (size_t i = 0; i < n; i++) {
+        parameters[i] += change[i];
+        weights[i] = parameters[i] - weights[i];
+    }
+}
+
+static void step_with_momentum(const float *restrict change, size_t n, float momentum,
+                               float *restrict velocity, float *restrict parameters,
+                               float *restrict weights)
+{
+    for (size_t i = 0; i < n; i++) {
+        velocity[i] = velocity[i] * momentum + change[i];
+        parameters[i] = (parameters[i] + change[i]) + velocity[i] * momentum;
+        weights[i] = parameters[i] - weights[i];
+    }
+}
+
+float arithmetic_outer_receive(const gf_outer_args *outer, size_t first, size_t count,
+                               gf_dtype format, const uint8_t *wire)
+{
+    float change[FUSED_BATCH], largest = 0;
+    for (size_t done = 0; done < count; done += FUSED_BATCH) {
+        const struct fused_batch batch = batch_from(format, count, done);
+        const size_t at = first + done;
+        dequantize_batch(&batch, wire, GF_F32, (uint8_t *)change, &largest);
+        if (outer->momentum == 0)
+            step_plainly(change, batch.n, outer->parameters + at, outer->weights + at);
+        else
+            step_with_momentum(change, batch.n, (float)outer->momentum, outer->velocity + at,
+                               outer->parameters + at, outer->weights + at);
+    }
+    return largest;
+}

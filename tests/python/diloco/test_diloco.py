@@ -22,7 +22,10 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 import gradfold.torch
 from gradfold import _worker
 from gradfold._diloco import config, fragments, hooks
+from gradfold._diloco.outer_optimizer import OuterOptimizer
 from gradfold._diloco.registry import registry
+from gradfold._torch_utils import streams
+from gradfold.distributed import _collectives
 from gradfold.distributed._group import Group
 
 STEPS = 27
@@ -183,6 +186,33 @@ def test_the_default_compression_loses_no_small_change(run):
     assert 1e-3 < (shares - 1).abs().max() < 0.05
 
 
+def train_in_pieces(rank, is_fused):
+    """Each fragment has several pieces, whose residuals the final average also uses."""
+    streams.BUFFER_BYTES = _collectives.COMPARED_BYTES = 64 << 10
+    original = OuterOptimizer.__init__
+
+    def initialize(self, *args):
+        original(self, *args)
+        assert self._is_fused
+        self._is_fused = is_fused
+
+    OuterOptimizer.__init__ = initialize
+    torch.manual_seed(0)
+    model = DDP(nn.Sequential(nn.Linear(8, 7001), nn.Tanh(), nn.Linear(7001, 1)))
+    train(model, torch.optim.SGD(model.parameters(), lr=1e-4), range(9))
+    gradfold.torch.average_weights()
+    return flat(model.parameters())
+
+
+def test_the_outer_step_in_c_has_the_bits_of_the_one_in_numpy(run):
+    the_same(
+        [
+            *run(train_in_pieces, (2, 1), 2, is_fused=True),
+            *run(train_in_pieces, (2, 1), 2, is_fused=False),
+        ]
+    )
+
+
 def test_only_the_default_momentum_of_a_whole_model_warms_up():
     default, chosen = config.Config(10, "int4", None), config.Config(10, "int4", 0.7)
     assert [default.momentum_at(step, 4, False) for step in (300, 301)] == [0, 0.5]
@@ -251,7 +281,7 @@ def counted_collectives(_):
 
 def test_a_round_sends_only_its_fragments_its_buffers_and_its_rate(run):
     dtypes_of_buffers = 2
-    expected = {"all_reduce": 10, "broadcast": dtypes_of_buffers, "all_gather": 1}  # of the rates
+    expected = {"outer_step": 10, "broadcast": dtypes_of_buffers, "all_gather": 1}  # of the rates
     assert run(counted_collectives, (2, 1), every=50) == [expected, {}, expected]
 
 

@@ -81,6 +81,27 @@ class Call(NamedTuple):
         )
 
 
+class OuterStep(NamedTuple):
+    """The arguments of DiLoCo's outer step. See gf_outer_args in communicator.h."""
+
+    weights: NDArray[Any]
+    parameters: NDArray[Any]
+    velocity: NDArray[Any]
+    factor: float
+    momentum: float
+
+    def of_elements(self, elements: slice) -> "OuterStep":
+        return self._replace(
+            weights=self.weights[elements],
+            parameters=self.parameters[elements],
+            velocity=self.velocity[elements],
+        )
+
+
+def _bucket_struct(name: str, version: int, wire: str) -> Struct:
+    return Struct("gf_bucket", name=name.encode(), version=version, format=CODES[dtype_name(wire)])
+
+
 class Collective:
     """A collective in flight. Its arrays must not be used until it is complete."""
 
@@ -330,12 +351,28 @@ class Communicator:
         call: Call | None = None,
     ) -> Collective:
         """gf_all_reduce_quantized() on an address. bucket: its name, version and format"""
-        name, version, wire = bucket
-        fields = Struct(
-            "gf_bucket", name=name.encode(), version=version, format=CODES[dtype_name(wire)]
-        )
-        arguments = ffi.cast("void *", address), length, CODES[dtype], fields
+        arguments = ffi.cast("void *", address), length, CODES[dtype], _bucket_struct(*bucket)
         return self._submit(lib.gf_all_reduce_quantized, memory, *arguments, call=call)
+
+    def outer_step(
+        self, step: OuterStep, bucket: tuple[str, int, str], call: Call | None = None
+    ) -> Collective:
+        """gf_outer_step(). bucket: its name, version and format"""
+        for array in step.weights, step.parameters, step.velocity:
+            if array.dtype != "float32" or array.shape != (len(step.weights),):
+                raise ValueError("an outer step needs flat arrays of float32 with equal lengths")
+        arguments = Struct(
+            "gf_outer_args",
+            size=ffi.sizeof("gf_outer_args"),
+            count=len(step.weights),
+            weights=ffi.from_buffer("float[]", step.weights, require_writable=True),
+            parameters=ffi.from_buffer("float[]", step.parameters, require_writable=True),
+            velocity=ffi.from_buffer("float[]", step.velocity, require_writable=True),
+            factor=step.factor,
+            momentum=step.momentum,
+        )
+        fields = _bucket_struct(*bucket)
+        return self._submit(lib.gf_outer_step, arguments, arguments, fields, call=call)
 
     def _open_handle(self) -> CData:
         if self._process != os.getpid():

@@ -1,7 +1,9 @@
 """The global parameters of DiLoCo and their optimizer: SGD with Nesterov momentum and rate 1.
 
-All machines compute the same outer step from the same mean. NumPy rounds each operation by itself,
-so unlike CPUs get bitwise identical results. PyTorch would fuse some operations on some CPUs.
+All machines compute the same outer step from the same mean. Usually the communicator computes it,
+while it quantizes. For float64, or without compression, NumPy does. Both round each operation by
+itself, so unlike CPUs get bitwise identical results. PyTorch would fuse some operations on some
+CPUs.
 """
 
 from collections.abc import Sequence
@@ -11,6 +13,7 @@ import torch
 import torch.distributed as dist
 import xxhash
 
+from gradfold._client.communicator import OuterStep
 from gradfold._torch_utils import internals
 from gradfold.distributed._compression import Bucket
 
@@ -44,11 +47,13 @@ class OuterOptimizer:
         self.parameters = [np.empty(size, self._scratch.dtype) for size in sizes]
         self._velocities = [np.zeros(size, self._scratch.dtype) for size in sizes]
         self._has_resumed = False
+        self._is_fused = dtype == torch.float32
 
     def resume(self, loaded: Sequence[np.ndarray]) -> None:
         """Takes the global parameters of a checkpoint over, if they have the same fragments."""
         if [(a.shape, a.dtype) for a in loaded] == [(a.shape, a.dtype) for a in self.parameters]:
-            self.parameters, self._has_resumed = list(loaded), True
+            self.parameters = [np.require(array, requirements=["C", "A", "W"]) for array in loaded]
+            self._has_resumed = True
 
     def initialize(self, index: int, weights: torch.Tensor) -> None:
         """Replaces the flat weights of a fragment by those of machine 0, and starts from them."""
@@ -78,8 +83,13 @@ class OuterOptimizer:
 
         def step() -> None:
             local = weights.numpy()
-            change = self._mean_change(index, local)
             parameters, velocity = self.parameters[index], self._velocities[index]
+            bucket = self._bucket_of(index)
+            if bucket and self._is_fused:
+                arguments = OuterStep(local, parameters, velocity, self._weight, momentum)
+                self._backend.outer_step(arguments, bucket).wait()
+                return
+            change = self._mean_change(index, local)
             for start in range(0, len(local), _BLOCK_ELEMENTS):
                 block = slice(start, start + _BLOCK_ELEMENTS)
                 _nesterov_step(parameters[block], velocity[block], change[block], momentum)
@@ -110,11 +120,14 @@ class OuterOptimizer:
         np.subtract(local, self.parameters[index], out=change)
         if self._weight != 1:
             change *= self._weight
-        bucket = None
-        if self._bucket.compression != "none" and len(change):
-            bucket = self._bucket._replace(name=f"{self._bucket.name}.fragment{index}")
-        self._backend.average(torch.from_numpy(change), bucket).wait()
+        self._backend.average(torch.from_numpy(change), self._bucket_of(index)).wait()
         return change
+
+    def _bucket_of(self, index: int) -> Bucket | None:
+        """Returns None if the fragment is not compressed."""
+        if self._bucket.compression == "none" or len(self.parameters[index]) == 0:
+            return None
+        return self._bucket._replace(name=f"{self._bucket.name}.fragment{index}")
 
 
 def _nesterov_step(

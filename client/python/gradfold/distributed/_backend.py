@@ -15,6 +15,7 @@ import torch.distributed as dist
 
 from _gradfold_startup.imports import after_import
 from gradfold._client import env
+from gradfold._client.communicator import OuterStep
 from gradfold._torch_utils import compat, internals
 from gradfold._torch_utils.devices import RECORDING, check_device
 from gradfold._torch_utils.interrupt import interrupt
@@ -264,6 +265,12 @@ class Backend(compat.Backend):
         arguments = tensor, bucket or Operation("AVG")
         title = "sparse_all_reduce" if tensor.is_sparse else "all_reduce"
         return self._start(title, [tensor], [tensor], None, collective, arguments, is_bucket=True)
+
+    def outer_step(self, step: OuterStep, bucket: Bucket) -> Work:
+        """DiLoCo's outer step, with compression. Each rank must have a machine of its own."""
+        weights = [torch.from_numpy(step.weights)]
+        arguments = step, bucket
+        return self._start("all_reduce", weights, weights, None, collectives.outer_step, arguments)
 
     def reduce(self, tensors: Tensors, options: internals.RootedReduceOptions) -> Work:
         arguments = _only(tensors), _operation(options, tensors), self._root(options)

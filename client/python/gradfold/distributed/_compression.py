@@ -19,6 +19,10 @@ class Bucket(NamedTuple):
     def of_piece(self, index: int) -> "Bucket":
         return self._replace(first_piece=self.first_piece + index)
 
+    def for_communicator(self) -> tuple[str, int, str]:
+        """Returns the name, the version and the format of the first piece."""
+        return f"{self.name}.{self.first_piece}", self.version, DTYPES[self.compression]
+
 
 def chosen_compression(default: str = "none") -> str:
     """Returns the value of $GRADFOLD_COMPRESSION. Raises ValueError for unknown ones."""

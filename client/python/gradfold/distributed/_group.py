@@ -21,6 +21,7 @@ from gradfold._client.communicator import (
     Collective,
     Communicator,
     Member,
+    OuterStep,
     Reduction,
     Segment,
     ShardServer,
@@ -29,7 +30,7 @@ from gradfold._monitoring.meter import meter
 from gradfold._torch_utils.streams import SharedBuffer
 from gradfold.distributed import _arithmetic
 from gradfold.distributed._bootstrap import PREFIX, Members
-from gradfold.distributed._compression import DTYPES, Bucket
+from gradfold.distributed._compression import Bucket
 from gradfold.distributed._watchdog import CALL_SECONDS, TICK, Failure, Wait
 
 logger = logging.getLogger(__name__)
@@ -120,9 +121,15 @@ class Group:
             segment.send,
             segment.length,
             _arithmetic.name_of(dtype),
-            (f"{bucket.name}.{bucket.first_piece}", bucket.version, DTYPES[bucket.compression]),
+            bucket.for_communicator(),
             memory,
             self._next_call(call, None),
+        )
+        return Pending(self, call, collective)
+
+    def outer_step(self, call: str, bucket: Bucket, step: OuterStep) -> "Pending":
+        collective = self._communicator.outer_step(
+            step, bucket.for_communicator(), self._next_call(call, None)
         )
         return Pending(self, call, collective)
 
