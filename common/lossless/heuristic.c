@@ -14,6 +14,8 @@ enum {
     SAMPLE_BYTES = 32 << 10,       /* encoded before the sums count */
     COST_FACTOR = 3,               /* encoding, decoding, and a margin for other work */
     OUTLIER_FACTOR = 3,
+    LONG_ROUND_TRIP_US = 2000,
+    NO_THRESHOLD = INT32_MAX, /* of the slow start, until congestion control has found a limit */
     CORES_NS = 200 * 1000 * 1000, /* between two readings of the cores' times */
     ALLOWANCE_NS = 100 * 1000 * 1000
 };
@@ -65,13 +67,17 @@ static bool is_slower_than(const struct heuristic *g, double rate)
 }
 
 /* A full link has a queue, which makes the round trip longer. Without a queue, a rate can be low
- * because the program had nothing to send, or because a window was too small for the round trip. */
+ * because the program had nothing to send, because a window was too small for the round trip, or
+ * because congestion control is still in its slow start. With a short round trip, a full window
+ * has another cause: a proxy in front of a slow link. */
 static bool has_spare_capacity(const struct heuristic *g, const struct tcp_info *info)
 {
+    if (info->tcpi_min_rtt < LONG_ROUND_TRIP_US ||
+        info->tcpi_rtt > (uint64_t)info->tcpi_min_rtt * 3 / 2)
+        return false;
     const uint64_t window_us = info->tcpi_rwnd_limited + info->tcpi_sndbuf_limited - g->window_us;
-    const bool is_limited =
-        info->tcpi_delivery_rate_app_limited || 2 * window_us > info->tcpi_busy_time - g->busy_us;
-    return is_limited && info->tcpi_rtt <= (uint64_t)info->tcpi_min_rtt * 5 / 4;
+    return info->tcpi_delivery_rate_app_limited || info->tcpi_snd_ssthresh >= NO_THRESHOLD ||
+           2 * window_us > info->tcpi_busy_time - g->busy_us;
 }
 
 /* A traffic shaper lets a burst pass after each pause, and the kernel repeats that rate until the

@@ -261,11 +261,22 @@ static void low_rate_without_a_queue_is_no_slow_link(void **state)
     rig.info.tcpi_delivery_rate_app_limited = 1;
     send_data(0, 1 << 20);
     rig.info.tcpi_delivery_rate_app_limited = 0;
+    rig.info.tcpi_snd_ssthresh = INT32_MAX;
+    send_data(1 << 20, 3 << 19);
+    rig.info.tcpi_snd_ssthresh = 100;
     rig.has_small_window = true;
-    send_data(1 << 20, 2 << 20);
+    send_data(3 << 19, 2 << 20);
     assert_null(rig.compressor.planes.encoder);
     rig.info.tcpi_rtt = 40000;
     assert_true(send_data(2 << 20, DATA_BYTES) < 0.5);
+}
+
+static void slow_proxy_nearby_is_a_slow_link(void **state)
+{
+    (void)state;
+    rig.info.tcpi_min_rtt = rig.info.tcpi_rtt = 200;
+    rig.has_small_window = true;
+    assert_true(send_data(0, DATA_BYTES) < 0.4);
 }
 
 /* Sends the data a few times, with a pause before each. Returns the share of the last time. */
@@ -377,6 +388,7 @@ int main(void)
         TEST(slow_link_gets_few_bytes),
         TEST(fast_link_never_runs_the_encoder),
         TEST(low_rate_without_a_queue_is_no_slow_link),
+        TEST(slow_proxy_nearby_is_a_slow_link),
         TEST(gigabit_link_gets_few_bytes_only_with_idle_cores),
         TEST(thread_that_waits_for_a_core_encodes_less),
         TEST(slow_processor_only_tries),
