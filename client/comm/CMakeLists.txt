@@ -2,6 +2,7 @@ gradfold_layer(comm
     SOURCES
         arithmetic.c
         buckets.c
+        calls.c
         collective.c
         collectives.c
         comm.c

@@ -35,12 +35,7 @@ static gf_code comm_start(gf_comm *comm, const gf_comm_options *options, gf_erro
     if (code != GF_OK)
         return code;
     comm->timeout_ms = options->timeout_ms != 0 ? options->timeout_ms : COLLECTIVE_TIMEOUT_MS;
-    comm->is_shown = options->shown;
-    for (size_t i = 0; i < CALL_SLOTS; i++) {
-        struct shard_part *calls = &comm->calls[i];
-        calls->shard = &comm->shards.list[MAIN_SHARD];
-        snprintf(calls->name, sizeof calls->name, "%s.calls%.0zu", comm->group.name, i);
-    }
+    calls_init(&comm->calls, &comm->shards, options->shown);
     return engine_start(comm, error);
 }
 
@@ -79,7 +74,7 @@ void gf_comm_destroy(gf_comm *comm)
     pthread_mutex_unlock(&comm->lock);
     engine_wake(comm);
     pthread_join(comm->thread, NULL);
-    roster_leave(&comm->roster, comm->completed, comm->is_shown ? comm->calls->name : "");
+    roster_leave(&comm->roster, comm->completed, comm->calls.is_shown ? comm->calls.part.name : "");
     comm_free(comm);
 }
 

@@ -16,6 +16,11 @@ static struct transfer *transfer_at(gf_comm *comm, uint64_t number)
     return &comm->transfers[number % WINDOW_CHUNKS];
 }
 
+static const struct trip *trip_of(const gf_comm *comm, const struct transfer *transfer)
+{
+    return transfer->chunk.segment != NULL ? &transfer->trip : &comm->calls.trip;
+}
+
 static gf_collective *oldest_collective(const gf_comm *comm)
 {
     const struct list *first = list_first(&comm->begun);
@@ -107,10 +112,7 @@ static const struct neighbour *late_follower(const gf_comm *comm)
 static void issue_call(gf_comm *comm, struct transfer *transfer, bool *is_issued)
 {
     const gf_collective *collective = transfer->chunk.collective;
-    struct shard_part *calls = &comm->calls[(collective->number - 1) % CALL_SLOTS];
-    *is_issued = !calls->is_busy;
-    if (!*is_issued)
-        return;
+    *is_issued = true;
     transfer->hash = collective->signature.hash;
     for (size_t i = 0; i < comm->machine.n; i++) {
         const uint8_t *theirs = neighbour_entry(&comm->machine.neighbours[i], comm->issued);
@@ -118,10 +120,6 @@ static void issue_call(gf_comm *comm, struct transfer *transfer, bool *is_issued
     }
     if (transfer->calls_differ) /* no sum of hashes is negative, so all machines notice */
         transfer->hash = INT64_MIN / comm->group.workers;
-    transfer->sum_of_hashes = transfer->hash;
-    transfer->is_shown = comm->is_shown && calls == comm->calls;
-    if (comm->group.workers > 1 || transfer->is_shown)
-        trip_book(&transfer->trip, &comm->shards, calls, true, false);
 }
 
 static bool crosses_machines(const struct comm_group *group, const gf_segment *segment)
@@ -156,7 +154,7 @@ static gf_code issue_data(gf_comm *comm, struct transfer *transfer, bool *is_iss
     return code;
 }
 
-static void give_to_lane(gf_comm *comm, struct transfer *transfer)
+static void hand_out(gf_comm *comm, struct transfer *transfer)
 {
     const struct shard_connection *connection = transfer->trip.connection;
     struct lane *lanes = comm->lanes.list;
@@ -166,7 +164,7 @@ static void give_to_lane(gf_comm *comm, struct transfer *transfer)
         lane_give(&lanes[transfer->chunk.is_small ? 0 : transfer->number % comm->lanes.n],
                   transfer);
     else
-        atomic_store(&transfer->is_done, true);
+        calls_add(&comm->calls, &comm->shards, transfer);
     comm->in_flight++;
 }
 
@@ -213,7 +211,7 @@ static gf_code issue_next(gf_comm *comm, bool *is_issued, gf_error *error)
         return cannot_finish(comm, code, error->message, error);
     if (*is_issued) {
         if (comm->machine.is_leader)
-            give_to_lane(comm, transfer);
+            hand_out(comm, transfer);
         comm->issued++;
         plan_advance(&comm->plan);
     }
@@ -235,7 +233,7 @@ static gf_code retire_as_leader(gf_comm *comm, struct transfer *transfer, gf_err
     gf_code code = transfer->outcome.code;
     trip_release(&transfer->trip);
     if (code == GF_NOT_FOUND || code == GF_FUTURE_ROUND || code == GF_UNAVAILABLE)
-        return server_was_lost(comm, transfer->trip.part->shard->address, error);
+        return server_was_lost(comm, trip_of(comm, transfer)->part->shard->address, error);
     if (code != GF_OK)
         return cannot_finish(comm, code, transfer->outcome.message, error);
     if (transfer->bucket != NULL)
@@ -316,12 +314,12 @@ static bool is_leader_waiting(const gf_comm *comm)
 static void publish_stall(gf_comm *comm)
 {
     const struct neighbour *neighbour = awaited_neighbour(comm);
-    const struct trip *trip = &transfer_at(comm, comm->retired)->trip;
+    const struct trip *trip = trip_of(comm, transfer_at(comm, comm->retired));
     const bool is_away = comm->retired < comm->issued && trip->part != NULL;
     pthread_mutex_lock(&comm->lock);
     comm->stall = (struct stall){.since_ms = is_leader_waiting(comm) ? 0 : comm->progress_ms,
                                  .rank = neighbour != NULL ? neighbour->rank : GF_ALL_RANKS,
-                                 .part = is_away ? *trip->part : *comm->calls,
+                                 .part = is_away ? *trip->part : comm->calls.part,
                                  .round = is_away ? trip->round : UINT64_MAX};
     pthread_mutex_unlock(&comm->lock);
 }
@@ -409,12 +407,14 @@ static gf_code engine_turn(gf_comm *comm, gf_error *error)
     while (is_issued && (comm->machine.is_leader || comm->issued < before + COPIES_OF_TURN))
         if (issue_next(comm, &is_issued, error) != GF_OK)
             return error->code;
+    calls_advance(&comm->calls, &comm->shards);
     lanes_wake(&comm->lanes);
     if (!comm->machine.is_leader && comm->issued > before)
         machine_wake(&comm->machine);
     if (supervise(comm, error) != GF_OK ||
         engine_poll(comm, is_issued || can_retire(comm), error) != GF_OK)
         return error->code;
+    calls_advance(&comm->calls, &comm->shards);
     buckets_tidy(&comm->buckets);
     return retire_all(comm, error);
 }
@@ -441,6 +441,7 @@ static void *engine_run(void *data)
     while (take_orders(comm, &outcome) && engine_turn(comm, &outcome) == GF_OK)
         ;
     lanes_stop(&comm->lanes);
+    trip_clear(&comm->calls.trip);
     buckets_free(&comm->buckets);
     machine_close(&comm->machine, outcome.code != GF_CLIENT_CANCELLED ? &outcome : NULL);
     pthread_mutex_lock(&comm->lock);

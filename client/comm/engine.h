@@ -8,8 +8,8 @@
  * 3. It *retires* the chunks that are done, in the same order. The last chunk completes its
  *    collective.
  *
- * The first chunk of a collective sums the hashes of the calls. So no collective completes unless
- * all ranks make the same call.
+ * The first chunk of a collective is its call (calls.h). So no collective completes unless all ranks
+ * make the same call.
  *
  * What can go wrong:
  *   2  a follower has ended, or makes another call
@@ -20,6 +20,7 @@
  * complete. */
 #pragma once
 
+#include "comm/calls.h"
 #include "comm/lanes.h"
 #include "comm/roster.h"
 
@@ -34,7 +35,6 @@ struct stall {
 struct gf_comm {
     struct comm_group group;
     uint32_t timeout_ms;
-    bool is_shown;
     int wake_fd; /* an eventfd that ends the engine's poll() */
     pthread_t thread;
 
@@ -52,9 +52,9 @@ struct gf_comm {
     struct roster roster;
     struct buckets buckets;
     struct lanes lanes;
-    struct shard_part calls[CALL_SLOTS]; /* take turns; the dashboard shows the first one */
-    struct list waiting;                 /* collectives without an issued chunk */
-    struct list begun;                   /* the other collectives that are not complete */
+    struct calls calls;
+    struct list waiting; /* collectives without an issued chunk */
+    struct list begun;   /* the other collectives that are not complete */
     struct plan plan;
     struct bucket *bucket; /* of the plan, from its first chunk of data on */
     struct transfer transfers[WINDOW_CHUNKS];

@@ -11,7 +11,7 @@ enum {
     LARGE_SLOTS = 32,    /* of one kind, on all servers together */
     LARGE_SLOTS_MIN = 4, /* of one kind, on each server */
     SMALL_SLOTS = 8,
-    CALL_SLOTS = 8, /* calls in flight at most */
+    CALLS_OF_ROUND = 16, /* that are compared at once */
     SHARD_SERVERS_MAX = 128,
     CHILD_DIVISOR = 4, /* a rank can have many children, so each has fewer slots and connections */
     CONNECTIONS_MAX = 16, /* to one server */

@@ -12,26 +12,6 @@ static void copy_chunk(uint8_t *to, const uint8_t *from, size_t bytes)
 
 /* -- Step 2 ------------------------------------------------------------------------------------ */
 
-static gf_spec *calls_spec(const struct transfer *transfer, const struct shards *shards)
-{
-    const uint64_t count = 1;
-    gf_spec *spec = shard_part_spec(shards, transfer->trip.part, !transfer->is_shown);
-    if (spec != NULL)
-        gf_spec_mark_auxiliary(spec, gf_spec_add_node(spec, "calls", GF_I64, &count, 1));
-    return spec;
-}
-
-static gf_code begin_call(struct transfer *transfer, const struct shards *shards, gf_error *error)
-{
-    const uint64_t count = 1;
-    const gf_push_args push = {.tensors = &(gf_tensor){0, GF_I64, &count, 1, &transfer->hash},
-                               .n_tensors = 1};
-    transfer->trip.gradients[0] =
-        (gf_gradient){.data = &transfer->sum_of_hashes, .bytes = sizeof(int64_t)};
-    gf_spec *spec = transfer->trip.creates ? calls_spec(transfer, shards) : NULL;
-    return trip_start(&transfer->trip, shards, spec, push, 1, error);
-}
-
 /* Returns what this machine contributes to a chunk, or NULL. sum: is used for several inputs */
 static const uint8_t *gather_inputs(const struct transfer *transfer,
                                     const struct workspace *workspace, uint8_t *sum)
@@ -80,9 +60,7 @@ void transfer_begin(struct transfer *transfer, const struct workspace *workspace
 {
     gf_error *error = &transfer->outcome;
     gf_code code = GF_OK;
-    if (transfer->chunk.segment == NULL)
-        code = begin_call(transfer, workspace->shards, error);
-    else if (transfer->trip.part == NULL)
+    if (transfer->trip.part == NULL)
         transfer->result = gather_inputs(transfer, workspace, transfer->buffer);
     else if (transfer->bucket == NULL)
         code = begin_exact(transfer, workspace, error);
@@ -120,7 +98,7 @@ bool transfer_try_end(struct transfer *transfer, const struct workspace *workspa
     if (transfer->outcome.code == GF_OK)
         transfer->outcome.code = trip_outcome(&transfer->trip, &transfer->outcome);
     trip_clear(&transfer->trip);
-    if (transfer->outcome.code == GF_OK && transfer->chunk.segment != NULL)
+    if (transfer->outcome.code == GF_OK)
         deliver_result(transfer, workspace);
     return true;
 }

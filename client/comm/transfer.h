@@ -18,7 +18,6 @@ struct transfer {
     struct bucket *bucket; /* NULL: the chunk is exact */
     int64_t hash;          /* of a call */
     bool calls_differ;     /* on this machine */
-    bool is_shown;         /* the dashboard shows the round of this call */
 
     /* Set by the lane. */
     uint8_t *buffer;       /* CHUNK_BYTES_MAX of the lane's memory */

@@ -82,7 +82,7 @@ typedef struct gf_comm_options {
     const char *parent;
     uint32_t timeout_ms;  /* how long a collective may make no progress; 0: 30 minutes */
     uint32_t connections; /* to each summing server, at most 16; 0: as the round trip needs */
-    bool shown;           /* the dashboard shows a round for every eighth collective */
+    bool shown;           /* the dashboard shows a round for each collective or burst */
     /* That add, quantize and encrypt for this machine, at most 16. Machines may differ, and no
      * result depends on it. 0: the variable GRADFOLD_THREADS, or 1 to 4 as the cores allow. A
      * communicator with a parent has one. */

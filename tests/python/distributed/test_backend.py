@@ -181,8 +181,6 @@ def use_parts(rank):
     for length in (1, 3_000_000):
         dist.all_reduce(torch.ones(length))
         dist.broadcast(torch.full((length,), rank), 0)
-    for _ in range(8):  # calls take turns on so many parts
-        dist.barrier()
     taken, parts = left - client.ping().memory_left, set(client.parts(job))
     assert {
         client.describe(gradfold.Part(job, part)).durability

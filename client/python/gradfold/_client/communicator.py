@@ -167,7 +167,7 @@ class Communicator:
         parent: The name of a communicator with these and more ranks. A rank that has left the
             parent has also left this one.
         timeout: Seconds for which a collective may make no progress. By default 30 minutes.
-        shown: The dashboard shows a round for every eighth collective.
+        shown: The dashboard shows a round for each collective, or for a burst of them.
 
     Raises:
         Unreachable: A server does not answer within 30 seconds.
