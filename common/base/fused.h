@@ -66,3 +66,9 @@ struct fused_arrays {
  * out:           the whole result; may be one of the arrays */
 bool fused_requantize(const struct fused_batch *batch, const struct fused_arrays *in,
                       const float *before, float *after, uint8_t *out);
+
+/* Begins to load a cache line. The address may lie beyond the memory. */
+static inline void fused_prefetch(const void *memory, size_t offset)
+{
+    __builtin_prefetch((const void *)((uintptr_t)memory + offset), 0, 2);
+}

@@ -232,10 +232,23 @@ PART bool scale_choose(enum dtype format, integers8 magnitudes, float *scale)
     return largest == 0 || (largest >= BITS_TINY && largest < BITS_HUGE);
 }
 
+/* Memory that the next batch will probably read. It arrives while this batch is rounded. */
+struct lookahead {
+    const void *start; /* of this batch; NULL: none */
+    size_t element_bytes;
+};
+
+PART void look_ahead(struct lookahead memory, size_t element, size_t n)
+{
+    for (size_t offset = 0; memory.start != NULL && offset < n * memory.element_bytes; offset += 64)
+        fused_prefetch(memory.start, element * memory.element_bytes + offset);
+}
+
 /* Writes scales, codes and residuals. The server rounds a residual once. A client rounds the
  * product first, and then the difference. */
 PART void batch_round(enum dtype format, bool is_server, const struct fused_batch *batch,
-                      const struct unrounded *unrounded, float *residuals, uint8_t *array)
+                      const struct unrounded *unrounded, struct lookahead input, float *residuals,
+                      uint8_t *array)
 {
     const size_t each = dtype_scale_elements(format), n_blocks = batch->n / each;
     uint8_t *codes = array + batch->codes_offset;
@@ -245,6 +258,8 @@ PART void batch_round(enum dtype format, bool is_server, const struct fused_batc
             _mm256_set1_ps(unrounded->scales[block] == 0 ? 1 : unrounded->scales[block]);
         for (size_t i = block * each; i < (block + 1) * each; i += 4 * WIDTH) {
             __m256i wide[4];
+            look_ahead(input, batch->n + i, 4 * WIDTH);
+            look_ahead((struct lookahead){residuals, sizeof(float)}, batch->n + i, 4 * WIDTH);
             for (size_t v = 0; v < 4; v++) {
                 const floats8 x = unrounded->values[i / WIDTH + v];
                 wide[v] = _mm256_cvtps_epi32(x / scale);
@@ -275,7 +290,8 @@ PART bool batch_quantize(enum dtype format, enum dtype dtype, const struct fused
         if (!scale_choose(format, largest, &unrounded.scales[block]))
             return false;
     }
-    batch_round(format, false, batch, &unrounded, residuals, array);
+    const struct lookahead input = {elements, dtype == DTYPE_F32 ? 4 : 2};
+    batch_round(format, false, batch, &unrounded, input, residuals, array);
     return true;
 }
 
@@ -383,7 +399,8 @@ PART bool batch_requantize(enum dtype format, size_t n_arrays, const struct fuse
         if (!scale_choose(format, largest, &unrounded.scales[block]))
             return false;
     }
-    batch_round(format, true, batch, &unrounded, after, out);
+    batch_round(format, true, batch, &unrounded, (struct lookahead){before, sizeof(float)}, after,
+                out);
     return true;
 }
 
