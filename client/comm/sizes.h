@@ -10,7 +10,7 @@ enum {
     WINDOW_CHUNKS = 64,  /* in flight at most */
     LARGE_SLOTS = 32,    /* of one kind, on all servers together */
     LARGE_SLOTS_MIN = 4, /* of one kind, on each server */
-    SMALL_SLOTS = 8,
+    SMALL_SLOTS = 16,
     CALLS_OF_ROUND = 16, /* that are compared at once */
     SHARD_SERVERS_MAX = 128,
     CHILD_DIVISOR = 4, /* a rank can have many children, so each has fewer slots and connections */

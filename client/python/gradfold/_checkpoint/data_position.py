@@ -26,8 +26,6 @@ logger = logging.getLogger(__name__)
 logger.addFilter(once_per_machine)
 
 _PROGRESS_SECONDS = 10.0  # between two lines about skipped batches
-_SLOW_COPY_SECONDS = 0.05  # a state that takes longer is not copied in each step
-_TARGET_OVERHEAD = 0.02  # the fraction of the time that such copies may take
 _REFILL_BATCHES = 1000  # up to this position, a shuffle buffer is rebuilt by reading again
 
 
@@ -103,7 +101,6 @@ class Stream:
         self._states: dict[int, object] = {}  # by position
         self._source: Any = None
         self._accumulation = 1
-        self._copy_time = 0.0  # before which no further state is copied
 
     @property
     def has_state(self) -> bool:
@@ -152,9 +149,6 @@ class Stream:
         is_new = position > max(self._states, default=0)
         if not (self.has_state and is_new and position % self._accumulation == 0):
             return
-        start_time = time.monotonic()
-        if self._states and start_time < self._copy_time:
-            return
         try:
             state = copy.deepcopy(self._source.state_dict())
             if not self._states:
@@ -163,9 +157,6 @@ class Stream:
             logger.debug("cannot save the state of the stream", exc_info=True)
             self._source = None
             return
-        seconds = time.monotonic() - start_time
-        is_slow = seconds > _SLOW_COPY_SECONDS and bool(self._states)
-        self._copy_time = start_time + seconds / _TARGET_OVERHEAD if is_slow else 0.0
         oldest = self._newest(completed)
         self._states = {key: value for key, value in self._states.items() if key >= oldest}
         self._states[position] = state

@@ -412,8 +412,10 @@ class _Loop:
         """True if the first batch of each rank differs from the first one of the saved epoch."""
         saved = self._checkpoint.first_batch
         now = _first_batch(self._trainer, fetcher) if saved else []
-        # A random mask differs, too. So one equal tensor shows that the samples are the same.
-        has_moved = now != saved and not any(old and old == new for old, new in zip(saved, now))
+        # A random mask differs, too. But one equal tensor that tells samples apart shows that the
+        # samples are the same.
+        is_same = any(old == new and old[-1] for old, new in zip(saved, now))
+        has_moved = now != saved and not is_same
         return all(self._manager.ranks.gather(has_moved, bool))
 
     def _plan_remaining_steps(self) -> None:
@@ -493,12 +495,12 @@ def _first_batch(trainer: Any, fetcher: Any) -> list[list[int]]:
     ]
     # Random augmentations change images, but not their labels.
     integers = [tensor for tensor in tensors if not tensor.is_floating_point()]
-    return [[] if _is_constant(tensor) else hashes(tensor) for tensor in integers or tensors]
+    return [[*hashes(tensor), int(_tells_samples_apart(tensor))] for tensor in integers or tensors]
 
 
-def _is_constant(tensor: torch.Tensor) -> bool:
-    """True for an attention mask of ones, for example, which other samples have, too."""
-    return tensor.numel() > 1 and bool((tensor == tensor.flatten()[0]).all())
+def _tells_samples_apart(tensor: torch.Tensor) -> bool:
+    """False for position_ids, for example, which are equal in all samples."""
+    return tensor.ndim > 0 and bool((tensor != tensor[0]).any())
 
 
 def _has_made_last_step(trainer: Any) -> bool:

@@ -293,7 +293,7 @@ class WorkQueue:
             self._entries.append(entry)
             if not work.devices and self._next_to_start() is entry:
                 entry.start = None
-                self._start(entry, start)
+                self._start_in_caller(entry, start)
             elif self._starter is None and len(self._entries) > 1 and not work.is_compound:
                 self._starter = threading.Thread(
                     target=self._keep_starting, name="gradfold", daemon=True
@@ -388,6 +388,16 @@ class WorkQueue:
                 entry.finish = entry.work.run(start)
             self._error = self._error or entry.work.error
         entry.is_started = True
+
+    def _start_in_caller(self, entry: _Entry, start: Start) -> None:
+        """A signal's exception must not leave the other threads waiting for this start."""
+        try:
+            self._start(entry, start)
+        except BaseException:
+            entry.work.error = self._error = Failure("a signal has interrupted a collective")
+            entry.is_started = True
+            self._changed.notify_all()
+            raise
 
     def _write_outputs(self, entry: _Entry) -> None:
         finish, entry.finish = entry.finish, None
