@@ -44,13 +44,24 @@ static size_t lanes_wanted(const struct comm_group *group, const gf_comm_options
     return wanted == 0 || options->parent != NULL || group->rank != group->leader ? 1 : wanted;
 }
 
+/* BBR does not slow down after a lost packet. But each of its connections paces itself by the rate
+ * that it has seen, so several of them take longer for a burst than one. */
+static bool uses_bbr(int fd)
+{
+    char name[16] = "";
+    socklen_t size = sizeof name - 1;
+    return getsockopt(fd, IPPROTO_TCP, TCP_CONGESTION, name, &size) == 0 &&
+           strncmp(name, "bbr", 3) == 0;
+}
+
 /* Divides the connections of a link between the servers behind it. */
 static size_t connections_wanted(const struct shards *shards, const gf_client *client)
 {
     struct tcp_info info = {0};
     socklen_t size = sizeof info;
-    if (getsockopt(client->links->stream.fd, IPPROTO_TCP, TCP_INFO, &info, &size) != 0)
-        info.tcpi_rtt = 0; /* a Unix socket */
+    const int fd = client->links->stream.fd;
+    if (getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &size) != 0 || uses_bbr(fd))
+        info.tcpi_rtt = 0; /* a Unix socket has no round trip */
     const size_t others = shards->n_summing > 1 ? shards->n_summing - 1 : 1;
     const size_t needed = info.tcpi_rtt / ROUND_TRIP_US_OF_CONNECTION / others / shards->divisor;
     const size_t wanted = shards->connections > 0 ? shards->connections : needed;

@@ -170,6 +170,8 @@ class MachineServer:
             for name, value in os.environ.items()
             if not name.startswith("GRADFOLDD_") and name != "NOTIFY_SOCKET"
         }
+        if (threads := os.environ.get(env.THREADS, "")).isdecimal() and 1 <= int(threads) <= 16:
+            variables["GRADFOLDD_IO_THREADS"] = threads
         with open(log, "wb") as file:
             self._process = process = subprocess.Popen(
                 [sys.executable, *command],

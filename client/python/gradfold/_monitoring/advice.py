@@ -17,11 +17,11 @@ from typing import NamedTuple
 from gradfold._monitoring.progress import StepCost
 from gradfold._monitoring.words import duration
 
-# CPU nanoseconds of all threads of a worker, without its server, on a Xeon at 2 GHz. The benchmark
+# CPU nanoseconds of all threads of a worker, without its server, on an AMD EPYC. The benchmark
 # tests/benchmarks/side_by_side shows the first two as "CPU time of a worker".
-_EXACT_NS_PER_BYTE = 1.7  # of a tensor, in an exact sum of two machines
-_INT8_NS_PER_ELEMENT = 4.3
-_DILOCO_NS_PER_ELEMENT = 9.0  # in one round, with the outer step
+_EXACT_NS_PER_BYTE = 1.9  # of a tensor, in an exact sum of two machines
+_INT8_NS_PER_ELEMENT = 3.3
+_DILOCO_NS_PER_ELEMENT = 5.5  # in one round, with the outer step (tests/benchmarks/diloco.py)
 
 # The default number of a communicator's threads, as client/comm/shards.c chooses it
 _THREADS_MAX, _CORES_PER_THREAD = 4, 3
