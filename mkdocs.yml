@@ -45,6 +45,7 @@ nav:
   - Training:
       - launcher.md
       - fault-tolerance.md
+      - hosts.md
       - unattended.md
       - checkpointing.md
       - compression.md

@@ -19,7 +19,7 @@ COMMANDS = {
         "gradfold._launcher.run:main",
         "run a PyTorch training script with fault tolerance",
     ),
-    "logs": ("gradfold._launcher.run_commands:logs", "print the log of a run on this machine"),
+    "logs": ("gradfold._launcher.run_commands:logs", "print the log of a run"),
     "stop": ("gradfold._launcher.run_commands:stop", "stop a run on all its machines"),
     "check": (
         "gradfold._launcher.selftest:main",

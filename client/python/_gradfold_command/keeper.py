@@ -54,7 +54,7 @@ def detach(files: RunFiles, arguments: list[str], checkpoints: Path, on_news: st
     files.create()
     if files.is_running:
         raise DetachError(f"it runs already. `gradfold stop {files.name}` stops it")
-    for mark in (files.ready, files.started):
+    for mark in (files.ready, files.started, files.exit_status, files.rank, files.dashboard):
         mark.unlink(missing_ok=True)
     command = [sys.executable, os.path.abspath(sys.argv[0]), "run", *arguments]
     mounts = sorted({_mount_point(path) for path in (Path.cwd(), checkpoints)})
@@ -74,14 +74,7 @@ def detach(files: RunFiles, arguments: list[str], checkpoints: Path, on_news: st
     files.write(files.script, f"exec {shlex.join(words)}\n")
     after_reboot = _cover_reboots(files)
 
-    keeper = subprocess.Popen(
-        ["/bin/sh", files.script],
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.DEVNULL,
-        cwd="/",
-        start_new_session=True,
-    )
+    keeper = start_keeper(files, subprocess.PIPE)
     if not _relay_until_ready(keeper, files):
         return keeper.wait()
     print(
@@ -94,6 +87,17 @@ def detach(files: RunFiles, arguments: list[str], checkpoints: Path, on_news: st
         file=sys.stderr,
     )
     return 0
+
+
+def start_keeper(files: RunFiles, output: int) -> "subprocess.Popen[bytes]":
+    return subprocess.Popen(
+        ["/bin/sh", files.script],
+        stdin=subprocess.DEVNULL,
+        stdout=output,
+        stderr=subprocess.DEVNULL,
+        cwd="/",
+        start_new_session=True,
+    )
 
 
 def _mount_point(path: Path) -> str:
@@ -245,4 +249,8 @@ def main() -> None:
             return
         os.environ["PATH"] = start.variables.get("PATH", os.defpath)  # for crontab
         _restore_limits(start)
-        sys.exit(_Keeper(files, start).run())
+        status = _Keeper(files, start).run()
+        if not files.start.exists():
+            with contextlib.suppress(OSError):  # a full disk
+                files.write(files.exit_status, str(status))
+        sys.exit(status)

@@ -7,6 +7,8 @@
     start.json          how to start the launcher again. A run without it is never started
     keep, keeper.lock   the script that starts the keeper, and the lock that it holds
     ready, started      the launcher has come up; its --fresh has had its effect
+    exit-status         of the launcher that has ended the run
+    rank, dashboard     of this machine, for `gradfold run --hosts`
     secret              a copy of the one that this machine has made for the job
 """
 
@@ -27,6 +29,7 @@ from typing import Any
 from _gradfold_command import crontab
 
 VARIABLE = "GRADFOLD_KEPT_IN"  # the directory, in a launcher that the keeper has started
+AGENT_VARIABLE = "GRADFOLD_IN_AGENT"  # in commands that act for `gradfold run --hosts` on a host
 STOP_SIGNAL = signal.SIGRTMAX - 4  # asks a launcher to stop the job on all machines
 MAX_LOG_BYTES = 5 << 20  # of each file
 _MAX_LINE_BYTES = 1 << 16
@@ -55,6 +58,8 @@ class RunFiles:
         self.start, self.script = directory / "start.json", directory / "keep"
         self.ready, self.started = directory / "ready", directory / "started"
         self.keeper_lock, self.secret = directory / "keeper.lock", directory / "secret"
+        self.exit_status, self.rank = directory / "exit-status", directory / "rank"
+        self.dashboard = directory / "dashboard"
 
     @classmethod
     def of(cls, name: str) -> "RunFiles":

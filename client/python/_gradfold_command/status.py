@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 from typing import Any, NoReturn
 
-from _gradfold_command import gradfoldctl
+from _gradfold_command import gradfoldctl, run_files
 
 Run = dict[str, Any]
 
@@ -92,6 +92,16 @@ def runs_of_this_machine() -> list[Run]:
     return runs
 
 
+def _runs_on_hosts(job: str | None) -> list[Run]:
+    """Asks the hosts of the runs that `gradfold run --hosts` has started here."""
+    from _gradfold_command.hosts import record, run
+
+    records = [one for one in record.Record.all() if job in (None, one.name)]
+    return [
+        report for one in records for report in (run.reports(one) if one.is_open else one.reports)
+    ]
+
+
 def _clean(text: object) -> str:
     """Any worker of a job can choose its texts, so they must not control the terminal."""
     return _CONTROL_CHARACTER.sub("?", text) if isinstance(text, str) else "?"
@@ -163,6 +173,12 @@ def main(arguments: list[str]) -> int:
     options = _Parser(arguments).parse_args(arguments)
     names_server = os.environ.get("GRADFOLD_SERVER") or "GRADFOLD_ADMIN" in os.environ
     all_runs = [] if names_server else runs_of_this_machine()
+    if not names_server and run_files.root().with_name("gradfold-hosts").exists():
+        names = {run.get("name") for run in all_runs if run["has_launcher"]}
+        on_hosts = [run for run in _runs_on_hosts(options.job) if run.get("name") not in names]
+        names = {run.get("name") for run in on_hosts}
+        all_runs = on_hosts + [run for run in all_runs if run.get("name") not in names]
+        all_runs.sort(key=lambda run: (not run["has_launcher"], -_time(run)))
     if not all_runs:
         gradfoldctl.replace_process(["status", *arguments])
     runs = [run for run in all_runs if options.job in (None, run.get("name"))]

@@ -207,6 +207,7 @@ class Agent:
         self, launch: _Launch, meeting: Meeting, supervisor: threading.Thread
     ) -> None:
         order = launch.order
+        self._owner.note_rank(order.rank)
         if order.rank == 0:
             meeting.delete_earlier_keys()
         pasts = []

@@ -4,6 +4,7 @@ import logging
 import signal
 from collections.abc import Callable, Sequence
 
+from _gradfold_command.hosts.ssh import HostError
 from gradfold import errors
 from gradfold._checkpoint.archive import UnknownFormat
 from gradfold._launcher.errors import ExitStatus, LaunchError
@@ -28,6 +29,6 @@ def run_command(name: str, main: Callable[[Sequence[str]], int], arguments: Sequ
     except UnknownFormat as error:
         logger.error("%s", error)
         return ExitStatus.FILE
-    except (errors.Error, OSError) as error:
+    except (errors.Error, HostError, OSError) as error:
         logger.error("%s", error)
         return ExitStatus.FAILED

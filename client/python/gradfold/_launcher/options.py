@@ -89,6 +89,10 @@ class RunOptions:
     fresh: bool
     resume: bool
     no_integrations: bool
+    hosts: list[str]
+    env: list[tuple[str, str]]  # names and values
+    python: str | None
+    yes: bool
     detach: bool
     notify: str | None
     hang_timeout: float | None  # seconds; 0 for off
@@ -108,6 +112,15 @@ class RunOptions:
         if not is_first_attempt:
             parser.add("--fresh", action="store_true")
         return parser.parse_known_args(self.given)[1] + self.command
+
+    def for_hosts(self) -> list[str]:
+        """Returns the options without those that `--hosts` uses up, or sets for each host."""
+        parser = Parser("run", "", "")
+        for names in ("--hosts", "--env", "--python", "--nnodes", "-j --job"):
+            parser.add(names)
+        for names in ("--yes", "--fresh", "--detach"):
+            parser.add(names, action="store_true")
+        return parser.parse_known_args(self.given)[1]
 
     def choose_backend(self, workers: int, gpus: int) -> tuple[str, str]:
         """Returns "gradfold" or "native", and the reason. Takes the numbers of this machine."""
@@ -236,6 +249,22 @@ def _job_name(string: str) -> str:
     return string
 
 
+def _host_names(string: str) -> list[str]:
+    names = string.split(",")
+    if len(set(names)) < len(names) or not all(re.fullmatch(r"[^\s-]\S*", name) for name in names):
+        raise argparse.ArgumentTypeError("needs different names with commas, such as gpu1,me@gpu2")
+    return names
+
+
+def _variable(string: str) -> tuple[str, str]:
+    name, has_value, value = string.partition("=")
+    if not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", name):
+        raise argparse.ArgumentTypeError("needs the name of a variable, such as HF_TOKEN")
+    if not has_value and name not in os.environ:
+        raise argparse.ArgumentTypeError(f"the variable {name} is not set on this machine")
+    return name, value if has_value else os.environ[name]
+
+
 def _mirrored_directory(string: str) -> Path:
     path = Path(string).resolve()
     if Path.cwd().is_relative_to(path):
@@ -272,9 +301,8 @@ def _add_process_options(parser: Parser) -> None:
         "--nnodes",
         "PET_NNODES",
         type=_node_range,
-        default="1",
         metavar="N",
-        help="number of machines; MIN:MAX for elastic training [default: 1]",
+        help="number of machines; MIN:MAX for elastic training [default: 1, or all of --hosts]",
     )
     parser.add(
         "--nproc-per-node",
@@ -395,6 +423,47 @@ def _add_job_options(parser: Parser) -> None:
     )
 
 
+def _add_host_options(parser: Parser) -> None:
+    parser.add(
+        "--hosts",
+        type=_host_names,
+        default=[],
+        metavar="NAMES",
+        help="train on these machines, with commas between them. They get the working directory "
+        "and the Python environment over ssh, and the results come back",
+    )
+    parser.add(
+        "--env",
+        type=_variable,
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="with --hosts: the hosts get this variable, or NAME=VALUE. May be repeated",
+    )
+    parser.add(
+        "--python",
+        metavar="PATH",
+        help="with --hosts: an interpreter that the hosts have, in place of a new environment",
+    )
+    parser.add("--yes", action="store_true", help="with --hosts: agree to copies of over 1 GB")
+
+
+def _check_host_options(parser: Parser, args: argparse.Namespace) -> None:
+    count = len(args.hosts)
+    args.nnodes = args.nnodes or NodeRange(count or 1, count or 1)
+    if not count:
+        if args.env or args.python or args.yes:
+            parser.error("--env, --python and --yes need --hosts")
+    elif args.nnodes.max > count:
+        parser.error(f"--nnodes asks for {args.nnodes.max} machines, but --hosts names {count}")
+    elif args.nnodes.max == 1 < count:
+        parser.error("a spare needs --nnodes 2 or more: it gets the checkpoint from a machine")
+    elif args.node_rank is not None:
+        parser.error("cannot use --node-rank with --hosts, whose order gives the ranks")
+    elif addresses.split(args.listen)[0]:
+        parser.error("with --hosts, --listen takes only :PORT, because it is for all hosts")
+
+
 def _add_unattended_options(parser: Parser) -> None:
     parser.add(
         "--detach",
@@ -462,6 +531,7 @@ def run_parser() -> Parser:
     )
     _add_process_options(parser)
     _add_job_options(parser)
+    _add_host_options(parser)
     _add_unattended_options(parser)
     _add_bandwidth_options(parser)
     unset = argparse.SUPPRESS
@@ -485,6 +555,7 @@ def parse_run_options(argv: Sequence[str]) -> RunOptions:
         del args.command[0]
     if not args.command:
         parser.error("SCRIPT is missing: gradfold run SCRIPT [ARGUMENT]...")
+    _check_host_options(parser, args)
     if args.module and args.no_python:
         parser.error("cannot use -m with --no-python: remove one of them")
     if args.fresh and args.resume:
@@ -498,7 +569,7 @@ def parse_run_options(argv: Sequence[str]) -> RunOptions:
     args.join = None
     if args.nnodes.max > 1 and not args.server and os.environ.get(env.JOIN):
         args.join = Join.parse(os.environ[env.JOIN])
-    elif not args.standalone:
+    elif not (args.standalone or args.hosts):
         args.server = args.server or os.environ.get(env.SERVER)
     if args.nnodes.max > 1 and args.server and not args.job:
         parser.error("several machines with --server need --job, with the same name on all")

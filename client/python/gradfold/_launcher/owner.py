@@ -1,5 +1,6 @@
 """What a launcher does for a user who is away: the log file, --notify, and its side of --detach."""
 
+import contextlib
 import logging
 import logging.handlers
 import os
@@ -78,6 +79,18 @@ class Owner:
     def mark_started(self) -> None:
         if self._is_kept and not self._files.started.exists():
             self._files.write(self._files.started, "")
+
+    def note_dashboard(self, url: str) -> None:
+        self._note(self._files.dashboard, url)
+
+    def note_rank(self, rank: int) -> None:
+        """`gradfold run --hosts` fetches the results from the last machine 0."""
+        self._note(self._files.rank, str(rank))
+
+    def _note(self, path: Path, text: str) -> None:
+        if self._is_kept:
+            with contextlib.suppress(OSError):  # the checkpoints report a full disk
+                self._files.write(path, text)
 
     def mark_end(self) -> None:
         if self._is_kept:

@@ -66,6 +66,10 @@ _BACKENDS = {
 
 def main(argv: Sequence[str]) -> int:
     options = parse_run_options(argv)
+    if options.hosts:
+        from gradfold._launcher import on_hosts
+
+        return on_hosts.main(options, _default_name(options))
     _check_script(options)
     kept = owner.kept_files()
     if options.detach and not kept:
@@ -169,6 +173,7 @@ class _Launcher:
         self._stack.callback(publisher.close)
         publisher.show(status.before_the_job(self._name, "waiting", "the job starts"))
         if self._server:
+            self._owner.note_dashboard(self._server.dashboard)
             logger.info("the dashboard is at %s#%s", self._server.dashboard, self._job)
         try:
             state = self._supervise(happenings, publisher)

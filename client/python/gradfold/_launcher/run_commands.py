@@ -1,4 +1,5 @@
-"""`gradfold logs` and `gradfold stop`, for the runs of this machine."""
+"""`gradfold logs` and `gradfold stop`, for the runs of this machine, and those that it has started
+on hosts."""
 
 import contextlib
 import logging
@@ -9,7 +10,9 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from _gradfold_command.run_files import STOP_SIGNAL, RunFiles
+from _gradfold_command.hosts import run as hosts
+from _gradfold_command.hosts.record import Record
+from _gradfold_command.run_files import AGENT_VARIABLE, STOP_SIGNAL, RunFiles
 from gradfold._launcher.errors import LaunchError
 from gradfold._launcher.options import Parser
 
@@ -31,6 +34,8 @@ def logs(argv: Sequence[str]) -> int:
     )
     parser.add_argument("job", nargs="?", metavar="JOB", help="as in gradfold status")
     args = parser.parse_args(argv)
+    if record := _find_on_hosts(args.job):
+        return hosts.print_logs(record, args.events, args.follow)
     run = _find(args.job, RunFiles.of_this_machine())
     is_detached = run.output.exists() and run.ready.exists()
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # for `gradfold logs | head`
@@ -71,8 +76,12 @@ def stop(argv: Sequence[str]) -> int:
     args = parser.parse_args(argv)
     runs = RunFiles.of_this_machine()
     alive = [run for run in runs if run.is_alive]
-    if args.job is None and len(alive) > 1:
-        raise LaunchError(f"name one of the jobs: {', '.join(run.name for run in alive)}")
+    on_hosts = [] if args.this_machine else [one for one in Record.all() if one.is_open]
+    names = sorted({run.name for run in alive} | {record.name for record in on_hosts})
+    if args.job is None and len(names) > 1:
+        raise LaunchError(f"name one of the jobs: {', '.join(names)}")
+    if not args.this_machine and (record := _find_on_hosts(args.job)):
+        return hosts.stop(record)
     run = _find(args.job, runs)
     if not run.is_alive:
         logger.info("job '%s' does not run on this machine", run.name)
@@ -91,6 +100,18 @@ def stop(argv: Sequence[str]) -> int:
         "job '%s' has stopped on this machine%s", run.name, others * (not args.this_machine)
     )
     return 0
+
+
+def _find_on_hosts(name: str | None) -> Record | None:
+    """Returns None if a run of this machine alone is meant. Without a name, that is the newest."""
+    if os.environ.get(AGENT_VARIABLE):  # the starting machine may be one of the hosts
+        return None
+    record = next((record for record in Record.all() if name in (None, record.name)), None)
+    runs = [run for run in RunFiles.of_this_machine() if name in (None, run.name)]
+    if record and runs and not record.is_open:
+        if runs[0].is_alive or runs[0].log.stat().st_mtime > record.saved_time:
+            return None
+    return record
 
 
 def _find(name: str | None, runs: list[RunFiles]) -> RunFiles:

@@ -1,0 +1,104 @@
+"""What the starting machine and an agent send each other: lines of JSON, and the bytes of files."""
+
+import json
+import os
+import secrets
+import stat
+from collections.abc import Callable
+from pathlib import Path
+from typing import IO, Any, NamedTuple
+
+_CHUNK_BYTES = 1 << 20
+
+
+class Entry(NamedTuple):
+    """A file or a link. As for rsync, files with equal entries count as equal."""
+
+    size: int
+    modified_ns: int
+    mode: int = 0
+    link: str = ""  # the target of a link
+
+    @classmethod
+    def of(cls, path: Path) -> "Entry | None":
+        """Returns None for anything else, such as a missing file."""
+        try:
+            status = path.lstat()
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        if stat.S_ISLNK(status.st_mode):
+            return cls(0, 0, 0, os.readlink(path))
+        is_file = stat.S_ISREG(status.st_mode)
+        return cls(status.st_size, status.st_mtime_ns, status.st_mode & 0o777) if is_file else None
+
+
+Entries = dict[str, Entry]  # by the path below the working directory
+
+
+def entries_from(fields: dict[str, list[Any]]) -> Entries:
+    """Takes JSON. Raises ValueError for a path that leaves the working directory."""
+    for path in fields:
+        if {"", ".", ".."}.intersection(path.split("/")):
+            raise ValueError(f"cannot use the path {path!r}")
+    return {path: Entry(*values) for path, values in fields.items()}
+
+
+def write_file(path: Path, entry: Entry, read: Callable[[int], bytes]) -> None:
+    """The file appears whole or not at all. read: returns up to so many of its next bytes"""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    partial = path.with_name(f".gradfold-{secrets.token_hex(4)}")
+    try:
+        if entry.link:
+            partial.symlink_to(entry.link)
+        else:
+            with open(partial, "xb") as file:
+                while (left := entry.size - file.tell()) > 0:
+                    if not file.write(read(min(left, _CHUNK_BYTES))):
+                        raise EOFError(f"'{path}' has ended early")
+            partial.chmod(entry.mode & 0o777)
+            os.utime(partial, ns=(entry.modified_ns, entry.modified_ns))
+        partial.replace(path)
+    finally:
+        partial.unlink(missing_ok=True)
+
+
+def copy_file(source: Path, path: Path, entry: Entry) -> None:
+    with open(os.devnull if entry.link else source, "rb") as file:
+        write_file(path, entry, file.read)
+
+
+class Channel:
+    """Methods raise EOFError or BrokenPipeError when the other side has ended."""
+
+    def __init__(self, reader: IO[bytes], writer: IO[bytes]) -> None:
+        self._reader, self._writer = reader, writer
+        self.on_bytes: Callable[[int], None] = lambda count: None  # of files
+
+    def send(self, message: object) -> None:
+        self._writer.write(json.dumps(message).encode() + b"\n")
+        self._writer.flush()
+
+    def receive(self) -> Any:
+        line = self._reader.readline()
+        if not line.endswith(b"\n"):
+            raise EOFError
+        return json.loads(line)
+
+    def send_files(self, directory: Path, entries: Entries) -> None:
+        for path, entry in entries.items():
+            with open(os.devnull if entry.link else directory / path, "rb") as file:
+                left = entry.size
+                while left > 0:
+                    if not (chunk := file.read(min(left, _CHUNK_BYTES))):
+                        raise OSError(f"'{path}' has changed during its copy")
+                    left -= self._writer.write(chunk)
+                    self.on_bytes(len(chunk))
+        self._writer.flush()
+
+    def receive_file(self, path: Path, entry: Entry) -> None:
+        def read(count: int) -> bytes:
+            chunk = self._reader.read(count)
+            self.on_bytes(len(chunk))
+            return chunk
+
+        write_file(path, entry, read)

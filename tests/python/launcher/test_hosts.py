@@ -1,0 +1,189 @@
+"""`gradfold run --hosts`, against a real sshd on each machine."""
+
+import contextlib
+import json
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from pages import pasted
+from ssh_hosts import Hosts
+
+from _gradfold_command.hosts import environment, project
+from _gradfold_command.hosts.ssh import HostError
+
+PROGRAM = """
+import json, os, sys, held, torch, gradfold.torch
+
+print("seen", json.dumps([sys.argv[1:], sorted(os.listdir()), "NOT_NAMED" in os.environ]))
+assert os.environ["PASSWORD"] == "a secret " + "value"
+torch.distributed.init_process_group("gloo")
+torch.manual_seed(0)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for step in gradfold.torch.steps(9, model, optimizer, every=2):
+    held.before(step)
+    optimizer.zero_grad()
+    model(torch.ones(1, 4) * step).sum().backward()
+    optimizer.step()
+os.makedirs("out", exist_ok=True)
+for name in ("out/model", "notes.txt"):
+    with open(name, "w") as file:
+        file.write(f"rank {torch.distributed.get_rank()}, step {step}")
+"""
+ARGUMENTS = ["", '{"a": "it\'s $HOME\\n"}', "--data=ignored.csv", "two\nlines"]
+
+
+def write(folder, files):
+    for path, text in files.items():
+        (folder / path).parent.mkdir(parents=True, exist_ok=True)
+        (folder / path).write_text(text)
+
+
+def texts_with_secrets(hosts):
+    """All command lines and log files."""
+    paths = [*Path("/proc").glob("[0-9]*/cmdline"), hosts.laptop.log]
+    paths += hosts.folder.glob("host*/.local/state/gradfold-runs/*/[lo][ou][gt]*")
+    for path in paths:
+        with contextlib.suppress(OSError):
+            yield path.read_text(errors="replace")
+
+
+@pytest.mark.slow
+def test_one_command_trains_on_bare_hosts_and_brings_the_results_home():
+    with Hosts(2) as hosts:
+        laptop, (first, second) = hosts.laptop, hosts.machines
+        ignored = {"ignored.csv": "1", "large.csv": "2", ".env": "KEY=1", "notes.txt": "old"}
+        write(hosts.project, {"train.py": PROGRAM, ".gitignore": "*.csv", **ignored})
+        command = ["run", "--hosts", "gpu0,gpu1", "--env", "PASSWORD", "train.py", *ARGUMENTS]
+        variables = {"PASSWORD": "a secret value", "NOT_NAMED": "1"}
+        hosts.network.hold(3, 7)
+        hosts.start(*command, **variables)
+        url = laptop.wait_for(r"the dashboard is at (\S+)#")[1]
+        arguments, files, has_other_variable = json.loads(
+            laptop.wait_for(r"gpu1 \| seen (.*)\n")[1]
+        )
+        assert (arguments, has_other_variable) == (ARGUMENTS, False)
+        assert files == [".gitignore", "ignored.csv", "notes.txt", "train.py"]
+        hosts.wait_until_held(3)
+        fetch = f"import urllib.request as u; print(u.urlopen('{url}v1/jobs').read())"
+        assert "train-" in laptop.shell(f"python3 -c {shlex.quote(fetch)}")
+        (record,) = laptop.folder.glob(".local/state/gradfold-hosts/runs/*/run.json")
+        secret = json.loads(record.read_text())["secrets"]["GRADFOLD_JOIN"].partition("@")[0]
+        for text in texts_with_secrets(hosts):
+            assert secret not in text and variables["PASSWORD"] not in text
+
+        laptop.kill()  # and the training goes on
+        hosts.network.release(3)
+        write(hosts.project, {"train.py": "an edit of the next day", "notes.txt": "mine"})
+        hosts.start(*command, **variables)
+        laptop.wait_for("attaching to job")
+        hosts.wait_until_held(7)
+        assert "train-" in hosts.gradfold("status")[1]
+        assert "gpu1 | " in hosts.gradfold("logs", "--events")[1]
+
+        hosts.power_off(first)
+        shutil.rmtree(first.folder)
+        hosts.power_off(second)
+        hosts.network.release(7)
+        hosts.boot(second)  # without cron
+        hosts.boot(first)
+        laptop.wait_for("gpu0: has lost the run, and is set up again")
+        laptop.wait_for("resumed from step [1-9]")
+        assert laptop.status() == 0, laptop.output()
+        results = [
+            hosts.project / name for name in ("out/model", "notes.txt.from-gpu0", "notes.txt")
+        ]
+        assert [path.read_text() for path in results] == ["rank 0, step 8"] * 2 + ["mine"]
+
+
+@pytest.mark.slow
+def test_ctrl_c_stops_all_hosts_and_the_same_command_resumes():
+    with Hosts(2) as hosts:
+        laptop = hosts.laptop
+        write(hosts.project, {"train.py": PROGRAM})
+        words = (
+            pasted("docs/hosts.md", "--hosts gpu1").replace("gpu1,gpu2,gpu3", "gpu0,gpu1").split()
+        )
+        python = f"{hosts.folder}/venv/bin/python"
+        command = [*words[1:4], "--python", python, "--env", "PASSWORD=a secret value", *words[4:]]
+        hosts.network.hold(5)
+        hosts.start(*command)
+        hosts.wait_until_held(5)
+        laptop.process.send_signal(signal.SIGINT)
+        assert laptop.status() == 130 and "has stopped on all hosts" in laptop.output()
+        assert not list(hosts.folder.glob("host*/.local/state/gradfold-runs/*/start.json"))
+        hosts.network.release(5)
+        hosts.start(*command)
+        laptop.wait_for("resumed from step 4")
+        assert laptop.status() == 0 and (hosts.project / "out/model").exists(), laptop.output()
+        assert not list(hosts.folder.glob("host*/.cache/gradfold/environments/*/venv"))
+
+
+@pytest.mark.slow
+def test_each_problem_is_named_with_its_host_before_anything_starts(tmp_path):
+    with Hosts(2) as hosts:
+        write(hosts.project, {"train.py": PROGRAM})
+        status, said = hosts.gradfold("run", "--hosts", "stranger,gpu1,10.9.7.7", "train.py")
+        assert status == 1 and "cannot start, because of stranger, 10.9.7.7" in said, said
+        assert "stranger: cannot log in: " in said and "ssh-copy-id stranger" in said
+        assert not os.listdir(hosts.machines[1].folder)
+
+        write(hosts.laptop.folder, {"data.csv": ""})
+        status, said = hosts.gradfold("run", "--hosts", "gpu0,gpu1", "train.py", "../data.csv")
+        assert status == 1 and "gpu1: this host lacks '../data.csv'" in said, said
+
+        hosts.laptop.shell(f"ip rule add to {hosts.machines[1].address} dport 7433 prohibit")
+        status, said = hosts.gradfold("run", "--hosts", "gpu0,gpu1", "train.py")
+        assert status == 1 and "gpu1: gpu0 cannot reach port 7433 of this host" in said, said
+
+        os.truncate(hosts.project / "train.py", 2 * 10**9)
+        status, said = hosts.gradfold("run", "--hosts", "gpu0,gpu1", "train.py")
+        assert status == 1 and "cannot send 2.0 GB without your consent" in said, said
+        assert not list(hosts.folder.glob("host*/.local/state/gradfold-runs/*"))
+
+
+@pytest.mark.parametrize("is_repository", [False, True])
+def test_which_files_travel(tmp_path, monkeypatch, is_repository):
+    sent = ["train.py", ".gitignore", "src/model.py", "data/named/a.bin", "named.bin"]
+    kept = [".env", "src/.env.local", "env/pyvenv.cfg", "env/lib/a.py", "src/__pycache__/a.pyc"]
+    write(tmp_path, dict.fromkeys([*sent, *kept, "other.bin", "data/other/a.bin"], "*.bin"))
+    (tmp_path / "link").symlink_to("/nowhere")
+    if is_repository:
+        subprocess.run(["git", "init", "--quiet", tmp_path], check=True)
+    monkeypatch.chdir(tmp_path)
+    arguments = ["train.py", "--data=data/named", "./named.bin", ".", "", sys.executable]
+    assert sorted(project.files_to_send(tmp_path, arguments)) == sorted([*sent, "link"])
+
+
+def test_packages_that_no_index_has_are_named(tmp_path, monkeypatch):
+    def editable(path):
+        return json.dumps({"url": f"file://{path}", "dir_info": {"editable": True}})
+
+    site, work = tmp_path / "site", tmp_path / "work"
+    write(work, {"src/own/__init__.py": ""})
+    write(
+        site,
+        {
+            "torch-2.9.1+cu126.dist-info/INSTALLER": "pip",
+            "own-1.dist-info/direct_url.json": editable(work),
+            "gradfold-1.dist-info/direct_url.json": editable("/elsewhere"),
+        },
+    )
+    monkeypatch.setattr(environment, "_metadata_directories", lambda: sorted(site.iterdir()))
+    described = environment.describe(work, None)
+    assert described.files == {"requirements.txt": "torch==2.9.1+cu126\n"}
+    assert described.roots == ["src"] and "--torch-backend=cu126" in described.options
+
+    foreign = {
+        "mkl-1.dist-info/INSTALLER": "conda",
+        "lib-1.dist-info/direct_url.json": editable("/a"),
+    }
+    write(site, foreign)
+    with pytest.raises(HostError, match=r"lib \(editable, in /a\), mkl \(conda\).*--python PATH"):
+        environment.describe(work, None)
