@@ -21,7 +21,7 @@ PROGRAM = """
 import json, os, sys, held, torch, gradfold.torch
 
 print("seen", json.dumps([sys.argv[1:], sorted(os.listdir()), "NOT_NAMED" in os.environ]))
-assert os.environ["PASSWORD"] == "a secret " + "value"
+assert os.environ["PASSWORD"].startswith("a value")
 torch.distributed.init_process_group("gloo")
 torch.manual_seed(0)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
@@ -61,7 +61,7 @@ def test_one_command_trains_on_bare_hosts_and_brings_the_results_home():
         ignored = {"ignored.csv": "1", "large.csv": "2", ".env": "KEY=1", "notes.txt": "old"}
         write(hosts.project, {"train.py": PROGRAM, ".gitignore": "*.csv", **ignored})
         command = ["run", "--hosts", "gpu0,gpu1", "--env", "PASSWORD", "train.py", *ARGUMENTS]
-        variables = {"PASSWORD": "a secret value", "NOT_NAMED": "1"}
+        variables = {"PASSWORD": f"a value {os.urandom(8).hex()}", "NOT_NAMED": "1"}
         hosts.network.hold(3, 7)
         hosts.start(*command, **variables)
         url = laptop.wait_for(r"the dashboard is at (\S+)#")[1]
@@ -111,7 +111,7 @@ def test_ctrl_c_stops_all_hosts_and_the_same_command_resumes():
             pasted("docs/hosts.md", "--hosts gpu1").replace("gpu1,gpu2,gpu3", "gpu0,gpu1").split()
         )
         python = f"{hosts.folder}/venv/bin/python"
-        command = [*words[1:4], "--python", python, "--env", "PASSWORD=a secret value", *words[4:]]
+        command = [*words[1:4], "--python", python, "--env", "PASSWORD=a value", *words[4:]]
         hosts.network.hold(5)
         hosts.start(*command)
         hosts.wait_until_held(5)
