@@ -119,9 +119,11 @@ def test_ctrl_c_stops_all_hosts_and_the_same_command_resumes():
         assert laptop.status() == 130 and "has stopped on all hosts" in laptop.output()
         assert not list(hosts.folder.glob("host*/.local/state/gradfold-runs/*/start.json"))
         hosts.network.release(5)
-        hosts.start(*command)
-        laptop.wait_for("resumed from step 4")
-        assert laptop.status() == 0 and (hosts.project / "out/model").exists(), laptop.output()
+        hosts.start(command[0], "--detach", *command[1:])
+        assert laptop.status() == 0, laptop.output()
+        assert "resumed from step 4" in hosts.gradfold("logs", "--follow")[1]
+        status, output = hosts.gradfold("stop")  # too late, which must not strand the results
+        assert status == 0 and (hosts.project / "out/model").exists(), output
         assert not list(hosts.folder.glob("host*/.cache/gradfold/environments/*/venv"))
 
 

@@ -5,6 +5,7 @@
 """
 
 import contextlib
+import fcntl
 import functools
 import json
 import os
@@ -14,6 +15,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -101,14 +103,19 @@ class _Agent:
         return [path for path in paths if not (self._directory / path).exists()]
 
     def results(self) -> Entries:
-        """Returns the files that the script has written since the last fetch."""
+        """Returns the files and links that the script has written since the last fetch, and the
+        links to other directories, through which it may have written."""
         entries = {path: Entry.of(self._directory / path) for path in project.walk(self._directory)}
         return {
             path: entry
             for path, entry in entries.items()
-            if entry and entry != self._known.get(path)
-            if not entry.link and ".set-aside-" not in path
+            if entry and ".set-aside-" not in path
+            if entry != self._known.get(path) or (entry.link and self._leads_outside(path))
         }
+
+    def _leads_outside(self, link: str) -> bool:
+        target = (self._directory / link).resolve()
+        return target.is_dir() and not target.is_relative_to(self._directory.resolve())
 
     def send_results(self, files: dict[str, list[Any]]) -> None:
         self._channel.send({"result": None})
@@ -154,13 +161,23 @@ class _Agent:
         self._save()
         variables = variables | {"PWD": str(self._directory)}
         threading.Thread(target=os.sync, daemon=True).start()  # the files must survive a power cut
-        done = self._gradfold("run", "--detach", *arguments, variables=variables)
+        with self._taking_turns():
+            done = self._gradfold("run", "--detach", *arguments, variables=variables)
         covers_reboots = crontab.has_daemon() and bool(shutil.which("crontab"))
         return [done.returncode, done.stderr, covers_reboots]
 
     def stop(self, is_for_job: bool = True) -> None:
-        if self._run.is_alive:
-            self._gradfold("stop", *([] if is_for_job else ["--this-machine"]), self._run.name)
+        with self._taking_turns():
+            if self._run.is_alive:
+                self._gradfold("stop", *([] if is_for_job else ["--this-machine"]), self._run.name)
+
+    @contextlib.contextmanager
+    def _taking_turns(self) -> Iterator[None]:
+        """A run that another agent is starting is not alive yet, and a stop would miss it."""
+        self._directory.parent.mkdir(parents=True, exist_ok=True)
+        with open(self._state_file.with_suffix(".lock"), "a") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            yield
 
     def reports(self) -> list[dict[str, Any]]:
         return [run for run in runs_of_this_machine() if run.get("name") == self._run.name]

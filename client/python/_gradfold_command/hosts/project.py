@@ -10,7 +10,7 @@ from _gradfold_command.hosts.channel import Entries, Entry
 from _gradfold_command.hosts.ssh import HostError
 
 _ENVIRONMENT_MARKS = ("pyvenv.cfg", "conda-meta")
-_NEVER = (".git", "__pycache__")
+_NEVER = (".git", ".ssh", "__pycache__")
 
 
 def walk(directory: Path, start: str = "") -> Iterator[str]:
@@ -63,6 +63,11 @@ def is_outside(path: str) -> bool:
 
 def files_to_send(directory: Path, arguments: Sequence[str]) -> Entries:
     """Raises HostError and OSError."""
+    if Path.home().resolve().is_relative_to(directory):
+        raise HostError(
+            "cannot send your home directory to the hosts. Give the command in the directory of "
+            "your project"
+        )
     is_environment: dict[Path, bool] = {}
 
     def is_private(path: str) -> bool:

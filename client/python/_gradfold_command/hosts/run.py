@@ -71,7 +71,7 @@ def main(request: Request) -> int:
         if request.detaches:
             _explain_leaving(run)
             return 0
-        return _attach(run, request, agents)
+        return _attach(run, request.agrees, agents)
     except _Left:
         if run and run.is_open:
             _explain_leaving(run)
@@ -83,11 +83,12 @@ def main(request: Request) -> int:
 
 
 def _explain_attaching(run: Record, request: Request) -> None:
-    given = request.hosts, request.options, request.command, request.nnodes
-    if given != (run.hosts, run.options, run.command, run.nnodes):
+    given = os.getcwd(), request.hosts, request.options, request.command, request.nnodes
+    if given != (run.directory, run.hosts, run.options, run.command, run.nnodes):
         raise HostError(
-            f"cannot start job '{run.name}': it runs with other hosts or options. Give the same "
-            f"command to attach to it, or end it with `gradfold stop {run.name}`"
+            f"cannot start job '{run.name}': it runs with other hosts or options, or from another "
+            f"directory. Give the same command in '{run.directory}' to attach to it, or end it "
+            f"with `gradfold stop {run.name}`"
         )
     logger.info("attaching to job '%s', which keeps the files of its start", run.name)
 
@@ -101,18 +102,22 @@ def _explain_leaving(run: Record) -> None:
     )
 
 
+def _statuses(run: Record) -> set[int | None]:
+    """The exit statuses of the hosts that answer. None stands for one that is running."""
+    answers = _ask_all(run, lambda agent: agent.call("hello"), is_quiet=True).values()
+    return {answer["status"] for answer in answers if answer["start_id"] == run.start_id}
+
+
 def _has_been_stopped(run: Record) -> bool:
     """On a host, by `gradfold stop` there. The same command then starts the run again."""
-    answers = _ask_all(run, lambda agent: agent.call("hello"), is_quiet=True).values()
-    statuses = {answer["status"] for answer in answers if answer["start_id"] == run.start_id}
-    return statuses == {gradfoldctl.INTERRUPTED}
+    return _statuses(run) == {gradfoldctl.INTERRUPTED}
 
 
 # -- Starting -------------------------------------------------------------------------------------
 
 
-def _consent(request: Request, what: str) -> bool:
-    if request.agrees:
+def _consent(agrees: bool, what: str) -> bool:
+    if agrees:
         return True
     if not sys.stdin.isatty():
         return False
@@ -139,7 +144,8 @@ def _describe(request: Request, before: Record | None) -> Record:
     )
     if (size := run.new_bytes()) > CONSENT_BYTES:
         largest = max(run.files, key=lambda path: run.files[path].size)
-        if not _consent(request, f"send {size / 1e9:.1f} GB to each host, such as '{largest}'"):
+        question = f"send {size / 1e9:.1f} GB to each host, such as '{largest}'"
+        if not _consent(request.agrees, question):
             raise HostError(
                 f"cannot send {size / 1e9:.1f} GB without your consent. The largest file is "
                 f"'{largest}'. Add --yes, or list what the hosts do not need in .gitignore"
@@ -164,6 +170,7 @@ def _on_all(names: Sequence[str], function: Callable[[str], T]) -> dict[str, T]:
 def _start(run: Record, request: Request) -> dict[str, Agent]:
     setups = _on_all(run.hosts, lambda name: Setup(run, name))
     _on_all(run.hosts, lambda name: setups[name].check())
+    _on_all(run.hosts, lambda name: setups[name].check_space())
     run.freeze()
     run.save()
 
@@ -249,11 +256,18 @@ def _find_addresses(run: Record, agents: dict[str, Agent], port: int) -> list[st
 # -- Watching -------------------------------------------------------------------------------------
 
 
-def _attach(run: Record, request: Request, agents: dict[str, Agent] | None) -> int:
+def _attach(run: Record, agrees: bool, agents: dict[str, Agent] | None) -> int:
     watching = watch.Watch(run, is_owner=True, is_new=agents is not None)
     watching.start(agents or {})
     ends = watching.wait()
     status = watch.status_of(ends)
+    others = [name for name in run.hosts if name not in ends]
+    if status and others and (saved := Record.find(run.name)) and saved.is_open:
+        raise HostError(
+            f"job '{run.name}' has ended on {', '.join(ends)}, but may go on, because "
+            f"{', '.join(others)} did not answer. The same command attaches again, and "
+            f"`gradfold stop {run.name}` ends it"
+        )
     if status == gradfoldctl.INTERRUPTED:
         run.is_open = False
         run.save()
@@ -270,14 +284,16 @@ def _attach(run: Record, request: Request, agents: dict[str, Agent] | None) -> i
     signal.signal(signal.SIGINT, _leave)
     if ends[first].first_time:
         with contextlib.closing(Setup(run, first).connect()) as agent:
-            run.has_fetched = watch.fetch_results(run, agent, lambda what: _consent(request, what))
+            run.has_fetched = watch.fetch_results(run, agent, lambda what: _consent(agrees, what))
         if not run.has_fetched:
             logger.warning(
-                "the results stay in '%s:gradfold-runs/%s', because they have more than 1 GB. "
-                "The same command with --yes fetches them",
+                "the results stay in '%s:gradfold-runs/%s', because they have more than 1 GB%s",
                 first,
                 run.name,
+                "" if status else ". The same command with --yes fetches them",
             )
+    if others:  # one that has rebooted at the end would wait for the rest for ever
+        _ask_all(run, lambda agent: agent.call("stop", is_for_job=False), names=others)
     run.is_open = status == 0 and not run.has_fetched
     run.save()
     return status
@@ -286,15 +302,18 @@ def _attach(run: Record, request: Request, agents: dict[str, Agent] | None) -> i
 # -- The other commands ---------------------------------------------------------------------------
 
 
-def _ask_all(run: Record, question: Callable[[Agent], T], is_quiet: bool = False) -> dict[str, T]:
-    """Returns the answers of the hosts that give one."""
+def _ask_all(
+    run: Record, question: Callable[[Agent], T], is_quiet: bool = False, names: Sequence[str] = ()
+) -> dict[str, T]:
+    """Returns the answers of the hosts that give one. names: all hosts by default"""
+    names = names or run.hosts
 
     def ask(name: str) -> T:
         with contextlib.closing(Setup(run, name).connect()) as agent:
             return question(agent)
 
     answers = {}
-    for name, future in zip(run.hosts, in_threads(ask, run.hosts)):
+    for name, future in zip(names, in_threads(ask, names)):
         try:
             answers[name] = future.result()
         except HostError as error:
@@ -312,6 +331,15 @@ def _stop_hosts(run: Record) -> list[str]:
 
 
 def stop(run: Record) -> int:
+    if run.is_open and 0 in _statuses(run):
+        logger.info("job '%s' has finished already, so only its results are left", run.name)
+        try:
+            _attach(run, False, None)
+        except (HostError, OSError, _Left) as error:
+            logger.warning("its results stay in 'gradfold-runs/%s'. %s", run.name, error)
+        run.is_open = False
+        run.save()
+        return 0
     logger.info("the workers of '%s' stop, and each host writes its checkpoint", run.name)
     missed = _stop_hosts(run)
     if missed:

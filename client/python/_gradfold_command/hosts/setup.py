@@ -123,7 +123,8 @@ def size_of(entries: Entries) -> int:
 class Setup:
     def __init__(self, record: Record, name: str) -> None:
         self.record, self.host = record, Host(name)
-        self._has_bundle = self._has_packages = False
+        self._has_bundle = self._has_packages = self._has_cache = self._has_runs = False
+        self._free_bytes = 0
 
     def _script(self, text: str) -> str:
         """Adds the variables that all scripts use, and those of --env."""
@@ -148,17 +149,22 @@ class Setup:
             problem = "--python names no interpreter of this host"
             script += f'command -v "$python" >/dev/null || {{ echo {problem} >&2; exit 1; }}'
         system, free_kb, *marks = self.host.run(self._script(script)).splitlines()
-        self._has_bundle, self._has_packages, has_cache, has_runs = (m == "yes" for m in marks)
+        has = [mark == "yes" for mark in marks]
+        self._has_bundle, self._has_packages, self._has_cache, self._has_runs = has
+        self._free_bytes = 1024 * int(free_kb)
         if system != (own := f"{platform.system()} {platform.machine()}"):
             raise HostError(
                 f"this host is {system}, but gradfold comes from the starting machine, which is "
                 f"{own}. Start from a machine of the hosts' kind"
             )
+
+    def check_space(self) -> None:
+        """For install() and send_files(). Call check() first."""
         needed = _SPARE_BYTES
-        needed += self.record.new_bytes() if has_runs else size_of(self.record.files)
-        if not (has_cache or self.record.environment.is_given):
+        needed += self.record.new_bytes() if self._has_runs else size_of(self.record.files)
+        if not (self._has_cache or self.record.environment.is_given):
             needed += environment.installed_bytes()
-        if (free := 1024 * int(free_kb)) < needed:
+        if (free := self._free_bytes) < needed:
             raise HostError(
                 f"the disk of the home directory has {free / 1e9:.1f} GB free, but the run needs "
                 f"{needed / 1e9:.1f} GB. Make room there"
@@ -193,7 +199,7 @@ class Setup:
         elif "uv.lock" in described.files:
             commands = [
                 'UV_PROJECT_ENVIRONMENT=venv "$uv" -q sync --frozen --compile-bytecode '
-                "--no-install-local --no-install-package gradfold",
+                f"--python {described.python} --no-install-local --no-install-package gradfold",
                 f"{install} {needed}",
             ]
         else:

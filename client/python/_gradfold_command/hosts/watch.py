@@ -25,6 +25,7 @@ logger = logging.getLogger("gradfold.hosts")
 RETRY_SECONDS = 3.0
 _SETUP_RETRY_SECONDS = 60.0
 _END_SECONDS = 60.0  # for which the other hosts may follow one that has finished
+_SILENCE_SECONDS = 600.0  # after a host has given up, the silent ones may still be training
 _BAR_SECONDS = 5.0  # between two states of a progress bar
 _EARLIER_BYTES = 4000  # of the output before a command attaches
 _TIME = re.compile(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d ")
@@ -108,7 +109,7 @@ class Watch:
 
     def wait(self) -> dict[str, End]:
         """Returns when the run has ended, with the hosts that have said so."""
-        success_time = None
+        success_time, heard_time = None, time.monotonic()
         while True:
             with contextlib.suppress(queue.Empty):
                 name, self._states[name] = self._news.get(timeout=0.2)
@@ -120,10 +121,17 @@ class Watch:
                 success_time = time.monotonic()
             has_first = any(end.first_time for end in ends.values())
             is_late = success_time is not None and time.monotonic() > success_time + _END_SECONDS
-            if ends and None not in states and (has_first or is_late or success_time is None):
+            if None in states or not ends:
+                heard_time = time.monotonic()
+                if is_late and has_first:
+                    return ends
+            elif success_time is not None:
+                if has_first or is_late:
+                    return ends
+            elif len(ends) == len(states) or time.monotonic() > heard_time + _SILENCE_SECONDS:
                 return ends
-            if is_late and has_first:
-                return ends
+            elif not (record := Record.find(self._record.name)) or not record.is_open:
+                return ends  # `gradfold stop` has reached the hosts that it could
 
     def _follow(self, name: str, agent: Agent | None) -> None:
         setup, cursor, problem = Setup(self._record, name), None, ""
@@ -178,6 +186,7 @@ class Watch:
         if not self._is_owner or self._is_over.wait(RETRY_SECONDS):
             raise HostError("this host does not have the run")
         logger.info("%s: has lost the run, and is set up again", setup.host.name)
+        setup.check_space()
         setup.install()
         agent = setup.connect(checks_gpu=True)
         agent.call("stop", is_for_job=False)  # an earlier start of the job
@@ -208,7 +217,10 @@ def status_of(ends: dict[str, End]) -> int:
 def fetch_results(record: Record, agent: Agent, asks: Callable[[str], bool]) -> bool:
     """Returns False if the user has not agreed. Raises HostError and OSError."""
     directory, host = Path(record.directory), agent.host.name
-    results = entries_from(agent.call("results"))
+    found = entries_from(agent.call("results"))
+    results = {path: entry for path, entry in found.items() if not entry.link}
+    for path in sorted(found.keys() - results.keys())[:8]:
+        logger.warning("%s: the link '%s' and what lies behind it stay on the host", host, path)
     wanted = {path: entry for path, entry in results.items() if Entry.of(directory / path) != entry}
     size = size_of(wanted)
     if size > CONSENT_BYTES and not asks(f"fetch {size / 1e9:.1f} GB of results from {host}"):
