@@ -92,6 +92,7 @@ class Machine:
             )
             environment = {key: str(value) for key, value in {**self._environment, **group}.items()}
             options = {**self._options, "again": again}
+            open(f"{path}.log", "a").close()  # another rank may fail before this one has begun
             self.processes.append(fork(_process, path, environment, self._work, options))
 
     def stop(self):

@@ -47,7 +47,7 @@ class OwnGroup:
     def broadcast(self, tensor: torch.Tensor) -> None:
         """Gives all ranks the tensor of the first one."""
         with self._waiting():
-            collectives.broadcast(self._group, tensor, 0)
+            collectives.broadcast(self._group, tensor, 0)()
 
     def subgroup(self, ranks: Sequence[int]) -> "OwnGroup":
         """Returns the group of some ranks, among them this one. Only these ranks make the call."""
