@@ -136,6 +136,11 @@ class _Agent:
                 return {"port": listener.getsockname()[1], "addresses": _own_addresses()}
         raise OSError(f"cannot listen on port {port}, which is in use. Choose another --listen")
 
+    def stop_listening(self) -> None:
+        if self._listener:
+            self._listener.shutdown(socket.SHUT_RDWR)
+            self._listener.close()
+
     def probe(self, targets: list[list[Any]]) -> list[str | None]:
         """Takes addresses, a port and a greeting for each host. Returns the first that works."""
         tries = [
@@ -151,9 +156,6 @@ class _Agent:
 
     def start(self, start_id: str, arguments: list[str], variables: dict[str, str]) -> list[Any]:
         """Returns the exit status and the output of `gradfold run --detach`."""
-        if self._listener:
-            self._listener.shutdown(socket.SHUT_RDWR)
-            self._listener.close()
         with contextlib.suppress(FileNotFoundError):
             status = self._run.output.stat()
             self._state["cursor"] = [status.st_ino, status.st_size]

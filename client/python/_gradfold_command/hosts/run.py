@@ -235,6 +235,7 @@ def _find_addresses(run: Record, agents: dict[str, Agent], port: int) -> list[st
         return dict(zip(others, agents[name].call("probe", targets=rows)))
 
     reached = _on_all(run.hosts, probe)
+    _on_all(run.hosts, lambda name: agents[name].call("stop_listening"))  # before launchers call
 
     def addresses_of(name: str) -> set[str]:
         found = {other: reached[other][name] for other in run.hosts if other != name}
