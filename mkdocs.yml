@@ -43,6 +43,8 @@ nav:
   - index.md
   - quickstart.md
   - Training:
+      - two-machines.md
+      - long-runs.md
       - launcher.md
       - fault-tolerance.md
       - hosts.md

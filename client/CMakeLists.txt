@@ -48,3 +48,6 @@ target_link_libraries(gradfold_static INTERFACE PkgConfig::PROTOBUF_C PkgConfig:
 gradfold_public(gradfold_static)
 
 add_subdirectory(cli)
+if(NOT GRADFOLD_ALONE) # a wheel has no use for it
+    add_subdirectory(examples)
+endif()

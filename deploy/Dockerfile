@@ -42,6 +42,16 @@ USER 1000:1000
 WORKDIR /var/lib/worker
 ENTRYPOINT ["gradfold", "run"]
 
+# The example of docs/c-client.md, for deploy/compose.c.yaml.
+FROM debian:trixie-slim AS c-worker
+COPY --from=build /source/build/deb/packages/libgradfold0_*.deb /packages/
+RUN apt-get update && \
+    apt-get install -q -y --no-install-recommends /packages/libgradfold0_*.deb && \
+    rm -rf /packages /var/lib/apt/lists/* /var/cache/apt/*
+COPY --from=build /source/build/deb/bin/examples/worker /usr/local/bin/
+USER 1000:1000
+ENTRYPOINT ["worker"]
+
 # The server, with gradfoldctl for `docker exec`.
 FROM debian:trixie-slim
 # The user has a fixed number, as runAsNonRoot of Kubernetes requires.

@@ -3,6 +3,7 @@
 import argparse
 import hashlib
 import os
+import sys
 
 import numpy as np
 
@@ -55,12 +56,19 @@ def summary(weights: Weights, images: np.ndarray, labels: np.ndarray) -> str:
     return f"test accuracy {100 * accuracy(weights, images, labels):.1f} %, weights {digest[:16]}"
 
 
+def first_round(job, steps):
+    """A job outlives its workers, so a second run goes on with the rounds after the first run's."""
+    if job.open_round % steps:
+        sys.exit(f"job '{job.name}' has an unfinished run. Use another --job")
+    return job.open_round
+
+
 def argument_parser(description: str, job: str) -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         description=description, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--server", default="127.0.0.1:7433")
-    parser.add_argument("--job", default=job, help="each run needs a new name")
+    parser.add_argument("--job", default=job, help="other options need another name")
     parser.add_argument("--worker", type=int, default=0)
     parser.add_argument("--workers", type=int, default=1)
     return parser

@@ -27,11 +27,12 @@ def main(arguments=None):
     training, test = digits.load()
     with gradfold.connect(options.server) as client:
         job = client.create_job(options.job, weights, options.workers, reduction="mean")
+        first = digits.first_round(job, options.steps)
         for step in range(options.steps):
             images, labels = digits.batch(*training, options.worker, options.workers, step)
-            # Step n is round n of the job. This worker makes one push a round: sequence 0.
+            # Each step is a round of the job. This worker makes one push a round: sequence 0.
             _, mean = client.push_pull(
-                job, step, options.worker, 0, digits.gradients(weights, images, labels)
+                job, first + step, options.worker, 0, digits.gradients(weights, images, labels)
             )
             for name in weights:
                 weights[name] -= 0.5 * mean[name]

@@ -23,12 +23,13 @@ training, test = digits.load()
 weights = digits.initial_weights()
 with gradfold.connect(options.server) as client:
     job = client.create_job(options.job, weights, options.workers, reduction="mean")
-    for step in range(options.steps):
+    first = digits.first_round(job, options.steps)
+    for step, number in enumerate(range(first, first + options.steps)):
         for index in range(options.worker, options.micro_batches, options.workers):
             batch = digits.batch(*training, index, options.micro_batches, step)
-            client.push(job, step, options.worker, index, digits.gradients(weights, *batch))
-        client.push(job, step, options.worker, sequence=options.micro_batches, final=True)
-        mean = client.pull(job, step)
+            client.push(job, number, options.worker, index, digits.gradients(weights, *batch))
+        client.push(job, number, options.worker, sequence=options.micro_batches, final=True)
+        mean = client.pull(job, number)
         for name in weights:
             weights[name] -= 0.5 * mean[name]
     client.end_job(options.job)

@@ -7,7 +7,7 @@
  *     gf_push_pull(client, &push, &pull, NULL, NULL, &error);
  *     gf_close(client);
  *
- * docs/c-client.md has a complete program.
+ * client/examples/worker.c is a complete program, which docs/c-client.md explains.
  *
  * ARGUMENTS. A structure of arguments begins with its size: `{.size = sizeof args, …}`. A field
  * that is 0 has its default. A program can use a library of another version: fields that the
@@ -201,7 +201,9 @@ typedef struct gf_push_result {
     uint64_t reserved[4];
 } gf_push_result;
 
-/* Pushes tensors. result: NULL is allowed. If the server refuses the push, nothing was added:
+/* Pushes tensors. This is TorchLean's Tape.addGradAll for each of them: the tensor is added to the
+ * gradient of its node. tests/verification/proof/README.md tells what is proved of that.
+ * result: NULL is allowed. If the server refuses the push, nothing was added:
  * GF_NOT_FOUND, GF_INVALID_ARGUMENT, GF_STALE_ROUND, GF_FUTURE_ROUND, GF_UNKNOWN_NODE,
  * GF_SHAPE_MISMATCH, GF_DTYPE_MISMATCH, GF_NON_FINITE, GF_TOO_LARGE, GF_CONFLICT (another push had
  * the same job, round, worker and sequence), GF_CHECKSUM_MISMATCH, GF_RESOURCE_EXHAUSTED. */

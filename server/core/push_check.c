@@ -59,8 +59,9 @@ enum code push_check_round(const struct part *part, const struct push *push, str
         return check_used_key(push, key, repeated, error);
     if (push->round_number < open->number)
         return error_set(error, CODE_STALE_ROUND,
-                         "round %" PRIu64 " is over; round %" PRIu64 " is open", push->round_number,
-                         open->number);
+                         "round %" PRIu64 " is over. Go on with round %" PRIu64
+                         ", or for a new run, delete the job or use another name",
+                         push->round_number, open->number);
     if (push->round_number > open->number)
         return error_set(error, CODE_FUTURE_ROUND,
                          "round %" PRIu64 " has not begun; round %" PRIu64 " is open",

@@ -156,7 +156,8 @@ def images(engine):
             docker = shlex.join(engine.client)
             copy = f"{docker} save {BASE_IMAGE} | {docker} exec -i {builder.name} docker load"
             run("bash", "-c", copy)
-            builder.sh(f"{COMPOSE} build && docker image prune --force")
+            builder.sh(f"{COMPOSE} build && docker compose -f deploy/compose.c.yaml build")
+            builder.sh("docker image prune --force")
         yield
 
 
@@ -233,6 +234,11 @@ def test_the_server_keeps_a_push_through_a_restart_of_its_host_and_a_new_contain
     assert server.sh("docker stop gradfoldd >/dev/null; docker wait gradfoldd") == "0"
     sizes = server.sh(f"docker image inspect -f '{{{{.Size}}}}' gradfoldd {BASE_IMAGE}").split()
     assert int(sizes[0]) - int(sizes[1]) <= SERVER_MB_MAX * 1e6
+
+
+def test_compose_trains_with_workers_in_c_twice(new_host):
+    hashes = weights_in(new_host().sh(2 * pasted("docs/c-client.md", "docker compose")))
+    assert hashes == 6 * hashes[:1] != []
 
 
 def test_a_training_on_two_hosts_survives_a_killed_container_and_a_restarted_host(new_host):

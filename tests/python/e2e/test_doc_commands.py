@@ -61,20 +61,28 @@ def test_the_operator_makes_tokens_that_the_server_accepts(tmp_path):
     assert said.count("digits-1") >= 2 and "alice" in said, said
 
 
+def test_the_guide_shows_the_c_worker():
+    example = (TOP / "client/examples/worker.c").read_text("utf-8")
+    assert pasted("docs/c-client.md", "int main", "c") == example
+
+
 @pytest.mark.skipif(
     not (shutil.which("cc") and shutil.which("pkg-config")), reason="needs cc and pkg-config"
 )
 @pytest.mark.parametrize(
     "page, name, commands, result",
     [
-        ("docs/c-client.md", "worker", pasted("docs/c-client.md", "cc -o worker"), "round 2: 5"),
+        ("docs/c-client.md", "worker", pasted("docs/c-client.md", "cc -o worker"), "test accuracy"),
         ("docs/collectives.md", "sum", pasted("docs/collectives.md", "cc -o sum"), "sum: 2 4 6"),
     ],
     ids=["worker", "sum"],
 )
 def test_the_c_program_is_built_and_adds(tmp_path, page, name, commands, result):
     library = Path(os.environ["GRADFOLD_LIBRARY"])
+    job = "c-digits" if name == "worker" else "example"
     (tmp_path / f"{name}.c").write_text(pasted(page, "int main", "c"))
+    for folder in ("client", "tests"):
+        (tmp_path / folder).symlink_to(TOP / folder)
     (tmp_path / "gradfold.pc").write_text(
         f"Name: gradfold\nDescription: the build\nVersion: 0\nCflags: -I{TOP}/include\n"
         f"Libs: {library} -Wl,-rpath,{library.parent}\n"
@@ -82,12 +90,14 @@ def test_the_c_program_is_built_and_adds(tmp_path, page, name, commands, result)
     said = run_script(
         tmp_path,
         f"""
-        serve example
+        serve {job}
         export PKG_CONFIG_PATH=$PWD
-        {commands}
-        wait $!""",
+        for run in first second; do
+            {commands}
+            wait $!
+        done""",
     )
-    assert said.count(f"{result}\n") == 2, said
+    assert said.count(result) == 4, said
 
 
 def test_the_numpy_program_takes_a_mean(tmp_path):
@@ -103,6 +113,25 @@ def test_gradfold_run_passes_the_arguments_on(tmp_path):
     (tmp_path / "train.py").write_text("import sys; print(sys.argv[1:])")
     said = run_script(tmp_path, pasted("docs/launcher.md", "train.py --epochs"))
     assert "['--epochs', '3']" in said
+
+
+@pytest.mark.slow
+def test_two_machines_print_the_weights_of_one_machine_with_two_workers(tmp_path):
+    pytest.importorskip("torch", minversion="2.9")
+    (tmp_path / "client").symlink_to(TOP / "client")
+    shutil.copy(TOP / "client/examples/ddp.py", tmp_path)
+    alone = pasted("README.md", "examples/ddp.py")
+    first = pasted("docs/two-machines.md", "gradfold run")
+    script = f"""
+        {alone}
+        ip address add 10.9.0.1/32 dev lo
+        {first.strip()} >first 2>&1 &
+        await grep -q GRADFOLD_JOIN= first
+        HOME=$PWD/second XDG_STATE_HOME= bash -c "$(grep -m1 GRADFOLD_JOIN= first)"
+        wait $!
+        cat first"""
+    hashes = re.findall(r"weights (\w{16})", run_script(tmp_path, script.replace("2000", "20")))
+    assert hashes == 4 * hashes[:1] != []
 
 
 @pytest.mark.slow

@@ -97,7 +97,7 @@ def assert_same_trained_weights(outputs):
 def test_the_number_of_workers_changes_no_bit(address):
     options = ["--steps=60", "--micro-batches=4"]
     outputs = []
-    for workers in (1, 3, 5):  # one of five workers has no micro-batch
+    for workers in (1, 3, 3, 5):  # a job is used twice, and one of five workers has no micro-batch
         outputs += run_all(
             worker_command("same_weights.py", address, f"same-{workers}", worker, workers, *options)
             for worker in range(workers)

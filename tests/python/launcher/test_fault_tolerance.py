@@ -147,7 +147,7 @@ def is_running(pid):
 def test_the_commands_of_the_readme_survive_a_killed_machine(tmp_path):
     readme = text_of("README.md")
     [program] = re.findall(r"```python\n([^`]*gradfold.torch.steps[^`]*)```", readme)
-    alone = pasted("README.md", "gradfold run --nproc-per-node")
+    alone = pasted("README.md", "gradfold run --nproc-per-node 3")
     train = pasted("README.md", "gradfold run --nnodes").splitlines()[0]
     with Network(tmp_path, machines=3, start_server=False) as network:
         first, second, third = network.machines

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -11,7 +12,9 @@ import sys
 from pathlib import Path
 
 import pytest
+from network import SECONDS
 from pages import pasted
+from server import wait_until
 from ssh_hosts import Hosts
 
 from _gradfold_command.hosts import environment, project
@@ -125,6 +128,31 @@ def test_ctrl_c_stops_all_hosts_and_the_same_command_resumes():
         status, output = hosts.gradfold("stop")  # too late, which must not strand the results
         assert status == 0 and (hosts.project / "out/model").exists(), output
         assert not list(hosts.folder.glob("host*/.cache/gradfold/environments/*/venv"))
+
+
+@pytest.mark.slow
+def test_a_spare_replaces_a_host_of_a_detached_run():
+    with Hosts(3) as hosts:
+        write(hosts.project, {"train.py": PROGRAM})
+        block = pasted("docs/long-runs.md", "--detach").replace("\\\n", "")
+        block = block.replace("gpu1,gpu2,gpu3", "gpu0,gpu1,gpu2 --grace 2s --env PASSWORD")
+        command = shlex.split(block.replace("mail -s gradfold me@example.org", "cat >~/message"))[
+            1:
+        ]
+        hosts.network.hold(5)
+        hosts.start(*command, PASSWORD="a value")
+        assert hosts.laptop.status() == 0, hosts.laptop.output()
+        wait_until((hosts.network.held / "reached.5").exists, "step 5", SECONDS)
+        hosts.power_off(hosts.machines[1])
+        hosts.network.release(5)
+        command.remove("--detach")
+        hosts.start(*command, PASSWORD="a value")
+        assert hosts.laptop.status() == 0, hosts.laptop.output()
+        assert (hosts.project / "out/model").read_text() == "rank 0, step 8"
+        events = hosts.gradfold("logs", "--events")[1]
+        assert re.search(r"resumed from step [1-9] on host0, host2", events), events
+        messages = [path.read_text() for path in hosts.folder.glob("host*/message")]
+        assert len(messages) == 1 and "finished" in messages[0]
 
 
 @pytest.mark.slow

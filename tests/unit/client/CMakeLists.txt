@@ -22,24 +22,11 @@ add_test(NAME test_client_local
     COMMAND Python3::Interpreter ${CMAKE_CURRENT_SOURCE_DIR}/test_local.py
             $<TARGET_FILE:gradfoldd> $<TARGET_FILE:local_worker>)
 
-# The program in docs/c-client.md.
-set(readme ${CMAKE_CURRENT_SOURCE_DIR}/../../../docs/c-client.md)
-set(program ${CMAKE_CURRENT_BINARY_DIR}/readme_program.c)
-add_custom_command(
-    OUTPUT ${program}
-    COMMAND Python3::Interpreter ${CMAKE_CURRENT_SOURCE_DIR}/extract_program.py ${readme} ${program}
-    DEPENDS ${readme} ${CMAKE_CURRENT_SOURCE_DIR}/extract_program.py
-    COMMENT "Extracting the program of docs/c-client.md"
-    VERBATIM)
-add_executable(readme_program ${program})
-target_link_libraries(readme_program PRIVATE gradfold_shared)
-set_target_properties(readme_program PROPERTIES
+add_executable(example_worker_static ${PROJECT_SOURCE_DIR}/client/examples/worker.c)
+target_link_libraries(example_worker_static PRIVATE gradfold_static m)
+set_target_properties(example_worker_static PROPERTIES
     RUNTIME_OUTPUT_DIRECTORY ${CMAKE_RUNTIME_OUTPUT_DIRECTORY}/tests)
-add_executable(readme_program_static ${program})
-target_link_libraries(readme_program_static PRIVATE gradfold_static)
-set_target_properties(readme_program_static PROPERTIES
-    RUNTIME_OUTPUT_DIRECTORY ${CMAKE_RUNTIME_OUTPUT_DIRECTORY}/tests)
-add_test(NAME test_client_readme
-    COMMAND Python3::Interpreter ${CMAKE_CURRENT_SOURCE_DIR}/test_readme.py
-            $<TARGET_FILE:gradfoldd> $<TARGET_FILE:readme_program>
-            $<TARGET_FILE:readme_program_static>)
+add_test(NAME test_client_example
+    COMMAND Python3::Interpreter ${CMAKE_CURRENT_SOURCE_DIR}/test_example.py
+            $<TARGET_FILE:gradfoldd> $<TARGET_FILE:example_worker>
+            $<TARGET_FILE:example_worker_static>)
