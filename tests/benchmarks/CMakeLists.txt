@@ -16,6 +16,8 @@ function(bench_program name)
     add_dependencies(bench ${name})
 endfunction()
 
+bench_program(raw_memory)
+target_compile_options(raw_memory PRIVATE -O3) # -O2 does not vectorize its loop
 bench_program(raw_round SOURCES socket.c)
 bench_program(slow_switch)
 bench_program(tls_floor SOURCES socket.c LINKS fold PkgConfig::OPENSSL)
@@ -24,6 +26,7 @@ bench_program(scaling_worker LINKS gradfold_static)
 pkg_check_modules(OPEN_MPI QUIET IMPORTED_TARGET ompi-c)
 if(OPEN_MPI_FOUND)
     bench_program(mpi_accumulate LINKS PkgConfig::OPEN_MPI)
+    bench_program(mpi_allreduce LINKS PkgConfig::OPEN_MPI)
 endif()
 
 # Runs every row with tiny sizes. Its exit status shows whether all rows work.

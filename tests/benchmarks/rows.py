@@ -91,8 +91,11 @@ def round_row(bench, chosen, workers, size, touch):
     w = words(workers, size, rounds_of(chosen, size), **({"touch": 1} if touch else {}))
     variants = [bench.gradfold_round(over, w) for over in chosen.transports]
     variants += [bench.raw(over, w) for over in ("tcp", "unix") if over in chosen.transports]
+    variants += [bench.raw_memory(w)] if "shm" in chosen.transports else []
     variants += [bench.mpi(over, workers, w) for over in ("tcp", "shm")]
-    variants += [bench.gloo(w)] if workers > 1 else []
+    if workers > 1:
+        variants += [bench.mpi_allreduce(over, workers, w) for over in ("tcp", "shm")]
+        variants += [bench.gloo(w)]
     title = f"round, {workers} worker{'s' * (workers > 1)}, {bytes_text(size)} each"
     return Row(
         "round",
@@ -105,7 +108,7 @@ def round_row(bench, chosen, workers, size, touch):
 
 def round_rows(bench, chosen, skipped):
     if 1 in chosen.workers:
-        skipped.append("gloo all_reduce with 1 worker: it has nobody to exchange with")
+        skipped.append("an all-reduce with 1 worker: it has nobody to exchange with")
     for size in chosen.sizes:
         for workers in chosen.workers:
             for touch in (False, True) if chosen.touch else (False,):

@@ -45,6 +45,13 @@ class Program(Variant):
         return measure(self.arguments, self.environment)
 
 
+class WholeRound(Program):
+    """A variant whose round is not a push and a pull."""
+
+    def once(self):
+        return {"round_ms": super().once()["round_ms"]}
+
+
 class Gradfold(Variant):
     """A variant that uses a gradfoldd. Each run starts a new server."""
 
@@ -76,8 +83,8 @@ class Field:
         self.binaries = os.path.join(build, "bin")
         self.server_arguments = server_arguments
         self.missing = {}
-        if not shutil.which("mpirun") or not os.path.exists(self._program("mpi_accumulate")):
-            self.missing["MPI_Accumulate"] = "not installed (deploy/install-deps --bench)"
+        if not shutil.which("mpirun") or not os.path.exists(self._program("mpi_allreduce")):
+            self.missing["MPI"] = "not installed (deploy/install-deps --bench)"
         if not has_current_pytorch():
             self.missing["gloo all_reduce"] = (
                 f"no current PyTorch for {sys.executable} (use build/venv/bin/python)"
@@ -111,6 +118,14 @@ class Field:
             *words,
         ]
         return Program(f"MPI_Accumulate {over}", command, MPI_AS_ROOT)
+
+    def mpi_allreduce(self, over, workers, words):
+        program = self._program("mpi_allreduce")
+        command = [*MPIRUN, "-np", str(workers), *MPI_OVER[over], program, *words]
+        return WholeRound(f"MPI_Allreduce {over}", command, MPI_AS_ROOT)
+
+    def raw_memory(self, words):
+        return WholeRound("raw memory", [self._program("raw_memory"), *words])
 
     def gloo(self, words):
         command = [sys.executable, os.path.join(HERE, "gloo_allreduce.py"), *words]
