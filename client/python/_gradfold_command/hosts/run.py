@@ -60,6 +60,8 @@ def main(request: Request) -> int:
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is not signal.SIG_IGN:
             signal.signal(number, _leave)
+    # A shell starts a command in the background with SIGINT ignored. The launcher obeys it, too.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     record.prepare_root()
     run, agents = Record.find(request.name), None
     try:
