@@ -68,7 +68,7 @@ def argument_parser(description: str, job: str) -> argparse.ArgumentParser:
         description=description, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--server", default="127.0.0.1:7433")
-    parser.add_argument("--job", default=job, help="other options need another name")
+    parser.add_argument("--job", default=job, help="another number of workers needs another job")
     parser.add_argument("--worker", type=int, default=0)
     parser.add_argument("--workers", type=int, default=1)
     return parser
