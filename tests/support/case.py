@@ -7,7 +7,7 @@ import unittest
 import exact
 import wire
 from protobuf import bytes_field, varint
-from server import Server, wait_until
+from server import Server, binary, has_sanitizer, wait_until
 from wire import F32, OK, new
 from xxh3 import xxh3_64
 
@@ -128,6 +128,12 @@ class ServerCase(unittest.TestCase):
         for word in words:
             self.assertRegex(reply.message.replace(", ", ","), word)
         return reply
+
+    def expect_growth_below(self, growth_bytes, limit_bytes):
+        """Checks by how much the server's process has grown. With a sanitizer, that size depends on
+        which freed blocks the sanitizer happens to keep, so only the release build is judged."""
+        if not has_sanitizer(binary()):
+            self.assertLess(growth_bytes, limit_bytes)
 
     def expect_shapes(self, reply, code, node, *shapes):
         """Checks an error that names a node and the shapes."""

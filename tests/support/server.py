@@ -21,17 +21,11 @@ def binary():
 
 
 @functools.lru_cache(None)
-def has_thread_sanitizer(program):
-    """True if the program was built with ThreadSanitizer, which triples the memory of a program."""
-    with open(program, "rb") as file:
-        return b"__tsan_init" in file.read()
-
-
-@functools.lru_cache(None)
 def has_sanitizer(program):
     """True if the program was built with a sanitizer, whose allocator keeps freed memory."""
     with open(program, "rb") as file:
-        return b"__asan_init" in file.read() or has_thread_sanitizer(program)
+        code = file.read()
+    return b"__asan_init" in code or b"__tsan_init" in code
 
 
 def wait_until(condition, what, seconds=15 * SCALE, pause=0.01):
@@ -150,10 +144,9 @@ class Server:
         return len(os.listdir(f"/proc/{self.process.pid}/fd")), mappings
 
     def memory_bytes(self):
-        """Returns the resident memory of the process, without that of ThreadSanitizer."""
+        """Returns the resident memory of the process."""
         with open(f"/proc/{self.process.pid}/statm", encoding="ascii") as file:
-            resident = int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-        return resident // 3 if has_thread_sanitizer(binary()) else resident
+            return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
     @contextlib.contextmanager
     def paused(self):

@@ -26,7 +26,7 @@ class Accounts(ServerCase):
     def expect_accounted(self, attack):
         before = self.outside()
         attack()
-        self.assertLess((self.outside() - before) / MIB, 16)
+        self.expect_growth_below(self.outside() - before, 16 * MIB)
 
     def test_pulls_that_nobody_reads(self):
         job = self.vector_job(MIB)

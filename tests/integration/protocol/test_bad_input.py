@@ -114,7 +114,7 @@ class BadInput(ServerCase):
             conn = self.raw(wire.frame(varint(8) + varint(1) + bytes_field(7, push)))
             self.assertNotEqual(conn.receive().code, OK)
             self.expect_alive(conn)
-        self.assertLess(self.server.memory_bytes() - before, 512 << 20)
+        self.expect_growth_below(self.server.memory_bytes() - before, 512 << 20)
 
     def test_a_header_of_unknown_fields_only(self):
         self.refused(

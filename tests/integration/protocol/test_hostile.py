@@ -50,7 +50,7 @@ class HostileTest(ServerCase):
                 for round in range(32):
                     self.expect(self.conn.call("close_round", job=spec.name, round=round), OK)
 
-        self.assertLess(self.growth(attack), 64 * MIB)
+        self.expect_growth_below(self.growth(attack), 64 * MIB)
 
 
 class SmallMemoryTest(ServerCase):
@@ -162,7 +162,7 @@ class HeaderTest(ServerCase):
                 conn.send_raw(PREFIX.pack(wire.MAGIC, 4 * MIB, 0) + bytes(4 * MIB - 1))
             conns.append(conn)
         self.expect_alive()
-        self.assertLess(self.server.memory_bytes() - before, 64 * MIB)
+        self.expect_growth_below(self.server.memory_bytes() - before, 64 * MIB)
 
 
 class LongHeaderTest(ServerCase):
@@ -354,7 +354,7 @@ class UnreadHeaderTest(ServerCase):
             self.expect_alive(conn)
         self.close_round(job)
         self.until_metric("pulls_waiting", 0)
-        self.assertLess(self.server.memory_bytes() - before, 128 * MIB)
+        self.expect_growth_below(self.server.memory_bytes() - before, 128 * MIB)
         wait_until(
             lambda: self.conn.call("describe_job", job=job).code == OK,
             "a client that reads gets a long answer",

@@ -258,7 +258,7 @@ class Pull(ServerCase):
         for id in range(1001, 1101):
             conn.send_raw(long_pull(job, id, 4_000_000, 0, LONG))
         self.expect_alive(conn)
-        self.assertLess(self.server.memory_bytes() - before, (256 << 20) * wire.SCALE)
+        self.expect_growth_below(self.server.memory_bytes() - before, (256 << 20) * wire.SCALE)
 
     def test_a_pull_in_flight_keeps_a_retired_round(self):
         size = int((4 << 20) / wire.SCALE)

@@ -193,7 +193,7 @@ class Rounds(ServerCase):
         done = play(0, count)
         before = self.server.memory_bytes()
         play(done, count)
-        self.assertLess(self.server.memory_bytes() - before, (4 << 20) * wire.SCALE)
+        self.expect_growth_below(self.server.memory_bytes() - before, (4 << 20) * wire.SCALE)
 
 
 if __name__ == "__main__":

@@ -202,7 +202,7 @@ class Neighbours(SharedCase):
         """The memory was never written. Reading it must not allocate pages."""
         before = self.server.memory_bytes()
         self.buffer(1 << 30)
-        self.assertLess(self.server.memory_bytes() - before, 1 << 28)
+        self.expect_growth_below(self.server.memory_bytes() - before, 1 << 28)
 
 
 def poor(limit=256):
