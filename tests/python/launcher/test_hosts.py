@@ -99,6 +99,7 @@ def test_one_command_trains_on_bare_hosts_and_brings_the_results_home():
         laptop.wait_for("gpu0: has lost the run, and is set up again")
         laptop.wait_for("resumed from step [1-9]")
         assert laptop.status() == 0, laptop.output()
+        assert "GRADFOLD_JOIN" not in laptop.output()
         results = [
             hosts.project / name for name in ("out/model", "notes.txt.from-gpu0", "notes.txt")
         ]

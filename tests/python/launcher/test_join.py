@@ -12,6 +12,7 @@ import pytest
 from server import wait_until
 
 import gradfold
+from _gradfold_command.run_files import AGENT_VARIABLE
 from gradfold._launcher import addresses, checkpoint_directory
 from gradfold._launcher.checkpoint_directory import claim
 from gradfold._launcher.core.coordinator import best_server
@@ -118,6 +119,20 @@ def test_launchers_that_know_only_the_first_agree_on_its_successor(serve):
         servers[0].close()
         wait_until(lambda: all(len(launcher.peers()) == 1 for launcher in others), "the loss")
         wait_until(agreed, "one coordinator")
+
+
+@pytest.mark.parametrize("is_on_host", [False, True])
+def test_a_launcher_of_hosts_prints_no_command_to_paste(
+    serve, monkeypatch, caplog, capsys, is_on_host
+):
+    monkeypatch.setenv(AGENT_VARIABLE, "1" if is_on_host else "")
+    server, options = serve(), parse_run_options(["--nnodes", "2", "train.py"])
+    join = Join(SECRET, [f"127.0.0.1:{server.port}"])
+    with contextlib.closing(Peers(join, [], server, "job", options)) as peers:
+        for _ in range(2):
+            peers.explain_how_to_join(is_first_attempt=False)
+    assert ("GRADFOLD_JOIN=" in capsys.readouterr().err) is not is_on_host
+    assert caplog.text.count("`gradfold run --hosts` is attached") == int(is_on_host)
 
 
 def test_launchers_with_one_home_get_their_own_directories_back(tmp_path, monkeypatch):

@@ -63,7 +63,7 @@ class _Agent:
             capture_output=True,
             errors="replace",
             cwd=self._directory if self._directory.exists() else "/",
-            env=os.environ | ({AGENT_VARIABLE: "1"} if variables is None else variables),
+            env=os.environ | (variables or {}) | {AGENT_VARIABLE: "1"},
         )
 
     def hello(self) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
+from _gradfold_command.run_files import AGENT_VARIABLE
 from gradfold._client import env
 from gradfold._launcher import addresses
 from gradfold._launcher.errors import ExitStatus, LaunchError
@@ -90,6 +91,7 @@ class RunOptions:
     resume: bool
     no_integrations: bool
     hosts: list[str]
+    is_on_host: bool  # `gradfold run --hosts` has started this launcher
     env: list[tuple[str, str]]  # names and values
     python: str | None
     yes: bool
@@ -566,6 +568,7 @@ def parse_run_options(argv: Sequence[str]) -> RunOptions:
         args.no_python = True
     if args.standalone and (args.nnodes.max > 1 or args.server):
         parser.error("cannot use --standalone with --server or several machines")
+    args.is_on_host = bool(os.environ.get(AGENT_VARIABLE))
     args.join = None
     if args.nnodes.max > 1 and not args.server and os.environ.get(env.JOIN):
         args.join = Join.parse(os.environ[env.JOIN])

@@ -83,6 +83,9 @@ class Peers:
         if is_first_attempt and self._join.servers:  # the user has set GRADFOLD_JOIN
             self._explain_silence()
             return
+        if self._options.is_on_host:
+            self._explain_return_of_host()
+            return
         servers = self._own_addresses()
         if not is_first_attempt:
             servers += self.peers()
@@ -97,6 +100,15 @@ class Peers:
             logger.warning("run this on each machine that is missing%s:", hint)
             print(f"\n    {variable} gradfold run {command}\n", file=sys.stderr, flush=True)
 
+    def _explain_return_of_host(self) -> None:
+        if "hosts" not in self._explained:
+            self._explained.add("hosts")
+            logger.warning(
+                "a rebooted host comes back by cron. A host without cron, or with a new disk, is "
+                "set up again while `gradfold run --hosts` is attached. The same command without "
+                "--detach attaches, on the starting machine"
+            )
+
     def _explain_silence(self) -> None:
         for address in self._join.servers[: _MAX_LINKS - 1]:
             error = self._links[address].error
@@ -104,6 +116,8 @@ class Peers:
                 self._explained.add((address, type(error)))
                 if isinstance(error, errors.Unauthenticated):
                     logger.warning("the server at %s has another secret than %s", address, env.JOIN)
+                elif self._options.is_on_host:  # whose ports were tried before the start
+                    logger.warning("cannot reach the host at %s yet", address)
                 else:
                     logger.warning(
                         "cannot reach %s of %s yet. Start `gradfold run` there, and open that "

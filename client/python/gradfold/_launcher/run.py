@@ -26,7 +26,7 @@ from pathlib import Path
 
 import _gradfold_startup
 from _gradfold_command import keeper
-from _gradfold_command.run_files import RunFiles
+from _gradfold_command.run_files import AGENT_VARIABLE, RunFiles
 from _gradfold_startup import seeds
 from gradfold import errors
 from gradfold._checkpoint.local_store import LocalStore
@@ -74,6 +74,7 @@ def main(argv: Sequence[str]) -> int:
     kept = owner.kept_files()
     if options.detach and not kept:
         return _detach(options, argv)
+    os.environ.pop(AGENT_VARIABLE, None)  # a command that the script starts is the user's own
     if os.environ.pop(env.JOIN, None) and not options.join:  # workers get only a token
         logger.warning("ignoring %s, which is for several machines without --server", env.JOIN)
     if options.fresh and os.environ.get("SLURM_RESTART_COUNT", "0") != "0":
