@@ -18,7 +18,7 @@ from server import wait_until
 from ssh_hosts import Hosts
 
 from _gradfold_command.hosts import environment, project
-from _gradfold_command.hosts.ssh import HostError
+from _gradfold_command.hosts.ssh import HostError, Session, Unreachable
 
 PROGRAM = """
 import json, os, sys, held, torch, gradfold.torch
@@ -177,6 +177,12 @@ def test_each_problem_is_named_with_its_host_before_anything_starts(tmp_path):
         status, said = hosts.gradfold("run", "--hosts", "gpu0,gpu1", "train.py")
         assert status == 1 and "cannot send 2.0 GB without your consent" in said, said
         assert not list(hosts.folder.glob("host*/.local/state/gradfold-runs/*"))
+
+
+def test_the_advice_after_a_refused_connection_does_not_blame_the_key():
+    ssh = ["sh", "-c", "echo Connection refused >&2; exit 255"]
+    with pytest.raises(Unreachable, match=r"refused.*must reach the host.*If it asks for a pass"):
+        Session("gpu1", ssh, "true")
 
 
 @pytest.mark.parametrize("is_repository", [False, True])

@@ -81,8 +81,9 @@ class Session:
         text = " ".join(" ".join(lines[-12:]).split()).rstrip(".")
         if not self._has_begun:
             return Unreachable(
-                f"cannot log in: {text or 'ssh has ended'}. `ssh {self._name} true` must work "
-                f"without a question. `ssh-copy-id {self._name}` installs your key"
+                f"cannot log in: {text or 'ssh has ended'}. `ssh {self._name} true` must reach the "
+                "host, and must work without a question. If it asks for a password, "
+                f"`ssh-copy-id {self._name}` installs your key"
             )
         if status == _NO_CONNECTION or status < 0:
             return Unreachable(f"the connection is lost: {text or 'ssh has ended'}")
