@@ -9,6 +9,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import types
 from pathlib import Path
 
 import pytest
@@ -17,7 +18,7 @@ from pages import pasted
 from server import wait_until
 from ssh_hosts import Hosts
 
-from _gradfold_command.hosts import environment, project
+from _gradfold_command.hosts import environment, project, run
 from _gradfold_command.hosts.ssh import HostError, Session, Unreachable
 
 PROGRAM = """
@@ -183,6 +184,13 @@ def test_the_advice_after_a_refused_connection_does_not_blame_the_key():
     ssh = ["sh", "-c", "echo Connection refused >&2; exit 255"]
     with pytest.raises(Unreachable, match=r"refused.*must reach the host.*If it asks for a pass"):
         Session("gpu1", ssh, "true")
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+def test_a_stop_that_reaches_no_host_neither_opens_nor_closes_a_run(monkeypatch, is_open):
+    monkeypatch.setattr(run, "_ask_all", lambda *_, **__: {})
+    record = types.SimpleNamespace(name="job", hosts=["gpu1"], is_open=is_open, save=lambda: None)
+    assert run.stop(record) != 0 and record.is_open is is_open
 
 
 @pytest.mark.parametrize("is_repository", [False, True])

@@ -328,7 +328,7 @@ def _ask_all(
 def _stop_hosts(run: Record) -> list[str]:
     """Returns the hosts that were not reached."""
     stopped = _ask_all(run, lambda agent: agent.call("stop"))
-    run.is_open = not stopped
+    run.is_open = run.is_open and not stopped
     run.save()
     return [name for name in run.hosts if name not in stopped]
 
