@@ -28,10 +28,27 @@ def root() -> Path:
 
 
 @dataclass
-class Record:
+class Job:
+    """What the command line says about a run, and what the record keeps of that.
+
+    Attributes:
+        options: Of `gradfold run` on each host, without --job, --nnodes and --fresh.
+        machines: That train at once. Further hosts are spares.
+        variables: Those of --env.
+    """
+
+    name: str
+    hosts: list[str]
+    options: list[str]
+    command: list[str]
+    nnodes: str
+    machines: int
+    variables: dict[str, str]
+
+
+@dataclass
+class Record(Job):
     """Attributes:
-    options: Of `gradfold run` on each host, without --job, --nnodes and --fresh.
-    machines: That train at once. Further hosts are spares.
     start_id: Differs for each start of the job.
     begun_ns: A local file that has changed since then is not overwritten by a result.
     ports: Of the hosts' servers. Is empty if the hosts need not reach each other.
@@ -41,14 +58,7 @@ class Record:
     reports: Of `gradfold status` on a host, at the end.
     """
 
-    name: str
     directory: str
-    hosts: list[str]
-    options: list[str]
-    command: list[str]
-    nnodes: str
-    machines: int
-    variables: dict[str, str]
     environment: Environment
     bundle: str
     files: Entries

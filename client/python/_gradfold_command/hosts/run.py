@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from _gradfold_command import gradfoldctl
 from _gradfold_command.hosts import environment, project, record, watch
-from _gradfold_command.hosts.record import Record
+from _gradfold_command.hosts.record import Job, Record
 from _gradfold_command.hosts.setup import CONSENT_BYTES, Agent, Setup
 from _gradfold_command.hosts.ssh import HostError, in_threads
 
@@ -24,22 +24,16 @@ logger = logging.getLogger("gradfold.hosts")
 T = TypeVar("T")
 
 
-@dataclass(frozen=True)
-class Request:
-    """What the user has asked for. The fields are those of Record, and:
+@dataclass
+class Request(Job):
+    """What the user has asked for.
 
     Attributes:
+        python: Of --python.
         port: Of --listen, or 0. None if the hosts need not reach each other.
         agrees: To copies of any size.
     """
 
-    name: str
-    hosts: list[str]
-    options: list[str]
-    command: list[str]
-    nnodes: str
-    machines: int
-    variables: dict[str, str]
     python: str | None
     port: int | None
     is_fresh: bool

@@ -10,6 +10,7 @@ from typing import Any, TypedDict
 
 import torch
 
+from gradfold._checkpoint.data_position import is_a
 from gradfold._checkpoint.names import plain_name
 
 logger = logging.getLogger(__name__)
@@ -50,7 +51,7 @@ def layout_of(model: torch.nn.Module) -> Layout | None:
     if len(candidates) != 1:
         return None
     [(prefix, part)] = candidates.items()
-    describe = _of_adapter if _is_a(part, "PeftModel") else _of_transformer
+    describe = _of_adapter if is_a(part, "PeftModel") else _of_transformer
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
@@ -60,12 +61,8 @@ def layout_of(model: torch.nn.Module) -> Layout | None:
         return None
 
 
-def _is_a(module: torch.nn.Module, class_name: str) -> bool:
-    return any(kind.__name__ == class_name for kind in type(module).__mro__)
-
-
 def _outermost_pretrained(module: torch.nn.Module, prefix: str) -> dict[str, torch.nn.Module]:
-    if _is_a(module, "PeftModel") or _is_a(module, "PreTrainedModel"):
+    if is_a(module, "PeftModel", "PreTrainedModel"):
         return {prefix: module}
     parts = {}
     for name, child in module.named_children():

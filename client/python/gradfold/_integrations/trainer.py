@@ -4,7 +4,6 @@ import contextlib
 import copy
 import importlib
 import inspect
-import logging
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
@@ -19,12 +18,8 @@ from gradfold._checkpoint.manager import CheckpointManager, skip_loop
 from gradfold._checkpoint.rng import Epoch
 from gradfold._checkpoint.state_dict import unwrapped
 from gradfold._integrations import best_model, loggers, support, trainer_mirror
-from gradfold._log import once_per_machine
 from gradfold._torch_utils.patches import replaced
 from gradfold.torch import average_weights, log
-
-logger = logging.getLogger(__name__)
-logger.addFilter(once_per_machine)
 
 # A type checker gives the same result with and without the package.
 _Callback: Any = importlib.import_module("transformers").TrainerCallback
