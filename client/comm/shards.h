@@ -8,7 +8,8 @@
  * All workers use the slots of a server in the same order. Their number limits the bytes in flight.
  * Dividing a link between these bytes is left to TCP.
  *
- * A server on this machine reads large chunks in the memory of their lane, and shows their sums as views.
+ * A server on this machine reads large chunks in the memory of their lane, and shows their sums as
+ * views.
  *
  * Parts are in memory only, so that no step waits for a disk. The engine's thread books trips, and
  * the lane of a trip's connection (lanes.h) does the rest. */

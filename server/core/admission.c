@@ -220,7 +220,7 @@ enum code admission_check(const struct core *core, const struct job *job, const 
     if (more > allowed)
         return error_set(&reply->error, CODE_RESOURCE_EXHAUSTED,
                          "%s %" PRIu64 " bytes (%" PRIu64 " MiB) of memory, and %" PRIu64
-                         " of the token's %" PRIu64 " are free (gradfold token new --memory)",
+                         " of the token's %" PRIu64 " are free (gradfoldctl token new --memory)",
                          needs, more, mib, allowed, quota->bytes);
     if (more > free_bytes)
         return error_set(&reply->error, CODE_RESOURCE_EXHAUSTED,

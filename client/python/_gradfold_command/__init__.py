@@ -31,7 +31,7 @@ COMMANDS = {
     ),
     "export": (
         "gradfold._launcher.checkpoint_commands:export",
-        "write the weights of a checkpoint for torch.load()",
+        "write the model of a checkpoint to a file or a directory",
     ),
 }
 

@@ -80,7 +80,7 @@ def check_modules(model: torch.nn.Module) -> None:
         if type(module).__name__ in _UNSUPPORTED:
             raise TypeError(
                 f"cannot checkpoint a {type(module).__name__}: use DDP or "
-                "fully_shard(), or its own checkpoints on a shared disk"
+                "fully_shard(), or its own checkpoints with `gradfold run --mirror DIR`"
             )
     for parameter in model.parameters():
         check_device(parameter.device)

@@ -1,4 +1,4 @@
-"""The names of all environment variables that the package reads or sets."""
+"""The environment variables of users, and those of the launcher that several modules read."""
 
 # Set by users
 BACKEND = "GRADFOLD_BACKEND"

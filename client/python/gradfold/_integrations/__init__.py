@@ -6,4 +6,6 @@
 3. If the loop has a checkpoint of gradfold, the library does not load the script's own checkpoint.
 4. The checkpoint is loaded when the library would load its own: see `_checkpoint.early_load`.
 5. While the loop runs, some methods of the library are replaced. They call a CheckpointManager.
+
+A Trainer with DeepSpeed or FSDP1 resumes from its own checkpoints instead: see `trainer_mirror`.
 """

@@ -1,1 +1,1 @@
-"""`gradfold run`: finds the other machines and supervises the workers. Start reading in `cli`."""
+"""`gradfold run`: finds the other machines and supervises the workers. Start reading in `run`."""

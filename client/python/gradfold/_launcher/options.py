@@ -527,8 +527,8 @@ def run_parser() -> Parser:
         "run",
         "SCRIPT [ARGUMENT]...",
         "Runs a training script like torchrun, with fault tolerance. SCRIPT may also be a command "
-        "in PATH. One machine needs no option. "
-        "With --nnodes, the first machine prints the command for the others, which sets "
+        "in PATH. One machine needs no option. --hosts starts several machines over ssh. "
+        "With --nnodes alone, the first machine prints the command for the others, which sets "
         "GRADFOLD_JOIN. Options stand before SCRIPT, and may also be spelled with underscores.",
     )
     _add_process_options(parser)

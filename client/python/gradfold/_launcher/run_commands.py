@@ -25,8 +25,9 @@ def logs(argv: Sequence[str]) -> int:
     parser = Parser(
         "logs",
         "[JOB]",
-        "Prints what a run on this machine has written, with times. With --detach, that includes "
-        "the output of the script. The default JOB is the newest.",
+        "Prints what a run has written on this machine or on its --hosts, with times. With "
+        "--detach or --hosts, that includes the output of the script. The default JOB is the "
+        "newest.",
     )
     parser.add("-f --follow", action="store_true", help="keep printing until the run ends")
     parser.add(
