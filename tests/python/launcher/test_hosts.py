@@ -9,6 +9,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import types
 from pathlib import Path
 
 import pytest
@@ -17,8 +18,8 @@ from pages import pasted
 from server import wait_until
 from ssh_hosts import Hosts
 
-from _gradfold_command.hosts import environment, project
-from _gradfold_command.hosts.ssh import HostError
+from _gradfold_command.hosts import environment, project, run
+from _gradfold_command.hosts.ssh import HostError, Session, Unreachable
 
 PROGRAM = """
 import json, os, sys, held, torch, gradfold.torch
@@ -99,6 +100,7 @@ def test_one_command_trains_on_bare_hosts_and_brings_the_results_home():
         laptop.wait_for("gpu0: has lost the run, and is set up again")
         laptop.wait_for("resumed from step [1-9]")
         assert laptop.status() == 0, laptop.output()
+        assert "GRADFOLD_JOIN" not in laptop.output()
         results = [
             hosts.project / name for name in ("out/model", "notes.txt.from-gpu0", "notes.txt")
         ]
@@ -176,6 +178,19 @@ def test_each_problem_is_named_with_its_host_before_anything_starts(tmp_path):
         status, said = hosts.gradfold("run", "--hosts", "gpu0,gpu1", "train.py")
         assert status == 1 and "cannot send 2.0 GB without your consent" in said, said
         assert not list(hosts.folder.glob("host*/.local/state/gradfold-runs/*"))
+
+
+def test_the_advice_after_a_refused_connection_does_not_blame_the_key():
+    ssh = ["sh", "-c", "echo Connection refused >&2; exit 255"]
+    with pytest.raises(Unreachable, match=r"refused.*must reach the host.*If it asks for a pass"):
+        Session("gpu1", ssh, "true")
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+def test_a_stop_that_reaches_no_host_neither_opens_nor_closes_a_run(monkeypatch, is_open):
+    monkeypatch.setattr(run, "_ask_all", lambda *_, **__: {})
+    record = types.SimpleNamespace(name="job", hosts=["gpu1"], is_open=is_open, save=lambda: None)
+    assert run.stop(record) != 0 and record.is_open is is_open
 
 
 @pytest.mark.parametrize("is_repository", [False, True])

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from _gradfold_command import gradfoldctl
 from _gradfold_command.hosts import environment, project, record, watch
-from _gradfold_command.hosts.record import Record
+from _gradfold_command.hosts.record import Job, Record
 from _gradfold_command.hosts.setup import CONSENT_BYTES, Agent, Setup
 from _gradfold_command.hosts.ssh import HostError, in_threads
 
@@ -24,22 +24,16 @@ logger = logging.getLogger("gradfold.hosts")
 T = TypeVar("T")
 
 
-@dataclass(frozen=True)
-class Request:
-    """What the user has asked for. The fields are those of Record, and:
+@dataclass
+class Request(Job):
+    """What the user has asked for.
 
     Attributes:
+        python: Of --python.
         port: Of --listen, or 0. None if the hosts need not reach each other.
         agrees: To copies of any size.
     """
 
-    name: str
-    hosts: list[str]
-    options: list[str]
-    command: list[str]
-    nnodes: str
-    machines: int
-    variables: dict[str, str]
     python: str | None
     port: int | None
     is_fresh: bool
@@ -328,7 +322,7 @@ def _ask_all(
 def _stop_hosts(run: Record) -> list[str]:
     """Returns the hosts that were not reached."""
     stopped = _ask_all(run, lambda agent: agent.call("stop"))
-    run.is_open = not stopped
+    run.is_open = run.is_open and not stopped
     run.save()
     return [name for name in run.hosts if name not in stopped]
 
