@@ -1,5 +1,5 @@
 site_name: gradfold
-site_description: Fault-tolerant data-parallel training for PyTorch
+site_description: A parameter server with exact sums, and fault-tolerant training for PyTorch
 site_dir: build/docs
 strict: true
 exclude_docs: |
@@ -68,6 +68,13 @@ nav:
   - Reference:
       - reference/cli.md
       - reference/commands.md
+      - reference/launcher.md
+      - reference/recovery.md
+      - reference/checkpoints.md
+      - reference/frameworks.md
+      - reference/compression.md
+      - reference/backend.md
+      - reference/dashboard.md
       - reference/server.md
       - reference/python.md
       - reference/c.md

@@ -1,5 +1,6 @@
 """Each block of commands on the user's pages is run by a test, or checked here."""
 
+import json
 import os
 import re
 import shutil
@@ -134,8 +135,48 @@ def test_two_machines_print_the_weights_of_one_machine_with_two_workers(tmp_path
     assert hashes == 4 * hashes[:1] != []
 
 
-@pytest.mark.slow
-def test_sync_every_reaches_the_script(tmp_path):
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    "command, expected",
+    [
+        (pasted("docs/diloco.md", "--sync-every 10 train.py"), "GRADFOLD_SYNC_EVERY=10"),
+        (pasted("docs/compression.md", "--compression int8"), "GRADFOLD_COMPRESSION=int8"),
+    ],
+    ids=["sync-every", "compression"],
+)
+def test_the_option_for_a_slow_network_reaches_the_script(tmp_path, command, expected):
     pytest.importorskip("torch", minversion="2.9")
-    (tmp_path / "train.py").write_text("import os; print('N =', os.environ['GRADFOLD_SYNC_EVERY'])")
-    assert "N = 10" in run_script(tmp_path, pasted("docs/diloco.md", "--sync-every 10 train.py"))
+    (tmp_path / "train.py").write_text("import os; os.system('env')")
+    assert expected in run_script(tmp_path, command)
+
+
+@pytest.mark.exhaustive
+def test_the_run_of_the_guide_is_exported(tmp_path):
+    pytest.importorskip("torch", minversion="2.9")
+    shutil.copy(TOP / "client/examples/ddp.py", tmp_path)
+    train = pasted("docs/fault-tolerance.md", "--job first").replace("3000", "20")
+    said = run_script(tmp_path, train + pasted("docs/checkpointing.md", "gradfold export"))
+    assert pasted("docs/checkpointing.md", "wrote 4", "text").replace("3000", "20") in said
+
+
+@pytest.mark.exhaustive
+def test_the_backend_adds_exactly_under_torchrun(tmp_path):
+    pytest.importorskip("torch", minversion="2.9")
+    (tmp_path / "sum.py").write_text(pasted("docs/backend.md", "all_reduce", "python"))
+    command = pasted("docs/backend.md", "torchrun")
+    said = run_script(tmp_path, f"unset GRADFOLDD_LOCAL GRADFOLDD_UNIX\n{command}")
+    assert pasted("docs/backend.md", "tensor(", "text") in said
+
+
+@pytest.mark.exhaustive
+def test_trl_trains_with_a_configuration_file(tmp_path):
+    pytest.importorskip("trl")
+    from test_tools import trainer_options, write_model_and_data
+
+    write_model_and_data(tmp_path)
+    options = trainer_options(tmp_path) | {"dataset_name": "data"}
+    (tmp_path / "sft.yaml").write_text(json.dumps(options))
+    command = pasted("docs/frameworks.md", "trl sft")
+    said = run_script(tmp_path, f"export HF_HUB_OFFLINE=1\n{command}")
+    assert "saves checkpoints automatically" in said
+    assert (tmp_path / "out/model.safetensors").exists()

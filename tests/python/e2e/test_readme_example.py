@@ -6,8 +6,9 @@ from test_examples import run_all
 
 def test_the_numpy_program(address):
     program = pasted("docs/parameter-server.md", "# push_pull.py", "python")
-    [said] = run_all([["-c", program.replace("127.0.0.1:7433", address)]])
-    assert said == "[[2. 2. 2.]\n [2. 2. 2.]] 2\n"
+    for _ in range(2):
+        [said] = run_all([["-c", program.replace("127.0.0.1:7433", address)]])
+        assert said == pasted("docs/parameter-server.md", "[[2.", "text")
 
 
 def test_the_parameter_server_in_ten_lines(address):

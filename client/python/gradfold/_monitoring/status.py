@@ -204,7 +204,7 @@ class Status:
     # -- For programs -----------------------------------------------------------------------------
 
     def to_fields(self) -> dict[str, Any]:
-        """The answer of /v1/jobs/NAME/run. docs/dashboard.md describes it."""
+        """The answer of /v1/jobs/NAME/run. docs/reference/dashboard.md describes it."""
         return {
             "name": self.name,
             "host": self.host,
