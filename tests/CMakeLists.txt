@@ -73,8 +73,6 @@ if(NOT GRADFOLD_SANITIZE)
     set(tests ${CMAKE_CURRENT_SOURCE_DIR})
     gradfold_suite(install ci deploy
         COMMAND ${tests}/integration/install_test.sh ${CMAKE_BINARY_DIR})
-    gradfold_suite(mutation_sample ci mutation COMMAND ${tests}/mutation/run --some 2
-        PROPERTIES ${alone})
     gradfold_suite(mutation all mutation COMMAND ${tests}/mutation/run PROPERTIES ${alone})
     gradfold_suite(fuzzing all fuzz COMMAND ${tests}/fuzz/run --seconds 60 --build ${builds}/fuzz
         PROPERTIES ${alone} ${full_size})

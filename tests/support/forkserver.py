@@ -23,6 +23,7 @@ FRAMEWORK_MODULES = [
     "transformers.models.llama.modeling_llama",
     "peft",
     "pytorch_lightning",
+    "deepspeed",  # Accelerate imports it in each Trainer, if it is installed
 ]
 
 _patching = threading.Lock()

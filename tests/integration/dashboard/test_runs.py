@@ -84,7 +84,7 @@ class Page:
         return {label: float(value) for label, value in samples}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_slow_link_a_straggler_a_crash_and_a_lost_machine(tmp_path):
     with Network(tmp_path, machines=3, start_server=False) as network, Browser() as browser:
         first, second, third = network.machines
@@ -165,6 +165,7 @@ def status(home, *words):
     return subprocess.check_output(command, env=environment(home), text=True, timeout=SECONDS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "ending, signal, said",
     [

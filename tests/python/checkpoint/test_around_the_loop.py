@@ -22,7 +22,7 @@ from starts import assert_same, start  # noqa: E402
 
 pytestmark = pytest.mark.skipif(
     not all(map(importlib.util.find_spec, ("transformers", "pytorch_lightning", "datasets"))),
-    reason="needs the libraries of requirements.txt",
+    reason="needs the libraries of gradfold[dev]",
 )
 
 

@@ -20,7 +20,7 @@ from starts import assert_same, start  # noqa: E402
 
 pytestmark = pytest.mark.skipif(
     not all(map(importlib.util.find_spec, ("transformers", "pytorch_lightning"))),
-    reason="needs the libraries of requirements.txt",
+    reason="needs the libraries of gradfold[dev]",
 )
 
 
@@ -35,6 +35,7 @@ def train(again, tool, every=None, dies=None, stops=None, **options):
     return tool(model, every, **options), weights_of(model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tool", [with_trainer, with_accelerate, with_lightning])
 def test_a_resumed_run_is_bitwise_identical(address, name, tool):
     right = start(address, None, 2, train, tool=tool)
@@ -49,6 +50,7 @@ def test_a_resumed_run_is_bitwise_identical(address, name, tool):
     assert "resumed from step 8" in ended.said
 
 
+@pytest.mark.slow
 def test_the_checkpoint_replaces_a_later_one_of_the_trainer(address, name):
     found = start(
         address, name, 2, train, tool=with_trainer, every=5, dies=12, own_checkpoints=True
@@ -109,6 +111,7 @@ def in_a_shared_folder(again):
     return weights_of(model), os.listdir("out")
 
 
+@pytest.mark.slow
 def test_machines_with_a_shared_directory_end_with_the_best_model(address, name):
     found = start(address, name, 2, in_a_shared_folder)
     assert_same(found, start(address, None, 2, in_a_shared_folder))

@@ -21,7 +21,7 @@ from gradfold._checkpoint.local_store import LocalStore  # noqa: E402
 
 pytestmark = pytest.mark.skipif(
     not all(map(importlib.util.find_spec, ("transformers", "pytorch_lightning"))),
-    reason="needs the libraries of requirements.txt",
+    reason="needs transformers and pytorch_lightning",
 )
 
 AUTOMATIC = "saves checkpoints automatically"
@@ -99,15 +99,20 @@ def lightning_after_a_finished_stage(model):
     "script",
     [
         with_trainer,
-        trainer_with_last_checkpoint,
-        trainer_with_checkpoint_on_rank_0,
-        trainer_with_best_model,
-        trainer_twice,
         with_lightning,
-        with_lightning_package,
-        lightning_with_torn_checkpoint,
-        lightning_twice,
-        lightning_after_a_finished_stage,
+        *(
+            pytest.param(script, marks=pytest.mark.slow)
+            for script in (
+                trainer_with_last_checkpoint,
+                trainer_with_checkpoint_on_rank_0,
+                trainer_with_best_model,
+                trainer_twice,
+                with_lightning_package,
+                lightning_with_torn_checkpoint,
+                lightning_twice,
+                lightning_after_a_finished_stage,
+            )
+        ),
     ],
 )
 def test_an_unchanged_script_resumes_bitwise_identical(address, name, script):
@@ -126,6 +131,7 @@ def test_a_healthy_run_logs_only_the_integration_and_its_checkpoints(address, na
     assert others and all("saved a checkpoint" in line for line in others)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", [with_trainer, with_lightning])
 def test_the_option_turns_off_only_what_the_script_has_not_asked_for(address, name, script):
     options = {"script": script, "variables": {"GRADFOLD_INTEGRATIONS": "off"}}
@@ -153,6 +159,7 @@ def stopped_by_sigterm(again, is_stopped, is_jit):
     return trainer.train().global_step, weights_of(model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_jit", [False, True])
 def test_a_trainer_that_has_stopped_on_sigterm_continues(address, name, is_jit):
     def run(job, is_stopped):
@@ -168,6 +175,7 @@ def as_a_stage(again, launchers, epochs):
     return with_trainer(Model(), num_train_epochs=epochs)
 
 
+@pytest.mark.slow
 def test_each_training_of_a_shell_script_has_its_own_checkpoint(address, name):
     for resumed in ([], []), (["23"], ["11"]):  # two attempts
         directories = (stores.directory(name, machine) for machine in range(2))
@@ -180,6 +188,7 @@ def test_each_training_of_a_shell_script_has_its_own_checkpoint(address, name):
             assert re.findall(r"resumed from step (\d+)", run.said) == steps
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "script, option", [(with_trainer, "num_train_epochs"), (with_lightning, "max_epochs")]
 )
@@ -258,6 +267,7 @@ def tuner(model):
     return Tuner(trainer).lr_find(module, recorded.loader(), num_training=3).results["lr"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "script, obstacle",
     [
@@ -292,6 +302,7 @@ def old_version_on_rank_1(model):
     return with_trainer(model)
 
 
+@pytest.mark.slow
 def test_all_ranks_do_without_the_integration_if_one_has_an_old_version(address, name):
     said = start(address, name, 2, killed, script=old_version_on_rank_1, dies=None).said
     assert len(re.findall(r"but rank 1 on \S+ has 5.5.4", said)) == 1
@@ -315,6 +326,7 @@ def test_an_unsupported_script_that_asks_for_checkpoints_fails(address, name):
         start(address, name, 1, killed, script=old_version, every=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy, every", [("auto", None), ("ddp", None), ("auto", 2)])
 def test_lightning_without_num_nodes_is_told_the_remedy(address, name, strategy, every):
     options = {"strategy": strategy, "every": every, "num_nodes": 1}
@@ -340,6 +352,7 @@ def until_sample(again, script, record, stops, **options):
         return None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", [with_trainer, with_accelerate, with_lightning])
 @pytest.mark.parametrize(
     "attempts",  # the ranks, the samples that they train on, and their options
@@ -362,6 +375,7 @@ def test_another_step_size_trains_on_each_sample_once_in_each_epoch(
     assert counts == dict.fromkeys(range(recorded.SAMPLES), 2)
 
 
+@pytest.mark.slow
 def test_a_trainer_with_fewer_ranks_still_makes_max_steps(address, name, tmp_path):
     options = {"script": with_trainer, "record": tmp_path / "record", "max_steps": 40}
     start(address, name, 2, until_sample, stops=120, **options)

@@ -219,7 +219,7 @@ ONLY_FOR_GLOO = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_tests_of_pytorch_pass(far):
     pytest.importorskip("expecttest")
     lines = subprocess.run(

@@ -136,16 +136,9 @@ POWER_CUTS = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize(
-    "kind, faults",
-    [
-        pytest.param("fsdp2", 3, marks=pytest.mark.slow),
-        pytest.param("ddp", 40, marks=pytest.mark.exhaustive),
-        pytest.param("fsdp2", 39, marks=pytest.mark.exhaustive),
-        pytest.param("trainer", 21, marks=pytest.mark.exhaustive),
-    ],
-)
+@pytest.mark.parametrize("kind, faults", [("ddp", 40), ("fsdp2", 39), ("trainer", 21)])
 def test_random_faults_change_no_bit(tmp_path, kind, faults):
     seed = int(os.environ.get("GRADFOLD_TEST_SEED") or random.SystemRandom().randrange(10**6))
     print(f"GRADFOLD_TEST_SEED={seed}")

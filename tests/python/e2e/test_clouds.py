@@ -88,7 +88,7 @@ def test_ray(check):
 
 
 @needs("sky")
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_skypilot(tmp_path):
     needs_launcher()
     (tmp_path / "read.py").write_text("""

@@ -31,7 +31,7 @@ def test_the_numpy_part_ignores_the_settings_of_the_user():
     assert demo.stdout.count("test accuracy 9") == 4 and "Part 2" not in demo.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_killed_machine_ends_with_the_weights_of_an_undisturbed_run(tmp_path, tmp_path_factory):
     needs_launcher()
     picture = tmp_path / "training.svg"

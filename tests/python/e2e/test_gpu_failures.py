@@ -60,6 +60,7 @@ def hanging_moments(stride):
     return [m for m in moments if status_of_fork(functools.partial(fail_at, m)) == -signal.SIGALRM]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "stride, variables",
     [
@@ -142,6 +143,7 @@ def peak_bytes(kind, last_step, _):
     return torch.cuda.max_memory_allocated()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind", ["fsdp2", "fsdp2 offload", "half", "average", "average keeps"], ids=str
 )

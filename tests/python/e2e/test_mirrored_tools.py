@@ -108,14 +108,14 @@ def zero(stage):
     return {"deepspeed": config}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "engine",
     [
-        pytest.param(zero(2), marks=pytest.mark.slow, id="zero2"),
-        pytest.param(zero(3), marks=pytest.mark.exhaustive, id="zero3"),
+        pytest.param(zero(2), id="zero2"),
+        pytest.param(zero(3), id="zero3"),
         pytest.param(
             {"fsdp": "full_shard", "fsdp_config": {"version": 1, "sync_module_states": False}},
-            marks=pytest.mark.exhaustive,
             id="fsdp1",
         ),
     ],

@@ -123,7 +123,9 @@ def cases():
                 if name != "killed_twice" and script not in (RandomNumbers, Buffers, MasterWeights):
                     continue
                 marks = []
-                if script is not Buffers:
+                if script is Buffers and mode != "ddp":
+                    marks.append(pytest.mark.slow)
+                elif script is not Buffers:
                     marks.append(pytest.mark.slow if mode == "ddp" else pytest.mark.exhaustive)
                 title = f"{script.__name__}-{name}-{mode}"
                 yield pytest.param(script, failure, mode, id=title, marks=marks)

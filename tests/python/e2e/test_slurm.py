@@ -42,7 +42,7 @@ is() { test "$(squeue --noheader --format %T)" = "$1"; }
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_gradfold_run_resumes_after_a_requeue(tmp_path_factory):
     needs_launcher()
     folder = tmp_path_factory.mktemp("s")

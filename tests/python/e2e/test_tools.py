@@ -142,14 +142,8 @@ def llama_factory(folder):
     return command, "adapter_model.safetensors"
 
 
-@pytest.mark.parametrize(
-    "tool",
-    [
-        pytest.param(lightning, marks=pytest.mark.slow),
-        pytest.param(trl_sft, marks=pytest.mark.exhaustive),
-        pytest.param(llama_factory, marks=pytest.mark.exhaustive),
-    ],
-)
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("tool", [lightning, trl_sft, llama_factory])
 def test_an_unchanged_tool_loses_machine_0_and_ends_bitwise_identical(tmp_path, monkeypatch, tool):
     command, result = tool(tmp_path)
     (tmp_path / "site").mkdir()

@@ -41,6 +41,7 @@ def train(rank, mode):
     return {key: t.full_tensor() if hasattr(t, "full_tensor") else t for key, t in state.items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "mode, machines, sources, sync_every",
     [("ddp", [1, 1], [1], ""), ("fsdp2", [1, 1, 1], [0, 2], ""), ("hybrid", [2, 2], [1], "2")],
@@ -99,6 +100,7 @@ def train_language_model(rank, kind, base):
     return logits_of(model).detach()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["whole", "frozen layers", "adapter", "classifier"])
 def test_from_pretrained_loads_the_exported_directory(far, name, tmp_path, kind):
     peft, transformers = map(pytest.importorskip, ("peft", "transformers"))

@@ -203,6 +203,7 @@ def test_every_option_of_torchrun_is_accepted_or_names_its_replacement():
     assert not torchrun.get_args_parser()._option_string_actions.keys() - known
 
 
+@pytest.mark.slow
 def test_restarts_and_log_files_are_those_of_torchrun(run, tmp_path):
     needs_launcher()
     script = "echo $RANK $TORCHELASTIC_RESTART_COUNT/$TORCHELASTIC_MAX_RESTARTS; exit 3"
@@ -227,6 +228,7 @@ time.sleep(1000)
 """
 
 
+@pytest.mark.slow
 def test_signals_end_the_command_and_workers_that_ignore_them(run, address, name, client):
     needs_launcher()
     first = run(
@@ -276,6 +278,7 @@ for backend, options in (("nccl", {}), ("gloo", address), (None, {})):
 """
 
 
+@pytest.mark.slow
 def test_nccl_gloo_and_no_backend_are_gradfold(run, address, name):
     needs_launcher()
     text = said(run(BACKENDS, "-s", address, "-j", name, "--nproc-per-node", "3", "train.py"), 0)
@@ -292,6 +295,7 @@ for step in gradfold.torch.steps(5, torch.nn.Linear(1, 1), every=1):
 """
 
 
+@pytest.mark.slow
 def test_sigterm_writes_the_snapshot_for_a_second_command(run, tmp_path):
     needs_launcher()
     (tmp_path / "hold").touch()
@@ -325,6 +329,7 @@ os.fsync, logging.StreamHandler.emit = stalling(os.fsync), stalling(logging.Stre
 """
 
 
+@pytest.mark.slow
 def test_neither_a_stalled_disk_and_log_nor_a_second_ctrl_c_harms_a_stop(run, tmp_path):
     needs_launcher()
     (tmp_path / "site").mkdir()

@@ -94,7 +94,7 @@ def test_a_training_that_hangs_is_stopped(tmp_path):
 @pytest.mark.parametrize(
     "gpu_count, fault, status, sentence",
     [
-        (0, "", 0, "PyTorch sees NO GPU"),
+        pytest.param(0, "", 0, "PyTorch sees NO GPU", marks=pytest.mark.exhaustive),
         pytest.param(1, "", 0, "gradfold is right", marks=pytest.mark.exhaustive),
         (2, "", 0, "NCCL     right"),
         pytest.param(
