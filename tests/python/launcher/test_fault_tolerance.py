@@ -56,6 +56,27 @@ def test_ddp_goes_on_with_fewer_machines(tmp_path):
         assert 0 < first_steps(second)[-1] <= 22 and list(network.results()) == [0]
 
 
+@pytest.mark.slow
+def test_a_coordinator_that_returns_with_another_secret_does_not_end_the_run(tmp_path):
+    """A first machine that has lost its disk makes a new secret, if it gets its old command."""
+    with Network(tmp_path, machines=2, start_server=False) as network:
+        network.hold(22)
+        network.join(PROGRAM)
+        network.wait_until_held(22)
+        lost, other = sorted(network.machines, key=lambda one: "coordinates" not in one.output())
+        lost.vanish()
+        other.wait_for(f"waiting for the server of {lost.name}")
+        join = network.variables.pop("GRADFOLD_JOIN")
+        lost.start()
+        other.wait_for("another secret")
+        lost.vanish()
+        network.variables["GRADFOLD_JOIN"] = join
+        lost.start()
+        network.release(22)
+        network.finish()
+        assert 0 < first_steps(other)[-1] <= 22 and len(set(network.results().values())) == 1
+
+
 @pytest.mark.exhaustive
 def test_every_disturbance_is_a_pause_with_a_dedicated_server(tmp_path):
     with Network(tmp_path, machines=3) as network:

@@ -180,8 +180,10 @@ class Agent:
         except Exception as error:
             if launch.stop.is_set():  # and so the client is closed
                 return events.WorkersEnded()
-            if isinstance(error, (errors.NotFound, *session.NO_ANSWER)):
-                return events.WorkersEnded(server_error=str(error))
+            has_peers = self._options.nnodes.max > 1 and not self._options.server
+            silence = session.silence_of(error, has_peers)
+            if silence is not None or isinstance(error, errors.NotFound):
+                return events.WorkersEnded(server_error=silence or str(error))
             self._post(threads.crash_of(error))
             return events.WorkersEnded()
         finally:

@@ -129,7 +129,8 @@ class Loop:
 
             case events.Connect(number, server):
                 connect = functools.partial(self._connect, server.address)
-                self._session = Session(self._queue.put, number, self._job, connect)
+                has_peers = self._state.settings.has_peers
+                self._session = Session(self._queue.put, number, self._job, connect, has_peers)
             case events.Publish() if session:
                 session.publish(action)
             case events.WriteAttempt() if session:

@@ -27,6 +27,7 @@ logger = logging.getLogger(__name__)
 
 _PEERS = "run/peers/"
 _MAX_LINKS = 256
+_PLACEHOLDER_HINT = f". Replace {PLACEHOLDER} by the secret in the {env.JOIN} of this command"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -96,7 +97,7 @@ class Peers:
         command = shlex.join(self._options.for_other_machines(is_first_attempt))
         if variable not in self._explained:
             self._explained = {variable}
-            hint = f", with the job's secret in place of {secret}" if secret == PLACEHOLDER else ""
+            hint = _PLACEHOLDER_HINT if secret == PLACEHOLDER else ""
             logger.warning("run this on each machine that is missing%s:", hint)
             print(f"\n    {variable} gradfold run {command}\n", file=sys.stderr, flush=True)
 

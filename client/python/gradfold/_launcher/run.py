@@ -58,6 +58,7 @@ logger = logging.getLogger(__name__)
 _RECONNECT_SECONDS = 60.0  # between two lines about a dedicated server that does not answer
 # Machines with one secret must meet even if their commands, and so their default names, differ.
 _UNNAMED_JOB = "training"
+_SIGNALLED = "stopped by a signal"
 _BACKENDS = {
     "gradfold": 'gradfold all-reduces, also if the script asks for "nccl" or "gloo"',
     "native": "the script gets the backend that it asks for, such as NCCL",
@@ -85,9 +86,10 @@ def main(argv: Sequence[str]) -> int:
     try:
         with contextlib.ExitStack() as stack:
             _Launcher(options, stack, kept, is_restart).run()
-    except KeyboardInterrupt:
+    except KeyboardInterrupt as interrupt:
         command = "The command without --fresh" if options.fresh else "The same command"
-        logger.info("stopped by a signal. %s resumes from a checkpoint, if there is one", command)
+        reason = str(interrupt) or _SIGNALLED
+        logger.info("%s. %s resumes from a checkpoint, if there is one", reason, command)
         raise
     return 0
 
@@ -157,7 +159,7 @@ class _Launcher:
     def _log_end(self, _: object, error: BaseException | None, __: object) -> None:
         """The terminal gets these lines from the callers."""
         if isinstance(error, KeyboardInterrupt):
-            self._owner.write_last_line("stopped by a signal")
+            self._owner.write_last_line(str(error) or _SIGNALLED)
         else:
             self._owner.write_last_line(str(error) if error else "the job has finished")
 
@@ -187,7 +189,7 @@ class _Launcher:
         if end is None or not state.is_over:
             raise LaunchError("the supervisor has ended with an exception")
         if end.phase is Phase.INTERRUPTED:
-            raise KeyboardInterrupt
+            raise KeyboardInterrupt(end.reason if end.is_of_job else "")
         if end.phase is Phase.FAILED:
             text = f"giving up: {end.reason}" if end.is_of_job else end.reason
             raise LaunchError(text, end.status or ExitStatus.FAILED)

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import TypeVar
 
 from gradfold import _records, errors
-from gradfold._client import job_keys
+from gradfold._client import env, job_keys
 from gradfold._client.client import Client
 from gradfold._launcher import threads
 from gradfold._launcher.core import events
@@ -38,7 +38,8 @@ _NOW = "run/now/"
 _RENEWAL_SECONDS = LEASE_SECONDS / 5
 _PAUSE_SECONDS = 0.02  # between two requests of a thread
 _DEPARTURE_SECONDS = 1.0  # the timeout of each request after Disconnect
-NO_ANSWER = (
+_STRANGER_SECONDS = 1.0  # between two handshakes with a server that has another secret
+_NO_ANSWER = (
     errors.DeadlineExceeded,
     errors.Unavailable,
     errors.Unreachable,
@@ -46,6 +47,21 @@ NO_ANSWER = (
 )
 
 Record = TypeVar("Record")
+
+
+def silence_of(error: Exception, has_peers: bool) -> str | None:
+    """Returns why the coordinator does not answer, or None if the error is of another kind.
+
+    Args:
+        has_peers: The coordinator is the server of a launcher. The token for such a server never
+            ends, so a refusal means that another server has taken its address.
+    """
+    if has_peers and isinstance(error, errors.Unauthenticated):
+        return (
+            "a server with another secret answers there. If that machine has lost its disk, end "
+            f"its command, and run the line with this job's {env.JOIN} there"
+        )
+    return str(error) if isinstance(error, _NO_ANSWER) else None
 
 
 def decode(kind: type[Record], value: bytes | None) -> Record:
@@ -64,11 +80,18 @@ class Session:
     Args:
         number: Of the connection.
         connect: Returns a client, or raises errors.Error.
+        has_peers: As for silence_of().
     """
 
     def __init__(
-        self, post: threads.Post, number: int, job: str, connect: Callable[[], Client]
+        self,
+        post: threads.Post,
+        number: int,
+        job: str,
+        connect: Callable[[], Client],
+        has_peers: bool,
     ) -> None:
+        self._has_peers = has_peers
         self._post, self._number, self._job, self._connect = post, number, job, connect
         self._lease_id = secrets.token_hex(8)
         self._changed = threading.Condition()
@@ -173,13 +196,16 @@ class Session:
     def _reporting_errors(self) -> Iterator[None]:
         try:
             yield
-        except NO_ANSWER as error:
-            self._post(events.ServerSilent(self._number, str(error)))
-            self._was_silent = True
         except errors.NotFound:
             self._post(events.JobLost(self._number))
-        except Exception:
-            if not self._departure:  # after which the client is closed
+        except Exception as error:
+            if (silence := silence_of(error, self._has_peers)) is not None:
+                is_stranger = isinstance(error, errors.Unauthenticated)
+                self._post(events.ServerSilent(self._number, silence, is_stranger))
+                self._was_silent = True
+                if is_stranger:
+                    time.sleep(_STRANGER_SECONDS)
+            elif not self._departure:  # after which the client is closed
                 raise
 
 

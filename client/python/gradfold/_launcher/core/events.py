@@ -92,6 +92,7 @@ class ServerSilent:
 
     connection: int
     error: str
+    is_stranger: bool = False  # a server with another secret answers at the address
 
 
 @dataclass(frozen=True)

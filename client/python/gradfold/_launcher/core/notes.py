@@ -114,9 +114,11 @@ def _note_of_server(state: State, connection: Connection, event: object) -> None
             state.log(level, f"waiting for the server at {address}: {error}")
             connection.loss = Cause(CauseKind.SILENCE, NO_SERVER)
             state.connect_time = state.now + _RECONNECT_SECONDS
-        case events.ServerSilent(_, error):
+        case events.ServerSilent(_, error, is_stranger):
+            if (connection.view or is_stranger) and not state.end:
+                server = f"the server of {connection.owner}" if connection.owner else "the server"
+                announcements.report(state, f"waiting for {server} at {address}: {error}")
             if connection.view and not state.end:
-                announcements.report(state, f"waiting for the server at {address}: {error}")
                 _note_silence(state, connection)
             connection.view = None
         case events.KeysRead(_, view) if connection.first_id in ("", view.attempt.first_id):
