@@ -13,7 +13,8 @@
         .variable = "GRADFOLD_ADMIN",                                                      \
         .help = "HTTP address of the server, the value of gradfoldd --admin: HOST:PORT,\n" \
                 "[IPV6]:PORT or http://HOST:PORT/PATH; or a list like that of --server\n"  \
-                "[default: port 7434 of the hosts in GRADFOLD_SERVER, or of 127.0.0.1]"    \
+                "[default: port 7434 of the hosts in GRADFOLD_SERVER, or of 127.0.0.1\n"   \
+                "with the key of GRADFOLDD_ADMIN_KEY]"                                     \
     }
 
 struct http_client {

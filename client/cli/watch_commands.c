@@ -99,7 +99,7 @@ static void print_missing(FILE *out, const json_t *round)
     const json_t *unfinished = json_object_get(round, "unfinished_workers");
     print_workers(out, json_object_get(round, "missing_workers"));
     if (json_array_size(unfinished) > 0) {
-        fprintf(out, "  (began to push: ");
+        fprintf(out, "  (workers that began to push: ");
         print_workers(out, unfinished);
         fputc(')', out);
     }

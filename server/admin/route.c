@@ -288,7 +288,8 @@ enum MHD_Result route_request(struct admin *admin, struct MHD_Connection *connec
     const struct http_request r = {admin, connection, url, route ? url + strlen(route->path) : ""};
     struct error error;
     if (url[0] == '\0')
-        return send_http_error(&r, MHD_HTTP_NOT_FOUND, "use the whole address, with its key");
+        return send_http_error(&r, MHD_HTTP_NOT_FOUND,
+                               "use the whole address, with its key: http://HOST:PORT/KEY/");
     if (route == NULL)
         return send_http_error(
             &r, MHD_HTTP_NOT_FOUND,

@@ -181,13 +181,14 @@ void pull_refuse_all(struct core *core, struct update *update, struct round *rou
 static void explain_timeout(const struct round *round, struct error *error)
 {
     const uint32_t world_size = round->part->rules.world_size;
-    char missing[48] = "";
+    char missing[64] = "";
     for (uint32_t w = 0; w < world_size && w < TRACED_WORKERS && missing[0] == '\0'; w++)
         if (round->state == ROUND_OPEN && round_worker_missing(round, w))
-            snprintf(missing, sizeof missing, ", worker %" PRIu32 " is missing", w);
+            snprintf(missing, sizeof missing, ", the final push of worker %" PRIu32 " is missing",
+                     w);
     error_set(error, CODE_DEADLINE_EXCEEDED,
-              "cannot pull round %" PRIu64 ": it did not close within wait_ms; %" PRIu32
-              " of %" PRIu32 " workers are final%s",
+              "cannot pull round %" PRIu64 ": it has not closed in time; %" PRIu32 " of %" PRIu32
+              " workers are final%s",
               round->number, round->n_final, world_size, missing);
 }
 

@@ -8,7 +8,8 @@ enum code push_refuse_key(const struct push *push, struct error *error)
 {
     return error_set(error, CODE_CONFLICT,
                      "round %" PRIu64 ", sequence %" PRIu64
-                     ": the idempotency key was used for another push",
+                     ": these numbers were used for another push. If an unfinished run has left "
+                     "this job, delete the job or take another name",
                      push->round_number, push->sequence);
 }
 

@@ -226,6 +226,7 @@ def test_the_server_keeps_a_push_through_a_restart_of_its_host_and_a_new_contain
     server.restart()
     server.wait_for("docker ps | grep -F '(healthy)'")
     assert dashboard_jobs(server, said, "127.0.0.1:7434") == ["digits-1"]
+    assert "digits-1" in server.sh("docker exec gradfoldd gradfoldctl status")
     assert "and the machine" in server.sh("docker exec gradfoldd gradfoldctl ping")
     server.sh(f"docker rm --force gradfoldd\n{recipe}")
     assert push(1) == "[2. 2.]"

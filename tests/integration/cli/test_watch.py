@@ -139,7 +139,9 @@ class Status(Case):
     def test_a_forgotten_final_push(self):
         job = self.create([node("a", "f32", [1])], world_size=3)
         self.push(job, 1, [1], final=False)
-        self.assertRegex(self.output("status", job), r" 0/3 .* 0-2  \(began to push: 1\)\n")
+        self.assertRegex(
+            self.output("status", job), r" 0/3 .* 0-2  \(workers that began to push: 1\)\n"
+        )
         self.push(job, 1)
         self.assertRegex(self.output("status", job), r" 1/3 .* 0,2\n")
 

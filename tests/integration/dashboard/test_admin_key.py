@@ -28,3 +28,16 @@ def test_only_the_admin_key_replaces_https_and_the_token_for_other_machines(tmp_
         status 81 /{KEY}/v1/jobs""",
     )
     assert said.split() == ["426", "404", "404", "200"]
+
+
+def test_the_tool_finds_the_key_among_the_variables_of_its_server(tmp_path):
+    said = run_script(
+        tmp_path,
+        f"""
+        export GRADFOLDD_ADMIN_KEY={KEY}
+        gradfoldd --port-file ports 2>log &
+        await test -e ports
+        gradfoldctl status
+        ! GRADFOLDD_ADMIN_KEY= gradfoldctl status""",
+    )
+    assert ": ready" in said and "http://HOST:PORT/KEY/" in said
