@@ -303,6 +303,14 @@ static void run(gf_client *client, size_t which)
     must(error.code == code && (code == GF_OK) == (error.message[0] == '\0'));
 }
 
+/* The fake server cannot read compressed sections, for which target_sections.c is there. */
+int LLVMFuzzerInitialize(int *argc, char ***argv)
+{
+    (void)argc;
+    (void)argv;
+    return setenv("GRADFOLD_LOSSLESS", "off", 1);
+}
+
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t n)
 {
     static const gf_options options = {

@@ -21,7 +21,6 @@
 #include <sys/socket.h>
 #include <unistd.h>
 
-#include "core/watch.h"
 #include "fuzz.h"
 #include "message_strings.h"
 #include "net/connection.h"
@@ -301,19 +300,22 @@ static void send_in_pieces(struct scene *s, struct span in, uint8_t seed)
     }
 }
 
-static bool pull_waits(const struct scene *s)
+static bool request_waits(const struct scene *s)
 {
-    struct core_stats stats;
-    core_stats(s->server->core, &stats);
-    return stats.pulls_waiting > 0;
+    list_each (link, &s->net->connections) {
+        if (peer_waits(&list_entry(link, struct connection, link)->peer))
+            return true;
+    }
+    return false;
 }
 
-/* Shuts the client's side. The server sends its answers and closes, too, unless a pull waits. */
+/* Shuts the client's side. The server sends its answers and closes, too, unless a pull or a read
+ * waits. */
 static void wait_for_end(struct scene *s)
 {
     shutdown(s->fuzzed.fd, SHUT_WR);
     for (unsigned turns = 0; !s->fuzzed.eof && !s->stopping; turns++) {
-        if (turns > TURNS_MAX / 100 && pull_waits(s))
+        if (turns > TURNS_MAX / 100 && request_waits(s))
             return;
         struct pollfd readable = {.fd = s->fuzzed.fd, .events = POLLIN};
         must(turns < TURNS_MAX);
