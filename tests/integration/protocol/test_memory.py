@@ -13,7 +13,7 @@ import unittest
 
 import wire
 from case import long_pull, push_message, tensor
-from server import BIN, Server, wait_until
+from server import BIN, Server, binary, has_sanitizer, wait_until
 from test_tls import SecureConnection, SecureServer
 from test_tokens import narrow
 from wire import F32, OK, RESOURCE_EXHAUSTED, new, node
@@ -410,7 +410,8 @@ class Loans(MemoryCase):
             self.play(conn, "new", 10 * MIB, round, 5)
         self.ok(self.push(borrower, "borrower", 4 * MIB, final=True))
         self.expect_sum(borrower, "borrower", 4 * MIB, pushes + 1, round=0)
-        self.expect_growth_below(self.peak_bytes() - before, memory)
+        if not has_sanitizer(binary()):
+            self.assertLess(self.peak_bytes() - before, memory)
 
     def test_large_pushes_get_the_memory_of_small_ones(self):
         memory, small = 128 * MIB, 48 * KIB
@@ -424,7 +425,8 @@ class Loans(MemoryCase):
         self.ok(self.create(conn, "large", 19 * MIB, 3))
         for round in range(4):
             self.play(conn, "large", 19 * MIB, round, 3)
-        self.expect_growth_below(self.peak_bytes() - before, memory)
+        if not has_sanitizer(binary()):
+            self.assertLess(self.peak_bytes() - before, memory)
 
 
 if __name__ == "__main__":

@@ -269,6 +269,7 @@ def loggers_of_lightning(model, every):
     return os.listdir("lightning_logs"), wandb_runs()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", [loggers_of_trainer, loggers_of_lightning])
 def test_loggers_continue_their_run(address, name, script):
     if not all(map(importlib.util.find_spec, ("tensorboard", "wandb"))):
@@ -298,6 +299,7 @@ def best_of_lightning(model, every, best_step, loses_files=False):
     return os.path.relpath(best.best_model_path), files, rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("best_step", [4, 16], ids=["before-the-checkpoint", "in-a-lost-step"])
 def test_lightning_keeps_its_best_checkpoint_and_its_table(address, name, best_step):
     options = {"script": best_of_lightning, "best_step": best_step}
@@ -314,6 +316,7 @@ def test_lightning_names_a_lost_best_checkpoint_and_chooses_one_that_exists(addr
     assert "best checkpoint so far is not on this machine" in line
 
 
+@pytest.mark.slow
 def test_all_machines_end_with_the_best_model_of_the_trainer(address, name):
     options = {"eval_strategy": "steps", "eval_steps": 4, "save_strategy": "steps", "save_steps": 4}
     options |= {"script": with_trainer, "load_best_model_at_end": True, "greater_is_better": True}
@@ -364,6 +367,7 @@ def on_a_stream(model, every, tool, kind, **options):
     return getattr(data, "reads", None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "tool, kind, options, reads",  # reads: of rank 0 in the second attempt
     [

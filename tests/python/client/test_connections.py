@@ -108,7 +108,7 @@ def test_the_trace_tells_what_a_stuck_client_does(running, name, monkeypatch, re
         with through(proxy) as client:
             waiting = client.push_pull_async(name, 0, 0, 1, ones)
             server.wait_until(
-                lambda: traced("1 of 2 workers are final, worker 1 is missing"),
+                lambda: traced("1 of 2 workers are final, the final push of worker 1 is missing"),
                 "a line about the missing worker",
             )
             server.wait_until(lambda: traced("ends with OK"), "a line about the end of the push")
