@@ -110,12 +110,7 @@ static void use_usual_addresses(struct servers *servers)
             same++;
         servers->n += same == servers->n;
     }
-    if (servers->n > 0)
-        return;
-    const char *key = getenv("GRADFOLDD_ADMIN_KEY"); /* `docker exec` has the server's variables */
-    if (key != NULL && key[0] != '\0')
-        snprintf(servers->text[servers->n++], SERVER_TEXT_MAX, "http://127.0.0.1:7434/%s", key);
-    else
+    if (servers->n == 0)
         snprintf(servers->text[servers->n++], SERVER_TEXT_MAX, "127.0.0.1:7434");
 }
 
@@ -136,6 +131,9 @@ enum exit_status http_clients_open(struct http_clients *all, const struct comman
         status = http_client_open(&all->one[all->n++], address,
                                   (long)command_line_number(line, "timeout"));
     }
+    const char *key = getenv("GRADFOLDD_ADMIN_KEY"); /* `docker exec` has the server's variables */
+    if (list == NULL && getenv("GRADFOLD_SERVER") == NULL && key != NULL && key[0] != '\0')
+        all->one[0].key = key;
     return status;
 }
 
@@ -173,7 +171,11 @@ static char *http_url(const struct http_client *http, const char *path)
     size_t n = strlen(http->address);
     while (n > 0 && http->address[n - 1] == '/')
         n--; /* the path begins with a slash */
-    return asprintf(&url, "%s%.*s%s", scheme, (int)n, http->address, path) < 0 ? NULL : url;
+    const char *slash = http->key != NULL ? "/" : "";
+    const char *key = http->key != NULL ? http->key : "";
+    if (asprintf(&url, "%s%.*s%s%s%s", scheme, (int)n, http->address, slash, key, path) < 0)
+        return NULL;
+    return url;
 }
 
 static void http_ask(struct http_client *http, const char *path, struct http_answer *answer)

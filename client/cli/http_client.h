@@ -20,6 +20,7 @@
 struct http_client {
     CURL *curl;
     const char *address; /* as the user wrote it; borrowed */
+    const char *key;     /* the admin key that begins each path, and is never shown; NULL: none */
     bool has_token;
     bool is_secure;      /* uses https, unless the address says http:// */
     struct trust *trust; /* checks the server; NULL without a token and without https:// */

@@ -40,4 +40,4 @@ def test_the_tool_finds_the_key_among_the_variables_of_its_server(tmp_path):
         gradfoldctl status
         ! GRADFOLDD_ADMIN_KEY= gradfoldctl status""",
     )
-    assert ": ready" in said and "http://HOST:PORT/KEY/" in said
+    assert ": ready" in said and "http://HOST:PORT/KEY/" in said and KEY not in said
