@@ -80,7 +80,7 @@ class Session:
     Args:
         number: Of the connection.
         connect: Returns a client, or raises errors.Error.
-        has_peers: As for silence_of().
+        has_peers: The coordinator is the server of a launcher, and not a dedicated one.
     """
 
     def __init__(
