@@ -6,7 +6,9 @@ package gradfold, whose import loads NumPy and the C library.
 """
 
 import functools
+import io
 import os
+import sys
 
 _ATTEMPT_ID = "GRADFOLD_ATTEMPT_ID"
 
@@ -16,8 +18,17 @@ def on_start_of_python() -> None:
     if _ATTEMPT_ID in os.environ:
         from _gradfold_startup import seeds
 
+        _print_whole_lines()
         _watch_script()
         seeds.set_initial_seeds()
+
+
+def _print_whole_lines() -> None:
+    """torchrun starts Python with -u, where print() writes each of its arguments by itself. A line
+    of the launcher, or of another rank, could then land between them."""
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper) and stream.write_through:
+            stream.reconfigure(line_buffering=True, write_through=False)
 
 
 @functools.cache  # once in a process

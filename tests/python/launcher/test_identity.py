@@ -183,6 +183,22 @@ def test_another_sitecustomize_still_runs(worker):
     assert worker.run("") == "mine\n"
 
 
+INTERRUPTED = """
+import os
+class OtherWriter:
+    def __str__(self):
+        os.write(1, b"another line\\n")
+        return "3"
+print("step", OtherWriter())
+print("50 %", end="\\r")
+os._exit(0)
+"""
+
+
+def test_a_line_is_written_whole_and_at_once(worker):
+    assert worker.run(INTERRUPTED, PYTHONUNBUFFERED="1") == "another line\nstep 3\n50 %\n"
+
+
 def test_only_resume_takes_the_last_run_with_other_arguments(tmp_path):
     def command(*words):
         return Identity.of(list(words), is_python_file=words[0].endswith(".py"))
