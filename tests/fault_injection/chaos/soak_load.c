@@ -13,6 +13,7 @@ enum {
     LARGE_ELEMENTS = 256 << 10,
     NODES_MAX = 100,
     SMALL_ELEMENTS = 32,
+    VISITOR_KINDS = 16,
     CALL_MS = 20000,
     PAUSE_MS = 10
 };
@@ -147,13 +148,16 @@ void *load_small(void *data)
     return NULL;
 }
 
-/* Creates a new job each time, runs a few rounds and deletes the job. */
+/* Creates a new job each time, runs a few rounds and deletes the job.
+ *
+ * The same few sizes come again and again. The server keeps the blocks of each size for up to a
+ * minute, so with ever new sizes its memory would rise and fall by a tenth, and hide a leak. */
 void *load_visitors(void *data)
 {
     struct load *load = data;
     struct work *w = malloc(sizeof *w);
-    uint64_t random = 7;
     for (unsigned long i = 0; w != NULL && !atomic_load(&load->stopping); i++) {
+        uint64_t random = 7 + i % VISITOR_KINDS;
         char job[64];
         snprintf(job, sizeof job, "visitor-%lu", i);
         uint64_t elements = 1 + random_below(&random, 20000);
