@@ -85,6 +85,7 @@ static void soak(struct gradfoldd *server, unsigned seconds)
     struct load load = {.server = server};
     pthread_t threads[KINDS];
     unsigned started = 0;
+    load_fill_history(&load);
     while (started < KINDS && pthread_create(&threads[started], NULL, kinds[started], &load) == 0)
         started++;
     int64_t end = now_ms() + (int64_t)seconds * 1000;

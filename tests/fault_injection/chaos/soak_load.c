@@ -14,6 +14,8 @@ enum {
     NODES_MAX = 100,
     SMALL_ELEMENTS = 32,
     VISITOR_KINDS = 16,
+    HISTORY_JOBS = 40,     /* that together fill HISTORY_BYTES of server/admin/history.c */
+    HISTORY_ROUNDS = 1000, /* that the history takes from one job at once */
     CALL_MS = 20000,
     PAUSE_MS = 10
 };
@@ -134,6 +136,19 @@ static void work_on(struct load *load, const char *job, unsigned nodes, uint64_t
     }
     work_end(w);
     free(w);
+}
+
+void load_fill_history(struct load *load)
+{
+    struct work w;
+    for (unsigned i = 0; i < HISTORY_JOBS; i++) {
+        char job[64];
+        snprintf(job, sizeof job, "past-%u", i);
+        bool ok = work_begin(&w, load, job, NODES_MAX, SMALL_ELEMENTS);
+        for (uint64_t round = 0; ok && round < HISTORY_ROUNDS; round++)
+            ok = work_round(&w, round);
+        work_end(&w);
+    }
 }
 
 void *load_large(void *data)

@@ -16,6 +16,10 @@ struct load {
     atomic_ulong wrong; /* failed requests and wrong sums */
 };
 
+/* The dashboard's history grows up to a limit, also with the rounds of deleted jobs. Under the
+ * other loads that would take a quarter of an hour, and look like a leak. */
+void load_fill_history(struct load *load);
+
 /* Thread functions. data: a struct load. */
 void *load_large(void *data);
 void *load_small(void *data);
