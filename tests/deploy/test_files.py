@@ -177,7 +177,7 @@ class Documentation(unittest.TestCase):
             self.assertIn(f"`{package}`", readme)
         tool = os.path.join(server.BIN[0], "gradfoldctl")
         helps = run(server.binary(), "--help").stdout + run(tool, "help", "token").stdout
-        helps += run("gradfold", "help", "run").stdout
+        helps += run(os.path.join(server.BIN[0], "gradfold"), "help", "run").stdout
         known = re.findall(r"^ +(?:-\w, )?(--[\w-]+)", helps, re.M)
         for option in set(re.findall(r"`(--[a-z-]+)`", readme)) - {"--help", "--shm-size", "--ipc"}:
             self.assertIn(option, known)
