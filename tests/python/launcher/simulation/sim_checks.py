@@ -24,6 +24,7 @@ class Checks:
         self.absences, self.cuts, self.faults = {}, {}, set()
         self._ranks = {}  # the launcher of each attempt and rank
         self._attempts = {}  # by the id: the attempt, the time of its key, and its server
+        self._forgetful = set()  # the ids of attempts that belong to no run of their members
         self._parents, self._parts = {}, {}  # by the id of a checkpoint
         self._newest = {}  # the newest complete checkpoint on the disks, by the generation
         self._causes = {}  # the last one checked, by the launcher
@@ -38,7 +39,8 @@ class Checks:
             assert all(c.min_nodes <= len(attempt.members) <= c.max_nodes for c in commands)
             assert len(set(attempt.members)) == len(attempt.members), "a machine has two ranks"
             saved = {machine.last.generation for machine in members} - {0}
-            assert attempt.fresh or not saved or attempt.generation in saved, "a run is forgotten"
+            if not (attempt.fresh or not saved or attempt.generation in saved):
+                self._forgetful.add(attempt.id)  # a late write can reach a server without its keys
 
     def on_start(self, launcher, order):
         attempt, name = order.attempt, launcher.state.command.launcher
@@ -46,6 +48,7 @@ class Checks:
         assert self._attempts[attempt.id][0] == attempt, "one attempt has two sets of ranks"
         assert (attempt.id, order.rank) not in self._ranks, "a rank is given twice"
         assert attempt.launchers[order.rank] == name
+        assert attempt.id not in self._forgetful, "a run is forgotten"
         self._ranks[attempt.id, order.rank] = name
 
     # -- The newest checkpoint stays --------------------------------------------------------------
@@ -115,14 +118,18 @@ class Checks:
             return is_by_worker or len(sources) > 1 or not hosts  # the last is the end of the job
 
         attempt, time, address = self._attempts[interruption.attempt]
+        lease_time = time - 2 * LEASE_SECONDS  # an attempt's writer may still see an ended lease
         absent = {
             host
             for host, launcher in zip(attempt.member_hosts, attempt.launchers, strict=True)
-            if self.absences.get(launcher, 0) > time - LEASE_SECONDS
+            if self.absences.get(launcher, 0) > lease_time
         }
         if kind is CauseKind.NEWCOMER:
             return hosts[0] in absent or hosts[0] not in attempt.member_hosts
         if kind is CauseKind.MACHINE:  # who is cut off has lost the others
             behind_cuts = {host for host, _ in self.cuts}
+            observer = interruption.cause.text.split()[0]
+            if (observer, address) in self.cuts:  # the others may stay with the coordinator
+                behind_cuts |= set(attempt.member_hosts) - {observer}
             return bool(absent) and set(hosts) <= absent | behind_cuts | {address}
         return bool(absent or self.failures or self.idlers or self.cuts or self.faults)  # a symptom

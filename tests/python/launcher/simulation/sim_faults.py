@@ -92,7 +92,10 @@ class Storm:
                 assert all(workers.has_succeeded for workers in training.workers)
         ends = [text for text in world.notifications if "has waited" not in text]
         is_whole = not (world.checks.cuts or world.checks.faults)
-        assert len(ends) == 1 or not is_whole, f"the end is reported {len(ends)} times"
+        # A machine that comes as the job gives up may train alone, in a run of its own.
+        ended = [one.state for one in world.launchers if one.state.end and one.state.end.is_of_job]
+        runs = max(len({state.attempt.generation for state in ended} - {0}), 1)
+        assert len(ends) == runs or not is_whole, f"the end is reported {len(ends)} times"
         # Who was away at the end cannot tell that from a lost machine, and waits for it.
         for launcher in world.living:
             absence = world.checks.absences.get(launcher.state.command.launcher, 0)
