@@ -49,6 +49,7 @@ RUN apt-get update && \
     apt-get install -q -y --no-install-recommends /packages/libgradfold0_*.deb && \
     rm -rf /packages /var/lib/apt/lists/* /var/cache/apt/*
 COPY --from=build /source/build/deb/bin/examples/worker /usr/local/bin/
+COPY --chown=1000 tests/support/data/digits.csv /
 USER 1000:1000
 ENTRYPOINT ["worker"]
 

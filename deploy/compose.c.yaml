@@ -14,7 +14,6 @@ x-worker: &worker
   environment:
     GRADFOLD_TOKEN_FILE: /token/token
   volumes:
-    - ../tests/support/data/digits.csv:/digits.csv:ro
     - token:/token:ro
   depends_on:
     token:
