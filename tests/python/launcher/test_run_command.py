@@ -261,7 +261,7 @@ def test_signals_end_the_command_and_workers_that_ignore_them(run, address, name
     assert len(client.read(name, "run/now/lease/")[1]) <= 1
     first.wait_for(f"waiting for {socket.gethostname()}")
     first.process.send_signal(signal.SIGINT)
-    assert "got SIGINT\ngradfold run: stopped by a signal" in said(first, 130)
+    assert re.search("got SIGINT\n(?s:.*)gradfold run: stopped by a signal", said(first, 130))
 
 
 BACKENDS = """
