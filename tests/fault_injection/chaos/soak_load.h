@@ -16,8 +16,8 @@ struct load {
     atomic_ulong wrong; /* failed requests and wrong sums */
 };
 
-/* The dashboard's history grows up to a limit, also with the rounds of deleted jobs. Under the
- * other loads that would take a quarter of an hour, and look like a leak. */
+/* Fills the dashboard's history up to its limit. The history also keeps rounds of deleted jobs,
+ * so under the other loads it would grow for a quarter of an hour, and look like a leak. */
 void load_fill_history(struct load *load);
 
 /* Thread functions. data: a struct load. */

@@ -40,7 +40,9 @@ class Checks:
             assert len(set(attempt.members)) == len(attempt.members), "a machine has two ranks"
             saved = {machine.last.generation for machine in members} - {0}
             if not (attempt.fresh or not saved or attempt.generation in saved):
-                self._forgetful.add(attempt.id)  # a late write can reach a server without its keys
+                # A delayed write can put such an attempt on a restarted server. That is harmless
+                # as long as no worker starts in it, which on_start() checks.
+                self._forgetful.add(attempt.id)
 
     def on_start(self, launcher, order):
         attempt, name = order.attempt, launcher.state.command.launcher
@@ -118,7 +120,8 @@ class Checks:
             return is_by_worker or len(sources) > 1 or not hosts  # the last is the end of the job
 
         attempt, time, address = self._attempts[interruption.attempt]
-        lease_time = time - 2 * LEASE_SECONDS  # an attempt's writer may still see an ended lease
+        # A dead launcher can get a rank until the others have read that its lease has expired.
+        lease_time = time - 2 * LEASE_SECONDS
         absent = {
             host
             for host, launcher in zip(attempt.member_hosts, attempt.launchers, strict=True)

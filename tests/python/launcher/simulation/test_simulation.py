@@ -56,6 +56,10 @@ def both_halves_of_a_split_job_have_one_attempt(monkeypatch):
     wrap(monkeypatch, ranks, "next_attempt", next_attempt)
 
 
+def each_attempt_begins_a_new_run(monkeypatch):
+    monkeypatch.setattr(ranks, "_choose_generation", lambda members, fresh, now_us: now_us)
+
+
 def a_worker_that_has_waited_in_vain_is_blamed(monkeypatch):
     def note(original, self, rank, message, now):
         is_raised = isinstance(message, messages.Raised)
@@ -78,6 +82,7 @@ def nobody_leaves_a_dead_coordinator(monkeypatch):
         (an_older_snapshot_replaces_a_newer_file, "is lost, and"),
         (a_shard_replaces_a_complete_checkpoint, "is lost, and"),
         (both_halves_of_a_split_job_have_one_attempt, "one attempt has two sets of ranks"),
+        (each_attempt_begins_a_new_run, "a run is forgotten"),
         (a_worker_that_has_waited_in_vain_is_blamed, "a wrong cause: .*WORKER"),
         (the_observer_is_named_as_the_lost_machine, "a wrong cause: .*MACHINE"),
         (nobody_leaves_a_dead_coordinator, "the run does not end"),
