@@ -52,6 +52,7 @@ struct server {
     struct budget buffers;
     struct handshakes handshakes;
     uint64_t started_us;                  /* microseconds since 1970 */
+    uint32_t id;                          /* HelloResult.server_id */
     struct list held;                     /* connections with replies that wait for the disk */
     uv_cond_t writes;                     /* there may be a task for the writers */
     bool writers_end;                     /* the writers end as soon as there is no task */

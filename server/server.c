@@ -55,10 +55,12 @@ static uint64_t microseconds_since_1970(void)
 static bool make_core(struct server *s)
 {
     const struct server_options *o = s->options;
-    uint64_t hash_seed;
+    uint64_t hash_seed, uid_seed;
     if (!make_absolute(o->unix_path, s->unix_path, sizeof s->unix_path) ||
-        getrandom(&hash_seed, sizeof hash_seed, 0) != sizeof hash_seed)
+        getrandom(&hash_seed, sizeof hash_seed, 0) != sizeof hash_seed ||
+        getrandom(&uid_seed, sizeof uid_seed, 0) != sizeof uid_seed)
         return false;
+    s->id = (uint32_t)(uid_seed >> 32) | 1; /* a state directory has its own */
     s->handshakes.unknown.seed = s->handshakes.answered.seed = s->handshakes.returned.seed =
         hash_seed;
     s->buffers.bytes_max = o->shared_bytes;
@@ -70,6 +72,7 @@ static bool make_core(struct server *s)
         .memory_bytes = o->job_bytes,
         .job_timeout_ms = o->job_timeout_ms,
         .hash_seed = hash_seed,
+        .uid_seed = uid_seed,
         /* No server makes a version in each microsecond, so a later one repeats none. */
         .key_version = s->started_us,
         .fold_tasks = (unsigned)o->threads,
@@ -217,6 +220,7 @@ static enum code start_store(struct server *s, struct error *error)
         error_prefix(error, "cannot restore the state directory '%.200s': ", o->state_dir);
         return error->code = code == CODE_INTERNAL ? CODE_UNAVAILABLE : code;
     }
+    s->id = s->restored.server_id;
     logging_state(s, &s->restored, server_now_ms() - start_ms);
     if (s->history)
         history_open(s->history, o->state_dir, s->core, &s->mutex);

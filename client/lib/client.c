@@ -43,6 +43,7 @@ static void client_free(gf_client *client)
 {
     link_each (link, client)
         link_free(link);
+    known_jobs_forget(client, NULL, NULL);
     driver_free(&client->driver);
     pthread_cond_destroy(&client->changed);
     pthread_mutex_destroy(&client->lock);
@@ -88,6 +89,7 @@ static gf_client *client_new(size_t n, const gf_options *options)
     pthread_condattr_destroy(&monotonic);
     list_init(&client->buffers);
     list_init(&client->views);
+    list_init(&client->known_jobs.list);
     if (driver_init(&client->driver))
         return client;
     client_free(client);
@@ -199,8 +201,10 @@ gf_code client_open(const char *address, const gf_options *options, gf_client **
         gf_close(made);
         return code;
     }
-    link_each (link, made)
-        link->is_one_of_many = made->n_links > 1;
+    link_each (link, made) {
+        link->siblings = made->links;
+        link->n_siblings = made->n_links;
+    }
     made->connect_timeout_ms = known.connect_timeout_ms;
     *client = made;
     return GF_OK;

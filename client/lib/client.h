@@ -11,6 +11,7 @@
 #include "base/servers.h"
 #include "gradfold/gradfold.h"
 #include "lib/event_loop.h"
+#include "lib/known_jobs.h"
 #include "link/link.h"
 
 struct gf_client {
@@ -25,6 +26,7 @@ struct gf_client {
     _Atomic uint64_t last_buffer; /* the number of the newest buffer */
     struct list views;            /* all gf_view that read memory of the server */
     struct mapping *zeros;        /* what views show for sums without contributions */
+    struct known_jobs known_jobs;
 
     size_t n_links;
     struct link links[];
@@ -50,6 +52,12 @@ static inline struct link *client_link(gf_client *client, const char *job, const
 static inline char *part_text(const gf_part *part)
 {
     return part != NULL ? (char *)(uintptr_t)part->name : NULL;
+}
+
+static inline struct job_address client_job_address(gf_client *client, const char *job,
+                                                    const gf_part *part)
+{
+    return (struct job_address){client_link(client, job, part), job, part_text(part)};
 }
 
 /* Copies a public structure that begins with its size. The caller may have been compiled with

@@ -93,6 +93,11 @@ const char *gf_job_part(const gf_job *job)
     return job_text(job->status->spec->part);
 }
 
+uint64_t gf_job_id(const gf_job *job)
+{
+    return job->status->job_id;
+}
+
 uint32_t gf_job_world_size(const gf_job *job)
 {
     return job->status->spec->world_size;

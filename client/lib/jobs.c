@@ -175,12 +175,51 @@ gf_code job_create_start(gf_client *client, const gf_spec *spec, uint32_t timeou
                           &message, timeout_ms, op, error);
 }
 
+/* From now on, the name stands for this job. */
+static void job_learn(gf_client *client, struct job_address address, const gf_job *job)
+{
+    address.part = gf_job_part(job);
+    pthread_mutex_lock(&client->lock);
+    known_jobs_learn(client, address, gf_job_id(job), true);
+    pthread_mutex_unlock(&client->lock);
+}
+
+/* Puts the id that the handle knows into the request. */
+static gf_code job_identify(gf_client *client, struct job_address address,
+                            Gradfold__V1__Request *message, gf_error *error)
+{
+    const gf_code code =
+        address.job == NULL ? GF_OK : known_jobs_id(client, address, &message->job_id, error);
+    message->has_job_id = message->job_id != 0;
+    return code;
+}
+
 gf_code gf_job_create(gf_client *client, const gf_spec *spec, uint32_t timeout_ms, bool *created,
                       gf_job **job, gf_error *error)
 {
     struct gf_op *op = NULL;
-    const gf_code code = job_create_start(client, spec, timeout_ms, &op, error);
-    return job_call_finish(code, op, &(struct job_results){.created = created, .job = job}, error);
+    gf_job *made = NULL;
+    bool is_new = false;
+    const gf_part part = {spec->message.part, spec->message.number};
+    const struct job_address address = client_job_address(client, spec->message.name, &part);
+    /* The question before keeps a worker with a wrong list from leaving a second job behind. Only
+     * the question after finds a worker that creates the job at the same time. */
+    gf_code code = known_jobs_ask_others(client, address, part.number, error);
+    if (code == GF_OK)
+        code = job_create_start(client, spec, timeout_ms, &op, error);
+    code =
+        job_call_finish(code, op, &(struct job_results){.created = &is_new, .job = &made}, error);
+    if (code == GF_OK)
+        code = known_jobs_ask_others(client, address, part.number, error);
+    if (code == GF_OK)
+        job_learn(client, address, made);
+    if (code == GF_OK && created != NULL)
+        *created = is_new;
+    if (code == GF_OK && job != NULL)
+        *job = made;
+    else
+        gf_job_free(made);
+    return code;
 }
 
 gf_code job_delete_start(gf_client *client, const char *name, const gf_part *part,
@@ -205,9 +244,17 @@ gf_code gf_job_describe(gf_client *client, const char *name, const gf_part *part
     describe.part = part_text(part);
     message.op_case = GRADFOLD__V1__REQUEST__OP_DESCRIBE_JOB;
     message.describe_job = &describe;
-    const struct job_results results = {.job = job};
-    return job_call_run(client, client_link(client, name, part), &describe_kind, &message,
-                        timeout_ms, &results, error);
+    gf_job *found = NULL;
+    const struct job_address address = client_job_address(client, name, part);
+    const gf_code code = job_call_run(client, address.link, &describe_kind, &message, timeout_ms,
+                                      &(struct job_results){.job = &found}, error);
+    if (code == GF_OK && name != NULL)
+        job_learn(client, address, found);
+    if (code == GF_OK && job != NULL)
+        *job = found;
+    else
+        gf_job_free(found);
+    return code;
 }
 
 gf_code gf_round_close(gf_client *client, const char *job, const gf_part *part, uint64_t round,
@@ -222,22 +269,14 @@ gf_code gf_round_close(gf_client *client, const char *job, const gf_part *part, 
     message.op_case = GRADFOLD__V1__REQUEST__OP_CLOSE_ROUND;
     message.close_round = &close;
     const struct job_results results = {.state = state};
-    return job_call_run(client, client_link(client, job, part), &close_kind, &message, timeout_ms,
-                        &results, error);
+    const struct job_address address = client_job_address(client, job, part);
+    const gf_code code = job_identify(client, address, &message, error);
+    return code != GF_OK ? code
+                         : job_call_run(client, address.link, &close_kind, &message, timeout_ms,
+                                        &results, error);
 }
 
 /* -- Calls to several servers at the same time ------------------------------------------------- */
-
-static gf_code job_calls_start(gf_client *client, struct link *links, size_t n,
-                               const struct request_kind *kind, Gradfold__V1__Request *message,
-                               uint32_t timeout_ms, struct gf_op *ops[static SERVERS_MAX],
-                               gf_error *error)
-{
-    gf_code code = GF_OK;
-    for (size_t i = 0; i < n && code == GF_OK; i++)
-        code = job_call_start(client, &links[i], kind, message, timeout_ms, &ops[i], error);
-    return code;
-}
 
 static void job_calls_free(struct gf_op *ops[static SERVERS_MAX])
 {
@@ -259,8 +298,15 @@ static gf_code job_remove(gf_client *client, const char *name, const gf_part *pa
     delete.when_needed = when_needed;
     message.op_case = GRADFOLD__V1__REQUEST__OP_DELETE_JOB;
     message.delete_job = &delete;
-    gf_code code =
-        job_calls_start(client, links, n, &delete_kind, &message, timeout_ms, ops, error);
+    gf_code code = GF_OK;
+    for (size_t i = 0; i < n && code == GF_OK; i++) {
+        if (when_needed) /* the worker of an old job must not end a new one */
+            code =
+                job_identify(client, (struct job_address){&links[i], name, NULL}, &message, error);
+        if (code == GF_OK)
+            code = job_call_start(client, &links[i], &delete_kind, &message, timeout_ms, &ops[i],
+                                  error);
+    }
     bool found = false;
     for (size_t i = 0; i < n && ops[i] != NULL; i++) { /* a failure does not stop the others */
         gf_error reason;
@@ -276,7 +322,13 @@ static gf_code job_remove(gf_client *client, const char *name, const gf_part *pa
 gf_code gf_job_delete(gf_client *client, const char *name, const gf_part *part, uint32_t timeout_ms,
                       gf_error *error)
 {
-    return job_remove(client, name, part, false, timeout_ms, error);
+    const gf_code code = job_remove(client, name, part, false, timeout_ms, error);
+    if (code == GF_OK && name != NULL) {
+        pthread_mutex_lock(&client->lock);
+        known_jobs_forget(client, name, part_text(part));
+        pthread_mutex_unlock(&client->lock);
+    }
+    return code;
 }
 
 gf_code gf_job_end(gf_client *client, const char *name, uint32_t timeout_ms, gf_error *error)
@@ -333,7 +385,9 @@ static gf_code job_list_of(gf_client *client, struct link *links, size_t n, cons
     list.job = (char *)(uintptr_t)job;
     message.op_case = GRADFOLD__V1__REQUEST__OP_LIST_JOBS;
     message.list_jobs = &list;
-    gf_code code = job_calls_start(client, links, n, &list_kind, &message, timeout_ms, ops, error);
+    gf_code code = GF_OK;
+    for (size_t i = 0; i < n && code == GF_OK; i++)
+        code = job_call_start(client, &links[i], &list_kind, &message, timeout_ms, &ops[i], error);
     for (size_t i = 0; i < n && code == GF_OK; i++) {
         code = gf_op_wait(ops[i], error);
         if (code != GF_OK)

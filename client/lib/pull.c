@@ -24,7 +24,9 @@ struct pull_request {
     struct request request;
     gf_client *client;
     char *job;
-    char *part; /* NULL: the job's only part */
+    char *part;      /* NULL: the job's only part */
+    uint64_t job_id; /* 0: any job of this name */
+    bool learns_id;  /* the handle remembers the job that answers */
     uint64_t round;
     gf_gradient *gradients;
     size_t n;
@@ -80,6 +82,8 @@ static gf_code pull_prepare(struct link *link, struct request *request, gf_error
         message.skip = request->skip;
     }
     op.has_view = op.view = pull->view != NULL && link->shared;
+    message.has_job_id = pull->job_id != 0;
+    message.job_id = pull->job_id;
     message.op_case = GRADFOLD__V1__REQUEST__OP_PULL;
     message.pull = &op;
     gf_code code = request_pack(request, &message, error);
@@ -226,6 +230,9 @@ static gf_code pull_accept(struct link *link, struct request *request,
                                   "round state", error);
     if (code == GF_OK)
         code = pull_check_answer(pull, result, link->body.left, error);
+    if (pull->learns_id)
+        known_jobs_learn(pull->client, (struct job_address){link, pull->job, pull->part},
+                         result->job_id, false);
     pull->origin = result->origin;
     request->skip = result->skip;
     for (size_t i = 0; i < pull->n && code == GF_OK; i++)
@@ -286,8 +293,8 @@ static gf_code pull_check(const gf_pull_args *args, gf_error *error)
     return GF_OK;
 }
 
-gf_code pull_request_new(gf_client *client, const gf_pull_args *args, struct request **request,
-                         gf_error *error)
+gf_code pull_request_new(gf_client *client, const gf_pull_args *args, bool learns_id,
+                         struct request **request, gf_error *error)
 {
     gf_code code = pull_check(args, error);
     if (code != GF_OK)
@@ -300,6 +307,8 @@ gf_code pull_request_new(gf_client *client, const gf_pull_args *args, struct req
     const char *part = part_text(args->part);
     pull->job = strdup(args->job);
     pull->part = part != NULL ? strdup(part) : NULL;
+    pull->job_id = args->job_id;
+    pull->learns_id = learns_id;
     pull->round = args->round;
     pull->gradients = args->gradients;
     pull->n = args->n_gradients;

@@ -3,9 +3,10 @@
 
 #include "lib/client.h"
 
-/* Makes a request that is not submitted yet. *request is set on success only. */
-gf_code pull_request_new(gf_client *client, const gf_pull_args *args, struct request **request,
-                         gf_error *error);
+/* Makes a request that is not submitted yet. learns_id: the handle remembers the job that answers.
+ * *request is set on success only. */
+gf_code pull_request_new(gf_client *client, const gf_pull_args *args, bool learns_id,
+                         struct request **request, gf_error *error);
 
 /* Returns the result of a successful pull. The first call gives the view to the caller. */
 void pull_take_result(struct request *request, gf_pull_result *result);

@@ -7,6 +7,7 @@
 #define XXH_INLINE_ALL
 #include <xxhash.h>
 
+#include "base/body_hash.h"
 #include "base/checked.h"
 #include "base/shape.h"
 #include "lib/buffer.h"
@@ -21,8 +22,6 @@ enum {
     FEW = 4,             /* up to this number of tensors, the header needs no allocation */
     SCALARS_MAX = 8,
     SKIP_BYTES_MIN = 1 << 20, /* smaller bodies are sent again as a whole */
-    SKIP_TAG = 24 << 3,       /* the protobuf tag of the field Request.skip */
-    SKIP_FIELD_BYTES = 12,
 };
 
 /* A push can be sent in three forms: with its tensors as a body, only with their sources, or with
@@ -50,6 +49,11 @@ struct push_request {
     struct iovec *all;   /* the vectors of with_body; NULL: they are in request.out */
     gf_buffer **buffers; /* where the tensors lie; NULL: not all lie in buffers */
     size_t n_buffers;
+    bool has_checksum;
+    /* If the handle is to remember the job that answers. Else all are NULL. */
+    gf_client *client;
+    char *job;
+    char *part;
 };
 
 static struct push_request *push_of(struct request *request)
@@ -71,25 +75,23 @@ static const struct push_form *push_choose(struct link *link, struct push_reques
     return &push->with_sources;
 }
 
-static uint8_t *put_varint(uint8_t *to, uint64_t value)
+/* Copies the head, and appends the fields `skip` and `skip_hash` to the message. A checksum covers
+ * the skipped bytes already. */
+static uint8_t *head_with_skip(const struct push_request *push, uint64_t skip, size_t *bytes)
 {
-    for (; value >= 0x80; value >>= 7)
-        *to++ = (uint8_t)(value | 0x80);
-    *to++ = (uint8_t)value;
-    return to;
-}
-
-/* Copies the head, and appends the field `skip` to the message. */
-static uint8_t *head_with_skip(const struct push_form *whole, uint64_t skip, size_t *bytes)
-{
-    uint8_t *head = malloc(whole->head_bytes + SKIP_FIELD_BYTES);
+    const struct push_form *whole = &push->with_body;
+    Gradfold__V1__Request more = GRADFOLD__V1__REQUEST__INIT;
+    more.has_skip = true;
+    more.skip = skip;
+    more.has_skip_hash = !push->has_checksum;
+    if (more.has_skip_hash)
+        more.skip_hash = body_hash_scattered(push->all + 1, 0, 0, skip);
+    *bytes = whole->head_bytes + gradfold__v1__request__get_packed_size(&more);
+    uint8_t *head = malloc(*bytes);
     if (head == NULL)
         return NULL;
     memcpy(head, whole->head, whole->head_bytes);
-    uint8_t *at = head + whole->head_bytes;
-    at = put_varint(at, SKIP_TAG);
-    at = put_varint(at, skip);
-    *bytes = (size_t)(at - head);
+    gradfold__v1__request__pack(&more, head + whole->head_bytes);
     frame_prefix_encode(head, (uint32_t)(*bytes - FRAME_PREFIX_BYTES), whole->body_bytes - skip);
     return head;
 }
@@ -102,7 +104,7 @@ static gf_code push_make_rest(struct push_request *push, gf_error *error)
     struct push_form *rest = &push->with_rest;
     uint64_t skip = request->skip < whole->body_bytes ? request->skip : whole->body_bytes;
     *rest = (struct push_form){.n_out = whole->n_out, .body_bytes = whole->body_bytes - skip};
-    rest->head = head_with_skip(whole, skip, &rest->head_bytes);
+    rest->head = head_with_skip(push, skip, &rest->head_bytes);
     if (push->rest == NULL)
         push->rest = calloc(whole->n_out, sizeof *push->rest);
     if (rest->head == NULL || push->rest == NULL)
@@ -129,9 +131,9 @@ static gf_code push_prepare(struct link *link, struct request *request, gf_error
     request->out = push->all;
     free(push->with_rest.head);
     push->with_rest.head = NULL;
-    /* a server that sends heartbeats also continues pushes */
+    /* A server without an id would continue the push without a look at the hash. */
     if (form == &push->with_body && form->body_bytes >= SKIP_BYTES_MIN && request->skip > 0 &&
-        link->server.heartbeat_ms != 0) {
+        link->server.server_id != 0) {
         gf_code code = push_make_rest(push, error);
         if (code != GF_OK)
             return code;
@@ -161,7 +163,11 @@ static gf_code push_accept(struct link *link, struct request *request,
     }
     if (!result->has_verdict || !known)
         return report(error, GF_CLIENT_PROTOCOL, "push: the answer has no verdict");
-    push_of(request)->result = (gf_push_result){
+    struct push_request *push = push_of(request);
+    if (push->client != NULL)
+        known_jobs_learn(push->client, (struct job_address){link, push->job, push->part},
+                         result->job_id, false);
+    push->result = (gf_push_result){
         .verdict = (gf_verdict)result->verdict,
         .ignored = result->ignored,
         .round = result->round,
@@ -178,6 +184,8 @@ static void push_request_free(struct request *request)
     free(push->with_rest.head);
     free(push->with_sources.head);
     free(push->buffers);
+    free(push->job);
+    free(push->part);
 }
 
 static const struct request_kind push_kind = {
@@ -301,6 +309,8 @@ static gf_code push_pack(const struct request *request, const gf_push_args *args
     message.push = push;
     message.has_id = true;
     message.id = request->id;
+    message.has_job_id = args->job_id != 0;
+    message.job_id = args->job_id;
     form->body_bytes = sources == NULL ? request->body_bytes : 0;
     form->n_out = sources == NULL ? request->n_out : 1;
     size_t room = form->body_bytes <= COPIED_BYTES ? (size_t)form->body_bytes : 0;
@@ -409,7 +419,7 @@ static gf_code push_fill(gf_client *client, struct push_request *made, const gf_
     push_add_scalars(&push, args, &scalars);
     gf_code code = push_add_tensors(request, args, error);
     if (code == GF_OK && args->checksum) {
-        push.has_body_checksum = true;
+        push.has_body_checksum = made->has_checksum = true;
         code = push_checksum(request, &push.body_checksum, error);
     }
     if (code == GF_OK)
@@ -425,8 +435,20 @@ static gf_code push_fill(gf_client *client, struct push_request *made, const gf_
     return code;
 }
 
-gf_code push_request_new(gf_client *client, const gf_push_args *args, struct request **request,
-                         gf_error *error)
+static gf_code push_keep_names(gf_client *client, struct push_request *push,
+                               const gf_push_args *args, gf_error *error)
+{
+    const char *part = part_text(args->part);
+    push->client = client;
+    push->job = strdup(args->job);
+    push->part = strdup(part != NULL ? part : "");
+    return push->job != NULL && push->part != NULL
+               ? GF_OK
+               : report(error, GF_CLIENT_NO_MEMORY, "no memory for a push");
+}
+
+gf_code push_request_new(gf_client *client, const gf_push_args *args, bool learns_id,
+                         struct request **request, gf_error *error)
 {
     gf_code code = push_check(args, error);
     if (code != GF_OK)
@@ -441,6 +463,8 @@ gf_code push_request_new(gf_client *client, const gf_push_args *args, struct req
                   args->job, args->part != NULL && args->part->name != NULL ? args->part->name : "",
                   (int64_t)args->round, args->worker, args->final ? ", final" : "");
     code = push_fill(client, push, args, error);
+    if (code == GF_OK && learns_id)
+        code = push_keep_names(client, push, args, error);
     if (code == GF_OK)
         *request = &push->request;
     else

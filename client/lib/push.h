@@ -3,8 +3,9 @@
 
 #include "lib/client.h"
 
-/* Makes a request that is not submitted yet. *request is set on success only. */
-gf_code push_request_new(gf_client *client, const gf_push_args *args, struct request **request,
-                         gf_error *error);
+/* Makes a request that is not submitted yet. learns_id: the handle remembers the job that answers.
+ * *request is set on success only. */
+gf_code push_request_new(gf_client *client, const gf_push_args *args, bool learns_id,
+                         struct request **request, gf_error *error);
 
 void push_result(const struct request *request, gf_push_result *result);

@@ -4,27 +4,55 @@
 #include "lib/push.h"
 #include "link/report.h"
 
-static gf_code transfer_add_push(struct gf_op *op, const gf_push_args *given, gf_error *error)
+/* How an operation is started. */
+struct transfer_mode {
+    bool viewable;   /* the caller can take a view */
+    bool background; /* the caller does not wait at once */
+    bool by_name;    /* the handle neither uses nor learns the id of the job */
+};
+
+/* Sets *id to the one that the handle knows, unless the caller has given one. */
+static gf_code transfer_identify(gf_client *client, const char *job, const gf_part *part,
+                                 uint64_t *id, gf_error *error)
+{
+    uint64_t known = 0;
+    const gf_code code =
+        job == NULL ? GF_OK
+                    : known_jobs_id(client, client_job_address(client, job, part), &known, error);
+    if (*id == 0)
+        *id = known;
+    return code;
+}
+
+static gf_code transfer_add_push(struct gf_op *op, const gf_push_args *given,
+                                 struct transfer_mode mode, gf_error *error)
 {
     gf_push_args args;
     gf_code code = args_read(&args, sizeof args, given, "gf_push_args", error);
-    return code == GF_OK ? push_request_new(op->client, &args, &op->push, error) : code;
+    if (code == GF_OK && !mode.by_name)
+        code = transfer_identify(op->client, args.job, args.part, &args.job_id, error);
+    if (code != GF_OK)
+        return code;
+    return push_request_new(op->client, &args, !mode.by_name && args.job_id == 0, &op->push, error);
 }
 
-/* viewable: the caller can take a view. */
-static gf_code transfer_add_pull(struct gf_op *op, const gf_pull_args *given, bool viewable,
-                                 gf_error *error)
+static gf_code transfer_add_pull(struct gf_op *op, const gf_pull_args *given,
+                                 struct transfer_mode mode, gf_error *error)
 {
     gf_pull_args args;
     gf_code code = args_read(&args, sizeof args, given, "gf_pull_args", error);
-    if (code == GF_OK && args.view && !viewable)
+    if (code == GF_OK && args.view && !mode.viewable)
         return report(error, GF_INVALID_ARGUMENT, "pull: a view needs a gf_pull_result");
-    return code == GF_OK ? pull_request_new(op->client, &args, &op->pull, error) : code;
+    if (code == GF_OK && !mode.by_name)
+        code = transfer_identify(op->client, args.job, args.part, &args.job_id, error);
+    if (code != GF_OK)
+        return code;
+    return pull_request_new(op->client, &args, !mode.by_name && args.job_id == 0, &op->pull, error);
 }
 
 /* Submits a push, a pull or both. *op is set on success only. */
 static gf_code transfer_submit(gf_client *client, const gf_push_args *push,
-                               const gf_pull_args *pull, bool viewable, bool background, gf_op **op,
+                               const gf_pull_args *pull, struct transfer_mode mode, gf_op **op,
                                gf_error *error)
 {
     struct gf_op *made = op_new(client);
@@ -32,11 +60,11 @@ static gf_code transfer_submit(gf_client *client, const gf_push_args *push,
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for an operation");
     gf_code code = GF_OK;
     if (push != NULL)
-        code = transfer_add_push(made, push, error);
+        code = transfer_add_push(made, push, mode, error);
     if (pull != NULL && code == GF_OK)
-        code = transfer_add_pull(made, pull, viewable, error);
+        code = transfer_add_pull(made, pull, mode, error);
     if (code == GF_OK)
-        code = op_submit(made, background, error);
+        code = op_submit(made, mode.background, error);
     if (code != GF_OK) {
         gf_op_free(made);
         return code;
@@ -48,14 +76,16 @@ static gf_code transfer_submit(gf_client *client, const gf_push_args *push,
 gf_code transfer_start(gf_client *client, const gf_push_args *push, const gf_pull_args *pull,
                        gf_op **op, gf_error *error)
 {
-    return transfer_submit(client, push, pull, true, false, op, error);
+    const struct transfer_mode mode = {.viewable = true, .by_name = true};
+    return transfer_submit(client, push, pull, mode, op, error);
 }
 
 static gf_code transfer_run(gf_client *client, const gf_push_args *push, const gf_pull_args *pull,
                             gf_push_result *pushed, gf_pull_result *pulled, gf_error *error)
 {
     struct gf_op *op = NULL;
-    gf_code code = transfer_submit(client, push, pull, pulled != NULL, false, &op, error);
+    const struct transfer_mode mode = {.viewable = pulled != NULL};
+    gf_code code = transfer_submit(client, push, pull, mode, &op, error);
     if (code != GF_OK)
         return code;
     code = gf_op_wait(op, error);
@@ -85,18 +115,20 @@ gf_code gf_push_pull(gf_client *client, const gf_push_args *push, const gf_pull_
     return transfer_run(client, push, pull, pushed, pulled, error);
 }
 
+static const struct transfer_mode asynchronous = {.viewable = true, .background = true};
+
 gf_code gf_push_submit(gf_client *client, const gf_push_args *args, gf_op **op, gf_error *error)
 {
-    return transfer_submit(client, args, NULL, true, true, op, error);
+    return transfer_submit(client, args, NULL, asynchronous, op, error);
 }
 
 gf_code gf_pull_submit(gf_client *client, const gf_pull_args *args, gf_op **op, gf_error *error)
 {
-    return transfer_submit(client, NULL, args, true, true, op, error);
+    return transfer_submit(client, NULL, args, asynchronous, op, error);
 }
 
 gf_code gf_push_pull_submit(gf_client *client, const gf_push_args *push, const gf_pull_args *pull,
                             gf_op **op, gf_error *error)
 {
-    return transfer_submit(client, push, pull, true, true, op, error);
+    return transfer_submit(client, push, pull, asynchronous, op, error);
 }

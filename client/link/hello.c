@@ -48,6 +48,7 @@ static gf_code hello_accept(struct link *link, struct request *request,
         .max_body_bytes = result->max_body_bytes,
         .memory_left = result->memory_left,
         .started_us = result->started_us,
+        .server_id = result->server_id,
         .shared = link->shared,
         .survives = survives(result),
         .heartbeat_ms = result->heartbeat_ms,
@@ -90,6 +91,8 @@ static gf_code hello_make(struct link *link, uint32_t timeout_ms, bool offers_lo
         op.ticket = link->server.ticket;
     else if (!link->insecure)
         op.token = link->token;
+    op.has_client_id = true;
+    op.client_id = link->client_id;
     op.has_heartbeats = op.heartbeats = true;
     op.has_lossless = op.lossless = made->offers_lossless = offers_lossless;
     char host[HOST_NAME_MAX + 1] = "";

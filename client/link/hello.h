@@ -11,7 +11,8 @@ struct hello_answer {
     uint64_t max_body_bytes;
     uint64_t memory_left; /* bytes that a new job can reserve */
     uint64_t started_us;
-    bool shared; /* the connection shares memory with the server */
+    uint32_t server_id; /* tells servers apart; 0: the server is older than release 0.12 */
+    bool shared;        /* the connection shares memory with the server */
     /* path of the server's Unix socket; "": there is none that this client can use */
     char unix_path[108];
     char ticket[64]; /* the client shows it on the Unix socket; "": there is none */

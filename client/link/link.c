@@ -38,6 +38,7 @@ bool link_init(struct link *link, const struct address *address, const char *tex
     ssize_t got = getrandom(&seed, sizeof seed, GRND_NONBLOCK);
     (void)got; /* without random bytes, the seed is address and time */
     *link = (struct link){.address = *address,
+                          .client_id = seed,
                           .epoch = 1,
                           .traced = options->traced,
                           .no_shared_memory = options->no_shared_memory,
@@ -189,11 +190,30 @@ static bool link_begin_sections(struct link *link)
     return false;
 }
 
+/* The link to which the server with this id belongs, if that is another one. Else NULL. */
+static const struct link *link_other_owner(const struct link *link, uint32_t server_id)
+{
+    for (size_t i = 0; i < link->n_siblings && server_id != 0; i++)
+        if (&link->siblings[i] != link && link->siblings[i].server.server_id == server_id)
+            return &link->siblings[i];
+    return NULL;
+}
+
 static void link_greeting_ends(struct link *link, uint64_t now_ms)
 {
     struct hello_answer answer = *hello_answer(link->greeting);
     if (link->tcp.fd >= 0 && strcmp(answer.proof, link->server.proof) != 0) {
         link_stay_on_tcp(link);
+        return;
+    }
+    const struct link *owner = link_other_owner(link, answer.server_id);
+    if (owner != NULL) {
+        gf_error error;
+        report(&error, GF_UNAVAILABLE,
+               "this address leads to another server of the list, the one of %.100s, or to one "
+               "with a copy of its state directory",
+               owner->text);
+        link_broke(link, &error);
         return;
     }
     request_free(link->greeting);

@@ -21,6 +21,8 @@
  *     caused this, so the next attempt comes after a pause, and pauses grow.
  *   - The network has forgotten the connection: it accepts bytes and delivers none. The server
  *     sends heartbeats while a request has no answer. If none comes, the link connects again.
+ *   - The address leads to another server of the list, as when containers have swapped their
+ *     addresses. That counts as no connection.
  *   - The server answers UNAVAILABLE. The request goes back to the queue, and sending pauses.
  *   - A server on this host names its Unix socket. The link greets it there too, with the ticket
  *     that it got over TCP, and keeps TCP open until the answer has the right proof. If anything
@@ -63,12 +65,15 @@ enum link_fate {
 struct link {
     /* The server's address, and what the greeting contains. */
     struct address address;
-    char text[300];      /* the address as the user wrote it */
-    bool is_one_of_many; /* the handle has several servers: errors name this one */
-    char *name;          /* the client's name for the server's log; NULL: none */
-    char *token;         /* NULL: none */
-    char *token_file;    /* is read again when the server refuses the token; NULL: none */
-    bool traced;         /* GRADFOLD_TRACE is set */
+    char text[300]; /* the address as the user wrote it */
+    /* The links to all servers of the handle, with this one. With several, errors name this one. */
+    const struct link *siblings;
+    size_t n_siblings;
+    uint64_t client_id; /* random; the server knows the connections of this link by it */
+    char *name;         /* the client's name for the server's log; NULL: none */
+    char *token;        /* NULL: none */
+    char *token_file;   /* is read again when the server refuses the token; NULL: none */
+    bool traced;        /* GRADFOLD_TRACE is set */
     bool no_shared_memory;
     bool no_lossless;    /* GRADFOLD_LOSSLESS turns compression off */
     bool insecure;       /* never use TLS, and never send the token */

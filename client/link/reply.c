@@ -19,7 +19,7 @@ enum {
 static void reply_name_server(const struct link *link, gf_error *reason)
 {
     gf_error plain = *reason;
-    if (link->is_one_of_many)
+    if (link->n_siblings > 1)
         report(reason, plain.code, "%s: %.400s%s", link->text, plain.message,
                plain.code == GF_NOT_FOUND ? " (all clients of a job need the same list of servers)"
                                           : "");

@@ -148,7 +148,7 @@ static void request_expire(struct link *link, struct request *request, uint64_t 
     const char *stall_reason = link_stall_reason(link, now_ms);
     const char *reason = trouble->code != GF_OK    ? trouble->message
                          : stall_reason[0] != '\0' ? stall_reason
-                         : link->is_one_of_many    ? link->text
+                         : link->n_siblings > 1    ? link->text
                                                    : "";
     gf_error outcome;
     if (request->answered)

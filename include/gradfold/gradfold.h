@@ -26,11 +26,19 @@
  * job and the number of a part decide which server has the part. All clients of a job need the same
  * list, in the same order, as long as the job exists. A server that is down delays only its own
  * jobs. Errors name the server. The path of a Unix socket must not contain a comma or a brace.
+ * gf_job_create() fails if it finds the job on another server of the list, too. It waits a quarter
+ * of a second for their answers; after a later one, the next push or pull fails. An address that
+ * leads to another server of the list counts as no connection.
+ *
+ * NAMES. A handle remembers which job a name stands for: the one that it has last created or
+ * described, or else the first that answered a push or a pull. If that job is deleted, and another
+ * one is created with its name, pushes, pulls, gf_round_close() and gf_job_end() return
+ * GF_NOT_FOUND. Call gf_job_create() or gf_job_describe() to use the new job.
  *
  * RETRIES. If the connection is lost or the server is stopping, the library connects again and
  * repeats requests without an answer, until their deadline. The server counts a repeated push once,
  * because a push names its job, round, worker and sequence. A restarted process can repeat its push
- * too, and gets GF_DUPLICATE if the push was accepted before, or GF_CONFLICT if its tensors differ.
+ * too, and gets GF_DUPLICATE if the push was accepted before, or GF_CONFLICT if any byte differs.
  * Any other refusal is final.
  *
  * ERRORS. Every call can return these codes, beside its own:
@@ -192,6 +200,7 @@ typedef struct gf_push_args {
     uint32_t weight; /* how often each tensor is added, such as its number of samples: 1 to 2^24; 0
                         means 1. A mean is divided by the sum of the weights */
     const gf_part *part; /* copied; NULL: the job's only part */
+    uint64_t job_id;     /* gf_job_id() of the part; 0: the job that the handle remembers */
 } gf_push_args;
 
 typedef struct gf_push_result {
@@ -243,6 +252,7 @@ typedef struct gf_pull_args {
     uint32_t timeout_ms;
     bool view;           /* sets each gradient's `data`, which can be read until gf_view_free() */
     const gf_part *part; /* copied; NULL: the job's only part */
+    uint64_t job_id;     /* gf_job_id() of the part; 0: the job that the handle remembers */
 } gf_pull_args;
 
 typedef struct gf_pull_result {

@@ -132,6 +132,9 @@ typedef struct gf_round {
 GF_API void gf_job_free(gf_job *job); /* NULL is allowed */
 GF_API const char *gf_job_name(const gf_job *job);
 GF_API const char *gf_job_part(const gf_job *job); /* "": the part without a name */
+/* A random number of this part of the job. A job that is created anew has another one. 0: the
+ * server is older than release 0.12. */
+GF_API uint64_t gf_job_id(const gf_job *job);
 GF_API uint32_t gf_job_world_size(const gf_job *job);
 GF_API uint32_t gf_job_quorum(const gf_job *job);
 GF_API uint64_t gf_job_grace_ms(const gf_job *job);
@@ -163,7 +166,7 @@ GF_API uint64_t gf_job_open_round(const gf_job *job);
 /* Creates a job, or finds the job that has the same spec. spec: borrowed for the call. created: is
  * the job new? It can be false for a new job if the first answer was lost. NULL is allowed. job:
  * the caller's until gf_job_free(), without nodes; NULL is allowed. GF_ALREADY_EXISTS: a job with
- * this name has another spec. GF_INVALID_ARGUMENT: the spec breaks a rule. GF_RESOURCE_EXHAUSTED:
+ * this name has another spec, or is also on another server of the list. GF_INVALID_ARGUMENT: the spec breaks a rule. GF_RESOURCE_EXHAUSTED:
  * the server cannot reserve the memory of the job; the message has the numbers. */
 GF_API gf_code gf_job_create(gf_client *client, const gf_spec *spec, uint32_t timeout_ms,
                              bool *created, gf_job **job, gf_error *error);
@@ -174,8 +177,7 @@ GF_API gf_code gf_job_describe(gf_client *client, const char *name, const gf_par
                                uint32_t timeout_ms, gf_job **job, gf_error *error);
 
 /* Deletes a job with all its parts, on all servers; or only one part. part: NULL for all. Pulls
- * that wait for its sums end with GF_NOT_FOUND. Use another name for the next job, because pushes
- * for the old one may still arrive. GF_NOT_FOUND: there is no such job or part. */
+ * that wait for its sums end with GF_NOT_FOUND. GF_NOT_FOUND: there is no such job or part. */
 GF_API gf_code gf_job_delete(gf_client *client, const char *name, const gf_part *part,
                              uint32_t timeout_ms, gf_error *error);
 

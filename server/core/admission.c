@@ -144,6 +144,24 @@ struct reservation admission_reservation_for_keys(const struct part *part, uint6
     return reservation;
 }
 
+/* A grace can still close the round of a part that gets no request. */
+struct reservation admission_used_reservation(const struct part *part)
+{
+    const struct round *open = round_open(part);
+    const bool is_at_rest = open->pushes == 0 && part->n_closing == 0 && list_empty(&part->intakes);
+    struct reservation reservation = {
+        .sums = is_at_rest ? 0 : part->reservation.sums,
+        .staging = least(part->staged_bytes, part->reservation.staging),
+        .accumulators = is_at_rest ? 0 : part->reservation.accumulators,
+        .keys = part->reservation.keys,
+        .values = part->reservation.values};
+    for (const struct round *r = open; is_at_rest && r != NULL; r = round_before(r))
+        reservation.sums +=
+            (r->results ? r->results->bytes : 0) + (r->residuals ? r->residuals->bytes : 0);
+    reservation.sums = least(reservation.sums, part->reservation.sums);
+    return reservation;
+}
+
 static bool is_same_reservation(const struct reservation *a, const struct reservation *b)
 {
     return a->sums == b->sums && a->staging == b->staging && a->accumulators == b->accumulators &&
@@ -169,10 +187,33 @@ bool job_is_gone(const struct core *core, const struct job *job)
     return job->ended_ms != 0 ? job->n_workers == 0 || is_silent : job->n_workers == 0 && is_silent;
 }
 
+bool part_is_expendable(const struct core *core, const struct part *part)
+{
+    return job_is_gone(core, part->job) &&
+           (part->job->ended_ms != 0 || part->rules.durability == DURABILITY_MEMORY);
+}
+
+bool job_is_expendable(const struct core *core, const struct job *job)
+{
+    list_each (link, &job->parts)
+        if (!part_is_expendable(core, list_entry(link, struct part, of_job)))
+            return false;
+    return true;
+}
+
 /* What the job does not give up of its reservation. */
 static uint64_t held_by(const struct core *core, const struct job *job)
 {
-    return job_is_gone(core, job) ? 0 : job->reserved_bytes;
+    if (!job_is_gone(core, job))
+        return job->reserved_bytes;
+    uint64_t bytes = 0;
+    list_each (link, &job->parts) {
+        const struct part *part = list_entry(link, struct part, of_job);
+        const struct reservation kept =
+            job->is_shrunk ? part->reservation : admission_used_reservation(part);
+        bytes += part_is_expendable(core, part) ? 0 : reservation_bytes(part, &kept);
+    }
+    return bytes;
 }
 
 /* What the jobs of the quota do not give up. */

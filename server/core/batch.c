@@ -37,6 +37,22 @@ static void check_in_place(struct batch *batch, struct fold_item *item, uint64_t
         atomic_store(&batch->failed, true);
 }
 
+/* Hashes the tensors in shared memory while these blocks of them are in the cache. */
+static void hash_in_place(const struct batch *batch, const struct fold_item *item, uint64_t block,
+                          uint64_t blocks)
+{
+    const struct tensor_source *sources = batch->sources + (item->terms.tensors - batch->tensors);
+    const uint64_t all_blocks = fold_blocks(item->elements);
+    for (size_t i = 0; i < item->terms.count; i++) {
+        if (sources[i].push == NULL)
+            continue;
+        const uint64_t bytes = sources[i].push->sources->tensors[sources[i].index].iov_len;
+        const uint64_t block_bytes = (bytes + all_blocks - 1) / all_blocks;
+        sources_hash(sources[i].push, sources[i].index, least(block * block_bytes, bytes),
+                     least((block + blocks) * block_bytes, bytes));
+    }
+}
+
 static void measure(const struct batch *batch, struct fold_item *item, uint64_t block,
                     uint64_t blocks)
 {
@@ -67,8 +83,10 @@ static void fold_item_blocks(struct batch *batch, struct fold_item *item, uint64
             measure(batch, item, block, n);
         else
             atomic_store(&item->failed, true);
-        if (in_place)
+        if (in_place) {
+            hash_in_place(batch, item, block, n);
             check_in_place(batch, item, block, n);
+        }
         block += n;
         blocks -= n;
     }
@@ -133,17 +151,21 @@ static void count_items(const struct round *round, enum batch_purpose purpose, b
 }
 
 /* The batch and its arrays share one allocation. */
-static struct batch *batch_new(size_t items, size_t tensors, unsigned tasks)
+static struct batch *batch_new(size_t items, size_t tensors, unsigned tasks, bool in_place)
 {
+    const size_t sources = in_place ? tensors : 0;
     struct batch *batch =
         calloc(1, sizeof *batch + items * sizeof *batch->items + tasks * sizeof *batch->tasks +
+                      sources * sizeof *batch->sources +
                       tensors * (sizeof *batch->tensors + sizeof *batch->places));
     if (batch == NULL)
         return NULL;
     batch->items = (void *)(batch + 1);
     batch->tasks = (void *)(batch->items + items);
     batch->tensors = (void *)(batch->tasks + tasks);
-    batch->places = (void *)(batch->tensors + tensors);
+    struct tensor_source *after_tensors = (void *)(batch->tensors + tensors);
+    batch->sources = in_place ? after_tensors : NULL;
+    batch->places = (void *)(after_tensors + sources);
     return batch;
 }
 
@@ -212,19 +234,18 @@ static struct fold_item *item_of(struct batch *batch, uint32_t id)
 }
 
 /* Appends the tensors of a push in shared memory to the lists of their items. */
-static void add_in_place(struct batch *batch, const struct push *push)
+static void add_in_place(struct batch *batch, struct push *push)
 {
     const struct node *nodes = push->part->tape.nodes;
-    const struct pinned_source *source = push->sources;
     const uint32_t place = traces_place(batch->round->traces, push->part, push->worker);
     for (uint32_t i = 0; i < push->n_terms; i++) {
         const struct term *t = &push->terms[i];
         struct fold_item *item = item_of(batch, t->node);
-        while (source->ignored)
-            source++;
         size_t at = (size_t)(item->terms.tensors - batch->tensors) + item->terms.count++;
-        batch->tensors[at] = (struct tensor){
-            .data = source++->data, .dtype = t->dtype, .weight = push->print.weight};
+        batch->tensors[at] = (struct tensor){.data = push->sources->tensors[i].iov_base,
+                                             .dtype = t->dtype,
+                                             .weight = push->print.weight};
+        batch->sources[at] = (struct tensor_source){push, i};
         item->weight += push->print.weight;
         batch->places[at] = place;
         batch->bytes += dtype_array_bytes(t->dtype, nodes[t->node].elements);
@@ -345,7 +366,8 @@ bool batch_start(struct core *core, struct update *update, struct round *round,
         return true;
     if (purpose != BATCH_EARLY && !ensure_results(core, round))
         return false;
-    struct batch *batch = batch_new(items, tensors, core->config.fold_tasks);
+    struct batch *batch =
+        batch_new(items, tensors, core->config.fold_tasks, purpose == BATCH_IN_PLACE);
     if (batch == NULL)
         return false;
     batch->round = round;

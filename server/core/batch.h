@@ -32,6 +32,12 @@ struct fold_task {
     uint64_t blocks;
 };
 
+/* Where a tensor of an in-place fold comes from. */
+struct tensor_source {
+    struct push *push; /* NULL: the tensor is staged */
+    uint32_t index;    /* of the tensor in its push */
+};
+
 enum batch_purpose {
     BATCH_EARLY,    /* add staged pushes of an open round, to free staging */
     BATCH_COMPLETE, /* read out nodes that have all expected contributions */
@@ -43,13 +49,14 @@ struct batch {
     struct round *round;
     enum batch_purpose purpose;
     size_t n_items;
-    struct fold_item *items; /* ascending by node_id, except with BATCH_COMPLETE */
-    struct tensor *tensors;  /* the tensors of all items, one item after the other */
-    uint32_t *places;        /* for each tensor: index of its worker in the round's traces */
-    uint64_t measured_max;   /* nodes with more tensors add nothing to the norms of workers */
-    uint64_t bytes;          /* bytes of all tensors */
-    struct results *before;  /* the residuals of the round before; NULL: none */
-    atomic_bool failed;      /* the sums were not stored, or an in-place fold gave a bad sum */
+    struct fold_item *items;       /* ascending by node_id, except with BATCH_COMPLETE */
+    struct tensor *tensors;        /* the tensors of all items, one item after the other */
+    struct tensor_source *sources; /* one for each tensor; NULL: the fold is not in place */
+    uint32_t *places;              /* for each tensor: index of its worker in the round's traces */
+    uint64_t measured_max;         /* nodes with more tensors add nothing to the norms of workers */
+    uint64_t bytes;                /* bytes of all tensors */
+    struct results *before;        /* the residuals of the round before; NULL: none */
+    atomic_bool failed; /* the sums were not stored, or an in-place fold gave a bad sum */
     unsigned n_tasks;
     unsigned running;
     struct fold_task *tasks;

@@ -66,21 +66,43 @@ static void scan(struct body_check *check, const struct push *push)
     }
 }
 
+/* Where the byte at this offset of the body lies in the staging. */
+static const unsigned char *staged_at(const struct push *push, uint64_t offset)
+{
+    return push->body + (push->repeats ? offset % REPEATED_BYTES : offset);
+}
+
+static void hash_whole_pieces(struct body_check *check, const struct push *push)
+{
+    const bool is_complete = check->received == push->body_bytes;
+    const uint64_t end = check->received - (is_complete ? 0 : check->received % BODY_PIECE_BYTES);
+    check->hash += body_hash(staged_at(push, check->hashed), check->hashed, end - check->hashed);
+    check->hashed = end;
+}
+
 void body_received(struct intake *intake, uint64_t n)
 {
     struct body_check *check = &intake->check;
     const struct push *push = intake->push;
-    if (push->repeats)
-        sample_add(&check->sample, check->hash, push, push->body + check->received % REPEATED_BYTES,
-                   n);
-    else if (check->hash != NULL)
-        XXH3_64bits_update(check->hash, push->body + check->received, n);
+    const unsigned char *arrived = staged_at(push, check->received);
     check->received += n;
     must(check->received <= push->body_bytes);
+    if (push->print.is_sampled)
+        sample_add(&check->sample, check->xxh3, push, arrived, n);
+    else if (push->print.has_checksum)
+        XXH3_64bits_update(check->xxh3, arrived, n);
+    else
+        hash_whole_pieces(check, push);
     if (check->reject_non_finite)
         scan(check, push);
-    if (check->received == push->body_bytes && !push->sampled)
-        check->sampled = push->repeats ? XXH3_64bits_digest(check->hash) : sample_staging(push);
+}
+
+uint64_t body_digest(const struct body_check *check, const struct push *push)
+{
+    if (check->xxh3 != NULL)
+        return XXH3_64bits_digest(check->xxh3);
+    return check->hash + body_hash(staged_at(push, check->hashed), check->hashed,
+                                   check->received - check->hashed);
 }
 
 bool body_copy(struct intake *intake)
@@ -91,16 +113,16 @@ bool body_copy(struct intake *intake)
     unsigned char *to = body_room(intake, &room);
     if (to == NULL)
         return false;
-    const struct pinned_source *from = &push->sources[check->source];
-    uint64_t n = from->bytes - check->copied;
+    const struct iovec *from = &push->sources->tensors[check->source];
+    uint64_t n = from->iov_len - check->copied;
     if (n > COPY_BYTES)
         n = COPY_BYTES;
     if (n > room)
         n = room;
-    memcpy(to, from->data + check->copied, n);
+    memcpy(to, (const unsigned char *)from->iov_base + check->copied, n);
     body_received(intake, n);
     check->copied += n;
-    if (check->copied == from->bytes) {
+    if (check->copied == from->iov_len) {
         check->source++;
         check->copied = 0;
     }

@@ -9,6 +9,7 @@
 #include <stdint.h>
 
 struct intake;
+struct push;
 struct XXH3_state_s;
 
 /* A sample of tensors that arrive piece by piece. Begin with zeros. */
@@ -28,9 +29,10 @@ struct body_check {
     bool non_finite; /* element bad_index of bad_node is NaN or infinite */
     uint32_t bad_node;
     uint64_t bad_index;
-    struct XXH3_state_s *hash; /* for a checksum or a repeated push; else NULL */
-    struct sample sample;      /* how far a repeated push is sampled, while its body arrives */
-    uint64_t sampled;          /* the hash of the sample, when the body is complete */
+    uint64_t hashed;           /* bytes in `hash`: whole pieces, or the whole body */
+    uint64_t hash;             /* their body_hash() */
+    struct XXH3_state_s *xxh3; /* replaces `hash` for a checksum or a sample; else NULL */
+    struct sample sample;      /* how far a repeated push is sampled, if its key has a sample */
     size_t source;             /* the source that body_copy() copies */
     uint64_t copied;           /* bytes of this source that are copied */
 };
@@ -44,6 +46,10 @@ unsigned char *body_room(const struct intake *intake, uint64_t *room);
 
 /* n more bytes are in the staging. */
 void body_received(struct intake *intake, uint64_t n);
+
+/* The body_hash() of the bytes that have arrived, or else the XXH3-64 for a checksum or a
+ * sample. */
+uint64_t body_digest(const struct body_check *check, const struct push *push);
 
 /* Copies the next piece of a push with sources. Returns false if the body is complete. */
 bool body_copy(struct intake *intake);

@@ -11,7 +11,6 @@
  *   1'  the key was used when the push was offered      only the tensors are compared
  *   3'  the connection is lost                          the push counts; a retry is a DUPLICATE */
 #include <inttypes.h>
-#include <xxhash.h>
 
 #include "core/in_place.h"
 #include "core/state.h"
@@ -22,8 +21,8 @@ static enum code check_body(const struct intake *intake, struct error *error)
     const struct body_check *check = &intake->check;
     if (check->not_stored)
         return record_refuse(error);
-    if (check->hash != NULL) {
-        uint64_t is = XXH3_64bits_digest(check->hash);
+    if (push->print.has_checksum) {
+        uint64_t is = body_digest(check, push);
         if (is != push->print.checksum)
             return error_set(error, CODE_CHECKSUM_MISMATCH,
                              "the body's XXH3-64 is %016" PRIx64 ", not %016" PRIx64, is,
@@ -67,7 +66,7 @@ static enum code check_complete_push(const struct core *core, const struct intak
 static void commit_push(struct core *core, struct update *update, struct peer *peer,
                         struct round *round, struct push *push, uint64_t now_ms)
 {
-    sources_free(push->sources, push->n_sources); /* the worker may change that memory now */
+    sources_free(push->sources); /* the worker may change that memory now */
     push->sources = NULL;
     const struct idempotency_key *key = round_count_push(round, push);
     bool staged = push->n_terms > 0 && !push->without_body;
@@ -99,7 +98,7 @@ static void answer_repeated(struct core *core, struct update *update, struct pee
     struct push *push = peer->intake.push;
     struct reply *reply = reply_to_push(peer, push);
     const struct idempotency_key key = {.ignored = push->ignored};
-    bool same = peer->intake.check.sampled == push->print.checksum;
+    bool same = body_digest(&peer->intake.check, push) == push->print.checksum;
     if (!same)
         push_refuse_key(push, &reply->error);
     intake_take(core, peer);
@@ -120,9 +119,9 @@ void push_body_complete(struct core *core, const struct event *event, struct upd
         answer_repeated(core, update, event->peer);
         return;
     }
-    if (!push->sampled)
-        push->print.checksum = intake->check.sampled;
-    push->sampled = true;
+    if (!push->is_hashed)
+        push->print.checksum = body_digest(&intake->check, push);
+    push->is_hashed = true;
     push_choose_round(push);
     struct reply *reply = reply_to_push(event->peer, push);
     struct round *round = NULL;
@@ -147,6 +146,7 @@ void push_commit_in_place(struct core *core, struct update *update, struct round
         struct push *push = intake_take(core, peer);
         push->in_place = NULL;
         push->without_body = true;
+        push->print.checksum = atomic_load(&push->in_place_hash);
         must(idempotency_keys_find(&round->keys, push->worker, push->sequence) == NULL);
         reply_to_push(peer, push);
         commit_push(core, update, peer, round, push, now_ms);

@@ -25,6 +25,7 @@ struct core_config {
     uint64_t memory_bytes;    /* what all jobs can reserve: see core/memory.h; 0: no limit */
     uint64_t job_timeout_ms;  /* a job without workers is gone then; 0: DEFAULT_JOB_TIMEOUT_MS */
     uint64_t hash_seed;       /* random: clients must not know it */
+    uint64_t uid_seed;        /* random: the uids of new parts begin above it */
     uint64_t key_version;     /* versions of keys begin above it; no earlier core got so far */
     unsigned fold_tasks;      /* one fold is cut into at most so many tasks (1 …) */
     uint64_t share_bytes_min; /* smaller results are not shared; 0: DEFAULT_SHARE_BYTES_MIN */
@@ -65,6 +66,7 @@ enum lack {
     LACK_NONE,
     LACK_OF_MEMORY, /* other jobs hold too much of --memory */
     LACK_OF_QUOTA,  /* the jobs of the token hold too much of its quota */
+    LACK_OF_JOBS,   /* the server has LIMIT_JOBS */
 };
 
 /* The fields that name a kind of request are valid for this kind, and only without an error. */
@@ -72,6 +74,7 @@ struct reply {
     struct peer *peer; /* is still connected */
     uint64_t request_id;
     enum event_kind request;
+    uint64_t uid;               /* event.uid of the request */
     uint64_t now_ms;            /* time of the event, from which the ages of rounds are computed */
     bool unrecorded;            /* the part has no records, so the reply waits for no store */
     enum lack lack;             /* with an error; net/ then adds who holds the memory */
@@ -170,6 +173,7 @@ struct peer {
     struct list reads; /* struct waiting_read.peer_link */
     unsigned n_reads;
     uint64_t n_pull_nodes;     /* number of nodes in all waiting pulls */
+    uint64_t client_id;        /* the same for all connections of a client; 0: unknown */
     char host[LIMIT_HOST + 1]; /* the name that the client gives for its host */
 };
 
@@ -189,7 +193,8 @@ struct event {
     bool store_is_full; /* the store has no room for core_room_needed() */
     struct peer *peer;
     uint64_t request_id;
-    union { /* borrowed until the actions of the step are carried out */
+    uint64_t uid; /* the request's job must have the part with this uid; 0: any job of its name */
+    union {       /* borrowed until the actions of the step are carried out */
         struct {
             const struct part_spec *spec;
             struct draft *draft; /* made by core_draft() from the spec */

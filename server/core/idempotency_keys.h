@@ -15,8 +15,9 @@
 struct key_print {
     uint64_t contributions[2]; /* XXH3-128 of all nodes, dtypes and shapes in order */
     uint64_t body_bytes;
-    uint64_t checksum; /* the client's checksum of the tensors, or else a hash of a sample */
+    uint64_t checksum; /* the client's checksum of the tensors, or else their body_hash() */
     bool has_checksum;
+    bool is_sampled; /* release 0.11 or older has accepted the push: `checksum` is of a sample */
     bool final;
     uint32_t weight;
 };

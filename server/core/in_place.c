@@ -51,14 +51,15 @@ static struct in_place *in_place_new(struct round *round)
     return p;
 }
 
-/* Two pushes of one worker cannot both be accepted as final. */
+/* Two pushes of one worker cannot both be accepted as final. The fold hashes what it reads, and it
+ * does not read tensors of frozen nodes. */
 static bool may_join(const struct core *core, const struct round *round, const struct push *push)
 {
     const struct part *part = push->part;
     const struct in_place *p = round->in_place;
-    return push->sources != NULL && push->final && push->n_terms > 0 && !push->print.has_checksum &&
-           !push->repeats && !push->any_round && list_empty(&part->job->creditor) &&
-           push->body_bytes >= core->config.share_bytes_min &&
+    return push->sources != NULL && push->final && push->n_terms > 0 && push->ignored == 0 &&
+           !push->print.has_checksum && !push->repeats && !push->any_round &&
+           list_empty(&part->job->creditor) && push->body_bytes >= core->config.share_bytes_min &&
            push->round_number == round->number && part->rules.quorum == part->rules.world_size &&
            (p == NULL || (p->state == IN_PLACE_WAITING &&
                           (p->workers[push->worker / 64] & worker_bit(push->worker)) == 0));
@@ -75,7 +76,6 @@ bool in_place_join(struct core *core, struct intake *intake, uint64_t now_ms)
     struct in_place *p = round->in_place;
     if (p == NULL)
         return false;
-    push->print.checksum = sample_sources(push); /* meanwhile, the other workers compute */
     if (p->n_waiting++ == 0)
         heap_insert(&core->in_place_waits, &p->deadline, now_ms + IN_PLACE_WAIT_MS);
     list_append(&p->pushes, &intake->wait);

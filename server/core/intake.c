@@ -29,9 +29,9 @@ struct push *intake_take(struct core *core, struct peer *peer)
     }
     list_remove(&intake->link);
     list_remove(&intake->wait);
-    if (intake->check.hash != NULL)
-        XXH3_freeState(intake->check.hash);
-    intake->check.hash = NULL;
+    if (intake->check.xxh3 != NULL)
+        XXH3_freeState(intake->check.xxh3);
+    intake->check.xxh3 = NULL;
     intake->push = NULL;
     intake->state = INTAKE_NONE;
     return push;

@@ -19,7 +19,7 @@ static struct interrupted *interrupted_in(struct list *link)
 
 static void interrupted_end(struct core *core, struct interrupted *i)
 {
-    XXH3_freeState(i->check.hash);
+    XXH3_freeState(i->check.xxh3);
     push_end(core, i->push);
     list_remove(&i->link);
     free(i);
@@ -30,6 +30,33 @@ static bool can_continue(const struct core *core, const struct intake *intake)
     const struct push *push = intake->push;
     return intake->state == INTAKE_GRANTED && push->sources == NULL && !push->repeats &&
            push->body_bytes >= core->config.continue_bytes_min;
+}
+
+static bool has_same_key(const struct push *a, const struct push *b)
+{
+    return a->part == b->part && a->worker == b->worker && a->sequence == b->sequence &&
+           a->any_round == b->any_round && (a->any_round || a->round_number == b->round_number);
+}
+
+static bool has_same_header(const struct push *a, const struct push *b)
+{
+    return has_same_key(a, b) && key_print_equal(&a->print, &b->print);
+}
+
+/* A key has one interrupted push at most. NULL: it has none. */
+static struct interrupted *interrupted_find(const struct core *core, const struct push *push)
+{
+    list_each (link, &core->interrupted)
+        if (has_same_key(interrupted_in(link)->push, push))
+            return interrupted_in(link);
+    return NULL;
+}
+
+void interrupted_replace(struct core *core, const struct push *push)
+{
+    struct interrupted *older = interrupted_find(core, push);
+    if (older != NULL)
+        interrupted_end(core, older);
 }
 
 void interrupted_keep(struct core *core, struct peer *peer, uint64_t now_ms)
@@ -43,28 +70,26 @@ void interrupted_keep(struct core *core, struct peer *peer, uint64_t now_ms)
         return;
     }
     *i = (struct interrupted){.check = intake->check, .until_ms = now_ms + INTERRUPTED_MS};
-    intake->check.hash = NULL; /* intake_take() would free it */
+    intake->check.xxh3 = NULL; /* intake_take() would free it */
     i->push = intake_take(core, peer);
+    interrupted_replace(core, i->push);
     list_append(&core->interrupted, &i->link);
 }
 
-static bool is_same(const struct push *a, const struct push *b)
-{
-    return a->part == b->part && a->worker == b->worker && a->sequence == b->sequence &&
-           a->any_round == b->any_round && (a->any_round || a->round_number == b->round_number) &&
-           key_print_equal(&a->print, &b->print);
-}
-
 /* Returns true if the push is still arriving on a connection that its client has given up. That
- * connection has to end, which leads to interrupted_keep(). */
-static bool arrives_elsewhere(struct core *core, struct update *update, const struct push *probe)
+ * connection has to end, which leads to interrupted_keep(). Another client that sends a push with
+ * this key is left alone: otherwise the two would interrupt each other for ever. */
+static bool arrives_elsewhere(struct core *core, struct update *update, const struct peer *client,
+                              const struct push *probe)
 {
     list_each (link, &probe->part->intakes) {
         struct intake *intake = list_entry(link, struct intake, link);
-        if (!is_same(intake->push, probe) || !can_continue(core, intake))
+        struct peer *peer = list_entry(intake, struct peer, intake);
+        if (peer->client_id != client->client_id || !has_same_header(intake->push, probe) ||
+            !can_continue(core, intake))
             continue;
         intake->action.kind = ACTION_ABANDON;
-        intake->action.peer = list_entry(intake, struct peer, intake);
+        intake->action.peer = peer;
         list_append(&update->actions, &intake->action.link);
         return true;
     }
@@ -74,15 +99,23 @@ static bool arrives_elsewhere(struct core *core, struct update *update, const st
 void interrupted_continue(struct core *core, struct update *update, const struct event *event,
                           const struct push *probe, uint64_t *received)
 {
+    const struct push_offer *offer = event->offer;
     struct intake *intake = &event->peer->intake;
-    struct interrupted *found = NULL;
-    list_each (link, &core->interrupted)
-        if (is_same(interrupted_in(link)->push, probe))
-            found = interrupted_in(link);
-    *received = found != NULL ? found->check.received : 0;
-    if (found == NULL && arrives_elsewhere(core, update, probe))
-        *received = event->offer->skip;
-    if (found == NULL || *received != event->offer->skip)
+    struct interrupted *found = interrupted_find(core, probe);
+    *received = 0;
+    if (!offer->has_skip_hash && !offer->has_checksum) /* nothing shows that the bytes are equal */
+        return;
+    if (found == NULL || !has_same_header(found->push, probe)) {
+        if (arrives_elsewhere(core, update, event->peer, probe))
+            *received = offer->skip;
+        return;
+    }
+    if (found->check.received != offer->skip) {
+        *received = found->check.received;
+        return;
+    }
+    /* A checksum is compared when the body is complete. */
+    if (!offer->has_checksum && body_digest(&found->check, found->push) != offer->skip_hash)
         return;
     core->stats.pushes_continued++;
     intake->check = found->check;

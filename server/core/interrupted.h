@@ -2,14 +2,16 @@
  *
  * 1. The connection is lost. What has arrived of a large body is kept for INTERRUPTED_MS, or until
  *    another push needs the staging.
- * 2. The client offers the push again, and leaves out the first bytes of the body. If the server
- *    has exactly these bytes, the push continues. Otherwise the answer tells how many bytes the
- *    server has, and the client offers the push once more.
+ * 2. The client offers the push again. It leaves out the first bytes of the body, and gives their
+ *    hash. If the server has exactly these bytes, the push continues. Otherwise the answer tells
+ *    how many bytes the server has, and the client offers the push once more.
  *
  * What can go wrong:
  *   2'  the server has not noticed that the old connection is lost. It closes that connection now,
  *       which leads to step 1. The answer repeats the number of bytes that the client has left out,
- *       and the client offers the push once more. */
+ *       and the client offers the push once more.
+ *   2'  the server has other bytes under this key, such as those of a worker that has died. The
+ *       answer is 0. The client sends the whole body, which replaces them. */
 #pragma once
 
 #include "core/core.h"
@@ -22,6 +24,9 @@ void interrupted_keep(struct core *core, struct peer *peer, uint64_t now_ms);
  * of bytes for the answer. */
 void interrupted_continue(struct core *core, struct update *update, const struct event *event,
                           const struct push *probe, uint64_t *received);
+
+/* Frees the interrupted push with the key of this one, if there is one. */
+void interrupted_replace(struct core *core, const struct push *push);
 
 /* Frees the push of the part that was interrupted first. Returns false if there is none. */
 bool interrupted_end_first(struct core *core, const struct part *part);

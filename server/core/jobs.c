@@ -72,10 +72,27 @@ void job_forget_losses(struct core *core, const char *job)
             core->losses[i].why = NULL;
 }
 
+static bool job_has_uid(const struct job *job, uint64_t uid)
+{
+    list_each (link, &job->parts)
+        if (list_entry(link, struct part, of_job)->uid == uid)
+            return true;
+    return false;
+}
+
 struct part *parts_need(const struct core *core, const char *job, const char *name,
                         struct reply *reply)
 {
     reply->part = parts_find(core, job, name);
+    if (reply->part != NULL && reply->uid != 0 && reply->uid != reply->part->uid &&
+        !job_has_uid(reply->part->job, reply->uid)) {
+        reply->part = NULL;
+        error_set(&reply->error, CODE_NOT_FOUND,
+                  "cannot find job '%.200s': it was deleted, and another job was created with "
+                  "this name. To use the new job, create or describe it first",
+                  job);
+        return NULL;
+    }
     if (reply->part != NULL) {
         reply->unrecorded = reply->part->rules.durability == DURABILITY_MEMORY;
         return reply->part;
@@ -230,20 +247,22 @@ void draft_free(struct draft *draft)
     draft->part = NULL;
 }
 
-static bool has_gone_job(const struct core *core)
+static bool has_expendable_job(const struct core *core)
 {
     list_each (link, &core->jobs)
-        if (job_is_gone(core, list_entry(link, struct job, link)))
+        if (job_is_expendable(core, list_entry(link, struct job, link)))
             return true;
     return false;
 }
 
 /* job: NULL if the part is the first one */
-static enum code check_counts(const struct core *core, const struct job *job, struct error *error)
+static enum code check_counts(const struct core *core, const struct job *job, struct reply *reply)
 {
-    if (job == NULL && core->stats.jobs >= LIMIT_JOBS && !has_gone_job(core))
-        return error_set(error, CODE_RESOURCE_EXHAUSTED, "%d jobs exist already; delete one",
-                         LIMIT_JOBS);
+    struct error *error = &reply->error;
+    if (job == NULL && core->stats.jobs >= LIMIT_JOBS && !has_expendable_job(core)) {
+        reply->lack = LACK_OF_JOBS;
+        return error_set(error, CODE_RESOURCE_EXHAUSTED, "%d jobs exist already", LIMIT_JOBS);
+    }
     if (job != NULL && job->n_parts >= LIMIT_PARTS)
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "the job has %d parts already",
                          LIMIT_PARTS);
@@ -256,15 +275,16 @@ static enum code create_part(struct core *core, const struct event *event, const
 {
     struct error *error = &reply->error;
     struct part *part = event->draft->part;
-    if (check_counts(core, job, error) != CODE_OK ||
+    if (check_counts(core, job, reply) != CODE_OK ||
         admission_check(core, job, part, &part->needs, reply) != CODE_OK ||
         record_check_room(core, part, error) != CODE_OK ||
         parts_add(core, event->spec->job, part, core->parts_made + 1, 0, event->now_ms, error) !=
             CODE_OK)
         return error->code;
     event->draft->part = NULL;
+    part->uid = most(core->config.uid_seed + part->id, 1);
     record_add(core, part, &part->record,
-               (struct record){.kind = RECORD_PART, .spec = event->spec});
+               (struct record){.kind = RECORD_PART, .spec = event->spec, .uid = part->uid});
     admission_collect(core, part);
     job_use(core, event->peer, part->job);
     job_watch(core, part->job);

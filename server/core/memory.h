@@ -7,8 +7,8 @@
  *    So a job that has just got more room waits for these folds: see staging.c.
  * 4. A client can keep a view for as long as it likes. So the sums of a view are pinned: they leave
  *    the reservation of their part, and no job can reserve their memory.
- * 5. The memory of jobs whose workers are gone counts as available. The next step takes what a new
- *    reservation needs of it: see reclaim.c.
+ * 5. What jobs whose workers are gone can do without counts as available. The next step takes what
+ *    a new reservation needs of it: see reclaim.c.
  *
  * This file keeps the accounts. It decides nothing. */
 #pragma once

@@ -120,8 +120,6 @@ static void fill_terms(struct push *push, const struct push_offer *offer)
                                     .offset = offset,
                                     .node = (uint32_t)c->node,
                                     .dtype = (enum dtype)c->dtype};
-        else if (push->sources != NULL)
-            push->sources[i].ignored = true;
     }
 }
 
@@ -133,7 +131,6 @@ static struct push *push_create(struct core *core, const struct event *event,
     if (push == NULL)
         return NULL;
     push->request_id = event->request_id;
-    push->n_sources = offer->n_contributions;
     push->sources = offer->sources == NULL ? NULL : sources_pin(offer);
     if ((offer->sources != NULL && push->sources == NULL) || !scalars_copy(push, offer)) {
         push_end(core, push);
@@ -150,12 +147,12 @@ static bool begin_body_check(struct intake *intake, const struct push_offer *off
     intake->check = (struct body_check){
         .reject_non_finite = part->rules.non_finite == NON_FINITE_REJECT && !repeats,
         .unrecorded = part->rules.durability == DURABILITY_MEMORY || repeats};
-    if (!offer->has_checksum && !repeats)
+    if (!offer->has_checksum && !intake->push->print.is_sampled)
         return true;
-    intake->check.hash = XXH3_createState();
-    if (intake->check.hash == NULL)
+    intake->check.xxh3 = XXH3_createState();
+    if (intake->check.xxh3 == NULL)
         return false;
-    XXH3_64bits_reset(intake->check.hash);
+    XXH3_64bits_reset(intake->check.xxh3);
     return true;
 }
 
@@ -170,6 +167,7 @@ static enum code begin_intake(struct core *core, const struct event *event, stru
         push_end(core, push);
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     }
+    interrupted_replace(core, push);
     intake->state = INTAKE_WAITING;
     list_append(&push->part->intakes, &intake->link);
     core->stats.pushes_waiting++;
@@ -218,7 +216,7 @@ static enum code make_probe(struct core *core, const struct event *event, struct
                       .sequence = offer->sequence,
                       .final = offer->final,
                       .print = make_print(offer)};
-    probe->sampled = offer->has_checksum || probe->print.body_bytes == 0;
+    probe->is_hashed = offer->has_checksum || probe->print.body_bytes == 0;
     push_choose_round(probe);
     return check_weight(part, offer->weight, error);
 }
@@ -247,6 +245,25 @@ static enum code admit_push(struct core *core, struct update *update, const stru
     return begin_intake(core, event, push, error);
 }
 
+/* The key is used, and the client has left out bytes of the body. Only the hash of all of them can
+ * show that the push is the same. Without that hash, the client has to offer the push again. */
+static void answer_skipped_repeat(struct core *core, struct update *update,
+                                  const struct push_offer *offer, const struct push *probe,
+                                  const struct idempotency_key *used)
+{
+    struct reply *reply = &update->reply;
+    const bool can_compare = offer->has_skip_hash && !used->print.is_sampled;
+    if (!can_compare || offer->skip != used->print.body_bytes) {
+        reply->received = can_compare ? used->print.body_bytes : 0;
+        reply_send(core, update, &update->action, reply);
+        return;
+    }
+    const bool same = offer->skip_hash == used->print.checksum;
+    if (!same)
+        push_refuse_key(probe, &reply->error);
+    reply_not_counted(core, update, reply, probe->worker, probe->round_number, same ? used : NULL);
+}
+
 void push_offer(struct core *core, const struct event *event, struct update *update)
 {
     const uint32_t worker = event->offer->worker;
@@ -259,14 +276,17 @@ void push_offer(struct core *core, const struct event *event, struct update *upd
         reply_not_counted(core, update, reply, worker, 0, NULL);
         return;
     }
-    if (used != NULL &&
-        (probe.sampled || event->offer->skip > 0)) { /* the header shows a duplicate */
+    if (used != NULL && probe.is_hashed) { /* the header shows a duplicate */
         reply_not_counted(core, update, reply, worker, probe.round_number, used);
+        return;
+    }
+    if (used != NULL && event->offer->skip > 0) {
+        answer_skipped_repeat(core, update, event->offer, &probe, used);
         return;
     }
     if (used != NULL) { /* the verdict needs the tensors */
         probe.repeats = true;
-        probe.print.checksum = used->print.checksum;
+        probe.print = used->print;
     }
     if (admit_push(core, update, event, &probe, probe.repeats ? NULL : round, reply) != CODE_OK)
         reply_not_counted(core, update, reply, worker, 0, NULL);

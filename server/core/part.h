@@ -45,7 +45,8 @@ struct part {
     struct list link;   /* core.parts or core.deleted_parts */
     struct list of_job; /* job.parts */
     struct job *job;
-    uint64_t id; /* names the part in records; no other part gets it */
+    uint64_t id;  /* names the part in records; no other part gets it */
+    uint64_t uid; /* names the part for clients, as `job_id`; differs also between servers */
     char *name;
     uint32_t number; /* decides which of several servers has the part */
     bool internal;   /* the part has no sums that people care about */

@@ -18,7 +18,7 @@ static enum code check_used_key(const struct push *push, const struct idempotenc
                                 const struct idempotency_key **repeated, struct error *error)
 {
     struct key_print print = push->print;
-    if (!push->sampled)
+    if (!push->is_hashed)
         print.checksum = key->print.checksum;
     if (!key_print_equal(&key->print, &print))
         return push_refuse_key(push, error);

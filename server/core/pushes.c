@@ -71,7 +71,7 @@ void push_end(struct core *core, struct push *push)
             pool_give(&core->memory.pool, push->body, push->body_bytes);
         memory_end_use(&core->memory, push->part, USE_STAGING, push_cost(push));
     }
-    sources_free(push->sources, push->n_sources);
+    sources_free(push->sources);
     free(push->scalars);
     list_remove(&push->link);
     part_unref(push->part);

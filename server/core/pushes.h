@@ -1,16 +1,16 @@
 /* A push and its memory, from its offer until its last contribution is folded. */
 #pragma once
 
+#include "base/body_hash.h"
 #include "core/core.h"
 #include "core/idempotency_keys.h"
 #include "core/round.h"
 
-/* The source of one contribution, with a reference that keeps its memory mapped. */
-struct pinned_source {
-    struct mapping *mapping;
-    const unsigned char *data;
-    uint64_t bytes;
-    bool ignored; /* the node is frozen */
+/* Where the tensors of a push lie in shared memory. */
+struct pinned_sources {
+    size_t n;
+    struct mapping **mappings; /* for each tensor, a reference that keeps its memory mapped */
+    struct iovec tensors[];
 };
 
 struct push {
@@ -23,13 +23,13 @@ struct push {
     uint32_t worker;
     uint32_t ignored; /* contributions to frozen nodes */
     bool final;
-    bool repeats; /* the key is used: the tensors are only compared with `print` */
-    bool sampled; /* print.checksum is complete */
+    bool repeats;   /* the key is used: the tensors are only compared with `print` */
+    bool is_hashed; /* print.checksum is complete */
     struct key_print print;
-    struct in_place *in_place;     /* where the push waits or is being folded */
-    struct pinned_source *sources; /* where to copy the tensors from; NULL: they are the body */
-    size_t n_sources;
-    unsigned char *body; /* the staging of the tensors */
+    struct in_place *in_place;      /* where the push waits or is being folded */
+    _Atomic uint64_t in_place_hash; /* body_hash() of what the in-place fold has read so far */
+    struct pinned_sources *sources; /* where to copy the tensors from; NULL: they are the body */
+    unsigned char *body;            /* the staging of the tensors */
     uint64_t body_bytes;
     uint64_t own_bytes;          /* size of this structure, the terms and a small body */
     bool granted;                /* the push counts in part.staged_bytes */
@@ -43,7 +43,7 @@ struct push {
 };
 
 enum {
-    REPEATED_BYTES = 16 * 1024 /* staging of a repeated push, in no room */
+    REPEATED_BYTES = BODY_PIECE_BYTES /* staging of a repeated push, in no reservation */
 };
 
 /* Makes a push like the other one, with room for terms and for a small body. NULL: no memory. */
@@ -71,18 +71,18 @@ uint64_t sources_bytes(const struct push_offer *offer);
  * CODE_INVALID_ARGUMENT: a buffer is unknown, or a tensor reaches beyond its end. */
 MUST_USE enum code sources_check(const struct push_offer *offer, struct error *error);
 
-/* One for each contribution of a checked offer. NULL: no memory. */
-struct pinned_source *sources_pin(const struct push_offer *offer);
+/* The offer must be checked. NULL: no memory. */
+struct pinned_sources *sources_pin(const struct push_offer *offer);
 
 /* NULL is allowed. */
-void sources_free(struct pinned_source *sources, size_t n);
+void sources_free(struct pinned_sources *sources);
+
+/* Adds to push.in_place_hash the pieces that begin in these bytes of a tensor. Any thread can call
+ * it. The push must have no tensors of frozen nodes. */
+void sources_hash(struct push *push, uint32_t tensor, uint64_t begin, uint64_t end);
 
 /* -- sample.c -- */
 
 /* Adds the next n bytes of all tensors. */
 void sample_add(struct sample *sample, struct XXH3_state_s *hash, const struct push *push,
                 const unsigned char *data, uint64_t n);
-
-/* Of tensors that are complete: in the staging, or in shared memory. */
-uint64_t sample_staging(const struct push *push);
-uint64_t sample_sources(const struct push *push);

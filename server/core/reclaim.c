@@ -2,57 +2,33 @@
  *
  * 1. what jobs whose workers are gone have reserved, and do not use;
  * 2. the parts of these jobs that would not survive a restart;
- * 3. jobs that have ended;
- * 4. the other jobs whose workers are gone, with their stored state.
+ * 3. jobs that have ended.
  *
  * Of two equal ones, the job that was used last stays. For NEED_OPTIONAL, only jobs that have ended
- * lose parts. */
+ * lose parts. The pushes and sums of an unfinished job are never taken: its workers may only be
+ * computing, and the server may have the only copy of their model. */
 #include <string.h>
 
 #include "core/interrupted.h"
 #include "core/state.h"
 
+static const char part_was_needed[] = "the part was deleted, because a job needed its memory";
+
 enum loss {
     LOSS_UNUSED_RESERVATION,
     LOSS_UNSTORED_PART,
     LOSS_ENDED_JOB,
-    LOSS_SILENT_JOB,
     LOSS_NONE
 };
 
 static enum loss next_loss(const struct core *core, const struct part *part, enum need need)
 {
     const struct job *job = part->job;
-    const bool is_gone = job_is_gone(core, job);
-    const bool has_ended = is_gone && job->ended_ms != 0;
-    if (is_gone && !job->is_shrunk)
+    if (job_is_gone(core, job) && !job->is_shrunk)
         return LOSS_UNUSED_RESERVATION;
-    if (need == NEED_OPTIONAL && !has_ended)
+    if (!part_is_expendable(core, part) || (need == NEED_OPTIONAL && job->ended_ms == 0))
         return LOSS_NONE;
-    if (is_gone && part->rules.durability == DURABILITY_MEMORY)
-        return LOSS_UNSTORED_PART;
-    if (has_ended)
-        return LOSS_ENDED_JOB;
-    return is_gone ? LOSS_SILENT_JOB : LOSS_NONE;
-}
-
-/* The reservation that the part needs as long as no request comes. A grace can still close its
- * round. */
-static struct reservation used_reservation(const struct part *part)
-{
-    const struct round *open = round_open(part);
-    const bool is_at_rest = open->pushes == 0 && part->n_closing == 0 && list_empty(&part->intakes);
-    struct reservation reservation = {
-        .sums = is_at_rest ? 0 : part->reservation.sums,
-        .staging = least(part->staged_bytes, part->reservation.staging),
-        .accumulators = is_at_rest ? 0 : part->reservation.accumulators,
-        .keys = part->reservation.keys,
-        .values = part->reservation.values};
-    for (const struct round *r = open; is_at_rest && r != NULL; r = round_before(r))
-        reservation.sums +=
-            (r->results ? r->results->bytes : 0) + (r->residuals ? r->residuals->bytes : 0);
-    reservation.sums = least(reservation.sums, part->reservation.sums);
-    return reservation;
+    return part->rules.durability == DURABILITY_MEMORY ? LOSS_UNSTORED_PART : LOSS_ENDED_JOB;
 }
 
 static void shrink_job(struct core *core, struct job *job)
@@ -62,7 +38,7 @@ static void shrink_job(struct core *core, struct job *job)
         struct part *part = list_entry(link, struct part, of_job);
         interrupted_end_all(core, part);
         results_free_spare(core, part);
-        const struct reservation reservation = used_reservation(part);
+        const struct reservation reservation = admission_used_reservation(part);
         admission_set_reservation(core, part, &reservation);
     }
 }
@@ -82,9 +58,9 @@ static void take_part(struct core *core, struct update *update, struct part *par
 static void take_job(struct core *core, struct update *update, struct job *job)
 {
     list_each (link, &job->parts)
-        take_part(
-            core, update, list_entry(link, struct part, of_job),
-            "the job was deleted to free its memory, after its workers were gone (--job-timeout)");
+        take_part(core, update, list_entry(link, struct part, of_job),
+                  job->ended_ms != 0 ? "the job had ended, and was deleted to free its memory"
+                                     : part_was_needed);
 }
 
 /* Returns false if nobody has anything to give. */
@@ -104,19 +80,19 @@ static bool take_least(struct core *core, struct update *update, enum need need)
     if (smallest == LOSS_UNUSED_RESERVATION)
         shrink_job(core, victim->job);
     else if (smallest == LOSS_UNSTORED_PART)
-        take_part(core, update, victim, "the part was deleted, because a job needed its memory");
+        take_part(core, update, victim, part_was_needed);
     else if (smallest != LOSS_NONE)
         take_job(core, update, victim->job);
     return smallest != LOSS_NONE;
 }
 
-/* Of the jobs that are gone: one that has ended, and then the one that was used first. */
-static struct job *oldest_gone_job(const struct core *core)
+/* Of the jobs that may be deleted: one that has ended, and then the one that was used first. */
+static struct job *oldest_expendable_job(const struct core *core)
 {
     struct job *oldest = NULL;
     list_each (link, &core->jobs) {
         struct job *job = list_entry(link, struct job, link);
-        if (!job_is_gone(core, job))
+        if (!job_is_expendable(core, job))
             continue;
         const bool is_alike = oldest != NULL && (job->ended_ms == 0) == (oldest->ended_ms == 0);
         if (is_alike ? job->used_ms < oldest->used_ms : oldest == NULL || job->ended_ms != 0)
@@ -136,8 +112,8 @@ void reclaim_memory(struct core *core, struct update *update)
         ;
     memory->need = NEED_NONE;
     memory->wanted = 0;
-    if (core->has_too_many_jobs && oldest_gone_job(core) != NULL)
-        take_job(core, update, oldest_gone_job(core));
+    if (core->has_too_many_jobs && oldest_expendable_job(core) != NULL)
+        take_job(core, update, oldest_expendable_job(core));
     core->has_too_many_jobs = false;
 }
 

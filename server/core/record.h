@@ -106,7 +106,10 @@ struct record {
     uint64_t part;  /* the id of the part; no other part gets it */
     uint64_t round; /* PART: the first round that is not retired */
     union {
-        const struct part_spec *spec;   /* PART */
+        struct { /* PART */
+            const struct part_spec *spec;
+            uint64_t uid;
+        };
         struct reservation reservation; /* RESERVATION */
         struct key_change keys;         /* KEYS */
         struct {

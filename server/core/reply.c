@@ -50,6 +50,7 @@ struct reply *reply_to(struct update *update, const struct event *event)
     reply_reset(reply, event->kind, event->now_ms);
     reply->peer = event->peer;
     reply->request_id = event->request_id;
+    reply->uid = event->uid;
     reply_name_job(reply, requested_job(event));
     return reply;
 }
@@ -77,7 +78,7 @@ void reply_send(struct core *core, struct update *update, struct action *action,
                 struct reply *reply)
 {
     core->stats.replies[reply->error.code]++;
-    core->stats.memory_refusals += reply->lack != LACK_NONE;
+    core->stats.memory_refusals += reply->lack == LACK_OF_MEMORY || reply->lack == LACK_OF_QUOTA;
     if (reply->error.code != CODE_OK)
         core_count_refusal(core, reply->job_name, reply->error.code);
     action->kind = ACTION_REPLY;

@@ -87,8 +87,10 @@ struct push_offer {
     uint64_t checksum; /* XXH3-64 of the tensors */
     const struct contribution *contributions;
     size_t n_contributions;
-    uint64_t body_bytes;          /* size of the whole body, the skipped bytes included */
-    uint64_t skip;                /* bytes left out: they came on a connection that was lost */
+    uint64_t body_bytes; /* size of the whole body, the skipped bytes included */
+    uint64_t skip;       /* bytes left out: they came on a connection that was lost */
+    bool has_skip_hash;
+    uint64_t skip_hash;           /* body_hash() of the bytes that are left out */
     const struct source *sources; /* one for each contribution; NULL: the tensors are the body */
     const struct scalar *scalars;
     size_t n_scalars;

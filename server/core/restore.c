@@ -44,6 +44,7 @@ static enum code restore_part(struct core *core, const struct record *record, ui
     enum code code = part_create(record->spec, &part, error);
     if (code != CODE_OK)
         return code;
+    part->uid = record->uid;
     admission_plan(part);
     code = parts_add(core, record->spec->job, part, record->part, record->round, now_ms, error);
     if (code != CODE_OK) {

@@ -1,10 +1,9 @@
-/* Finds out whether a repeated push has the same tensors. A hash of all bytes would make large
- * pushes slower, so a sample is hashed.
+/* Up to release 0.11, a push was known by the hash of a sample of its tensors. A state directory
+ * can still have such keys. This file compares a repeated push with them.
  *
  * The sample has all bytes of a small body. Of a larger one, it has short lines of each tensor: the
  * first and the last bytes, and others at equal distances. Tensors of frozen nodes do not matter.
  */
-#define XXH_STATIC_LINKING_ONLY /* for a state on the stack */
 #include <xxhash.h>
 
 #include "core/pushes.h"
@@ -12,9 +11,7 @@
 enum {
     WHOLE_BYTES = 64 * 1024, /* a body of at most this length is hashed as a whole */
     LINE_BYTES = 64,
-    /* Lines of all tensors together, but each tensor has at least two. To hash 128 lines that are
-     * not in the cache takes 0.05 ms. */
-    LINES = 128,
+    LINES = 128, /* of all tensors together, but each tensor has at least two */
 };
 
 struct range {
@@ -51,25 +48,4 @@ void sample_add(struct sample *s, XXH3_state_t *hash, const struct push *push,
         s->line = line.last ? 0 : s->line + 1;
         s->term += line.last;
     }
-}
-
-uint64_t sample_staging(const struct push *push)
-{
-    if (push->body_bytes <= WHOLE_BYTES && push->ignored == 0)
-        return XXH3_64bits(push->body, push->body_bytes);
-    XXH3_state_t hash;
-    struct sample sample = {0};
-    XXH3_64bits_reset(&hash);
-    sample_add(&sample, &hash, push, push->body, push->body_bytes);
-    return XXH3_64bits_digest(&hash);
-}
-
-uint64_t sample_sources(const struct push *push)
-{
-    XXH3_state_t hash;
-    struct sample sample = {0};
-    XXH3_64bits_reset(&hash);
-    for (size_t i = 0; i < push->n_sources; i++)
-        sample_add(&sample, &hash, push, push->sources[i].data, push->sources[i].bytes);
-    return XXH3_64bits_digest(&hash);
 }

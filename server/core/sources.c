@@ -50,24 +50,47 @@ enum code sources_check(const struct push_offer *offer, struct error *error)
     return code;
 }
 
-struct pinned_source *sources_pin(const struct push_offer *offer)
+struct pinned_sources *sources_pin(const struct push_offer *offer)
 {
-    struct pinned_source *pinned = malloc((offer->n_contributions + 1) * sizeof *pinned);
-    for (size_t i = 0; i < offer->n_contributions && pinned != NULL; i++) {
+    const size_t n = offer->n_contributions;
+    struct pinned_sources *pinned =
+        malloc(sizeof *pinned + n * (sizeof *pinned->tensors + sizeof *pinned->mappings));
+    if (pinned == NULL)
+        return NULL;
+    pinned->n = n;
+    pinned->mappings = (void *)(pinned->tensors + n);
+    for (size_t i = 0; i < n; i++) {
         const struct source *source = &offer->sources[i];
-        pinned[i] = (struct pinned_source){.mapping = source->mapping,
-                                           .data = source->mapping->data + source->offset,
-                                           .bytes = contribution_bytes(&offer->contributions[i])};
+        /* struct iovec has no const, but the server only reads this memory. */
+        pinned->tensors[i] =
+            (struct iovec){(void *)(uintptr_t)(source->mapping->data + source->offset),
+                           contribution_bytes(&offer->contributions[i])};
+        pinned->mappings[i] = source->mapping;
         mapping_ref(source->mapping);
     }
     return pinned;
 }
 
-void sources_free(struct pinned_source *sources, size_t n)
+void sources_free(struct pinned_sources *sources)
 {
-    if (sources == NULL)
-        return;
-    for (size_t i = 0; i < n; i++)
-        mapping_unref(sources[i].mapping);
+    for (size_t i = 0; sources != NULL && i < sources->n; i++)
+        mapping_unref(sources->mappings[i]);
     free(sources);
+}
+
+/* The first piece that begins at this offset of the body or later, or the end of the body. */
+static uint64_t next_piece(const struct push *push, uint64_t offset)
+{
+    const uint64_t piece = (offset + BODY_PIECE_BYTES - 1) / BODY_PIECE_BYTES * BODY_PIECE_BYTES;
+    return piece < push->body_bytes ? piece : push->body_bytes;
+}
+
+void sources_hash(struct push *push, uint32_t tensor, uint64_t begin, uint64_t end)
+{
+    const uint64_t offset = push->terms[tensor].offset;
+    const uint64_t from = next_piece(push, offset + begin);
+    const uint64_t to = next_piece(push, offset + end);
+    if (from < to)
+        atomic_fetch_add(&push->in_place_hash, body_hash_scattered(&push->sources->tensors[tensor],
+                                                                   from - offset, from, to - from));
 }

@@ -110,14 +110,14 @@ static void recall_loan(struct core *core, struct update *update, struct part *p
             admission_reservation_for_pushes(part, part->staged_bytes, 0);
         const uint64_t more = reservation_bytes(part, &reservation) - part->reserved_bytes;
         struct memory *memory = &core->memory;
-        const bool is_gone = job_is_gone(core, part->job);
-        if (round_open(part)->stuck && !is_gone &&
+        const bool is_expendable = part_is_expendable(core, part);
+        if (round_open(part)->stuck && !is_expendable &&
             memory->reserved + memory->pinned + more > memory->max + memory->max / 32) {
             core->has_stuck_loan = true;
             return;
         }
         admission_set_reservation(core, part, &reservation);
-        if (is_gone && memory_is_overbooked(memory)) {
+        if (is_expendable && memory_is_overbooked(memory)) {
             memory->need = NEED_ADMISSION;
             return;
         }

@@ -44,7 +44,7 @@ struct core {
     struct memory memory;
     struct list creditors; /* struct job.creditor: jobs whose reservation is still lent to others */
     bool has_stuck_loan;   /* creditors would wait for ever */
-    bool has_too_many_jobs; /* the next step deletes a job that is gone: see LIMIT_JOBS */
+    bool has_too_many_jobs; /* the next step deletes an expendable job: see LIMIT_JOBS */
     struct lost_part losses[REMEMBERED_LOSSES]; /* a ring */
     unsigned n_losses;
     uint64_t gone_at_ms; /* when the next job may be gone: see job_is_gone() */
@@ -183,7 +183,7 @@ void push_choose_round(struct push *push);
 enum code push_refuse_key(const struct push *push, struct error *error);
 
 /* Checks the round, the key and the worker of a push. Sets *repeated if the same push was accepted
- * before, else *round. Before the push is sampled, its tensors are not compared. */
+ * before, else *round. Before the push is hashed, its tensors are not compared. */
 enum code push_check_round(const struct part *part, const struct push *push, struct round **round,
                            const struct idempotency_key **repeated, struct error *error);
 
@@ -211,6 +211,9 @@ struct reservation admission_reservation_for_pushes(const struct part *part, uin
 /* The reservation of the part, with so many bytes for the keys that clients put. */
 struct reservation admission_reservation_for_keys(const struct part *part, uint64_t bytes);
 
+/* The reservation that the part needs as long as no request comes. */
+struct reservation admission_used_reservation(const struct part *part);
+
 /* May the part have the reservation? Else returns CODE_RESOURCE_EXHAUSTED in the reply. job: as for
  * memory_of_job() */
 MUST_USE enum code admission_check(const struct core *core, const struct job *job,
@@ -235,6 +238,11 @@ MUST_USE enum code admission_continue(struct core *core, struct part *part, stru
 /* True if the job has ended and has no worker. Also true if it has one of the two, and no worker
  * has made a request for core_config.job_timeout_ms. */
 bool job_is_gone(const struct core *core, const struct job *job);
+
+/* May the server delete the part for its memory? Its job must be gone, and either the job has ended
+ * or the part is only in memory. A job is expendable if all of its parts are. */
+bool part_is_expendable(const struct core *core, const struct part *part);
+bool job_is_expendable(const struct core *core, const struct job *job);
 
 /* -- intake.c -- */
 
@@ -307,7 +315,7 @@ void staging_grant(struct core *core, struct update *update);
 /* name: NULL for the main part of the job. Returns NULL if there is no such part. */
 struct part *parts_find(const struct core *core, const char *job, const char *name);
 
-/* Like parts_find(), and sets reply->part or CODE_NOT_FOUND. */
+/* Like parts_find(), and sets reply->part or CODE_NOT_FOUND. The job must have reply->uid. */
 struct part *parts_need(const struct core *core, const char *job, const char *name,
                         struct reply *reply);
 

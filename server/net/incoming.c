@@ -94,6 +94,7 @@ static enum code answer_hello(struct connection *c, uint64_t id, const Gradfold_
     if (hello->host)
         snprintf(c->peer.host, sizeof c->peer.host, "%.*s", (int)name_span(hello->host),
                  hello->host);
+    c->peer.client_id = hello->client_id;
     c->takes_heartbeats = hello->heartbeats;
     encode_done(&parts, id, GRADFOLD__V1__REQUEST__OP_HELLO);
     parts.hello.server_version = (char *)GRADFOLD_VERSION;
@@ -102,6 +103,7 @@ static enum code answer_hello(struct connection *c, uint64_t id, const Gradfold_
     SET(&parts.hello, max_header_bytes, LIMIT_HEADER_BYTES);
     SET(&parts.hello, max_body_bytes, config->max_body_bytes);
     SET(&parts.hello, started_us, config->started_us);
+    SET(&parts.hello, server_id, *config->server_id);
     SET(&parts.hello, survives,
         config->handshakes->forgets ? GRADFOLD__V1__SURVIVES__SURVIVES_NOTHING : config->survives);
     if (c->takes_heartbeats)

@@ -51,6 +51,7 @@ struct net_config {
     const char *unix_path;           /* NULL: the server has no Unix socket */
     Gradfold__V1__Survives survives; /* what jobs survive, for Hello */
     uint64_t started_us;             /* when the server was started, for Hello */
+    const uint32_t *server_id;       /* for Hello; is set before the first connection */
     unsigned max_connections;        /* limit for all nets together */
     uint64_t idle_ms;              /* a frame without progress for this time ends its connection */
     uint64_t min_rate;             /* bytes a second of a frame, on average over idle_ms */

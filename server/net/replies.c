@@ -17,6 +17,7 @@
  *   2, 3  A response cannot be encoded or queued: the client gets an error instead. But after an
  *         accepted push, an error would be wrong. Then the connection is closed, and the client's
  *         retry gets the right answer. */
+#include <stdio.h>
 #include <unistd.h>
 
 #include "core/part.h"
@@ -273,7 +274,8 @@ void net_forget(struct peer *peer)
 
 /* The job that holds most memory, of those that the client may know and that hold less than
  * `below`. NULL: there is none. */
-static const struct job *largest_holder(const struct connection *c, const struct job *below)
+static const struct job *largest_holder(const struct connection *c, const struct job *below,
+                                        bool without_workers)
 {
     const struct core *core = c->net->config.core;
     const uint64_t most = below == NULL ? UINT64_MAX : core_memory_held(core, below);
@@ -283,7 +285,7 @@ static const struct job *largest_holder(const struct connection *c, const struct
     for (const struct job *job = NULL; (job = core_next_job(core, job)) != NULL;) {
         const uint64_t bytes = core_memory_held(core, job);
         if (bytes > largest_bytes && (bytes < most || (bytes == most && is_later)) &&
-            visitor_sees(&c->visitor, job->name)) {
+            !(without_workers && job->n_workers > 0) && visitor_sees(&c->visitor, job->name)) {
             largest = job;
             largest_bytes = bytes;
         }
@@ -292,37 +294,68 @@ static const struct job *largest_holder(const struct connection *c, const struct
     return largest;
 }
 
-/* Adds to the error who holds the memory, as far as the message has room. */
-static void name_holders(const struct connection *c, enum lack lack, struct error *error)
+enum {
+    NAMED_MAX = 3,    /* jobs in each list of a refusal */
+    REMEDY_BYTES = 90 /* of a sentence about what to do, without the names of jobs */
+};
+
+/* Adds to the error who holds the memory, as far as `spare` bytes of the message stay free. */
+static void name_holders(const struct connection *c, enum lack lack, size_t spare,
+                         struct error *error)
 {
-    enum {
-        NAMED_MAX = 3,
-        END_BYTES = 110 /* of the message, for what follows the names */
-    };
     const struct core *core = c->net->config.core;
     const struct job *job = NULL;
     uint64_t others = 0;
     while ((job = core_next_job(core, job)) != NULL)
         others += core_memory_held(core, job);
-    struct error longer = *error;
-    unsigned named = 0;
-    for (; named < NAMED_MAX && (job = largest_holder(c, job)) != NULL; named++) {
-        error_set(&longer, error->code, "%s; job '%.60s' holds %" PRIu64 "%s", error->message,
-                  job->name, core_memory_held(core, job),
-                  job->n_workers ? "" : " without a worker");
-        if (strlen(longer.message) + END_BYTES >= sizeof longer.message)
+    struct error longer;
+    for (unsigned n = 0; n < NAMED_MAX && (job = largest_holder(c, job, false)) != NULL; n++) {
+        error_set(&longer, error->code, "%s; job '%.60s' holds %" PRIu64, error->message, job->name,
+                  core_memory_held(core, job));
+        if (strlen(longer.message) + spare >= sizeof longer.message)
             break;
         *error = longer;
         others -= core_memory_held(core, job);
     }
-    if (others > 0 && lack == LACK_OF_MEMORY) {
-        error_set(&longer, error->code, "%s; other jobs hold %" PRIu64, error->message, others);
+    error_set(&longer, error->code, "%s; other jobs hold %" PRIu64, error->message, others);
+    if (others > 0 && lack == LACK_OF_MEMORY &&
+        strlen(longer.message) + spare < sizeof longer.message)
         *error = longer;
-    }
-    error_set(&longer, error->code, "%s. %s %s", error->message,
-              named > 0 ? "Free memory with 'gradfoldctl delete JOB', or use a" : "Use a",
-              lack == LACK_OF_QUOTA ? "token with more" : "server with more");
-    *error = longer;
+}
+
+/* Writes " NAME" for the largest jobs without workers, as far as whole names fit. */
+static void name_jobs_without_workers(const struct connection *c, char *names, size_t room)
+{
+    const struct job *job = NULL;
+    size_t used = 0;
+    names[0] = '\0';
+    for (unsigned n = 0; n < NAMED_MAX && (job = largest_holder(c, job, true)) != NULL; n++)
+        if (used + 1 + strlen(job->name) < room)
+            used += (size_t)snprintf(names + used, room - used, " %s", job->name);
+}
+
+/* Adds to the error who holds the memory, and what to do. */
+static void explain_lack(const struct connection *c, enum lack lack, struct error *error)
+{
+    char names[ERROR_MESSAGE_MAX];
+    const size_t used = strlen(error->message) + REMEDY_BYTES;
+    name_jobs_without_workers(c, names, used < sizeof names ? sizeof names - used : 0);
+    if (lack != LACK_OF_JOBS)
+        name_holders(c, lack, REMEDY_BYTES + strlen(names), error);
+    const struct error facts = *error;
+    const char *or_else = lack == LACK_OF_QUOTA    ? ", or use a token with more"
+                          : lack == LACK_OF_MEMORY ? ", or use a server with more"
+                                                   : "";
+    if (names[0] != '\0')
+        error_set(error, facts.code,
+                  "%s. Delete jobs without workers with 'gradfoldctl delete%s'%s", facts.message,
+                  names, or_else);
+    else if (largest_holder(c, NULL, false) != NULL)
+        error_set(error, facts.code, "%s. Free memory with 'gradfoldctl delete JOB'%s",
+                  facts.message, or_else);
+    else
+        error_set(error, facts.code, "%s. Use a %s with more", facts.message,
+                  lack == LACK_OF_QUOTA ? "token" : "server");
 }
 
 static enum code queue_refusal(struct connection *c, struct send_queue *queue,
@@ -331,7 +364,7 @@ static enum code queue_refusal(struct connection *c, struct send_queue *queue,
     if (reply->lack == LACK_NONE)
         return queue_reply(c, queue, reply, NULL, error);
     struct reply named = *reply;
-    name_holders(c, reply->lack, &named.error);
+    explain_lack(c, reply->lack, &named.error);
     return queue_reply(c, queue, &named, NULL, error);
 }
 

@@ -102,8 +102,8 @@ const struct command_option options_table[] = {
      .kind = OPTION_TIME,
      .min = IDLE_MS_MIN,
      .max = JOB_TIMEOUT_MS_MAX,
-     .help = "when a job has had no worker for this time, other jobs can take its\n"
-             "memory, and last its stored state",
+     .help = "when a job has had no worker for this time, other jobs can take the\n"
+             "memory that it does not use",
      .default_number = DEFAULT_JOB_TIMEOUT_MS,
      .variable = "GRADFOLDD_JOB_TIMEOUT"},
     {.name = "state-dir",

@@ -753,6 +753,7 @@ enum code disk_store_restore(struct store *store, struct core *core, uint64_t no
     if (failure != 0)
         return error_set(error, CODE_UNAVAILABLE, "cannot write the log: %s", strerror(failure));
     trim_bodies(w);
+    summary->server_id = w->copy.head->server_id;
     w->restored = true;
     return CODE_OK;
 }

@@ -11,7 +11,7 @@
 
 #define IN_ENTRY UINT64_MAX /* in place of an offset: the tensors follow in the entry */
 
-struct entry_part { /* followed by the names of the job and the part, and by the nodes */
+struct entry_part { /* followed by the names of the job and the part, the nodes and the uid */
     struct entry head;
     uint64_t grace_ms;
     uint64_t round_bytes;
@@ -36,6 +36,13 @@ struct entry_node { /* followed by the shape and the name */
     uint32_t ndim;
 };
 
+/* What entry_push.checksum is. */
+enum {
+    CHECKSUM_OF_SAMPLE = 0, /* of pushes that were accepted with format 7 */
+    CHECKSUM_OF_CLIENT = 1,
+    CHECKSUM_BODY_HASH = 2
+};
+
 struct entry_push { /* followed by the terms and a small body */
     struct entry head;
     uint64_t sequence;
@@ -44,7 +51,7 @@ struct entry_push { /* followed by the terms and a small body */
     uint64_t checksum;
     uint32_t worker;
     uint32_t ignored;
-    uint32_t has_checksum;
+    uint32_t checksum_kind;
     uint32_t final;
     uint64_t weight;
     uint64_t n_terms;
@@ -179,7 +186,9 @@ static void put_push(struct entry_room *room, const struct record *record)
     push->checksum = key->print.checksum;
     push->worker = key->worker;
     push->ignored = key->ignored;
-    push->has_checksum = key->print.has_checksum;
+    push->checksum_kind = key->print.has_checksum ? CHECKSUM_OF_CLIENT
+                          : key->print.is_sampled ? CHECKSUM_OF_SAMPLE
+                                                  : CHECKSUM_BODY_HASH;
     push->final = key->print.final;
     push->weight = key->print.weight;
     push->n_terms = n_terms;
@@ -263,6 +272,7 @@ void entry_write(struct entry_room *room, const struct record *record)
     switch (record->kind) {
     case RECORD_PART:
         put_part(room, record->spec);
+        put_bytes(room, &record->uid, sizeof record->uid);
         break;
     case RECORD_PUSH:
         put_push(room, record);
@@ -408,6 +418,8 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
                                          .durability = DURABILITY_SERVER,
                                          .error_feedback = part->error_feedback != 0}};
     record->spec = spec;
+    const uint64_t *uid = get_bytes(rest, sizeof *uid); /* parts of format 7 have none */
+    record->uid = uid != NULL ? *uid : record->part;
     return NULL;
 }
 
@@ -454,7 +466,8 @@ static const char *read_push(struct entry_rest *rest, struct arena *scratch, str
         .print = {.contributions = {push->contributions[0], push->contributions[1]},
                   .body_bytes = push->body_bytes,
                   .checksum = push->checksum,
-                  .has_checksum = push->has_checksum != 0,
+                  .has_checksum = push->checksum_kind == CHECKSUM_OF_CLIENT,
+                  .is_sampled = push->checksum_kind == CHECKSUM_OF_SAMPLE,
                   .final = push->final != 0,
                   .weight = (uint32_t)push->weight}};
     record->push.n_terms = (uint32_t)push->n_terms;

@@ -10,11 +10,11 @@
 struct state_log_head {
     char magic[8];
     uint32_t format;
-    uint32_t zero;
-    uint64_t seed;    /* random, so that a client cannot send a body that looks like a batch */
-    uint64_t hash;    /* XXH3-64 of the fields above */
-    uint64_t end;     /* bytes of the head and of all entries that count; not used in the file */
-    char version[24]; /* version of the gradfoldd that made the log */
+    uint32_t server_id; /* random, and the same in each copy of the log; format 7 has 0 */
+    uint64_t seed;      /* random, so that a client cannot send a body that looks like a batch */
+    uint64_t hash;      /* XXH3-64 of the fields above */
+    uint64_t end;       /* bytes of the head and of all entries that count; not used in the file */
+    char version[24];   /* version of the gradfoldd that made the log */
 };
 
 #define STATE_LOG_BYTES_MAX (UINT64_C(4) << 30)

@@ -11,6 +11,7 @@ struct store_summary {
     uint64_t pushes;     /* accepted pushes of all open rounds */
     uint64_t push_bytes; /* size of the bodies of these pushes */
     uint64_t log_bytes;  /* size of the earlier server's log; 0: the directory is new */
+    uint32_t server_id;  /* stays the same as long as the directory does */
     bool dropped;        /* the last records were incomplete; no client was told of them */
     char damaged_job[LIMIT_NAME + 1]; /* see store_restore(); "": none */
 };

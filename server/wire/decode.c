@@ -110,6 +110,8 @@ static enum code decode_push(struct arena *arena, const Gradfold__V1__Request *m
         .n_contributions = n,
         .body_bytes = skip <= UINT64_MAX - body_bytes ? skip + body_bytes : UINT64_MAX,
         .skip = skip,
+        .has_skip_hash = message->has_skip_hash,
+        .skip_hash = message->skip_hash,
         .sources = sources,
         .scalars = scalars,
         .n_scalars = from->n_scalars,
@@ -184,7 +186,7 @@ enum code decode_request(struct arena *arena, const Gradfold__V1__Request *messa
                          struct error *error)
 {
     struct event *event = &to->event;
-    *event = (struct event){.request_id = message->id};
+    *event = (struct event){.request_id = message->id, .uid = message->job_id};
     switch (message->op_case) {
     case GRADFOLD__V1__REQUEST__OP_CREATE_JOB:
         event->kind = EVENT_CREATE_JOB;

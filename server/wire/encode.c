@@ -18,6 +18,7 @@
 enum {
     /* types of fields */
     NUMBER = 0,
+    FIXED64 = 1,
     BYTES = 2,
 
     NUMBER_BYTES_MAX = 10,
@@ -35,6 +36,13 @@ static uint8_t *put_number(uint8_t *to, uint64_t value)
 static uint8_t *put_field(uint8_t *to, unsigned number, unsigned type, uint64_t value)
 {
     return put_number(put_number(to, number << 3 | type), value);
+}
+
+static uint8_t *put_fixed64(uint8_t *to, unsigned number, uint64_t value)
+{
+    to = put_number(to, number << 3 | FIXED64);
+    memcpy(to, &value, sizeof value);
+    return to + sizeof value;
 }
 
 static uint8_t *put_content(uint8_t *to, unsigned number, const void *bytes, size_t n)
@@ -155,6 +163,7 @@ static Gradfold__V1__JobStatus *encode_part(struct arena *arena, const struct pa
     SET(spec, retain_rounds, rules->retain_rounds);
     SET(spec, durability, (Gradfold__V1__Durability)rules->durability);
     gradfold__v1__job_status__init(to);
+    SET(to, job_id, part->uid);
     to->spec = spec;
     to->rounds = rounds;
     list_each (link, &part->rounds) {
@@ -225,6 +234,7 @@ static bool encode_pull(struct arena *arena, const struct pull *pull, const stru
     if (!add_messages(arena, start, end, &to->base))
         return false;
     SET(to, round, pull->number);
+    SET(to, job_id, pull->part->uid);
     SET(to, state, (Gradfold__V1__RoundState)pull->state);
     if (!view) {
         if (*body_bytes >= DEFAULT_CONTINUE_BYTES_MIN)
@@ -304,6 +314,7 @@ static bool encode_result(struct arena *arena, const struct core *core, const st
         SET(&to->push, verdict, (Gradfold__V1__Verdict)reply->verdict);
         SET(&to->push, round, reply->round);
         SET(&to->push, ignored, reply->ignored);
+        SET(&to->push, job_id, reply->part->uid);
         return true;
     case EVENT_PULL:
         RESULT(to, pull, PULL, gradfold__v1__pull_result__init);
@@ -369,6 +380,7 @@ size_t encode_verdict(const struct reply *reply, uint8_t to[static VERDICT_BYTES
         at = put_field(at, 1, NUMBER, reply->verdict);
         at = put_field(at, 2, NUMBER, reply->round);
         at = put_field(at, 3, NUMBER, reply->ignored);
+        at = put_fixed64(at, 4, reply->part->uid);
     }
     *length = (uint8_t)(at - length - 1);
     return (size_t)(at - to);

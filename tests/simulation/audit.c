@@ -26,7 +26,7 @@ static void audit_push(struct sim *sim, const struct request *r, const struct me
         why = "counts twice";
     else if (!one && m->counted && (everybody || final_counted(sim, m)))
         why = "was acknowledged and is lost";
-    else if (one && !m->counted && m->sendings == m->refusals)
+    else if (one && !m->counted && !m->has_rival && m->sendings == m->refusals)
         why = "was refused and counts";
     if (why != NULL)
         sim_fail(sim, "audit of %s, round %" PRIu64 ": sequence %" PRIu64 " of worker %u %s",

@@ -36,8 +36,11 @@ static void before_push(struct sim *sim, struct request *r, struct model_job *jo
     const struct push_offer *offer = &r->message->offer;
     r->round = offer->has_round || job == NULL ? offer->round : model_push_round(job, r->message);
     sim->verdict = model_offer(job, r->message, r->round);
-    bool compares = sim->verdict.repeated && !offer->has_checksum && offer->body_bytes > 0 &&
-                    r->offer.skip == 0;
+    const bool needs_bytes = sim->verdict.repeated && !offer->has_checksum && offer->body_bytes > 0;
+    const bool has_whole_hash = r->offer.has_skip_hash && r->offer.skip == offer->body_bytes;
+    const bool compares = needs_bytes && !has_whole_hash;
+    if (needs_bytes && has_whole_hash)
+        sim->verdict = model_compare(sim->verdict.same, r->message);
     if (r->sharing != NULL && r->sharing->misplaced && sim->verdict.code == CODE_OK &&
         (compares || !sim->verdict.repeated))
         sim->verdict = says(CODE_INVALID_ARGUMENT);
@@ -169,7 +172,9 @@ static bool push_is_right(struct sim *sim, struct request *r, const struct reply
         sim->verdict_due = false; /* the push is in a later round than at its offer */
         return r->message->offer.any_round && push_may_be_refused(sim, r, reply);
     }
-    if (code != sim->verdict.code)
+    /* The server has hashed the bytes that it has read, which may have been rubbish. */
+    const bool may_differ = sim->verdict.repeated && sim->verdict.same->message->was_changed;
+    if (code != sim->verdict.code && !(code == CODE_CONFLICT && may_differ))
         return false;
     sim->verdict_due = false;
     if (code != CODE_OK)
@@ -247,16 +252,6 @@ void expect_reply(struct sim *sim, struct request *r, const struct reply *reply)
                  request_name(r->kind), r->id, r->job->name, r->round, code_name((int)r->code),
                  reply->error.message, sim->verdict_due ? ", not " : "",
                  sim->verdict_due ? code_name((int)sim->verdict.code) : "");
-}
-
-void expect_taken(struct sim *sim, const struct part *part)
-{
-    struct model_job *job = model_find(&sim->model, part->job->name);
-    sim_say(sim, "server: %s", part->taken_for);
-    if (!is_silent(sim, job))
-        sim_fail(sim, "%s is deleted while it is in use", job->plan->name);
-    sim->jobs_taken++;
-    delete_job(sim, job);
 }
 
 void expect_after(struct sim *sim)

@@ -158,7 +158,7 @@ static struct message *new_message(const struct plan_job *job, uint64_t round, u
 }
 
 struct message *message_planned(const struct plan_job *job, uint64_t round, uint32_t worker,
-                                unsigned k, uint64_t seed)
+                                unsigned k, uint64_t seed, unsigned variant)
 {
     uint64_t key[] = {seed, round, worker, k};
     struct random r = random_seeded(XXH3_64bits(key, sizeof key));
@@ -179,7 +179,8 @@ struct message *message_planned(const struct plan_job *job, uint64_t round, uint
                 break;
         }
     }
-    finish(m, k, seed);
+    m->variant = variant;
+    finish(m, k, seed + variant);
     return m;
 }
 

@@ -1,5 +1,5 @@
-/* The contents of a push. They stay the same however often it is sent, even by a restarted
- * worker. */
+/* The contents of a push. They stay the same however often it is sent. A restarted worker sends the
+ * same message, or one with the same header and other values. */
 #pragma once
 
 #include "plan.h"
@@ -40,15 +40,19 @@ struct message {
     /* -- What the worker knows (worker.c, audit.c) -- */
     bool planned; /* the push adds 1 to an element of the audit node */
     unsigned audit_element;
+    unsigned variant;
     uint64_t skip; /* bytes that the server may have from a wire that was cut */
     unsigned sendings;
     unsigned refusals; /* attempts that were answered with an error */
+    bool has_rival;    /* another planned message has the same key */
+    bool was_changed;  /* its worker wrote to shared memory before the answer */
     bool counted;      /* an attempt was answered ACCEPTED or DUPLICATE */
 };
 
-/* Push number k (0 … job->pushes - 1) of a worker in a round; its sequence is k + 1. */
+/* Push number k (0 … job->pushes - 1) of a worker in a round; its sequence is k + 1. The variant
+ * changes only the values. */
 struct message *message_planned(const struct plan_job *job, uint64_t round, uint32_t worker,
-                                unsigned k, uint64_t seed);
+                                unsigned k, uint64_t seed, unsigned variant);
 
 /* A final push without tensors, for a worker whose planned final push was refused. */
 struct message *message_final(const struct plan_job *job, uint64_t round, uint32_t worker,

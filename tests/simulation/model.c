@@ -132,11 +132,8 @@ static struct verdict_model repeated(const struct counted *c, const struct messa
 
 struct verdict_model model_compare(const struct counted *c, const struct message *m)
 {
-    for (size_t i = 0; i < m->offer.n_contributions; i++)
-        if (m->job->nodes[m->contributions[i].node].requires_grad &&
-            memcmp(c->message->body + m->offsets[i], m->body + m->offsets[i],
-                   message_bytes(m, i)) != 0)
-            return says(CODE_CONFLICT);
+    if (memcmp(c->message->body, m->body, m->offer.body_bytes) != 0)
+        return says(CODE_CONFLICT);
     return (struct verdict_model){.repeated = true, .same = c, .ignored = c->ignored};
 }
 

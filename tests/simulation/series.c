@@ -62,7 +62,6 @@ static void add(struct series *s, const struct sim *sim)
     s->tight += sim->tight;
     s->recalls += sim->recalls;
     s->jobs_refused += sim->jobs_refused;
-    s->jobs_taken += sim->jobs_taken;
     s->shared += sim->shared;
     s->folds_in_place += sim->folds_in_place;
     s->in_place += sim->in_place;
@@ -115,8 +114,8 @@ void series_print(const struct series *s)
            " pushes discarded by a quorum\n",
            s->early_folds, s->early_pulls, s->discarded);
     printf("result: %" PRIu64 " honest pushes on a full server, %" PRIu64 " jobs refused, %" PRIu64
-           " deleted for their memory, %" PRIu64 " steps with loans recalled\n",
-           s->tight, s->jobs_refused, s->jobs_taken, s->recalls);
+           " steps with loans recalled\n",
+           s->tight, s->jobs_refused, s->recalls);
     printf("result: %" PRIu64 " pushes from shared memory, %" PRIu64 " in-place folds, %" PRIu64
            " rounds folded in place, %" PRIu64 " views, %" PRIu64 " of them lost\n",
            s->shared, s->folds_in_place, s->in_place, s->views, s->views_lost);

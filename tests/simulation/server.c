@@ -85,8 +85,9 @@ static void carry_out(struct sim *sim, struct action *action)
         sim->folds++;
         sim_later(sim, sim->plan.fold_ms, ITEM_STORED, action->copy);
         break;
-    case ACTION_PART_TAKEN:
-        break; /* see step() */
+    case ACTION_PART_TAKEN: /* no job of a plan ends, or is only in memory */
+        sim_fail(sim, "the server has deleted the unfinished job %s", action->part->job->name);
+        break;
     case ACTION_ROUND_CLOSED:
         note_closed(sim, action->round);
         break;
@@ -107,15 +108,13 @@ static void step(struct sim *sim, struct event event)
     sim->rig.now_ms = sim->now_ms;
     sim->current = &event;
     sim->events++;
+    sim->folds -= event.kind == EVENT_FOLDED || event.kind == EVENT_STORED;
     model_advance(&sim->model, sim->now_ms);
     sim->verdict_due = false;
     if (event.kind == EVENT_CREATE_JOB)
         sim->rig.extra_bytes = greed_of(sim, sim->current_request->job);
     expect_before(sim, sim->current_request, &event);
     rig_decide(&sim->rig, event, &sim->update);
-    list_each (link, &sim->update.actions) /* this explains the replies before it */
-        if (list_entry(link, struct action, link)->kind == ACTION_PART_TAKEN)
-            expect_taken(sim, list_entry(link, struct action, link)->part);
     list_each (link, &sim->update.actions) {
         list_remove(link);
         if (!sim->failed)
@@ -150,10 +149,6 @@ void server_submit(struct sim *sim, const struct event *event)
     sim->stepping = true;
     while (sim->queue_at < sim->queue_n && !sim->failed && !sim->crashing) {
         struct event next = sim->queue[sim->queue_at++];
-        /* The model decides before a step, so the core deletes jobs in a step of its own. */
-        while (reclaim_is_due(sim->rig.core) && next.kind != EVENT_TICK &&
-               next.kind != EVENT_PEER_LOST && !sim->failed)
-            step(sim, (struct event){.kind = EVENT_TICK});
         sim->current_request = find_request(sim, next.request_id);
         step(sim, next);
         sim->crashing = sim->plan.crash > 0 && !sim->calm && sim_below(sim, sim->plan.crash) == 0;
@@ -187,11 +182,9 @@ void server_item(struct sim *sim, const struct item *item)
         sim_later(sim, sim->plan.fold_ms / 4, ITEM_FOLDED, item->what);
         break;
     case ITEM_FOLDED:
-        sim->folds--;
         server_submit(sim, &(struct event){.kind = EVENT_FOLDED, .task = item->what});
         break;
     case ITEM_STORED:
-        sim->folds--;
         record_store_keep_sums(&sim->rig.records, item->what);
         server_submit(sim, &(struct event){.kind = EVENT_STORED, .copy = item->what});
         break;

@@ -69,7 +69,8 @@ void shared_make(struct sim *sim, struct request *r)
     if (r->worker == NULL && m->offer.n_contributions > 0 && sim_below(sim, 8) == 0)
         misplace(sim, s);
     /* A repeated push with other tensors would be a CONFLICT. */
-    if (m->planned && m->sendings == 1 && is_noticed(m) && sim_below(sim, 3) == 0) {
+    if (m->planned && m->sendings == 1 && !m->has_rival && is_noticed(m) &&
+        sim_below(sim, 3) == 0) {
         s->moods = 1 + (unsigned)sim_below(sim, 4);
         sim_later(sim, sim->plan.delay_ms + sim->plan.fold_ms, ITEM_RUBBISH, r);
     }
@@ -108,6 +109,7 @@ void shared_item(struct sim *sim, struct request *r)
         make_amends(r);
     else if (r->offered && s->moods-- > 0)
         write_rubbish(s);
+    r->message->was_changed |= s->rubbish;
     if (s->rubbish || s->moods > 0)
         sim_later(sim, 1 + sim->plan.fold_ms / 2, ITEM_RUBBISH, r);
 }
@@ -130,7 +132,8 @@ struct verdict_model shared_verdict(const struct request *r, struct verdict_mode
         return v;
     for (size_t i = 0; i < m->offer.n_contributions; i++) {
         uint64_t bytes = message_bytes(m, i);
-        bool counts = checked || m->job->nodes[m->contributions[i].node].requires_grad;
+        bool counts =
+            checked || v.repeated || m->job->nodes[m->contributions[i].node].requires_grad;
         if (counts && bytes > 0 &&
             memcmp(push->body + m->offsets[i], m->body + m->offsets[i], bytes) != 0)
             v.code = v.repeated ? CODE_CONFLICT

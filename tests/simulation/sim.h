@@ -10,7 +10,7 @@
  *
  * 1. plan.c draws the jobs: workers, quorum, nodes, dtypes, rules and memory.
  * 2. Workers push and pull as the client library does, with and without shared memory. They die,
- *    return without memory, and repeat what has no answer.
+ *    return without memory, and repeat what has no answer, often with other gradients.
  * 3. Connections delay, cut and repeat requests. mischief.c sends invalid requests, closes rounds,
  *    deletes jobs and stops the server.
  * 4. The server is killed after any step. A new core is made from the records of the old one, and
@@ -109,6 +109,8 @@ struct worker {
     const struct plan_job *job;
     uint32_t rank;
     bool dead;
+    uint64_t client_id; /* a restarted worker has another one */
+    unsigned variant;   /* of the messages that it computes */
     enum worker_phase phase;
     uint64_t round;
     struct wire *wire;
@@ -169,7 +171,7 @@ struct sim {
     uint64_t events;
     uint64_t accepted, duplicates, refused, rounds, pulls_answered, cuts, deaths, repeats, crashes;
     uint64_t early_folds, early_pulls, discarded, continued;
-    uint64_t tight, recalls, jobs_refused, jobs_taken;
+    uint64_t tight, recalls, jobs_refused;
     uint64_t shared, folds_in_place, in_place, views, views_lost;
 };
 
@@ -214,8 +216,6 @@ struct request *request_new(struct sim *sim, struct worker *worker, enum event_k
 
 void expect_before(struct sim *sim, struct request *request, const struct event *event);
 void expect_reply(struct sim *sim, struct request *request, const struct reply *reply);
-/* The server has deleted a job for its memory. */
-void expect_taken(struct sim *sim, const struct part *part);
 void expect_after(struct sim *sim);
 /* The requests of the wire need no answer any more. */
 void expect_wire_lost(struct sim *sim, const struct wire *wire);

@@ -30,6 +30,7 @@ struct wire *wire_open(struct sim *sim, struct worker *worker)
     w->peer = calloc(1, sizeof *w->peer);
     must(w->peer != NULL);
     peer_init(w->peer);
+    w->peer->client_id = worker != NULL ? worker->client_id : 0;
     w->worker = worker;
     w->number = ++sim->n_wires;
     w->next = sim->wires;
@@ -65,6 +66,8 @@ void wire_send(struct sim *sim, struct wire *w, struct request *r)
     if (r->message != NULL && r->sharing == NULL) {
         r->offer = r->message->offer;
         r->offer.skip = sim->plan.config.continue_bytes_min == 1 ? r->message->skip : 0;
+        r->offer.has_skip_hash = !sim_percent(sim, 10); /* older clients send none */
+        r->offer.skip_hash = body_hash(r->message->body, 0, r->offer.skip);
         left = r->offer.body_bytes - r->offer.skip;
     }
     for (int pieces = 3; left > 0; pieces--) {

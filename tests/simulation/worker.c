@@ -59,9 +59,13 @@ static void begin_round(struct sim *sim, struct worker *w, uint64_t round)
     memset(w->settled, 0, sizeof w->settled);
     for (unsigned k = 0; k < w->job->pushes && w->phase == WORKER_PUSHES; k++) {
         w->messages[k] = find_message(sim, w, k);
-        if (w->messages[k] == NULL)
-            w->messages[k] =
-                keep(sim, message_planned(w->job, round, w->rank, k, sim->seed ^ w->job->rounds));
+        struct message *earlier = w->messages[k];
+        if (earlier != NULL && earlier->variant == w->variant)
+            continue;
+        w->messages[k] = keep(sim, message_planned(w->job, round, w->rank, k,
+                                                   sim->seed ^ w->job->rounds, w->variant));
+        if (earlier != NULL)
+            earlier->has_rival = w->messages[k]->has_rival = true;
     }
     if (w->phase == WORKER_HOME && w->again)
         join(sim, w);
@@ -214,7 +218,9 @@ void worker_die(struct sim *sim, struct worker *w)
     sim->deaths++;
     sim_say(sim, "worker %u of %s dies", w->rank, w->job->name);
     w->dead = true;
-    w->turn_due = true; /* a restart takes longer than a new connection */
+    w->client_id++;
+    w->variant += (unsigned)sim_below(sim, 2); /* as GPUs do, it may compute other bits */
+    w->turn_due = true;                        /* a restart takes longer than a new connection */
     if (w->wire != NULL)
         wire_cut(sim, w->wire);
     if (w->echo != NULL)

@@ -3,6 +3,7 @@
 cut:      it closes a connection after so many bytes of either side, when these have arrived
 forget(): connections that exist now go on to accept bytes, and deliver none
 forgets:  it calls forget() once, after so many bytes
+target:   where new connections go; it can change
 is_deaf:  while True, it delivers no bytes of the server"""
 
 import math
@@ -12,7 +13,7 @@ import threading
 
 class Proxy:
     def __init__(self, target, cut=math.inf, forgets=math.inf):
-        self._target, self._cut, self._forgets = target, cut, forgets
+        self.target, self._cut, self._forgets = target, cut, forgets
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = "{}:{}".format(*self._listener.getsockname())
         self.bytes = self.connections = 0
@@ -42,7 +43,7 @@ class Proxy:
                 except OSError:
                     return
                 try:
-                    pair = (client, socket.create_connection(self._target))
+                    pair = (client, socket.create_connection(self.target))
                 except OSError:  # the server is restarting
                     client.close()
                     continue

@@ -58,17 +58,17 @@ retain_rounds=9 uint32 (2), durability=10 enum (1), error_feedback=20 bool, \
 part=21 string, number=22 uint32, internal=23 bool, round_bytes=25 uint64
 RoundStatus: round=1 uint64, state=2 enum, final_workers=3 packed uint32, pushes=4 uint64, \
 bytes=5 uint64, age_ms=6 uint64
-JobStatus: spec=1 JobSpec, rounds=2 repeated RoundStatus
+JobStatus: spec=1 JobSpec, rounds=2 repeated RoundStatus, job_id=3 fixed64
 Contribution: node=1 uint64, dtype=2 enum, shape=3 packed uint64, buffer=16 uint64, \
 offset=17 uint64
 Gradient: node=1 uint64, dtype=2 enum, shape=3 packed uint64, contributions=4 uint32, \
 weight=5 uint64, offset=16 uint64
 Hello: protocol=1 uint32, client=2 string, token=3 string, http_end=4 string, ticket=5 string, \
-heartbeats=24 bool, host=25 string, lossless=27 bool
+heartbeats=24 bool, host=25 string, lossless=27 bool, client_id=28 fixed64
 HelloResult: protocol=1 uint32, server_version=2 string, max_header_bytes=3 uint64, \
 max_body_bytes=4 uint64, unix_path=16 string, survives=18 enum, ticket=19 string, \
 proof=20 string, heartbeat_ms=24 uint32, memory_left=25 uint64, started_us=26 uint64, \
-lossless=27 bool
+lossless=27 bool, server_id=28 uint32
 Heartbeat: stall_reason=1 string
 CreateJob: spec=1 JobSpec
 CreateJobResult: job=1 JobStatus, created=2 bool
@@ -82,11 +82,12 @@ Push: job=1 string, round=2 uint64, worker=3 uint32, sequence=4 uint64, final=5 
 body_checksum=6 fixed64, contributions=7 repeated Contribution, any_round=9 bool, \
 scalars=10 repeated Scalar, weight=20 uint32 (1), part=21 string
 Scalar: name=1 string, value=2 double
-PushResult: verdict=1 enum, round=2 uint64, ignored=3 uint32, received=14 uint64
+PushResult: verdict=1 enum, round=2 uint64, ignored=3 uint32, job_id=4 fixed64, received=14 uint64
 Pull: job=1 string, round=2 uint64, nodes=3 packed uint64, wait_ms=4 uint64, view=16 bool, \
 origin=17 uint64, part=21 string
 PullResult: round=1 uint64, state=2 enum, gradients=3 repeated Gradient, segment=16 uint64, \
-segment_bytes=17 uint64, retired=18 packed uint64, origin=19 uint64, skip=20 uint64
+segment_bytes=17 uint64, retired=18 packed uint64, origin=19 uint64, skip=20 uint64, \
+job_id=4 fixed64
 CloseRound: job=1 string, round=2 uint64, part=21 string
 CloseRoundResult: round=1 RoundStatus
 Put: job=1 string, key=2 string, value=3 bytes, exact=4 bool, if_version=5 uint64, \
@@ -106,7 +107,8 @@ Status: code=1 enum, message=2 string
 Request: id=1 uint64, hello=2 Hello, create_job=3 CreateJob, describe_job=4 DescribeJob, \
 list_jobs=5 ListJobs, delete_job=6 DeleteJob, push=7 Push, pull=8 Pull, close_round=9 CloseRound, \
 put=10 Put, read=11 Read, \
-add_buffer=16 AddBuffer, drop_buffer=17 DropBuffer, end_view=18 EndView, skip=24 uint64
+add_buffer=16 AddBuffer, drop_buffer=17 DropBuffer, end_view=18 EndView, skip=24 uint64, \
+skip_hash=25 fixed64, job_id=26 fixed64
 Response: id=1 uint64, status=2 Status, hello=3 HelloResult, create_job=4 CreateJobResult, \
 describe_job=5 DescribeJobResult, list_jobs=6 ListJobsResult, delete_job=7 DeleteJobResult, \
 push=8 PushResult, pull=9 PullResult, close_round=10 CloseRoundResult, \

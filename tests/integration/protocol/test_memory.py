@@ -281,7 +281,8 @@ class Refusals(MemoryCase):
         large, small = self.held_by("large"), self.held_by("small")
         self.assertIn(
             f"{free} of {60 * MIB} are free (--memory); job 'large' holds {large}; "
-            f"job 'small' holds {small} without a worker. ",
+            f"job 'small' holds {small}. Delete jobs without workers with "
+            "'gradfoldctl delete small', or use a server with more",
             reply.message,
         )
         self.assertEqual((free, free), (self.free_bytes(), 60 * MIB - large - small))
@@ -348,10 +349,10 @@ class Gone(MemoryCase):
         self.play(other, "new", 14 * MIB, 0)
         self.assertEqual(other.call("list_jobs").result.jobs, ["new"])
 
-    def test_what_hurts_least_is_taken_first(self):
+    def test_what_hurts_least_is_taken_first_and_unfinished_work_never(self):
         size = 4 * MIB
         self.start(64 * MIB, "--job-timeout", "100ms", *self.state_dir())
-        order = [("silent", "sums"), ("ended", "sums"), ("silent", "state")]
+        order = [("silent", "sums"), ("ended", "sums")]
         conns = {job: self.connect() for job in ("silent", "ended", "running")}
         self.ok(self.create(conns["running"], "running", 4, part="sums"))
         running = self.held_by("running")
@@ -365,10 +366,10 @@ class Gone(MemoryCase):
         self.ok(conns["ended"].call("delete_job", job="ended", when_needed=True))
         conns["ended"].close()
         conns["silent"].close()
-        wait_until(lambda: self.metric("memory_used_bytes") == running, "the timeout")
+        wait_until(lambda: self.metric("memory_used_bytes") < running + size + MIB, "the timeout")
 
         conn, lost_at = self.connect(), {}
-        for mib in range(1, 60):
+        for mib in range(1, 56):
             self.ok(self.create(conn, "new", mib * MIB // 3, retain_rounds=1))
             self.ok(conn.call("delete_job", job="new"))
             for job, part in order:
@@ -376,8 +377,11 @@ class Gone(MemoryCase):
                     lost_at.setdefault((job, part), mib)
         self.assertEqual(list(lost_at), order)
         # Rooms without tensors went before any part.
-        self.assertEqual(list(lost_at.values()), [48, 52, 56])
-        self.refused(self.create(conn, "new", 60 * MIB // 3, retain_rounds=1))
+        self.assertEqual(list(lost_at.values()), [48, 52])
+        reply = self.create(conn, "new", 56 * MIB // 3, retain_rounds=1)
+        self.refused(reply)
+        self.assertIn("'gradfoldctl delete silent'", reply.message)
+        self.ok(conn.call("pull", job="silent", part="state", round=0))
         self.play(conns["running"], "running", 4, 0, part="sums")
 
         def logged():

@@ -160,7 +160,7 @@ class Memory(ServerCase):
     def create_large(self, conn):
         return conn.call("create_job", spec=self.spec([wire.node(wire.F32, [2**19])]))
 
-    def test_keys_reserve_memory_and_keep_it_while_a_client_uses_them(self):
+    def test_keys_reserve_memory_and_keep_it_until_their_job_ends(self):
         job = self.create([], internal=True)
         count = self.fill(job)
         self.assertGreater(count, 10)
@@ -171,9 +171,10 @@ class Memory(ServerCase):
             self.assertEqual(self.fill(job), count)
         self.expect(reader.call("read", job=job, prefix="none"), OK)
         self.conn.close()
+        reader.close()
         time.sleep(1.2)  # longer than --job-timeout
         self.expect(self.create_large(other), wire.RESOURCE_EXHAUSTED)
-        reader.close()
+        self.expect(other.call("delete_job", job=job, when_needed=True), OK)
         wait_until(lambda: self.create_large(other).code == OK, "the memory of the keys")
 
 

@@ -33,10 +33,10 @@ RANKS = 2  # of the recorded training
 
 # Fields that depend on the machine, the time or the options. Messages of errors may change, too.
 VARIABLE = {
-    "Request": {"id"},
+    "Request": {"id", "job_id"},
     "Response": {"id"},
     "Status": {"message"},
-    "Hello": {"host"},
+    "Hello": {"host", "client_id"},
     "HelloResult": {
         "server_version",
         "max_header_bytes",
@@ -48,10 +48,13 @@ VARIABLE = {
         "survives",
         "heartbeat_ms",
         "started_us",
+        "server_id",
     },
+    "JobStatus": {"job_id"},
+    "PushResult": {"job_id"},
     "RoundStatus": {"age_ms", "state"},
     "Pull": {"wait_ms"},
-    "PullResult": {"origin"},
+    "PullResult": {"origin", "job_id"},
     "Put": {"writer"},
     "PutResult": {"version"},
     "ReadResult": {"version"},

@@ -110,7 +110,7 @@ PURE_HEADERS = {
 # The only system headers that these folders may include. Other folders may include any.
 SYSTEM_ONLY = {
     "include/gradfold": {"stdbool.h", "stddef.h", "stdint.h"},
-    # memory and files
+    # memory, files and the hash of a body
     "common/base": PURE_HEADERS
     | {
         "dirent.h",
@@ -121,8 +121,10 @@ SYSTEM_ONLY = {
         "sys/mman.h",
         "sys/stat.h",
         "sys/statvfs.h",
+        "sys/uio.h",
         "sys/vfs.h",
         "unistd.h",
+        "xxhash.h",
     },
     "server/memory": PURE_HEADERS | {"fcntl.h", "malloc.h", "sys/mman.h", "unistd.h"},
     "server/fold": PURE_HEADERS | {"immintrin.h", "cpuid.h"},

@@ -1,4 +1,4 @@
-/* Tests idempotency_keys.c, sample.c. */
+/* Tests idempotency_keys.c, and how a repeated push is compared. */
 #include "core/idempotency_keys.h"
 #include "fixture.h"
 
@@ -118,7 +118,6 @@ static struct rig_reply *push_big(struct fixture *f, const float *body)
 static void other_tensors_under_a_used_key_are_a_conflict(void **state)
 {
     static const uint64_t shapes[] = {BIG, SMALL};
-    static const size_t places[] = {0, BIG - 1, BIG, BIG + SMALL - 1};
     static float body[BIG + 2 * SMALL];
     struct fixture *f = *state;
     push_w(f, 0, 5, 1, false);
@@ -129,12 +128,11 @@ static void other_tensors_under_a_used_key_are_a_conflict(void **state)
     f->spec.job = "big";
     rig_create(&f->rig, 0, &f->spec);
     assert_int_equal(push_big(f, body)->verdict, VERDICT_ACCEPTED);
-    for (size_t i = 0; i < sizeof places / sizeof *places; i++) {
-        body[places[i]] = 1;
+    for (size_t i = BIG + 2 * SMALL; i > 0; i -= i > BIG ? 1 : 125) {
+        body[i - 1] = 1;
         assert_code(push_big(f, body), CODE_CONFLICT);
-        body[places[i]] = 0;
+        body[i - 1] = 0;
     }
-    body[BIG + SMALL] = 1; /* of the frozen node */
     assert_int_equal(push_big(f, body)->verdict, VERDICT_DUPLICATE);
     assert_int_equal(rig_last(&f->rig)->ignored, 1);
 }

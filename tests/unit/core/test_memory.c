@@ -498,13 +498,13 @@ static void a_job_keeps_its_memory_while_a_worker_is_connected_and_for_a_time(vo
     rig_advance(&f->rig, DEFAULT_JOB_TIMEOUT_MS - 1);
     assert_models(MEMORY - left(f), 3);
     rig_advance(&f->rig, 1);
-    assert_int_equal(left(f), MEMORY);
+    assert_models(MEMORY - left(f), 1); /* its sums */
     assert_true(exists(f, "job", ""));
 }
 
-static void what_hurts_least_is_taken_first_and_the_stored_state_last(void **state)
+static void what_hurts_least_is_taken_first_and_unfinished_work_never(void **state)
 {
-    static const char *const order[][2] = {{"silent", "unstored"}, {"ended", ""}, {"silent", ""}};
+    static const char *const order[][2] = {{"silent", "unstored"}, {"ended", ""}};
     struct fixture *f = *state;
     make_used_part(f, "silent", "");
     f->spec.rules.durability = DURABILITY_MEMORY;
@@ -516,21 +516,23 @@ static void what_hurts_least_is_taken_first_and_the_stored_state_last(void **sta
     rig_lose(&f->rig, 0);
     create(f, 0, "running", 0);
     rig_advance(&f->rig, DEFAULT_JOB_TIMEOUT_MS);
-    assert_models(MEMORY - left(f), 3);
+    assert_models(MEMORY - left(f), 4);
     assert_int_equal(create(f, 1, "new", left(f)), CODE_RESOURCE_EXHAUSTED); /* takes nothing */
     size_t taken = 0;
     for (uint64_t bytes = 1; create(f, 1, "new", bytes) == CODE_OK; bytes += MODEL / 8) {
-        taken += taken < 3 && !exists(f, order[taken][0], order[taken][1]);
-        for (size_t i = taken; i < 3; i++)
+        taken += taken < 2 && !exists(f, order[taken][0], order[taken][1]);
+        for (size_t i = taken; i < 2; i++)
             assert_true(exists(f, order[i][0], order[i][1]));
         if (taken > 0)
             assert_in_range(bytes, MEMORY - 14 * MODEL, MEMORY); /* unused room went first */
         rig_delete(&f->rig, 1, "new");
     }
-    assert_int_equal(taken, 3);
-    assert_int_equal(stats(f).jobs_removed, 2);
-    assert_int_equal(push(f, "silent", 0, 1, true), CODE_NOT_FOUND);
-    assert_said(f, "after its workers were gone");
+    assert_int_equal(taken, 2);
+    assert_int_equal(stats(f).jobs_removed, 1);
+    assert_int_equal(push(f, "ended", 0, 1, true), CODE_NOT_FOUND);
+    assert_said(f, "the job had ended");
+    assert_true(exists(f, "silent", ""));
+    play_round(f, "silent", 1);
     play_round(f, "running", 1);
 }
 
@@ -629,7 +631,7 @@ int main(void)
         TEST(unread_sums_borrow_memory_or_stall_only_their_job),
         TEST(free_blocks_go_back_to_the_system_after_a_minute),
         TEST(a_job_keeps_its_memory_while_a_worker_is_connected_and_for_a_time),
-        TEST(what_hurts_least_is_taken_first_and_the_stored_state_last),
+        TEST(what_hurts_least_is_taken_first_and_unfinished_work_never),
         TEST(a_job_that_comes_back_is_admitted_again_also_after_a_restart),
         TEST(an_ended_job_stays_for_its_other_workers),
         TEST(only_a_part_that_is_not_internal_lets_an_ended_job_go_on),

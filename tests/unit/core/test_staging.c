@@ -191,15 +191,19 @@ static uint64_t staging_used(const struct fixture *f)
     return stats.staging_used;
 }
 
-/* Offers the push again without these bytes. Returns how many the server has, or 0 if it takes the
- * rest. */
-static uint64_t offer_rest(struct fixture *f, struct push_offer offer, uint64_t skip)
+/* Offers the push again, without the first bytes of body(value). */
+static void offer_rest(struct fixture *f, struct push_offer offer, uint64_t skip, float value)
 {
     offer.skip = skip;
+    offer.has_skip_hash = true;
+    offer.skip_hash = body_hash(body(value), 0, skip);
     rig_forget(&f->rig);
     rig_offer(&f->rig, 1, &offer);
-    if (f->rig.peers[1].intake.state == INTAKE_GRANTED)
-        return 0;
+}
+
+/* The server has not taken the offer. Returns how many bytes the client may leave out. */
+static uint64_t received(struct fixture *f)
+{
     assert_code(rig_last(&f->rig), CODE_OK);
     assert_int_equal(rig_last(&f->rig)->verdict, 0);
     return rig_last(&f->rig)->received;
@@ -209,25 +213,68 @@ static void an_interrupted_push_continues_with_the_rest(void **state)
 {
     struct fixture *f = *state;
     struct push_offer offer = interrupt(f);
-    assert_int_equal(offer_rest(f, offer, offer.body_bytes), PART);
-    assert_int_equal(offer_rest(f, offer, PART), 0);
+    offer_rest(f, offer, offer.body_bytes, 3);
+    assert_int_equal(received(f), PART);
+    offer_rest(f, offer, PART, 3);
     rig_body(&f->rig, 1, (const char *)body(3) + PART);
     assert_int_equal(rig_last(&f->rig)->verdict, VERDICT_ACCEPTED);
-    offer.skip = offer.body_bytes; /* the verdict was lost, too */
-    rig_offer(&f->rig, 1, &offer);
+    offer_rest(f, offer, PART, 3); /* only all bytes show a duplicate */
+    assert_int_equal(received(f), offer.body_bytes);
+    offer_rest(f, offer, offer.body_bytes, 3);
     assert_int_equal(rig_last(&f->rig)->verdict, VERDICT_DUPLICATE);
+    offer_rest(f, offer, offer.body_bytes, 4);
+    assert_code(rig_last(&f->rig), CODE_CONFLICT);
 }
 
 static void another_push_does_not_continue_it(void **state)
 {
     struct fixture *f = *state;
     struct push_offer offer = interrupt(f);
-    offer.final = false;
-    rig_forget(&f->rig);
-    offer.skip = PART;
+    offer_rest(f, offer, PART, 4); /* other bytes */
+    assert_int_equal(received(f), 0);
+    offer.skip = PART; /* no hash, as from a client of release 0.11 */
     rig_offer(&f->rig, 1, &offer);
-    assert_int_equal(rig_last(&f->rig)->verdict, 0);
-    assert_int_equal(rig_last(&f->rig)->received, 0);
+    assert_int_equal(received(f), 0);
+    offer.final = false; /* another header */
+    offer_rest(f, offer, PART, 3);
+    assert_int_equal(received(f), 0);
+}
+
+/* The hash of all bytes says nothing about a sample, so the server needs the body. */
+static void a_push_that_release_0_11_has_accepted_is_sent_again(void **state)
+{
+    struct fixture *f = *state;
+    const struct push_offer offer = offer_big(7, false);
+    rig_push(&f->rig, 1, &offer, body(3));
+    const struct part *part = job_main_part(core_find_job(f->rig.core, "job"));
+    round_open(part)->keys.table[0].print.is_sampled = true;
+    offer_rest(f, offer, offer.body_bytes, 3);
+    assert_int_equal(received(f), 0);
+}
+
+static void a_repeated_push_replaces_its_fragment(void **state)
+{
+    struct fixture *f = *state;
+    rig_delete(&f->rig, 0, "greedy");
+    interrupt(f);
+    const uint64_t one_fragment = staging_used(f);
+    for (int i = 0; i < 3; i++)
+        interrupt(f);
+    assert_int_equal(staging_used(f), one_fragment);
+}
+
+/* Else two workers with one key would cut each other's connections for ever. */
+static void only_its_own_client_interrupts_an_arriving_push(void **state)
+{
+    struct fixture *f = *state;
+    const struct push_offer offer = offer_big(7, true);
+    f->rig.peers[2].client_id = 2;
+    rig_offer(&f->rig, 2, &offer);
+    offer_rest(f, offer, offer.body_bytes, 3);
+    assert_int_equal(received(f), 0);
+    f->rig.peers[1].client_id = 2;
+    offer_rest(f, offer, offer.body_bytes, 3);
+    assert_int_equal(received(f), offer.body_bytes);
 }
 
 static void an_interrupted_push_leaves_when_others_need_its_staging(void **state)
@@ -270,6 +317,9 @@ int main(void)
         TEST(a_push_that_is_larger_than_the_room_is_refused),
         TEST(an_interrupted_push_continues_with_the_rest),
         TEST(another_push_does_not_continue_it),
+        TEST(a_push_that_release_0_11_has_accepted_is_sent_again),
+        TEST(a_repeated_push_replaces_its_fragment),
+        TEST(only_its_own_client_interrupts_an_arriving_push),
         TEST(an_interrupted_push_leaves_when_others_need_its_staging),
         TEST(an_interrupted_push_is_forgotten_after_a_minute),
         TEST(the_end_of_a_job_frees_its_interrupted_pushes),

@@ -15,12 +15,14 @@ SECONDS = 30
 
 
 def conversation(readme):
-    """The lines of the hex block: ('>', bytes), ('<', bytes), ('<', None) for any answer."""
+    """The lines of the hex block: ('>', hex), ('<', hex), ('<', None) for any answer.
+
+    In an answer, a dot stands for any digit."""
     with open(readme, encoding="utf-8") as f:
         block = re.search(r"^```hex\n(.*?)^```$", f.read(), re.DOTALL | re.MULTILINE).group(1)
     for line in block.splitlines():
         if line[0] in "<>":
-            yield line[0], None if "*" in line else bytes.fromhex(line[1:])
+            yield line[0], None if "*" in line else line[1:].replace(" ", "")
 
 
 def receive_frame(connection):
@@ -33,13 +35,13 @@ def talk(connection, lines):
     answers = 0
     for direction, expected in lines:
         if direction == ">":
-            connection.sendall(expected)
+            connection.sendall(bytes.fromhex(expected))
             continue
         got = receive_frame(connection)
         if expected is not None:
             answers += 1
-            if got != expected:
-                sys.exit(f"answered   {got.hex()}\ndocumented {expected.hex()}")
+            if not re.fullmatch(expected, got.hex()):
+                sys.exit(f"answered   {got.hex()}\ndocumented {expected}")
     return answers
 
 

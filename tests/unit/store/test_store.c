@@ -93,7 +93,7 @@ static void logs_of_other_versions_are_refused(void **state)
     assert_int_equal(pread(fd, &format, 1, 8), 1);
     format++;
     assert_int_equal(pwrite(fd, &format, 1, 8), 1);
-    assert_refused(f->path, "its format is 8, and this gradfoldd reads only format 7");
+    assert_refused(f->path, "its format is 9, and this gradfoldd reads formats 7 to 8");
     format--;
     assert_int_equal(pwrite(fd, &format, 1, 8), 1);
     open_and_write(f->path, 2);

@@ -305,7 +305,9 @@ static void verdicts_written_by_hand_equal_those_of_protobuf(void **state)
 {
     struct fixture *f = *state;
     for (unsigned i = 0; i < 2000; i++) {
+        struct part part = {.uid = draw()};
         struct reply reply = {.request = EVENT_PUSH,
+                              .part = &part,
                               .request_id = draw(),
                               .verdict = i % 2 ? VERDICT_ACCEPTED : VERDICT_DUPLICATE,
                               .round = draw(),

@@ -1,0 +1,221 @@
+#include "lib/known_jobs.h"
+
+#include <stdlib.h>
+#include <string.h>
+
+#include "lib/client.h"
+#include "link/clock.h"
+#include "link/report.h"
+#include "link/request_queue.h"
+
+enum {
+    KNOWN_MAX = 16384,    /* beyond it, the part that was not used for longest is forgotten */
+    ANSWER_WAIT_MS = 250, /* how long gf_job_create() waits for the other servers */
+    QUESTION_MS = 10000   /* how long their answers can still come */
+};
+
+struct known_job {
+    struct list entry;
+    struct job_address address; /* the texts lie behind this structure */
+    uint64_t id;                /* 0: unknown */
+    const struct link *also_on; /* another server that has the part; NULL: none was found */
+};
+
+static const char *part_name(struct job_address address)
+{
+    return address.part != NULL ? address.part : "";
+}
+
+static size_t address_text_bytes(struct job_address address)
+{
+    return strlen(address.job) + strlen(part_name(address)) + 2;
+}
+
+/* room: for address_text_bytes() */
+static struct job_address address_copy(struct job_address address, char *room)
+{
+    char *part = stpcpy(room, address.job) + 1;
+    memcpy(part, part_name(address), strlen(part_name(address)) + 1);
+    return (struct job_address){address.link, room, part};
+}
+
+static void known_job_free(struct known_jobs *jobs, struct known_job *known)
+{
+    list_remove(&known->entry);
+    jobs->n--;
+    free(known);
+}
+
+static struct known_job *known_job_find(struct known_jobs *jobs, struct job_address address)
+{
+    list_each (entry, &jobs->list) {
+        struct known_job *known = list_entry(entry, struct known_job, entry);
+        if (known->address.link != address.link || strcmp(known->address.job, address.job) != 0 ||
+            strcmp(known->address.part, part_name(address)) != 0)
+            continue;
+        list_remove(entry);
+        list_append(jobs->list.next, entry);
+        return known;
+    }
+    return NULL;
+}
+
+/* Finds the part, or adds it. NULL: there is no memory. */
+static struct known_job *known_job_need(struct known_jobs *jobs, struct job_address address)
+{
+    struct known_job *known = known_job_find(jobs, address);
+    if (known != NULL || (known = calloc(1, sizeof *known + address_text_bytes(address))) == NULL)
+        return known;
+    known->address = address_copy(address, (char *)(known + 1));
+    if (jobs->n == KNOWN_MAX)
+        known_job_free(jobs, list_entry(jobs->list.prev, struct known_job, entry));
+    list_append(jobs->list.next, &known->entry);
+    jobs->n++;
+    return known;
+}
+
+/* known: NULL is allowed. */
+static gf_code known_job_check(const struct known_job *known, gf_error *error)
+{
+    if (known == NULL || known->also_on == NULL)
+        return GF_OK;
+    return report(
+        error, GF_ALREADY_EXISTS,
+        "cannot use job '%.80s' on %.60s: it is on %.60s, too. Its workers have "
+        "different lists of servers. Give all the same list, in the same order, and "
+        "delete the job where it does not belong: gradfoldctl delete --server ADDRESS JOB",
+        known->address.job, known->address.link->text, known->also_on->text);
+}
+
+gf_code known_jobs_id(gf_client *client, struct job_address address, uint64_t *id, gf_error *error)
+{
+    pthread_mutex_lock(&client->lock);
+    const struct known_job *known = known_job_find(&client->known_jobs, address);
+    *id = known != NULL ? known->id : 0;
+    const gf_code code = known_job_check(known, error);
+    pthread_mutex_unlock(&client->lock);
+    return code;
+}
+
+void known_jobs_learn(gf_client *client, struct job_address address, uint64_t id, bool replaces)
+{
+    struct known_job *known = known_job_need(&client->known_jobs, address);
+    if (known != NULL && (replaces || known->id == 0))
+        known->id = id;
+}
+
+void known_jobs_forget(gf_client *client, const char *job, const char *part)
+{
+    list_each (entry, &client->known_jobs.list) {
+        struct known_job *known = list_entry(entry, struct known_job, entry);
+        if ((job == NULL || strcmp(known->address.job, job) == 0) &&
+            (part == NULL || strcmp(known->address.part, part) == 0))
+            known_job_free(&client->known_jobs, known);
+    }
+}
+
+/* -- Asking the other servers ------------------------------------------------------------------ */
+
+/* A request for the parts of a job. It frees itself, because no call may be waiting for it. */
+struct question {
+    struct request request;
+    gf_client *client;
+    struct job_address address; /* the texts lie behind this structure */
+    uint32_t number;
+};
+
+/* A part with the same name and another number lies on another server by design. */
+static gf_code question_accept(struct link *link, struct request *request,
+                               const Gradfold__V1__Response *response, gf_error *error)
+{
+    const struct question *question = (struct question *)request;
+    const Gradfold__V1__ListJobsResult *parts = response->list_jobs;
+    struct known_job *known = known_job_find(&question->client->known_jobs, question->address);
+    (void)error;
+    for (size_t i = 0; known != NULL && i < parts->n_jobs && i < parts->n_numbers; i++)
+        if (parts->numbers[i] == question->number &&
+            strcmp(parts->jobs[i], question->address.part) == 0)
+            known->also_on = link;
+    return GF_OK;
+}
+
+static const struct request_kind question_kind = {
+    .what = "list jobs",
+    .result = GRADFOLD__V1__RESPONSE__RESULT_LIST_JOBS,
+    .accept = question_accept,
+};
+
+static void question_ended(struct request *request)
+{
+    gf_client *client = ((struct question *)request)->client;
+    client->known_jobs.questions[request->link - client->links]--;
+    client->driver.news = true;
+    request_free(request);
+}
+
+static gf_code question_submit(gf_client *client, struct link *link, struct job_address address,
+                               uint32_t number, gf_error *error)
+{
+    Gradfold__V1__Request message = GRADFOLD__V1__REQUEST__INIT;
+    Gradfold__V1__ListJobs list = GRADFOLD__V1__LIST_JOBS__INIT;
+    struct question *question = calloc(1, sizeof *question + address_text_bytes(address));
+    if (question == NULL)
+        return report(error, GF_CLIENT_NO_MEMORY, "no memory for a request");
+    question->request.kind = &question_kind;
+    question->request.ended = question_ended;
+    question->client = client;
+    question->address = address_copy(address, (char *)(question + 1));
+    question->number = number;
+    list.job = (char *)(uintptr_t)address.job;
+    message.op_case = GRADFOLD__V1__REQUEST__OP_LIST_JOBS;
+    message.list_jobs = &list;
+    request_begin(link, &question->request, QUESTION_MS);
+    const gf_code code = request_pack(&question->request, &message, error);
+    if (code != GF_OK) {
+        request_free(&question->request);
+        return code;
+    }
+    client->known_jobs.questions[link - client->links]++;
+    request_submit(&question->request);
+    return GF_OK;
+}
+
+struct awaited {
+    const gf_client *client;
+    bool servers[SERVERS_MAX]; /* whose answers are worth the wait */
+};
+
+static bool awaited_have_answered(const void *what)
+{
+    const struct awaited *awaited = what;
+    const gf_client *client = awaited->client;
+    for (size_t i = 0; i < client->n_links; i++)
+        if (awaited->servers[i] && client->known_jobs.questions[i] > 0 &&
+            client->links[i].trouble.code == GF_OK)
+            return false;
+    return true;
+}
+
+gf_code known_jobs_ask_others(gf_client *client, struct job_address address, uint32_t number,
+                              gf_error *error)
+{
+    struct awaited awaited = {.client = client};
+    gf_code code = GF_OK;
+    if (client->n_links == 1 || address.job[0] == '\0')
+        return GF_OK;
+    pthread_mutex_lock(&client->lock);
+    struct known_job *known = known_job_need(&client->known_jobs, address);
+    if (known != NULL)
+        known->also_on = NULL;
+    for (size_t i = 0; i < client->n_links && code == GF_OK; i++) {
+        if (&client->links[i] == address.link)
+            continue;
+        awaited.servers[i] = client->known_jobs.questions[i] == 0;
+        code = question_submit(client, &client->links[i], address, number, error);
+    }
+    drive_until(client, awaited_have_answered, &awaited, clock_now_ms() + ANSWER_WAIT_MS);
+    if (code == GF_OK)
+        code = known_job_check(known_job_find(&client->known_jobs, address), error);
+    pthread_mutex_unlock(&client->lock);
+    return code;
+}

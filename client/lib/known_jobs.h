@@ -1,0 +1,46 @@
+/* What a handle knows of the jobs that it uses, so that a name is not taken for an identity.
+ *
+ * 1. The handle learns the id of a part from gf_job_create() or gf_job_describe(), or else from the
+ *    first answer to a push or a pull.
+ * 2. Later requests carry the id. The server refuses them if the job was created anew.
+ * 3. With several servers, gf_job_create() asks the others whether they have the part, too. Then
+ *    some worker has another list of servers, and two models would be trained.
+ *
+ * What can go wrong:
+ *   3  another server is slow or down. gf_job_create() waits only briefly. If the answer comes
+ *      later, and the server has the part, the next push or pull fails. */
+#pragma once
+
+#include "base/list.h"
+#include "base/servers.h"
+#include "gradfold/job.h"
+
+struct link;
+
+struct known_jobs {
+    struct list list; /* struct known_job.entry, the one that was used last at the front */
+    size_t n;
+    unsigned questions[SERVERS_MAX]; /* for each server, questions of step 3 without an answer */
+};
+
+/* Which part of which job, on which server. The texts are borrowed. */
+struct job_address {
+    struct link *link;
+    const char *job;
+    const char *part; /* NULL or "": the part without a name */
+};
+
+/* Sets *id to that of the part, or to 0 if the handle knows none. GF_ALREADY_EXISTS: the part was
+ * also found on another server. Do not hold the lock. */
+gf_code known_jobs_id(gf_client *client, struct job_address address, uint64_t *id, gf_error *error);
+
+/* Notes the id of the part. replaces: also if the handle knows another id. Hold the lock. */
+void known_jobs_learn(gf_client *client, struct job_address address, uint64_t id, bool replaces);
+
+/* Step 3. number: that of the part. GF_ALREADY_EXISTS: another server has the part. Do not hold the
+ * lock. */
+gf_code known_jobs_ask_others(gf_client *client, struct job_address address, uint32_t number,
+                              gf_error *error);
+
+/* Forgets a part. part NULL: all parts of the job. job NULL: all jobs. Hold the lock. */
+void known_jobs_forget(gf_client *client, const char *job, const char *part);
