@@ -243,18 +243,34 @@ gf_code gf_token_narrow(const char *token, const char *rules, char *out, size_t 
                : report(error, (gf_code)code, "cannot narrow the token: %s", reason.message);
 }
 
-void gf_close(gf_client *client)
+/* Hold the lock. No thread may be reading or writing. */
+static void client_cancel_requests(gf_client *client)
 {
-    if (client == NULL)
-        return;
     gf_error closed;
     report(&closed, GF_CLIENT_CANCELLED, "the handle was closed");
-    background_stop(client);
-    pthread_mutex_lock(&client->lock);
     link_each (link, client)
         requests_fail(link, false, &closed);
     link_each (link, client)
         requests_settle(link);
+}
+
+void gf_shutdown(gf_client *client)
+{
+    pthread_mutex_lock(&client->lock);
+    client->is_shut_down = true;
+    drive_settle(client);
+    client_cancel_requests(client);
+    drive_ended(client);
+    pthread_mutex_unlock(&client->lock);
+}
+
+void gf_close(gf_client *client)
+{
+    if (client == NULL)
+        return;
+    background_stop(client);
+    pthread_mutex_lock(&client->lock);
+    client_cancel_requests(client);
     buffers_closed(client);
     views_closed(client);
     pthread_mutex_unlock(&client->lock);

@@ -20,6 +20,8 @@ struct gf_client {
     struct driver driver;
     uint32_t call_timeout_ms;
     uint32_t connect_timeout_ms; /* as in gf_options */
+    size_t pushes_in_flight;     /* what gf_flush() waits for */
+    bool is_shut_down;           /* gf_shutdown() was called: no operation is submitted any more */
 
     struct list buffers; /* all gf_buffer that are not freed */
     atomic_uint n_buffers;

@@ -8,6 +8,18 @@
 #include "link/report.h"
 #include "link/request_queue.h"
 
+enum {
+    INTERRUPT_CHECK_MS = 100
+};
+
+/* What gf_interrupt_set_check() has set. It belongs to the thread and not to a handle: Python
+ * handles signals only in its main thread, and other threads must not call into an interpreter
+ * that is exiting. */
+static _Thread_local struct {
+    gf_interrupt_check check;
+    bool is_interrupted; /* the check has returned true, which also ends later steps of a call */
+} thread_interrupt;
+
 struct gf_op *op_new(gf_client *client)
 {
     struct gf_op *op = calloc(1, sizeof *op);
@@ -30,6 +42,8 @@ static void op_part_ended(struct request *request)
     struct gf_op *op = request->owner;
     if (request == op->push && request->outcome.code != GF_OK && op->pull != NULL)
         request_done(op->pull, &request->outcome);
+    if (request == op->push && --op->client->pushes_in_flight == 0)
+        op->client->driver.news = true;
     if (--op->in_flight > 0)
         return;
     op->client->driver.news = true;
@@ -43,6 +57,8 @@ static void op_submit_part(struct gf_op *op, struct request *request)
     request->ended = op_part_ended;
     request->owner = op;
     op->in_flight++;
+    if (request == op->push)
+        op->client->pushes_in_flight++;
     request_submit(request);
 }
 
@@ -50,7 +66,11 @@ gf_code op_submit(struct gf_op *op, bool background, gf_error *error)
 {
     gf_client *client = op->client;
     pthread_mutex_lock(&client->lock);
-    gf_code code = background ? background_start(client, error) : GF_OK;
+    gf_code code = GF_OK;
+    if (client->is_shut_down)
+        code = report(error, GF_CLIENT_CANCELLED, "the handle was closed");
+    else if (background)
+        code = background_start(client, error);
     if (code == GF_OK) {
         atomic_store_explicit(&op->complete, false, memory_order_relaxed);
         op_submit_part(op, op->push);
@@ -116,22 +136,6 @@ void gf_op_free(gf_op *op)
 
 /* -- Waiting ----------------------------------------------------------------------------------- */
 
-static bool op_ready(const void *op)
-{
-    return atomic_load_explicit(&((const gf_op *)op)->complete, memory_order_relaxed);
-}
-
-gf_code gf_op_wait(gf_op *op, gf_error *error)
-{
-    gf_client *client = op->client;
-    if (!op_is_complete(op)) {
-        pthread_mutex_lock(&client->lock);
-        drive_until(client, op_ready, op, NEVER);
-        pthread_mutex_unlock(&client->lock);
-    }
-    return op_outcome(op, error);
-}
-
 struct choice {
     gf_op *const *ops;
     size_t n;
@@ -151,13 +155,60 @@ static bool choice_ready(const void *choice)
     return choice_first(c) < c->n;
 }
 
+gf_interrupt_check gf_interrupt_set_check(gf_interrupt_check check)
+{
+    const gf_interrupt_check before = thread_interrupt.check;
+    thread_interrupt.check = check;
+    thread_interrupt.is_interrupted = false;
+    return before;
+}
+
+/* The check runs without the lock, and while this thread is not the driver. So the check may use
+ * the handle, and other threads go on however long the check takes. */
+static void interrupt_ask(gf_client *client)
+{
+    const gf_interrupt_check check = gf_interrupt_set_check(NULL);
+    pthread_mutex_unlock(&client->lock);
+    const bool is_interrupted = check();
+    pthread_mutex_lock(&client->lock);
+    thread_interrupt.check = check;
+    thread_interrupt.is_interrupted = is_interrupted;
+}
+
+static void choice_cancel(gf_client *client, const struct choice *choice)
+{
+    drive_settle(client);
+    for (size_t i = 0; i < choice->n; i++)
+        if (choice->ops[i] != NULL && !op_is_complete(choice->ops[i]))
+            op_cancel(client, choice->ops[i]);
+    drive_ended(client);
+}
+
+/* Every wait for operations is this one. An interrupt completes the operations, so a caller needs
+ * no code for it. */
 static size_t choice_wait(gf_client *client, const struct choice *choice, uint64_t until_ms)
 {
     pthread_mutex_lock(&client->lock);
-    drive_until(client, choice_ready, choice, until_ms);
+    while (!thread_interrupt.is_interrupted) {
+        const uint64_t check_ms =
+            thread_interrupt.check != NULL ? clock_now_ms() + INTERRUPT_CHECK_MS : NEVER;
+        const bool is_last = until_ms <= check_ms;
+        if (drive_until(client, choice_ready, choice, is_last ? until_ms : check_ms) || is_last)
+            break;
+        interrupt_ask(client);
+    }
+    if (thread_interrupt.is_interrupted)
+        choice_cancel(client, choice);
     size_t index = choice_first(choice);
     pthread_mutex_unlock(&client->lock);
     return index;
+}
+
+gf_code gf_op_wait(gf_op *op, gf_error *error)
+{
+    if (!op_is_complete(op))
+        choice_wait(op->client, &(struct choice){&op, 1}, NEVER);
+    return op_outcome(op, error);
 }
 
 gf_code gf_op_wait_any_for(gf_op *const *ops, size_t n, uint32_t timeout_ms, size_t *index,
@@ -188,6 +239,20 @@ gf_code gf_op_wait_any_for(gf_op *const *ops, size_t n, uint32_t timeout_ms, siz
 gf_code gf_op_wait_any(gf_op *const *ops, size_t n, size_t *index, gf_error *error)
 {
     return gf_op_wait_any_for(ops, n, GF_NO_TIMEOUT, index, error);
+}
+
+static bool pushes_have_ended(const void *client)
+{
+    return ((const gf_client *)client)->pushes_in_flight == 0;
+}
+
+bool gf_flush(gf_client *client, uint32_t timeout_ms)
+{
+    const uint64_t until_ms = clock_after(clock_now_ms(), timeout_ms);
+    pthread_mutex_lock(&client->lock);
+    const bool have_ended = drive_until(client, pushes_have_ended, client, until_ms);
+    pthread_mutex_unlock(&client->lock);
+    return have_ended;
 }
 
 bool gf_op_test(gf_op *op)

@@ -105,6 +105,25 @@ GF_API gf_code gf_token_narrow(const char *token, const char *rules, char *out, 
  * end with GF_CLIENT_CANCELLED. All operations must still be freed. NULL is allowed. */
 GF_API void gf_close(gf_client *client);
 
+/* Waits until no push of the handle is in flight, for example before gf_close(). Of a push with a
+ * pull, only the push counts. Returns false if pushes are left after timeout_ms. They go on. */
+GF_API bool gf_flush(gf_client *client, uint32_t timeout_ms);
+
+/* Ends all operations and blocking calls of the handle with GF_CLIENT_CANCELLED, also later ones.
+ * Other threads may be inside calls. Call gf_close() when they have returned. */
+GF_API void gf_shutdown(gf_client *client);
+
+/* Returns true to interrupt the call that waits. */
+typedef bool (*gf_interrupt_check)(void);
+
+/* Lets a program interrupt the waits of the calling thread, for example after Ctrl-C. While a
+ * blocking call, gf_connect() or a gf_op_wait function waits, it calls `check` every 100 ms. The
+ * check may use the library, but must not close the handle or free the operations of that wait.
+ * If the check returns true, the call or these operations end with GF_CLIENT_CANCELLED. So does
+ * each later wait of the thread, until this function is called again.
+ * check: NULL for none. Returns the check that the thread had before. */
+GF_API gf_interrupt_check gf_interrupt_set_check(gf_interrupt_check check);
+
 /* What jobs, accepted pushes and sums survive. */
 typedef enum gf_survives {
     GF_SURVIVES_NOTHING = 1, /* jobs end with the server */

@@ -316,6 +316,72 @@ static void a_closed_handle_cancels_what_is_in_flight(void **state)
     gf_op_free(push_op);
 }
 
+/* Submits a push with a pull. The server answers only the push. */
+static gf_op *submit_with_endless_pull(struct fixture *f)
+{
+    struct fake_faults faults = fake_no_faults();
+    faults.mute = true;
+    fake_set(f->server, &faults);
+    gf_op *op;
+    gf_push_args push = push_of(f, 10, 1);
+    gf_pull_args pull = pull_of(f, 10);
+    assert_ok(f, gf_push_pull_submit(f->client, &push, &pull, &op, &f->error));
+    return op;
+}
+
+static void a_flush_waits_for_pushes_and_not_for_pulls(void **state)
+{
+    struct fixture *f = *state;
+    gf_op *op = submit_with_endless_pull(f);
+    assert_true(gf_flush(f->client, GF_NO_TIMEOUT));
+    assert_false(gf_op_test(op));
+    gf_shutdown(f->client);
+    gf_push_result result;
+    assert_true(gf_op_push_result(op, &result));
+    gf_op_free(op);
+}
+
+static void *wait_for_cancellation(void *op)
+{
+    return gf_op_wait(op, NULL) == GF_CLIENT_CANCELLED ? op : NULL;
+}
+
+static void a_shutdown_ends_the_waits_of_other_threads_and_later_calls(void **state)
+{
+    struct fixture *f = *state;
+    gf_op *op = submit_with_endless_pull(f);
+    pthread_t thread;
+    void *cancelled;
+    assert_int_equal(pthread_create(&thread, NULL, wait_for_cancellation, op), 0);
+    assert_true(gf_flush(f->client, GF_NO_TIMEOUT));
+    gf_shutdown(f->client);
+    pthread_join(thread, &cancelled);
+    assert_non_null(cancelled);
+    assert_int_equal(gf_ping(f->client, 0, NULL, &f->error), GF_CLIENT_CANCELLED);
+    gf_op_free(op);
+}
+
+static unsigned checks_left;
+
+static bool interrupt_at_the_last_check(void)
+{
+    return --checks_left == 0;
+}
+
+static void an_interrupt_ends_the_waits_of_a_thread_until_the_check_is_set_again(void **state)
+{
+    struct fixture *f = *state;
+    gf_op *op = submit_with_endless_pull(f);
+    checks_left = 2;
+    assert_null(gf_interrupt_set_check(interrupt_at_the_last_check));
+    assert_int_equal(gf_op_wait(op, &f->error), GF_CLIENT_CANCELLED);
+    assert_int_equal(gf_ping(f->client, 0, NULL, &f->error), GF_CLIENT_CANCELLED);
+    assert_int_equal(checks_left, 0);
+    assert_true(gf_interrupt_set_check(NULL) == interrupt_at_the_last_check);
+    assert_ok(f, gf_ping(f->client, 0, NULL, &f->error));
+    gf_op_free(op);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -331,6 +397,9 @@ int main(void)
         TEST(a_thread_returns_while_another_one_drives),
         TEST(waiting_with_a_timeout_cancels_nothing),
         TEST(a_closed_handle_cancels_what_is_in_flight),
+        TEST(a_flush_waits_for_pushes_and_not_for_pulls),
+        TEST(a_shutdown_ends_the_waits_of_other_threads_and_later_calls),
+        TEST(an_interrupt_ends_the_waits_of_a_thread_until_the_check_is_set_again),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
