@@ -16,8 +16,9 @@ PyTorch, see `gradfold.torch` and the command `gradfold run`.
 from gradfold._client.client import Client, ServerInfo, connect, narrow
 from gradfold._client.communicator import Collective, Communicator, Member, ShardServer
 from gradfold._client.job import Job, Node, Part, Round
-from gradfold._client.operation import Operation, PullResult, PushResult, wait_any
+from gradfold._client.operation import Operation, wait_any
 from gradfold._client.quantization import Quantized, dequantize, quantize
+from gradfold._client.transfer import PullResult, PushResult
 from gradfold._version import VERSION as __version__
 from gradfold.errors import (
     AlreadyExists,

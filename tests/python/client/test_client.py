@@ -2,7 +2,6 @@
 
 import itertools
 import math
-import signal
 import socket
 import threading
 import time
@@ -30,7 +29,7 @@ def test_a_job_is_created_once_and_described(client, name):
         Node("", (), "f64"),
         Node("c", (0, 4), np.int32),
         Node("d", [7], "bf16", requires_grad=False),
-        Node("e", (1,), np.uint16, expected=3),
+        Node("e", (1,), "bf16", expected=3),
     ]
     rules = {
         "grace": 0.25,
@@ -92,8 +91,8 @@ def test_weights_count_in_sums_and_means(client, name):
     _, sums = client.push_pull(job, 0, 1, 1, {"weight": 5 * np.ones_like(W)}, weight=1)
     assert (sums["weight"] == 2).all()
     assert (sums.contributions, sums.weights) == ({"weight": 2}, {"weight": 4})
-    for weight in (0, 2**24 + 1):
-        with pytest.raises(ValueError, match="weight"):
+    for weight, words in ((0, "push no tensors"), (2**24 + 1, "must be 1 to")):
+        with pytest.raises(ValueError, match=words):
             client.push(job, 1, 0, 1, {"weight": W}, weight=weight)
 
 
@@ -140,7 +139,7 @@ def test_other_data_under_a_used_key_is_a_conflict(running, name, size, shared):
 
 def test_all_or_nothing_and_a_node_twice(client, name):
     job = client.create_job(name, {"a": W, "b": W}, 1)
-    with pytest.raises(gradfold.ShapeMismatch):
+    with pytest.raises(gradfold.ShapeMismatch, match=r"node 'b': .* \(3, 2\), .* \(2, 3\)"):
         client.push(job, 0, 0, 0, [("a", W), ("b", W.T.copy())])
     client.push(job, 0, 0, 1, [("a", W), ("a", W)], final=True)
     sums = client.pull(job, 0)
@@ -152,9 +151,26 @@ class bfloat(np.void):
     """NumPy names its dtype "bfloat16", like that of JAX."""
 
 
+BFLOAT16 = np.dtype((bfloat, 2))
+
+
+def test_uint16_is_added_only_to_a_node_of_bfloat16(client, name):
+    counts = np.uint16([0x3F80, 0x4000])
+    with pytest.raises(TypeError, match="node 'counts': gradfold cannot add uint16"):
+        client.create_job(name, {"counts": counts}, 1)
+    job = client.create_job(name, [Node("floats", (2,)), Node("bits", (2,), "bf16")], 1)
+    client.push(job, 0, 0, 0, {"floats": counts.view(BFLOAT16)})
+    for key in ("floats", 0):
+        with pytest.raises(TypeError, match="node 'floats': gradfold cannot add uint16"):
+            client.push(name, 0, 0, 1, {key: counts})
+    client.push(job, 0, 0, 1, {"bits": counts}, final=True)
+    sums = client.pull(job, 0, {"floats": np.empty(2, np.float32), "bits": np.empty_like(counts)})
+    assert sums["floats"].tolist() == [1, 2] and np.array_equal(sums["bits"], counts)
+
+
 @pytest.mark.parametrize("where", ["nodes", "push"])
 def test_a_program_with_a_bfloat16_gets_no_integers(client, name, where):
-    bits, bfloat16 = np.uint16([0x3F80, 0x4000]), np.dtype((bfloat, 2))
+    bits, bfloat16 = np.uint16([0x3F80, 0x4000]), BFLOAT16
     client.create_job(name, [Node("w", (2,), bfloat16 if where == "nodes" else "bf16")], 1)
     client.push(name, 0, 0, 0, {"w": bits.view(bfloat16) if where == "push" else bits}, final=True)
     with client.pull_view(name, 0) as shown:
@@ -172,20 +188,20 @@ def test_each_dtype_and_those_that_widen(client, name):
         "i32": np.int32([-5, 7]),
         "i64": np.int64([2**40, 1]),
     }
-    job = client.create_job(name, values, 1)
+    job = client.create_job(name, [Node(dtype, (2,), dtype) for dtype in values], 1)
     client.push(job, 0, 0, 0, values)
     client.push(
         job,
         0,
         0,
         1,
-        {"f32": values["bf16"], "f64": values["f32"], "i64": values["i32"]},
+        {"f32": values["bf16"].view(BFLOAT16), "f64": values["f32"], "i64": values["i32"]},
         final=True,
     )
     sums = client.pull(job, 0)
     assert sums["f32"].tolist() == [2.5, 0] and sums["f64"].tolist() == [1e300, 1]
     assert sums["i64"].tolist() == [2**40 - 5, 8]
-    assert np.array_equal(sums["bf16"], values["bf16"]) and sums["bf16"].dtype == np.uint16
+    assert sums["bf16"].tobytes() == values["bf16"].tobytes()
     assert np.array_equal(sums["f16"], values["f16"])
     with pytest.raises(gradfold.DtypeMismatch):
         client.push(job, 1, 0, 0, {"f32": values["f64"]})
@@ -242,21 +258,19 @@ def test_quantize_rounds_to_nearest_even_and_keeps_zeros():
         gradfold.quantize(np.zeros(5), half, "i8_block")
 
 
-def test_arrays_are_used_as_they_lie_or_refused(client, job):
+def test_sums_are_written_in_place_or_refused(client, job):
     into = np.zeros((2, 2, 3), np.float32)
     client.push(job, 0, 0, 0, {"weight": W[::1]}, final=True)
     client.push(job, 0, 1, 0, {"weight": np.broadcast_to(W, (1, 2, 3))[0]}, final=True)
     client.pull(job, 0, {"weight": into[1]})
     assert np.array_equal(into, [0 * W, 2 * W])
-    with pytest.raises(ValueError, match="'weight': the array is not C-contiguous"):
-        client.push(job, 1, 0, 0, {"weight": np.asfortranarray(W)})
     with pytest.raises(ValueError, match="not C-contiguous"):
         client.pull(job, 0, {"weight": np.empty((3, 2), np.float32).T})
     into.flags.writeable = False
     with pytest.raises(ValueError, match="read-only"):
         client.pull(job, 0, {"weight": into[0]})
-    with pytest.raises(TypeError, match="expected a numpy.ndarray, not list"):
-        client.push(job, 1, 0, 0, {"weight": [[1, 2, 3], [4, 5, 6]]})
+    with pytest.raises(TypeError, match="expected a numpy.ndarray, not float"):
+        client.pull(job, 0, {"weight": 1.0})
     for other in ("c8", ">f4", "u4", "S3"):
         with pytest.raises(TypeError, match="does not support dtype"):
             client.push(job, 1, 0, 0, {"weight": np.zeros((2, 3), other)})
@@ -297,7 +311,7 @@ def test_errors_have_classes_codes_and_the_servers_words(client, job):
     with pytest.raises(gradfold.InvalidArgument) as caught:
         client.push(job, 0, 2, 0)
     assert isinstance(caught.value, ValueError) and not caught.value.retryable
-    with pytest.raises(gradfold.BufferMismatch, match="24 bytes; .* has 28"):
+    with pytest.raises(gradfold.BufferMismatch, match=r"node 'weight': .* \(2, 3\), .* \(7,\)"):
         client.push(job, 0, 0, 0, final=True)
         client.push(job, 0, 1, 0, final=True)
         client.pull(job, 0, {"weight": np.empty(7, np.float32)})
@@ -361,8 +375,7 @@ def test_a_web_server_is_recognized():
         thread.join()
 
 
-def test_the_message_names_the_whole_timeout(monkeypatch):
-    monkeypatch.setattr(gradfold._client.client, "_CONNECT_SLICE_MS", 50)
+def test_the_message_names_the_whole_timeout():
     with (
         socket.create_server(("127.0.0.1", 0)) as silent,
         pytest.raises(gradfold.Unreachable, match="no connection within 200 ms"),
@@ -376,18 +389,6 @@ def test_connecting_to_nobody():
     assert isinstance(caught.value, ConnectionError)
     with pytest.raises(gradfold.InvalidArgument):
         gradfold.connect("nonsense:")
-
-
-def test_a_server_that_is_silent_for_longer_than_a_slice_is_waited_for(running, client, job):
-    timer = threading.Timer(2.5, lambda: running.process.send_signal(signal.SIGCONT))
-    running.process.send_signal(signal.SIGSTOP)
-    timer.start()
-    try:
-        client.delete_job(job)  # sent several times; a later answer NOT_FOUND is no error
-    finally:
-        running.process.send_signal(signal.SIGCONT)
-        timer.join()
-    assert job.name not in client.jobs()
 
 
 def test_threads_share_a_client(client, name):

@@ -29,6 +29,20 @@ def wait_all(collectives):
         collective.wait()
 
 
+def test_uint16_is_moved_but_not_added(communicators):
+    counts = np.array([[300, 1000, rank] for rank in RANKS], np.uint16)
+    for reduce in (
+        lambda: communicators[0].all_reduce(counts[0]),
+        lambda: communicators[0].reduce_scatter(counts[1, :1], counts[0]),
+        lambda: communicators[0].all_reduce_quantized(counts[0], "bucket"),
+    ):
+        with pytest.raises(TypeError, match="cannot add uint16"):
+            reduce()
+    gathered = np.empty((len(RANKS), *counts.shape), np.uint16)
+    wait_all(communicators[rank].all_gather(gathered[rank], counts[rank]) for rank in RANKS)
+    assert (gathered == counts).all()
+
+
 def test_each_collective_gives_what_numpy_computes(communicators):
     inputs = np.random.default_rng(0).integers(-999, 999, (3, 3, 50_001)).astype(np.float32)
     sums, roots = inputs.copy(), inputs.copy()

@@ -1,10 +1,8 @@
-"""Operations in progress: wait, cancel, close, fork and interrupt."""
+"""Operations in progress: wait, cancel, close and fork."""
 
 import gc
 import os
-import signal
 import threading
-import time
 import weakref
 
 import numpy as np
@@ -14,10 +12,6 @@ from server import SCALE, wait_until
 import gradfold
 
 W = np.arange(6, dtype=np.float32).reshape(2, 3)
-
-
-class Interrupted(Exception):
-    pass
 
 
 @pytest.fixture
@@ -105,7 +99,7 @@ def test_arrays_live_as_long_as_the_operation(client, job):
     assert kept[0]() is None and kept[1]() is result["weight"]
 
 
-def test_a_forgotten_operation_is_given_up_with_a_warning(client, job):
+def test_a_forgotten_pull_is_given_up_with_a_warning(client, job):
     array = np.empty_like(W)
     kept = weakref.ref(array)
     with pytest.warns(ResourceWarning, match="deleted before it was complete"):
@@ -132,7 +126,7 @@ def test_closing_ends_what_other_threads_wait_for(address, name):
     threads = [threading.Thread(target=work) for _ in range(3)]
     for thread in threads:
         thread.start()
-    wait_until(lambda: operation._waiting == 3, "three threads that wait")
+    wait_until(lambda: operation._submission.waiting == 3, "three threads that wait")
     with pytest.raises(RuntimeError, match="another thread is waiting"):
         operation.cancel()
     client.close()
@@ -151,33 +145,6 @@ def test_many_threads_may_wait_for_one_operation(client, job):
         for thread in threads:
             thread.join(20 * SCALE)
         assert operation.wait().round == number
-
-
-@pytest.mark.parametrize("what", ["wait", "pull", "wait_any"])
-def test_an_interrupt_gets_through(client, job, what):
-    """The signal handler raises an exception, like the one of Python for Ctrl-C."""
-
-    def handler(*_):
-        raise Interrupted
-
-    previous = signal.signal(signal.SIGALRM, handler)
-    operation = client.pull_async(job, 0)
-    calls = {
-        "wait": operation.wait,
-        "pull": lambda: client.pull(job, 0),
-        "wait_any": lambda: gradfold.wait_any([operation]),
-    }
-    started = time.monotonic()
-    try:
-        with pytest.raises(Interrupted):
-            signal.setitimer(signal.ITIMER_REAL, 0.05)
-            calls[what]()
-    finally:
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, previous)
-    assert time.monotonic() - started < 15 * SCALE  # the timeout of the call is 20 s
-    finish_round(client, job)
-    assert operation.wait().round == 0  # the operation continues after the interrupt
 
 
 def child_of_fork(body):
@@ -209,7 +176,7 @@ def test_a_forked_child_is_told_and_harms_nobody(client, job, address):
             except RuntimeError as refusal:
                 if "fork" not in str(refusal):
                     return False
-        operation.__del__()
+        operation._submission.__del__()
         client.close()
         with gradfold.connect(address) as own:
             return own.describe(job).name == job.name

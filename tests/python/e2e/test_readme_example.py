@@ -14,3 +14,9 @@ def test_the_numpy_program(address):
 def test_the_parameter_server_in_ten_lines(address):
     program = pasted("README.md", "ten-lines", "python")
     assert run_all([["-c", program.replace("127.0.0.1:7433", address)]]) == ["[1. 1. 1.]\n"]
+
+
+def test_the_program_with_a_tree(address):
+    program = pasted("docs/parameter-server.md", "# tree.py", "python")
+    [said] = run_all([["-c", program.replace("127.0.0.1:7433", address)]])
+    assert said == pasted("docs/parameter-server.md", "['layers.0", "text")

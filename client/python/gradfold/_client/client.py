@@ -1,13 +1,12 @@
 """The client: connects, creates jobs, pushes and pulls."""
 
 import contextlib
+import dataclasses
 import logging
-import math
 import os
-import re
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,51 +15,20 @@ from numpy.typing import DTypeLike
 
 from gradfold import errors
 from gradfold._client import arrays as arrays_module
-from gradfold._client import env
+from gradfold._client import env, interrupt, transfer
 from gradfold._client import job as job_module
-from gradfold._client.arrays import (
-    NO_SCALARS,
-    Array,
-    DType,
-    Into,
-    JobAndPart,
-    Key,
-    Scalars,
-    Tensors,
-    milliseconds,
-    pull_arguments,
-    push_arguments,
-    unsigned,
-)
-from gradfold._client.ffi import (
-    NO_TIMEOUT,
-    ROUND_STATES,
-    CData,
-    Struct,
-    address_of,
-    ffi,
-    lib,
-    to_c,
-    to_str,
-)
+from gradfold._client.arrays import JobAndPart, Key, milliseconds, unsigned
+from gradfold._client.async_pushes import AsyncPushes
+from gradfold._client.ffi import ROUND_STATES, CData, Struct, address_of, ffi, lib, to_c, to_str
 from gradfold._client.guard import Guard, Owned
-from gradfold._client.job import Job, Node, Nodes, Part
+from gradfold._client.job import Job, Node, Part
 from gradfold._client.kv import KEYS_PART, Values, key_bytes, put_result, read_result
-from gradfold._client.operation import (
-    Operation,
-    PullResult,
-    PushResult,
-    Result,
-    pull_result,
-    push_result,
-)
+from gradfold._client.operation import Operation, Result, Submission
+from gradfold._client.transfer import NO_SCALARS, Pull, PullResult, Push, PushResult, Scalars
+from gradfold._client.trees import Bfloat16, Structure, Tree
 from gradfold._log import printable
 
 logger = logging.getLogger(__name__)
-
-# Ctrl-C cannot interrupt a call into the library. So long calls are made in several slices.
-_CALL_SLICE_MS = 1000
-_CONNECT_SLICE_MS = 5000
 
 DEFAULT_ADDRESS = "127.0.0.1:7433"
 
@@ -88,24 +56,6 @@ class ServerInfo:
     servers: int = 1
     memory_left: int = 0
     started_us: int = 0
-
-
-def _in_slices(call: Callable[[int], None], timeout_ms: int, slice_ms: int, again: int) -> None:
-    """Repeats a call for as long as it fails with the code `again` and the timeout has not expired.
-
-    Args:
-        call: Takes a timeout in milliseconds.
-    """
-    end = math.inf if timeout_ms == NO_TIMEOUT else time.monotonic() + timeout_ms / 1000
-    while True:
-        try:
-            return call(math.ceil(min(max(1.0, (end - time.monotonic()) * 1000), slice_ms)))
-        except errors.Error as error:
-            if error.code != again:
-                raise
-            if time.monotonic() >= end:  # the message has the time of the last slice
-                error.args = (re.sub(r"within \d+ ms", f"within {timeout_ms} ms", str(error)),)
-                raise
 
 
 def _place(job: AnyJob) -> JobAndPart:
@@ -189,8 +139,8 @@ class Client:
     Threads may share a client. A child process after fork() must create its own client.
 
     Calls raise a subclass of `Error` if the server or the network fails, and TypeError or
-    ValueError for invalid arrays and numbers. Ctrl-C interrupts a push or pull within 0.1 s, other
-    calls within 1 s, and connecting within 5 s.
+    ValueError for invalid arrays and numbers. Ctrl-C interrupts each call within about 0.1 s. A
+    signal handler may use the client, and may close it.
 
     Args:
         address: "host:port", "1.2.3.4:port", "[::1]:port" or "unix:/path"; the default port is
@@ -228,62 +178,56 @@ class Client:
         if address is None:
             address = os.environ.get(env.SERVER) or DEFAULT_ADDRESS
         self.address = address
-        self._guard = Guard()
-        self._call_timeout_ms = milliseconds(call_timeout)
         self._jobs: dict[Part, Job] = {}
-        self._bfloat16: dict[bytes, DType] = {}  # by job: the caller's dtype instead of uint16
+        self._layouts = transfer.Layouts()
+        self._bfloat16: dict[bytes, Bfloat16] = {}  # by job: what the program gets for uint16
         self._writer = threading.local()  # a writer of keys makes one put at a time
         strings = {"name": name, "token": token, "ca_file": ca, "cert_file": cert, "key_file": key}
         options = Struct(
             "gf_options",
             size=ffi.sizeof("gf_options"),
-            call_timeout_ms=self._call_timeout_ms,
+            connect_timeout_ms=milliseconds(connect_timeout),
+            call_timeout_ms=milliseconds(call_timeout),
             no_shared_memory=not shared_memory,
             insecure=bool(insecure),
             **{field: os.fsencode(text) for field, text in strings.items() if text},
         )
-
-        def attempt(slice_ms: int) -> None:
-            options.pointer.connect_timeout_ms = slice_ms
-            slot = ffi.new("gf_client **")
-            status = errors.checked(lib.gf_connect, self.address.encode(), options, slot)
-            self._guard.handle = slot[0]
-            if warning := to_str(status.message):
-                logger.warning("%s", printable(warning))
-
+        slot = ffi.new("gf_client **")
         try:
-            if connect_timeout is None:
-                attempt(0)
-            else:
-                _in_slices(
-                    attempt,
-                    milliseconds(connect_timeout),
-                    _CONNECT_SLICE_MS,
-                    errors.Unreachable.code,
-                )
+            status = interrupt.call(lib.gf_connect, self.address.encode(), options, slot)
         except errors.Unreachable as error:
             raise errors.Unreachable(
                 f"{error}. Start gradfoldd there, or use its address"
             ) from None
+        self._guard = Guard(slot[0])
+        self._pushes = AsyncPushes(self._guard)
+        if warning := to_str(status.message):
+            logger.warning("%s", printable(warning))
 
     def close(self) -> None:
         """Closes the connection.
 
-        Operations in progress fail with Cancelled. Arrays of buffers and views remain valid. May be
-        called repeatedly.
+        First waits up to 5 seconds for the pushes of `push_async()` and `push_pull_async()`, and
+        logs a warning that names those without an answer. The interpreter's exit does the same.
+
+        Other operations and calls in progress fail with Cancelled. Arrays of buffers and views
+        remain valid. May be called repeatedly, and in a signal handler.
+
+        Raises:
+            Error: A push whose operation the program has dropped has failed. The client is closed.
         """
-        if self._guard.handle:
-            self._guard.close()
+        self._pushes.close(may_raise=True)
 
     def __enter__(self) -> "Client":
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        self._pushes.close(may_raise=error_type is None)
 
     def __del__(self) -> None:
-        if hasattr(self, "_guard"):  # missing if __init__() was called with wrong arguments
-            self.close()
+        # The attribute is missing if __init__() has failed. At the exit, the pushes are finished.
+        if hasattr(self, "_pushes") and not self._guard.is_finalizing():
+            self._pushes.close(may_raise=False)
 
     def __repr__(self) -> str:
         return f"<gradfold.Client {self.address}{' (closed)' if self._guard.closed else ''}>"
@@ -298,17 +242,30 @@ class Client:
         results: Iterable[CData] = (),
     ) -> None:
         """Runs function(handle, *arguments, timeout_ms, *results, error)."""
+        self._run(function, *arguments, milliseconds(timeout), *results)
 
-        def attempt(slice_ms: int) -> None:
-            with self._guard as handle:
-                errors.checked(function, handle, *arguments, slice_ms, *results)
+    def _run(self, function: Callable[..., int], *arguments: object) -> None:
+        """Runs the blocking function(handle, *arguments, error) in this thread."""
+        self._pushes.raise_failure()
+        with self._guard as handle:
+            interrupt.call(function, handle, *arguments)
 
-        _in_slices(
-            attempt,
-            milliseconds(timeout, self._call_timeout_ms),
-            _CALL_SLICE_MS,
-            errors.DeadlineExceeded.code,
-        )
+    def _submit(
+        self,
+        function: Callable[..., int],
+        arguments: list[Struct],
+        read_result: Callable[[CData], Result],
+        push: Push | None = None,
+    ) -> Operation[Result]:
+        """Starts function(handle, *arguments, op, error). push: the one among the arguments"""
+        self._pushes.raise_failure()
+        submission = Submission(self._guard, arguments, read_result)
+        operation = Operation(submission)
+        if push is None:
+            submission.submit(function)
+        else:
+            self._pushes.submit(submission, function, push.title())
+        return operation
 
     def ping(self, timeout: float | None = None, part: Part | None = None) -> ServerInfo:
         """Checks that all servers answer.
@@ -339,7 +296,7 @@ class Client:
     def create_job(
         self,
         name: str | Part,
-        nodes: Nodes,
+        nodes: Tree,
         world_size: int,
         *,
         quorum: int = 0,
@@ -361,7 +318,8 @@ class Client:
 
         Args:
             name: Name of the job, or one of its parts: see `Part`.
-            nodes: A list of `Node`, or {name: array} to copy names, shapes and dtypes.
+            nodes: A list of `Node`, or a tree of arrays as for `push()`, which gets a node for each
+                array. The name of a node is the path to its array, joined by dots.
             world_size: Number of workers; they are numbered from 0.
             quorum: A round closes when all workers are final, or `grace` seconds after this many
                 are. 0 means all workers.
@@ -392,10 +350,13 @@ class Client:
             AlreadyExists: The job exists with another spec.
             ResourceExhausted: The server cannot reserve the memory of the job. The reference has
                 the formula.
+            ValueError: Two arrays of the tree would get the same name.
         """
-        nodes = job_module.nodes_of(nodes)
+        nodes, tree = job_module.nodes_of(nodes)
         job, part = _place(Part(name) if isinstance(name, str) else name)
-        self._note_dtypes(job, (node._bfloat16 for node in nodes))
+        for node in nodes:
+            if node._bfloat16 is not None:
+                self._bfloat16[job] = node._bfloat16
         spec = lib.gf_spec_new(job, unsigned("world_size", world_size, 32))
         if not spec:
             raise errors.NoMemory("cannot create a spec: out of memory")
@@ -419,7 +380,7 @@ class Client:
             self._call(lib.gf_job_create, spec, timeout=timeout, results=[created, handle])
         finally:
             lib.gf_spec_free(spec)
-        return self._remember(handle[0], JobAndPart(job, part), nodes, created[0])
+        return self._remember(handle[0], JobAndPart(job, part), nodes, tree, created[0])
 
     def describe(self, job: AnyJob, timeout: float | None = None) -> Job:
         """Returns the current state of a job, or of one of its parts.
@@ -443,13 +404,17 @@ class Client:
         handle: CData,
         place: JobAndPart,
         nodes: tuple[Node, ...] | None = None,
+        tree: Structure | None = None,
         created: bool = False,
     ) -> Job:
         try:
             job = job_module.job_of(handle, place, nodes, created)
         finally:
             lib.gf_job_free(handle)
-        self._jobs[job.part] = job
+        before = self._jobs.get(job.part)
+        if nodes is None and before is not None and before.nodes == job.nodes:
+            tree = before._tree  # the server does not know it
+        job = self._jobs[job.part] = dataclasses.replace(job, _tree=tree)
         return job
 
     def delete_job(self, job: AnyJob, timeout: float | None = None) -> None:
@@ -467,16 +432,8 @@ class Client:
             NotFound: There is no such job.
         """
         self._jobs.clear()
-        started = time.monotonic()
-        try:
-            self._call(
-                lib.gf_job_delete,
-                *_place(job.name if isinstance(job, Job) else job),
-                timeout=timeout,
-            )
-        except errors.NotFound:
-            if time.monotonic() - started < _CALL_SLICE_MS / 1000:
-                raise  # after that time, an earlier slice of this call has deleted the job
+        place = _place(job.name if isinstance(job, Job) else job)
+        self._call(lib.gf_job_delete, *place, timeout=timeout)
 
     def end_job(self, name: str, timeout: float | None = None) -> None:
         """Says that a job has ended.
@@ -563,7 +520,7 @@ class Client:
         round: int | None,
         worker: int,
         sequence: int,
-        tensors: Tensors = (),
+        tensors: Tree = (),
         *,
         final: bool = False,
         checksum: bool = False,
@@ -580,14 +537,16 @@ class Client:
             worker: Number of this worker, from 0 to world_size - 1.
             sequence: Number of this push. Each push of a worker in a round needs another number. If
                 a push is repeated with the same number, the server counts it once.
-            tensors: {name or id of a node: array}, or a list of such pairs. The arrays must be
-                C-contiguous, must have the shapes of their nodes, and must not change during the
-                call. uint16 arrays hold bfloat16.
+            tensors: A tree of dicts, lists and named tuples, such as {name or id of a node: array};
+                or a list of (name or id, array) pairs. An array may be one of NumPy, JAX, PyTorch
+                or MLX on the CPU, or a number; None is left out. It must have the shape of its
+                node, and must not change during the call. Only a strided array is copied.
             final: True for the last push of this worker in the round.
             checksum: True to detect arrays that change on their way to the server.
             scalars: Up to 8 numbers for the dashboard of the server, such as {"loss": 0.5}.
             weight: How often the arrays are added, such as their number of samples: 1 to 2**24. A
-                mean is divided by the sum of the weights.
+                mean is divided by the sum of the weights. A worker without samples pushes no
+                tensors.
             timeout: Seconds until DeadlineExceeded is raised. By default, the client's
                 `call_timeout`.
 
@@ -598,27 +557,21 @@ class Client:
             StaleRound: The round is closed.
             ShapeMismatch: An array has another shape than its node.
             NonFinite: An array has NaN or infinity, and the job rejects these.
+            TypeError: An array is uint16, and its node is not "bf16".
         """
-        return self._run(
-            self.push_async(
-                job,
-                round,
-                worker,
-                sequence,
-                tensors,
-                final=final,
-                checksum=checksum,
-                scalars=scalars,
-                weight=weight,
-                timeout=timeout,
-            )
+        push = self._push(
+            job, round, worker, sequence, tensors, final, checksum, scalars, weight, timeout
         )
+        pushed = ffi.new("gf_push_result *")
+        self._run(lib.gf_push, push.arguments, pushed)
+        self._pushes.raise_failure()  # of an earlier push that was in flight until now
+        return transfer.push_result(pushed)
 
     def pull(
         self,
         job: AnyJob,
         round: int | None = None,
-        into: Into = None,
+        into: Tree = None,
         *,
         wait: bool = True,
         timeout: float | None = None,
@@ -628,10 +581,12 @@ class Client:
         Args:
             job: The name of the job, a `Job`, or a `Part`.
             round: None selects the newest closed round, or round 0 if no round is closed yet.
-            into: {name or id of a node: array for its sum}; or a list of names and ids; or None for
-                all nodes. The arrays must be C-contiguous and have the dtype and size of their
-                nodes. New arrays for "bf16" are uint16 with the bits. They have the bfloat16 of
-                ml_dtypes (JAX) if this client has used it in create_job() or a push of the job.
+            into: A tree of NumPy arrays for the sums, such as {name or id of a node: array}. They
+                must be C-contiguous and have the dtype and size of their nodes. Or a list of names
+                and ids, for a dict of new arrays. Or None for new arrays of all nodes: in the
+                structure that `create_job()` got, or else by their names. New arrays are NumPy's.
+                Those for "bf16" have the bfloat16 of ml_dtypes (JAX), PyTorch or MLX if this client
+                has used it in `create_job()` or a push of the job, and else uint16 with the bits.
             wait: False raises DeadlineExceeded at once if the sums are not complete.
             timeout: Seconds until DeadlineExceeded is raised. By default, the client's
                 `call_timeout`.
@@ -643,7 +598,14 @@ class Client:
             NotFound: The server no longer keeps the round.
             FutureRound: The round is not open yet.
         """
-        return self._run(self.pull_async(job, round, into, wait=wait, timeout=timeout))
+        return self._run_pull(self._pull(job, round, into, wait, False, timeout))
+
+    def _run_pull(self, pull: Pull) -> PullResult:
+        pulled = ffi.new("gf_pull_result *")
+        self._run(lib.gf_pull, pull.arguments, pulled)
+        result = pull.result(pulled, self._guard, readonly=True)
+        self._pushes.raise_failure()  # the sums may lack a push that was in flight until now
+        return result
 
     def push_pull(
         self,
@@ -651,8 +613,8 @@ class Client:
         round: int,
         worker: int,
         sequence: int,
-        tensors: Tensors,
-        into: Into = None,
+        tensors: Tree,
+        into: Tree = None,
         *,
         final: bool = True,
         checksum: bool = False,
@@ -670,7 +632,8 @@ class Client:
             worker: As for `push()`.
             sequence: As for `push()`.
             tensors: As for `push()`.
-            into: As for `pull()`.
+            into: As for `pull()`. If it is None and `tensors` names each node, the sums have the
+                structure of `tensors`.
             final: As for `push()`.
             checksum: As for `push()`.
             scalars: As for `push()`.
@@ -681,21 +644,14 @@ class Client:
         Returns:
             The results of the push and of the pull.
         """
-        return self._run(
-            self.push_pull_async(
-                job,
-                round,
-                worker,
-                sequence,
-                tensors,
-                into,
-                final=final,
-                checksum=checksum,
-                scalars=scalars,
-                weight=weight,
-                timeout=timeout,
-            )
+        push = self._push(
+            job, round, worker, sequence, tensors, final, checksum, scalars, weight, timeout
         )
+        pull = self._pull(job, round, into, True, False, timeout, push)
+        pushed, pulled = ffi.new("gf_push_result *"), ffi.new("gf_pull_result *")
+        self._run(lib.gf_push_pull, push.arguments, pull.arguments, pushed, pulled)
+        self._pushes.raise_failure()  # the sums may lack a push that was in flight until now
+        return transfer.push_result(pushed), pull.result(pulled, self._guard, readonly=False)
 
     def push_async(
         self,
@@ -703,7 +659,7 @@ class Client:
         round: int | None,
         worker: int,
         sequence: int,
-        tensors: Tensors = (),
+        tensors: Tree = (),
         *,
         final: bool = False,
         checksum: bool = False,
@@ -713,19 +669,24 @@ class Client:
     ) -> Operation[PushResult]:
         """Starts a push and returns at once. Takes the arguments of the blocking call.
 
+        The arrays are kept, not copied: they must not change until the server has answered.
+
+        The push goes on if the program drops the operation. If it then fails, the next call of this
+        client raises its error. That call may have taken effect, too: repeating a push is safe.
+
         Returns:
             An operation, whose `wait()` returns the result.
         """
         push = self._push(
-            job, round, worker, sequence, tensors, final, checksum, timeout, scalars, weight
+            job, round, worker, sequence, tensors, final, checksum, scalars, weight, timeout
         )
-        return Operation(self._guard, lib.gf_push_submit, [push], push_result)
+        return self._submit(lib.gf_push_submit, [push.arguments], transfer.push_result_of, push)
 
     def pull_async(
         self,
         job: AnyJob,
         round: int | None = None,
-        into: Into = None,
+        into: Tree = None,
         *,
         wait: bool = True,
         view: bool = False,
@@ -739,14 +700,12 @@ class Client:
         Returns:
             An operation, whose `wait()` returns the result.
         """
-        arrays = self._targets(job, into, view)
-        pull = pull_arguments(_place(job), self._id_of(job), round, arrays, wait, timeout, view)
-        guard = self._guard
+        pull, guard = self._pull(job, round, into, wait, view, timeout), self._guard
 
         def result(handle: CData) -> PullResult:
-            return pull_result(handle, guard, pull, arrays, readonly=True)
+            return pull.result_of(handle, guard, readonly=True)
 
-        return Operation(guard, lib.gf_pull_submit, [pull], result)
+        return self._submit(lib.gf_pull_submit, [pull.arguments], result)
 
     def push_pull_async(
         self,
@@ -754,8 +713,8 @@ class Client:
         round: int,
         worker: int,
         sequence: int,
-        tensors: Tensors,
-        into: Into = None,
+        tensors: Tree,
+        into: Tree = None,
         *,
         final: bool = True,
         checksum: bool = False,
@@ -766,6 +725,8 @@ class Client:
     ) -> Operation[tuple[PushResult, PullResult]]:
         """Starts push_pull() and returns at once. Takes the arguments of the blocking call.
 
+        If the program drops the operation, the push goes on as that of `push_async()` does.
+
         Args:
             view: True returns the sums as pull_view() does, for the nodes in `into`. The program
                 may change them: other processes do not see that.
@@ -774,16 +735,15 @@ class Client:
             An operation, whose `wait()` returns the result.
         """
         push = self._push(
-            job, round, worker, sequence, tensors, final, checksum, timeout, scalars, weight
+            job, round, worker, sequence, tensors, final, checksum, scalars, weight, timeout
         )
-        arrays = self._targets(job, into, view)
-        pull = pull_arguments(_place(job), self._id_of(job), round, arrays, True, timeout, view)
-        guard = self._guard
+        pull, guard = self._pull(job, round, into, True, view, timeout, push), self._guard
 
         def results(handle: CData) -> tuple[PushResult, PullResult]:
-            return push_result(handle), pull_result(handle, guard, pull, arrays, readonly=False)
+            return transfer.push_result_of(handle), pull.result_of(handle, guard, readonly=False)
 
-        return Operation(guard, lib.gf_push_pull_submit, [push, pull], results)
+        arguments = [push.arguments, pull.arguments]
+        return self._submit(lib.gf_push_pull_submit, arguments, results, push)
 
     @contextlib.contextmanager
     def pull_view(
@@ -811,13 +771,13 @@ class Client:
             timeout: Seconds until DeadlineExceeded is raised. By default, the client's
                 `call_timeout`.
         """
-        result = self._run(
-            self.pull_async(job, round, nodes, wait=wait, view=True, timeout=timeout)
-        )
+        result = self._run_pull(self._pull(job, round, nodes, wait, True, timeout))
         try:
             yield result
         finally:
-            result.arrays.clear()
+            if isinstance(result.arrays, dict):
+                result.arrays.clear()
+            object.__setattr__(result, "arrays", {})
 
     def buffer(self, shape: int | tuple[int, ...], dtype: DTypeLike = "f32") -> Any:
         """Returns an array of zeros that a server on the same machine can read directly.
@@ -831,17 +791,23 @@ class Client:
         Returns:
             A NumPy array, or a `Quantized` for a block dtype.
         """
-        shape = tuple(shape) if isinstance(shape, Iterable) else (shape,)
-        like, dtype = dtype, arrays_module.dtype_name(dtype)
-        nbytes = arrays_module.outline(shape, dtype).nbytes
+        shape = tuple(map(int, shape)) if isinstance(shape, Iterable) else (int(shape),)
+        if any(n < 0 for n in shape):
+            raise ValueError(f"cannot make a buffer: the shape {shape} has a negative dimension")
+        bfloat16 = arrays_module.own_bfloat16(dtype)
+        dtype = arrays_module.dtype_name(dtype, "cannot make a buffer", may_be_bits=True)
+        nbytes = arrays_module.bytes_of(shape, dtype)
         if nbytes == 0:
-            return arrays_module.empty(shape, dtype)
-        slot = ffi.new("gf_buffer **")
-        owner = Owned(self._guard, slot, lib.gf_buffer_free)
-        with self._guard as handle:
-            errors.checked(lib.gf_buffer_new, handle, unsigned("bytes", nbytes, 64), slot)
-        address = address_of(lib.gf_buffer_data(owner.handle))
-        return arrays_module.lent_array(owner, address, shape, dtype, readonly=False, like=like)
+            array = arrays_module.empty(shape, dtype)
+        else:
+            slot = ffi.new("gf_buffer **")
+            owner = Owned(self._guard, slot, lib.gf_buffer_free)
+            self._run(lib.gf_buffer_new, unsigned("bytes", nbytes, 64), slot)
+            address = address_of(lib.gf_buffer_data(owner.handle))
+            array = arrays_module.lent_array(owner, address, shape, dtype, readonly=False)
+        if bfloat16 is None or bfloat16.dtype is None:  # another library might copy the memory
+            return array
+        return bfloat16.from_bits(array)
 
     def is_stale(self, array: Any) -> bool:
         """Returns True if a new array of `buffer()` would be faster than this one: the connection
@@ -914,7 +880,7 @@ class Client:
         if not hasattr(writer, "number"):
             writer.number, writer.sequence = int.from_bytes(os.urandom(8), "little"), 0
         writer.sequence += 1
-        return self._run(
+        return self._wait(
             self.put_async(
                 job,
                 key,
@@ -967,7 +933,7 @@ class Client:
             sequence=unsigned("sequence", sequence, 64),
             timeout_ms=milliseconds(timeout),
         )
-        return Operation(self._guard, lib.gf_put_submit, [arguments], put_result)
+        return self._submit(lib.gf_put_submit, [arguments], put_result)
 
     def read(
         self,
@@ -1000,7 +966,7 @@ class Client:
             NotFound: The job has no key-value store, or was deleted.
             ResourceExhausted: The result has more than 16 MiB.
         """
-        return self._run(
+        return self._wait(
             self.read_async(
                 job,
                 prefix,
@@ -1039,27 +1005,16 @@ class Client:
             after_version=unsigned("after_version", after_version or 0, 64),
             wait_ms=milliseconds(wait) if wait > 0 and after_version is not None else 0,
         )
-        return Operation(self._guard, lib.gf_read_submit, [arguments], read_result)
+        return self._submit(lib.gf_read_submit, [arguments], read_result)
 
     # -- Nodes ------------------------------------------------------------------------------------
 
-    def _job(self, job: AnyJob) -> Job:
+    def _job(self, job: AnyJob, timeout: float | None) -> Job:
         """Asks the server only for a job that this client has not seen yet."""
         if isinstance(job, Job):
             return job
         part = Part(job) if isinstance(job, str) else job
-        return self._jobs.get(part) or self.describe(part)
-
-    def _id_of(self, job: AnyJob) -> Callable[[Key], int]:
-        """A function from the key of a node to its id."""
-        return lambda key: (
-            self._job(job).id(key) if isinstance(key, str) else unsigned("node", key, 64)
-        )
-
-    def _note_dtypes(self, job: bytes, dtypes: Iterable[DTypeLike | None]) -> None:
-        """A program that has a bfloat16, as that of JAX, would take uint16 for integers."""
-        if (bfloat16 := arrays_module.own_bfloat16(dtypes)) is not None:
-            self._bfloat16[job] = bfloat16
+        return self._jobs.get(part) or self.describe(part, timeout)
 
     def _push(
         self,
@@ -1067,51 +1022,58 @@ class Client:
         round: int | None,
         worker: int,
         sequence: int,
-        tensors: Tensors,
+        tensors: Tree,
         final: bool,
         checksum: bool,
-        timeout: float | None,
         scalars: Scalars,
         weight: int,
-    ) -> Struct:
+        timeout: float | None,
+    ) -> Push:
         place = _place(job)
-        pairs = list(tensors.items() if isinstance(tensors, Mapping) else tensors)
-        push = push_arguments(
+        leaves, structure = transfer.flatten_tensors(tensors)
+        layout = self._layouts.get(self._job(job, timeout), structure) if leaves else None
+        push = Push(
             place,
-            self._id_of(job),
+            layout,
+            leaves,
             round,
             worker,
             sequence,
-            pairs,
             final,
             checksum,
-            timeout,
             scalars,
             weight,
+            timeout,
         )
-        self._note_dtypes(place.job, (array.dtype for _, array in pairs))
+        if push.bfloat16 is not None:  # such a program would take uint16 for integers
+            self._bfloat16[place.job] = push.bfloat16
         return push
 
-    def _targets(self, job: AnyJob, into: Into, view: bool) -> dict[Key, Array]:
-        """Returns the arrays that a pull fills. For a view, they only have shapes and dtypes."""
-        if isinstance(into, Mapping) and not view:
-            return {
-                key: arrays_module.check(array, f"pull: node {key!r}", writeable=True)
-                for key, array in into.items()
-            }
-        known = self._job(job)
-        if into is None:
-            into = [node.name or i for i, node in enumerate(known.nodes)]
-        allocate = arrays_module.outline if view else arrays_module.empty
-        bfloat16 = self._bfloat16.get(known.name.encode())
-        arrays = {}
-        for key in into:
-            node = known.node(key)
-            arrays[key] = arrays_module.with_bfloat16(allocate(node.shape, node.dtype), bfloat16)
-        return arrays
+    def _pull(
+        self,
+        job: AnyJob,
+        round: int | None,
+        into: Tree,
+        wait: bool,
+        view: bool,
+        timeout: float | None,
+        push: Push | None = None,
+    ) -> Pull:
+        """push: the one that is sent together with the pull"""
+        place, targets = _place(job), None
+        if into is None and push and push.layout and push.layout.is_whole_job:
+            layout = push.layout
+        else:
+            known = self._job(job, timeout)
+            structure = known._structure
+            if into is not None:
+                targets, structure = transfer.flatten_into(into)
+            layout = self._layouts.get(known, structure)
+        bfloat16 = self._bfloat16.get(place.job)
+        return Pull(place, layout, targets, bfloat16, round, wait, view, timeout)
 
     @staticmethod
-    def _run(operation: Operation[Result]) -> Result:
+    def _wait(operation: Operation[Result]) -> Result:
         """Waits for the operation. If anything interrupts the wait, the operation is cancelled."""
         try:
             return operation.wait()

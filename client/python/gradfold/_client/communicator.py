@@ -12,7 +12,7 @@ from typing import Any, Literal, NamedTuple
 from numpy.typing import NDArray
 
 from gradfold import errors
-from gradfold._client import env
+from gradfold._client import env, interrupt
 from gradfold._client.arrays import dtype_name, milliseconds
 from gradfold._client.client import DEFAULT_ADDRESS
 from gradfold._client.ffi import CODES, CData, Struct, ffi, lib, to_str
@@ -99,7 +99,12 @@ class OuterStep(NamedTuple):
 
 
 def _bucket_struct(name: str, version: int, wire: str) -> Struct:
-    return Struct("gf_bucket", name=name.encode(), version=version, format=CODES[dtype_name(wire)])
+    return Struct(
+        "gf_bucket",
+        name=name.encode(),
+        version=version,
+        format=CODES[dtype_name(wire, "cannot quantize")],
+    )
 
 
 class Collective:
@@ -146,7 +151,8 @@ class Communicator:
     """Asynchronous collectives as in NCCL and MPI, with exact sums on gradfold servers.
 
     All ranks submit the same collectives in the same order. Each method returns at once. Arrays
-    must be contiguous. After a failure, all later collectives fail, too.
+    must be contiguous. A reduction takes the bfloat16 of ml_dtypes, but no uint16. The other
+    collectives only move bytes, and take any dtype. After a failure, all later collectives fail.
 
     Example:
         ```python
@@ -229,7 +235,7 @@ class Communicator:
             shown=shown,
         )
         slot = ffi.new("gf_comm **")
-        errors.checked(lib.gf_comm_init, options, slot)
+        interrupt.call(lib.gf_comm_init, options, slot)
         self.rank, self.world_size = rank, world_size
         self._handle, self._process = slot[0], os.getpid()
         self._lock = threading.RLock()  # is held during each call that uses the handle
@@ -275,7 +281,7 @@ class Communicator:
     def all_reduce(self, array: NDArray[Any], reduction: Reduction = "sum") -> Collective:
         """Replaces an array by the sum or the mean of all ranks. A mean needs floats."""
         data = _pointer(array, is_written=True)
-        kind = CODES[dtype_name(array.dtype)], _reduction(reduction)
+        kind = CODES[_summed_dtype(array)], _reduction(reduction)
         return self._submit(lib.gf_all_reduce, data, data, data, array.size, *kind)
 
     def all_reduce_quantized(
@@ -289,7 +295,7 @@ class Communicator:
             dtype: "bf16", "i8_block" or "i4_block".
         """
         data = _pointer(array, is_written=True)
-        return self.quantize_at(data, array.size, dtype_name(array.dtype), (bucket, 0, dtype), data)
+        return self.quantize_at(data, array.size, _summed_dtype(array), (bucket, 0, dtype), data)
 
     def reduce_scatter(
         self, output: NDArray[Any], array: NDArray[Any], reduction: Reduction = "sum"
@@ -297,7 +303,7 @@ class Communicator:
         """Rank r gets the reduction of the r-th of `world_size` equal parts of `array`."""
         _check_parts(array, output, self.world_size)
         send, recv = _pointer(array), _pointer(output, is_written=True)
-        kind = CODES[dtype_name(array.dtype)], _reduction(reduction)
+        kind = CODES[_summed_dtype(array)], _reduction(reduction)
         return self._submit(lib.gf_reduce_scatter, (send, recv), send, recv, output.size, *kind)
 
     def all_gather(self, output: NDArray[Any], array: NDArray[Any]) -> Collective:
@@ -414,6 +420,10 @@ def _pointer(array: NDArray[Any], is_written: bool = False) -> CData:
     if not array.flags.c_contiguous or array.dtype.hasobject:
         raise ValueError("cannot use the array: it must be contiguous, and contain no objects")
     return ffi.from_buffer(array.reshape(-1).view("u1"), require_writable=is_written)
+
+
+def _summed_dtype(array: NDArray[Any]) -> str:
+    return dtype_name(array.dtype, "cannot reduce the array")
 
 
 def _reduction(name: str) -> int:

@@ -1,65 +1,73 @@
 """Protects the C handle of a client from calls after close() and after fork()."""
 
 import os
+import sys
 import threading
 from collections.abc import Callable
 
-from gradfold._client.ffi import CData, lib
-
-_CLOSE_SECONDS = 10  # longer than any call into the library takes
+from gradfold._client.ffi import CData, ffi, lib
 
 
 class Guard:
-    """`with guard as handle:` surrounds each call that uses the handle."""
+    """`with guard as handle:` surrounds each call that uses the handle.
 
-    def __init__(self) -> None:
+    `close()` never waits for these calls, because a signal handler may run in the middle of one. It
+    cancels them, and the last one to return frees the handle.
+    """
+
+    # __del__ methods need these at the interpreter's exit, when the globals of a module are gone.
+    _getpid = staticmethod(os.getpid)
+    is_finalizing = staticmethod(sys.is_finalizing)
+
+    def __init__(self, handle: CData) -> None:
         self.lock = threading.RLock()  # also held while buffers, views and operations are freed
-        self.handle: CData = None
         self.closed = False
-        self._closing = False
-        self._calls = 0
-        self._idle = threading.Condition(self.lock)
+        self._handle = handle
+        self._users = 0
         self._pid = os.getpid()
 
     @property
     def forked(self) -> bool:
-        return os.getpid() != self._pid
+        return self._getpid() != self._pid
 
     def check_fork(self) -> None:
         if self.forked:
             raise RuntimeError("cannot use a gradfold client after fork(): connect in the child")
 
-    def __enter__(self) -> CData:
+    def acquire(self) -> CData:
+        """Keeps the handle from being freed until `release()`. Returns NULL after `close()`."""
         self.check_fork()
         with self.lock:
-            if self._closing:
-                raise RuntimeError("the gradfold client is closed")
-            self._calls += 1
-        return self.handle
+            self._users += 1
+            return ffi.NULL if self.closed else self._handle
+
+    def release(self) -> None:
+        with self.lock:
+            self._users -= 1
+            if self.closed and self._users == 0:
+                handle, self._handle = self._handle, ffi.NULL
+                lib.gf_close(handle)
+
+    def __enter__(self) -> CData:
+        handle = self.acquire()
+        if not handle:
+            self.release()
+            raise RuntimeError("the gradfold client is closed")
+        return handle
 
     def __exit__(self, *_: object) -> None:
-        with self.lock:
-            self._calls -= 1
-            if self._closing:
-                self._idle.notify_all()
+        self.release()
 
     def close(self) -> None:
-        """Waits for calls in progress and closes the handle. Does nothing in a forked child."""
-        if self.forked:
-            return
+        """Cancels all calls and operations. The library then uses none of their arrays."""
         with self.lock:
-            self._closing = True
-            if not self._idle.wait_for(lambda: self._calls == 0, _CLOSE_SECONDS):
-                return  # a call still uses the handle; a leak is better than a crash
-            if not self.closed:
+            handle = self.acquire()
+            try:
                 self.closed = True
-                lib.gf_close(self.handle)
-                self._idle.notify_all()
-
-    def wait_closed(self) -> bool:
-        """Returns False at once if no thread closes the client. Otherwise waits for the end."""
-        with self.lock:
-            return self._closing and self._idle.wait_for(lambda: self.closed, _CLOSE_SECONDS)
+                if handle:
+                    lib.gf_shutdown(handle)
+            finally:
+                self.release()
 
 
 class Owned:
@@ -74,6 +82,7 @@ class Owned:
         return self._slot[0]
 
     def __del__(self) -> None:
-        if self.handle and not self._guard.forked:
+        # At the exit, a push may still read a buffer, and a frozen thread may hold the lock.
+        if self.handle and not self._guard.forked and not self._guard.is_finalizing():
             with self._guard.lock:
                 self._free(self.handle)

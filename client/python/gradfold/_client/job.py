@@ -1,21 +1,18 @@
 """Jobs, their nodes and their rounds."""
 
 import functools
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+import numpy as np
+
 from gradfold import errors
-from gradfold._client.arrays import (
-    NAMES,
-    Array,
-    DType,
-    JobAndPart,
-    dtype_name,
-    own_bfloat16,
-    unsigned,
-)
+from gradfold._client import trees
+from gradfold._client.arrays import NAMES, JobAndPart, dtype_name, own_bfloat16, unsigned
 from gradfold._client.ffi import CODES, ROUND_STATES, CData, ffi, lib, to_str
+from gradfold._client.quantization import Quantized
+from gradfold._client.trees import Bfloat16, Structure, Tree
 
 
 @dataclass(frozen=True)
@@ -42,8 +39,8 @@ class Node:
     Attributes:
         name: May contain A-Z, a-z, 0-9 and ._-; unique in the job, or empty.
         shape: Dimensions as in NumPy; () is a scalar.
-        dtype: "f32", "f64", "f16", "bf16", "i32", "i64", "i8_block", "i4_block", or a dtype of
-            NumPy.
+        dtype: "f32", "f64", "f16", "bf16", "i32", "i64", "i8_block", "i4_block", a dtype of NumPy,
+            or the bfloat16 of another library. A node of "bf16" also takes its bits as uint16.
         requires_grad: False: the server ignores arrays for this node, and its sum is 0.
         expected: Number of arrays after which the sum can be pulled; 0: when the round is closed.
         auxiliary: True for other numbers than gradients: the dashboard does not show their norm.
@@ -55,14 +52,14 @@ class Node:
     requires_grad: bool = True
     expected: int = 0
     auxiliary: bool = field(default=False, compare=False)  # always False after describe()
-    _bfloat16: DType | None = field(default=None, init=False, compare=False, repr=False)
+    _bfloat16: Bfloat16 | None = field(default=None, init=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "shape", tuple(int(n) for n in self.shape))
         given = self.dtype
-        object.__setattr__(self, "dtype", dtype_name(given))
+        object.__setattr__(self, "dtype", dtype_name(given, f"node {self.name!r}"))
         if self.dtype == "bf16":
-            object.__setattr__(self, "_bfloat16", own_bfloat16([given]))
+            object.__setattr__(self, "_bfloat16", own_bfloat16(given))
         if any(n < 0 for n in self.shape):
             raise ValueError(f"node {self.name!r}: the shape {self.shape} has a negative dimension")
 
@@ -104,6 +101,13 @@ class Job:
     error_feedback: bool = False
     created: bool = False
     round_bytes: int = 0
+    _tree: Structure | None = field(default=None, compare=False, repr=False)  # of create_job()
+
+    @functools.cached_property
+    def _structure(self) -> Structure:
+        """The structure of the sums of all nodes."""
+        keys = tuple(node.name or i for i, node in enumerate(self.nodes))
+        return self._tree or Structure(dict, keys)
 
     @functools.cached_property
     def _ids(self) -> dict[str, int]:
@@ -115,7 +119,12 @@ class Job:
 
     @property
     def open_round(self) -> int:
-        """The round in which a worker that starts again continues."""
+        """The round that takes pushes now.
+
+        A worker that starts again cannot simply go on with this round. It must first pull and apply
+        the sums of all rounds that its weights lack, or its weights differ from the others' for
+        ever. The server keeps the sums of the last `retain_rounds` rounds.
+        """
         return self.rounds[-1].round
 
     def id(self, key: int | str) -> int:
@@ -134,8 +143,6 @@ class Job:
         return self.nodes[i]
 
 
-Nodes = Iterable[Node] | Mapping[str, Array]
-
 _POLICIES = {
     "reduction": {"sum": lib.GF_SUM, "mean": lib.GF_MEAN},
     "accumulation": {"exact": lib.GF_EXACT, "in_order": lib.GF_IN_ORDER},
@@ -144,11 +151,29 @@ _POLICIES = {
 }
 
 
-def nodes_of(nodes: Nodes) -> tuple[Node, ...]:
-    """Makes nodes from named arrays. Other nodes are returned unchanged."""
-    if isinstance(nodes, Mapping):
-        return tuple(Node(name, array.shape, array.dtype) for name, array in nodes.items())
-    return tuple(nodes)
+def nodes_of(nodes: Tree) -> tuple[tuple[Node, ...], Structure | None]:
+    """Returns a node for each leaf of a tree, and its structure. A list of nodes stays as it is."""
+    nodes = trees.as_container(nodes, "nodes")
+    if not isinstance(nodes, Mapping) and all(isinstance(node, Node) for node in nodes):
+        return tuple(nodes), None
+    leaves, structure = trees.flatten(nodes)
+    assert structure is not None
+    paths = trees.paths(structure)
+    for index, path in enumerate(paths):
+        if trees.is_node_id(structure, path) and path[0] != index:
+            raise ValueError(
+                f"cannot use the key {path[0]} for node {index}: in a push, a number is the id of "
+                "a node. Use strings as keys"
+            )
+    names = trees.node_names(paths)
+    return tuple(map(_node_like, names, leaves)), structure
+
+
+def _node_like(name: str, leaf: Any) -> Node:
+    if isinstance(leaf, Quantized) or isinstance(getattr(leaf, "dtype", None), np.dtype):
+        return Node(name, leaf.shape, leaf.dtype)  # needs no values, as of jax.ShapeDtypeStruct
+    array, bfloat16 = trees.to_numpy(leaf)
+    return Node(name, array.shape, array.dtype if bfloat16 is None else bfloat16.own_dtype)
 
 
 def add_nodes(spec: CData, nodes: tuple[Node, ...]) -> None:

@@ -1,0 +1,426 @@
+"""Turns the trees of a push or a pull into arguments of the C library, and its answer into trees.
+
+A model has hundreds of arrays, and pushes the same structure in each round. So the work is split:
+
+1. A `Layout` has what is equal in each round: the node, shape and dtype of each leaf, as C arrays.
+   They are made and checked once, and are then only read, so that threads can share them.
+2. A call flattens its tree, finds the layout, copies a C array, and sets the addresses in the copy.
+"""
+
+import functools
+import operator
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from gradfold import errors
+from gradfold._client import arrays, trees
+from gradfold._client.arrays import NUMPY, Array, JobAndPart, milliseconds, unsigned
+from gradfold._client.ffi import CODES, ROUND_STATES, CData, Struct, address_of, ffi, lib, to_str
+from gradfold._client.guard import Guard, Owned
+from gradfold._client.job import Job, Node
+from gradfold._client.quantization import Quantized
+from gradfold._client.trees import Bfloat16, Structure, Tree
+
+Scalars = Mapping[str, float]
+NO_SCALARS: Scalars = {}
+WEIGHT_MAX = 2**24
+
+_CACHED_LEAVES_MAX = 2**16  # in all layouts of a client
+_KEY_TYPES = (str, int, np.integer)
+_shape_and_dtype = operator.attrgetter("shape", "dtype")
+
+
+@dataclass(frozen=True)
+class PushResult:
+    """The result of a push.
+
+    Attributes:
+        round: The round to which the arrays were added.
+        duplicate: True if the server had accepted the same push before; it was not added again.
+        ignored: The number of arrays for nodes that require no gradient.
+    """
+
+    round: int
+    duplicate: bool
+    ignored: int
+
+
+@dataclass(frozen=True)
+class PullResult:
+    """The result of a pull. `result["weight"]` is short for `result.arrays["weight"]`.
+
+    Attributes:
+        round: The round of the sums.
+        state: State of the round: "open", "closing" or "closed".
+        arrays: A tree with an array or a `Quantized` for each node. `Client.pull()` tells its
+            structure.
+        contributions: The number of arrays in each sum, in the same structure.
+        weights: The sum of the weights of these arrays, in the same structure.
+    """
+
+    round: int
+    state: str
+    arrays: Tree
+    contributions: Tree
+    weights: Tree
+
+    def __getitem__(self, key: Any) -> Any:
+        return self.arrays[key]
+
+
+def push_result(result: CData) -> PushResult:
+    """Copies a gf_push_result."""
+    return PushResult(result.round, result.verdict == lib.GF_DUPLICATE, result.ignored)
+
+
+def push_result_of(handle: CData) -> PushResult:
+    """Returns the result of the push of a complete gf_op."""
+    result = ffi.new("gf_push_result *")
+    lib.gf_op_push_result(handle, result)
+    return push_result(result)
+
+
+# -- Structures -----------------------------------------------------------------------------------
+
+
+class _Pairs:
+    """The kind of a `Structure` whose keys are those of (key, array) pairs, and may repeat."""
+
+
+def _is_pair(item: object) -> bool:
+    return isinstance(item, (tuple, list)) and len(item) == 2 and isinstance(item[0], _KEY_TYPES)
+
+
+def flatten_tensors(tensors: Tree) -> tuple[list[Any], Structure]:
+    """Flattens the argument `tensors` of a push: a tree, or (key, array) pairs."""
+    tensors = trees.as_container(tensors, "tensors")
+    if type(tensors) in (list, tuple) and all(map(_is_pair, tensors)):
+        return [array for _, array in tensors], Structure(_Pairs, tuple(key for key, _ in tensors))
+    leaves, structure = trees.flatten(tensors)
+    assert structure is not None
+    return leaves, structure
+
+
+def flatten_into(into: Tree) -> tuple[list[Any] | None, Structure]:
+    """Flattens the argument `into` of a pull. A list of keys has no leaves: it returns None."""
+    into = trees.as_container(into, "into")
+    if not isinstance(into, Mapping) and all(isinstance(key, _KEY_TYPES) for key in into):
+        return None, Structure(dict, tuple(dict.fromkeys(into)))
+    leaves, structure = trees.flatten(into)
+    assert structure is not None
+    return leaves, structure
+
+
+# -- Layouts --------------------------------------------------------------------------------------
+
+
+class _Tensors(NamedTuple):
+    """The gf_tensor of each leaf of a push, without the addresses.
+
+    Attributes:
+        kinds: The shape and dtype of each leaf for which the entries were made.
+        shapes: The memory that the entries point to.
+        bfloat16: The kind of bfloat16 that the leaves have, if any.
+    """
+
+    kinds: list[tuple[Any, ...]]
+    entries: CData
+    shapes: list[CData]
+    bfloat16: Bfloat16 | None
+
+
+class Layout:
+    """The nodes of a job for the leaves of one structure.
+
+    Attributes:
+        is_whole_job: The structure names each node once, so it can also hold the job's sums.
+    """
+
+    def __init__(self, job: Job, structure: Structure):
+        self.job, self.structure = job, structure
+        paths = trees.paths(structure)
+        is_id = [trees.is_node_id(structure, path) for path in paths]
+        named = [path for path, path_is_id in zip(paths, is_id) if not path_is_id]
+        are_pairs = structure.kind is _Pairs
+        names = iter(map(trees.node_name, named) if are_pairs else trees.node_names(named))
+        self.ids = [
+            unsigned("node", int(path[0]), 64) if path_is_id else job.id(next(names))
+            for path, path_is_id in zip(paths, is_id)
+        ]
+        self.nodes = [job.node(node_id) for node_id in self.ids]
+        self.is_whole_job = not are_pairs and not any(is_id) and len(paths) == len(job.nodes)
+        self._tensors = _Tensors([], ffi.new("gf_tensor[]", 0), [], None)  # of the latest push
+
+    def _title(self, index: int) -> str:
+        return f"node {self.nodes[index].name or self.ids[index]!r}"
+
+    def tensors(self, leaves: list[Any]) -> tuple[CData, object, Bfloat16 | None]:
+        """Returns the gf_tensor of each leaf, the memory that they borrow, and their bfloat16."""
+        tensors = self._tensors
+        are_numpy = set(map(type, leaves)) == {np.ndarray}
+        if are_numpy:
+            kinds = list(map(_shape_and_dtype, leaves))
+            if kinds == tensors.kinds:
+                try:
+                    return (
+                        _with_addresses(tensors.entries, leaves),
+                        (leaves, tensors),
+                        tensors.bfloat16,
+                    )
+                except ValueError:  # an array is not contiguous
+                    pass
+        contributions = list(map(_contribution, leaves, self.nodes))
+        if not are_numpy:
+            kinds = [(array.shape, array.dtype, bfloat16) for array, bfloat16 in contributions]
+        if kinds != tensors.kinds:
+            tensors = self._tensors = self._checked_tensors(kinds, contributions)
+        memories = [arrays.memory_of(array) for array, _ in contributions]
+        return _with_addresses(tensors.entries, memories), (memories, tensors), tensors.bfloat16
+
+    def _checked_tensors(
+        self, kinds: list[tuple[Any, ...]], contributions: list[tuple[Array, Bfloat16 | None]]
+    ) -> _Tensors:
+        entries = ffi.new("gf_tensor[]", len(contributions))
+        shapes = []
+        any_bfloat16 = None
+        for index, (array, bfloat16) in enumerate(contributions):
+            entry, node = entries[index], self.nodes[index]
+            what = f"cannot push to {self._title(index)}"
+            any_bfloat16 = any_bfloat16 or bfloat16
+            may_be_bits = bfloat16 is not None or node.dtype == "bf16" or not node.requires_grad
+            entry.dtype = CODES[arrays.dtype_name(array.dtype, what, may_be_bits)]
+            if node.requires_grad and array.shape != node.shape:
+                raise errors.ShapeMismatch(
+                    f"{what}: the array has the shape {array.shape}, and the node {node.shape}"
+                )
+            shapes.append(ffi.new("uint64_t[]", array.shape))
+            entry.node, entry.shape, entry.ndim = self.ids[index], shapes[-1], array.ndim
+        return _Tensors(kinds, entries, shapes, any_bfloat16)
+
+    @functools.cached_property
+    def gradients(self) -> CData:
+        """The gf_gradient of each leaf of a pull, without the addresses."""
+        entries = ffi.new("gf_gradient[]", len(self.nodes))
+        for entry, node_id, node in zip(entries, self.ids, self.nodes):
+            entry.node, entry.dtype = node_id, CODES[node.dtype]
+            entry.bytes = arrays.bytes_of(node.shape, node.dtype)
+        return entries
+
+    def check_targets(self, leaves: list[Any]) -> None:
+        """Raises unless the library can write the sums of the nodes to the leaves."""
+        for index, (leaf, entry) in enumerate(zip(leaves, self.gradients)):
+            what, node = f"cannot pull {self._title(index)}", self.nodes[index]
+            arrays.check_writeable(leaf, what)
+            dtype = arrays.dtype_name(leaf.dtype, what, may_be_bits=True)
+            if dtype != node.dtype or leaf.nbytes != entry.bytes:
+                raise errors.BufferMismatch(
+                    f"{what}: the node is {node.dtype} of the shape {node.shape}, "
+                    f"and the array is {dtype} of the shape {leaf.shape}"
+                )
+
+
+def _contribution(leaf: Any, node: Node) -> tuple[Array, Bfloat16 | None]:
+    """Like `trees.to_numpy()`. A number of Python has no dtype, so it gets that of its node."""
+    if isinstance(leaf, Quantized):
+        return leaf, None
+    if type(leaf) in (int, float) and node.dtype in ("f16", "f32", "f64"):
+        return np.asarray(leaf, NUMPY[node.dtype]), None
+    if type(leaf) is int and node.dtype == "i32" and -(2**31) <= leaf < 2**31:
+        return np.asarray(leaf, np.int32), None
+    return trees.to_numpy(leaf)
+
+
+def _with_addresses(entries: CData, memories: Iterable[Any]) -> CData:
+    """Copies an array of gf_tensor or gf_gradient, and lets its entries point to the memories."""
+    copy = ffi.new(ffi.typeof(entries), len(entries))
+    ffi.memmove(copy, entries, ffi.sizeof(entries))
+    from_buffer = ffi.from_buffer
+    for entry, memory in zip(copy, memories):
+        entry.data = from_buffer(memory)
+    return copy
+
+
+class Layouts:
+    """The layouts that a client has used."""
+
+    def __init__(self) -> None:
+        self._layouts: dict[tuple[int, Structure], Layout] = {}
+        self._leaves = 0
+
+    def get(self, job: Job, structure: Structure) -> Layout:
+        key = id(job.nodes), structure  # the layout keeps the job, so no other nodes get this id
+        layout = self._layouts.get(key)
+        if layout is None:
+            layout = Layout(job, structure)
+            if self._leaves > _CACHED_LEAVES_MAX:
+                self._layouts, self._leaves = {}, 0
+            self._layouts[key] = layout
+            self._leaves += len(layout.ids)
+        return layout
+
+
+# -- Push and pull --------------------------------------------------------------------------------
+
+
+def _part_of(place: JobAndPart) -> Struct | None:
+    """A simple job has one part, which needs no gf_part. The server reads such pushes faster."""
+    if place.part and (ffi.string(place.part.pointer.name) or place.part.pointer.number):
+        return place.part
+    return None
+
+
+class Push:
+    """The arguments of one push. They must exist until it is complete.
+
+    Args:
+        layout: None for a push without tensors.
+
+    Attributes:
+        bfloat16: The kind of bfloat16 that the leaves have, if any.
+    """
+
+    def __init__(
+        self,
+        place: JobAndPart,
+        layout: Layout | None,
+        leaves: list[Any],
+        round: int | None,
+        worker: int,
+        sequence: int,
+        final: bool,
+        checksum: bool,
+        scalars: Scalars,
+        weight: int,
+        timeout: float | None,
+    ):
+        if weight == 0:
+            raise ValueError(
+                "weight is 0, but must be at least 1. A worker without samples should push no "
+                "tensors: push(job, round, worker, sequence, final=True)"
+            )
+        if not 1 <= weight <= WEIGHT_MAX:
+            raise ValueError(f"weight is {weight}, but must be 1 to {WEIGHT_MAX}")
+        self.layout = layout
+        self.bfloat16: Bfloat16 | None = None
+        entries = borrowed = None
+        if layout is not None:
+            entries, borrowed, self.bfloat16 = layout.tensors(leaves)
+        names = [ffi.new("char[]", name.encode()) for name in scalars]
+        numbers = ffi.new("gf_scalar[]", list(zip(names, map(float, scalars.values()))))
+        self.arguments = Struct(
+            "gf_push_args",
+            size=ffi.sizeof("gf_push_args"),
+            job=place.job,
+            part=_part_of(place),
+            round=lib.GF_OPEN_ROUND if round is None else unsigned("round", round, 64),
+            worker=unsigned("worker", worker, 32),
+            sequence=unsigned("sequence", sequence, 64),
+            final=bool(final),
+            checksum=bool(checksum),
+            tensors=entries,
+            n_tensors=len(leaves),
+            timeout_ms=milliseconds(timeout),
+            scalars=numbers,
+            n_scalars=len(numbers),
+            weight=weight,
+            keep_alive=(borrowed, names),
+        )
+
+    def title(self) -> str:
+        """Returns the key of the push, for messages."""
+        fields = self.arguments.pointer
+        round_text = "open round" if fields.round == lib.GF_OPEN_ROUND else f"round {fields.round}"
+        job = to_str(fields.job)
+        return f"job {job}, {round_text}, worker {fields.worker}, sequence {fields.sequence}"
+
+
+class Pull:
+    """The arguments of one pull, and its arrays. They must exist until it is complete.
+
+    Each sum gets an array of its own. With one allocation for all, a program that keeps one small
+    sum of each round would keep all sums of each round.
+
+    Args:
+        targets: The program's array for each leaf, or None for new arrays. A view ignores them.
+        bfloat16: The kind of new arrays for nodes of "bf16". None gives uint16 with the bits.
+    """
+
+    def __init__(
+        self,
+        place: JobAndPart,
+        layout: Layout,
+        targets: list[Any] | None,
+        bfloat16: Bfloat16 | None,
+        round: int | None,
+        wait: bool,
+        view: bool,
+        timeout: float | None,
+    ):
+        if not layout.nodes:
+            raise ValueError("pull: no node is given")
+        self._layout, self._bfloat16 = layout, bfloat16
+        self._sums: list[Array]
+        if view:
+            self._sums = []
+        elif targets is None:
+            self._sums = [arrays.empty(node.shape, node.dtype) for node in layout.nodes]
+        else:
+            layout.check_targets(targets)
+            self._sums, self._bfloat16 = targets, None
+        self._entries = _with_addresses(layout.gradients, map(arrays.memory_of, self._sums))
+        self.arguments = Struct(
+            "gf_pull_args",
+            size=ffi.sizeof("gf_pull_args"),
+            job=place.job,
+            part=_part_of(place),
+            round=lib.GF_NEWEST_ROUND if round is None else unsigned("round", round, 64),
+            gradients=self._entries,
+            n_gradients=len(self._entries),
+            no_wait=not wait,
+            timeout_ms=milliseconds(timeout),
+            view=bool(view),
+            keep_alive=self._sums,
+        )
+
+    def result(self, result: CData, guard: Guard, readonly: bool) -> PullResult:
+        """Makes trees from a gf_pull_result, and takes its view.
+
+        Args:
+            readonly: The arrays of a view are read-only. Sums without contributions always are,
+                because they share their zeros.
+        """
+        nodes, structure = self._layout.nodes, self._layout.structure
+        entries, sums = list(self._entries), self._sums
+        if self.arguments.pointer.view:
+            owner = Owned(guard, ffi.new("gf_view **", result.view), lib.gf_view_free)
+            sums = [
+                arrays.lent_array(
+                    owner,
+                    address_of(entry.data),
+                    node.shape,
+                    node.dtype,
+                    readonly or entry.contributions == 0,
+                )
+                for node, entry in zip(nodes, entries)
+            ]
+        if self._bfloat16 is not None:
+            sums = [
+                self._bfloat16.from_bits(array) if node.dtype == "bf16" else array
+                for node, array in zip(nodes, sums)
+            ]
+        return PullResult(
+            result.round,
+            ROUND_STATES[result.state],
+            trees.unflatten(structure, sums),
+            contributions=trees.unflatten(structure, [entry.contributions for entry in entries]),
+            weights=trees.unflatten(structure, [entry.weight for entry in entries]),
+        )
+
+    def result_of(self, handle: CData, guard: Guard, readonly: bool) -> PullResult:
+        """Like `result()`, for a complete gf_op."""
+        result = ffi.new("gf_pull_result *")
+        lib.gf_op_pull_result(handle, result)
+        return self.result(result, guard, readonly)

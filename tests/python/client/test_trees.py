@@ -1,0 +1,149 @@
+"""Gradients as frameworks make them: trees, any names, scalars, strides and foreign arrays."""
+
+import collections
+import pickle
+
+import numpy as np
+import pytest
+
+import gradfold
+from gradfold import Node
+
+W = np.arange(6, dtype=np.float32).reshape(2, 3)
+Dense = collections.namedtuple("Dense", ["kernel", "bias"])
+
+
+def model(factor):
+    return {
+        "layers": [Dense(factor * W, factor * W[0]), (factor * W.T, None)],
+        "head/kernel:0": collections.OrderedDict({7: factor * W[1]}),
+        "empty": {},
+    }
+
+
+def test_sums_come_back_in_the_structure_of_the_gradients(client, address, name):
+    job = client.create_job(name, model(0), 2)
+    assert [node.name for node in job.nodes] == [
+        "layers.0.kernel",
+        "layers.0.bias",
+        "layers.1.0",
+        "head.kernel_3a0.7",
+    ]
+    client.push(job, 0, 0, 0, dict(reversed(model(1).items())), final=True)
+    with gradfold.connect(address) as other:
+        _, sums = other.push_pull(name, 0, 1, 0, model(2))
+        assert list(other.pull(name, 0).arrays) == [node.name for node in job.nodes]
+    assert repr(sums.arrays) == repr(model(3))
+    assert sums.contributions["layers"] == [Dense(2, 2), (2, None)]
+    client.describe(name)
+    for same_job in (name, job, pickle.loads(pickle.dumps(job))):
+        assert repr(client.pull(same_job, 0).arrays) == repr(model(3))
+    with client.pull_view(job, 0) as view:
+        assert repr(view.arrays) == repr(model(3))
+
+
+@pytest.mark.parametrize("make", [list, tuple, Dense._make])
+def test_the_root_may_be_a_sequence(client, name, make):
+    job = client.create_job(name, make([W, W[0]]), 1)
+    _, sums = client.push_pull(job, 0, 0, 0, make([W, W[0]]))
+    assert repr(sums.arrays) == repr(make([W, W[0]]))
+    into = make([np.empty_like(W), np.empty_like(W[0])])
+    assert client.pull(job, 0, into)[1] is into[1] and repr(into) == repr(sums.arrays)
+
+
+def test_a_flat_dict_keeps_its_names_and_their_order(client, name):
+    names = ["z.weight", "A-1_b", "a" * 255]
+    job = client.create_job(name, dict.fromkeys(names, W), 1)
+    assert job.nodes == tuple(Node(node_name, W.shape) for node_name in names)
+
+
+@pytest.mark.parametrize(
+    "tree, words",
+    [
+        ({"a/b": W, "a": {"b": W}}, r"both \['a/b'\] and \['a'\]\['b'\]: .* node 'a.b'"),
+        ({"a" * 200: {"b" * 55: W}}, "256 characters"),
+        ({1: W, 0: W}, "a number is the id of a node"),
+    ],
+)
+def test_names_that_cannot_be_told_apart_are_refused(client, name, tree, words):
+    with pytest.raises(ValueError, match=words):
+        client.create_job(name, tree, 1)
+
+
+def test_two_leaves_of_a_push_cannot_be_one_node(client, name):
+    job = client.create_job(name, {"a/b": W}, 1)
+    with pytest.raises(ValueError, match="cannot use both"):
+        client.push(job, 0, 0, 0, {"a/b": W, "a.b": W})
+    with pytest.raises(TypeError, match="tensors must be a dict or a list, not ndarray"):
+        client.push(job, 0, 0, 0, W)
+
+
+def test_scalars_are_summed_in_the_dtype_of_their_node(client, name):
+    job = client.create_job(name, {"bias": W.sum(), "count": np.int32(0), "loss": 0.0}, 1)
+    assert [node.dtype for node in job.nodes] == ["f32", "i32", "f64"]
+    client.push(job, 0, 0, 0, {"bias": W.sum(), "count": np.int32(1), "loss": 0.25})
+    _, sums = client.push_pull(job, 0, 0, 1, {"bias": 0.5, "count": 2, "loss": 1})
+    assert sums.arrays == {"bias": 15.5, "count": 3, "loss": 1.25}
+
+
+class WithArrayMethod:
+    def __init__(self, array):
+        self._array = array
+
+    def __array__(self, dtype=None, copy=None):
+        return self._array
+
+
+class WithDlpack:
+    def __init__(self, array):
+        self._array = array
+
+    def __dlpack__(self, **options):
+        return self._array.__dlpack__(**options)
+
+    def __dlpack_device__(self):
+        return self._array.__dlpack_device__()
+
+
+def test_each_push_is_checked_though_its_structure_is_known(client, name):
+    """All of these have the same structure, so they share what the client has prepared."""
+    job = client.create_job(name, {"w": W}, 1)
+    forms = [
+        W,
+        np.asfortranarray(W),
+        np.repeat(W, 2, axis=1)[:, ::2],
+        np.broadcast_to(W[0], W.shape),
+        W.astype(np.float16),
+        W[::-1],
+        WithArrayMethod(W),
+        memoryview(W),
+        WithDlpack(W.copy()),
+        W,
+    ]
+    results = [client.push_pull(job, i, 0, 0, {"w": form})[1] for i, form in enumerate(forms)]
+    for form, sums in zip(forms, results):
+        assert np.array_equal(sums["w"], form if isinstance(form, np.ndarray) else W)
+    with pytest.raises(gradfold.ShapeMismatch):
+        client.push(job, len(forms), 0, 0, {"w": W.reshape(3, 2)})
+    with pytest.raises(gradfold.DtypeMismatch):
+        client.push(job, len(forms), 0, 0, {"w": W.view(np.int32)})
+
+
+@pytest.mark.parametrize("module", ["torch", "jax.numpy", "mlx.core"])
+def test_arrays_of_frameworks_are_summed_also_in_bfloat16(client, name, module):
+    library = pytest.importorskip(module)
+    full = library.asarray(W.copy())
+    half = library.asarray(W.copy(), dtype=library.bfloat16)
+    if module == "torch":
+        full, half = full.requires_grad_(), half.requires_grad_()
+    gradients = {"full": [full, full.T, full.sum()], "half": [half, half.T, half.sum()]}
+    job = client.create_job(name, gradients, 1)
+    assert [node.dtype for node in job.nodes] == 3 * ["f32"] + 3 * ["bf16"]
+    client.push_async(job, 0, 0, 0, gradients)
+    _, sums = client.push_pull(job, 0, 0, 1, gradients)
+    expected = [(2 * array).tolist() for array in (W, W.T, W.sum())]
+    with client.pull_view(job, 0) as view:
+        for result in (sums, view):
+            assert [array.tolist() for array in result["full"]] == expected
+            assert [array.tolist() for array in result["half"]] == expected
+            assert all(array.dtype == half.dtype for array in result["half"])
