@@ -58,6 +58,32 @@ def test_a_job_is_created_once_and_described(client, name):
         client.delete_job(name)
 
 
+@pytest.mark.parametrize("renew", ["describe", "create_job"])
+def test_a_job_that_was_created_anew_is_not_taken_for_the_old_one(client, address, name, renew):
+    old, new = {"head": W}, {"adapter": 2 * W, "head": 3 * W}
+    old_job = client.create_job(name, old, 1)
+    client.push(old_job, 0, 0, 0, old, final=True)
+    with gradfold.connect(address) as evaluator:
+        assert np.array_equal(evaluator.pull(name, into=["head"])["head"], W)
+        client.delete_job(name)
+        client.push(client.create_job(name, new, 1), 0, 0, 0, new, final=True)
+        for stale_call in (
+            lambda: evaluator.pull(name, into=["head"]),
+            lambda: evaluator.push(name, 1, 0, 0, old),
+            lambda: evaluator.push(name, 1, 0, 0, final=True),
+            lambda: client.pull(old_job, into=["head"]),
+            lambda: client.push(old_job, 1, 0, 0, old),
+            lambda: client.push(old_job, 1, 0, 0, final=True),
+        ):
+            with pytest.raises(gradfold.NotFound, match="another job was created with this name"):
+                stale_call()
+        job = (
+            evaluator.describe(name) if renew == "describe" else evaluator.create_job(name, new, 1)
+        )
+        assert job.job_id not in (0, old_job.job_id)
+        assert np.array_equal(evaluator.pull(name, into=["head"])["head"], 3 * W)
+
+
 def test_a_job_that_has_ended_can_be_read(client, job):
     for worker in range(2):
         client.push(job, 0, worker, 0, {"weight": W}, final=True)

@@ -420,8 +420,8 @@ class Client:
     def delete_job(self, job: AnyJob, timeout: float | None = None) -> None:
         """Deletes a job on all servers, or only the given `Part`.
 
-        Pushes and pulls in progress fail with NotFound. Use a new name for a new run, because late
-        pushes of the old run may still arrive.
+        Pushes and pulls in progress fail with NotFound. So do later ones of other clients that have
+        used the job, even if it is created anew, until they call `create_job()` or `describe()`.
 
         Args:
             job: The name of the job, a `Job`, or a `Part`.
@@ -431,8 +431,11 @@ class Client:
         Raises:
             NotFound: There is no such job.
         """
-        self._jobs.clear()
-        place = _place(job.name if isinstance(job, Job) else job)
+        target = job.name if isinstance(job, Job) else job
+        for part in list(self._jobs):
+            if target in (part, part.job):
+                self._jobs.pop(part, None)
+        place = _place(target)
         self._call(lib.gf_job_delete, *place, timeout=timeout)
 
     def end_job(self, name: str, timeout: float | None = None) -> None:
@@ -1031,9 +1034,13 @@ class Client:
     ) -> Push:
         place = _place(job)
         leaves, structure = transfer.flatten_tensors(tensors)
-        layout = self._layouts.get(self._job(job, timeout), structure) if leaves else None
+        job_id, layout = 0, None
+        if leaves or isinstance(job, Job):
+            known = self._job(job, timeout)
+            job_id, layout = known.job_id, self._layouts.get(known, structure)
         push = Push(
             place,
+            job_id,
             layout,
             leaves,
             round,
@@ -1062,15 +1069,15 @@ class Client:
         """push: the one that is sent together with the pull"""
         place, targets = _place(job), None
         if into is None and push and push.layout and push.layout.is_whole_job:
-            layout = push.layout
+            job_id, layout = push.job_id, push.layout
         else:
             known = self._job(job, timeout)
             structure = known._structure
             if into is not None:
                 targets, structure = transfer.flatten_into(into)
-            layout = self._layouts.get(known, structure)
+            job_id, layout = known.job_id, self._layouts.get(known, structure)
         bfloat16 = self._bfloat16.get(place.job)
-        return Pull(place, layout, targets, bfloat16, round, wait, view, timeout)
+        return Pull(place, job_id, layout, targets, bfloat16, round, wait, view, timeout)
 
     @staticmethod
     def _wait(operation: Operation[Result]) -> Result:

@@ -85,7 +85,12 @@ class Round:
 
 @dataclass(frozen=True)
 class Job:
-    """The state of a job at the time of the call. `Client.create_job()` explains the fields."""
+    """The state of a job at the time of the call. `Client.create_job()` explains the fields.
+
+    Attributes:
+        job_id: A random number, or 0 from a server of release 0.11. If the job is deleted and
+            created anew, it has another one. Pushes and pulls with this `Job` then raise NotFound.
+    """
 
     part: Part
     world_size: int
@@ -101,6 +106,7 @@ class Job:
     error_feedback: bool = False
     created: bool = False
     round_bytes: int = 0
+    job_id: int = 0
     _tree: Structure | None = field(default=None, compare=False, repr=False)  # of create_job()
 
     @functools.cached_property
@@ -252,5 +258,6 @@ def job_of(handle: CData, place: JobAndPart, nodes: tuple[Node, ...] | None, cre
         grace=lib.gf_job_grace_ms(handle) / 1000,
         rounds=tuple(_rounds(handle)),
         created=created,
+        job_id=lib.gf_job_id(handle),
         **rules,
     )

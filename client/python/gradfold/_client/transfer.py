@@ -140,7 +140,8 @@ class Layout:
     """
 
     def __init__(self, job: Job, structure: Structure):
-        self.job, self.structure = job, structure
+        self.structure = structure
+        self._job_nodes = job.nodes  # `Layouts` uses their id(), which must stay unique
         paths = trees.paths(structure)
         is_id = [trees.is_node_id(structure, path) for path in paths]
         named = [path for path, path_is_id in zip(paths, is_id) if not path_is_id]
@@ -251,7 +252,7 @@ class Layouts:
         self._leaves = 0
 
     def get(self, job: Job, structure: Structure) -> Layout:
-        key = id(job.nodes), structure  # the layout keeps the job, so no other nodes get this id
+        key = id(job.nodes), structure
         layout = self._layouts.get(key)
         if layout is None:
             layout = Layout(job, structure)
@@ -276,6 +277,7 @@ class Push:
     """The arguments of one push. They must exist until it is complete.
 
     Args:
+        job_id: Of the `Job` whose nodes the layout has. 0: the one that the library remembers.
         layout: None for a push without tensors.
 
     Attributes:
@@ -285,6 +287,7 @@ class Push:
     def __init__(
         self,
         place: JobAndPart,
+        job_id: int,
         layout: Layout | None,
         leaves: list[Any],
         round: int | None,
@@ -303,7 +306,7 @@ class Push:
             )
         if not 1 <= weight <= WEIGHT_MAX:
             raise ValueError(f"weight is {weight}, but must be 1 to {WEIGHT_MAX}")
-        self.layout = layout
+        self.job_id, self.layout = job_id, layout
         self.bfloat16: Bfloat16 | None = None
         entries = borrowed = None
         if layout is not None:
@@ -315,6 +318,7 @@ class Push:
             size=ffi.sizeof("gf_push_args"),
             job=place.job,
             part=_part_of(place),
+            job_id=job_id,
             round=lib.GF_OPEN_ROUND if round is None else unsigned("round", round, 64),
             worker=unsigned("worker", worker, 32),
             sequence=unsigned("sequence", sequence, 64),
@@ -344,6 +348,7 @@ class Pull:
     sum of each round would keep all sums of each round.
 
     Args:
+        job_id: Of the `Job` whose nodes the layout has.
         targets: The program's array for each leaf, or None for new arrays. A view ignores them.
         bfloat16: The kind of new arrays for nodes of "bf16". None gives uint16 with the bits.
     """
@@ -351,6 +356,7 @@ class Pull:
     def __init__(
         self,
         place: JobAndPart,
+        job_id: int,
         layout: Layout,
         targets: list[Any] | None,
         bfloat16: Bfloat16 | None,
@@ -376,6 +382,7 @@ class Pull:
             size=ffi.sizeof("gf_pull_args"),
             job=place.job,
             part=_part_of(place),
+            job_id=job_id,
             round=lib.GF_NEWEST_ROUND if round is None else unsigned("round", round, 64),
             gradients=self._entries,
             n_gradients=len(self._entries),
