@@ -34,6 +34,11 @@ repos:
         language: pygrep
         files: ^(server|client|common|proto)/.*\.[ch]$
       - id: patterns
+        name: no comparisons that accept NaN; use assert_exactly() of tests/support/exactly.h
+        entry: '\bassert_(float|double)_(not_)?equal\b'
+        language: pygrep
+        files: \.[ch]$
+      - id: patterns
         name: no notes for later
         entry: '\b(TO[D]O|FIX[M]E|X[X]X|HA[C]K)\b'
         language: pygrep

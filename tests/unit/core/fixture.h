@@ -11,6 +11,7 @@
 #include <cmocka.h>
 
 #include "core_rig.h"
+#include "exactly.h"
 
 enum {
     W = 0,

@@ -29,8 +29,8 @@ static void a_push_counts_in_the_round_that_opened_under_its_body(void **state)
     assert_int_equal(rig_last(&f->rig)->verdict, VERDICT_ACCEPTED);
     assert_int_equal(rig_last(&f->rig)->round, 2);
     rig_close(&f->rig, 1, "job", 2);
-    assert_float_equal(sum_w(pull_round(f, 1)), 0, 0);
-    assert_float_equal(sum_w(pull_round(f, 2)), 1, 0);
+    assert_exactly(sum_w(pull_round(f, 1)), 0);
+    assert_exactly(sum_w(pull_round(f, 2)), 1);
 }
 
 static void a_retry_after_the_close_counts_once(void **state)

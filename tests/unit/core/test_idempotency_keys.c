@@ -46,7 +46,7 @@ static void retry_after_lost_reply_counts_once(void **state)
     assert_int_equal(r->round, 0);
     push_final(f, 0);
     push_final(f, 1);
-    assert_float_equal(sum_w(pull_round(f, 0)), 1, 0);
+    assert_exactly(sum_w(pull_round(f, 0)), 1);
 }
 
 static void retry_is_recognised_until_its_round_is_retired(void **state)
@@ -164,7 +164,7 @@ static void two_half_sent_pushes_of_one_key_count_once(void **state)
     assert_int_equal(rig_last(&f->rig)->verdict, VERDICT_DUPLICATE);
     push_final(f, 0);
     push_final(f, 1);
-    assert_float_equal(sum_w(pull_round(f, 0)), 1, 0);
+    assert_exactly(sum_w(pull_round(f, 0)), 1);
 }
 
 #define TEST(f) cmocka_unit_test_setup_teardown(f, setup_job, teardown)

@@ -18,7 +18,7 @@ static void finals_of_all_workers_are_folded_in_place(void **state)
     assert_int_equal(stats(f).rounds_in_place, 1);
     assert_int_equal(stats(f).pushes_waiting, 0);
     assert_int_equal(stats(f).staging_used, 0);
-    assert_float_equal(sum_of(f, 0), 3, 0);
+    assert_exactly(sum_of(f, 0), 3);
     assert_int_equal(rig_last(&f->rig)->contributions[W], 2);
 }
 
@@ -33,7 +33,7 @@ static void what_is_staged_counts_too(void **state)
     rig_push(&f->rig, 1, &big, (const float[]){100, 0, 0, 0});
     offer_final(f, 1, 8);
     assert_int_equal(stats(f).rounds_in_place, 1);
-    assert_float_equal(sum_of(f, 0), 133, 0);
+    assert_exactly(sum_of(f, 0), 133);
     assert_int_equal(rig_last(&f->rig)->contributions[W], 5);
 }
 
@@ -46,7 +46,7 @@ static void the_memory_is_the_workers_with_the_verdict(void **state)
     assert_int_equal(shared_held(&memory[0]), 0);
     shared_fill(&memory[0], NAN);
     shared_fill(&memory[1], NAN);
-    assert_float_equal(sum_of(f, 0), 3, 0);
+    assert_exactly(sum_of(f, 0), 3);
 }
 
 static void only_the_push_that_is_not_finite_is_refused(void **state)
@@ -67,7 +67,7 @@ static void only_the_push_that_is_not_finite_is_refused(void **state)
     rig_copy(&f->rig, 1); /* a round has one in-place fold */
     assert_int_equal(reply_of(f, 1)->verdict, VERDICT_ACCEPTED);
     assert_int_equal(stats(f).folds_in_place, 1);
-    assert_float_equal(sum_of(f, 0), 3, 0);
+    assert_exactly(sum_of(f, 0), 3);
 }
 
 /* A worker changes its memory during the fold. The check must see the values that were added. */
@@ -83,7 +83,7 @@ static void what_is_not_finite_for_a_moment_is_not_in_the_sum(void **state)
     shared_fill(&memory[0], 5);
     rig_copy(&f->rig, 0);
     rig_copy(&f->rig, 1);
-    assert_float_equal(sum_of(f, 0), 7, 0);
+    assert_exactly(sum_of(f, 0), 7);
     assert_int_equal(stats(f).rounds_in_place, 0);
 }
 
@@ -115,7 +115,7 @@ static void a_lost_peer_leaves_the_in_place_fold(void **state)
     assert_int_equal(intake(f, 1), INTAKE_WAITING);
     offer_final(f, 0, 1);
     assert_int_equal(stats(f).rounds_in_place, 1);
-    assert_float_equal(sum_of(f, 0), 3, 0);
+    assert_exactly(sum_of(f, 0), 3);
 }
 
 static void pushes_wait_in_place_for_a_limited_time(void **state)
@@ -131,7 +131,7 @@ static void pushes_wait_in_place_for_a_limited_time(void **state)
     rig_copy(&f->rig, 0);
     assert_int_equal(reply_of(f, 0)->verdict, VERDICT_ACCEPTED);
     offer_final(f, 1, 1);
-    assert_float_equal(sum_of(f, 0), 3, 0);
+    assert_exactly(sum_of(f, 0), 3);
 }
 
 static void an_in_place_fold_waits_for_the_round_before_it(void **state)
@@ -147,8 +147,8 @@ static void an_in_place_fold_waits_for_the_round_before_it(void **state)
     rig_run_folds(&f->rig);
     rig_step(&f->rig, (struct event){.kind = EVENT_TICK});
     assert_int_equal(stats(f).rounds_in_place, 1);
-    assert_float_equal(sum_of(f, 0), 10, 0);
-    assert_float_equal(sum_of(f, 1), 3, 0);
+    assert_exactly(sum_of(f, 0), 10);
+    assert_exactly(sum_of(f, 1), 3);
 }
 
 static void not_every_push_is_folded_in_place(void **state)

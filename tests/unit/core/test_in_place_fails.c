@@ -16,7 +16,7 @@ static void a_push_accepted_during_the_fold_ends_it(void **state)
     assert_int_equal(intake(f, 0), INTAKE_GRANTED);
     rig_copy(&f->rig, 0);
     rig_copy(&f->rig, 1);
-    assert_float_equal(sum_of(f, 0), 103, 0);
+    assert_exactly(sum_of(f, 0), 103);
     assert_int_equal(rig_last(&f->rig)->contributions[W], 3);
 }
 
@@ -32,7 +32,7 @@ static void a_key_that_is_used_meanwhile_is_a_conflict(void **state)
     assert_code(reply_of(f, 0), CODE_CONFLICT);
     rig_copy(&f->rig, 1);
     push_final(f, 0);
-    assert_float_equal(sum_of(f, 0), 102, 0);
+    assert_exactly(sum_of(f, 0), 102);
 }
 
 static void a_worker_that_becomes_final_meanwhile_is_refused(void **state)
@@ -45,7 +45,7 @@ static void a_worker_that_becomes_final_meanwhile_is_refused(void **state)
     rig_copy(&f->rig, 0);
     assert_code(reply_of(f, 0), CODE_INVALID_ARGUMENT);
     offer_final(f, 1, 1);
-    assert_float_equal(sum_of(f, 0), 102, 0);
+    assert_exactly(sum_of(f, 0), 102);
 }
 
 static void a_second_push_of_a_worker_is_copied(void **state)
@@ -59,7 +59,7 @@ static void a_second_push_of_a_worker_is_copied(void **state)
     rig_copy(&f->rig, 0); /* worker 0 is final, so no push has to wait */
     assert_int_equal(reply_of(f, 0)->verdict, VERDICT_DUPLICATE);
     offer_final(f, 1, 1);
-    assert_float_equal(sum_of(f, 0), 3, 0);
+    assert_exactly(sum_of(f, 0), 3);
 }
 
 static void what_cannot_be_accepted_together_is_decided_one_by_one(void **state)
@@ -96,7 +96,7 @@ static void a_lost_peer_leaves_the_others(void **state)
     assert_int_equal(f->rig.rounds_closed, 0);
     offer_final(f, 1, 1);
     rig_copy(&f->rig, 1);
-    assert_float_equal(sum_of(f, 0), 3, 0);
+    assert_exactly(sum_of(f, 0), 3);
 }
 
 static void a_retry_after_a_lost_connection_counts_once(void **state)
@@ -113,7 +113,7 @@ static void a_retry_after_a_lost_connection_counts_once(void **state)
     rig_copy(&f->rig, 0);
     rig_copy(&f->rig, 1);
     assert_int_equal(stats(f).rounds_in_place, 0);
-    assert_float_equal(sum_of(f, 0), 3, 0);
+    assert_exactly(sum_of(f, 0), 3);
 }
 
 static void the_job_may_be_deleted_during_the_fold(void **state)
@@ -158,7 +158,7 @@ static void a_round_that_closes_during_the_fold_refuses_the_pushes(void **state)
     rig_copy(&f->rig, 0);
     rig_copy(&f->rig, 1);
     assert_code(reply_of(f, 0), CODE_STALE_ROUND);
-    assert_float_equal(sum_of(f, 0), 10, 0);
+    assert_exactly(sum_of(f, 0), 10);
 }
 
 static void a_stopping_server_refuses_waiting_pushes(void **state)

@@ -52,7 +52,7 @@ static void a_pull_waits_for_the_close(void **state)
     assert_int_equal(r->request, EVENT_PULL);
     assert_code(r, CODE_OK);
     assert_int_equal(r->state, ROUND_CLOSED);
-    assert_float_equal(sum_w(r), 1, 0);
+    assert_exactly(sum_w(r), 1);
     assert_int_equal(r->n_gradients, NODES);
     assert_true(f->rig.wake_at_ms > f->rig.now_ms + 500); /* the deadline is removed */
 }
@@ -87,13 +87,13 @@ static void a_node_with_all_it_expects_can_be_pulled_in_the_open_round(void **st
     assert_int_equal(r->n_gradients, 3);
     assert_int_equal(r->contributions[0], 2);
     assert_int_equal(r->contributions[1], 0);
-    assert_float_equal(sum_w(r), 3, 0);
+    assert_exactly(sum_w(r), 3);
     assert_memory_equal(r->sums, r->sums + 16 + 12, 16);
     ask.n_nodes = 0;
     ask.wait_ms = 0;
     assert_code(pull(f, &ask), CODE_DEADLINE_EXCEEDED); /* "b" is not complete */
     rig_close(&f->rig, 0, "job", 0);
-    assert_float_equal(sum_w(pull_round(f, 0)), 3, 0);
+    assert_exactly(sum_w(pull_round(f, 0)), 3);
 }
 
 static void frozen_nodes_are_zero_at_any_time(void **state)
@@ -148,7 +148,7 @@ static void a_sum_out_of_range_is_refused_and_the_others_can_be_had(void **state
     struct pull_offer ask = {.job = "job", .nodes = nodes, .n_nodes = 1};
     r = pull(f, &ask);
     assert_code(r, CODE_OK);
-    assert_float_equal(sum_w(r), 1, 0);
+    assert_exactly(sum_w(r), 1);
 }
 
 static void a_lost_connection_takes_its_pulls_along(void **state)

@@ -62,7 +62,7 @@ static void frozen_nodes_are_ignored_and_counted_even_with_a_wrong_shape(void **
     assert_int_equal(r->ignored, 1);
     rig_close(&f->rig, 0, "job", 0);
     r = pull_round(f, 0);
-    assert_float_equal(sum_w(r), 1, 0);
+    assert_exactly(sum_w(r), 1);
     assert_int_equal(r->contributions[W], 1);
     assert_int_equal(r->contributions[FROZEN], 0);
 }
@@ -148,7 +148,7 @@ static void a_node_may_occur_more_than_once_in_a_push(void **state)
     rig_close(&f->rig, 0, "job", 0);
     struct rig_reply *r = pull_round(f, 0);
     assert_int_equal(r->contributions[W], 2);
-    assert_float_equal(sum_w(r), 1.5F, 0);
+    assert_exactly(sum_w(r), 1.5F);
     assert_memory_equal(r->sums + 16, b, 8);
 }
 

@@ -39,7 +39,7 @@ static void the_round_closes_after_the_quorum_and_its_grace(void **state)
     assert_int_equal(f->rig.rounds_closed, 0);
     rig_advance(&f->rig, 1);
     assert_int_equal(f->rig.rounds_closed, 1);
-    assert_float_equal(sum_w(pull_round(f, 0)), 3, 0);
+    assert_exactly(sum_w(pull_round(f, 0)), 3);
 }
 
 static void who_comes_within_the_grace_is_in(void **state)
@@ -50,7 +50,7 @@ static void who_comes_within_the_grace_is_in(void **state)
     rig_advance(&f->rig, 50);
     push_w(f, 2, 0, 4, true);
     assert_int_equal(f->rig.rounds_closed, 1); /* all workers are final, so the grace ends */
-    assert_float_equal(sum_w(pull_round(f, 0)), 7, 0);
+    assert_exactly(sum_w(pull_round(f, 0)), 7);
 }
 
 static void pushes_of_workers_that_are_not_final_are_discarded(void **state)
@@ -64,7 +64,7 @@ static void pushes_of_workers_that_are_not_final_are_discarded(void **state)
     push_w(f, 1, 0, 2, true);
     rig_advance(&f->rig, 100);
     struct rig_reply *r = pull_round(f, 0);
-    assert_float_equal(sum_w(r), 4, 0);
+    assert_exactly(sum_w(r), 4);
     assert_int_equal(r->contributions[W], 3);
     core_stats(f->rig.core, &stats);
     assert_int_equal(stats.pushes_discarded, 2);
@@ -124,7 +124,7 @@ static void the_quorum_may_come_while_a_close_waits_for_memory(void **state)
     assert_int_equal(f->rig.rounds_closed, 0);
     rig_advance(&f->rig, 99);
     assert_int_equal(f->rig.rounds_closed, 1);
-    assert_float_equal(sum_w(pull_round(f, 0)), 3, 0);
+    assert_exactly(sum_w(pull_round(f, 0)), 3);
     rig_advance(&f->rig, 100);
     assert_int_equal(f->rig.rounds_closed, 1);
 }
@@ -168,7 +168,7 @@ static void the_grace_ends_when_the_members_of_the_last_round_are_back(void **st
     push_w(f, 0, 1, 1, true);
     rig_advance(&f->rig, 0);
     assert_int_equal(f->rig.rounds_closed, 2);
-    assert_float_equal(sum_w(pull_round(f, 1)), 3, 0);
+    assert_exactly(sum_w(pull_round(f, 1)), 3);
 }
 
 static void a_missing_member_costs_one_grace_once(void **state)

@@ -97,7 +97,7 @@ static void accepted_pushes_count_after_a_restart(void **state)
     restart(f);
     push_final(f, 1);
     struct rig_reply *r = pull_round(f, 0);
-    assert_float_equal(sum_w(r), 7, 0);
+    assert_exactly(sum_w(r), 7);
     assert_int_equal(r->contributions[W], 3);
 }
 
@@ -111,10 +111,10 @@ static void a_round_that_was_closing_is_folded_again(void **state)
     assert_int_equal(f->rig.rounds_closed, 0);
     restart(f);
     assert_int_equal(f->rig.rounds_closed, 1);
-    assert_float_equal(sum_w(pull_round(f, 0)), 3, 0);
+    assert_exactly(sum_w(pull_round(f, 0)), 3);
     push_final(f, 0);
     push_final(f, 1);
-    assert_float_equal(sum_w(pull_round(f, 1)), 10, 0);
+    assert_exactly(sum_w(pull_round(f, 1)), 10);
 }
 
 /* Otherwise the stored states of a training would need twice their memory after a restart. */
@@ -138,7 +138,7 @@ static void a_retained_round_keeps_its_sums_and_keys(void **state)
     restart(f);
     restart(f);
     struct rig_reply *r = pull_round(f, 0);
-    assert_float_equal(sum_w(r), 3, 0);
+    assert_exactly(sum_w(r), 3);
     assert_int_equal(r->contributions[B], 0);
     struct push_offer again = *offer_w(1, 1, true);
     again.has_round = true;
@@ -273,7 +273,7 @@ static void a_smaller_memory_does_not_lose_what_was_accepted(void **state)
     restart(f);
     push_final(f, 0);
     push_final(f, 1);
-    assert_float_equal(sum_w(pull_round(f, 0)), 1, 0);
+    assert_exactly(sum_w(pull_round(f, 0)), 1);
 }
 
 static void a_record_refused_for_lack_of_memory_changes_nothing(void **state)
@@ -297,8 +297,8 @@ static void a_record_refused_for_lack_of_memory_changes_nothing(void **state)
     assert_true(refusals[RECORD_SUMS] > 0);
     assert_int_equal(push_w(f, 1, 1, 8, true)->verdict, VERDICT_DUPLICATE);
     push_w(f, 0, 1, 16, true);
-    assert_float_equal(sum_w(pull_round(f, 1)), 4, 0);
-    assert_float_equal(sum_w(pull_round(f, 2)), 24, 0);
+    assert_exactly(sum_w(pull_round(f, 1)), 4);
+    assert_exactly(sum_w(pull_round(f, 2)), 24);
 }
 
 static uint64_t store_room;
@@ -331,7 +331,7 @@ static void only_the_end_of_rounds_fits_a_full_store(void **state)
     store_room = 100000;
     push_w(f, 0, 2, 2, true);
     push_w(f, 1, 1, 4, true);
-    assert_float_equal(sum_w(pull_round(f, 0)), 7, 0);
+    assert_exactly(sum_w(pull_round(f, 0)), 7);
 }
 
 /* A store without any room refuses each record. */
@@ -346,7 +346,7 @@ static void a_job_in_memory_has_no_records(void **state)
     rig_create(&f->rig, 0, &f->spec);
     push_w(f, 0, 1, 2, true);
     push_w(f, 1, 1, 4, true);
-    assert_float_equal(sum_w(pull_round(f, 0)), 6, 0);
+    assert_exactly(sum_w(pull_round(f, 0)), 6);
     rig_close(&f->rig, 0, "job", 1);
     assert_code(rig_last(&f->rig), CODE_OK);
     restart(f);

@@ -12,7 +12,7 @@ static void a_round_closes_when_all_workers_are_final(void **state)
     push_final(f, 1);
     assert_int_equal(f->rig.rounds_closed, 1);
     struct rig_reply *r = pull_round(f, 0);
-    assert_float_equal(sum_w(r), 3, 0);
+    assert_exactly(sum_w(r), 3);
     assert_int_equal(r->contributions[W], 2);
     assert_int_equal(r->contributions[B], 0);
     assert_int_equal(r->state, ROUND_CLOSED);
@@ -33,8 +33,8 @@ static void the_next_round_opens_when_one_starts_to_close(void **state)
     f->rig.hold_folds = false;
     rig_run_folds(&f->rig);
     assert_int_equal(f->rig.rounds_closed, 2);
-    assert_float_equal(sum_w(pull_round(f, 0)), 3, 0);
-    assert_float_equal(sum_w(pull_round(f, 1)), 11, 0);
+    assert_exactly(sum_w(pull_round(f, 0)), 3);
+    assert_exactly(sum_w(pull_round(f, 1)), 11);
 }
 
 static void a_worker_is_final_once(void **state)
@@ -59,7 +59,7 @@ static void closing_on_request(void **state)
     assert_int_equal(close_round(f, 1), CODE_FUTURE_ROUND);
     assert_int_equal(close_round(f, 0), CODE_OK);
     assert_int_equal(close_round(f, 0), CODE_OK);
-    assert_float_equal(sum_w(pull_round(f, 0)), 4, 0);
+    assert_exactly(sum_w(pull_round(f, 0)), 4);
     assert_int_equal(close_round(f, 1), CODE_OK);
     assert_int_equal(close_round(f, 2), CODE_OK);
     assert_int_equal(close_round(f, 0), CODE_NOT_FOUND);
@@ -77,7 +77,7 @@ static void rounds_are_retained_until_enough_newer_ones_closed(void **state)
     for (uint64_t round = 0; round < 5; round++) {
         push_w(f, 0, 0, (float)round, true);
         push_w(f, 1, 0, 0, true);
-        assert_float_equal(sum_w(pull_round(f, round)), (float)round, 0);
+        assert_exactly(sum_w(pull_round(f, round)), (float)round);
         if (round >= 1)
             assert_code(pull_round(f, round - 1), CODE_OK);
         if (round >= 2)
@@ -122,7 +122,7 @@ static void a_mean_divides_by_what_came(void **state)
     rig_close(&f->rig, 0, "mean", 0);
     struct pull_offer ask = {.job = "mean"};
     rig_pull(&f->rig, 0, &ask);
-    assert_float_equal(sum_w(rig_last(&f->rig)), 1, 0);
+    assert_exactly(sum_w(rig_last(&f->rig)), 1);
     assert_int_equal(rig_last(&f->rig)->contributions[W], 3);
 }
 
@@ -149,14 +149,14 @@ static void a_mean_divides_by_the_weights(void **state)
     rig_close(&f->rig, 0, "mean", 0);
     struct pull_offer ask = {.job = "mean"};
     rig_pull(&f->rig, 0, &ask);
-    assert_float_equal(sum_w(rig_last(&f->rig)), 2, 0);
+    assert_exactly(sum_w(rig_last(&f->rig)), 2);
     assert_int_equal(rig_last(&f->rig)->contributions[W], 2);
     assert_int_equal(rig_last(&f->rig)->weights[W], 4);
     push_weighted(f, 1, 1, 1000); /* equal weights */
     push_weighted(f, 2, 5, 1000);
     rig_close(&f->rig, 0, "mean", 1);
     rig_pull(&f->rig, 0, &ask);
-    assert_float_equal(sum_w(rig_last(&f->rig)), 3, 0);
+    assert_exactly(sum_w(rig_last(&f->rig)), 3);
     assert_int_equal(rig_last(&f->rig)->weights[W], 2000);
 }
 
@@ -166,7 +166,7 @@ static void a_sum_adds_each_tensor_as_often_as_its_weight_says(void **state)
     push_weighted(f, 1, 1, 3);
     push_weighted(f, 2, 5, 2);
     rig_close(&f->rig, 0, "job", 0);
-    assert_float_equal(sum_w(pull_round(f, 0)), 13, 0);
+    assert_exactly(sum_w(pull_round(f, 0)), 13);
 }
 
 static void weights_have_limits(void **state)

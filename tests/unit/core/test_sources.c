@@ -28,7 +28,7 @@ static void tensors_are_taken_from_where_they_lie(void **state)
     shared_fill(&s, 4);
     assert_code(push(f, offer_shared(&s, 1, 1, true)), CODE_OK);
     push_final(f, 0);
-    assert_float_equal(sum_w(pull_round(f, 0)), 7, 0);
+    assert_exactly(sum_w(pull_round(f, 0)), 7);
     assert_int_equal(shared_held(&s), 0);
 }
 
@@ -141,7 +141,7 @@ static void the_checksum_is_over_all_tensors_in_order(void **state)
     struct rig_reply *r = pull_round(f, 0);
     const float *sums = (const float *)(const void *)r->sums;
     for (int i = 0; i < 4; i++)
-        assert_float_equal(sums[i], 11 + (float)i, 0);
+        assert_exactly(sums[i], 11 + (float)i);
     assert_int_equal(r->contributions[W], 2);
     assert_int_equal(shared_held(&a) + shared_held(&b), 0);
 }

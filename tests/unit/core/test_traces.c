@@ -37,8 +37,8 @@ static void later_scalars_replace_earlier_ones(void **state)
     assert_int_equal(trace->worker, 1);
     assert_int_equal(trace->n_scalars, 2);
     assert_string_equal(trace->scalars[0].name, "loss");
-    assert_float_equal(trace->scalars[0].value, 2, 0);
-    assert_float_equal(trace->scalars[1].value, 4, 0);
+    assert_exactly(trace->scalars[0].value, 2);
+    assert_exactly(trace->scalars[1].value, 4);
 }
 
 static void a_round_keeps_a_few_scalars_of_each_worker(void **state)
@@ -93,7 +93,7 @@ static void many_workers_in_any_order(void **state)
     assert_int_equal(traces->n_workers, TRACED_WORKERS);
     for (uint32_t i = 0; i < TRACED_WORKERS; i++) {
         assert_int_equal(traces->workers[i].worker, WORKERS - 1 - i);
-        assert_float_equal(traces->workers[i].squares, 4, 0);
+        assert_exactly(traces->workers[i].squares, 4);
     }
 }
 

@@ -100,7 +100,7 @@ static void assert_shows(const struct pull *view, float v)
     assert_true(g.offset + g.node->bytes <= segment->bytes);
     const float *values = (const float *)(const void *)(segment->data + g.offset);
     for (size_t i = 0; i < BIG; i++)
-        assert_float_equal(values[i], v, 0);
+        assert_exactly(values[i], v);
 }
 
 static struct core_stats stats(const struct fixture *f)
@@ -144,7 +144,7 @@ static void a_body_is_sent_where_none_was_asked_for_or_can_be_had(void **state)
     offer.job = "small";
     rig_push(&f->rig, 0, &offer, (const float[]){1, 2, 3, 4});
     assert_null(look(f, "small", 0)); /* too small to be shared */
-    assert_float_equal(sum_w(rig_last(&f->rig)), 1, 0);
+    assert_exactly(sum_w(rig_last(&f->rig)), 1);
     rig_close(&f->rig, 0, "small", 1);
     assert_null(look(f, "small", 1)); /* all sums are zero */
 }
@@ -245,7 +245,7 @@ static void a_lost_view_is_never_written_again(void **state)
         rig_end_view(&f->rig, 0, EVENT_SENT);
     }
     const float *value = (const float *)(const void *)(theirs + g.offset);
-    assert_float_equal(*value, 7, 0);
+    assert_exactly(*value, 7);
     munmap((void *)(uintptr_t)theirs, bytes);
     assert_false(core_segment_exists(f->rig.core, id));
     assert_int_equal(stats(f).view_bytes, 0);

@@ -62,8 +62,10 @@ static double play(enum dtype dtype, bool carried, double *small)
             total[i] += values[i];
     }
     double worst = 0;
-    for (unsigned i = 0; i < ELEMENTS; i++)
+    for (unsigned i = 0; i < ELEMENTS; i++) {
+        assert_true(!isnan(total[i])); /* fmax() ignores NaN */
         worst = fmax(worst, fabs(total[i] - exact[i]));
+    }
     *small = total[SMALL];
     return worst;
 }
