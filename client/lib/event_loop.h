@@ -46,7 +46,8 @@ void driver_free(struct driver *driver);
 void drive_together(struct gf_client *const *clients, size_t n, struct pollfd *fds, size_t n_other,
                     int timeout_ms);
 
-/* Starts a thread that blocks all signals: they are for the threads of the program. */
+/* Starts a thread that blocks all signals: they are for the threads of the program. The thread has
+ * the default floating-point mode. */
 gf_code thread_start_quiet(pthread_t *thread, void *(*run)(void *), void *data, gf_error *error);
 
 /* Hold the lock to call the functions below, except background_stop(). */

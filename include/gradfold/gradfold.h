@@ -22,6 +22,9 @@
  * FORK. A child process must not use or free the handles, operations, buffers and views of its
  * parent. It can open connections of its own.
  *
+ * FLOATING POINT. On x86-64 and aarch64, no result depends on the program's rounding mode, or on
+ * whether the program flushes subnormal numbers to zero. The library leaves that mode as it is.
+ *
  * SEVERAL SERVERS. An address can be a list: "a:7433,b:7433" or "node{0..3}:7433". The name of a
  * job and the number of a part decide which server has the part. All clients of a job need the same
  * list, in the same order, as long as the job exists. A server that is down delays only its own
