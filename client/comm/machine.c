@@ -25,6 +25,7 @@ static gf_code map_mailbox(struct neighbour *neighbour, int memory, gf_error *er
     if (mapped == MAP_FAILED)
         return machine_failed("map memory", error);
     neighbour->mailbox = mapped;
+    no_inherit_add(&neighbour->region, mapped, sizeof(struct mailbox));
     return GF_OK;
 }
 
@@ -129,8 +130,10 @@ void machine_close(struct comm_machine *machine, const gf_error *failure)
         if (neighbour->stream.fd >= 0)
             shutdown(neighbour->stream.fd, SHUT_RDWR); /* a fork may have the socket, too */
         neighbour->stream.transport->close(&neighbour->stream);
-        if (neighbour->mailbox != NULL)
+        if (neighbour->mailbox != NULL) {
+            no_inherit_remove(&neighbour->region);
             munmap(neighbour->mailbox, sizeof(struct mailbox));
+        }
     }
     free(machine->neighbours);
     machine->neighbours = NULL;

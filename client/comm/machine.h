@@ -15,6 +15,7 @@
 #include <sys/un.h>
 
 #include "comm/group.h"
+#include "link/no_inherit.h"
 #include "proto/transport.h"
 
 struct mailbox {
@@ -29,10 +30,11 @@ struct mailbox {
 struct neighbour {
     uint32_t rank;
     struct sockaddr_un address;
-    int listener;            /* a leader's, until the follower has come; else -1 */
-    int memory;              /* likewise: the descriptor of the mailbox */
-    struct stream stream;    /* fd -1: not connected yet */
-    struct mailbox *mailbox; /* a follower has none until it is connected */
+    int listener;             /* a leader's, until the follower has come; else -1 */
+    int memory;               /* likewise: the descriptor of the mailbox */
+    struct stream stream;     /* fd -1: not connected yet */
+    struct mailbox *mailbox;  /* a follower has none until it is connected */
+    struct no_inherit region; /* of the mailbox */
     bool has_ended;
 };
 

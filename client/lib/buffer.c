@@ -9,6 +9,7 @@
 
 #include "base/mapping.h"
 #include "lib/op.h"
+#include "link/no_inherit.h"
 #include "link/report.h"
 #include "link/request_queue.h"
 
@@ -18,9 +19,10 @@ struct gf_buffer {
     uint64_t id;
     uint8_t *data;
     uint64_t bytes;
-    bool shared;         /* the server has made the memory; else it is ordinary memory */
-    uint64_t epoch;      /* the connection that asked the server for the memory; 0: none */
-    struct request drop; /* DropBuffer; made in advance, so that no memory is needed later */
+    bool shared;              /* the server has made the memory; else it is ordinary memory */
+    uint64_t epoch;           /* the connection that asked the server for the memory; 0: none */
+    struct request drop;      /* DropBuffer; made in advance, so that no memory is needed later */
+    struct no_inherit region; /* of the memory, if it is shared */
 };
 
 /* -- AddBuffer, DropBuffer --------------------------------------------------------------------- */
@@ -57,6 +59,7 @@ static gf_code buffer_accept(struct link *link, struct request *request,
                       code != CODE_OK ? reason.message : strerror(errno));
     buffer->data = data;
     buffer->shared = true;
+    no_inherit_add(&buffer->region, data, buffer->bytes);
     return GF_OK;
 }
 
@@ -222,6 +225,8 @@ void gf_buffer_free(gf_buffer *buffer)
     uint8_t *data = buffer->data;
     uint64_t bytes = buffer->bytes;
     bool last = true;
+    if (buffer->shared)
+        no_inherit_remove(&buffer->region);
     if (client != NULL) {
         pthread_mutex_lock(&client->lock);
         last = buffer_withdraw(client, buffer);

@@ -13,12 +13,14 @@ struct known_segment {
     struct list entry;
     uint64_t id;
     struct mapping *mapping;
+    struct no_inherit region;
 };
 
 static void segment_forget(struct segments *segments, struct known_segment *segment)
 {
     list_remove(&segment->entry);
     segments->n--;
+    no_inherit_remove(&segment->region);
     mapping_unref(segment->mapping);
     free(segment);
 }
@@ -77,6 +79,7 @@ static gf_code segment_add(struct link *link, uint64_t id, uint64_t bytes, gf_er
         return code;
     }
     *segment = (struct known_segment){.id = id, .mapping = mapping};
+    no_inherit_add(&segment->region, mapping->data, mapping->bytes);
     list_append(&segments->known, &segment->entry);
     segments->n++;
     return GF_OK;
@@ -116,6 +119,7 @@ static struct lease *lease_new(struct link *link, uint64_t pull, struct mapping 
     }
     mapping_ref(segment);
     lease->segment = segment;
+    no_inherit_add(&lease->region, segment->data, segment->bytes);
     lease->epoch = link->epoch;
     return lease;
 }
@@ -164,6 +168,7 @@ bool lease_end(struct link *link, struct lease *lease)
     const bool is_known = link != NULL && lease->epoch == link->epoch;
     if (is_known && atomic_load(&segment->refs) == 2) /* link->segments has the other reference */
         mapping_forget_writes(segment);
+    no_inherit_remove(&lease->region);
     mapping_unref(segment);
     lease->segment = NULL;
     if (!is_known) {

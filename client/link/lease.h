@@ -13,6 +13,7 @@
 #pragma once
 
 #include "base/mapping.h"
+#include "link/no_inherit.h"
 #include "link/request.h"
 
 enum {
@@ -30,6 +31,7 @@ struct lease {
     struct request end; /* EndView; first, so that freeing the request frees the lease */
     uint64_t epoch;     /* link.epoch of the connection that got the lease */
     struct mapping *segment;
+    struct no_inherit region; /* of the segment, which may outlast the connection */
 };
 
 /* Handles an answer without an error. If its sums lie in a segment, sets link->lease.

@@ -20,7 +20,9 @@
  * and handles no signals.
  *
  * FORK. A child process must not use or free the handles, operations, buffers and views of its
- * parent. It can open connections of its own.
+ * parent. It can open connections of its own. If a buffer or a view shares memory with the server,
+ * the child has no access to that memory, and gets SIGSEGV if it reads or writes there. Of other
+ * buffers and views, the child has a copy. So copy what a child needs before fork().
  *
  * FLOATING POINT. On x86-64 and aarch64, no result depends on the program's rounding mode, or on
  * whether the program flushes subnormal numbers to zero. The library leaves that mode as it is.

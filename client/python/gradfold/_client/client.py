@@ -764,7 +764,8 @@ class Client:
         share memory, the arrays are copies.
 
         The server keeps the memory until the end of the `with` block, or longer if an array is
-        still in use. A client can have 64 views at a time.
+        still in use. A client can have 64 views at a time. A forked child that reads memory of the
+        server ends with a segmentation fault, so give it a copy.
 
         Args:
             job: The name of the job, a `Job`, or a `Part`.
@@ -785,7 +786,8 @@ class Client:
     def buffer(self, shape: int | tuple[int, ...], dtype: DTypeLike = "f32") -> Any:
         """Returns an array of zeros that a server on the same machine can read directly.
 
-        A push is not copied if all its arrays are such arrays or parts of them.
+        A push is not copied if all its arrays are such arrays or parts of them. A forked child that
+        uses memory of the server ends with a segmentation fault, so give it a copy.
 
         Args:
             shape: The shape of the array.
