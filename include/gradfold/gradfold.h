@@ -221,8 +221,9 @@ typedef struct gf_push_args {
     uint32_t timeout_ms;
     const gf_scalar *scalars; /* copied; NULL with 0 scalars */
     size_t n_scalars;         /* at most 8 */
-    uint32_t weight; /* how often each tensor is added, such as its number of samples: 1 to 2^24; 0
-                        means 1. A mean is divided by the sum of the weights */
+    /* How often each tensor is added, such as its number of samples: 1 to 2^24. A mean is divided by
+     * the sum of the weights. 0 means 1, so a worker without samples must push no tensors. */
+    uint32_t weight;
     const gf_part *part; /* copied; NULL: the job's only part */
     uint64_t job_id;     /* gf_job_id() of the part; 0: the job that the handle remembers */
 } gf_push_args;

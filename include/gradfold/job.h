@@ -156,7 +156,9 @@ GF_API bool gf_job_node(const gf_job *job, uint64_t node, gf_node *out);
 GF_API size_t gf_job_round_count(const gf_job *job);
 GF_API bool gf_job_round(const gf_job *job, size_t index, gf_round *out);
 
-/* The number of the open round, with which a restarted worker goes on. */
+/* The number of the open round. A restarted worker must not simply go on with this round: it may
+ * have pushed to the round before and not have applied that sum. Save the number of the next round
+ * with the weights, and go on with that round. */
 GF_API uint64_t gf_job_open_round(const gf_job *job);
 
 /* -- Calls -------------------------------------------------------------------------------------
