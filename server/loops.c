@@ -34,6 +34,7 @@ static bool make_loop(struct server *s, struct io_loop *l)
         .started_us = s->started_us,
         .server_id = &s->id,
         .max_connections = (unsigned)s->options->max_connections,
+        .lacks_descriptors = s->options->lacks_descriptors,
         .idle_ms = s->options->idle_ms,
         .min_rate = s->options->min_rate,
         .headers = &s->headers,

@@ -81,8 +81,11 @@ static void raise_descriptor_limit(struct server_options *options, struct log *l
     if (possible >= options->max_connections)
         return;
     log_warn(log, LOG_GROUP_SERVER,
-             "the limit of file descriptors allows fewer connections than --max-connections",
-             LOG_UINT("max_connections", options->max_connections), LOG_UINT("possible", possible));
+             "the hard limit of file descriptors allows fewer connections than wanted: raise "
+             "'ulimit -Hn', or LimitNOFILE of systemd",
+             LOG_UINT("limit", limit.rlim_cur), LOG_UINT("wanted", options->max_connections),
+             LOG_UINT("possible", possible));
+    options->lacks_descriptors = true;
     options->max_connections = possible;
 }
 

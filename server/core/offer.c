@@ -73,6 +73,19 @@ static struct key_print make_print(const struct push_offer *offer)
                               .weight = offer->weight};
 }
 
+/* Adds the name of the node to an error about a shape or a dtype. The name comes last, because a
+ * long message is cut off. */
+static enum code name_mismatched_node(const struct tape *tape, const struct contribution *refused,
+                                      struct error *error)
+{
+    const struct error found = *error;
+    const bool is_mismatch = found.code == CODE_SHAPE_MISMATCH || found.code == CODE_DTYPE_MISMATCH;
+    if (!is_mismatch || tape->nodes[refused->node].name[0] == '\0')
+        return found.code;
+    return error_set(error, found.code, "%s for '%s'", found.message,
+                     tape->nodes[refused->node].name);
+}
+
 /* Reports the first error of the list: either the contribution is not valid by itself, or its node
  * may not get another one. Sets the counts of the probe. round NULL: the push is repeated, so its
  * nodes need no room. */
@@ -91,8 +104,10 @@ static enum code check_contributions(struct push *probe, struct round *round,
             code = push_check_node(round, (uint32_t)list[checked].node, offer->weight, error);
     for (size_t i = 0; i < checked; i++)
         round->slots[list[i].node].offered = 0;
-    if (code != CODE_OK || valid < n)
-        return error->code;
+    if (code != CODE_OK)
+        return code;
+    if (valid < n)
+        return name_mismatched_node(tape, &list[valid], error);
     probe->ignored = (uint32_t)ignored;
     probe->n_terms = (uint32_t)(n - ignored);
     probe->body_bytes = offer->sources != NULL ? probe->print.body_bytes : sources_bytes(offer);

@@ -249,6 +249,16 @@ bool handshake_continue(struct connection *c)
     return true;
 }
 
+enum code handshake_report_no_place(const struct net *net, struct error *error)
+{
+    const char *cause = net->config.lacks_descriptors
+                            ? "its hard limit of file descriptors, 'ulimit -Hn'"
+                            : "--max-connections";
+    return error_set(error, CODE_RESOURCE_EXHAUSTED,
+                     "too many connections: the server accepts %u (%s)",
+                     net->config.max_connections, cause);
+}
+
 /* -- Step 4: the first request -- */
 
 enum code handshake_check(struct connection *c, const Gradfold__V1__Request *message,
@@ -265,9 +275,7 @@ enum code handshake_check(struct connection *c, const Gradfold__V1__Request *mes
         return code;
     if (!take_place(c)) {
         counter_add(&c->net->config.counters->connections_refused, 1);
-        return error_set(error, CODE_RESOURCE_EXHAUSTED,
-                         "too many connections: the server accepts %u (--max-connections)",
-                         c->net->config.max_connections);
+        return handshake_report_no_place(c->net, error);
     }
     c->must_authenticate = false;
     c->reader.limits = c->net->limits;

@@ -68,3 +68,6 @@ MUST_USE enum code handshake_check(struct connection *connection,
 
 /* Notes that the connection must close if its client is not known in time. */
 void handshake_sweep(struct connection *connection, uint64_t now_ms);
+
+/* Sets the error for a client beyond max_connections, and returns its code. */
+enum code handshake_report_no_place(const struct net *net, struct error *error);

@@ -86,9 +86,7 @@ static void reject_client(struct net *net, struct stream stream)
     if (!c || !connection_open(c))
         return;
     struct error error;
-    error_set(&error, CODE_RESOURCE_EXHAUSTED,
-              "too many connections: the server accepts %u (--max-connections)",
-              net->config.max_connections);
+    handshake_report_no_place(net, &error);
     connection_reject(c, &error);
 }
 

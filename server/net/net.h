@@ -53,6 +53,7 @@ struct net_config {
     uint64_t started_us;             /* when the server was started, for Hello */
     const uint32_t *server_id;       /* for Hello; is set before the first connection */
     unsigned max_connections;        /* limit for all nets together */
+    bool lacks_descriptors;          /* the limit of file descriptors has lowered max_connections */
     uint64_t idle_ms;              /* a frame without progress for this time ends its connection */
     uint64_t min_rate;             /* bytes a second of a frame, on average over idle_ms */
     struct budget *headers;        /* for headers that arrive in pieces, and for long ones that are

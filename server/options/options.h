@@ -40,6 +40,7 @@ struct server_options {
     uint64_t min_rate;         /* least bytes a second of a frame; 0: no limit */
     uint64_t max_body_bytes;
     uint64_t max_connections;
+    bool lacks_descriptors;   /* the limit of file descriptors has lowered max_connections */
     uint64_t answered_places; /* for strangers in a TLS handshake: see net/handshake.c */
     uint64_t idle_ms;
     uint64_t job_timeout_ms; /* time without a worker until a job gives its memory to others */

@@ -415,6 +415,26 @@ class Limits(unittest.TestCase):
                 conn.close()
             self.wait_served(server)
 
+    def refusal_of_one_more(self, server, accepted):
+        conns = [server.connect() for _ in range(accepted)]
+        for conn in conns:
+            self.assertEqual(conn.call("list_jobs").code, OK)
+        conns.append(server.connect())
+        message = conns[-1].receive().message
+        for conn in conns:
+            conn.close()
+        return message
+
+    def test_a_refused_connection_names_the_limit_that_was_reached(self):
+        with Server("--max-connections", "2") as server:
+            self.assertIn("--max-connections", self.refusal_of_one_more(server, 2))
+        few = 1024, 1024
+        with Server(preexec=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, few)) as server:
+            warning = re.search(r"hard limit of file descriptors.* possible=(\d+)", server.log())
+            refusal = self.refusal_of_one_more(server, int(warning[1]))
+            self.assertIn("hard limit of file descriptors", refusal)
+            self.assertNotIn("--max-connections", refusal + server.log())
+
     def test_a_start_without_descriptors_says_why(self):
         server = Server(preexec=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (4, 4)))
         with self.assertRaisesRegex(AssertionError, "cannot start.*too many open files"):

@@ -497,3 +497,11 @@ def test_a_server_cannot_direct_requests_to_another_job(client, name, monkeypatc
     with monkeypatch.context() as patch:
         patch.setattr(gradfold._client.client, "lib", WrongAnswers())
         assert client.describe(name).name == name
+
+
+def test_a_wrong_shape_or_dtype_names_the_node(client, name):
+    job = client.create_job(name, {"bias": np.zeros(2, np.float32)}, 1)
+    with pytest.raises(gradfold.ShapeMismatch, match=r"shape \[3\], expected \[2\] for 'bias'"):
+        client.push(job, 0, 0, 0, {"bias": np.zeros(3, np.float32)})
+    with pytest.raises(gradfold.DtypeMismatch, match="dtype f64, expected f32 for 'bias'"):
+        client.push(job, 0, 0, 0, {"bias": np.zeros(2, np.float64)})
