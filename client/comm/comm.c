@@ -47,6 +47,7 @@ gf_code gf_comm_init(const gf_comm_options *options, gf_comm **comm, gf_error *e
     gf_code code = args_read(&known, sizeof known, options, "gf_comm_options", error);
     if (code != GF_OK)
         return code;
+    known.address = client_address(known.address);
     gf_comm *made = calloc(1, sizeof *made);
     if (made == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for a communicator");

@@ -56,6 +56,12 @@ static const char *or_variable(const char *given, const char *variable)
     return value != NULL && value[0] != '\0' ? value : NULL;
 }
 
+const char *client_address(const char *given)
+{
+    const char *address = given != NULL ? given : or_variable(NULL, "GRADFOLD_SERVER");
+    return address != NULL ? address : "127.0.0.1:7433";
+}
+
 static struct link_options options_for_link(const gf_options *o)
 {
     return (struct link_options){
@@ -152,11 +158,12 @@ static gf_code client_meet(gf_client *client, uint32_t timeout_ms, gf_error *err
     return code;
 }
 
-/* Is there a server that may be starting, because no attempt to connect has failed? */
+/* Is there a server that may be starting, because no attempt to connect has failed, or because its
+ * host is missing? The name of a new container or pod takes some seconds to lead to it. */
 static bool client_may_wait(gf_client *client)
 {
     link_each (link, client)
-        if (link->trouble.code == GF_OK)
+        if (link->trouble.code == GF_OK || link->dial.host_is_missing)
             return true;
     return false;
 }
@@ -185,8 +192,8 @@ gf_code client_open(const char *address, const gf_options *options, gf_client **
     gf_code code = GF_OK;
     const char *wrong = servers_read(address, &servers);
     if (wrong != NULL)
-        return report(error, GF_INVALID_ARGUMENT, "cannot use address '%.300s': %s",
-                      address != NULL ? address : "", wrong);
+        return report(error, GF_INVALID_ARGUMENT, "cannot use address '%.300s': %s", address,
+                      wrong);
     if (options != NULL)
         code = args_read(&known, sizeof known, options, "gf_options", error);
     if (code != GF_OK)
@@ -215,7 +222,7 @@ gf_code gf_connect(const char *address, const gf_options *options, gf_client **c
 {
     gf_client *made = NULL;
     gf_error reason;
-    gf_code code = client_open(address, options, &made, error);
+    gf_code code = client_open(client_address(address), options, &made, error);
     if (made == NULL)
         return code;
     const uint32_t timeout_ms = made->connect_timeout_ms;

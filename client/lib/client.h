@@ -34,7 +34,10 @@ struct gf_client {
     struct link links[];
 };
 
-/* Like gf_connect(), but connects only with the first request. */
+/* Returns the given address, or the default of gf_connect() for NULL. */
+const char *client_address(const char *given);
+
+/* Like gf_connect(), but connects only with the first request. address: not NULL. */
 gf_code client_open(const char *address, const gf_options *options, gf_client **client,
                     gf_error *error);
 

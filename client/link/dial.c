@@ -24,6 +24,7 @@ static enum dial_progress dial_next(struct dial *dial, int failure, gf_error *er
         if (failure == 0)
             return DIAL_WAITS;
     }
+    dial->host_is_missing = failure == EHOSTUNREACH;
     report(error, GF_CLIENT_UNREACHABLE, "%s", strerror(failure));
     return DIAL_FAILED;
 }
@@ -32,6 +33,7 @@ static enum dial_progress dial_resolved(struct dial *dial, gf_error *error)
 {
     dial->next = dial->addresses = resolve_finish(dial->resolve, error);
     dial->resolve = NULL;
+    dial->host_is_missing = dial->addresses == NULL;
     return dial->addresses != NULL ? dial_next(dial, 0, error) : DIAL_FAILED;
 }
 
@@ -61,6 +63,7 @@ enum dial_progress dial_continue(struct dial *dial, bool timed_out, struct strea
     if (dial->resolve != NULL && !timed_out)
         return dial_resolved(dial, error);
     if (dial->resolve != NULL) {
+        dial->host_is_missing = true;
         report(error, GF_CLIENT_UNREACHABLE, "cannot look up the host in time");
         return DIAL_FAILED;
     }
@@ -88,7 +91,8 @@ void dial_end(struct dial *dial)
     if (dial->addresses != NULL)
         freeaddrinfo(dial->addresses);
     transport_tcp.close(&dial->stream);
-    *dial = (struct dial){.stream = stream_of(&transport_tcp, -1)};
+    *dial = (struct dial){.stream = stream_of(&transport_tcp, -1),
+                          .host_is_missing = dial->host_is_missing};
 }
 
 int dial_unix(const char *path, struct stream *stream)

@@ -22,6 +22,9 @@ struct dial {
     struct addrinfo *addresses; /* the result of the look-up; NULL: none yet */
     struct addrinfo *next;      /* the address to try next; NULL: none is left */
     struct stream stream;       /* the socket of the current attempt */
+    /* The last attempt has found no address for the name, or no host at the address. dial_end()
+     * keeps this field. */
+    bool host_is_missing;
 };
 
 /* If the connection succeeds, it is moved to *stream. DIAL_FAILED: `error` has the reason. */

@@ -88,6 +88,7 @@ typedef struct gf_options {
 } gf_options;
 
 /* Connects to a server. address: "host:port", "1.2.3.4:port", "[::1]:port" or "unix:/path", copied.
+ * NULL: $GRADFOLD_SERVER, else 127.0.0.1:7433.
  * The port is 7433 by default. In a list of up to 64 servers, {08..10} stands for 08, 09 and 10.
  * One server that answers is enough: a worker can start while another server is down.
  * If a server on this host also has a Unix socket, the library uses that. If this user may not,

@@ -5,17 +5,25 @@
 #include <arpa/inet.h>
 #include <dlfcn.h>
 #include <netdb.h>
+#include <stdatomic.h>
+#include <stdlib.h>
 #include <sys/socket.h>
 #include <unistd.h>
 
+static _Atomic int64_t late_name_from_ms;
+
 /* The library calls this function instead of that of libc. The host "two-addresses" has the
- * addresses 127.0.0.2 and 127.0.0.1. */
+ * addresses 127.0.0.2 and 127.0.0.1. The host "late-name" exists from late_name_from_ms on. */
 __attribute__((visibility("default"))) int getaddrinfo(const char *host, const char *port,
                                                        const struct addrinfo *hints,
                                                        struct addrinfo **list)
 {
     int (*look_up)(const char *, const char *, const struct addrinfo *, struct addrinfo **);
     *(void **)&look_up = dlsym(RTLD_NEXT, "getaddrinfo");
+    if (strcmp(host, "late-name") == 0) {
+        const bool is_known = !(hints->ai_flags & AI_NUMERICHOST) && now_ms() >= late_name_from_ms;
+        return is_known ? look_up("127.0.0.1", port, hints, list) : EAI_NONAME;
+    }
     if (strcmp(host, "two-addresses") != 0)
         return look_up(host, port, hints, list);
     if (hints->ai_flags & AI_NUMERICHOST)
@@ -78,6 +86,24 @@ static void a_name_that_does_not_exist_is_reported(void **state)
 {
     struct fixture *f = *state;
     assert_int_equal(try_connect(f, "no-such-host.invalid:7433", 300), GF_CLIENT_UNREACHABLE);
+}
+
+static void a_name_that_does_not_exist_yet_is_waited_for(void **state)
+{
+    struct fixture *f = *state;
+    char address[32];
+    snprintf(address, sizeof address, "late-name:%u", f->server->port);
+    late_name_from_ms = now_ms() + 1300; /* a refused connection is given up after 1,000 ms */
+    assert_int_equal(try_connect(f, address, 0), GF_OK);
+}
+
+static void without_an_address_the_environment_names_the_server(void **state)
+{
+    struct fixture *f = *state;
+    setenv("GRADFOLD_SERVER", f->server->address, 1);
+    assert_int_equal(try_connect(f, NULL, 5000), GF_OK);
+    assert_int_equal(try_connect(f, "nonsense:", 5000), GF_INVALID_ARGUMENT);
+    unsetenv("GRADFOLD_SERVER");
 }
 
 static void all_addresses_of_a_name_are_tried(void **state)
@@ -174,6 +200,8 @@ int main(void)
         TEST(a_server_that_is_not_there_is_reported_in_time),
         TEST(a_silent_server_is_reported_in_time),
         TEST(a_name_that_does_not_exist_is_reported),
+        TEST(a_name_that_does_not_exist_yet_is_waited_for),
+        TEST(without_an_address_the_environment_names_the_server),
         TEST(all_addresses_of_a_name_are_tried),
         TEST(an_address_that_does_not_answer_does_not_hide_the_next_one),
         TEST(the_port_is_in_doubt_only_if_no_gradfold_server_answers),
