@@ -82,6 +82,9 @@ static void happen(struct sim *sim, const struct item *item)
         break;
     case ITEM_PATIENCE:
         request = item->what;
+        if (!request->done && request->wire->stuck && request->worker != NULL && !sim->calm &&
+            sim_below(sim, 3) == 0)
+            worker_die(sim, request->worker); /* in the middle of a push */
         if (!request->done)
             wire_cut(sim, request->wire);
         break;

@@ -64,8 +64,11 @@ static void begin_round(struct sim *sim, struct worker *w, uint64_t round)
             continue;
         w->messages[k] = keep(sim, message_planned(w->job, round, w->rank, k,
                                                    sim->seed ^ w->job->rounds, w->variant));
-        if (earlier != NULL)
-            earlier->has_rival = w->messages[k]->has_rival = true;
+        if (earlier == NULL)
+            continue;
+        earlier->has_rival = w->messages[k]->has_rival = true;
+        if (sim_below(sim, 2) == 0) /* the first connection breaks before the header arrives */
+            w->messages[k]->skip = w->messages[k]->offer.body_bytes;
     }
     if (w->phase == WORKER_HOME && w->again)
         join(sim, w);

@@ -108,7 +108,7 @@ def test_an_address_that_leads_to_another_server_of_the_list_is_no_connection(
         with gradfold.connect(f"{to_first.address},{to_second.address}") as client:
             client.ping()
             client.create_job(job, ZEROS, 2)
-            second.kill()
+            second.stop()
             with server.Server(*state) as restarted:
                 to_first.target = restarted.address
                 to_first.cut_all()

@@ -581,7 +581,9 @@ static void only_a_part_that_is_not_internal_lets_an_ended_job_go_on(void **stat
 static void a_loan_deletes_only_ended_jobs(void **state)
 {
     struct fixture *f = *state;
+    f->spec.rules.durability = DURABILITY_MEMORY; /* a reservation could take this part */
     make_used_part(f, "silent", "");
+    f->spec.rules.durability = DURABILITY_SERVER;
     make_used_part(f, "ended", "");
     rig_end(&f->rig, 0, "ended");
     rig_lose(&f->rig, 0);
