@@ -32,13 +32,13 @@ class CuttingProxy:
     """The n-th connection that reaches the server gets the n-th cut. Later ones are not cut.
 
     Args:
-        target: Returns the address of the server, which changes with each restart.
+        dial: Returns a new connection to the server, whose address changes with each restart.
         cuts: A list of `Cut`.
         on_cut: Is called with a cut whose bytes have been delivered, before its connection ends.
     """
 
-    def __init__(self, target, cuts, on_cut):
-        self._target, self._cuts, self._on_cut = target, iter(cuts), on_cut
+    def __init__(self, dial, cuts, on_cut):
+        self._dial, self._cuts, self._on_cut = dial, iter(cuts), on_cut
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = "{}:{}".format(*self._listener.getsockname())
         self._sockets, self._copiers = [], []
@@ -63,8 +63,8 @@ class CuttingProxy:
             except OSError:
                 return
             try:
-                server = socket.create_connection(self._target())
-            except OSError:  # the server is restarting
+                server = self._dial()
+            except OSError:  # the server has died, which the test reports
                 client.close()
                 continue
             self._sockets += client, server

@@ -19,6 +19,7 @@ import contextlib
 import itertools
 import os
 import random
+import socket
 import threading
 import time
 
@@ -101,13 +102,18 @@ class Stage:
             kill(call.victim)
 
         with self._workers.borrow(call.language) as worker:
-            proxy = CuttingProxy(lambda: self._server.address, call.cuts, on_cut)
+            proxy = CuttingProxy(self._dial, call.cuts, on_cut)
             proxies.callback(proxy.close)
             verb = "push" if call.push else "pull"
             outcome = worker.run([verb, proxy.address, int(call.shares), *words], on_begun)
             with killing:
                 call.outcome = outcome
         self._count(outcome.split()[0])
+
+    def _dial(self):
+        """Waits for a restart. Meanwhile, any other process may get the port of the old server."""
+        with self._server_lock:
+            return socket.create_connection(self._server.address)
 
     def _restart_server(self):
         with self._server_lock:
@@ -116,6 +122,9 @@ class Stage:
             os.unlink(self._server.port_file)
             self._server.start()
         self._count("restarts")
+
+    def server_log(self):
+        return self._server.log()
 
     def check_server(self):
         log = self._server.log()
@@ -209,7 +218,7 @@ def test_each_sum_has_one_whole_push_of_each_key_and_all_that_were_accepted(stag
             if fault := fault_of(round, stage.play_round(job, number)):
                 pytest.fail(
                     f"seed {seed}, {job.name} with {4 * job.size} bytes, round {number}: {fault}\n"
-                    f"{describe_round(round)}",
+                    f"{describe_round(round)}\n{stage.server_log()[-3000:]}",
                     pytrace=False,
                 )
         stage.check_server()
