@@ -119,3 +119,30 @@ def test_the_exit_waits_for_pushes_and_prints_nothing(client, address, job, line
 def test_the_exit_reports_a_failure(address, job):
     [line] = run_worker(address, job, "push(ones * np.nan)").splitlines()
     assert line.startswith("an earlier push") and "NaN" in line
+
+
+IN_A_CYCLE = """
+import gc
+cycle = [gradfold.connect(address, shared_memory=False)]
+cycle.append(cycle)
+gc.collect(0)  # the client is now finalized after the push
+cycle[0].push_async(job, 0, 0, 0, ones, final=True)
+del cycle
+gc.collect()
+"""
+IN_A_FORKED_PROCESS = """
+import multiprocessing
+def work():
+    global client
+    client = gradfold.connect(address, shared_memory=False)
+    client.push_async(job, 0, 0, 0, ones, final=True)
+multiprocessing.get_context("fork").Process(target=work).start()
+"""
+
+
+@pytest.mark.parametrize("body", [IN_A_CYCLE, IN_A_FORKED_PROCESS], ids=["cycle", "fork"])
+def test_the_last_push_of_a_client_that_is_never_closed_counts(client, address, job, body):
+    start = f"import gradfold, numpy\naddress, job = {address!r}, {job.name!r}\n"
+    start += "ones = {'w': numpy.ones(2**21, 'f4')}"
+    subprocess.run([sys.executable, "-c", start + body], check=True)
+    assert (client.pull(job, 0, wait=False)["w"] == 1).all()

@@ -9,6 +9,8 @@
 
 import atexit
 import logging
+import os
+import sys
 import time
 import weakref
 from collections.abc import Callable
@@ -30,7 +32,10 @@ class AsyncPushes:
     """The asynchronous pushes of one client whose outcome the program has not seen."""
 
     _instances: ClassVar["weakref.WeakSet[AsyncPushes]"] = weakref.WeakSet()
+    # The collector finalizes a cycle in any order, and would cancel pushes before the client waits.
+    _busy: ClassVar[set["AsyncPushes"]] = set()
     _is_exiting: ClassVar[bool] = False
+    _hooked_pid: ClassVar[int] = 0
 
     def __init__(self, guard: Guard):
         self._guard = guard
@@ -40,7 +45,10 @@ class AsyncPushes:
     def submit(self, submission: Submission[Any], function: Callable[..., int], title: str) -> None:
         """Starts a push, and keeps it."""
         submission.submit(function)
-        self._titles[submission] = title
+        with self._guard.lock:
+            self._titles[submission] = title
+            self._busy.add(self)
+        self._hook_into_multiprocessing()
         if self._is_exiting:  # the push comes from an exit handler that runs after ours
             self._finish_at_exit()
 
@@ -57,6 +65,8 @@ class AsyncPushes:
     def _take_failure(self, submission: Submission[Any]) -> errors.Error | None:
         """Forgets a complete push. Returns its failure, unless the program has seen that."""
         title = self._titles.pop(submission, None)
+        if not self._titles:
+            self._busy.discard(self)
         if title is None or submission.is_collected:
             return None
         if lib.gf_op_push_result(submission.handle, ffi.new("gf_push_result *")):
@@ -132,6 +142,14 @@ class AsyncPushes:
         if not self._flush():
             self._guard.close()
         self._report(may_raise=False)
+
+    @classmethod
+    def _hook_into_multiprocessing(cls) -> None:
+        """A forked process of multiprocessing ends by os._exit(), without the hooks of atexit."""
+        util = sys.modules.get("multiprocessing.util")
+        if util is not None and cls._hooked_pid != os.getpid():
+            cls._hooked_pid = os.getpid()
+            util.Finalize(None, cls.finish_all_at_exit, exitpriority=0)
 
     @classmethod
     def finish_all_at_exit(cls) -> None:
