@@ -13,7 +13,7 @@ struct key_call {
     uint64_t version; /* the result of a put */
     /* A read. It owns the strings of `read`, and `keys` until the caller takes them. */
     Gradfold__V1__Read read;
-    uint64_t wait_until_ms;
+    uint64_t wait_until_ms, job_id;
     gf_keys *keys;
 };
 
@@ -106,6 +106,8 @@ static gf_code put_pack(struct request *request, const gf_put_args *args, gf_err
         return report(error, GF_CLIENT_SYSTEM, "put: cannot draw a random number");
     message.op_case = GRADFOLD__V1__REQUEST__OP_PUT;
     message.put = &put;
+    message.job_id = args->job_id;
+    message.has_job_id = message.job_id != 0;
     return request_pack(request, &message, error);
 }
 
@@ -163,6 +165,8 @@ static gf_code read_prepare(struct link *link, struct request *request, gf_error
     call->read.wait_ms = call->wait_until_ms > now_ms ? call->wait_until_ms - now_ms : 0;
     message.op_case = GRADFOLD__V1__REQUEST__OP_READ;
     message.read = &call->read;
+    message.job_id = call->job_id;
+    message.has_job_id = message.job_id != 0;
     return request_pack(request, &message, error);
 }
 
@@ -228,6 +232,7 @@ static gf_code read_begin(struct key_call *call, const gf_read_args *args, gf_er
     read->has_without_values = read->without_values = args->without_values;
     read->has_after_version = read->has_wait_ms = true;
     read->after_version = args->after_version;
+    call->job_id = args->job_id;
     call->wait_until_ms = call->request.begun_ms + args->wait_ms;
     if (call->request.deadline_ms != NEVER)
         call->request.deadline_ms += args->wait_ms;

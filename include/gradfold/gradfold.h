@@ -222,8 +222,8 @@ typedef struct gf_push_args {
     uint32_t timeout_ms;
     const gf_scalar *scalars; /* copied; NULL with 0 scalars */
     size_t n_scalars;         /* at most 8 */
-    /* How often each tensor is added, such as its number of samples: 1 to 2^24. A mean is divided by
-     * the sum of the weights. 0 means 1, so a worker without samples must push no tensors. */
+    /* How often each tensor is added, such as its number of samples: 1 to 2^24. A mean is divided
+     * by the sum of the weights. 0 means 1, so a worker without samples must push no tensors. */
     uint32_t weight;
     const gf_part *part; /* copied; NULL: the job's only part */
     uint64_t job_id;     /* gf_job_id() of the part; 0: the job that the handle remembers */
@@ -327,6 +327,7 @@ typedef struct gf_put_args {
     uint64_t writer;
     uint64_t sequence;
     uint32_t timeout_ms;
+    uint64_t job_id; /* gf_job_id() of the part; 0: whichever job has the name */
 } gf_put_args;
 
 /* Sets a key, or deletes keys. version: that of the key or of the deletion, or 0 if the condition
@@ -347,6 +348,7 @@ typedef struct gf_read_args {
     uint64_t after_version;
     uint32_t wait_ms;
     uint32_t timeout_ms; /* counts from the end of wait_ms */
+    uint64_t job_id;     /* gf_job_id() of the part; 0: whichever job has the name */
 } gf_read_args;
 
 typedef struct gf_key {

@@ -168,8 +168,9 @@ GF_API uint64_t gf_job_open_round(const gf_job *job);
 /* Creates a job, or finds the job that has the same spec. spec: borrowed for the call. created: is
  * the job new? It can be false for a new job if the first answer was lost. NULL is allowed. job:
  * the caller's until gf_job_free(), without nodes; NULL is allowed. GF_ALREADY_EXISTS: a job with
- * this name has another spec, or is also on another server of the list. GF_INVALID_ARGUMENT: the spec breaks a rule. GF_RESOURCE_EXHAUSTED:
- * the server cannot reserve the memory of the job; the message has the numbers. */
+ * this name has another spec, or is also on another server of the list. GF_INVALID_ARGUMENT: the
+ * spec breaks a rule. GF_RESOURCE_EXHAUSTED: the server cannot reserve the memory of the job; the
+ * message has the numbers. */
 GF_API gf_code gf_job_create(gf_client *client, const gf_spec *spec, uint32_t timeout_ms,
                              bool *created, gf_job **job, gf_error *error);
 

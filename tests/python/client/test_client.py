@@ -62,8 +62,9 @@ def test_a_job_is_created_once_and_described(client, name):
 def test_a_job_that_was_created_anew_is_not_taken_for_the_old_one(client, address, name, renew):
     old, new = {"head": W}, {"adapter": 2 * W, "head": 3 * W}
     old_job = client.create_job(name, old, 1)
-    client.push(old_job, 0, 0, 0, old, final=True)
-    with gradfold.connect(address) as evaluator:
+    with gradfold.connect(address) as evaluator, gradfold.connect(address) as idler:
+        idler.push(name, 0, 0, 1)
+        client.push(old_job, 0, 0, 0, old, final=True)
         assert np.array_equal(evaluator.pull(name, into=["head"])["head"], W)
         client.delete_job(name)
         client.push(client.create_job(name, new, 1), 0, 0, 0, new, final=True)
@@ -74,6 +75,11 @@ def test_a_job_that_was_created_anew_is_not_taken_for_the_old_one(client, addres
             lambda: client.pull(old_job, into=["head"]),
             lambda: client.push(old_job, 1, 0, 0, old),
             lambda: client.push(old_job, 1, 0, 0, final=True),
+            lambda: client.put(old_job, "key", b"value"),
+            lambda: client.read(old_job),
+            lambda: client.close_round(old_job, 1),
+            lambda: client.delete_job(old_job),
+            lambda: idler.push(name, 1, 0, 0, old),
         ):
             with pytest.raises(gradfold.NotFound, match="another job was created with this name"):
                 stale_call()
@@ -501,7 +507,7 @@ def test_a_server_cannot_direct_requests_to_another_job(client, name, monkeypatc
 
 def test_a_wrong_shape_or_dtype_names_the_node(client, name):
     job = client.create_job(name, {"bias": np.zeros(2, np.float32)}, 1)
-    with pytest.raises(gradfold.ShapeMismatch, match=r"shape \[3\], expected \[2\] for 'bias'"):
+    with pytest.raises(gradfold.ShapeMismatch, match=r"'bias'.* \(3,\), and the node \(2,\)"):
         client.push(job, 0, 0, 0, {"bias": np.zeros(3, np.float32)})
     with pytest.raises(gradfold.DtypeMismatch, match="dtype f64, expected f32 for 'bias'"):
         client.push(job, 0, 0, 0, {"bias": np.zeros(2, np.float64)})

@@ -8,6 +8,7 @@ import pytest
 
 import gradfold
 from gradfold import Node
+from gradfold._client import arrays
 
 W = np.arange(6, dtype=np.float32).reshape(2, 3)
 Dense = collections.namedtuple("Dense", ["kernel", "bias"])
@@ -147,3 +148,13 @@ def test_arrays_of_frameworks_are_summed_also_in_bfloat16(client, name, module):
             assert [array.tolist() for array in result["full"]] == expected
             assert [array.tolist() for array in result["half"]] == expected
             assert all(array.dtype == half.dtype for array in result["half"])
+
+
+@pytest.mark.parametrize("dtype", ["f16", "f32", "f64"])
+def test_a_number_is_rounded_as_by_a_cast_in_the_default_mode(dtype):
+    random = np.random.default_rng(0)
+    numbers = np.ldexp(random.integers(-(2**26), 2**26, 5000), random.integers(-180, 110, 5000))
+    for number in [*numbers.tolist(), 0.1, -0.0, 5e-324, 65519.9, 65520, 2049, 2051, np.inf]:
+        with np.errstate(over="ignore"):
+            cast = np.asarray(number, arrays.NUMPY[dtype])
+        assert arrays.nearest(number, dtype).tobytes() == cast.tobytes(), number

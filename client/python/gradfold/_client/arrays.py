@@ -1,6 +1,7 @@
 """NumPy arrays as arguments and results of the C library."""
 
 import math
+from fractions import Fraction
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -84,6 +85,21 @@ def milliseconds(seconds: float | None, default: int = 0) -> int:
 
 def empty(shape: tuple[int, ...], dtype: str) -> Array:
     return Quantized(shape, dtype=dtype) if dtype in FORMATS else np.empty(shape, NUMPY[dtype])
+
+
+def nearest(number: float, dtype: str) -> Array:
+    """Rounds to "f16", "f32" or "f64". Unlike a cast, it ignores the floating-point mode."""
+    kind = np.dtype(NUMPY[dtype])
+    if number == 0 or not math.isfinite(number):
+        return np.asarray(number, kind)
+    stored_bits, smallest = {"f16": (10, -24), "f32": (23, -149), "f64": (52, -1074)}[dtype]
+    size = abs(Fraction(number))  # its denominator is a power of two
+    exponent = size.numerator.bit_length() - size.denominator.bit_length()
+    last_place = max(exponent - stored_bits, smallest)
+    bits = ((last_place - smallest) << stored_bits) + round(size / Fraction(2) ** last_place)
+    sign = 1 << (8 * kind.itemsize - 1)
+    infinity = sign - (1 << stored_bits)
+    return np.asarray(min(bits, infinity) + sign * (number < 0), f"u{kind.itemsize}").view(kind)
 
 
 def bytes_of(shape: tuple[int, ...], dtype: str) -> int:

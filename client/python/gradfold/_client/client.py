@@ -431,6 +431,7 @@ class Client:
         Raises:
             NotFound: There is no such job.
         """
+        self._check_identity(job, timeout)
         target = job.name if isinstance(job, Job) else job
         for part in list(self._jobs):
             if target in (part, part.job):
@@ -505,6 +506,7 @@ class Client:
         Returns:
             The state of the round: "closing" or "closed".
         """
+        self._check_identity(job, timeout)
         state = ffi.new("gf_round_state *")
         self._call(
             lib.gf_round_close,
@@ -927,6 +929,7 @@ class Client:
             "gf_put_args",
             size=ffi.sizeof("gf_put_args"),
             **_place_of_keys(job)._asdict(),
+            job_id=job.job_id if isinstance(job, Job) else 0,
             key=key_bytes(key),
             value=data,
             bytes=len(data or b""),
@@ -1003,6 +1006,7 @@ class Client:
             "gf_read_args",
             size=ffi.sizeof("gf_read_args"),
             **_place_of_keys(job)._asdict(),
+            job_id=job.job_id if isinstance(job, Job) else 0,
             prefix=key_bytes(prefix),
             exact=bool(exact),
             without_values=not values,
@@ -1021,6 +1025,11 @@ class Client:
         part = Part(job) if isinstance(job, str) else job
         return self._jobs.get(part) or self.describe(part, timeout)
 
+    def _check_identity(self, job: AnyJob, timeout: float | None) -> None:
+        """Raises NotFound if a `Job` was created anew. For calls of C that take only a name."""
+        if isinstance(job, Job):
+            self.read(job, exact=True, values=False, timeout=timeout)
+
     def _push(
         self,
         job: AnyJob,
@@ -1036,14 +1045,11 @@ class Client:
     ) -> Push:
         place = _place(job)
         leaves, structure = transfer.flatten_tensors(tensors)
-        job_id, layout = 0, None
-        if leaves or isinstance(job, Job):
-            known = self._job(job, timeout)
-            job_id, layout = known.job_id, self._layouts.get(known, structure)
+        known = self._job(job, timeout)
         push = Push(
             place,
-            job_id,
-            layout,
+            known.job_id,
+            self._layouts.get(known, structure),
             leaves,
             round,
             worker,
@@ -1070,7 +1076,7 @@ class Client:
     ) -> Pull:
         """push: the one that is sent together with the pull"""
         place, targets = _place(job), None
-        if into is None and push and push.layout and push.layout.is_whole_job:
+        if into is None and push and push.layout.is_whole_job:
             job_id, layout = push.job_id, push.layout
         else:
             known = self._job(job, timeout)

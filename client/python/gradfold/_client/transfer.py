@@ -17,7 +17,7 @@ import numpy as np
 
 from gradfold import errors
 from gradfold._client import arrays, trees
-from gradfold._client.arrays import NUMPY, Array, JobAndPart, milliseconds, unsigned
+from gradfold._client.arrays import Array, JobAndPart, milliseconds, unsigned
 from gradfold._client.ffi import CODES, ROUND_STATES, CData, Struct, address_of, ffi, lib, to_str
 from gradfold._client.guard import Guard, Owned
 from gradfold._client.job import Job, Node
@@ -228,7 +228,7 @@ def _contribution(leaf: Any, node: Node) -> tuple[Array, Bfloat16 | None]:
     if isinstance(leaf, Quantized):
         return leaf, None
     if type(leaf) in (int, float) and node.dtype in ("f16", "f32", "f64"):
-        return np.asarray(leaf, NUMPY[node.dtype]), None
+        return arrays.nearest(leaf, node.dtype), None
     if type(leaf) is int and node.dtype == "i32" and -(2**31) <= leaf < 2**31:
         return np.asarray(leaf, np.int32), None
     return trees.to_numpy(leaf)
@@ -278,7 +278,6 @@ class Push:
 
     Args:
         job_id: Of the `Job` whose nodes the layout has. 0: the one that the library remembers.
-        layout: None for a push without tensors.
 
     Attributes:
         bfloat16: The kind of bfloat16 that the leaves have, if any.
@@ -288,7 +287,7 @@ class Push:
         self,
         place: JobAndPart,
         job_id: int,
-        layout: Layout | None,
+        layout: Layout,
         leaves: list[Any],
         round: int | None,
         worker: int,
@@ -307,10 +306,7 @@ class Push:
         if not 1 <= weight <= WEIGHT_MAX:
             raise ValueError(f"weight is {weight}, but must be 1 to {WEIGHT_MAX}")
         self.job_id, self.layout = job_id, layout
-        self.bfloat16: Bfloat16 | None = None
-        entries = borrowed = None
-        if layout is not None:
-            entries, borrowed, self.bfloat16 = layout.tensors(leaves)
+        entries, borrowed, self.bfloat16 = layout.tensors(leaves)
         names = [ffi.new("char[]", name.encode()) for name in scalars]
         numbers = ffi.new("gf_scalar[]", list(zip(names, map(float, scalars.values()))))
         self.arguments = Struct(
