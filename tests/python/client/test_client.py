@@ -171,7 +171,7 @@ def test_other_data_under_a_used_key_is_a_conflict(running, name, size, shared):
 
 def test_all_or_nothing_and_a_node_twice(client, name):
     job = client.create_job(name, {"a": W, "b": W}, 1)
-    with pytest.raises(gradfold.ShapeMismatch, match=r"node 'b': .* \(3, 2\), .* \(2, 3\)"):
+    with pytest.raises(gradfold.ShapeMismatch, match=r"\[3, ?2\], expected \[2, ?3\] for 'b'"):
         client.push(job, 0, 0, 0, [("a", W), ("b", W.T.copy())])
     client.push(job, 0, 0, 1, [("a", W), ("a", W)], final=True)
     sums = client.pull(job, 0)
@@ -507,7 +507,7 @@ def test_a_server_cannot_direct_requests_to_another_job(client, name, monkeypatc
 
 def test_a_wrong_shape_or_dtype_names_the_node(client, name):
     job = client.create_job(name, {"bias": np.zeros(2, np.float32)}, 1)
-    with pytest.raises(gradfold.ShapeMismatch, match=r"'bias'.* \(3,\), and the node \(2,\)"):
+    with pytest.raises(gradfold.ShapeMismatch, match=r"shape \[3\], expected \[2\] for 'bias'"):
         client.push(job, 0, 0, 0, {"bias": np.zeros(3, np.float32)})
     with pytest.raises(gradfold.DtypeMismatch, match="dtype f64, expected f32 for 'bias'"):
         client.push(job, 0, 0, 0, {"bias": np.zeros(2, np.float64)})

@@ -41,6 +41,7 @@ class AsyncPushes:
         self._guard = guard
         self._titles: dict[Submission[Any], str] = {}  # each push, and its name for messages
         self._instances.add(self)
+        self._hook_into_multiprocessing()
 
     def submit(self, submission: Submission[Any], function: Callable[..., int], title: str) -> None:
         """Starts a push, and keeps it."""
@@ -48,7 +49,6 @@ class AsyncPushes:
         with self._guard.lock:
             self._titles[submission] = title
             self._busy.add(self)
-        self._hook_into_multiprocessing()
         if self._is_exiting:  # the push comes from an exit handler that runs after ours
             self._finish_at_exit()
 

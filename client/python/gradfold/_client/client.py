@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import functools
 import logging
 import os
 import threading
@@ -62,7 +63,11 @@ def _place(job: AnyJob) -> JobAndPart:
     """The arguments `job` and `part` of a function of the library."""
     if isinstance(job, str):
         return JobAndPart(job.encode(), None)
-    part = job.part if isinstance(job, Job) else job
+    return _place_of_part(job.part if isinstance(job, Job) else job)
+
+
+@functools.lru_cache(maxsize=1024)
+def _place_of_part(part: Part) -> JobAndPart:
     number = unsigned("number", part.number, 32)
     return JobAndPart(part.job.encode(), Struct("gf_part", name=part.name.encode(), number=number))
 
@@ -1027,8 +1032,12 @@ class Client:
 
     def _check_identity(self, job: AnyJob, timeout: float | None) -> None:
         """Raises NotFound if a `Job` was created anew. For calls of C that take only a name."""
-        if isinstance(job, Job):
-            self.read(job, exact=True, values=False, timeout=timeout)
+        try:
+            if isinstance(job, Job) and job.job_id != 0:
+                self.read(job, exact=True, values=False, timeout=timeout)
+        except errors.NotFound as error:  # if only the part is gone, the call itself decides
+            if "another job was created" in str(error):
+                raise errors.NotFound(str(error).removeprefix("cannot read keys: ")) from None
 
     def _push(
         self,

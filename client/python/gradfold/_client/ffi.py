@@ -67,10 +67,17 @@ class Struct:
     """
 
     def __init__(self, name: str, /, keep_alive: object = None, **fields: object):
-        values = {
-            field: ffi.new("char[]", value) if isinstance(value, bytes) else to_c(value)
-            for field, value in fields.items()
-        }
+        values = fields.copy()
+        for field, value in fields.items():  # without calls, because each push makes two of these
+            kind = type(value)
+            if kind is int or kind is bool:
+                continue
+            if value is None:
+                del values[field]
+            elif isinstance(value, bytes):
+                values[field] = ffi.new("char[]", value)
+            elif isinstance(value, Struct):
+                values[field] = value.pointer
         self.pointer = ffi.new(f"{name} *", values)
         self._keep_alive = (keep_alive, fields, values)
 

@@ -8,6 +8,7 @@ A model has hundreds of arrays, and pushes the same structure in each round. So 
 """
 
 import functools
+import itertools
 import operator
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -17,11 +18,11 @@ import numpy as np
 
 from gradfold import errors
 from gradfold._client import arrays, trees
-from gradfold._client.arrays import Array, JobAndPart, milliseconds, unsigned
+from gradfold._client.arrays import NUMPY, Array, JobAndPart, milliseconds, unsigned
 from gradfold._client.ffi import CODES, ROUND_STATES, CData, Struct, address_of, ffi, lib, to_str
 from gradfold._client.guard import Guard, Owned
 from gradfold._client.job import Job, Node
-from gradfold._client.quantization import Quantized
+from gradfold._client.quantization import FORMATS, Quantized
 from gradfold._client.trees import Bfloat16, Structure, Tree
 
 Scalars = Mapping[str, float]
@@ -30,6 +31,7 @@ WEIGHT_MAX = 2**24
 
 _CACHED_LEAVES_MAX = 2**16  # in all layouts of a client
 _KEY_TYPES = (str, int, np.integer)
+_BYTES = ffi.typeof("char[]")
 _shape_and_dtype = operator.attrgetter("shape", "dtype")
 
 
@@ -193,10 +195,6 @@ class Layout:
             any_bfloat16 = any_bfloat16 or bfloat16
             may_be_bits = bfloat16 is not None or node.dtype == "bf16" or not node.requires_grad
             entry.dtype = CODES[arrays.dtype_name(array.dtype, what, may_be_bits)]
-            if node.requires_grad and array.shape != node.shape:
-                raise errors.ShapeMismatch(
-                    f"{what}: the array has the shape {array.shape}, and the node {node.shape}"
-                )
             shapes.append(ffi.new("uint64_t[]", array.shape))
             entry.node, entry.shape, entry.ndim = self.ids[index], shapes[-1], array.ndim
         return _Tensors(kinds, entries, shapes, any_bfloat16)
@@ -209,6 +207,21 @@ class Layout:
             entry.node, entry.dtype = node_id, CODES[node.dtype]
             entry.bytes = arrays.bytes_of(node.shape, node.dtype)
         return entries
+
+    @functools.cached_property
+    def _shapes_and_dtypes(self) -> list[tuple[tuple[int, ...], Any]] | None:
+        """The arguments of `numpy.empty()` for each node. None if a node is quantized."""
+        if any(node.dtype in FORMATS for node in self.nodes):
+            return None
+        return [(node.shape, np.dtype(NUMPY[node.dtype])) for node in self.nodes]
+
+    def new_sums(self) -> tuple[list[Array], CData]:
+        """Returns an uninitialized array for each node, and the gf_gradient of each."""
+        if self._shapes_and_dtypes is None:
+            sums = [arrays.empty(node.shape, node.dtype) for node in self.nodes]
+            return sums, _with_addresses(self.gradients, map(arrays.memory_of, sums))
+        sums = list(itertools.starmap(np.empty, self._shapes_and_dtypes))
+        return sums, _with_addresses(self.gradients, sums)
 
     def check_targets(self, leaves: list[Any]) -> None:
         """Raises unless the library can write the sums of the nodes to the leaves."""
@@ -238,9 +251,8 @@ def _with_addresses(entries: CData, memories: Iterable[Any]) -> CData:
     """Copies an array of gf_tensor or gf_gradient, and lets its entries point to the memories."""
     copy = ffi.new(ffi.typeof(entries), len(entries))
     ffi.memmove(copy, entries, ffi.sizeof(entries))
-    from_buffer = ffi.from_buffer
-    for entry, memory in zip(copy, memories):
-        entry.data = from_buffer(memory)
+    for entry, data in zip(copy, map(ffi.from_buffer, itertools.repeat(_BYTES), memories)):
+        entry.data = data
     return copy
 
 
@@ -307,8 +319,10 @@ class Push:
             raise ValueError(f"weight is {weight}, but must be 1 to {WEIGHT_MAX}")
         self.job_id, self.layout = job_id, layout
         entries, borrowed, self.bfloat16 = layout.tensors(leaves)
-        names = [ffi.new("char[]", name.encode()) for name in scalars]
-        numbers = ffi.new("gf_scalar[]", list(zip(names, map(float, scalars.values()))))
+        names = numbers = None
+        if scalars:
+            names = [ffi.new("char[]", name.encode()) for name in scalars]
+            numbers = ffi.new("gf_scalar[]", list(zip(names, map(float, scalars.values()))))
         self.arguments = Struct(
             "gf_push_args",
             size=ffi.sizeof("gf_push_args"),
@@ -324,7 +338,7 @@ class Push:
             n_tensors=len(leaves),
             timeout_ms=milliseconds(timeout),
             scalars=numbers,
-            n_scalars=len(numbers),
+            n_scalars=len(scalars),
             weight=weight,
             keep_alive=(borrowed, names),
         )
@@ -366,13 +380,13 @@ class Pull:
         self._layout, self._bfloat16 = layout, bfloat16
         self._sums: list[Array]
         if view:
-            self._sums = []
+            self._sums, self._entries = [], _with_addresses(layout.gradients, ())
         elif targets is None:
-            self._sums = [arrays.empty(node.shape, node.dtype) for node in layout.nodes]
+            self._sums, self._entries = layout.new_sums()
         else:
             layout.check_targets(targets)
             self._sums, self._bfloat16 = targets, None
-        self._entries = _with_addresses(layout.gradients, map(arrays.memory_of, self._sums))
+            self._entries = _with_addresses(layout.gradients, map(arrays.memory_of, targets))
         self.arguments = Struct(
             "gf_pull_args",
             size=ffi.sizeof("gf_pull_args"),
