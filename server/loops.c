@@ -46,10 +46,12 @@ static bool make_loop(struct server *s, struct io_loop *l)
         .tickets = &s->tickets,
         .submit = server_submit,
         .keep_body = s->store ? writers_keep_body : NULL,
+        .write_records = writers_write_records,
         .log = s->log,
         .ctx = l,
     };
     l->server = s;
+    list_init(&l->own_folds);
     s->net_counters[l - s->loops] = &l->counters;
     l->net = s->nets[l - s->loops] = net_new(&config);
     if (!l->uv && uv_loop_init(&l->own) == 0)

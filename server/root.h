@@ -22,8 +22,9 @@ struct io_loop {
     bool threaded;   /* the thread was started and is not joined */
     struct net *net; /* NULL: closed */
     struct net_counters counters;
-    uint64_t sweeps; /* counters.sweeps when server_turns() last returned true */
-    unsigned folds;  /* folds that the thread pool runs for this loop */
+    uint64_t sweeps;       /* counters.sweeps when server_turns() last returned true */
+    unsigned folds;        /* folds that the thread pool runs for this loop */
+    struct list own_folds; /* struct action.link: folds that the loop runs after its step */
 };
 
 enum {
@@ -143,8 +144,8 @@ void server_on_wakeup(uv_async_t *wakeup);
 /* Does nothing without a state directory. */
 MUST_USE enum code writers_start(struct server *server, struct error *error);
 
-/* Wakes a thread if there is something to write. Needs the mutex. */
-void writers_wake(struct server *server);
+/* As net_config.write_records. loop: a struct io_loop. */
+void writers_write_records(void *loop);
 
 /* The store has had no room for something. The log says so once, and heartbeats for some seconds.
  * Needs the mutex. */

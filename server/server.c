@@ -322,6 +322,7 @@ static void server_on_second(uv_timer_t *timer)
     server_refresh(s);
     secrets_check_folder(s);
     check_store(s);
+    writers_write_records(s->loops);
     log_count(s->log);
     if (!s->history)
         return;

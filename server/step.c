@@ -4,12 +4,15 @@
  *    the core something outdated.
  * 2. The core is stepped. A store writes the records of the step. Then the actions are carried out.
  *    Actions for a connection of another loop are posted to that loop.
- * 3. Some actions are done at once: a fold if the thread pool cannot take it, and the reply to a
- *    connection that is closed. They lead to an event, which must wait until all actions of the
- *    step are carried out. The action itself is queued, so that no memory is needed. The writers of
- *    a store queue the sums that they have copied in the same way. */
+ * 3. Some actions lead to an event at once, such as the reply to a connection that is closed. The
+ *    event must wait until all actions of the step are carried out. The action itself is queued, so
+ *    that no memory is needed. The writers of a store queue the sums that they have copied in the
+ *    same way.
+ * 4. The loop releases the mutex, and runs the small folds itself. The thread pool gets the others,
+ *    if it can take them. */
 #include <stdlib.h>
 
+#include "core/batch.h"
 #include "core/pulls.h"
 #include "root.h"
 #include "store/disk_store.h"
@@ -34,8 +37,6 @@ static void action_done(struct server *s, struct action *action)
 static struct event event_after(const struct action *action)
 {
     switch (action->kind) {
-    case ACTION_FOLD:
-        return (struct event){.kind = EVENT_FOLDED, .task = action->task};
     case ACTION_STORE:
         return (struct event){.kind = EVENT_STORED, .copy = action->copy};
     default: /* the answer to a pull that could not be sent */
@@ -100,9 +101,9 @@ static void carry_out_action(struct io_loop *l, const struct event *event, struc
         break;
     case ACTION_FOLD:
         logging_fold(s, action->task);
-        if (!start_fold(l, action->task)) {
-            fold_task_run(action->task);
-            action_done(s, action);
+        if (action->task->batch->is_small || !start_fold(l, action->task)) {
+            list_remove(&action->link);
+            list_append(&l->own_folds, &action->link);
         }
         break;
     case ACTION_STORE:
@@ -220,18 +221,32 @@ static void need_tick(struct io_loop *l, uint64_t at_ms)
 
 /* -- Events -- */
 
-void server_submit(void *loop, const struct event *event)
+static void step_locked(struct io_loop *l, const struct event *event)
 {
-    struct io_loop *l = loop;
     struct server *s = l->server;
     uv_mutex_lock(&s->mutex);
     if (l->net)
         net_collect(l->net);
     need_tick(l, step_until_done(l, event));
-    writers_wake(s);
+    const bool wakes_writer = s->state_is_restored && disk_store_has_urgent_task(s->store);
     if (event->peer)
         net_notify(l->net, event->peer);
     if (s->stopping && l != s->loops)
         uv_async_send(&s->wakeup);
     uv_mutex_unlock(&s->mutex);
+    if (wakes_writer) /* after the unlock, or else it would wake only to wait for the mutex */
+        uv_cond_signal(&s->writes);
+}
+
+void server_submit(void *loop, const struct event *event)
+{
+    struct io_loop *l = loop;
+    struct list *link;
+    step_locked(l, event);
+    while ((link = list_first(&l->own_folds))) {
+        struct fold_task *task = list_entry(link, struct action, link)->task;
+        list_remove(link);
+        fold_task_run(task);
+        step_locked(l, &(struct event){.kind = EVENT_FOLDED, .task = task});
+    }
 }

@@ -1,7 +1,7 @@
 /* The threads that write to the state directory.
  *
- * 1. A step of the core adds records or sums, or a connection has received a piece of a body: a
- *    writer is woken.
+ * 1. A writer is woken for sums, for a piece of a body, and when a reply waits for records. Other
+ *    records wait for such a reply, or for a second at most. So a small round needs one write.
  * 2. The writer takes a task from the store, runs it without the mutex, and ends it.
  * 3. Replies that have waited for these records are sent. A connection whose body is written goes
  *    on. A round whose sums are written is closed.
@@ -23,9 +23,13 @@ enum {
     SLOW_MS = 1000        /* a write that takes longer gets a line in the log */
 };
 
-void writers_wake(struct server *s)
+void writers_write_records(void *loop)
 {
-    if (s->state_is_restored && disk_store_has_task(s->store))
+    struct server *s = ((struct io_loop *)loop)->server;
+    uv_mutex_lock(&s->mutex);
+    const bool has_task = s->state_is_restored && disk_store_has_task(s->store);
+    uv_mutex_unlock(&s->mutex);
+    if (has_task)
         uv_cond_signal(&s->writes);
 }
 
@@ -56,8 +60,10 @@ static void wait_for_space(struct server *s)
 
 static void run_task(struct server *s, struct disk_task *task)
 {
-    writers_wake(s); /* there may be another task */
+    const bool has_more = disk_store_has_task(s->store);
     uv_mutex_unlock(&s->mutex);
+    if (has_more)
+        uv_cond_signal(&s->writes);
     uint64_t start_ms = server_now_ms();
     disk_task_run(task);
     uint64_t ms = server_now_ms() - start_ms;
@@ -149,7 +155,9 @@ bool writers_keep_body(void *loop, struct peer *peer, bool drop)
     struct server *s = ((struct io_loop *)loop)->server;
     uv_mutex_lock(&s->mutex);
     bool written = disk_store_keep_body(s->store, peer, drop);
-    writers_wake(s);
+    const bool has_task = disk_store_has_urgent_task(s->store);
     uv_mutex_unlock(&s->mutex);
+    if (has_task)
+        uv_cond_signal(&s->writes);
     return written;
 }

@@ -5,15 +5,15 @@
 #define XXH_INLINE_ALL
 #include <xxhash.h>
 
-static uint64_t hash_piece(const void *data, size_t n, uint64_t index)
+uint64_t xxh3(const void *data, size_t n, uint64_t seed)
 {
 #if defined(__x86_64__)
     if (__builtin_cpu_supports("avx512f"))
-        return xxh3_avx512(data, n, index);
+        return xxh3_avx512(data, n, seed);
     if (__builtin_cpu_supports("avx2"))
-        return xxh3_avx2(data, n, index);
+        return xxh3_avx2(data, n, seed);
 #endif
-    return XXH3_64bits_withSeed(data, n, index);
+    return XXH3_64bits_withSeed(data, n, seed);
 }
 
 static size_t piece_bytes(uint64_t left)
@@ -25,8 +25,8 @@ uint64_t body_hash(const void *data, uint64_t offset, uint64_t n)
 {
     uint64_t hash = 0;
     for (uint64_t at = 0; at < n; at += BODY_PIECE_BYTES)
-        hash += hash_piece((const unsigned char *)data + at, piece_bytes(n - at),
-                           (offset + at) / BODY_PIECE_BYTES);
+        hash += xxh3((const unsigned char *)data + at, piece_bytes(n - at),
+                     (offset + at) / BODY_PIECE_BYTES);
     return hash;
 }
 

@@ -24,6 +24,7 @@ uint64_t body_hash(const void *data, uint64_t offset, uint64_t n);
 uint64_t body_hash_scattered(const struct iovec *vectors, uint64_t skip, uint64_t offset,
                              uint64_t n);
 
-/* XXH3-64 with a seed, compiled for each instruction set. All give the same result. */
+/* XXH3-64 with a seed. xxh3() chooses the best instruction set. All give the same result. */
+uint64_t xxh3(const void *data, size_t n, uint64_t seed);
 uint64_t xxh3_avx2(const void *data, size_t n, uint64_t seed);
 uint64_t xxh3_avx512(const void *data, size_t n, uint64_t seed);

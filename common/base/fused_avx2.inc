@@ -13,6 +13,8 @@ typedef int32_t integers8 __attribute__((vector_size(32)));
 
 enum {
     WIDTH = 8, /* elements of a vector */
+    LINE_BYTES = 64,
+    AHEAD_BYTES = 2048,
     BLOCKS_MAX = FUSED_BATCH / SCALE_ELEMENTS_MIN,
 
     /* Magnitudes of f32, as bits. Between TINY and HUGE, a scale or a mean is a normal number. */
@@ -129,6 +131,13 @@ PART floats8 terms_add(struct sum_kind kind, const uint8_t *const *terms, size_t
     return kind.is_pair ? total * 0.5F : total / (float)n_terms;
 }
 
+/* The processor does not prefetch across pages, and shared memory has small ones. The address need
+ * not be valid. */
+PART void prefetch_ahead(const uint8_t *at)
+{
+    __builtin_prefetch((const void *)((uintptr_t)at + AHEAD_BYTES));
+}
+
 PART size_t sum_steps(struct sum_kind kind, const struct fused_sum *sum, size_t from, size_t end,
                       uint8_t *out)
 {
@@ -142,6 +151,11 @@ PART size_t sum_steps(struct sum_kind kind, const struct fused_sum *sum, size_t 
     for (; end - from >= FUSED_SUM_STEP; from += FUSED_SUM_STEP) {
         floats8 results[FUSED_SUM_STEP / WIDTH];
         integers8 declined = {0};
+        for (size_t at = 0; at < FUSED_SUM_STEP * element_bytes; at += LINE_BYTES) {
+            for (size_t k = 0; k < n_terms; k++)
+                prefetch_ahead(terms[k] + from * element_bytes + at);
+            prefetch_ahead(out + from * element_bytes + at);
+        }
         for (size_t v = 0; v < n_vectors; v++) {
             const size_t offset = from * element_bytes + v * sizeof(floats8);
             results[v] = terms_add(kind, terms, n_terms, offset, false, &declined) + zero;

@@ -292,7 +292,7 @@ class JobView {
     setText(part(this.view, "rate"), rateText(newest));
     setText(part(this.view, "bytes"), bytesText(last.bytes));
     this.drawScalars();
-    this.drawHealth(last);
+    this.drawHealth();
   }
 
   chart(where, title, options = {}) {
@@ -329,23 +329,33 @@ class JobView {
     }
   }
 
-  drawHealth(last) {
+  drawHealth() {
     this.chart("health", "Time a round", {stepPlot: true}).update(
       [{name: "seconds", color: theme("--accent"), width: 2}],
       this.rounds.map((round) => [dateOf(round), round.seconds]));
+    const measured = this.rounds.filter((round) => round.norms.length > 0);
+    if (measured.length > 0) {
+      this.drawWorkerNorms(measured);
+      this.drawNodes(measured);
+    }
+  }
+
+  /* Of fast rounds, only some have norms. */
+  drawWorkerNorms(rounds) {
+    const last = rounds.at(-1);
     const usual = median(last.workers.map((worker) => worker.norm));
     const isOdd = (worker) => last.of.has(worker) &&
       (last.of.get(worker).norm > 3 * usual || last.of.get(worker).norm < usual / 3);
     if (last.workers.some((worker) => worker.norm > 0))
       this.chart("health", "Gradient norm of each worker", LOGARITHMIC).update(
         this.workerLines(isOdd),
-        this.rounds.map((round) =>
+        rounds.map((round) =>
           [dateOf(round), ...this.ofWorkers(round, (worker) => worker.norm || null)]));
-    this.drawNodes(last);
   }
 
   /* The parameters with the largest sums. */
-  drawNodes(last) {
+  drawNodes(rounds) {
+    const last = rounds.at(-1);
     if (!this.largest)
       this.largest = last.norms.map((norm, id) => ({norm, id})).filter((node) => node.norm > 0)
         .sort((a, b) => b.norm - a.norm).slice(0, PALETTE.length);
@@ -356,7 +366,7 @@ class JobView {
     this.chart("health", "Norm of the summed gradient", LOGARITHMIC).update(
       this.largest.map((node, i) => ({
         name: this.nodes[node.id]?.name || `node ${node.id}`, color: PALETTE[i], width: 1.5})),
-      this.rounds.map((round) =>
+      rounds.map((round) =>
         [dateOf(round), ...this.largest.map((node) => round.norms[node.id] || null)]));
   }
 

@@ -188,7 +188,7 @@ static void write_arrivals(struct text *out, const struct traces *traces, uint64
         text_key(out, "arrival");
         text_real(out, trace->final_ms == 0 ? NAN : arrival);
         text_key(out, "norm");
-        text_real(out, sqrt(trace->squares));
+        text_real(out, traces->skips_norms ? NAN : sqrt(trace->squares));
         text_number(out, "repeats", trace->repeats);
         write_scalars(out, trace);
         text_add(out, "}");
@@ -218,7 +218,7 @@ void history_add_round(struct history *h, const struct round *round)
     text_number(&object, "pushes", round->pushes);
     text_number(&object, "bytes", round->bytes);
     write_arrivals(&object, round->traces, round->opened_ms);
-    write_norms(&object, round, part->tape.size);
+    write_norms(&object, round, round->traces->skips_norms ? 0 : part->tape.size);
     end_object(h, ENTRY_ROUND, id, part->job->name, &object);
 }
 

@@ -8,6 +8,8 @@
 
 enum {
     TASK_BYTES_MIN = 256 * 1024, /* a smaller task costs more than it saves */
+    SMALL_BYTES_MAX = 4 << 20,   /* see batch.is_small */
+    TENSOR_COST_BYTES = 256,     /* the fixed cost of a tensor, as bytes that are read */
     CACHED_BLOCKS = 32,          /* blocks that are folded, measured and checked together */
     MEASURED_PUSHES = 16,        /* nodes with more contributions a worker give no norms */
 };
@@ -59,7 +61,7 @@ static void measure(const struct batch *batch, struct fold_item *item, uint64_t 
     struct traces *traces = batch->round->traces;
     const struct terms *terms = &item->terms;
     const uint32_t *places = batch->places + (terms->tensors - batch->tensors);
-    if (batch->round->part->tape.nodes[item->node_id].auxiliary)
+    if (!batch->measures || batch->round->part->tape.nodes[item->node_id].auxiliary)
         return;
     if (item->out != NULL)
         add_squares(&item->squares,
@@ -286,6 +288,16 @@ static uint64_t block_work(const struct fold_item *item)
     return item->terms.count + 1;
 }
 
+/* Counts the sums, too: a fold without tensors may still read accumulators. */
+static bool is_small(const struct batch *batch)
+{
+    uint64_t bytes = batch->bytes;
+    for (size_t i = 0; i < batch->n_items && bytes <= SMALL_BYTES_MAX; i++)
+        bytes += batch->items[i].elements * sizeof(float) +
+                 block_work(&batch->items[i]) * TENSOR_COST_BYTES;
+    return bytes <= SMALL_BYTES_MAX;
+}
+
 /* The work of one task. A batch has fewer tasks than tasks_max if it is small. */
 static uint64_t task_work(const struct batch *batch, unsigned tasks_max)
 {
@@ -394,8 +406,10 @@ bool batch_start(struct core *core, struct update *update, struct round *round,
         if (batch->items[i].weight > UINT32_MAX) /* of pushes that were checked one by one */
             atomic_store(&batch->failed, true);
     }
+    batch->measures = !round->traces->skips_norms;
     batch->measured_max = (uint64_t)MEASURED_PUSHES * round->traces->n_workers;
-    cut_into_tasks(batch, core->config.fold_tasks);
+    batch->is_small = is_small(batch);
+    cut_into_tasks(batch, batch->is_small ? 1 : core->config.fold_tasks);
     fold_batch(core, update, batch);
     *started = batch;
     return true;

@@ -53,8 +53,10 @@ struct batch {
     struct tensor *tensors;        /* the tensors of all items, one item after the other */
     struct tensor_source *sources; /* one for each tensor; NULL: the fold is not in place */
     uint32_t *places;              /* for each tensor: index of its worker in the round's traces */
+    bool measures;                 /* the fold estimates norms */
     uint64_t measured_max;         /* nodes with more tensors add nothing to the norms of workers */
     uint64_t bytes;                /* bytes of all tensors */
+    bool is_small;                 /* the fold takes less time than to wake a thread twice */
     struct results *before;        /* the residuals of the round before; NULL: none */
     atomic_bool failed; /* the sums were not stored, or an in-place fold gave a bad sum */
     unsigned n_tasks;

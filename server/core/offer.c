@@ -18,47 +18,50 @@
 #include "core/state.h"
 
 enum {
-    HEAD_WORDS = 3,
-    FLAT_WORDS = 64 /* contributions of that size are hashed in one call */
+    CHUNK_WORDS = 512
 };
 
-static void write_head(uint64_t head[static HEAD_WORDS], const struct contribution *c)
+/* Hashes words in chunks, because each call of XXH3 costs more than the words of a tensor. */
+struct word_hash {
+    XXH3_state_t state; /* only with `has_state` */
+    bool has_state;
+    size_t n;
+    uint64_t words[CHUNK_WORDS];
+};
+
+static void word_hash_flush(struct word_hash *hash)
 {
-    head[0] = c->node;
-    head[1] = (uint64_t)(int64_t)c->dtype;
-    head[2] = c->ndim;
+    if (!hash->has_state)
+        XXH3_128bits_reset(&hash->state);
+    hash->has_state = true;
+    XXH3_128bits_update(&hash->state, hash->words, hash->n * sizeof *hash->words);
+    hash->n = 0;
 }
 
-static XXH128_hash_t hash_many(const struct push_offer *offer)
+static void word_hash_add(struct word_hash *hash, uint64_t word)
 {
-    XXH3_state_t state;
-    XXH3_128bits_reset(&state);
-    for (size_t i = 0; i < offer->n_contributions; i++) {
-        const struct contribution *c = &offer->contributions[i];
-        uint64_t head[HEAD_WORDS];
-        write_head(head, c);
-        XXH3_128bits_update(&state, head, sizeof head);
-        if (c->ndim > 0)
-            XXH3_128bits_update(&state, c->shape, c->ndim * sizeof *c->shape);
-    }
-    return XXH3_128bits_digest(&state);
+    if (hash->n == CHUNK_WORDS)
+        word_hash_flush(hash);
+    hash->words[hash->n++] = word;
 }
 
-/* The hash does not depend on the number of calls that it takes. */
 static XXH128_hash_t hash_contributions(const struct push_offer *offer)
 {
-    uint64_t flat[FLAT_WORDS];
-    size_t n = 0;
+    struct word_hash hash;
+    hash.has_state = false;
+    hash.n = 0;
     for (size_t i = 0; i < offer->n_contributions; i++) {
         const struct contribution *c = &offer->contributions[i];
-        if (c->ndim > FLAT_WORDS || n + HEAD_WORDS + c->ndim > FLAT_WORDS)
-            return hash_many(offer);
-        write_head(flat + n, c);
-        n += HEAD_WORDS;
+        word_hash_add(&hash, c->node);
+        word_hash_add(&hash, (uint64_t)(int64_t)c->dtype);
+        word_hash_add(&hash, c->ndim);
         for (size_t d = 0; d < c->ndim; d++)
-            flat[n++] = c->shape[d];
+            word_hash_add(&hash, c->shape[d]);
     }
-    return XXH3_128bits(flat, n * sizeof *flat);
+    if (!hash.has_state)
+        return XXH3_128bits(hash.words, hash.n * sizeof *hash.words);
+    word_hash_flush(&hash);
+    return XXH3_128bits_digest(&hash.state);
 }
 
 static struct key_print make_print(const struct push_offer *offer)

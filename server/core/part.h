@@ -92,6 +92,7 @@ struct part {
     struct retired_push *retired_pushes; /* one for each worker */
     struct member *members; /* the first TRACED_WORKERS workers that have offered a push */
     uint32_t n_members;
+    uint64_t next_norms_ms; /* the first round that begins from then on gets norms */
 };
 
 /* The number of workers that part.members and the traces of a round have room for. */

@@ -12,6 +12,11 @@ static uint32_t node_at(const struct pull *pull, size_t i)
     return pull->all ? (uint32_t)i : pull->nodes[i];
 }
 
+const struct node *pull_node(const struct pull *pull, size_t i)
+{
+    return &pull->part->tape.nodes[node_at(pull, i)];
+}
+
 void pull_gradient(const struct pull *pull, size_t i, struct gradient *gradient)
 {
     must(i < pull->n_nodes);
@@ -51,7 +56,7 @@ static uint64_t pull_skip(const struct pull *pull, const struct pull_offer *ask)
     if (ask->skip == 0 || ask->origin != pull_origin(pull))
         return 0;
     for (size_t i = 0; i < pull->n_nodes; i++)
-        bytes += pull->part->tape.nodes[node_at(pull, i)].bytes;
+        bytes += pull_node(pull, i)->bytes;
     return ask->skip <= bytes ? ask->skip : 0;
 }
 
@@ -60,7 +65,7 @@ static uint64_t count_numbers(const struct pull *pull)
 {
     uint64_t n = pull->n_nodes;
     for (size_t i = 0; i < pull->n_nodes; i++)
-        n += pull->part->tape.nodes[node_at(pull, i)].ndim;
+        n += pull_node(pull, i)->ndim;
     return n;
 }
 
@@ -238,6 +243,7 @@ static struct pull *pull_create(struct part *part, const struct pull_offer *ask)
     part_ref(part);
     pull->all = ask->n_nodes == 0;
     pull->view = ask->view;
+    pull->as_list = ask->as_list;
     pull->n_nodes = pull->all ? part->tape.size : ask->n_nodes;
     for (size_t i = 0; i < ask->n_nodes; i++)
         pull->nodes[i] = (uint32_t)ask->nodes[i];

@@ -16,6 +16,7 @@ struct pull {
     enum round_state state;    /* CLOSED; OPEN: the nodes were complete before the round closed */
     bool all;                  /* the pull asks for all nodes, ascending */
     bool view;                 /* the client can map a segment; once answered: it has a view */
+    bool as_list;              /* as in the offer */
     size_t n_nodes;
     size_t ready;     /* number of leading nodes that have a final sum */
     uint64_t skip;    /* bytes at the beginning of the sums that are not sent */
@@ -34,6 +35,9 @@ struct gradient {
     const unsigned char *data; /* node->bytes bytes; NULL: all zero */
     uint64_t offset;           /* where `data` begins in the segment, if there is one */
 };
+
+/* The i-th of the n_nodes nodes that the pull asks for. */
+const struct node *pull_node(const struct pull *pull, size_t i);
 
 /* Reads the i-th of the n_nodes sums of an answered pull. */
 void pull_gradient(const struct pull *pull, size_t i, struct gradient *gradient);

@@ -5,9 +5,9 @@
  * clients send them again.
  *
  * What a record points to is valid until the next step. So a store copies each body before its push
- * counts, and keeps it until its round is retired. It needs sums only of rounds that were folded in
- * place or with error feedback: ACTION_STORE. core_restore() folds the other
- * closed rounds again, with the same result.
+ * counts, and keeps it until its round is retired. core_restore() folds closed rounds again, with
+ * the same result. But sums replace the pushes (ACTION_STORE) if the round was folded in place or
+ * with error feedback, or if they are much smaller.
  *
  * Before a step, the store makes room for core_room_needed(), or sets event.store_is_full.
  *
@@ -18,7 +18,7 @@
  *   - only the newest closed round of a part has its residuals;
  *   - of the records of a part's keys, only those with the highest `round` are kept;
  *   - only the newest RESERVATION of a part is needed, and the newest of its ENDED and RESUMED;
- *   - a push of a retired round has no terms and no body. */
+ *   - a push has no terms and no body if its round is retired, or if sums have replaced it. */
 #pragma once
 
 #include <stdbool.h>
@@ -126,6 +126,7 @@ struct record {
             size_t n_nodes;
             uint64_t first_round; /* the oldest round of the part that is not retired */
             bool needed;          /* the sums must be stored: the bodies cannot give them again */
+            bool replace_pushes;  /* the store keeps the sums, and drops the round's bodies */
             const struct stored_body *stored; /* sums_copy.stored; NULL: none */
             bool fold_again; /* for core_restore(): the pushes of the round have bodies */
         } sums;              /* RESIDUALS: only data, bytes and stored */

@@ -105,6 +105,7 @@ struct pull_offer {
     size_t n_nodes; /* 0: all nodes, ascending */
     uint64_t wait_ms;
     bool view;       /* the client can map a segment instead of receiving a body */
+    bool as_list;    /* the client reads a TensorList; the core only passes this on */
     uint64_t skip;   /* bytes of the sums that the client has from a connection that was lost */
     uint64_t origin; /* pull_origin() of these sums */
 };

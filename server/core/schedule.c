@@ -1,15 +1,16 @@
 /* When to fold, and when a round is closed.
  *
  * A fold of many contributions at once needs half the memory traffic of adding each on arrival. So
- * a node is folded when it has all expected contributions or when its round closes. Only a lack
- * of staging makes rounds fold earlier. A round has one fold at a time, so that two folds never
+ * a node is folded when it has all expected contributions or when its round closes. Only staging.c
+ * makes rounds fold earlier. A round has one fold at a time, so that two folds never
  * write to the same accumulator. */
 #include "core/batch.h"
 #include "core/in_place.h"
 #include "core/state.h"
 
 enum {
-    FULL_STORE_MS = 200 /* until the sums of a round are stored again */
+    FULL_STORE_MS = 200,  /* until the sums of a round are stored again */
+    STORED_MODELS_MAX = 4 /* if the pushes of a round are larger, a store keeps its sums instead */
 };
 
 /* True if all older rounds are closed. */
@@ -83,6 +84,19 @@ static void replace_residuals(struct core *core, struct round *round)
     before->residuals = NULL;
 }
 
+/* The pushes in a store cannot give the sums again. */
+static bool store_needs_sums(const struct round *round, bool in_place)
+{
+    return in_place || (round->part->rules.error_feedback && round->results != NULL);
+}
+
+/* The sums would save much space in a store. */
+static bool store_prefers_sums(const struct round *round)
+{
+    return round->results != NULL && !round->keeps_pushes &&
+           round->bytes > STORED_MODELS_MAX * round->part->grads_bytes;
+}
+
 static void close_round(struct core *core, struct update *update, struct round *round,
                         bool in_place, uint64_t now_ms)
 {
@@ -96,8 +110,9 @@ static void close_round(struct core *core, struct update *update, struct round *
                                         .nodes = sums == NULL ? NULL : sums->nodes,
                                         .n_nodes = sums == NULL ? 0 : round->part->tape.size,
                                         .first_round = first_retained(round),
-                                        .needed = in_place || (round->part->rules.error_feedback &&
-                                                               sums != NULL),
+                                        .needed = store_needs_sums(round, in_place),
+                                        .replace_pushes = store_needs_sums(round, in_place) ||
+                                                          store_prefers_sums(round),
                                         .stored = round->copy.stored.sums}});
     if (round->residuals != NULL)
         replace_residuals(core, round);
@@ -116,7 +131,7 @@ static bool store_sums(struct core *core, struct update *update, struct round *r
 {
     const struct results *sums = round->results;
     if (!is_recorded(core, round->part) || sums == NULL ||
-        !(in_place || round->part->rules.error_feedback))
+        !(store_needs_sums(round, in_place) || store_prefers_sums(round)))
         return false;
     if (update == &core->restoring) /* a restart only reads the store, and copies no sums to it */
         return false;
@@ -249,10 +264,15 @@ void schedule_stored(struct core *core, const struct event *event, struct update
 {
     struct round *round = event->copy->round;
     struct part *part = round->part;
-    const bool failed = round->copy.failed;
+    const bool in_place = round->batch != NULL && round->batch->purpose == BATCH_IN_PLACE;
+    const bool failed = round->copy.failed && store_needs_sums(round, in_place);
     core->stats.folds_running--;
     round->storing = false;
-    if (failed && (round->batch == NULL || round->batch->purpose != BATCH_IN_PLACE))
+    if (round->copy.failed && !failed) { /* a full disk must not keep the round from closing */
+        round->keeps_pushes = true;
+        round->copy.stored = (struct stored_sums){0};
+    }
+    if (failed && !in_place)
         round->fold_at_ms = event->now_ms + FULL_STORE_MS;
     if (round->batch != NULL) {
         if (failed)

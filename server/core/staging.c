@@ -1,8 +1,8 @@
 /* Memory for the bodies of pushes. The pushes of a part get it in the order of their offers.
  *
  * For the first waiting push of each part, the first of these that is possible happens:
- * 1. The push fits the reservation of its part.
- * 2. The push borrows memory, if a fold can give it back.
+ * 1. The push waits for an early fold, if PILE_MODELS are staged.
+ * 2. The push fits the reservation of its part, or borrows memory that a fold can give back.
  * 3. The round has more pushes than the part has room for: the part asks for a larger reservation.
  * 4. The part drops an interrupted push.
  * 5. The push waits for a fold or for other bodies of its part. An early fold starts if it can.
@@ -16,6 +16,11 @@
  *       the same, and the loan stays: no room is left       the pushes of creditors are refused */
 #include "core/interrupted.h"
 #include "core/state.h"
+
+enum {
+    PILE_MODELS = 8, /* a fold adds so many tensors in one pass; more would only cost memory */
+    PILE_BYTES_MIN = 1 << 20
+};
 
 /* A repeated push is only compared. An empty one may be the final push that lets others go on. So
  * both overtake all pushes that wait. */
@@ -60,6 +65,16 @@ static bool can_repay(const struct part *part, uint64_t cost)
     return open_bytes(part) + cost <= part->reservation.staging;
 }
 
+/* Step 1. Returns true if a fold will make the pile smaller, or must end before that. */
+static bool folds_pile(struct core *core, struct update *update, struct part *part)
+{
+    const struct round *open = round_open(part);
+    if (part->reservation.accumulators == 0 || open->stuck ||
+        open->staged_bytes < most(PILE_MODELS * part->grads_bytes, PILE_BYTES_MIN))
+        return false;
+    return schedule_early(core, update, part) && !open->stuck;
+}
+
 /* Steps 1 to 6. Returns false if the push has to wait. */
 static bool serve_push(struct core *core, struct update *update, struct peer *peer)
 {
@@ -73,6 +88,8 @@ static bool serve_push(struct core *core, struct update *update, struct peer *pe
                           "values (--memory)");
         return core->has_stuck_loan;
     }
+    if (!needs_no_staging(push) && folds_pile(core, update, part))
+        return false;
     if (needs_no_staging(push) || memory_fits_reservation(part, USE_STAGING, cost) ||
         (can_repay(part, cost) && memory_can_lend(&core->memory, cost))) {
         grant_staging(core, update, peer);

@@ -6,7 +6,8 @@
 #include "core/state.h"
 
 enum {
-    SCALARS_BYTES = LIMIT_SCALARS * sizeof(struct kept_scalar)
+    SCALARS_BYTES = LIMIT_SCALARS * sizeof(struct kept_scalar),
+    NORMS_MS = 100 /* norms can cost as much as the fold, and nobody reads them faster */
 };
 
 uint64_t traces_bytes(const struct part *part)
@@ -98,8 +99,19 @@ bool scalars_copy(struct push *push, const struct push_offer *offer)
 
 /* -- Pushes -- */
 
+static void decide_on_norms(struct traces *traces, struct part *part, uint64_t now_ms)
+{
+    if (traces->has_offers)
+        return;
+    traces->has_offers = true;
+    traces->skips_norms = now_ms < part->next_norms_ms;
+    if (!traces->skips_norms)
+        part->next_norms_ms = now_ms + NORMS_MS;
+}
+
 void traces_heard(struct part *part, const struct peer *peer, uint32_t worker, uint64_t now_ms)
 {
+    decide_on_norms(round_open(part)->traces, part, now_ms);
     uint32_t i = worker; /* where it is if all workers come in their order */
     if (i >= part->n_members || part->members[i].worker != worker)
         for (i = 0; i < part->n_members && part->members[i].worker != worker;)

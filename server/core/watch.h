@@ -39,6 +39,8 @@ struct kept_scalar {
 /* What a round remembers of the first TRACED_WORKERS workers that pushed. */
 struct traces {
     uint64_t pushed_ms; /* when the last push counted */
+    bool has_offers;    /* so `skips_norms` is decided */
+    bool skips_norms;   /* the round has followed too soon on the last one with norms */
     uint32_t n_workers;
     struct worker_trace {
         uint32_t worker;

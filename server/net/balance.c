@@ -2,7 +2,7 @@
  * will carry gradients or only a lease. But one loop can encrypt only so many bytes a second.
  *
  * 1. A TCP connection is *busy* from its first MARK_BYTES on, until it has needed BUSY_MS for as
- *    many.
+ *    many. Bytes do not count if they are those of small requests.
  * 2. At each such mark, it moves if another loop has at least two busy connections fewer.
  * 3. Its loop stops polling. When libuv has closed the handle, the other loop gets the connection
  *    as if it had been accepted. Bytes that are half received or half sent move with it.
@@ -16,7 +16,8 @@
 
 enum {
     MARK_BYTES = 1 << 20,
-    BUSY_MS = 60 * 1000 /* longer than the pause between two steps of a training */
+    MARK_REQUESTS_MAX = 32, /* more requests in MARK_BYTES are faster on one loop */
+    BUSY_MS = 60 * 1000     /* longer than the pause between two steps of a training */
 };
 
 static void set_busy(struct connection *c, bool is_busy)
@@ -51,6 +52,10 @@ bool balance_wants_move(struct connection *c)
         c->must_authenticate || c->must_close || c->reads_header)
         return false;
     c->marked_bytes = bytes;
+    const bool has_small_requests = c->unmarked_requests > MARK_REQUESTS_MAX;
+    c->unmarked_requests = 0;
+    if (has_small_requests)
+        return false;
     c->marked_ms = uv_now(c->net->loop);
     set_busy(c, true);
     return c->net->close_by_ms == 0 && better_loop(c->net) != UINT_MAX;

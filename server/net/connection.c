@@ -48,6 +48,7 @@ enum {
     TURN_MS = 2,            /* a turn begins no further request after this time */
     FDS_PAUSE_SWEEPS = 240, /* a minute in which clients get no new buffers and views */
     GOODBYE_MS = 1000,
+    DEFERRED_BYTES_MAX = 4096,
     HURRY_MS = 2000, /* replaces idle_ms for unread replies, while they keep too much memory */
     HEADER_FREE_BYTES = 16 << 10, /* smaller headers are in no budget */
 };
@@ -130,6 +131,7 @@ static bool read_header(struct connection *c)
     }
     counter_add(&c->net->config.counters->requests_received, 1);
     c->turn_bytes += REQUEST_COST;
+    c->unmarked_requests++;
     c->body_left = c->reader.prefix.body_bytes;
     c->reads_header = !incoming_handle(c);
     if (!c->reads_header && c->header_bytes > 0)
@@ -308,10 +310,28 @@ static bool has_unsent(const struct connection *c)
     return !sender_idle(&c->sender) || c->socket.stream.unsent > 0;
 }
 
+/* May all unsent responses wait for the next one? The next sweep ends that wait. */
+static bool defers_responses(const struct connection *c)
+{
+    const struct send_queue *queue = &c->sender.queue;
+    return !queue->is_urgent && queue->bytes < DEFERRED_BYTES_MAX && c->socket.stream.unsent == 0 &&
+           c->state == CONNECTION_OPEN && !c->eof;
+}
+
+static void ask_for_records(struct connection *c)
+{
+    const uint64_t batch = sender_awaited_batch(&c->sender);
+    if (batch <= c->asked_batch)
+        return;
+    c->asked_batch = batch;
+    c->net->config.write_records(c->net->config.ctx);
+}
+
 static void flush(struct connection *c)
 {
-    if (c->state == CONNECTION_ARRIVING || !has_unsent(c))
+    if (c->state == CONNECTION_ARRIVING || !has_unsent(c) || defers_responses(c))
         return;
+    ask_for_records(c);
     const int failure = sender_flush(&c->sender, &c->socket.stream, uv_now(c->net->loop),
                                      &c->net->config.counters->bytes_sent);
     if (failure == -ETOOMANYREFS) /* clients keep too many descriptors in their sockets */
@@ -460,7 +480,8 @@ static void wait(struct connection *c, bool reads)
         tcp_acknowledge(c->socket.stream.fd);
     if (reads && !(c->socket.wanted & UV_READABLE))
         c->read_ms = uv_now(c->net->loop);
-    bool sends = c->state != CONNECTION_ARRIVING && !sender_idle(&c->sender);
+    bool sends =
+        c->state != CONNECTION_ARRIVING && !sender_idle(&c->sender) && !defers_responses(c);
     const bool passes = sends && sender_passes(&c->sender);
     bool writes = c->socket.stream.unsent > 0 || (sends && !passes && !sender_held(&c->sender));
     if (passes && list_empty(&c->passing))
@@ -644,6 +665,10 @@ void connection_sweep(struct connection *c, uint64_t now_ms)
     if (c->state == CONNECTION_CLOSED)
         return;
     balance_sweep(c, now_ms);
+    if (!sender_idle(&c->sender) && !c->sender.queue.is_urgent) {
+        c->sender.queue.is_urgent = true;
+        connection_set_dirty(c);
+    }
     check_progress(c, now_ms);
     check_bodies(c);
     heartbeat_sweep(c, now_ms);

@@ -118,9 +118,10 @@ struct connection {
     uint64_t goodbye_by_ms;  /* when GOODBYE ends; 0: responses are still leaving */
 
     /* Spreading over the loops. */
-    uint64_t marked_bytes; /* that had moved in both directions at `marked_ms` */
-    uint64_t marked_ms;
-    bool is_busy;   /* the connection counts in connections_busy */
+    uint64_t marked_bytes;      /* that had moved in both directions at the last mark */
+    uint64_t unmarked_requests; /* requests since the last mark */
+    uint64_t marked_ms;         /* when the connection was last found busy */
+    bool is_busy;               /* the connection counts in connections_busy */
     bool is_moving; /* to another loop: the connection has no turns until it is open again */
 
     /* Reading. */
@@ -142,6 +143,7 @@ struct connection {
 
     /* Writing. */
     struct sender sender;
+    uint64_t asked_batch; /* the last batch of records for which the store was woken */
     struct pace sending;
     uint64_t overdue_ms;     /* since when others wait for the memory of a reply; 0: nobody waits */
     struct pace silence;     /* since when nothing was sent; see heartbeat.c */
@@ -149,11 +151,12 @@ struct connection {
     struct sharing *sharing; /* NULL on TCP */
 
     /* Used with the core's mutex held, by all loops. */
-    struct list mailed;     /* net.mailed: another loop has mail for this connection */
-    struct send_queue mail; /* frames from other loops */
-    struct list held;       /* net_config.held: replies wait for records */
-    uint64_t needed;        /* the last batch of records that a reply waits for */
-    struct ticket ticket;   /* lets a TCP client change to the Unix socket */
+    struct list mailed;             /* net.mailed: another loop has mail for this connection */
+    struct send_queue mail;         /* frames from other loops */
+    struct list held;               /* net_config.held: replies wait for records */
+    _Atomic uint64_t deferred_push; /* id of the push whose verdict may wait; needs no mutex */
+    uint64_t needed;                /* the last batch of records that a reply waits for */
+    struct ticket ticket;           /* lets a TCP client change to the Unix socket */
 };
 
 /* The connection gets a turn before the loop polls again. */

@@ -151,6 +151,8 @@ static enum code act(struct connection *c, struct incoming *r, struct error *err
         *error = r->error;
         return r->code;
     }
+    if (message->op_case == GRADFOLD__V1__REQUEST__OP_PUSH)
+        c->deferred_push = message->defer && message->skip == 0 ? r->id : 0;
     return submit_request(c, &r->decoded, error);
 }
 

@@ -2,8 +2,8 @@
  * time, when descriptors run out.
  *
  * 1. The socket is readable: some connections are accepted, see accepts_in_turn().
- * 2. A TCP connection goes to the net that has the fewest. A connection of a Unix socket stays in
- *    this loop.
+ * 2. A TCP connection goes to the first net with few connections, or else to the net that has the
+ *    fewest. A connection of a Unix socket stays in this loop.
  * 3. If the server has max_connections already, the newcomer gets an error and is disconnected.
  *
  * What can go wrong:
@@ -25,6 +25,7 @@
 enum {
     REJECTS_MAX = 64, /* open connections of clients that get the error of step 3 */
     BACKLOG = 1024,
+    FEW_CONNECTIONS = 8,
     ACCEPTS_PER_TURN = 64
 };
 
@@ -46,12 +47,16 @@ static void pause_accepting(struct listener *l, int reason)
              LOG_TEXT("reason", strerror(reason)));
 }
 
-/* Returns the net with the fewest connections. Nets with equal numbers take turns. */
+/* A small request takes less time than to wake another loop, so a few connections share one.
+ * balance.c spreads those that turn out to carry many bytes. Nets with equal numbers take turns. */
 static struct net *choose_net(struct net *net)
 {
     unsigned n = net->config.n_nets;
     unsigned fewest = UINT_MAX;
     unsigned chosen = 0;
+    for (unsigned i = 0; i < n; i++)
+        if (atomic_load(&net->config.all_counters[i]->connections_open) < FEW_CONNECTIONS)
+            return net->config.nets[i];
     for (unsigned i = net->next_net; i < net->next_net + n; i++) {
         unsigned has = atomic_load(&net->config.nets[i % n]->config.counters->connections_open);
         if (has < fewest) {

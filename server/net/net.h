@@ -73,6 +73,7 @@ struct net_config {
      * Returns false if the staging is still needed; net_notify() follows then. Called without the
      * mutex. NULL: nothing has to be written. */
     bool (*keep_body)(void *ctx, struct peer *peer, bool drop);
+    void (*write_records)(void *ctx); /* a reply waits for records; called without the mutex */
     void *ctx;
 };
 

@@ -230,9 +230,12 @@ static enum code queue_result(struct connection *c, struct send_queue *queue,
         return begin_description(c, reply, error);
     if (reply->request == EVENT_PUSH) {
         uint8_t header[VERDICT_BYTES_MAX];
-        if (send_queue_add_packed(queue, header, encode_verdict(reply, header)))
-            return CODE_OK;
-        return error_set(error, CODE_RESOURCE_EXHAUSTED, "no memory for the response");
+        const bool may_wait =
+            !queue->is_urgent && reply->request_id != 0 && reply->request_id == c->deferred_push;
+        if (!send_queue_add_packed(queue, header, encode_verdict(reply, header)))
+            return error_set(error, CODE_RESOURCE_EXHAUSTED, "no memory for the response");
+        queue->is_urgent = !may_wait;
+        return CODE_OK;
     }
     struct view_reply view;
     const struct segment *segment =

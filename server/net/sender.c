@@ -9,6 +9,7 @@
  * 5. One descriptor of a connection is under way at a time. The system limits how many descriptors
  *    of a user are, so a client that receives none could keep others from theirs.
  * 6. With a store on a disk, a frame also waits until the records that it rests on are safe.
+ * 7. A client can let a response wait for the next one. The owner then does not flush.
  *
  * What can go wrong:
  *   1  the header is too large, or there is no memory: nothing is queued
@@ -90,6 +91,7 @@ static uint8_t *append_prefix(struct send_queue *q, struct parcel *p, size_t hea
 {
     uint8_t *at = p->bytes + p->n;
     frame_prefix_encode(at, (uint32_t)header, body);
+    q->is_urgent = true;
     p->n += FRAME_PREFIX_BYTES + header;
     q->bytes += FRAME_PREFIX_BYTES + header;
     return at + FRAME_PREFIX_BYTES;
@@ -136,7 +138,9 @@ void send_queue_move(struct send_queue *to, struct send_queue *from)
     to->bytes += from->bytes;
     to->pulls += from->pulls;
     to->fds += from->fds;
+    to->is_urgent |= from->is_urgent;
     from->bytes = from->pulls = from->fds = 0;
+    from->is_urgent = false;
 }
 
 /* -- Writing -- */
@@ -298,6 +302,7 @@ int sender_flush(struct sender *s, struct stream *stream, uint64_t now_ms,
         for (uint64_t sent = (uint64_t)n; sent > 0 && advance_parcel(first_parcel(s), &sent);)
             finish_first(s);
     }
+    s->queue.is_urgent = !sender_idle(s);
     if (sender_idle(s) || sender_held(s))
         s->moved_ms = 0;
     return 0;
@@ -332,6 +337,15 @@ bool sender_idle(const struct sender *s)
 bool sender_held(const struct sender *s)
 {
     return !sender_idle(s) && must_wait(s, first_parcel(s));
+}
+
+uint64_t sender_awaited_batch(const struct sender *s)
+{
+    for (const struct list *link = s->queue.parcels.prev; link != &s->queue.parcels;
+         link = link->prev)
+        if (must_wait(s, list_entry(link, struct parcel, link)))
+            return list_entry(link, struct parcel, link)->needed;
+    return 0;
 }
 
 bool sender_full(struct sender *s)

@@ -22,6 +22,7 @@ struct send_queue {
     uint64_t needed;       /* the next frames must wait until this batch of a store is safe */
     uint64_t bytes;        /* size of all queued prefixes and headers */
     unsigned pulls;        /* pulls whose bodies are not sent yet */
+    bool is_urgent;        /* false: all frames may wait for the next one; see Request.defer */
     unsigned fds;          /* descriptors that are not sent yet */
 };
 
@@ -70,6 +71,9 @@ MUST_USE int sender_begin(struct sender *sender, struct stream *stream);
 struct pull *sender_take_done(struct sender *sender);
 
 bool sender_idle(const struct sender *sender);
+
+/* The batch of records that the last frame waits for. 0: no frame waits for the store. */
+uint64_t sender_awaited_batch(const struct sender *sender);
 
 /* Must the next frame wait for the store? */
 bool sender_held(const struct sender *sender);

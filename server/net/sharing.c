@@ -27,7 +27,7 @@
 #include "wire/encode.h"
 
 enum {
-    COPIED_AT_ONCE_BYTES = 64 << 10 /* copying this much is faster than waking a thread */
+    COPIED_AT_ONCE_BYTES = 512 << 10 /* copying this much is faster than waking a thread */
 };
 
 /* -- Copying -- */
@@ -144,7 +144,10 @@ enum code sharing_request(struct connection *c, const Gradfold__V1__Request *mes
     if (code != CODE_OK)
         return code;
     encode_done(&parts, message->id, message->op_case);
+    const bool may_wait = !c->sender.queue.is_urgent && message->defer &&
+                          message->op_case == GRADFOLD__V1__REQUEST__OP_END_VIEW;
     connection_answer(c, &parts.response, fd);
+    c->sender.queue.is_urgent = !may_wait;
     return CODE_OK;
 }
 

@@ -5,6 +5,8 @@
 #include <string.h>
 #include <xxhash.h>
 
+#include "base/body_hash.h"
+
 struct disk_batch {
     uint64_t hash;   /* XXH3-64 of the fields below, with the seed of the log */
     uint64_t number; /* position of the batch in this file: 1, 2, 3 … */
@@ -68,15 +70,27 @@ bool disk_log_fits(const struct disk_log *log, uint64_t bytes)
     return next_end(log, bytes) <= log->zeroed;
 }
 
+/* A short batch takes one write. Of a long one, the entries are written first. */
+static int write_batch(struct disk *disk, enum disk_file file, uint64_t at,
+                       const struct disk_batch *batch, const void *entries)
+{
+    unsigned char joined[4 * DISK_BLOCK];
+    if (sizeof *batch + batch->bytes > sizeof joined) {
+        const int error = disk_write(disk, file, at + sizeof *batch, entries, batch->bytes);
+        return error != 0 ? error : disk_write(disk, file, at, batch, sizeof *batch);
+    }
+    memcpy(joined, batch, sizeof *batch);
+    memcpy(joined + sizeof *batch, entries, batch->bytes);
+    return disk_write(disk, file, at, joined, sizeof *batch + batch->bytes);
+}
+
 int disk_log_append(struct disk_log *log, struct disk *disk, enum disk_file file, uint64_t seed,
                     const void *entries, uint64_t bytes)
 {
     struct disk_batch batch = {
-        .number = log->batches + 1, .bytes = bytes, .entries_hash = XXH3_64bits(entries, bytes)};
+        .number = log->batches + 1, .bytes = bytes, .entries_hash = xxh3(entries, bytes, 0)};
     batch.hash = batch_hash(&batch, seed);
-    int error = disk_write(disk, file, log->end + sizeof batch, entries, bytes);
-    if (error == 0)
-        error = disk_write(disk, file, log->end, &batch, sizeof batch);
+    int error = write_batch(disk, file, log->end, &batch, entries);
     if (error != 0)
         return error;
     if (disk_sync(disk, file) != 0)

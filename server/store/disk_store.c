@@ -11,11 +11,10 @@
  *    Records of later steps wait for the next batch.
  * 4. A reply leaves when the last batch that it rests on is safe. So a client never hears of
  *    something that a restart forgets.
- * 5. Bodies are kept until their round is retired. Their space is used again when the record that
- *    retires the round is safe. A restart folds closed rounds again, so no sums are written. The
- *    exception is a round that was folded in place: of its pushes there are no bodies, so its sums
- *    take their place before the pushes count. Sums with error feedback are
- *    written, too. Their residuals are kept until the next round is closed.
+ * 5. Bodies are kept until their round is retired, and a restart folds closed rounds again. But the
+ *    core can let the sums of a round replace its bodies: see core/record.h. The sums are written
+ *    first, and then their record. The space of bodies is used again when the record that ends them
+ *    is safe. Residuals are kept until the next round is closed.
  * 6. If the log has grown, its copy is renewed without what is over, and written to a new file that
  *    replaces the old one.
  *
@@ -39,8 +38,8 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/param.h>
-#include <xxhash.h>
 
+#include "base/body_hash.h"
 #include "memory/pool.h"
 
 enum {
@@ -72,9 +71,9 @@ struct disk_body {
     uint64_t bytes;            /* size of the range: `length` in whole blocks */
     uint64_t part;             /* id of the body's part; 0: no record names the body yet */
     uint64_t round;
-    bool is_residuals;
-    bool is_small;       /* its memory is not aligned, and ends before its last block does */
-    uint64_t over_after; /* the range is free when this batch is safe */
+    enum record_kind kind; /* of the record that names the body */
+    bool is_small;         /* its memory is not aligned, and ends before its last block does */
+    uint64_t over_after;   /* the range is free when this batch is safe */
 
     /* While the body is being written. */
     struct peer *peer;      /* NULL: the push counts or was dropped, or these are sums */
@@ -286,11 +285,6 @@ void disk_store_forget_body(struct store *store, struct peer *peer)
     release_body(w, body);
 }
 
-static uint64_t piece_hash(const void *data, uint64_t bytes, uint64_t number)
-{
-    return XXH3_64bits_withSeed(data, bytes, number);
-}
-
 /* -- Sums that cannot be folded again -- */
 
 /* Returns NULL if the bytes go to the log, or if copy->failed is set. */
@@ -340,7 +334,7 @@ static void name_body(struct disk_store *w, const struct record *record, struct 
 {
     body->part = record->part;
     body->round = record->round;
-    body->is_residuals = record->kind == RECORD_RESIDUALS;
+    body->kind = record->kind;
     list_append(&w->parts[record->part % PART_LISTS], &body->list);
 }
 
@@ -361,31 +355,43 @@ static void take_over_body(struct disk_store *w, const struct record *record)
     w->has_bodies = true;
 }
 
+/* The space of the body is free when the records of this step are safe. */
+static void end_body(struct disk_store *w, struct disk_body *body)
+{
+    list_remove(&body->list);
+    body->over_after = w->batches + 1;
+    list_append(&w->over, &body->list);
+}
+
 /* The rounds of the part before this one do not need their bodies, or only their residuals. */
 static void end_bodies(struct disk_store *w, uint64_t part, uint64_t first_round,
                        bool only_residuals)
 {
     list_each (link, &w->parts[part % PART_LISTS]) {
         struct disk_body *body = list_entry(link, struct disk_body, list);
-        if (body->part != part || (only_residuals && !body->is_residuals))
+        if (body->part != part || (only_residuals && body->kind != RECORD_RESIDUALS))
             continue;
         if (body->round >= first_round)
-            return;
-        list_remove(link);
-        body->over_after = w->batches + 1;
-        list_append(&w->over, link);
+            continue;
+        end_body(w, body);
     }
 }
 
-static bool can_fold_again(const struct record *record)
+/* The sums of the round are stored, so its pushes need no bodies. */
+static void end_pushes(struct disk_store *w, uint64_t part, uint64_t round)
 {
-    return record->kind == RECORD_SUMS && !record->sums.needed;
+    list_each (link, &w->parts[part % PART_LISTS]) {
+        struct disk_body *body = list_entry(link, struct disk_body, list);
+        if (body->part == part && body->round == round && body->kind == RECORD_PUSH)
+            end_body(w, body);
+    }
 }
 
 static void write_entry(struct entry_room *room, const struct record *record)
 {
     struct record closed = {.kind = RECORD_SUMS, .part = record->part, .round = record->round};
-    entry_write(room, can_fold_again(record) ? &closed : record);
+    entry_write(room,
+                record->kind == RECORD_SUMS && !record->sums.replace_pushes ? &closed : record);
 }
 
 bool disk_store_write(struct store *store, const struct list *records)
@@ -402,6 +408,8 @@ bool disk_store_write(struct store *store, const struct list *records)
     list_each (link, records) {
         const struct record *record = list_entry(link, struct record, link);
         take_over_body(w, record);
+        if (record->kind == RECORD_SUMS && record->sums.replace_pushes)
+            end_pushes(w, record->part, record->round);
         if (record->kind == RECORD_SUMS)
             end_bodies(w, record->part, record->sums.first_round, false);
         else if (record->kind == RECORD_RESIDUALS && record->sums.stored != NULL)
@@ -410,7 +418,7 @@ bool disk_store_write(struct store *store, const struct list *records)
             end_bodies(w, record->part, UINT64_MAX, false);
         w->can_shrink |= record->kind == RECORD_SUMS || record->kind == RECORD_GONE;
         /* Without this record, a restart folds the round again. So no reply has to wait for it. */
-        if (!can_fold_again(record))
+        if (record->kind != RECORD_SUMS || record->sums.needed)
             w->progress.needed = w->batches + 1;
     }
     return true;
@@ -462,10 +470,21 @@ static void renew_if_due(struct disk_store *w)
     w->renew_early_at = end + end / 8 + w->sizes.ahead;
 }
 
-static bool has_batch(const struct disk_store *w)
+/* Is a batch due, even if there is no new record? */
+static bool has_upkeep(const struct disk_store *w)
 {
     const bool look_again = w->refused && (w->almost_full || w->can_shrink); /* for more room */
-    return !w->writing && (w->renews || look_again || w->copy.head->end != w->taken);
+    return !w->writing && (w->renews || look_again);
+}
+
+static bool has_batch(const struct disk_store *w)
+{
+    return has_upkeep(w) || (!w->writing && w->copy.head->end != w->taken);
+}
+
+bool disk_store_has_urgent_task(struct store *store)
+{
+    return has_upkeep(on_disk(store)) || !list_empty(&on_disk(store)->queue);
 }
 
 bool disk_store_has_task(struct store *store)
@@ -558,7 +577,7 @@ void disk_task_run(struct disk_task *task)
         memcpy(aligned, task->data, task->bytes);
         memset(aligned + task->bytes, 0, bytes - task->bytes);
     }
-    task->hash = piece_hash(task->data, task->bytes, task->number);
+    task->hash = xxh3(task->data, task->bytes, task->number);
     task->error =
         disk_write(w->disk, DISK_TENSORS, task->at, task->is_small ? aligned : task->data, bytes);
 }
@@ -626,8 +645,7 @@ static const char *read_body(struct disk_store *w, const struct disk_body *body,
         memcpy(data, aligned, body->length);
     for (uint64_t at = 0; at < body->length; at += w->sizes.piece) {
         uint64_t left = body->length - at;
-        hash += piece_hash(data + at, left < w->sizes.piece ? left : w->sizes.piece,
-                           at / w->sizes.piece);
+        hash += xxh3(data + at, left < w->sizes.piece ? left : w->sizes.piece, at / w->sizes.piece);
     }
     return hash == body->stored.hash ? NULL : "its hash is wrong";
 }

@@ -83,6 +83,10 @@ enum disk_news {
     DISK_BROKEN,     /* task.error: the process must end, and must not send anything before */
 };
 
+/* Like disk_store_has_task(), but new records alone are no task: they can wait until a reply needs
+ * them. */
+bool disk_store_has_urgent_task(struct store *store);
+
 /* Both return false if there is nothing to do. */
 bool disk_store_has_task(struct store *store);
 MUST_USE bool disk_store_take_task(struct store *store, struct disk_task *task);

@@ -372,6 +372,12 @@ uint32_t entry_final_worker(const struct entry *entry)
                                                                                      : NOT_FINAL;
 }
 
+bool entry_has_sums(const struct entry *entry)
+{
+    const struct entry_sums *sums = (const void *)entry;
+    return entry->kind == RECORD_SUMS && entry->bytes >= sizeof *sums && sums->n_nodes > 0;
+}
+
 static const char too_short[] = "an entry is too short";
 static const char no_scratch[] = "memory is exhausted";
 

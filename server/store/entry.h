@@ -49,6 +49,9 @@ void entry_part_sizes(const struct entry *entry, uint32_t *retain_rounds, uint32
 /* The worker of a final push. NOT_FINAL: the entry is something else. */
 uint32_t entry_final_worker(const struct entry *entry);
 
+/* True if the entry closes a round, and has its sums. */
+bool entry_has_sums(const struct entry *entry);
+
 /* Makes a record of an entry that fits. Tensors that follow the entry get a pool_new_block(), which
  * the core takes over, but a body of at most PUSH_INLINE_BYTES stays in the log. The caller reads
  * what push.stored or sums.stored describes. Everything else lies in the log or in scratch. Returns

@@ -31,6 +31,7 @@ struct log_run {
     uint64_t round;
     uint32_t kind;
     uint32_t worker; /* the worker of a final push; NOT_FINAL: other entries */
+    bool has_sums;   /* the entry has the sums of its round, which replace the pushes */
 };
 
 struct state_log {

@@ -1,5 +1,7 @@
 #include "wire/decode.h"
 
+#include "proto/tensor_list.h"
+
 /* protobuf-c gives an absent field the default of the schema. For enums, the schema has none. */
 #define FIELD(message, name, absent) ((message)->has_##name ? (message)->name : (absent))
 
@@ -56,38 +58,99 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
     return CODE_OK;
 }
 
-static enum code decode_push(struct arena *arena, const Gradfold__V1__Request *message,
-                             uint64_t body_bytes, const struct buffers *buffers, struct decoded *to,
-                             struct error *error)
+/* The tensors of a push. */
+struct tensors {
+    size_t n;
+    struct contribution *contributions;
+    struct source *sources; /* NULL: the tensors are the body */
+};
+
+static bool tensors_allocate(struct arena *arena, size_t n, bool in_buffers, struct tensors *to)
 {
-    const Gradfold__V1__Push *from = message->push;
-    uint64_t skip = message->skip;
-    size_t n = from->n_contributions;
-    struct contribution *contributions = arena_alloc(arena, n * sizeof *contributions);
-    if (!contributions)
+    to->n = n;
+    to->contributions = arena_alloc(arena, n * sizeof *to->contributions);
+    to->sources = in_buffers ? arena_alloc(arena, n * sizeof *to->sources) : NULL;
+    return to->contributions && (to->sources || !in_buffers);
+}
+
+/* Most tensors lie in the buffer of the tensor before. */
+static void set_source(struct source *sources, size_t i, const struct buffers *buffers,
+                       uint64_t buffer, uint64_t offset)
+{
+    sources[i] = (struct source){.buffer = buffer, .offset = offset};
+    if (i > 0 && sources[i - 1].buffer == buffer)
+        sources[i].mapping = sources[i - 1].mapping;
+    else if (buffers)
+        sources[i].mapping = buffers_find(buffers, buffer);
+}
+
+static enum code decode_contributions(struct arena *arena, const Gradfold__V1__Push *from,
+                                      const struct buffers *buffers, struct tensors *to,
+                                      struct error *error)
+{
+    const bool in_buffers = from->n_contributions > 0 && from->contributions[0]->has_buffer;
+    if (!tensors_allocate(arena, from->n_contributions, in_buffers, to))
         return refuse_header_size(error);
-    bool in_buffers = n > 0 && from->contributions[0]->has_buffer;
-    struct source *sources = in_buffers ? arena_alloc(arena, n * sizeof *sources) : NULL;
-    if (in_buffers && !sources)
-        return refuse_header_size(error);
-    for (size_t i = 0; i < n; i++) {
+    for (size_t i = 0; i < to->n; i++) {
         const Gradfold__V1__Contribution *c = from->contributions[i];
         if (in_buffers != (c->has_buffer != 0))
             return error_set(error, CODE_INVALID_ARGUMENT,
                              "all tensors of a push must lie in buffers, or none");
-        contributions[i] = (struct contribution){
+        to->contributions[i] = (struct contribution){
             .node = c->node,
             .dtype = (int)FIELD(c, dtype, 0),
             .shape = c->shape,
             .ndim = c->n_shape,
         };
         if (in_buffers)
-            sources[i] = (struct source){
-                .mapping = buffers ? buffers_find(buffers, c->buffer) : NULL,
-                .buffer = c->buffer,
-                .offset = c->offset,
-            };
+            set_source(to->sources, i, buffers, c->buffer, c->offset);
     }
+    return CODE_OK;
+}
+
+static enum code decode_tensor_list(struct arena *arena, const Gradfold__V1__Push *from,
+                                    const struct buffers *buffers, struct tensors *to,
+                                    struct error *error)
+{
+    const Gradfold__V1__TensorList *list = from->tensors;
+    const bool in_buffers = list->n_nodes > 0 && list->n_buffers > 0;
+    if (from->n_contributions > 0)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "the push has both `contributions` and `tensors`");
+    if (!tensor_list_has_shapes(list) || (in_buffers && !(tensor_list_fits(list, list->n_buffers) &&
+                                                          tensor_list_fits(list, list->n_offsets))))
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "a column of the push's `tensors` has a wrong number of entries");
+    if (!tensors_allocate(arena, list->n_nodes, in_buffers, to))
+        return refuse_header_size(error);
+    for (size_t i = 0, dimension = 0; i < to->n; i++) {
+        const size_t ndim = TENSOR_LIST_AT(list, ndims, i);
+        to->contributions[i] = (struct contribution){
+            .node = list->nodes[i],
+            .dtype = (int)TENSOR_LIST_AT(list, dtypes, i),
+            .shape = ndim > 0 ? list->dimensions + dimension : NULL,
+            .ndim = ndim,
+        };
+        dimension += ndim;
+        if (in_buffers)
+            set_source(to->sources, i, buffers, TENSOR_LIST_AT(list, buffers, i),
+                       TENSOR_LIST_AT(list, offsets, i));
+    }
+    return CODE_OK;
+}
+
+static enum code decode_push(struct arena *arena, const Gradfold__V1__Request *message,
+                             uint64_t body_bytes, const struct buffers *buffers, struct decoded *to,
+                             struct error *error)
+{
+    const Gradfold__V1__Push *from = message->push;
+    uint64_t skip = message->skip;
+    struct tensors tensors = {0};
+    const enum code code = from->tensors
+                               ? decode_tensor_list(arena, from, buffers, &tensors, error)
+                               : decode_contributions(arena, from, buffers, &tensors, error);
+    if (code != CODE_OK)
+        return code;
     struct scalar *scalars = arena_alloc(arena, from->n_scalars * sizeof *scalars);
     if (!scalars)
         return refuse_header_size(error);
@@ -106,13 +169,13 @@ static enum code decode_push(struct arena *arena, const Gradfold__V1__Request *m
         .weight = from->weight,
         .has_checksum = from->has_body_checksum,
         .checksum = from->body_checksum,
-        .contributions = contributions,
-        .n_contributions = n,
+        .contributions = tensors.contributions,
+        .n_contributions = tensors.n,
         .body_bytes = skip <= UINT64_MAX - body_bytes ? skip + body_bytes : UINT64_MAX,
         .skip = skip,
         .has_skip_hash = message->has_skip_hash,
         .skip_hash = message->skip_hash,
-        .sources = sources,
+        .sources = tensors.sources,
         .scalars = scalars,
         .n_scalars = from->n_scalars,
     };
@@ -132,6 +195,7 @@ static void decode_pull(const Gradfold__V1__Request *message, bool can_share, st
         .n_nodes = from->n_nodes,
         .wait_ms = from->wait_ms,
         .view = can_share && from->view,
+        .as_list = from->as_list,
         .skip = message->skip,
         .origin = from->origin,
     };

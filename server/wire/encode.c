@@ -7,6 +7,7 @@
 #include "core/pulls.h"
 #include "core/round.h"
 #include "proto/descriptors.h"
+#include "proto/tensor_list.h"
 
 /* Makes `member` the result of the response. */
 #define RESULT(to, member, MEMBER, init)                         \
@@ -212,26 +213,64 @@ static uint8_t *put_gradient(uint8_t *to, const struct gradient *g, bool in_segm
     return in_segment && g->data ? put_field(to, 16, NUMBER, g->offset) : to;
 }
 
-static bool encode_pull(struct arena *arena, const struct pull *pull, const struct view_reply *view,
-                        Gradfold__V1__PullResult *to, uint64_t *body_bytes)
+static bool encode_gradients(struct arena *arena, const struct pull *pull, bool in_segment,
+                             Gradfold__V1__PullResult *to)
 {
     struct gradient g;
     size_t bytes = 0;
-    for (size_t i = 0; i < pull->n_nodes; i++) {
-        pull_gradient(pull, i, &g);
-        bytes += message_bytes(g.node);
-        if (!view && !checked_add(*body_bytes, g.node->bytes, body_bytes))
-            return false;
-    }
+    for (size_t i = 0; i < pull->n_nodes; i++)
+        bytes += message_bytes(pull_node(pull, i));
     uint8_t *start = arena_alloc(arena, bytes), *end = start;
     if (!start)
         return false;
     for (size_t i = 0; i < pull->n_nodes; i++) {
         uint8_t gradient[MESSAGE_BYTES_MAX];
         pull_gradient(pull, i, &g);
-        end = put_content(end, 3, gradient, (size_t)(put_gradient(gradient, &g, view) - gradient));
+        end = put_content(end, 3, gradient,
+                          (size_t)(put_gradient(gradient, &g, in_segment) - gradient));
     }
-    if (!add_messages(arena, start, end, &to->base))
+    return add_messages(arena, start, end, &to->base);
+}
+
+static bool encode_sums(struct arena *arena, const struct pull *pull, size_t n_dimensions,
+                        bool in_segment, Gradfold__V1__PullResult *to)
+{
+    Gradfold__V1__TensorList *list = to->sums = arena_alloc(arena, sizeof *list);
+    void *memory = arena_alloc(arena, tensor_list_bytes(pull->n_nodes, n_dimensions));
+    if (!list || !memory)
+        return false;
+    tensor_list_init(list, memory, pull->n_nodes, n_dimensions);
+    list->n_contributions = list->n_weights = pull->n_nodes;
+    list->n_offsets = in_segment ? pull->n_nodes : 0;
+    uint64_t *dimension = list->dimensions;
+    for (size_t i = 0; i < pull->n_nodes; i++) {
+        struct gradient g;
+        pull_gradient(pull, i, &g);
+        list->nodes[i] = g.id;
+        list->dtypes[i] = g.node->dtype;
+        list->ndims[i] = (uint32_t)g.node->ndim;
+        list->contributions[i] = g.contributions;
+        list->weights[i] = g.weight;
+        list->offsets[i] = g.offset;
+        for (size_t d = 0; d < g.node->ndim; d++)
+            *dimension++ = g.node->shape[d];
+    }
+    tensor_list_shorten(list);
+    return true;
+}
+
+static bool encode_pull(struct arena *arena, const struct pull *pull, const struct view_reply *view,
+                        Gradfold__V1__PullResult *to, uint64_t *body_bytes)
+{
+    size_t n_dimensions = 0;
+    for (size_t i = 0; i < pull->n_nodes; i++) {
+        const struct node *node = pull_node(pull, i);
+        n_dimensions += node->ndim;
+        if (!view && !checked_add(*body_bytes, node->bytes, body_bytes))
+            return false;
+    }
+    if (pull->as_list ? !encode_sums(arena, pull, n_dimensions, view, to)
+                      : !encode_gradients(arena, pull, view, to))
         return false;
     SET(to, round, pull->number);
     SET(to, job_id, pull->part->uid);

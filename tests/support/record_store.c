@@ -125,7 +125,7 @@ static void keep(struct record_store *store, const struct record *record)
         k->list = copy_of(record->push.terms, record->push.n_terms * sizeof(struct term));
         k->bytes = record->push.n_terms == 0 ? 0 : record->push.key.print.body_bytes;
         k->copy = copy_of(record->push.body, k->bytes);
-    } else if (record->kind == RECORD_SUMS && !record->sums.needed) {
+    } else if (record->kind == RECORD_SUMS && !record->sums.replace_pushes) {
         k->record.sums.fold_again = true;
     } else if (record->kind == RECORD_RESIDUALS ||
                (record->kind == RECORD_SUMS && record->sums.nodes != NULL)) {
@@ -145,6 +145,16 @@ static void forget_reservation(struct record_store *store, uint64_t part)
     }
 }
 
+static void forget_bodies(struct record_store *store, const struct record *sums)
+{
+    list_each (link, &store->kept) {
+        struct kept_record *k = list_entry(link, struct kept_record, link);
+        if (k->record.kind == RECORD_PUSH && k->record.part == sums->part &&
+            k->record.round == sums->round)
+            forget_contents(k);
+    }
+}
+
 void record_store_write(struct record_store *store, const struct list *records)
 {
     list_each (link, records) {
@@ -155,6 +165,8 @@ void record_store_write(struct record_store *store, const struct list *records)
         }
         if (record->kind == RECORD_RESERVATION)
             forget_reservation(store, record->part);
+        if (record->kind == RECORD_SUMS && record->sums.replace_pushes)
+            forget_bodies(store, record);
         if (record->kind == RECORD_SUMS)
             close_round(store, record->part, record->round);
         keep(store, record);

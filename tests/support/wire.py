@@ -63,6 +63,9 @@ Contribution: node=1 uint64, dtype=2 enum, shape=3 packed uint64, buffer=16 uint
 offset=17 uint64
 Gradient: node=1 uint64, dtype=2 enum, shape=3 packed uint64, contributions=4 uint32, \
 weight=5 uint64, offset=16 uint64
+TensorList: nodes=1 packed uint64, dtypes=2 packed uint32, ndims=3 packed uint32, \
+dimensions=4 packed uint64, contributions=5 packed uint32, weights=6 packed uint32, \
+buffers=16 packed uint64, offsets=17 packed uint64
 Hello: protocol=1 uint32, client=2 string, token=3 string, http_end=4 string, ticket=5 string, \
 heartbeats=24 bool, host=25 string, lossless=27 bool, client_id=28 fixed64
 HelloResult: protocol=1 uint32, server_version=2 string, max_header_bytes=3 uint64, \
@@ -80,14 +83,14 @@ DeleteJob: job=1 string, part=21 string, when_needed=22 bool
 DeleteJobResult:
 Push: job=1 string, round=2 uint64, worker=3 uint32, sequence=4 uint64, final=5 bool, \
 body_checksum=6 fixed64, contributions=7 repeated Contribution, any_round=9 bool, \
-scalars=10 repeated Scalar, weight=20 uint32 (1), part=21 string
+scalars=10 repeated Scalar, tensors=11 TensorList, weight=20 uint32 (1), part=21 string
 Scalar: name=1 string, value=2 double
 PushResult: verdict=1 enum, round=2 uint64, ignored=3 uint32, job_id=4 fixed64, received=14 uint64
 Pull: job=1 string, round=2 uint64, nodes=3 packed uint64, wait_ms=4 uint64, view=16 bool, \
-origin=17 uint64, part=21 string
+origin=17 uint64, part=21 string, as_list=5 bool
 PullResult: round=1 uint64, state=2 enum, gradients=3 repeated Gradient, segment=16 uint64, \
 segment_bytes=17 uint64, retired=18 packed uint64, origin=19 uint64, skip=20 uint64, \
-job_id=4 fixed64
+job_id=4 fixed64, sums=5 TensorList
 CloseRound: job=1 string, round=2 uint64, part=21 string
 CloseRoundResult: round=1 RoundStatus
 Put: job=1 string, key=2 string, value=3 bytes, exact=4 bool, if_version=5 uint64, \
@@ -108,7 +111,7 @@ Request: id=1 uint64, hello=2 Hello, create_job=3 CreateJob, describe_job=4 Desc
 list_jobs=5 ListJobs, delete_job=6 DeleteJob, push=7 Push, pull=8 Pull, close_round=9 CloseRound, \
 put=10 Put, read=11 Read, \
 add_buffer=16 AddBuffer, drop_buffer=17 DropBuffer, end_view=18 EndView, skip=24 uint64, \
-skip_hash=25 fixed64, job_id=26 fixed64
+skip_hash=25 fixed64, job_id=26 fixed64, defer=27 bool
 Response: id=1 uint64, status=2 Status, hello=3 HelloResult, create_job=4 CreateJobResult, \
 describe_job=5 DescribeJobResult, list_jobs=6 ListJobsResult, delete_job=7 DeleteJobResult, \
 push=8 PushResult, pull=9 PullResult, close_round=10 CloseRoundResult, \
@@ -139,6 +142,17 @@ DEADLINE = 20.0 * SCALE
 
 def new(kind, **fields):
     return SCHEMA.new(kind, **fields)
+
+
+def column(tensors, name):
+    """Returns a column of a TensorList, with an entry for each tensor."""
+    entries = list(getattr(tensors, name))
+    return entries * len(tensors.nodes) if len(entries) == 1 else entries
+
+
+def deferred(header):
+    """Returns the header of a request with `Request.defer`."""
+    return header + new("Request", defer=True).encode()
 
 
 def node(dtype=F32, shape=(), **fields):
@@ -204,6 +218,10 @@ class Reply:
         has_body = self.op == "pull" and not self.result.has("segment")
         gradients = self.result.gradients if has_body else []
         want = sum(tensor_bytes(g.dtype, g.shape) for g in gradients)
+        if has_body and self.result.has("sums"):
+            sums, sizes = self.result.sums, iter(self.result.sums.dimensions)
+            for dtype, ndim in zip(column(sums, "dtypes"), column(sums, "ndims")):
+                want += tensor_bytes(dtype, [next(sizes) for _ in range(ndim)])
         if want != len(self.body):
             raise DecodeError(f"a body of {len(self.body)} bytes where the header lists {want}")
 

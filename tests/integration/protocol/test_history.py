@@ -149,11 +149,23 @@ class History(ServerCase):
         for after in ("x", "-1", "1x", ""):
             self.assertEqual(refusal(self.server, f"/v1/jobs/{job}/rounds?after={after}"), 400)
 
+    def test_a_round_has_all_its_norms_or_none(self):
+        job = self.create([node(F32, [1])])
+        for round in range(50):
+            self.accept(job, [tensor(0, [3])], round=round, final=True)
+            self.pull_closed(job, round)
+        norms = [(entry["norms"], entry["workers"][0]["norm"]) for entry in self.all_rounds(job)]
+        self.assertEqual(norms[0], ([3], 3))
+        for found in norms:
+            self.assertIn(found, [([3], 3), ([], None)])
+
     def test_a_long_history_comes_in_parts_and_is_bounded(self):
-        job = self.create([node(F32, [1])] * 512)
+        job = self.create([node(F32, [1])], world_size=3)
+        scalars = [new("Scalar", name=str(i) * 31, value=1 / 3) for i in range(8)]
         rounds = 1500
         for round in range(rounds):
-            self.accept(job, [tensor(511, [1])], round=round, final=True)
+            for worker in range(3):
+                self.accept(job, [], round=round, worker=worker, final=True, scalars=scalars)
             if round % 100 == 99:  # the server refuses pushes while 256 rounds are closing
                 self.pull_closed(job, round)
         self.assertTrue(self.history(job)["more"])

@@ -400,18 +400,19 @@ class Loans(MemoryCase):
             return int(re.search(r"VmHWM:\s*(\d+) kB", file.read())[1]) * KIB
 
     def test_a_new_job_gets_memory_that_was_lent_and_the_process_stays_within_its_limit(self):
-        memory, pushes = 128 * MIB, 22
+        memory, pushes = 128 * MIB, 8
         self.start(memory)
         before = self.peak_bytes()
         borrower, conn = self.connect(), self.connect()
         self.ok(self.create(borrower, "borrower", 4 * MIB, round_bytes=100 * MIB))
         for _ in range(pushes):
             self.ok(self.push(borrower, "borrower", 4 * MIB))
-        self.assertGreater(self.metric("memory_lent_bytes"), 80 * MIB)
+        self.assertGreater(self.metric("memory_lent_bytes"), 20 * MIB)
         self.assertEqual(self.metric("folds_early_total"), 0)
         self.ok(self.create(conn, "new", 10 * MIB, 5))
         for round in range(4):
             self.play(conn, "new", 10 * MIB, round, 5)
+        self.assertGreater(self.metric("folds_early_total"), 0)
         self.ok(self.push(borrower, "borrower", 4 * MIB, final=True))
         self.expect_sum(borrower, "borrower", 4 * MIB, pushes + 1, round=0)
         if not has_sanitizer(binary()):

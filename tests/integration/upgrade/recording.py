@@ -33,7 +33,7 @@ RANKS = 2  # of the recorded training
 
 # Fields that depend on the machine, the time or the options. Messages of errors may change, too.
 VARIABLE = {
-    "Request": {"id", "job_id"},
+    "Request": {"id", "job_id", "defer"},
     "Response": {"id"},
     "Status": {"message"},
     "Hello": {"host", "client_id"},
@@ -53,7 +53,7 @@ VARIABLE = {
     "JobStatus": {"job_id"},
     "PushResult": {"job_id"},
     "RoundStatus": {"age_ms", "state"},
-    "Pull": {"wait_ms"},
+    "Pull": {"wait_ms", "as_list"},
     "PullResult": {"origin", "job_id"},
     "Put": {"writer"},
     "PutResult": {"version"},

@@ -269,15 +269,15 @@ static void only_so_many_rounds_are_closing_at_a_time(void **state)
 
 /* -- Loans -- */
 
-/* Job "borrower" has 12 pushes in its staging, and room for one. */
+/* Job "borrower" has 8 pushes in its staging, and room for one. */
 static void borrow(struct fixture *f, const float values[static 3])
 {
     f->spec.rules.world_size = 16;
     create(f, 0, "borrower", 0);
-    for (uint32_t w = 0; w < 12; w++)
+    for (uint32_t w = 0; w < 8; w++)
         assert_int_equal(push_value(f, offer_of("borrower", w, 1, true), values[w % 3]), CODE_OK);
     assert_int_equal(stats(f).folds_early, 0);
-    assert_in_range(stats(f).memory_lent, 10 * MODEL, 12 * MODEL);
+    assert_in_range(stats(f).memory_lent, 6 * MODEL, 8 * MODEL);
     f->spec.rules.world_size = 2;
 }
 
@@ -286,7 +286,7 @@ static void a_new_job_gets_lent_memory_when_the_borrower_has_folded(void **state
     struct fixture *f = *state;
     borrow(f, (const float[]){1, 1, 1});
     f->rig.hold_folds = true;
-    assert_int_equal(create(f, 1, "new", 20 * MODEL), CODE_OK);
+    assert_int_equal(create(f, 1, "new", left(f) - 4 * MODEL - LISTS_MAX), CODE_OK);
     const struct push_offer offer = offer_of("new", 0, 1, true);
     rig_offer(&f->rig, 1, &offer);
     assert_int_equal(f->rig.peers[1].intake.state, INTAKE_WAITING);
@@ -301,7 +301,7 @@ static void values_that_differ_much_in_size_fit_the_accumulators(void **state)
     struct fixture *f = *state;
     borrow(f, (const float[]){1, 1e-10F, 1e-20F});
     take_memory(f, 0);
-    for (uint32_t w = 12; w < 16; w++)
+    for (uint32_t w = 8; w < 16; w++)
         assert_int_equal(push(f, "borrower", w, 1, true), CODE_OK);
     assert_int_equal(f->rig.rounds_closed, 1);
 }
@@ -315,7 +315,7 @@ static void a_loan_that_extreme_values_keep_loses_nothing(void **state)
     assert_said(f, "still lent to a round whose sums have extreme values");
     rig_close(&f->rig, 0, "borrower", 0);
     rig_pull(&f->rig, 0, &(struct pull_offer){.job = "borrower"});
-    assert_int_equal(rig_last(&f->rig)->contributions[W], 12);
+    assert_int_equal(rig_last(&f->rig)->contributions[W], 8);
     play_round(f, "new", 1);
 }
 
@@ -362,21 +362,21 @@ static void a_restart_with_less_memory_carries_on_what_rounding_took_away(void *
         .node = W, .dtype = DTYPE_BF16, .shape = shape, .ndim = 1};
     static uint16_t body[ELEMENTS];
     struct fixture *f = *state;
-    f->nodes[W] = (struct node_spec){"w", DTYPE_BF16, shape, 1, true, 16, false};
-    f->spec.rules = rig_rules(16);
+    f->nodes[W] = (struct node_spec){"w", DTYPE_BF16, shape, 1, true, 8, false};
+    f->spec.rules = rig_rules(8);
     f->spec.rules.error_feedback = true;
     create(f, 0, "job", 0);
     f->rig.hold_folds = true;
-    for (uint32_t i = 0; i < 32; i++) {
-        struct push_offer offer = offer_of("job", i % 16, 1, i < 16);
+    for (uint32_t i = 0; i < 16; i++) {
+        struct push_offer offer = offer_of("job", i % 8, 1, i < 8);
         offer.contributions = &w;
         offer.body_bytes = sizeof body;
-        body[0] = i == 0 ? TWO_TO_THE_8 : i == 1 || i == 16 ? ONE : 0;
+        body[0] = i == 0 ? TWO_TO_THE_8 : i == 1 || i == 8 ? ONE : 0;
         rig_push(&f->rig, 0, &offer, body);
     }
     f->rig.hold_folds = false;
     rig_run_folds(&f->rig);
-    config.memory_bytes = 8 * MODEL;
+    config.memory_bytes = 4 * MODEL;
     rig_restart(&f->rig, &config);
     rig_close(&f->rig, 0, "job", 1);
     f->rig.hold_bodies = true;

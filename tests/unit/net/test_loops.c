@@ -19,6 +19,7 @@
 enum {
     LOOPS = 3,
     CLIENTS = 2 * LOOPS,
+    FEW = 8, /* so many connections share a loop before the next one gets any */
     ELEMENTS = 200000,
 };
 
@@ -26,11 +27,12 @@ struct fixture {
     struct served served;
     struct wire clients[CLIENTS]; /* loop i % LOOPS serves client i */
     unsigned n_clients;
+    struct wire idlers[FEW * LOOPS]; /* they come first */
 };
 
 static unsigned open_on(const struct fixture *f, unsigned loop)
 {
-    return atomic_load(&f->served.server[0]->loops[loop].counters.connections_open);
+    return atomic_load(&f->served.server[0]->loops[loop].counters.connections_open) - FEW;
 }
 
 /* The answer shows that the connection has reached its loop. */
@@ -49,8 +51,13 @@ static int setup_with(void **state, uint64_t max_connections)
     served_options(&f.served);
     f.served.options.io_threads = LOOPS;
     f.served.options.job_bytes = wire_tight_bytes(ELEMENTS);
-    f.served.options.max_connections = max_connections;
+    f.served.options.max_connections = max_connections + FEW * LOOPS;
     served_start(&f.served, 1);
+    for (unsigned i = 0; i < FEW * LOOPS; i++) {
+        wire_connect(&f.idlers[i], &f.served.address[0]);
+        wire_create(&f.idlers[i], "common", 1, 1);
+        assert_int_equal(open_on(&f, i / FEW) + FEW, i % FEW + 1);
+    }
     *state = &f;
     return 0;
 }
@@ -73,6 +80,8 @@ static int teardown(void **state)
     struct fixture *f = *state;
     for (unsigned i = 0; i < f->n_clients; i++)
         wire_close(&f->clients[i]);
+    for (unsigned i = 0; i < FEW * LOOPS; i++)
+        wire_close(&f->idlers[i]);
     served_end(&f->served);
     return 0;
 }

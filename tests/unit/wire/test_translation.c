@@ -173,6 +173,8 @@ static void an_exhausted_arena_refuses_the_request(void **state)
 {
     struct fixture *f = *state;
     Gradfold__V1__Push push = GRADFOLD__V1__PUSH__INIT;
+    Gradfold__V1__Contribution first = GRADFOLD__V1__CONTRIBUTION__INIT, *list = &first;
+    push.contributions = &list; /* the others are not read */
     push.n_contributions = ARENA_BYTES;
     f->message.op_case = GRADFOLD__V1__REQUEST__OP_PUSH;
     f->message.push = &push;
