@@ -125,7 +125,7 @@ static bool buffer_can_ask(gf_client *client, gf_buffer *buffer)
 }
 
 /* Asks the server for the memory. If that fails, buffer->data stays NULL. */
-static void buffer_ask(gf_client *client, gf_buffer *buffer)
+static void buffer_ask(gf_client *client, gf_buffer *buffer, uint32_t timeout_ms)
 {
     Gradfold__V1__Request message = GRADFOLD__V1__REQUEST__INIT;
     Gradfold__V1__AddBuffer add = GRADFOLD__V1__ADD_BUFFER__INIT;
@@ -140,7 +140,7 @@ static void buffer_ask(gf_client *client, gf_buffer *buffer)
     message.add_buffer = &add;
     made->request.kind = &add_buffer_kind;
     made->buffer = buffer;
-    request_begin(client->links, &made->request, client->call_timeout_ms);
+    request_begin(client->links, &made->request, timeout_ms);
     if (request_pack(&made->request, &message, NULL) != GF_OK) {
         request_free(&made->request);
         return;
@@ -161,7 +161,8 @@ static gf_code buffer_map(gf_buffer *buffer, gf_error *error)
     return GF_OK;
 }
 
-gf_code gf_buffer_new(gf_client *client, uint64_t bytes, gf_buffer **buffer, gf_error *error)
+static gf_code buffer_new(gf_client *client, uint64_t bytes, uint32_t timeout_ms,
+                          gf_buffer **buffer, gf_error *error)
 {
     if (bytes == 0 || bytes > INT64_MAX)
         return report(error, GF_INVALID_ARGUMENT, "a buffer cannot have %" PRIu64 " bytes", bytes);
@@ -173,7 +174,7 @@ gf_code gf_buffer_new(gf_client *client, uint64_t bytes, gf_buffer **buffer, gf_
     made->id = atomic_fetch_add(&client->last_buffer, 1) + 1;
     gf_code code = buffer_make_drop(client, made, error);
     if (code == GF_OK)
-        buffer_ask(client, made);
+        buffer_ask(client, made, timeout_ms);
     if (code == GF_OK && made->data == NULL)
         code = buffer_map(made, error);
     if (code != GF_OK) {
@@ -186,6 +187,36 @@ gf_code gf_buffer_new(gf_client *client, uint64_t bytes, gf_buffer **buffer, gf_
     pthread_mutex_unlock(&client->lock);
     *buffer = made;
     return report_ok(error);
+}
+
+gf_code gf_buffer_new(gf_client *client, uint64_t bytes, gf_buffer **buffer, gf_error *error)
+{
+    return buffer_new(client, bytes, client->call_timeout_ms, buffer, error);
+}
+
+gf_buffer *buffer_take_spare(gf_client *client, uint64_t bytes, uint32_t timeout_ms)
+{
+    pthread_mutex_lock(&client->lock);
+    const bool can_be_shared = buffer_can_be_shared(client);
+    const uint64_t epoch = client->links->epoch;
+    pthread_mutex_unlock(&client->lock);
+    if (!can_be_shared)
+        return NULL;
+    gf_buffer *buffer = atomic_exchange(&client->spare, NULL);
+    if (buffer == NULL || buffer->bytes < bytes || buffer->epoch != epoch) {
+        gf_buffer_free(buffer);
+        if (buffer_new(client, bytes, timeout_ms, &buffer, NULL) != GF_OK)
+            return NULL;
+    }
+    if (buffer->shared)
+        return buffer;
+    buffer_keep_spare(client, buffer); /* it has no pages, and saves the next call the question */
+    return NULL;
+}
+
+void buffer_keep_spare(gf_client *client, gf_buffer *buffer)
+{
+    gf_buffer_free(atomic_exchange(&client->spare, buffer));
 }
 
 bool buffer_known(const struct link *link, const gf_buffer *buffer)

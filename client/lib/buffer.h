@@ -18,6 +18,12 @@
 gf_buffer *buffer_of(gf_client *client, gf_buffer *hint, const void *data, uint64_t bytes,
                      uint64_t *offset);
 
+/* Returns the handle's own buffer, with at least so many bytes that the server can read. NULL: the
+ * server shares no memory. The caller frees the buffer, or gives it back with buffer_keep_spare().
+ * Do not hold the lock. */
+gf_buffer *buffer_take_spare(gf_client *client, uint64_t bytes, uint32_t timeout_ms);
+void buffer_keep_spare(gf_client *client, gf_buffer *buffer);
+
 uint64_t buffer_id(const gf_buffer *buffer);
 
 /* Can the server read the buffer? */

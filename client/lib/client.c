@@ -276,7 +276,11 @@ void gf_close(gf_client *client)
     if (client == NULL)
         return;
     background_stop(client);
+    gf_buffer_free(client->spare);
     pthread_mutex_lock(&client->lock);
+    link_each (link, client) /* the server never reuses the memory of a view that is not ended */
+        if (link->segments.n_ends > 0)
+            drive_nudge(client);
     client_cancel_requests(client);
     buffers_closed(client);
     views_closed(client);

@@ -14,6 +14,10 @@
 #include "lib/known_jobs.h"
 #include "link/link.h"
 
+enum {
+    SHARED_BYTES_MIN = 128 << 10 /* a socket is faster for smaller tensors in ordinary memory */
+};
+
 struct gf_client {
     pthread_mutex_t lock;
     pthread_cond_t changed; /* signals the end of operations, of a read or write, or of driving */
@@ -26,6 +30,7 @@ struct gf_client {
     struct list buffers; /* all gf_buffer that are not freed */
     atomic_uint n_buffers;
     _Atomic uint64_t last_buffer; /* the number of the newest buffer */
+    gf_buffer *_Atomic spare;     /* for the next gf_push_pull() of ordinary memory; NULL: none */
     struct list views;            /* all gf_view that read memory of the server */
     struct mapping *zeros;        /* what views show for sums without contributions */
     struct known_jobs known_jobs;

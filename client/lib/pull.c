@@ -11,6 +11,7 @@
 #include "link/clock.h"
 #include "link/report.h"
 #include "link/request_queue.h"
+#include "proto/tensor_list.h"
 
 /* The server stops waiting this much earlier than the caller. So its answer, which says what is
  * missing, comes in time. */
@@ -32,6 +33,7 @@ struct pull_request {
     size_t n;
     bool no_wait;
     gf_view *view; /* owned until the caller takes it; NULL: the sums go to the caller's memory */
+    bool copies_view; /* the sums may come as a view, and are then copied to the caller's memory */
     gf_pull_result result;
     uint64_t origin; /* names partly received sums for the server; 0: they cannot be continued */
 };
@@ -56,7 +58,7 @@ static uint64_t pull_wait_ms(const struct pull_request *pull, uint64_t now_ms)
 static gf_code pull_prepare(struct link *link, struct request *request, gf_error *error)
 {
     struct pull_request *pull = pull_of(request);
-    uint64_t *nodes = calloc(pull->n, sizeof *nodes);
+    uint64_t *nodes = malloc(pull->n * sizeof *nodes);
     if (nodes == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for %zu nodes", pull->n);
     for (size_t i = 0; i < pull->n; i++)
@@ -81,7 +83,8 @@ static gf_code pull_prepare(struct link *link, struct request *request, gf_error
         op.origin = pull->origin;
         message.skip = request->skip;
     }
-    op.has_view = op.view = pull->view != NULL && link->shared;
+    op.has_view = op.view = (pull->view != NULL || pull->copies_view) && link->shared;
+    op.has_as_list = op.as_list = true;
     message.has_job_id = pull->job_id != 0;
     message.job_id = pull->job_id;
     message.op_case = GRADFOLD__V1__REQUEST__OP_PULL;
@@ -91,27 +94,96 @@ static gf_code pull_prepare(struct link *link, struct request *request, gf_error
     return code;
 }
 
+/* -- The answer -------------------------------------------------------------------------------- */
+
+/* Servers of release 0.11 send a message for each sum. The caller frees list->nodes. */
+static bool list_of_gradients(const Gradfold__V1__PullResult *result,
+                              Gradfold__V1__TensorList *list)
+{
+    const size_t n = result->n_gradients;
+    size_t n_dimensions = 0;
+    for (size_t i = 0; i < n; i++)
+        n_dimensions += result->gradients[i]->n_shape;
+    void *memory = malloc(tensor_list_bytes(n, n_dimensions) + 1);
+    if (memory == NULL)
+        return false;
+    tensor_list_init(list, memory, n, n_dimensions);
+    list->n_contributions = list->n_weights = list->n_offsets = n;
+    uint64_t *dimension = list->dimensions;
+    for (size_t i = 0; i < n; i++) {
+        const Gradfold__V1__Gradient *from = result->gradients[i];
+        list->nodes[i] = from->node;
+        list->dtypes[i] = (uint32_t)from->dtype;
+        list->ndims[i] = (uint32_t)from->n_shape;
+        list->contributions[i] = from->contributions;
+        list->weights[i] = from->has_weight ? (uint32_t)from->weight : from->contributions;
+        list->offsets[i] = from->has_offset ? from->offset : UINT64_MAX;
+        for (size_t d = 0; d < from->n_shape; d++)
+            *dimension++ = from->shape[d];
+    }
+    return true;
+}
+
+static gf_code pull_refuse_memory(const gf_gradient *memory, enum dtype dtype,
+                                  const uint64_t *shape, size_t ndim, uint64_t bytes,
+                                  gf_error *error)
+{
+    char text[SHAPE_TEXT_MAX];
+    if (memory->dtype != 0 && (int)memory->dtype != (int)dtype)
+        return report(error, GF_CLIENT_BUFFER,
+                      "pull: node %" PRIu64 " is %s, the caller expects %s", memory->node,
+                      dtype_name((int)dtype), gf_dtype_name(memory->dtype));
+    return report(
+        error, GF_CLIENT_BUFFER,
+        "pull: node %" PRIu64 " is %s %s, %" PRIu64 " bytes; the caller's memory has %" PRIu64,
+        memory->node, dtype_name((int)dtype), shape_text(text, shape, ndim), bytes, memory->bytes);
+}
+
+/* Compares the sums with the request, and sets *total to their bytes. After GF_CLIENT_BUFFER, the
+ * answer itself is valid. */
+static gf_code pull_check_sums(const struct pull_request *pull,
+                               const Gradfold__V1__TensorList *sums, uint64_t *total,
+                               gf_error *error)
+{
+    gf_code code = GF_OK;
+    for (size_t i = 0, dimension = 0; i < pull->n; i++) {
+        const gf_gradient *memory = &pull->gradients[i];
+        const int dtype = (int)TENSOR_LIST_AT(sums, dtypes, i);
+        const size_t ndim = TENSOR_LIST_AT(sums, ndims, i);
+        const uint64_t *shape = ndim > 0 ? sums->dimensions + dimension : NULL;
+        uint64_t elements, bytes;
+        dimension += ndim;
+        if (sums->nodes[i] != memory->node || !dtype_valid(dtype) ||
+            !shape_size((enum dtype)dtype, shape, ndim, &elements, &bytes) ||
+            !checked_add(*total, bytes, total))
+            return report(error, GF_CLIENT_PROTOCOL,
+                          "pull: gradient %zu of the answer was not requested", i);
+        const bool fits =
+            bytes == memory->bytes && (memory->dtype == 0 || (int)memory->dtype == dtype);
+        if (!fits && code == GF_OK)
+            code = pull_refuse_memory(memory, (enum dtype)dtype, shape, ndim, bytes, error);
+    }
+    return code;
+}
+
 /* Compares the answer with the request, and its body with the sizes of the tensors. */
 static gf_code pull_check_answer(const struct pull_request *pull,
-                                 const Gradfold__V1__PullResult *result, uint64_t body_bytes,
+                                 const Gradfold__V1__PullResult *result,
+                                 const Gradfold__V1__TensorList *sums, uint64_t body_bytes,
                                  gf_error *error)
 {
     uint64_t total = 0;
-    uint64_t elements;
-    uint64_t bytes;
-    if (result->n_gradients != pull->n)
+    if (sums->n_nodes != pull->n)
         return report(error, GF_CLIENT_PROTOCOL,
-                      "pull: the answer has %zu gradients instead of %zu", result->n_gradients,
-                      pull->n);
-    for (size_t i = 0; i < pull->n; i++) {
-        const Gradfold__V1__Gradient *gradient = result->gradients[i];
-        if (gradient->node != pull->gradients[i].node || !dtype_valid((int)gradient->dtype) ||
-            !shape_size((enum dtype)gradient->dtype, gradient->shape, gradient->n_shape, &elements,
-                        &bytes) ||
-            !checked_add(total, bytes, &total))
-            return report(error, GF_CLIENT_PROTOCOL,
-                          "pull: gradient %zu of the answer was not requested", i);
-    }
+                      "pull: the answer has %zu gradients instead of %zu", sums->n_nodes, pull->n);
+    if (!tensor_list_has_shapes(sums) || !tensor_list_fits(sums, sums->n_contributions) ||
+        !tensor_list_fits(sums, sums->n_weights) ||
+        (result->has_segment && !tensor_list_fits(sums, sums->n_offsets)))
+        return report(error, GF_CLIENT_PROTOCOL,
+                      "pull: a column of the answer has a wrong number of entries");
+    const gf_code code = pull_check_sums(pull, sums, &total, error);
+    if (code == GF_CLIENT_PROTOCOL)
+        return code;
     if (result->skip != 0 && (result->skip != pull->request.skip || result->skip > total))
         return report(error, GF_CLIENT_PROTOCOL, "pull: the answer leaves out the wrong bytes");
     total = result->has_segment ? 0 : total - result->skip;
@@ -119,29 +191,7 @@ static gf_code pull_check_answer(const struct pull_request *pull,
         return report(error, GF_CLIENT_PROTOCOL,
                       "pull: the answer has a body of %" PRIu64 " bytes instead of %" PRIu64,
                       body_bytes, total);
-    return GF_OK;
-}
-
-static gf_code pull_check_memory(const gf_gradient *memory, const Gradfold__V1__Gradient *gradient,
-                                 gf_error *error)
-{
-    char shape[SHAPE_TEXT_MAX];
-    uint64_t elements = 0;
-    uint64_t bytes = 0;
-    bool fits = shape_size((enum dtype)gradient->dtype, gradient->shape, gradient->n_shape,
-                           &elements, &bytes) &&
-                bytes == memory->bytes;
-    if (memory->dtype != 0 && (int)memory->dtype != (int)gradient->dtype)
-        return report(error, GF_CLIENT_BUFFER,
-                      "pull: node %" PRIu64 " is %s, the caller expects %s", memory->node,
-                      dtype_name((int)gradient->dtype), gf_dtype_name(memory->dtype));
-    if (!fits)
-        return report(error, GF_CLIENT_BUFFER,
-                      "pull: node %" PRIu64 " is %s %s, %" PRIu64
-                      " bytes; the caller's memory has %" PRIu64,
-                      memory->node, dtype_name((int)gradient->dtype),
-                      shape_text(shape, gradient->shape, gradient->n_shape), bytes, memory->bytes);
-    return GF_OK;
+    return code;
 }
 
 /* -- Memory for the sums ----------------------------------------------------------------------- */
@@ -150,7 +200,7 @@ static gf_code pull_check_memory(const gf_gradient *memory, const Gradfold__V1__
 static gf_code pull_aim(struct pull_request *pull, gf_error *error)
 {
     struct request *request = &pull->request;
-    request->into = calloc(pull->n, sizeof *request->into);
+    request->into = malloc(pull->n * sizeof *request->into);
     if (request->into == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for %zu gradients", pull->n);
     request->n_into = pull->n;
@@ -184,40 +234,111 @@ static gf_code pull_keep(struct pull_request *pull, gf_error *error)
     return pull_aim(pull, error);
 }
 
-/* Sets the gradients to sums in the server's memory. Sums without contributions are zeros. */
-static gf_code pull_show(struct pull_request *pull, struct link *link,
-                         const Gradfold__V1__PullResult *result, gf_error *error)
+/* Returns where a sum lies in the segment. NULL: it has no contributions, and is zero. */
+static const uint8_t *sum_in(const struct mapping *segment, const Gradfold__V1__TensorList *sums,
+                             size_t i)
 {
-    const struct mapping *segment = link->lease != NULL ? link->lease->segment : NULL;
-    uint64_t zeros_bytes = 0;
-    if (pull->view == NULL || segment == NULL)
+    return TENSOR_LIST_AT(sums, contributions, i) == 0
+               ? NULL
+               : segment->data + TENSOR_LIST_AT(sums, offsets, i);
+}
+
+/* segment: NULL if the answer has no lease */
+static gf_code pull_check_places(const struct pull_request *pull, const struct mapping *segment,
+                                 const Gradfold__V1__TensorList *sums, gf_error *error)
+{
+    if ((pull->view == NULL && !pull->copies_view) || segment == NULL)
         return report(error, GF_CLIENT_PROTOCOL,
                       "pull: the answer is a view, which was not requested");
+    for (size_t i = 0; i < pull->n; i++) {
+        const uint64_t offset = TENSOR_LIST_AT(sums, offsets, i);
+        const size_t alignment = dtype_alignment((enum dtype)TENSOR_LIST_AT(sums, dtypes, i));
+        const bool has_place =
+            mapping_holds(segment, offset, pull->gradients[i].bytes) && offset % alignment == 0;
+        /* The caller may write to a sum that has a weight, but the zeros are read-only. */
+        const bool is_zero =
+            TENSOR_LIST_AT(sums, contributions, i) == 0 && TENSOR_LIST_AT(sums, weights, i) == 0;
+        if (!is_zero && (!has_place || TENSOR_LIST_AT(sums, contributions, i) == 0))
+            return report(error, GF_CLIENT_PROTOCOL,
+                          "pull: node %" PRIu64 " does not lie in its segment, or is not aligned",
+                          sums->nodes[i]);
+    }
+    return GF_OK;
+}
+
+/* Sets the gradients to sums in the server's memory. Sums without contributions are zeros. */
+static gf_code pull_show(struct pull_request *pull, struct link *link,
+                         const Gradfold__V1__TensorList *sums, gf_error *error)
+{
+    const struct mapping *segment = link->lease->segment;
+    uint64_t zeros_bytes = 0;
     for (size_t i = 0; i < pull->n; i++)
-        if (!result->gradients[i]->has_offset && pull->gradients[i].bytes > zeros_bytes)
+        if (sum_in(segment, sums, i) == NULL && pull->gradients[i].bytes > zeros_bytes)
             zeros_bytes = pull->gradients[i].bytes;
     const void *zeros = view_zeros(pull->client, pull->view, zeros_bytes);
     if (zeros == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no address space for zeros");
     for (size_t i = 0; i < pull->n; i++) {
-        const Gradfold__V1__Gradient *at = result->gradients[i];
-        if (at->has_offset && (!mapping_holds(segment, at->offset, pull->gradients[i].bytes) ||
-                               at->offset % dtype_alignment((enum dtype)at->dtype) != 0))
-            return report(error, GF_CLIENT_PROTOCOL,
-                          "pull: node %" PRIu64 " does not lie in its segment, or is not aligned",
-                          at->node);
-        /* The caller may write to a sum that has contributions, but the zeros are read-only. */
-        if (!at->has_offset && (at->contributions != 0 || at->weight != 0))
-            return report(error, GF_CLIENT_PROTOCOL,
-                          "pull: node %" PRIu64 " has contributions, but no place in its segment",
-                          at->node);
-        const void *data = at->has_offset ? segment->data + at->offset : zeros;
-        /* The caller only reads this memory. `data` is not const, because other pulls write to
-         * it. */
-        pull->gradients[i].data = (void *)(uintptr_t)data;
+        const void *data = sum_in(segment, sums, i);
+        /* `data` is not const, because other pulls write to it. */
+        pull->gradients[i].data = (void *)(uintptr_t)(data != NULL ? data : zeros);
     }
     view_hold(pull->client, pull->view, lease_take(link));
     return GF_OK;
+}
+
+/* One copy, where a socket would make two. The lease ends with the answer. */
+static void pull_copy(struct pull_request *pull, const struct mapping *segment,
+                      const Gradfold__V1__TensorList *sums)
+{
+    for (size_t i = 0; i < pull->n; i++) {
+        const gf_gradient *to = &pull->gradients[i];
+        const uint8_t *from = sum_in(segment, sums, i);
+        if (to->bytes > 0 && from != NULL)
+            memcpy(to->data, from, to->bytes);
+        else if (to->bytes > 0)
+            memset(to->data, 0, to->bytes);
+    }
+}
+
+static gf_code pull_take_view(struct pull_request *pull, struct link *link,
+                              const Gradfold__V1__TensorList *sums, gf_error *error)
+{
+    const struct mapping *segment = link->lease != NULL ? link->lease->segment : NULL;
+    const gf_code code = pull_check_places(pull, segment, sums, error);
+    if (code != GF_OK)
+        return code;
+    if (pull->view != NULL)
+        return pull_show(pull, link, sums, error);
+    if (segment
+            ->may_be_written) { /* the program has a view of these sums, and may have changed it */
+        pull->copies_view = false;
+        request_again(&pull->request);
+    } else {
+        pull_copy(pull, segment, sums);
+    }
+    return GF_OK;
+}
+
+static gf_code pull_take_sums(struct pull_request *pull, struct link *link,
+                              const Gradfold__V1__PullResult *result,
+                              const Gradfold__V1__TensorList *sums, gf_error *error)
+{
+    struct request *request = &pull->request;
+    gf_code code = pull_check_answer(pull, result, sums, link->body.left, error);
+    pull->origin = result->origin;
+    request->skip = result->skip;
+    if (code == GF_OK)
+        code = result->has_segment                       ? pull_take_view(pull, link, sums, error)
+               : pull->view != NULL && result->skip == 0 ? pull_keep(pull, error)
+                                                         : pull_aim(pull, error);
+    if (code == GF_OK && result->skip > 0)
+        iov_advance(request->into, request->n_into, &link->body.at, result->skip);
+    for (size_t i = 0; i < pull->n && code == GF_OK; i++) {
+        pull->gradients[i].contributions = TENSOR_LIST_AT(sums, contributions, i);
+        pull->gradients[i].weight = TENSOR_LIST_AT(sums, weights, i);
+    }
+    return code;
 }
 
 static gf_code pull_accept(struct link *link, struct request *request,
@@ -225,29 +346,20 @@ static gf_code pull_accept(struct link *link, struct request *request,
 {
     struct pull_request *pull = pull_of(request);
     const Gradfold__V1__PullResult *result = response->pull;
+    Gradfold__V1__TensorList converted = GRADFOLD__V1__TENSOR_LIST__INIT;
     pull->result = (gf_pull_result){.round = result->round, .state = (gf_round_state)result->state};
     gf_code code = constant_check(&gradfold__v1__round_state__descriptor, (int)result->state,
                                   "round state", error);
-    if (code == GF_OK)
-        code = pull_check_answer(pull, result, link->body.left, error);
+    if (code != GF_OK)
+        return code;
     if (pull->learns_id)
         known_jobs_learn(pull->client, (struct job_address){link, pull->job, pull->part},
                          result->job_id, false);
-    pull->origin = result->origin;
-    request->skip = result->skip;
-    for (size_t i = 0; i < pull->n && code == GF_OK; i++)
-        code = pull_check_memory(&pull->gradients[i], result->gradients[i], error);
-    if (code == GF_OK)
-        code = result->has_segment                       ? pull_show(pull, link, result, error)
-               : pull->view != NULL && result->skip == 0 ? pull_keep(pull, error)
-                                                         : pull_aim(pull, error);
-    if (code == GF_OK && result->skip > 0)
-        iov_advance(request->into, request->n_into, &link->body.at, result->skip);
-    for (size_t i = 0; i < pull->n && code == GF_OK; i++) {
-        const Gradfold__V1__Gradient *from = result->gradients[i];
-        pull->gradients[i].contributions = from->contributions;
-        pull->gradients[i].weight = from->has_weight ? (uint32_t)from->weight : from->contributions;
-    }
+    if (result->sums == NULL && !list_of_gradients(result, &converted))
+        return report(error, GF_CLIENT_NO_MEMORY, "no memory for %zu gradients", pull->n);
+    code =
+        pull_take_sums(pull, link, result, result->sums != NULL ? result->sums : &converted, error);
+    free(converted.nodes);
     return code;
 }
 
@@ -257,6 +369,10 @@ static bool pull_again(struct request *request, gf_code code, uint64_t now_ms)
     if (code == GF_NOT_FOUND && request->skip > 0) {
         /* The sums that were received in part are gone. Maybe there is a newer round. */
         request->skip = 0;
+        return true;
+    }
+    if (code == GF_RESOURCE_EXHAUSTED && pull_of(request)->copies_view) {
+        pull_of(request)->copies_view = false; /* the program may hold all views */
         return true;
     }
     return code == GF_DEADLINE_EXCEEDED && !pull_of(request)->no_wait &&
@@ -293,6 +409,14 @@ static gf_code pull_check(const gf_pull_args *args, gf_error *error)
     return GF_OK;
 }
 
+static bool is_worth_a_view(const gf_pull_args *args)
+{
+    uint64_t bytes = 0;
+    for (size_t i = 0; i < args->n_gradients && bytes < SHARED_BYTES_MIN; i++)
+        bytes += args->gradients[i].bytes;
+    return bytes >= SHARED_BYTES_MIN;
+}
+
 gf_code pull_request_new(gf_client *client, const gf_pull_args *args, bool learns_id,
                          struct request **request, gf_error *error)
 {
@@ -314,6 +438,7 @@ gf_code pull_request_new(gf_client *client, const gf_pull_args *args, bool learn
     pull->n = args->n_gradients;
     pull->no_wait = args->no_wait;
     pull->view = args->view ? view_new() : NULL;
+    pull->copies_view = !args->view && is_worth_a_view(args);
     request_begin(client_link(client, args->job, args->part), &pull->request,
                   client_timeout_ms(client, args->timeout_ms));
     trace_request(&pull->request, "job %s, part '%s', round %" PRId64, args->job,

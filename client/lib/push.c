@@ -1,3 +1,7 @@
+/* The header is packed before each attempt, because its form depends on the connection:
+ *   - only the places of the tensors, if the server can read all of their buffers;
+ *   - else the tensors as a body;
+ *   - after a lost connection, only the rest of a large body. */
 #include "lib/push.h"
 
 #include <inttypes.h>
@@ -14,46 +18,34 @@
 #include "link/report.h"
 #include "link/request_queue.h"
 #include "proto/frame.h"
+#include "proto/tensor_list.h"
 
 _Static_assert(__BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__, "tensors travel as they lie in memory");
 
 enum {
-    COPIED_BYTES = 1024, /* a body up to this size is copied behind its head */
-    FEW = 4,             /* up to this number of tensors, the header needs no allocation */
     SCALARS_MAX = 8,
     SKIP_BYTES_MIN = 1 << 20, /* smaller bodies are sent again as a whole */
 };
 
-/* A push can be sent in three forms: with its tensors as a body, only with their sources, or with
- * the rest of a body that was interrupted. The second form needs all tensors in buffers. */
-struct push_form {
-    uint8_t *head;
-    size_t head_bytes;
-    size_t n_out; /* number of vectors, including the head */
-    uint64_t body_bytes;
-};
-
-/* Where a tensor lies. */
-struct buffer_source {
-    gf_buffer *buffer; /* borrowed: the buffer exists longer than the push */
-    uint64_t offset;
-};
-
 struct push_request {
     struct request request;
-    gf_push_result result;
-    struct push_form with_body;
-    struct push_form with_sources;
-    struct push_form with_rest;
-    struct iovec *rest;  /* the vectors of with_rest; NULL: not used yet */
-    struct iovec *all;   /* the vectors of with_body; NULL: they are in request.out */
-    gf_buffer **buffers; /* where the tensors lie; NULL: not all lie in buffers */
-    size_t n_buffers;
-    bool has_checksum;
-    /* If the handle is to remember the job that answers. Else all are NULL. */
     gf_client *client;
-    char *job;
-    char *part;
+    struct push_options options;
+    uint64_t job_id;
+    Gradfold__V1__Push message; /* without the tensors */
+    Gradfold__V1__Scalar scalars[SCALARS_MAX];
+    Gradfold__V1__Scalar *scalar_list[SCALARS_MAX];
+    /* The columns `buffers` and `offsets` are set before each attempt. Unless n_buffers is above 0,
+     * `offsets` has the place of each tensor in the body. */
+    Gradfold__V1__TensorList tensors;
+    struct iovec *body; /* one for each run of tensors that are adjacent in memory */
+    size_t n_body;
+    uint64_t body_bytes;
+    gf_buffer **buffers; /* where the tensors lie; borrowed */
+    size_t n_buffers;    /* 0: not all tensors lie in buffers */
+    void *joined;        /* a copy of many short tensors, to which `body` then points */
+    gf_push_result result;
+    /* The lists and texts above lie behind this structure. */
 };
 
 static struct push_request *push_of(struct request *request)
@@ -61,96 +53,119 @@ static struct push_request *push_of(struct request *request)
     return (struct push_request *)request;
 }
 
-/* -- Sending and answers ----------------------------------------------------------------------- */
+/* -- Sending ----------------------------------------------------------------------------------- */
 
-static const struct push_form *push_choose(struct link *link, struct push_request *push)
+/* Servers of release 0.11 read no TensorList. The caller frees message->contributions. */
+static bool contributions_of(const Gradfold__V1__TensorList *list, Gradfold__V1__Push *message)
 {
-    uint64_t header_max = link->server.max_header_bytes;
-    if (push->buffers == NULL || !link->shared ||
-        (header_max != 0 && push->with_sources.head_bytes - FRAME_PREFIX_BYTES > header_max))
-        return &push->with_body;
-    for (size_t i = 0; i < push->n_buffers; i++)
-        if (!buffer_known(link, push->buffers[i]))
-            return &push->with_body;
-    return &push->with_sources;
+    const size_t n = message->n_contributions = list->n_nodes;
+    message->contributions = calloc(n + 1, sizeof(void *) + sizeof(Gradfold__V1__Contribution));
+    if (message->contributions == NULL)
+        return false;
+    Gradfold__V1__Contribution *all = (void *)(message->contributions + n);
+    for (size_t i = 0, dimension = 0; i < n; dimension += all[i++].n_shape) {
+        Gradfold__V1__Contribution *c = message->contributions[i] = &all[i];
+        gradfold__v1__contribution__init(c);
+        c->has_node = c->has_dtype = true;
+        c->node = list->nodes[i];
+        c->dtype = (Gradfold__V1__DType)list->dtypes[i];
+        c->n_shape = list->ndims[i];
+        c->shape = list->dimensions + dimension;
+        c->has_buffer = c->has_offset = list->n_buffers > 0;
+        c->buffer = c->has_buffer ? list->buffers[i] : 0;
+        c->offset = c->has_buffer ? list->offsets[i] : 0;
+    }
+    return true;
 }
 
-/* Copies the head, and appends the fields `skip` and `skip_hash` to the message. A checksum covers
- * the skipped bytes already. */
-static uint8_t *head_with_skip(const struct push_request *push, uint64_t skip, size_t *bytes)
+/* skip: bytes at the beginning of the body that are left out */
+static gf_code push_pack(struct push_request *push, const struct link *link, bool in_buffers,
+                         uint64_t skip, gf_error *error)
 {
-    const struct push_form *whole = &push->with_body;
-    Gradfold__V1__Request more = GRADFOLD__V1__REQUEST__INIT;
-    more.has_skip = true;
-    more.skip = skip;
-    more.has_skip_hash = !push->has_checksum;
-    if (more.has_skip_hash)
-        more.skip_hash = body_hash_scattered(push->all + 1, 0, 0, skip);
-    *bytes = whole->head_bytes + gradfold__v1__request__get_packed_size(&more);
-    uint8_t *head = malloc(*bytes);
-    if (head == NULL)
-        return NULL;
-    memcpy(head, whole->head, whole->head_bytes);
-    gradfold__v1__request__pack(&more, head + whole->head_bytes);
-    frame_prefix_encode(head, (uint32_t)(*bytes - FRAME_PREFIX_BYTES), whole->body_bytes - skip);
-    return head;
+    Gradfold__V1__Request request = GRADFOLD__V1__REQUEST__INIT;
+    Gradfold__V1__Push message = push->message;
+    Gradfold__V1__TensorList tensors = push->tensors;
+    tensors.n_buffers = tensors.n_offsets = in_buffers ? tensors.n_nodes : 0;
+    if (link->server.server_id != 0) {
+        tensor_list_shorten(&tensors);
+        message.tensors = &tensors;
+    } else if (!contributions_of(&tensors, &message)) {
+        return report(error, GF_CLIENT_NO_MEMORY, "no memory for %zu tensors", tensors.n_nodes);
+    }
+    request.op_case = GRADFOLD__V1__REQUEST__OP_PUSH;
+    request.push = &message;
+    request.has_job_id = push->job_id != 0;
+    request.job_id = push->job_id;
+    request.has_defer = request.defer = push->options.is_paired;
+    request.has_skip = skip > 0;
+    request.skip = skip;
+    request.has_skip_hash = skip > 0 && !message.has_body_checksum; /* which covers all bytes */
+    if (request.has_skip_hash)
+        request.skip_hash = body_hash_scattered(push->body, 0, 0, skip);
+    push->request.body_bytes = in_buffers ? 0 : push->body_bytes - skip;
+    const gf_code code = request_pack(&push->request, &request, error);
+    free(message.contributions);
+    return code;
 }
 
-/* Leaves out the first request->skip bytes of the body. */
-static gf_code push_make_rest(struct push_request *push, gf_error *error)
+static void push_move_body(struct push_request *push, uint8_t *to)
+{
+    uint8_t *at = to;
+    for (size_t i = 0; i < push->n_body; at += push->body[i++].iov_len)
+        memcpy(at, push->body[i].iov_base, push->body[i].iov_len);
+    push->body[0] = (struct iovec){to, push->body_bytes};
+    push->n_body = 1;
+}
+
+/* Lets the body follow the head, without its first bytes. */
+static void push_add_body(struct push_request *push, uint64_t skip)
 {
     struct request *request = &push->request;
-    const struct push_form *whole = &push->with_body;
-    struct push_form *rest = &push->with_rest;
-    uint64_t skip = request->skip < whole->body_bytes ? request->skip : whole->body_bytes;
-    *rest = (struct push_form){.n_out = whole->n_out, .body_bytes = whole->body_bytes - skip};
-    rest->head = head_with_skip(push, skip, &rest->head_bytes);
-    if (push->rest == NULL)
-        push->rest = calloc(whole->n_out, sizeof *push->rest);
-    if (rest->head == NULL || push->rest == NULL)
-        return report(error, GF_CLIENT_NO_MEMORY, "no memory to continue a push");
-    for (size_t i = 1; i < whole->n_out; i++) {
-        const struct iovec *piece = &push->all[i];
-        size_t out = skip < piece->iov_len ? (size_t)skip : piece->iov_len;
-        push->rest[i] = (struct iovec){(uint8_t *)piece->iov_base + out, piece->iov_len - out};
-        skip -= out;
-    }
-    return GF_OK;
+    if (iov_is_fine_grained(push->n_body, push->body_bytes) &&
+        (push->joined = malloc(push->body_bytes)) != NULL)
+        push_move_body(push, push->joined);
+    struct iov_cursor first = {0};
+    iov_advance(push->body, push->n_body, &first, skip);
+    request->n_out = 1 + (size_t)iov_slice(push->body, push->n_body, first, request->out + 1,
+                                           (int)push->n_body, request->body_bytes);
 }
 
-/* Chooses the form before each sending: the next connection does not know the buffers. */
+static bool server_reads_buffers(const struct link *link, const struct push_request *push)
+{
+    for (size_t i = 0; i < push->n_buffers; i++)
+        if (!buffer_known(link, push->buffers[i]))
+            return false;
+    return push->n_buffers > 0 && link->shared;
+}
+
 static gf_code push_prepare(struct link *link, struct request *request, gf_error *error)
 {
     struct push_request *push = push_of(request);
-    if (push->buffers == NULL && push->with_body.body_bytes < SKIP_BYTES_MIN)
-        return GF_OK;
-    const struct push_form *form = push_choose(link, push);
+    const uint64_t header_max = link->server.max_header_bytes;
     request->exclusive = false;
-    if (push->all == NULL)
-        push->all = request->out;
-    request->out = push->all;
-    free(push->with_rest.head);
-    push->with_rest.head = NULL;
-    /* A server without an id would continue the push without a look at the hash. */
-    if (form == &push->with_body && form->body_bytes >= SKIP_BYTES_MIN && request->skip > 0 &&
-        link->server.server_id != 0) {
-        gf_code code = push_make_rest(push, error);
-        if (code != GF_OK)
+    request->n_out = 1;
+    if (server_reads_buffers(link, push)) {
+        const gf_code code = push_pack(push, link, true, 0, error);
+        if (code != GF_OK || header_max == 0 ||
+            request->head_bytes - FRAME_PREFIX_BYTES <= header_max)
             return code;
-        form = &push->with_rest;
-        request->out = push->rest;
-        request->exclusive = true;
     }
-    request->head_bytes = form->head_bytes;
-    request->out[0] = (struct iovec){form->head, form->head_bytes};
-    request->n_out = form->n_out;
-    request->body_bytes = form->body_bytes;
-    return GF_OK;
+    /* A server without an id would continue the push without a look at the hash. */
+    const bool continues = push->body_bytes >= SKIP_BYTES_MIN && link->server.server_id != 0;
+    const uint64_t skip = !continues                         ? 0
+                          : request->skip < push->body_bytes ? request->skip
+                                                             : push->body_bytes;
+    const gf_code code = push_pack(push, link, false, skip, error);
+    request->exclusive = skip > 0;
+    if (code == GF_OK)
+        push_add_body(push, skip);
+    return code;
 }
 
 static gf_code push_accept(struct link *link, struct request *request,
                            const Gradfold__V1__Response *response, gf_error *error)
 {
+    struct push_request *push = push_of(request);
     const Gradfold__V1__PushResult *result = response->push;
     bool known = result->verdict == GRADFOLD__V1__VERDICT__VERDICT_ACCEPTED ||
                  result->verdict == GRADFOLD__V1__VERDICT__VERDICT_DUPLICATE;
@@ -163,10 +178,9 @@ static gf_code push_accept(struct link *link, struct request *request,
     }
     if (!result->has_verdict || !known)
         return report(error, GF_CLIENT_PROTOCOL, "push: the answer has no verdict");
-    struct push_request *push = push_of(request);
-    if (push->client != NULL)
-        known_jobs_learn(push->client, (struct job_address){link, push->job, push->part},
-                         result->job_id, false);
+    const struct job_address address = {link, push->message.job, push->message.part};
+    if (push->options.learns_id)
+        known_jobs_learn(push->client, address, result->job_id, false);
     push->result = (gf_push_result){
         .verdict = (gf_verdict)result->verdict,
         .ignored = result->ignored,
@@ -177,15 +191,7 @@ static gf_code push_accept(struct link *link, struct request *request,
 
 static void push_request_free(struct request *request)
 {
-    struct push_request *push = push_of(request);
-    if (push->all != NULL)
-        request->out = push->all;
-    free(push->rest);
-    free(push->with_rest.head);
-    free(push->with_sources.head);
-    free(push->buffers);
-    free(push->job);
-    free(push->part);
+    free(push_of(request)->joined);
 }
 
 static const struct request_kind push_kind = {
@@ -198,278 +204,231 @@ static const struct request_kind push_kind = {
 
 /* -- Making a push ----------------------------------------------------------------------------- */
 
-static gf_code push_check(const gf_push_args *args, gf_error *error)
+/* Sets *n_dimensions to that of all shapes together. */
+static gf_code push_check(const gf_push_args *args, size_t *n_dimensions, gf_error *error)
 {
     if (args->job == NULL)
         return report(error, GF_INVALID_ARGUMENT, "push: job is NULL");
     if (args->tensors == NULL && args->n_tensors > 0)
         return report(error, GF_INVALID_ARGUMENT, "push: tensors is NULL");
+    if (args->n_tensors > INT32_MAX)
+        return report(error, GF_TOO_LARGE, "push: there are %zu tensors", args->n_tensors);
     if (args->n_scalars > SCALARS_MAX)
         return report(error, GF_INVALID_ARGUMENT, "a push can have at most %d scalars, not %zu",
                       SCALARS_MAX, args->n_scalars);
     for (size_t i = 0; i < args->n_scalars; i++)
         if (args->scalars == NULL || args->scalars[i].name == NULL)
             return report(error, GF_INVALID_ARGUMENT, "push: scalar %zu has no name", i);
+    *n_dimensions = 0;
+    for (const gf_tensor *t = args->tensors; t != NULL && t < args->tensors + args->n_tensors;
+         t++) {
+        if ((t->shape == NULL && t->ndim > 0) || t->ndim > UINT16_MAX)
+            return report(error, GF_INVALID_ARGUMENT, "push: node %" PRIu64 ": no shape", t->node);
+        *n_dimensions += t->ndim;
+    }
     return GF_OK;
 }
 
-static gf_code push_add_tensor(struct request *request, const gf_tensor *tensor, gf_error *error)
+/* Copies the text to *room, and moves *room behind it. NULL is allowed. */
+static char *keep_text(char **room, const char *text)
 {
-    uint64_t elements;
-    uint64_t bytes;
-    uint64_t total;
-    if (!dtype_valid((int)tensor->dtype))
-        return report(error, GF_INVALID_ARGUMENT, "push: node %" PRIu64 ": no such dtype: %d",
-                      tensor->node, (int)tensor->dtype);
-    if (tensor->shape == NULL && tensor->ndim > 0)
-        return report(error, GF_INVALID_ARGUMENT, "push: node %" PRIu64 ": no shape", tensor->node);
-    if (!shape_size((enum dtype)tensor->dtype, tensor->shape, tensor->ndim, &elements, &bytes) ||
-        !checked_add(request->body_bytes, bytes, &total) || total > INT64_MAX)
-        return report(error, GF_INVALID_ARGUMENT, "push: node %" PRIu64 ": the shape is too large",
-                      tensor->node);
-    if (tensor->data == NULL && bytes > 0)
-        return report(error, GF_INVALID_ARGUMENT, "push: node %" PRIu64 ": no data", tensor->node);
-    request_add_body(request, tensor->data, bytes);
-    return GF_OK;
+    char *copy = text != NULL ? *room : NULL;
+    if (text != NULL)
+        *room = stpcpy(copy, text) + 1;
+    return copy;
 }
 
-static gf_code push_add_tensors(struct request *request, const gf_push_args *args, gf_error *error)
-{
-    gf_code code = request_reserve(request, args->n_tensors, error);
-    for (size_t i = 0; i < args->n_tensors && code == GF_OK; i++)
-        code = push_add_tensor(request, &args->tensors[i], error);
-    return code;
-}
-
-static gf_code push_checksum(const struct request *request, uint64_t *sum, gf_error *error)
-{
-    XXH3_state_t *state = XXH3_createState();
-    if (state == NULL)
-        return report(error, GF_CLIENT_NO_MEMORY, "no memory for a checksum");
-    XXH3_64bits_reset(state);
-    for (size_t i = 1; i < request->n_out; i++)
-        XXH3_64bits_update(state, request->out[i].iov_base, request->out[i].iov_len);
-    *sum = XXH3_64bits_digest(state);
-    XXH3_freeState(state);
-    return GF_OK;
-}
-
-/* The contributions in a header. */
-struct contributions {
-    Gradfold__V1__Contribution *messages;
-    Gradfold__V1__Contribution **list;
-    Gradfold__V1__Contribution few_messages[FEW]; /* saves an allocation for up to FEW tensors */
-    Gradfold__V1__Contribution *few[FEW];
-};
-
-static bool contributions_init(struct contributions *c, size_t n)
-{
-    c->messages = c->few_messages;
-    c->list = c->few;
-    if (n <= FEW)
-        return true;
-    c->messages = calloc(n, sizeof *c->messages + sizeof *c->list);
-    c->list = (Gradfold__V1__Contribution **)(void *)(c->messages + n);
-    return c->messages != NULL;
-}
-
-static void contributions_fill(struct contributions *c, const gf_push_args *args,
-                               const struct buffer_source *sources)
-{
-    for (size_t i = 0; i < args->n_tensors; i++) {
-        Gradfold__V1__Contribution *message = c->list[i] = &c->messages[i];
-        gradfold__v1__contribution__init(message);
-        message->has_node = true;
-        message->node = args->tensors[i].node;
-        message->has_dtype = true;
-        message->dtype = (Gradfold__V1__DType)args->tensors[i].dtype;
-        message->n_shape = args->tensors[i].ndim;
-        message->shape = (uint64_t *)(uintptr_t)args->tensors[i].shape;
-        message->has_buffer = message->has_offset = sources != NULL;
-        if (sources != NULL) {
-            message->buffer = buffer_id(sources[i].buffer);
-            message->offset = sources[i].offset;
-        }
-    }
-}
-
-/* Packs the header of one form. sources NULL: the tensors are the body. */
-static gf_code push_pack(const struct request *request, const gf_push_args *args,
-                         const struct buffer_source *sources, Gradfold__V1__Push *push,
-                         struct push_form *form, gf_error *error)
-{
-    struct contributions contributions;
-    if (!contributions_init(&contributions, args->n_tensors))
-        return report(error, GF_CLIENT_NO_MEMORY, "no memory for %zu tensors", args->n_tensors);
-    contributions_fill(&contributions, args, sources);
-    push->contributions = contributions.list;
-    push->n_contributions = args->n_tensors;
-    Gradfold__V1__Request message = GRADFOLD__V1__REQUEST__INIT;
-    message.op_case = GRADFOLD__V1__REQUEST__OP_PUSH;
-    message.push = push;
-    message.has_id = true;
-    message.id = request->id;
-    message.has_job_id = args->job_id != 0;
-    message.job_id = args->job_id;
-    form->body_bytes = sources == NULL ? request->body_bytes : 0;
-    form->n_out = sources == NULL ? request->n_out : 1;
-    size_t room = form->body_bytes <= COPIED_BYTES ? (size_t)form->body_bytes : 0;
-    gf_code code =
-        head_pack(&message, form->body_bytes, room, &form->head, &form->head_bytes, error);
-    if (contributions.messages != contributions.few_messages)
-        free(contributions.messages);
-    return code;
-}
-
-/* Finds the sources of all tensors. Returns NULL if a tensor lies in no buffer, or without
- * memory. */
-static struct buffer_source *sources_find(gf_client *client, const struct request *request)
-{
-    size_t n = request->n_out - 1;
-    if (request->body_bytes == 0 || atomic_load(&client->n_buffers) == 0)
-        return NULL;
-    struct buffer_source *sources = calloc(n, sizeof *sources);
-    bool all = sources != NULL;
-    gf_buffer *last = NULL;
-    pthread_mutex_lock(&client->lock);
-    for (size_t i = 0; i < n && all; i++) {
-        const struct iovec *tensor = &request->out[i + 1];
-        if (tensor->iov_len > 0)
-            last = sources[i].buffer =
-                buffer_of(client, last, tensor->iov_base, tensor->iov_len, &sources[i].offset);
-        all = tensor->iov_len == 0 || last != NULL;
-    }
-    pthread_mutex_unlock(&client->lock);
-    for (size_t i = 0; i < n && all; i++)
-        if (sources[i].buffer == NULL) /* an empty tensor can lie in any buffer */
-            sources[i].buffer = last;
-    if (all)
-        return sources;
-    free(sources);
-    return NULL;
-}
-
-static gf_code push_add_sources(gf_client *client, struct push_request *push,
-                                const gf_push_args *args, Gradfold__V1__Push *message,
-                                gf_error *error)
-{
-    struct buffer_source *sources = sources_find(client, &push->request);
-    gf_code code = GF_OK;
-    if (sources != NULL)
-        push->buffers = calloc(args->n_tensors, sizeof *push->buffers);
-    if (push->buffers != NULL) {
-        for (size_t i = 0; i < args->n_tensors; i++)
-            if (i == 0 || sources[i].buffer != sources[i - 1].buffer)
-                push->buffers[push->n_buffers++] = sources[i].buffer;
-        code = push_pack(&push->request, args, sources, message, &push->with_sources, error);
-    }
-    free(sources);
-    return code;
-}
-
-/* Copies a small body behind its head, so that the push needs only one vector. */
-static void push_join(struct request *request)
-{
-    uint8_t *at = request->head + request->head_bytes;
-    for (size_t i = 1; i < request->n_out; i++) {
-        if (request->out[i].iov_len > 0)
-            memcpy(at, request->out[i].iov_base, request->out[i].iov_len);
-        at += request->out[i].iov_len;
-    }
-    request->n_out = 1;
-    request->out[0].iov_len += request->body_bytes;
-}
-
-/* The scalars in a header. */
-struct scalars {
-    Gradfold__V1__Scalar messages[SCALARS_MAX];
-    Gradfold__V1__Scalar *list[SCALARS_MAX];
-};
-
-static void push_add_scalars(Gradfold__V1__Push *push, const gf_push_args *args, struct scalars *s)
-{
-    for (size_t i = 0; i < args->n_scalars; i++) {
-        s->list[i] = &s->messages[i];
-        gradfold__v1__scalar__init(s->list[i]);
-        s->messages[i].name = (char *)(uintptr_t)args->scalars[i].name;
-        s->messages[i].has_value = true;
-        s->messages[i].value = args->scalars[i].value;
-    }
-    push->scalars = s->list;
-    push->n_scalars = args->n_scalars;
-}
-
-static gf_code push_fill(gf_client *client, struct push_request *made, const gf_push_args *args,
-                         gf_error *error)
-{
-    struct request *request = &made->request;
-    struct scalars scalars;
-    Gradfold__V1__Push push = GRADFOLD__V1__PUSH__INIT;
-    push.job = (char *)(uintptr_t)args->job;
-    push.part = part_text(args->part);
-    push.has_worker = push.has_sequence = push.has_final = true;
-    push.has_any_round = push.any_round = args->round == GF_OPEN_ROUND;
-    push.has_round = !push.any_round;
-    push.round = args->round;
-    push.worker = args->worker;
-    push.sequence = args->sequence;
-    push.final = args->final;
-    push.has_weight = args->weight > 1;
-    push.weight = args->weight;
-    push_add_scalars(&push, args, &scalars);
-    gf_code code = push_add_tensors(request, args, error);
-    if (code == GF_OK && args->checksum) {
-        push.has_body_checksum = made->has_checksum = true;
-        code = push_checksum(request, &push.body_checksum, error);
-    }
-    if (code == GF_OK)
-        code = push_pack(request, args, NULL, &push, &made->with_body, error);
-    if (code != GF_OK)
-        return code;
-    request->head = made->with_body.head;
-    request->head_bytes = made->with_body.head_bytes;
-    request->out[0] = (struct iovec){request->head, request->head_bytes};
-    code = push_add_sources(client, made, args, &push, error);
-    if (made->buffers == NULL && request->body_bytes <= COPIED_BYTES)
-        push_join(request);
-    return code;
-}
-
-static gf_code push_keep_names(gf_client *client, struct push_request *push,
-                               const gf_push_args *args, gf_error *error)
+static size_t text_bytes(const gf_push_args *args)
 {
     const char *part = part_text(args->part);
-    push->client = client;
-    push->job = strdup(args->job);
-    push->part = strdup(part != NULL ? part : "");
-    return push->job != NULL && push->part != NULL
-               ? GF_OK
-               : report(error, GF_CLIENT_NO_MEMORY, "no memory for a push");
+    size_t bytes = strlen(args->job) + 1 + (part != NULL ? strlen(part) + 1 : 0);
+    for (size_t i = 0; i < args->n_scalars; i++)
+        bytes += strlen(args->scalars[i].name) + 1;
+    return bytes;
 }
 
-gf_code push_request_new(gf_client *client, const gf_push_args *args, bool learns_id,
+/* room: for text_bytes() */
+static void push_set_message(struct push_request *push, const gf_push_args *args, char *room)
+{
+    Gradfold__V1__Push *message = &push->message;
+    gradfold__v1__push__init(message);
+    message->job = keep_text(&room, args->job);
+    message->part = keep_text(&room, part_text(args->part));
+    message->has_worker = message->has_sequence = message->has_final = true;
+    message->has_any_round = message->any_round = args->round == GF_OPEN_ROUND;
+    message->has_round = !message->any_round;
+    message->round = args->round;
+    message->worker = args->worker;
+    message->sequence = args->sequence;
+    message->final = args->final;
+    message->has_weight = args->weight > 1;
+    message->weight = args->weight;
+    message->scalars = push->scalar_list;
+    message->n_scalars = args->n_scalars;
+    for (size_t i = 0; i < args->n_scalars; i++) {
+        Gradfold__V1__Scalar *scalar = push->scalar_list[i] = &push->scalars[i];
+        gradfold__v1__scalar__init(scalar);
+        scalar->name = keep_text(&room, args->scalars[i].name);
+        scalar->has_value = true;
+        scalar->value = args->scalars[i].value;
+    }
+}
+
+/* Returns a push with room for the tensors, or NULL without memory. */
+static struct push_request *push_allocate(const gf_push_args *args, size_t n_dimensions)
+{
+    const size_t n = args->n_tensors;
+    const size_t list_bytes = tensor_list_bytes(n, n_dimensions);
+    struct push_request *push =
+        malloc(sizeof *push + (n + 1) * (sizeof *push->body + sizeof *push->buffers) + list_bytes +
+               text_bytes(args));
+    if (push == NULL)
+        return NULL;
+    *push = (struct push_request){.request.kind = &push_kind, .body = (void *)(push + 1)};
+    push->buffers = (void *)(push->body + n + 1);
+    char *list = (char *)(push->buffers + n + 1);
+    tensor_list_init(&push->tensors, list, n, n_dimensions);
+    push_set_message(push, args, list + list_bytes);
+    return push;
+}
+
+static void push_append_body(struct push_request *push, const void *data, uint64_t bytes)
+{
+    struct iovec *last = push->n_body > 0 ? &push->body[push->n_body - 1] : NULL;
+    push->body_bytes += bytes;
+    if (last != NULL && (const uint8_t *)last->iov_base + last->iov_len == data)
+        last->iov_len += bytes;
+    else if (bytes > 0) /* struct iovec has no const, but sending only reads the memory */
+        push->body[push->n_body++] = (struct iovec){(void *)(uintptr_t)data, (size_t)bytes};
+}
+
+static gf_code push_add_tensors(struct push_request *push, const gf_push_args *args,
+                                gf_error *error)
+{
+    Gradfold__V1__TensorList *list = &push->tensors;
+    uint64_t *dimension = list->dimensions;
+    for (size_t i = 0; i < args->n_tensors; i++) {
+        const gf_tensor *t = &args->tensors[i];
+        uint64_t elements, bytes, total;
+        if (!dtype_valid((int)t->dtype))
+            return report(error, GF_INVALID_ARGUMENT, "push: node %" PRIu64 ": no such dtype: %d",
+                          t->node, (int)t->dtype);
+        if (!shape_size((enum dtype)t->dtype, t->shape, t->ndim, &elements, &bytes) ||
+            !checked_add(push->body_bytes, bytes, &total) || total > INT64_MAX)
+            return report(error, GF_INVALID_ARGUMENT,
+                          "push: node %" PRIu64 ": the shape is too large", t->node);
+        if (t->data == NULL && bytes > 0)
+            return report(error, GF_INVALID_ARGUMENT, "push: node %" PRIu64 ": no data", t->node);
+        list->nodes[i] = t->node;
+        list->dtypes[i] = t->dtype;
+        list->ndims[i] = (uint32_t)t->ndim;
+        list->offsets[i] = push->body_bytes;
+        for (size_t d = 0; d < t->ndim; d++)
+            *dimension++ = t->shape[d];
+        push_append_body(push, t->data, bytes);
+    }
+    return request_reserve(&push->request, push->n_body, error);
+}
+
+static uint64_t push_checksum(const struct push_request *push)
+{
+    XXH3_state_t state;
+    XXH3_64bits_reset(&state);
+    for (size_t i = 0; i < push->n_body; i++)
+        XXH3_64bits_update(&state, push->body[i].iov_base, push->body[i].iov_len);
+    return XXH3_64bits_digest(&state);
+}
+
+/* The tensors must still have their offsets in the body. */
+static uint64_t tensor_bytes(const struct push_request *push, size_t i)
+{
+    const Gradfold__V1__TensorList *list = &push->tensors;
+    return (i + 1 < list->n_nodes ? list->offsets[i + 1] : push->body_bytes) - list->offsets[i];
+}
+
+/* Lists the buffers, if all tensors lie in buffers. Until that is known, the column `buffers` has
+ * the offsets in them. Hold the lock. */
+static bool push_list_buffers(struct push_request *push, const gf_push_args *args)
+{
+    gf_buffer *last = NULL;
+    for (size_t i = 0; i < args->n_tensors; i++) {
+        const uint64_t bytes = tensor_bytes(push, i);
+        uint64_t *offset = &push->tensors.buffers[i];
+        *offset = 0; /* an empty tensor can lie in any buffer */
+        if (bytes > 0)
+            last = buffer_of(push->client, last, args->tensors[i].data, bytes, offset);
+        if (bytes > 0 && last == NULL)
+            return false;
+        push->buffers[i] = last;
+    }
+    for (size_t i = 0; push->buffers[i] == NULL; i++)
+        push->buffers[i] = last;
+    return true;
+}
+
+static void push_find_buffers(struct push_request *push, const gf_push_args *args)
+{
+    Gradfold__V1__TensorList *list = &push->tensors;
+    if (push->body_bytes == 0 || atomic_load(&push->client->n_buffers) == 0)
+        return;
+    pthread_mutex_lock(&push->client->lock);
+    const bool all_in_buffers = push_list_buffers(push, args);
+    pthread_mutex_unlock(&push->client->lock);
+    for (size_t i = 0; all_in_buffers && i < args->n_tensors; i++) {
+        gf_buffer *buffer = push->buffers[i];
+        list->offsets[i] = list->buffers[i];
+        list->buffers[i] = buffer_id(buffer);
+        if (i == 0 || buffer != push->buffers[push->n_buffers - 1])
+            push->buffers[push->n_buffers++] = buffer;
+    }
+}
+
+gf_code push_request_new(gf_client *client, const gf_push_args *args, struct push_options options,
                          struct request **request, gf_error *error)
 {
-    gf_code code = push_check(args, error);
+    size_t n_dimensions = 0;
+    gf_code code = push_check(args, &n_dimensions, error);
     if (code != GF_OK)
         return code;
-    struct push_request *push = calloc(1, sizeof *push);
+    struct push_request *push = push_allocate(args, n_dimensions);
     if (push == NULL)
-        return report(error, GF_CLIENT_NO_MEMORY, "no memory for a push");
-    push->request.kind = &push_kind;
+        return report(error, GF_CLIENT_NO_MEMORY, "no memory for a push of %zu tensors",
+                      args->n_tensors);
+    push->client = client;
+    push->options = options;
+    push->job_id = args->job_id;
     request_begin(client_link(client, args->job, args->part), &push->request,
                   client_timeout_ms(client, args->timeout_ms));
     trace_request(&push->request, "job %s, part '%s', round %" PRId64 ", worker %" PRIu32 "%s",
-                  args->job, args->part != NULL && args->part->name != NULL ? args->part->name : "",
+                  args->job, push->message.part != NULL ? push->message.part : "",
                   (int64_t)args->round, args->worker, args->final ? ", final" : "");
-    code = push_fill(client, push, args, error);
-    if (code == GF_OK && learns_id)
-        code = push_keep_names(client, push, args, error);
-    if (code == GF_OK)
-        *request = &push->request;
-    else
+    code = push_add_tensors(push, args, error);
+    if (code != GF_OK) {
         request_free(&push->request);
-    return code;
+        return code;
+    }
+    push->message.has_body_checksum = args->checksum;
+    push->message.body_checksum = args->checksum ? push_checksum(push) : 0;
+    push_find_buffers(push, args);
+    *request = &push->request;
+    return GF_OK;
+}
+
+uint64_t push_bytes_to_share(const struct request *request)
+{
+    const struct push_request *push = (const struct push_request *)request;
+    const Gradfold__V1__Push *message = &push->message;
+    const bool folds_in_place = message->final && message->has_round && !message->has_body_checksum;
+    return folds_in_place && push->n_buffers == 0 ? push->body_bytes : 0;
+}
+
+void push_copy_to(struct request *request, gf_buffer *buffer)
+{
+    struct push_request *push = push_of(request);
+    push_move_body(push, gf_buffer_data(buffer));
+    push->buffers[push->n_buffers++] = buffer;
+    for (size_t i = 0; i < push->tensors.n_nodes; i++)
+        push->tensors.buffers[i] = buffer_id(buffer);
 }
 
 void push_result(const struct request *request, gf_push_result *result)

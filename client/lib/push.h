@@ -1,11 +1,22 @@
-/* Pushes. The header is made once, so that a repeated push has the same key. */
+/* A push request. It keeps a copy of its arguments, and borrows the tensors. */
 #pragma once
 
 #include "lib/client.h"
 
-/* Makes a request that is not submitted yet. learns_id: the handle remembers the job that answers.
- * *request is set on success only. */
-gf_code push_request_new(gf_client *client, const gf_push_args *args, bool learns_id,
+struct push_options {
+    bool learns_id; /* the handle remembers the job that answers */
+    bool is_paired; /* a pull follows on the same connection, so the verdict may wait */
+};
+
+/* Makes a request that is not submitted yet. *request is set on success only. */
+gf_code push_request_new(gf_client *client, const gf_push_args *args, struct push_options options,
                          struct request **request, gf_error *error);
+
+/* The bytes that push_copy_to() would copy. 0: the server could not fold the push in place, or the
+ * tensors lie in buffers already. */
+uint64_t push_bytes_to_share(const struct request *request);
+
+/* Copies the tensors to the buffer, and sends them from there. Call it before the submission. */
+void push_copy_to(struct request *request, gf_buffer *buffer);
 
 void push_result(const struct request *request, gf_push_result *result);

@@ -1,4 +1,5 @@
 /* Push, pull, or both: the blocking and the asynchronous functions. */
+#include "lib/buffer.h"
 #include "lib/op.h"
 #include "lib/pull.h"
 #include "lib/push.h"
@@ -6,9 +7,10 @@
 
 /* How an operation is started. */
 struct transfer_mode {
-    bool viewable;   /* the caller can take a view */
-    bool background; /* the caller does not wait at once */
-    bool by_name;    /* the handle neither uses nor learns the id of the job */
+    bool viewable;     /* the caller can take a view */
+    bool background;   /* the caller does not wait at once */
+    bool by_name;      /* the handle neither uses nor learns the id of the job */
+    gf_buffer **spare; /* is set if the push was copied to the handle's buffer; NULL: never copy */
 };
 
 /* Sets *id to the one that the handle knows, unless the caller has given one. */
@@ -24,6 +26,19 @@ static gf_code transfer_identify(gf_client *client, const char *job, const gf_pa
     return code;
 }
 
+/* Copies a push of ordinary memory to a buffer, where the server can fold it in place: one copy in
+ * place of two, and only the sums are stored. Such a push waits for those of the other workers, so
+ * this is only for a caller that waits for the sums anyway. Returns the buffer, or NULL. */
+static gf_buffer *transfer_share(struct gf_op *op, uint32_t timeout_ms)
+{
+    const uint64_t bytes = push_bytes_to_share(op->push);
+    gf_buffer *buffer =
+        bytes >= SHARED_BYTES_MIN ? buffer_take_spare(op->client, bytes, timeout_ms) : NULL;
+    if (buffer != NULL)
+        push_copy_to(op->push, buffer);
+    return buffer;
+}
+
 static gf_code transfer_add_push(struct gf_op *op, const gf_push_args *given,
                                  struct transfer_mode mode, gf_error *error)
 {
@@ -33,7 +48,14 @@ static gf_code transfer_add_push(struct gf_op *op, const gf_push_args *given,
         code = transfer_identify(op->client, args.job, args.part, &args.job_id, error);
     if (code != GF_OK)
         return code;
-    return push_request_new(op->client, &args, !mode.by_name && args.job_id == 0, &op->push, error);
+    const struct push_options options = {
+        .learns_id = !mode.by_name && args.job_id == 0,
+        .is_paired =
+            op->pull != NULL && op->pull->link == client_link(op->client, args.job, args.part)};
+    code = push_request_new(op->client, &args, options, &op->push, error);
+    if (code == GF_OK && options.is_paired && mode.spare != NULL)
+        *mode.spare = transfer_share(op, client_timeout_ms(op->client, args.timeout_ms));
+    return code;
 }
 
 static gf_code transfer_add_pull(struct gf_op *op, const gf_pull_args *given,
@@ -59,10 +81,10 @@ static gf_code transfer_submit(gf_client *client, const gf_push_args *push,
     if (made == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for an operation");
     gf_code code = GF_OK;
-    if (push != NULL)
-        code = transfer_add_push(made, push, mode, error);
-    if (pull != NULL && code == GF_OK)
+    if (pull != NULL)
         code = transfer_add_pull(made, pull, mode, error);
+    if (push != NULL && code == GF_OK)
+        code = transfer_add_push(made, push, mode, error);
     if (code == GF_OK)
         code = op_submit(made, mode.background, error);
     if (code != GF_OK) {
@@ -84,16 +106,20 @@ static gf_code transfer_run(gf_client *client, const gf_push_args *push, const g
                             gf_push_result *pushed, gf_pull_result *pulled, gf_error *error)
 {
     struct gf_op *op = NULL;
-    const struct transfer_mode mode = {.viewable = pulled != NULL};
+    gf_buffer *spare = NULL;
+    const struct transfer_mode mode = {.viewable = pulled != NULL, .spare = &spare};
     gf_code code = transfer_submit(client, push, pull, mode, &op, error);
-    if (code != GF_OK)
-        return code;
-    code = gf_op_wait(op, error);
+    if (code == GF_OK)
+        code = gf_op_wait(op, error);
     if (code == GF_OK && pushed != NULL)
         push_result(op->push, pushed);
     if (code == GF_OK && pulled != NULL)
         pull_take_result(op->pull, pulled);
     gf_op_free(op);
+    if (spare != NULL && code == GF_OK)
+        buffer_keep_spare(client, spare);
+    else /* The server may still read a push without an answer, so nothing may overwrite it. */
+        gf_buffer_free(spare);
     return code;
 }
 

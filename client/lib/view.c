@@ -73,6 +73,7 @@ void view_hold(gf_client *client, gf_view *view, struct lease *lease)
 {
     view->client = client;
     view->lease = lease;
+    lease->segment->may_be_written = true;
     list_append(&client->views, &view->entry);
 }
 

@@ -110,6 +110,7 @@ static struct lease *lease_new(struct link *link, uint64_t pull, struct mapping 
     end.pull = pull;
     message.op_case = GRADFOLD__V1__REQUEST__OP_END_VIEW;
     message.end_view = &end;
+    message.has_defer = message.defer = true;
     lease->end.kind = &end_view_kind;
     lease->end.ended = lease_ended;
     request_begin(link, &lease->end, GF_NO_TIMEOUT);
@@ -166,9 +167,11 @@ bool lease_end(struct link *link, struct lease *lease)
 {
     struct mapping *segment = lease->segment;
     const bool is_known = link != NULL && lease->epoch == link->epoch;
-    if (is_known && atomic_load(&segment->refs) == 2) /* link->segments has the other reference */
+    if (is_known && atomic_load(&segment->refs) == 2 && /* link->segments has the other one */
+        segment->may_be_written)
         mapping_forget_writes(segment);
     no_inherit_remove(&lease->region);
+    const bool is_large = segment->bytes > DELAYED_END_BYTES_MAX;
     mapping_unref(segment);
     lease->segment = NULL;
     if (!is_known) {
@@ -177,5 +180,5 @@ bool lease_end(struct link *link, struct lease *lease)
     }
     link->segments.n_ends++;
     request_submit(&lease->end);
-    return true;
+    return is_large || link->segments.n_ends > DELAYED_ENDS_MAX;
 }

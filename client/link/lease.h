@@ -18,7 +18,10 @@
 
 enum {
     SEGMENTS_MAX = 4096, /* a limit for wrong servers; a normal one has a few segments */
-    ENDS_MAX = 4096      /* a limit for wrong servers; a normal one lends 64 views at a time */
+    ENDS_MAX = 4096,     /* a limit for wrong servers; a normal one lends 64 views at a time */
+    /* EndView leaves with the next request, unless the server would have to keep much meanwhile. */
+    DELAYED_END_BYTES_MAX = 8 << 20,
+    DELAYED_ENDS_MAX = 2
 };
 
 struct segments {
@@ -43,7 +46,7 @@ gf_code lease_receive(struct link *link, const Gradfold__V1__Response *response,
 struct lease *lease_take(struct link *link);
 
 /* Ends a lease, whose memory must not be read any more. link: NULL if the handle is closed. Returns
- * true if EndView was queued. */
+ * true if EndView was queued, and should be sent at once. */
 bool lease_end(struct link *link, struct lease *lease);
 
 /* Removes all segments, because the connection is closed. */

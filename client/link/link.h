@@ -120,6 +120,7 @@ struct link {
     struct list awaiting; /* sent requests without an answer, in the order of sending */
     struct heap deadlines;
     _Atomic uint64_t last_id; /* id of the newest request; chosen without the lock */
+    bool has_urgent_request;  /* the driver must send once more, even if its own wait is over */
     uint64_t last_order;      /* request.order of the newest submitted request */
 
     /* Receiving. */
@@ -190,8 +191,8 @@ static inline bool link_greeted(const struct link *link)
 /* -- Reading and writing ----------------------------------------------------------------------- */
 
 enum {
-    LINK_IO_VECTORS = 256,
-    LINK_IN_BYTES = 32 * 1024
+    LINK_IO_VECTORS = 512,
+    LINK_IN_BYTES = 128 * 1024
 };
 
 /* One read or write. It begins and ends with the lock, and runs without it. */

@@ -1,7 +1,7 @@
 /* Receiving: headers into the link's own memory, tensors directly into the caller's.
  *
  *   1. link_receive_begin() sets the destination. The body of an answer goes to the memory of its
- *      request. Everything after the body goes to link->in.
+ *      request, unless its tensors are very short. Everything else goes to link->in.
  *   2. link_io_run() reads without the lock.
  *   3. link_receive_end() handles the headers and parts of bodies in link->in.
  *
@@ -18,7 +18,7 @@
 
 enum {
     RECEIVE_BYTES_MAX = 1024 * 1024, /* size of one read for a body */
-    RECEIVE_VECTORS = 16
+    COPIED_VECTORS = 64
 };
 
 /* Counts n bytes of the body that were received. */
@@ -43,10 +43,10 @@ static void receive_copy(struct link *link)
     const struct request *request = link->body.request;
     uint64_t have = link->in_end - link->in_at;
     uint64_t n = have < link->body.left ? have : link->body.left;
-    struct iovec vector[RECEIVE_VECTORS];
+    struct iovec vector[COPIED_VECTORS];
     if (request != NULL) {
         int used =
-            iov_slice(request->into, request->n_into, link->body.at, vector, RECEIVE_VECTORS, n);
+            iov_slice(request->into, request->n_into, link->body.at, vector, COPIED_VECTORS, n);
         const uint8_t *from = link->in + link->in_at;
         n = iov_bytes(vector, used);
         for (int i = 0; i < used; from += vector[i++].iov_len)
@@ -107,9 +107,10 @@ void link_receive_begin(struct link *link, struct link_io *io)
     io->stream = &link->stream;
     io->writes = false;
     io->n = 0;
-    if (link->body.left > 0 && request != NULL)
+    if (link->body.left > 0 && request != NULL &&
+        !iov_is_fine_grained(request->n_into - link->body.at.i, link->body.left))
         io->n = iov_slice(request->into, request->n_into, link->body.at, io->vector,
-                          RECEIVE_VECTORS, RECEIVE_BYTES_MAX);
+                          LINK_IO_VECTORS - 1, RECEIVE_BYTES_MAX);
     io->bytes = iov_bytes(io->vector, io->n);
     if (io->n == 0 || io->bytes == link->body.left)
         io->vector[io->n++] = (struct iovec){link->in, LINK_IN_BYTES};

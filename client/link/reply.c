@@ -169,8 +169,8 @@ static void reply_succeeds(struct link *link, struct request *request,
         reply_accepts(link, request, response);
     }
     struct lease *lease = lease_take(link);
-    if (lease != NULL)
-        lease_end(link, lease);
+    if (lease != NULL && lease_end(link, lease))
+        link->has_urgent_request = true;
 }
 
 static bool reply_status(const Gradfold__V1__Response *response, gf_error *status)

@@ -9,33 +9,10 @@ gf_code request_reserve(struct request *request, size_t n, gf_error *error)
 {
     request->out = request->few;
     if (n + 1 > REQUEST_FEW)
-        request->out = calloc(n + 1, sizeof *request->out);
+        request->out = malloc((n + 1) * sizeof *request->out);
     if (request->out == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for %zu tensors", n);
     request->n_out = 1;
-    return GF_OK;
-}
-
-void request_add_body(struct request *request, const void *data, uint64_t bytes)
-{
-    /* struct iovec has no const, but sending only reads the memory. */
-    request->out[request->n_out++] = (struct iovec){(void *)(uintptr_t)data, (size_t)bytes};
-    request->body_bytes += bytes;
-}
-
-gf_code head_pack(Gradfold__V1__Request *message, uint64_t body_bytes, size_t room, uint8_t **head,
-                  size_t *head_bytes, gf_error *error)
-{
-    size_t n = gradfold__v1__request__get_packed_size(message);
-    if (n > UINT32_MAX)
-        return report(error, GF_TOO_LARGE, "the header of the request has %zu bytes", n);
-    uint8_t *made = realloc(*head, FRAME_PREFIX_BYTES + n + room);
-    if (made == NULL)
-        return report(error, GF_CLIENT_NO_MEMORY, "no memory for a header of %zu bytes", n);
-    frame_prefix_encode(made, (uint32_t)n, body_bytes);
-    gradfold__v1__request__pack(message, made + FRAME_PREFIX_BYTES);
-    *head = made;
-    *head_bytes = FRAME_PREFIX_BYTES + n;
     return GF_OK;
 }
 
@@ -43,10 +20,16 @@ gf_code request_pack(struct request *request, Gradfold__V1__Request *message, gf
 {
     message->has_id = true;
     message->id = request->id;
-    gf_code code =
-        head_pack(message, request->body_bytes, 0, &request->head, &request->head_bytes, error);
-    if (code != GF_OK)
-        return code;
+    size_t n = gradfold__v1__request__get_packed_size(message);
+    if (n > UINT32_MAX)
+        return report(error, GF_TOO_LARGE, "the header of the request has %zu bytes", n);
+    uint8_t *head = realloc(request->head, FRAME_PREFIX_BYTES + n);
+    if (head == NULL)
+        return report(error, GF_CLIENT_NO_MEMORY, "no memory for a header of %zu bytes", n);
+    frame_prefix_encode(head, (uint32_t)n, request->body_bytes);
+    gradfold__v1__request__pack(message, head + FRAME_PREFIX_BYTES);
+    request->head = head;
+    request->head_bytes = FRAME_PREFIX_BYTES + n;
     if (request->out == NULL) {
         request->out = request->few;
         request->n_out = 1;

@@ -108,19 +108,12 @@ struct request {
     gf_error outcome; /* valid if the request is DONE or answered */
 };
 
-/* Packs a message and the prefix of its frame. *head is reallocated, with `room` more bytes. */
-gf_code head_pack(Gradfold__V1__Request *message, uint64_t body_bytes, size_t room, uint8_t **head,
-                  size_t *head_bytes, gf_error *error);
-
 /* Packs the message as the head of the request. The id must be set, and the body must be
  * complete. */
 gf_code request_pack(struct request *request, Gradfold__V1__Request *message, gf_error *error);
 
 /* Reserves room for n pieces of the body. */
 gf_code request_reserve(struct request *request, size_t n, gf_error *error);
-
-/* Adds borrowed memory to the body, after request_reserve(). */
-void request_add_body(struct request *request, const void *data, uint64_t bytes);
 
 /* Frees what the request owns, but not the request. */
 void request_release(struct request *request);
@@ -137,3 +130,9 @@ void iov_advance(const struct iovec *memory, size_t n_memory, struct iov_cursor 
                  uint64_t bytes);
 
 uint64_t iov_bytes(const struct iovec *vector, int n);
+
+/* Are these vectors so short that memcpy() moves their bytes faster than the kernel does? */
+static inline bool iov_is_fine_grained(size_t n_vectors, uint64_t bytes)
+{
+    return n_vectors > 1 && bytes / n_vectors < 512;
+}

@@ -15,7 +15,8 @@
 struct mapping {
     const unsigned char *data;
     uint64_t bytes;
-    atomic_uint refs; /* number of references; any thread can change it */
+    bool may_be_written; /* this process has had access since mapping_forget_writes() */
+    atomic_uint refs;    /* number of references; any thread can change it */
 };
 
 /* Checks that fd is a memfd of at least `bytes` that cannot shrink. A file that was opened only for

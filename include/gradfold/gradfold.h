@@ -296,7 +296,8 @@ GF_API gf_code gf_pull(gf_client *client, const gf_pull_args *args, gf_pull_resu
                        gf_error *error);
 
 /* Pushes and pulls in one step, which saves a trip to the server. If the push fails, its code is
- * returned and the pull is cancelled. Set the job, the round and the timeout in both structures. */
+ * returned and the pull is cancelled. Set the job, the round and the timeout in both structures.
+ * On the server's machine, the handle keeps shared memory as large as its largest final push. */
 GF_API gf_code gf_push_pull(gf_client *client, const gf_push_args *push, const gf_pull_args *pull,
                             gf_push_result *pushed, gf_pull_result *pulled, gf_error *error);
 

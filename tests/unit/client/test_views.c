@@ -22,7 +22,8 @@ static void a_view_shows_the_servers_memory(void **state)
         assert_shows(f, N, 1);
         assert_int_equal(f->buffer.contributions, 3);
         gf_view_free(result.view);
-        AWAIT(f, ended, i); /* although nobody drives */
+        assert_ok(f, gf_ping(f->client, GF_DEFAULT_TIMEOUT, NULL, &f->error));
+        AWAIT(f, ended, i); /* the end of a small view leaves with the next request */
     }
     assert_int_equal(fake_counters(f->server).segments, 1);
     gf_view_free(NULL);
@@ -62,6 +63,7 @@ static void several_views_can_be_read_at_the_same_time(void **state)
     gf_view_free(first.view);
     assert_shows(f, N, 2);
     gf_view_free(second.view);
+    assert_ok(f, gf_ping(f->client, GF_DEFAULT_TIMEOUT, NULL, &f->error));
     AWAIT(f, ended, 2);
     assert_int_equal(fake_counters(f->server).wrong_ends, 0);
 }
