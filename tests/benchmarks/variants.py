@@ -1,150 +1,164 @@
-"""The variants. Each is a command that prints one report for each run."""
+"""The rows of tests/benchmarks/run, and the variants that can make the rounds of a row."""
 
-import importlib.metadata
+import argparse
+import contextlib
+import dataclasses
 import os
-import shlex
-import shutil
+import re
+import socket
+import subprocess
 import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
 
-from process import Server, measure
+from launch import JOB, environment
+from process import Failed, end_group, end_with_parent, reports_of
 
-HERE = os.path.dirname(os.path.abspath(__file__))
-TRANSPORTS = ("tcp", "unix", "shm")
-MPIRUN = ["mpirun", "--oversubscribe", "--mca", "pml", "ob1"]
-MPI_OVER = {
-    "tcp": ["--mca", "btl", "tcp,self", "--mca", "osc", "pt2pt"],
-    "shm": ["--mca", "btl", "vader,self"],
-}
-MPI_AS_ROOT = {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
-
-
-def has_current_pytorch():
-    try:
-        major, minor, *_ = importlib.metadata.version("torch").split(".")
-    except importlib.metadata.PackageNotFoundError:
-        return False
-    return (int(major), int(minor)) >= (2, 9)
+_ROW = re.compile(r"(shm|local|numpy|tcp|tls)/(default|off)/(\d+)x(\d+)/(\d+)x(\d+)([KM]?)")
+_UNITS = {"": 1, "K": 1 << 10, "M": 1 << 20}
+_START_SECONDS = 30
 
 
-class Variant:
-    """once() measures one run. Then `command` is the command line, with that of the server."""
+@dataclasses.dataclass(frozen=True)
+class Row:
+    name: str
+    path: str
+    state: str
+    workers: int
+    pushes: int
+    nodes: int
+    node_bytes: int
 
-    def __init__(self, name):
-        self.name, self.command = name, None
+    @classmethod
+    def parse(cls, text: str) -> "Row":
+        match = _ROW.fullmatch(text)
+        if not match:
+            raise argparse.ArgumentTypeError(f"cannot read the row {text!r}: --help shows the form")
+        path, state, *numbers, unit = match.groups()
+        workers, pushes, nodes, size = map(int, numbers)
+        if path == "numpy" and pushes != 1:
+            raise argparse.ArgumentTypeError(f"cannot use {text!r}: a row of numpy has one push")
+        return cls(text, path, state, workers, pushes, nodes, size * _UNITS[unit])
 
-
-class Program(Variant):
-    """A variant that needs no gradfoldd."""
-
-    def __init__(self, name, command, environment=None):
-        super().__init__(name)
-        self.arguments, self.environment = command, environment
-
-    def once(self):
-        self.command = shlex.join(self.arguments)
-        return measure(self.arguments, self.environment)
-
-
-class WholeRound(Program):
-    """A variant whose round is not a push and a pull."""
-
-    def once(self):
-        return {"round_ms": super().once()["round_ms"]}
-
-
-class Gradfold(Variant):
-    """A variant that uses a gradfoldd. Each run starts a new server."""
-
-    def __init__(self, name, server, program, over, words):
-        super().__init__(name)
-        self.server, self.program, self.over, self.words = server, program, over, words
-
-    def once(self):
-        with self.new_server() as server:
-            return self.once_with(server, self.words)
-
-    def new_server(self):
-        return Server(*self.server, self.over not in ("tcp", "tls"), self.over == "tls")
-
-    def once_with(self, server, words):
-        address = server.tcp if self.over in ("tcp", "tls") else server.unix
-        arguments = [*self.program, f"address={address}", *words]
-        self.command = f"{shlex.join(server.command)} & {shlex.join(arguments)}"
-        report = measure(
-            arguments, {"GRADFOLD_TOKEN_FILE": server.token} if self.over == "tls" else None
+    def flat(self) -> "Row":
+        """Returns the row with all nodes in one array, for the bare server and for MPI."""
+        path = "local" if self.path == "numpy" else self.path
+        return dataclasses.replace(
+            self, path=path, nodes=1, node_bytes=self.nodes * self.node_bytes
         )
-        return {**report, **server.memory()}
+
+    def words(self, seconds: float) -> list[str]:
+        return [
+            f"path={self.path}",
+            f"workers={self.workers}",
+            f"pushes={self.pushes}",
+            f"nodes={self.nodes}",
+            f"bytes={self.node_bytes}",
+            f"ms={round(seconds * 1000)}",
+        ]
 
 
-class Field:
-    """Creates the variants of a build, and knows which other libraries are missing."""
+class Cost(NamedTuple):
+    round_us: float
+    cpu_us: float  # CPU time of all processes for one round
+    server_mib: float = 0  # peak memory of gradfoldd
 
-    def __init__(self, build, server_arguments):
-        self.binaries = os.path.join(build, "bin")
-        self.server_arguments = server_arguments
-        self.missing = {}
-        if not shutil.which("mpirun") or not os.path.exists(self._program("mpi_allreduce")):
-            self.missing["MPI"] = "not installed (deploy/install-deps --bench)"
-        if not has_current_pytorch():
-            self.missing["gloo all_reduce"] = (
-                f"no current PyTorch for {sys.executable} (use build/venv/bin/python)"
+
+class Server(NamedTuple):
+    address: str
+    pid: int
+    variables: dict[str, str]  # the environment for the server's clients
+
+
+def _cost_of(command: list[str], variables: dict[str, str] | None = None) -> Cost:
+    reports = reports_of(command, variables)
+    return Cost(
+        round_us=max(report.get("round_us", 0) for report in reports),
+        cpu_us=sum(report["cpu_us"] for report in reports),
+    )
+
+
+@dataclasses.dataclass
+class Gradfold:
+    """The server and the clients of one checkout."""
+
+    checkout: Path
+    build: Path
+    programs: Path  # the folder of gradfold_round, which loads the library of `build`
+
+    @contextlib.contextmanager
+    def serve(self, state: str, tls: bool = False) -> Iterator[Server]:
+        """Runs a new server, whose default state directory is in a temporary home."""
+        with contextlib.ExitStack() as stack:
+            home = stack.enter_context(tempfile.TemporaryDirectory(prefix="gradfold-bench-"))
+            variables = environment(self.build, home, self.checkout)
+            variables["GRADFOLDD_UNIX"] = f"{home}/socket"
+            variables["LD_LIBRARY_PATH"] = str(self.build / "client")
+            with socket.create_server(("127.0.0.1", 0)) as probe:  # port 0 would mean no state
+                address = f"127.0.0.1:{probe.getsockname()[1]}"
+            ports, log = Path(home, "ports"), Path(home, "log")
+            command = [str(self.build / "bin/gradfoldd"), f"--listen={address}"]
+            command += ["--admin=127.0.0.1:0", f"--port-file={ports}"]
+            if state == "off":
+                command.append("--state-dir=off")
+            if tls:
+                command.append("--local=token")
+            process = subprocess.Popen(
+                command,
+                env=variables,
+                stderr=stack.enter_context(log.open("wb")),
+                start_new_session=True,
+                preexec_fn=end_with_parent,
             )
+            stack.callback(end_group, process)
+            deadline = time.monotonic() + _START_SECONDS
+            while not ports.exists():
+                if process.poll() is not None or time.monotonic() > deadline:
+                    raise Failed(f"cannot start {command[0]!r}: {log.read_text('utf-8')}")
+                time.sleep(0.003)
+            if tls:
+                variables["GRADFOLD_TOKEN"] = subprocess.check_output(
+                    [self.build / "bin/gradfoldctl", "token", "new", "--quiet", f"--job={JOB}"],
+                    env=variables,
+                    text=True,
+                ).strip()
+            yield Server(address, process.pid, variables)
 
-    def _program(self, name):
-        return os.path.join(self.binaries, "bench", name)
+    def workers_command(self, row: Row, seconds: float, server: Server) -> list[str]:
+        program = [str(self.programs / "gradfold_round")]
+        if row.path == "numpy":
+            program = [sys.executable, str(Path(__file__).with_name("numpy_round.py"))]
+        words = [f"address={server.address}", f"server-pid={server.pid}"]
+        return [*program, *words, *row.words(seconds)]
 
-    def gradfold(self, name, program, over, words, server=()):
-        daemon = os.path.join(self.binaries, "gradfoldd")
-        command = program if isinstance(program, list) else [self._program(program)]
-        return Gradfold(name, (daemon, [*self.server_arguments, *server]), command, over, words)
+    def measure(self, row: Row, seconds: float) -> Cost:
+        with self.serve(row.state, tls=row.path == "tls") as server:
+            cost = _cost_of(self.workers_command(row, seconds, server), server.variables)
+            status = Path(f"/proc/{server.pid}/status").read_text("utf-8")
+        return cost._replace(server_mib=int(re.findall(r"VmHWM:\s*(\d+)", status)[0]) / 1024)
 
-    def gradfold_round(self, over, words, name="gradfold", server=()):
-        transport = "transport=shm" if over == "shm" else "transport=copy"
-        return self.gradfold(f"{name} {over}", "gradfold_round", over, [transport, *words], server)
 
-    def program(self, name, program, words):
-        return Program(name, [self._program(program), *words])
+@dataclasses.dataclass
+class BareServer:
+    programs: Path
 
-    def raw(self, over, words):
-        return self.program(f"raw sockets {over}", "raw_round", [f"transport={over}", *words])
+    def measure(self, row: Row, seconds: float) -> Cost:
+        return _cost_of([str(self.programs / "bare_round"), *row.flat().words(seconds)])
 
-    def mpi(self, over, workers, words):
-        command = [
-            *MPIRUN,
-            "-np",
-            str(workers + 1),
-            *MPI_OVER[over],
-            self._program("mpi_accumulate"),
-            *words,
-        ]
-        return Program(f"MPI_Accumulate {over}", command, MPI_AS_ROOT)
 
-    def mpi_allreduce(self, over, workers, words):
-        program = self._program("mpi_allreduce")
-        command = [*MPIRUN, "-np", str(workers), *MPI_OVER[over], program, *words]
-        return WholeRound(f"MPI_Allreduce {over}", command, MPI_AS_ROOT)
+@dataclasses.dataclass
+class Mpi:
+    programs: Path
 
-    def raw_memory(self, words):
-        return WholeRound("raw memory", [self._program("raw_memory"), *words])
-
-    def gloo(self, words):
-        command = [sys.executable, os.path.join(HERE, "gloo_allreduce.py"), *words]
-        return Program("gloo all_reduce", command)
-
-    def training(self, exchange, workers, parameters, steps):
-        """A step of a training with PyTorch. exchange: see training_step.py"""
-        command = [sys.executable, os.path.join(HERE, "training_step.py")]
-        words = [
-            f"exchange={exchange}",
-            f"workers={workers}",
-            f"parameters={parameters}",
-            f"steps={steps}",
-        ]
-        if exchange != "gradfold":
-            return Program(exchange, [*command, *words])
-        library = os.path.join(os.path.dirname(self.binaries), "client", "libgradfold.so.0")
-        return self.gradfold("gradfold", command, "shm", [*words, f"library={library}"])
-
-    def present(self, variants):
-        """Returns the variants whose libraries are installed."""
-        return [c for c in variants if not any(c.name.startswith(m) for m in self.missing)]
+    def measure(self, row: Row, seconds: float) -> Cost | None:
+        """Returns None for several pushes, and if a rank would have no core: MPI spins."""
+        if row.pushes > 1 or row.workers > len(os.sched_getaffinity(0)):
+            return None
+        transport = "self,tcp" if row.path in ("tcp", "tls") else "self,vader"
+        command = ["mpirun", "-np", str(row.workers), "--allow-run-as-root", "--oversubscribe"]
+        command += ["--mca", "pml", "ob1", "--mca", "btl", transport]
+        command += ["--mca", "btl_tcp_if_include", "lo", "--mca", "mpi_yield_when_idle", "0"]
+        return _cost_of([*command, str(self.programs / "mpi_round"), *row.flat().words(seconds)])

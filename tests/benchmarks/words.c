@@ -53,11 +53,3 @@ long words_number(const struct words *words, const char *key, long fallback, lon
         refuse(words, "out of range", key);
     return n;
 }
-
-bool words_choice(const struct words *words, const char *key, const char *usual, const char *other)
-{
-    const char *text = words_text(words, key, usual);
-    if (strcmp(text, usual) != 0 && strcmp(text, other) != 0)
-        refuse(words, "the argument has an unknown value", key);
-    return strcmp(text, other) == 0;
-}

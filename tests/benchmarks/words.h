@@ -2,8 +2,6 @@
  * the usage line. */
 #pragma once
 
-#include <stdbool.h>
-
 struct words {
     char **argv; /* the arguments, without the name of the program; ends with NULL */
     const char *usage;
@@ -18,6 +16,3 @@ const char *words_text(const struct words *words, const char *key, const char *f
 
 /* Returns a number from 0 to max. fallback -1: the key is required. */
 long words_number(const struct words *words, const char *key, long fallback, long max);
-
-/* Returns true if the value is `other`, and false if it is `usual` or missing. */
-bool words_choice(const struct words *words, const char *key, const char *usual, const char *other);
