@@ -19,6 +19,8 @@ struct core *core_new(const struct core_config *config)
         core->config.share_bytes_min = DEFAULT_SHARE_BYTES_MIN;
     if (config->segments_max == 0 || config->segments_max > LIMIT_SEGMENTS)
         core->config.segments_max = LIMIT_SEGMENTS;
+    if (config->pile_bytes_min == 0)
+        core->config.pile_bytes_min = DEFAULT_PILE_BYTES_MIN;
     if (config->continue_bytes_min == 0)
         core->config.continue_bytes_min = DEFAULT_CONTINUE_BYTES_MIN;
     if (config->job_timeout_ms == 0)

@@ -32,8 +32,9 @@ struct core_config {
     uint64_t segments_max;    /* limit of segments, which need descriptors; 0: LIMIT_SEGMENTS */
     /* Smaller pushes do not continue after a lost connection. 0: DEFAULT_CONTINUE_BYTES_MIN */
     uint64_t continue_bytes_min;
-    bool records;       /* fill update.records for a store, and send it ACTION_STORE */
-    bool uses_segments; /* large sums lie in segments, which clients can map */
+    uint64_t pile_bytes_min; /* less staging needs no early fold; 0: DEFAULT_PILE_BYTES_MIN */
+    bool records;            /* fill update.records for a store, and send it ACTION_STORE */
+    bool uses_segments;      /* large sums lie in segments, which clients can map */
 };
 
 enum event_kind {

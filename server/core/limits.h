@@ -78,6 +78,9 @@ enum {
     LIMIT_HOST = 63 /* bytes in the name of a client's host; a longer one is cut */
 };
 
+/* A round with less staging is folded early only if memory is short. */
+#define DEFAULT_PILE_BYTES_MIN (UINT64_C(1) << 20)
+
 /* Smaller bodies are sent again from the beginning after a lost connection. */
 #define DEFAULT_CONTINUE_BYTES_MIN (UINT64_C(1) << 20)
 enum {

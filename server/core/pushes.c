@@ -45,6 +45,7 @@ void push_restore_staging(struct core *core, struct push *push, unsigned char *b
     else if (push->body_bytes > 0)
         memcpy(push->body, body, push->body_bytes);
     memory_use(&core->memory, push->part, USE_STAGING, push_cost(push));
+    pool_trim(&core->memory.pool, 0); /* a store reads each body into a new block */
     memory_trim(&core->memory);
     push->granted = true;
 }

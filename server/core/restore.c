@@ -150,6 +150,8 @@ static enum code restore_push(struct core *core, const struct record *record, st
     push_restore_staging(core, push, record->push.body);
     round_count_push(round, push);
     round_take_push(core, round, push, now_ms);
+    if (staging_has_pile(core, round->part))
+        schedule_restored_push(core, round_open(round->part), now_ms);
     return CODE_OK;
 }
 
@@ -170,6 +172,7 @@ static enum code restore_sums(struct core *core, const struct record *record, st
     if (round->state != ROUND_CLOSING)
         return contradiction(error, "the sums of a round come twice, or before its end");
     if (record->sums.fold_again) {
+        round->keeps_pushes = true; /* a second record must agree with this one */
         schedule_restored_sums(core, round, now_ms);
         return CODE_OK;
     }

@@ -50,7 +50,7 @@ struct round {
     struct results *residuals; /* the quantization error, until the next round closes; NULL: none */
     struct sums_copy copy;     /* the sums that the store copies */
     bool storing;              /* the store copies the sums, until EVENT_STORED */
-    bool keeps_pushes;         /* the store had no space for sums that would replace the pushes */
+    bool keeps_pushes;         /* sums must not replace the pushes, e.g. on a full disk */
     uint64_t fold_at_ms;       /* no fold begins earlier: the store was full */
     struct list pulls;         /* struct pull.link: waiting pulls */
     struct action action;      /* ACTION_ROUND_CLOSED */

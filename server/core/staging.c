@@ -18,8 +18,7 @@
 #include "core/state.h"
 
 enum {
-    PILE_MODELS = 8, /* a fold adds so many tensors in one pass; more would only cost memory */
-    PILE_BYTES_MIN = 1 << 20
+    PILE_MODELS = 8 /* a fold adds so many tensors in one pass; more would only cost memory */
 };
 
 /* A repeated push is only compared. An empty one may be the final push that lets others go on. So
@@ -65,14 +64,18 @@ static bool can_repay(const struct part *part, uint64_t cost)
     return open_bytes(part) + cost <= part->reservation.staging;
 }
 
+bool staging_has_pile(const struct core *core, const struct part *part)
+{
+    const struct round *open = round_open(part);
+    return part->reservation.accumulators > 0 && !open->stuck &&
+           open->staged_bytes >= most(PILE_MODELS * part->grads_bytes, core->config.pile_bytes_min);
+}
+
 /* Step 1. Returns true if a fold will make the pile smaller, or must end before that. */
 static bool folds_pile(struct core *core, struct update *update, struct part *part)
 {
-    const struct round *open = round_open(part);
-    if (part->reservation.accumulators == 0 || open->stuck ||
-        open->staged_bytes < most(PILE_MODELS * part->grads_bytes, PILE_BYTES_MIN))
-        return false;
-    return schedule_early(core, update, part) && !open->stuck;
+    return staging_has_pile(core, part) && schedule_early(core, update, part) &&
+           !round_open(part)->stuck;
 }
 
 /* Steps 1 to 6. Returns false if the push has to wait. */

@@ -310,6 +310,9 @@ static inline void staging_wait_all(struct core *core, struct part *part, struct
 /* Grants staging to waiting pushes. Refuses those that would wait for ever. */
 void staging_grant(struct core *core, struct update *update);
 
+/* True if the open round has staged so many pushes that it should fold them early. */
+bool staging_has_pile(const struct core *core, const struct part *part);
+
 /* -- jobs.c -- */
 
 /* name: NULL for the main part of the job. Returns NULL if there is no such part. */

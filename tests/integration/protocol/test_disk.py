@@ -113,6 +113,50 @@ class Restart(Disk, ServerCase):
             self.expect(self.conn.call("delete_job", job=job), OK)
 
 
+class MicroBatches(Disk, ServerCase):
+    """Two workers push 32 micro-batches each in a round."""
+
+    ELEMENTS = 1 << 20
+    MODEL_BYTES = 4 * ELEMENTS
+
+    def peak_models(self):
+        with open(f"/proc/{self.server.process.pid}/status", encoding="ascii") as file:
+            return (int(re.search(r"VmHWM:\s*(\d+)", file.read())[1]) << 10) / self.MODEL_BYTES
+
+    def stored_models(self):
+        with os.scandir(os.path.join(self.folder.name, "state")) as files:
+            return sum(file.stat().st_blocks * 512 for file in files) / self.MODEL_BYTES
+
+    def push_batches(self, job, round, batches):
+        ones = tensor(0, data=struct.pack("<f", 1) * self.ELEMENTS)
+        for batch in batches:
+            for worker in range(2):
+                self.accept(
+                    job, [ones], round=round, worker=worker, sequence=batch, final=batch == 31
+                )
+
+    def test_pushes_pile_up_neither_in_memory_nor_on_the_disk(self):
+        if has_sanitizer(binary()):
+            self.skipTest("a sanitizer keeps freed memory")
+        idle_models = self.peak_models()
+        job = self.vector_job(self.ELEMENTS, world_size=2)
+        self.push_batches(job, 0, range(32))
+        self.pull_closed(job, 0)
+        self.push_batches(job, 1, range(31))
+        self.assertLessEqual(self.peak_models() - idle_models, 16)
+        self.assertLessEqual(self.stored_models(), 80)
+
+        self.restart()
+        self.push_batches(job, 1, [31])
+        for round in range(2):
+            self.assertEqual(set(self.pull_closed(job, round)[1][0]), {64})
+        self.assertLessEqual(self.peak_models() - idle_models, 16)
+
+        # The server still knows a push whose body the sums have replaced.
+        ones = tensor(0, data=struct.pack("<f", 1) * self.ELEMENTS)
+        self.duplicate(job, [ones], round=0, sequence=5)
+
+
 class FullDisk(Disk, ServerCase):
     """A limit of file sizes stands for a full disk."""
 

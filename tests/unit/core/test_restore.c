@@ -301,6 +301,24 @@ static void a_record_refused_for_lack_of_memory_changes_nothing(void **state)
     assert_exactly(sum_w(pull_round(f, 2)), 24);
 }
 
+/* The store has the pushes of a closed round. A restart finds no memory to fold them again. */
+static void a_round_that_closes_twice_keeps_its_pushes(void **state)
+{
+    struct fixture *f = *state;
+    f->rig.records.copied_sums = 6; /* the next copy of sums fails */
+    for (uint64_t sequence = 1; sequence <= 100; sequence++)
+        push_w(f, 0, sequence, 1, sequence == 100);
+    push_w(f, 1, 1, 1, true);
+    assert_int_equal(f->rig.records.copied_sums, 7);
+    assert_exactly(sum_w(pull_round(f, 0)), 101);
+    memory_is_scarce = true;
+    restart(f);
+    memory_is_scarce = false;
+    assert_int_equal(f->rig.rounds_closed, 1);
+    restart(f);
+    assert_exactly(sum_w(pull_round(f, 0)), 101);
+}
+
 static uint64_t store_room;
 static uint64_t asked_room; /* by the last request */
 
@@ -490,6 +508,7 @@ int main(void)
         TEST(a_deleted_job_stays_deleted),
         TEST(complete_nodes_need_no_more_staging_at_a_restart_than_before),
         TEST(a_smaller_memory_does_not_lose_what_was_accepted),
+        TEST(a_round_that_closes_twice_keeps_its_pushes),
         cmocka_unit_test_setup_teardown(a_record_refused_for_lack_of_memory_changes_nothing,
                                         setup_with_store, teardown),
         TEST(only_the_end_of_rounds_fits_a_full_store),
