@@ -59,6 +59,8 @@ static void add(struct series *s, const struct sim *sim)
     s->early_pulls += sim->early_pulls;
     s->discarded += sim->discarded;
     s->continued += sim->continued;
+    s->piles += sim->piles;
+    s->replaced += sim->replaced;
     s->tight += sim->tight;
     s->recalls += sim->recalls;
     s->jobs_refused += sim->jobs_refused;
@@ -113,6 +115,9 @@ void series_print(const struct series *s)
     printf("result: %" PRIu64 " early folds, %" PRIu64 " pulls answered before the close, %" PRIu64
            " pushes discarded by a quorum\n",
            s->early_folds, s->early_pulls, s->discarded);
+    printf("result: %" PRIu64 " early folds with plenty of memory, %" PRIu64
+           " rounds whose sums replaced larger pushes\n",
+           s->piles, s->replaced);
     printf("result: %" PRIu64 " honest pushes on a full server, %" PRIu64 " jobs refused, %" PRIu64
            " steps with loans recalled\n",
            s->tight, s->jobs_refused, s->recalls);

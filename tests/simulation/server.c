@@ -1,6 +1,7 @@
 /* Does what server/step.c does, in virtual time. Folds take random times, and end in any order. */
 #include <stdlib.h>
 
+#include "core/batch.h"
 #include "core/state.h"
 #include "shared.h"
 
@@ -60,8 +61,16 @@ static void note_closed(struct sim *sim, const struct round *round)
     else
         m->state = MODEL_CLOSED;
     sim->rounds++;
+    sim->replaced += round->sums.sums.replace_pushes && !round->sums.sums.needed;
     sim_say(sim, "server: round %lu of %s is closed", (unsigned long)round->number,
             round->part->job->name);
+}
+
+/* True for the first task of an early fold that no lack of memory has caused. */
+static bool begins_fold_of_pile(const struct sim *sim, const struct fold_task *task)
+{
+    return task == task->batch->tasks && task->batch->purpose == BATCH_EARLY &&
+           memory_can_lend(&sim->rig.core->memory, 1 << 20);
 }
 
 static void carry_out(struct sim *sim, struct action *action)
@@ -78,6 +87,7 @@ static void carry_out(struct sim *sim, struct action *action)
                 sim_later(sim, sim->plan.delay_ms, ITEM_LOST, w);
         break;
     case ACTION_FOLD:
+        sim->piles += begins_fold_of_pile(sim, action->task);
         sim->folds++;
         sim_later(sim, sim->plan.fold_ms, ITEM_FOLD, action->task);
         break;

@@ -171,6 +171,7 @@ struct sim {
     uint64_t events;
     uint64_t accepted, duplicates, refused, rounds, pulls_answered, cuts, deaths, repeats, crashes;
     uint64_t early_folds, early_pulls, discarded, continued;
+    uint64_t piles, replaced;
     uint64_t tight, recalls, jobs_refused;
     uint64_t shared, folds_in_place, in_place, views, views_lost;
 };

@@ -30,6 +30,7 @@ static void every_history_keeps_the_promises(void **state)
     assert_true(series.duplicates > 0 && series.deaths > 0 && series.crashes > 0 &&
                 series.continued > 0 && series.rounds > series.seeds);
     assert_true(series.tight > 0 && series.early_folds > 0 && series.jobs_refused > 0);
+    assert_true(series.piles > 0 && series.replaced > 0);
 }
 
 static void a_seed_replays(void **state)

@@ -4,7 +4,8 @@
  *
  *   1. Workers push their tensors in pieces, and pull the sums of each round. They pull those of
  *      the round before once more. A worker that was told ACCEPTED never pushes that tensor again.
- *      The final pushes of some jobs lie in shared memory, and are folded there.
+ *      The final pushes of some jobs lie in shared memory, and are folded there. Some jobs
+ *      push several micro-batches, so that sums replace their pushes on the disk.
  *   2. All that threads do in gradfoldd happens here in random order: writing bodies and batches,
  *      folds, and steps of the core. Some of it happens in the middle of a sync.
  *   3. The disk loses power at a random operation, also while a new server reads it. Sometimes the
@@ -22,6 +23,7 @@
 #include <string.h>
 
 #include "core/part.h"
+#include "core/round.h"
 #include "core_rig.h"
 #include "gradfoldd.h"
 #include "memory/segment.h"
@@ -35,6 +37,8 @@ enum {
     PULL = NODES, /* the lane for pulls, and for requests about the job */
     LANES = NODES + 1,
     TASKS = 3,
+    MICRO_BATCHES = 4,
+    PLENTY_BYTES = 1 << 20, /* of memory: no job lacks any */
     ELEMENTS_MAX = 1152,
     CALM_STEPS_MAX = 200000
 };
@@ -55,7 +59,7 @@ struct lane {
 struct power_worker {
     struct lane lanes[LANES];
     uint64_t round;
-    bool told[NODES]; /* ACCEPTED, in this round */
+    unsigned told[NODES]; /* pushes that were ACCEPTED in this round */
     bool pulled_before;
 };
 
@@ -74,6 +78,7 @@ struct power_job {
     uint64_t rounds; /* until the job is deleted */
     uint32_t retain_rounds;
     unsigned n_workers;
+    unsigned batches; /* pushes of a worker for each node and round */
     bool shares;
     bool carries; /* so the store needs the sums of all rounds */
     enum plan plan;
@@ -95,6 +100,10 @@ static struct power {
     } states[TASKS];
     bool calm, full;
     uint64_t seed, losses, in_recovery, told, rounds, stops, in_place, early, grown;
+    uint64_t piles;    /* early folds with plenty of memory */
+    uint64_t replaced; /* rounds whose sums replaced larger pushes */
+    uint64_t kept;     /* rounds that kept such pushes, because the disk was full */
+    bool has_plenty;   /* the server has PLENTY_BYTES */
     const char *failure;
     char text[400];
 } p;
@@ -114,13 +123,20 @@ static void fail(const char *what, const struct error *error)
 
 /* -- Values -- */
 
-/* Sums of such numbers are exact. */
-static float value_of(const struct power_job *job, unsigned worker, uint64_t round, unsigned node,
+/* Sums of such numbers are exact. `sender` stands for a worker and a micro-batch. */
+static float value_of(const struct power_job *job, unsigned sender, uint64_t round, unsigned node,
                       uint64_t element)
 {
     return (
-        float)((job->generation * 977 + worker * 7919 + round * 104729 + node * 31 + element * 17) %
+        float)((job->generation * 977 + sender * 7919 + round * 104729 + node * 31 + element * 17) %
                10007);
+}
+
+static float pushed_value(const struct power_job *job, unsigned worker, unsigned node,
+                          uint64_t element)
+{
+    const struct power_worker *w = &job->workers[worker];
+    return value_of(job, worker + WORKERS * w->told[node], w->round, node, element);
 }
 
 static bool sums_are_right(const struct power_job *job, const struct pull *pull)
@@ -128,13 +144,14 @@ static bool sums_are_right(const struct power_job *job, const struct pull *pull)
     for (unsigned node = 0; node < NODES; node++) {
         struct gradient g;
         pull_gradient(pull, node, &g);
-        if (g.contributions != job->n_workers || g.data == NULL)
+        if (g.contributions != job->n_workers * job->batches || g.data == NULL)
             return false;
         for (uint64_t i = 0; i < job->elements[node]; i++) {
             float is, sum = 0;
             memcpy(&is, g.data + i * sizeof is, sizeof is);
             for (unsigned w = 0; w < job->n_workers; w++)
-                sum += value_of(job, w, pull->number, node, i);
+                for (unsigned batch = 0; batch < job->batches; batch++)
+                    sum += value_of(job, w + WORKERS * batch, pull->number, node, i);
             if (is != sum)
                 return false;
         }
@@ -159,6 +176,11 @@ static uint64_t reserved_by(const struct power_job *job)
 
 static void take_reply(struct rig *rig, const struct action *action)
 {
+    if (action != NULL && action->kind == ACTION_ROUND_CLOSED) {
+        const struct record *record = &action->round->sums;
+        p.replaced += record->sums.replace_pushes && !record->sums.needed;
+        p.kept += action->round->keeps_pushes;
+    }
     if (action == NULL || action->kind != ACTION_REPLY)
         return;
     rig_forget(rig);
@@ -186,7 +208,8 @@ static void ask(struct lane *lane, struct event event)
 static void create_job(struct power_job *job, struct lane *lane)
 {
     const uint64_t bytes = (job->elements[0] + job->elements[1] + job->elements[2]) * sizeof(float);
-    const uint64_t round_bytes[PLANS] = {[PLAN_TOO_SMALL] = 1, [PLAN_LARGE] = 10 * bytes};
+    const uint64_t round_bytes[PLANS] = {
+        [PLAN_TOO_SMALL] = 1, [PLAN_LARGE] = WORKERS * MICRO_BATCHES * bytes};
     struct node_spec nodes[NODES];
     for (unsigned n = 0; n < NODES; n++)
         nodes[n] = (struct node_spec){.name = "",
@@ -194,7 +217,7 @@ static void create_job(struct power_job *job, struct lane *lane)
                                       .shape = &job->elements[n],
                                       .ndim = 1,
                                       .requires_grad = true,
-                                      .expected = job->carries ? job->n_workers : 0};
+                                      .expected = job->carries ? job->n_workers * job->batches : 0};
     const struct part_spec spec = {.job = job->name,
                                    .name = "",
                                    .nodes = nodes,
@@ -216,17 +239,17 @@ static void push_node(struct power_job *job, unsigned worker, unsigned node)
     struct power_worker *w = &job->workers[worker];
     struct lane *lane = &w->lanes[node];
     const struct source source = {.mapping = &lane->mapping, .buffer = 1};
-    bool final = node == NODES - 1;
+    bool final = node == NODES - 1 && w->told[node] == job->batches - 1;
     bool shares = job->shares && final;
     for (uint64_t i = 0; shares && i < job->elements[node]; i++)
-        lane->memory[i] = value_of(job, worker, w->round, node, i);
+        lane->memory[i] = pushed_value(job, worker, node, i);
     const struct contribution contribution = {
         .node = node, .dtype = DTYPE_F32, .shape = &job->elements[node], .ndim = 1};
     const struct push_offer offer = {.job = job->name,
                                      .has_round = true,
                                      .round = w->round,
                                      .worker = worker,
-                                     .sequence = node,
+                                     .sequence = node + NODES * w->told[node],
                                      .weight = 1,
                                      .final = final,
                                      .contributions = &contribution,
@@ -263,7 +286,7 @@ static void send_body(const struct power_job *job, unsigned worker, unsigned nod
     uint64_t n = below(3) == 0 ? room : 4 * (1 + below(room / 4));
     uint64_t first = intake->check.received / 4;
     for (uint64_t i = 0; i < n / 4; i++) {
-        float value = value_of(job, worker, job->workers[worker].round, node, first + i);
+        float value = pushed_value(job, worker, node, first + i);
         memcpy(to + 4 * i, &value, sizeof value);
     }
     body_received(intake, n);
@@ -271,10 +294,10 @@ static void send_body(const struct power_job *job, unsigned worker, unsigned nod
         disk_store_keep_body(p.rig.store, &lane->peer, false);
 }
 
-static bool all_told(const struct power_worker *w, unsigned n)
+static bool all_told(const struct power_job *job, const struct power_worker *w, unsigned n)
 {
     for (unsigned i = 0; i < n; i++)
-        if (!w->told[i])
+        if (w->told[i] < job->batches)
             return false;
     return true;
 }
@@ -288,9 +311,9 @@ static bool all_home(const struct power_job *job)
 }
 
 /* The round before is retained until this one is closed, and not always longer. */
-static bool may_be_final(const struct power_worker *w)
+static bool may_be_final(const struct power_job *job, const struct power_worker *w)
 {
-    return all_told(w, NODES - 1) && (w->round == 0 || w->pulled_before);
+    return all_told(job, w, NODES - 1) && (w->round == 0 || w->pulled_before);
 }
 
 static void begin_request(struct power_job *job, unsigned worker, unsigned l)
@@ -305,9 +328,9 @@ static void begin_request(struct power_job *job, unsigned worker, unsigned l)
         return;
     else if (l == PULL && w->round > 0 && !w->pulled_before)
         pull_round(job, lane, w->round - 1);
-    else if (l == PULL && all_told(w, NODES))
+    else if (l == PULL && all_told(job, w, NODES))
         pull_round(job, lane, w->round);
-    else if (l < PULL && !w->told[l] && (l < NODES - 1 || may_be_final(w)))
+    else if (l < PULL && w->told[l] < job->batches && (l < NODES - 1 || may_be_final(job, w)))
         push_node(job, worker, l);
 }
 
@@ -321,9 +344,12 @@ static void begin_job(struct power_job *job)
     job->shares = below(2) == 0;
     job->carries = below(3) == 0;
     job->plan = (enum plan)below(PLANS);
+    job->batches = job->plan != PLAN_NONE && below(2) == 0 ? MICRO_BATCHES : 1;
+    const bool stores_sums = job->shares || job->carries || job->batches > 1;
+    const bool is_tiny = job->batches > 1 && below(4) == 0; /* the sums lie in the log */
     job->reserved_bytes = 0;
     for (unsigned n = 0; n < NODES; n++) /* sums on the disk end with a block */
-        job->elements[n] = lengths[job->shares || job->carries ? 3 + below(3) : below(6)];
+        job->elements[n] = lengths[is_tiny ? below(2) : stores_sums ? 3 + below(3) : below(6)];
     for (unsigned w = 0; w < WORKERS; w++) {
         job->workers[w].round = 0;
         job->workers[w].pulled_before = false;
@@ -367,7 +393,7 @@ static void hear(struct power_job *job, struct power_worker *w, unsigned l)
     } else if (code != CODE_OK)
         fail("a request was refused", &lane->error);
     else if (l < PULL)
-        w->told[l] = true;
+        w->told[l]++;
     else if (!job->created)
         job->created = true;
     else
@@ -486,8 +512,9 @@ static void end_server(void)
 static bool start_server(void)
 {
     const uint64_t time_ms = p.rig.now_ms;
-    struct core_config config =
-        rig_config_of(p.calm || below(3) == 0 ? 1 << 20 : 20000 + below(150000));
+    p.has_plenty = p.calm || below(3) == 0;
+    struct core_config config = rig_config_of(p.has_plenty ? PLENTY_BYTES : 20000 + below(150000));
+    config.pile_bytes_min = 1;
     config.share_bytes_min = 1;
     config.uses_segments = below(4) == 0;
     rig_init_stored(&p.rig, config, disk_store_new(&p.sizes));
@@ -533,6 +560,7 @@ static void restart(bool stop)
     core_stats(p.rig.core, &stats);
     p.in_place += stats.rounds_in_place;
     p.early += stats.folds_early;
+    p.piles += p.has_plenty ? stats.folds_early : 0;
     sim_disk_on_sync(NULL, NULL);
     sim_disk_set_full(p.full = false);
     if (stop)
@@ -617,6 +645,9 @@ int main(int argc, char **argv)
         play(seed, LOSSES_PER_HISTORY);
     if (p.losses >= 1000 && (p.in_place == 0 || p.early == 0 || p.grown == 0))
         fail("the test has missed folds in place, early folds, or jobs that grow", NULL);
+    if (p.losses >= 10000 && (p.piles == 0 || p.replaced == 0 || p.kept == 0))
+        fail("the test has missed piles, sums that replace pushes, or a disk too full for them",
+             NULL);
     double seconds = (double)(now_ms() - start + 1) / 1000;
     if (p.failure != NULL)
         printf("seed %lu: %s\nreplay: test_power --seed %lu --losses 1\n", (unsigned long)p.seed,
@@ -627,6 +658,9 @@ int main(int argc, char **argv)
            (unsigned long)p.losses, (unsigned long)p.in_recovery, (unsigned long)p.stops,
            (unsigned long)p.told, (unsigned long)p.rounds, (unsigned long)p.in_place,
            (unsigned long)p.early, (unsigned long)p.grown, (double)p.losses / seconds);
+    printf("result: %lu piles folded; sums replaced the pushes of %lu rounds, and did not fit the "
+           "disk in %lu\n",
+           (unsigned long)p.piles, (unsigned long)p.replaced, (unsigned long)p.kept);
     printf("%d passed, %d failed\n", p.failure == NULL, p.failure != NULL);
     return p.failure == NULL ? EXIT_SUCCESS : EXIT_FAILURE;
 }
