@@ -3,11 +3,15 @@
  *   1. The test starts a gradfoldd with a state directory, and four workers as threads.
  *   2. In each round a worker pushes tensors of several sizes. As soon as a push is acknowledged,
  *      the worker overwrites the tensor. So the server cannot get the values a second time.
+ *      Every third round has several micro-batches. The server folds them early, and replaces them
+ *      on the disk by their sums.
  *   3. All workers pull all sums, and check each element and each number of contributions. With
  *      shared memory, they look at the sums of the server for one more round, and check again.
  *   4. The test kills the server at random times and starts it again. One time in eight, it stops
  *      the server with SIGTERM instead.
- *   5. After the last kill the workers finish their round. The server must then free all memory of
+ *   5. Further kills aim at the end of a round with micro-batches. They go on until the files of
+ *      killed servers have shown both halves of the replacement: see enum moment.
+ *   6. After the last kill the workers finish their round. The server must then free all memory of
  *      the deleted job. */
 #include <arpa/inet.h>
 #include <dirent.h>
@@ -20,6 +24,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/mman.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/wait.h>
@@ -27,16 +32,29 @@
 
 #include "gradfold/gradfold.h"
 #include "gradfoldd.h"
+#include "store/disk_log.h"
+#include "store/entry.h"
 
 enum {
     KILL_WORKERS = 4,
     KILL_NODES = 5,
+    MICRO_BATCHES = 3,
+    AIMED_HITS = 2, /* of each half of the replacement */
+    AIMED_KILLS_MAX = 200,
     CALL_MS = 60000,
     STOP_ONE_IN = 8
 };
 
 /* Small bodies lie in the log, large ones in the file `tensors`. */
 static const uint64_t elements[KILL_NODES] = {16, 1000, 14000, 40000, 700000};
+
+/* How far a killed server was with replacing the pushes of a round by its sums. */
+enum moment {
+    MOMENT_BEFORE,   /* the file `tensors` has no sums */
+    MOMENT_WRITTEN,  /* `tensors` has sums, or a part of them, but the log still needs the pushes */
+    MOMENT_RECORDED, /* the log names the sums, so other bodies may overwrite the pushes */
+    MOMENTS
+};
 
 struct killing {
     const char *program;
@@ -50,7 +68,9 @@ struct killing {
     pid_t pid;
     atomic_uint rounds_max;
     atomic_uint newest;
-    atomic_ulong audited; /* elements */
+    atomic_uint finals;     /* acknowledged final pushes of all rounds */
+    unsigned hits[MOMENTS]; /* of aimed kills */
+    atomic_ulong audited;   /* elements */
     atomic_ulong wrong;
     atomic_ulong errors;
 };
@@ -68,10 +88,23 @@ struct kill_worker {
 
 /* -- Workers -- */
 
-/* Sums of four such numbers are exact. */
-static float value_of(unsigned worker, unsigned round, unsigned node, uint64_t element)
+static unsigned batches_of(unsigned round)
 {
-    return (float)((worker * 7919 + round * 104729 + node * 31 + element * 17) % 1000003);
+    return round % 3 == 1 ? MICRO_BATCHES : 1;
+}
+
+/* Sums of 16 such numbers are exact. `sender` stands for a worker and a micro-batch. */
+static float value_of(unsigned sender, unsigned round, unsigned node, uint64_t element)
+{
+    return (float)((sender * 7919 + round * 104729 + node * 31 + element * 17) % 1000003);
+}
+
+static float sum_of(unsigned round, unsigned node, uint64_t element)
+{
+    float sum = 0;
+    for (unsigned sender = 0; sender < KILL_WORKERS * batches_of(round); sender++)
+        sum += value_of(sender, round, node, element);
+    return sum;
 }
 
 static void worker_error(struct kill_worker *w, unsigned round, const char *what, gf_error *error)
@@ -81,7 +114,7 @@ static void worker_error(struct kill_worker *w, unsigned round, const char *what
             gf_code_name(error->code), error->message);
 }
 
-static gf_op *submit_node(struct kill_worker *w, unsigned round, unsigned node)
+static gf_op *submit_node(struct kill_worker *w, unsigned round, unsigned batch, unsigned node)
 {
     gf_error error;
     gf_op *op = NULL;
@@ -92,30 +125,30 @@ static gf_op *submit_node(struct kill_worker *w, unsigned round, unsigned node)
                                .job = "kill",
                                .round = round,
                                .worker = w->number,
-                               .sequence = node,
-                               .final = node == KILL_NODES - 1,
+                               .sequence = batch * KILL_NODES + node,
+                               .final = node == KILL_NODES - 1 && batch == batches_of(round) - 1,
                                .checksum = (round + node) % 2 == 0,
                                .tensors = &tensor,
                                .n_tensors = 1,
                                .timeout_ms = CALL_MS};
     for (uint64_t i = 0; i < elements[node]; i++)
-        data[i] = value_of(w->number, round, node, i);
+        data[i] = value_of(batch * KILL_WORKERS + w->number, round, node, i);
     if (gf_push_submit(w->client, &args, &op, &error) != GF_OK)
         worker_error(w, round, "submit", &error);
     return op;
 }
 
-static void push_all(struct kill_worker *w, unsigned round)
+static void push_all(struct kill_worker *w, unsigned round, unsigned batch)
 {
     gf_op *ops[KILL_NODES];
     gf_error error;
     size_t i;
     /* The final push is the last one: a round with all workers' final pushes is closed. */
     for (unsigned node = 0; node + 1 < KILL_NODES; node++)
-        ops[node] = submit_node(w, round, node);
+        ops[node] = submit_node(w, round, batch, node);
     for (unsigned left = KILL_NODES; left > 0; left--) {
         if (left == 1)
-            ops[KILL_NODES - 1] = submit_node(w, round, KILL_NODES - 1);
+            ops[KILL_NODES - 1] = submit_node(w, round, batch, KILL_NODES - 1);
         if (gf_op_wait_any(ops, left == 1 ? KILL_NODES : KILL_NODES - 1, &i, &error) != GF_OK)
             return;
         if (gf_op_wait(ops[i], &error) != GF_OK)
@@ -131,13 +164,9 @@ static void audit(struct kill_worker *w, unsigned round, const gf_gradient *grad
     unsigned long wrong = 0, audited = 0;
     for (unsigned node = 0; node < KILL_NODES; node++) {
         const float *sums = gradients[node].data;
-        wrong += gradients[node].contributions != KILL_WORKERS;
-        for (uint64_t i = 0; i < elements[node]; i++) {
-            float sum = 0;
-            for (unsigned worker = 0; worker < KILL_WORKERS; worker++)
-                sum += value_of(worker, round, node, i);
-            wrong += sums[i] != sum;
-        }
+        wrong += gradients[node].contributions != KILL_WORKERS * batches_of(round);
+        for (uint64_t i = 0; i < elements[node]; i++)
+            wrong += sums[i] != sum_of(round, node, i);
         audited += elements[node];
     }
     if (wrong > 0)
@@ -199,7 +228,9 @@ static void *worker_thread(void *arg)
             abort();
     }
     for (unsigned round = 0; round < atomic_load(&k->rounds_max); round++) {
-        push_all(w, round);
+        for (unsigned batch = 0; batch < batches_of(round); batch++)
+            push_all(w, round, batch);
+        atomic_fetch_add(&k->finals, 1);
         if (!pull_all(w, round))
             break;
         if (w->number == 0)
@@ -311,6 +342,88 @@ static unsigned kill_often(struct killing *k)
     return strange;
 }
 
+/* -- Kills while sums replace pushes -- */
+
+/* Searches a file of the state at each multiple of `step` bytes. */
+static bool file_contains(const struct killing *k, const char *name, const void *wanted,
+                          size_t bytes, size_t step)
+{
+    char path[96];
+    struct stat file;
+    bool contains = false;
+    snprintf(path, sizeof path, "%s/state/%s", k->folder, name);
+    const int fd = open(path, O_RDONLY | O_CLOEXEC);
+    if (fd < 0 || fstat(fd, &file) != 0)
+        abort();
+    const size_t size = (size_t)file.st_size;
+    char *data = mmap(NULL, size, PROT_READ, MAP_PRIVATE, fd, 0);
+    close(fd);
+    if (data == MAP_FAILED)
+        return false;
+    for (size_t at = 0; at + bytes <= size && !contains; at += step)
+        contains = memcmp(data + at, wanted, bytes) == 0;
+    munmap(data, size);
+    return contains;
+}
+
+static enum moment moment_of_kill(const struct killing *k, unsigned round)
+{
+    const struct entry entry = {.kind = RECORD_SUMS, .part = 1, .round = round};
+    const size_t skipped = offsetof(struct entry, kind);
+    float sums[8]; /* the sums of a round begin with these */
+    for (size_t i = 0; i < sizeof sums / sizeof *sums; i++)
+        sums[i] = sum_of(round, 0, i);
+    if (!file_contains(k, "tensors", sums, sizeof sums, DISK_BLOCK))
+        return MOMENT_BEFORE;
+    return file_contains(k, "log", (const char *)&entry + skipped, sizeof entry - skipped, skipped)
+               ? MOMENT_RECORDED
+               : MOMENT_WRITTEN;
+}
+
+/* Waits until the next round with micro-batches has all pushes. Returns false after a timeout. */
+static bool await_micro_batches(struct killing *k, unsigned *round)
+{
+    const int64_t deadline_ms = now_ms() + CALL_MS;
+    *round = atomic_load(&k->finals) / KILL_WORKERS;
+    while (batches_of(*round) == 1)
+        ++*round;
+    while (atomic_load(&k->finals) / KILL_WORKERS <= *round && now_ms() < deadline_ms)
+        poll(NULL, 0, 1);
+    return atomic_load(&k->finals) / KILL_WORKERS > *round;
+}
+
+static bool has_hit_replacement(const struct killing *k)
+{
+    return k->hits[MOMENT_WRITTEN] >= AIMED_HITS && k->hits[MOMENT_RECORDED] >= AIMED_HITS;
+}
+
+/* The delay of a kill adapts to the machine. Returns what kill_often() returns. */
+static unsigned kill_during_replacement(struct killing *k)
+{
+    unsigned strange = 0, round;
+    uint64_t delay_us = 2000;
+    for (unsigned i = 0; i < AIMED_KILLS_MAX && !has_hit_replacement(k); i++) {
+        if (!await_micro_batches(k, &round))
+            break;
+        usleep((useconds_t)(delay_us / 2 + random_below(&k->seed, delay_us)));
+        strange += !end_server(k, SIGKILL);
+        const enum moment moment = moment_of_kill(k, round);
+        const enum moment aim =
+            k->hits[MOMENT_WRITTEN] < AIMED_HITS ? MOMENT_WRITTEN : MOMENT_RECORDED;
+        k->hits[moment]++;
+        if (moment < aim && delay_us < 500000)
+            delay_us *= 2;
+        else if (moment > aim)
+            delay_us = delay_us / 2 + 1;
+        start_server(k);
+    }
+    printf("aimed kills: %u before the sums were written, %u before their record, %u after it\n",
+           k->hits[MOMENT_BEFORE], k->hits[MOMENT_WRITTEN], k->hits[MOMENT_RECORDED]);
+    return strange;
+}
+
+/* -- The test -- */
+
 static bool run_all(struct killing *k)
 {
     static struct kill_worker workers[KILL_WORKERS];
@@ -324,6 +437,7 @@ static bool run_all(struct killing *k)
         pthread_create(&workers[i].thread, NULL, worker_thread, &workers[i]);
     }
     unsigned strange = kill_often(k);
+    strange += kill_during_replacement(k);
     atomic_store(&k->rounds_max, atomic_load(&k->newest) + 4);
     for (unsigned i = 0; i < KILL_WORKERS; i++)
         pthread_join(workers[i].thread, NULL);
@@ -335,7 +449,7 @@ static bool run_all(struct killing *k)
            k->kills, atomic_load(&k->rounds_max), atomic_load(&k->audited), atomic_load(&k->wrong),
            atomic_load(&k->errors), (unsigned long long)left);
     return deleted && strange == 0 && atomic_load(&k->wrong) == 0 && atomic_load(&k->errors) == 0 &&
-           atomic_load(&k->audited) > 0 && left <= 4 << 20;
+           atomic_load(&k->audited) > 0 && left <= 4 << 20 && has_hit_replacement(k);
 }
 
 int main(int argc, char **argv)
