@@ -22,9 +22,10 @@ struct io_loop {
     bool threaded;   /* the thread was started and is not joined */
     struct net *net; /* NULL: closed */
     struct net_counters counters;
-    uint64_t sweeps;       /* counters.sweeps when server_turns() last returned true */
-    unsigned folds;        /* folds that the thread pool runs for this loop */
-    struct list own_folds; /* struct action.link: folds that the loop runs after its step */
+    uint64_t sweeps;         /* counters.sweeps when server_turns() last returned true */
+    unsigned folds;          /* folds that the thread pool runs for this loop */
+    unsigned awaits_to_skip; /* see await_batch() in writers.c */
+    struct list own_folds;   /* struct action.link: folds that the loop runs after its step */
 };
 
 enum {

@@ -10,6 +10,7 @@
  *   2  the disk is full       the store keeps the records, and the writer tries again. The log and
  *                             the heartbeats of waiting clients say so
  *   2  any other I/O error    the process ends at once, so that no client hears of lost records */
+#include <sched.h>
 #include <string.h>
 #include <unistd.h>
 
@@ -18,19 +19,41 @@
 
 enum {
     EXIT_DISK = 3,
+    AWAIT_NS = 100 * 1000,
+    SKIPPED_AWAITS = 16,
     FULL_DISK_MS = 100,   /* until the next attempt */
     STAYS_FULL_MS = 5000, /* longer than the pauses of a client that repeats a push */
     SLOW_MS = 1000        /* a write that takes longer gets a line in the log */
 };
+
+/* A write to the page cache takes less time than a loop needs to fall asleep and to wake. If the
+ * disk is slow or the cores are busy, the loop rarely tries. */
+static void await_batch(struct io_loop *l, uint64_t batch)
+{
+    const struct record_progress *progress = l->server->store->progress;
+    if (l->awaits_to_skip > 0) {
+        l->awaits_to_skip--;
+        return;
+    }
+    const uint64_t end_ns = uv_hrtime() + AWAIT_NS;
+    while (atomic_load(&progress->safe) < batch && uv_hrtime() < end_ns)
+        sched_yield();
+    if (uv_hrtime() >= end_ns)
+        l->awaits_to_skip = SKIPPED_AWAITS;
+}
 
 void writers_write_records(void *loop)
 {
     struct server *s = ((struct io_loop *)loop)->server;
     uv_mutex_lock(&s->mutex);
     const bool has_task = s->state_is_restored && disk_store_has_task(s->store);
+    const uint64_t batch = has_task ? s->store->progress->needed : 0;
     uv_mutex_unlock(&s->mutex);
-    if (has_task)
-        uv_cond_signal(&s->writes);
+    if (!has_task)
+        return;
+    uv_cond_signal(&s->writes);
+    if (s->store->lazy)
+        await_batch(loop, batch);
 }
 
 static void disk_is_broken(const struct server *s, int error)
