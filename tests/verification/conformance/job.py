@@ -121,13 +121,8 @@ class Job:
 
     def print_of(self, push):
         """Returns what a repeated push must have in common with the first one."""
-        said = [(c.node, c.dtype, c.shape, self.counts(c) and c.data) for c in push.contributions]
+        said = [(c.node, c.dtype, c.shape, c.data) for c in push.contributions]
         return said, len(body(push)), push.final, push.checksum
-
-    def counts(self, contribution):
-        """False if the tensor does not matter, because its node is frozen."""
-        id = contribution.node
-        return id >= len(self.tape) or self.tape[id].requires_grad
 
     def fold(self, current, push, tensors):
         """Adds contributions with foldlM and addGradAll, and counts them."""
