@@ -47,6 +47,7 @@ static gf_code buffer_accept(struct link *link, struct request *request,
     struct error reason;
     int fd = descriptors_take(&link->stream.descriptors, link->frame_at);
     (void)response;
+    link->cannot_map |= fd < 0;
     if (fd < 0)
         return report(error, GF_CLIENT_PROTOCOL, "the server sent a buffer without its descriptor");
     enum code code = mapping_check(fd, buffer->bytes, &reason);
@@ -54,6 +55,7 @@ static gf_code buffer_accept(struct link *link, struct request *request,
     if (code == CODE_OK)
         data = mmap(NULL, buffer->bytes, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
     close(fd);
+    link->cannot_map |= data == MAP_FAILED;
     if (data == MAP_FAILED)
         return report(error, GF_CLIENT_PROTOCOL, "cannot map a buffer of the server: %s",
                       code != CODE_OK ? reason.message : strerror(errno));
@@ -197,7 +199,8 @@ gf_code gf_buffer_new(gf_client *client, uint64_t bytes, gf_buffer **buffer, gf_
 gf_buffer *buffer_take_spare(gf_client *client, uint64_t bytes, uint32_t timeout_ms)
 {
     pthread_mutex_lock(&client->lock);
-    const bool can_be_shared = buffer_can_be_shared(client);
+    const bool can_be_shared =
+        buffer_can_be_shared(client) && !client->overlaps_calls && !client->links->cannot_map;
     const uint64_t epoch = client->links->epoch;
     pthread_mutex_unlock(&client->lock);
     if (!can_be_shared)

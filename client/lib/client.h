@@ -25,7 +25,10 @@ struct gf_client {
     uint32_t call_timeout_ms;
     uint32_t connect_timeout_ms; /* as in gf_options */
     size_t pushes_in_flight;     /* what gf_flush() waits for */
-    bool is_shut_down;           /* gf_shutdown() was called: no operation is submitted any more */
+    /* An operation has begun during a push. It would have to wait behind a push that the server
+     * folds in place, so the handle no longer uses its spare buffer. */
+    bool overlaps_calls;
+    bool is_shut_down; /* gf_shutdown() was called: no operation is submitted any more */
 
     struct list buffers; /* all gf_buffer that are not freed */
     atomic_uint n_buffers;

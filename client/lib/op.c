@@ -72,6 +72,7 @@ gf_code op_submit(struct gf_op *op, bool background, gf_error *error)
     else if (background)
         code = background_start(client, error);
     if (code == GF_OK) {
+        client->overlaps_calls |= client->pushes_in_flight > 0;
         atomic_store_explicit(&op->complete, false, memory_order_relaxed);
         op_submit_part(op, op->push);
         op_submit_part(op, op->pull);

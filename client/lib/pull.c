@@ -83,6 +83,7 @@ static gf_code pull_prepare(struct link *link, struct request *request, gf_error
         op.origin = pull->origin;
         message.skip = request->skip;
     }
+    pull->copies_view &= !link->cannot_map;
     op.has_view = op.view = (pull->view != NULL || pull->copies_view) && link->shared;
     op.has_as_list = op.as_list = true;
     message.has_job_id = pull->job_id != 0;
@@ -371,8 +372,9 @@ static bool pull_again(struct request *request, gf_code code, uint64_t now_ms)
         request->skip = 0;
         return true;
     }
-    if (code == GF_RESOURCE_EXHAUSTED && pull_of(request)->copies_view) {
-        pull_of(request)->copies_view = false; /* the program may hold all views */
+    if ((code == GF_RESOURCE_EXHAUSTED || code == GF_CLIENT_SYSTEM) &&
+        pull_of(request)->copies_view) {
+        pull_of(request)->copies_view = false; /* the program may hold all views or descriptors */
         return true;
     }
     return code == GF_DEADLINE_EXCEEDED && !pull_of(request)->no_wait &&
@@ -417,7 +419,7 @@ static bool is_worth_a_view(const gf_pull_args *args)
     return bytes >= SHARED_BYTES_MIN;
 }
 
-gf_code pull_request_new(gf_client *client, const gf_pull_args *args, bool learns_id,
+gf_code pull_request_new(gf_client *client, const gf_pull_args *args, struct pull_options options,
                          struct request **request, gf_error *error)
 {
     gf_code code = pull_check(args, error);
@@ -432,13 +434,13 @@ gf_code pull_request_new(gf_client *client, const gf_pull_args *args, bool learn
     pull->job = strdup(args->job);
     pull->part = part != NULL ? strdup(part) : NULL;
     pull->job_id = args->job_id;
-    pull->learns_id = learns_id;
+    pull->learns_id = options.learns_id;
     pull->round = args->round;
     pull->gradients = args->gradients;
     pull->n = args->n_gradients;
     pull->no_wait = args->no_wait;
     pull->view = args->view ? view_new() : NULL;
-    pull->copies_view = !args->view && is_worth_a_view(args);
+    pull->copies_view = options.is_paired && !args->view && is_worth_a_view(args);
     request_begin(client_link(client, args->job, args->part), &pull->request,
                   client_timeout_ms(client, args->timeout_ms));
     trace_request(&pull->request, "job %s, part '%s', round %" PRId64, args->job,

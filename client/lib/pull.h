@@ -3,9 +3,15 @@
 
 #include "lib/client.h"
 
-/* Makes a request that is not submitted yet. learns_id: the handle remembers the job that answers.
- * *request is set on success only. */
-gf_code pull_request_new(gf_client *client, const gf_pull_args *args, bool learns_id,
+struct pull_options {
+    bool learns_id; /* the handle remembers the job that answers */
+    /* The caller pushes to the round, so further rounds will follow. Only then is it worth mapping
+     * memory of the server for sums that are copied. */
+    bool is_paired;
+};
+
+/* Makes a request that is not submitted yet. *request is set on success only. */
+gf_code pull_request_new(gf_client *client, const gf_pull_args *args, struct pull_options options,
                          struct request **request, gf_error *error);
 
 /* Returns the result of a successful pull. The first call gives the view to the caller. */

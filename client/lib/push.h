@@ -5,7 +5,7 @@
 
 struct push_options {
     bool learns_id; /* the handle remembers the job that answers */
-    bool is_paired; /* a pull follows on the same connection, so the verdict may wait */
+    bool is_paired; /* a pull of the same round follows, so the verdict may wait */
 };
 
 /* Makes a request that is not submitted yet. *request is set on success only. */

@@ -1,15 +1,22 @@
 /* Push, pull, or both: the blocking and the asynchronous functions. */
+#include <string.h>
+
 #include "lib/buffer.h"
 #include "lib/op.h"
 #include "lib/pull.h"
 #include "lib/push.h"
 #include "link/report.h"
 
+enum {
+    PATIENT_MS = 1000 /* far more than the server lets a verdict wait */
+};
+
 /* How an operation is started. */
 struct transfer_mode {
     bool viewable;     /* the caller can take a view */
     bool background;   /* the caller does not wait at once */
     bool by_name;      /* the handle neither uses nor learns the id of the job */
+    bool is_paired;    /* see transfer_is_paired() */
     gf_buffer **spare; /* is set if the push was copied to the handle's buffer; NULL: never copy */
 };
 
@@ -39,37 +46,50 @@ static gf_buffer *transfer_share(struct gf_op *op, uint32_t timeout_ms)
     return buffer;
 }
 
-static gf_code transfer_add_push(struct gf_op *op, const gf_push_args *given,
-                                 struct transfer_mode mode, gf_error *error)
+static bool texts_are_equal(const char *a, const char *b)
 {
-    gf_push_args args;
-    gf_code code = args_read(&args, sizeof args, given, "gf_push_args", error);
-    if (code == GF_OK && !mode.by_name)
-        code = transfer_identify(op->client, args.job, args.part, &args.job_id, error);
+    return strcmp(a != NULL ? a : "", b != NULL ? b : "") == 0;
+}
+
+/* Does the caller wait for the sums of the round of its push, and has the push time for that? */
+static bool transfer_is_paired(gf_client *client, const gf_push_args *push,
+                               const gf_pull_args *pull)
+{
+    return push->round == pull->round && push->round != GF_OPEN_ROUND && !pull->no_wait &&
+           texts_are_equal(push->job, pull->job) &&
+           texts_are_equal(part_text(push->part), part_text(pull->part)) &&
+           client_timeout_ms(client, push->timeout_ms) >= PATIENT_MS;
+}
+
+static gf_code transfer_add_push(struct gf_op *op, gf_push_args *args, struct transfer_mode mode,
+                                 gf_error *error)
+{
+    gf_code code = GF_OK;
+    if (!mode.by_name)
+        code = transfer_identify(op->client, args->job, args->part, &args->job_id, error);
     if (code != GF_OK)
         return code;
-    const struct push_options options = {
-        .learns_id = !mode.by_name && args.job_id == 0,
-        .is_paired =
-            op->pull != NULL && op->pull->link == client_link(op->client, args.job, args.part)};
-    code = push_request_new(op->client, &args, options, &op->push, error);
-    if (code == GF_OK && options.is_paired && mode.spare != NULL)
-        *mode.spare = transfer_share(op, client_timeout_ms(op->client, args.timeout_ms));
+    const struct push_options options = {.learns_id = !mode.by_name && args->job_id == 0,
+                                         .is_paired = mode.is_paired};
+    code = push_request_new(op->client, args, options, &op->push, error);
+    if (code == GF_OK && mode.is_paired && mode.spare != NULL)
+        *mode.spare = transfer_share(op, client_timeout_ms(op->client, args->timeout_ms));
     return code;
 }
 
-static gf_code transfer_add_pull(struct gf_op *op, const gf_pull_args *given,
-                                 struct transfer_mode mode, gf_error *error)
+static gf_code transfer_add_pull(struct gf_op *op, gf_pull_args *args, struct transfer_mode mode,
+                                 gf_error *error)
 {
-    gf_pull_args args;
-    gf_code code = args_read(&args, sizeof args, given, "gf_pull_args", error);
-    if (code == GF_OK && args.view && !mode.viewable)
+    gf_code code = GF_OK;
+    if (args->view && !mode.viewable)
         return report(error, GF_INVALID_ARGUMENT, "pull: a view needs a gf_pull_result");
-    if (code == GF_OK && !mode.by_name)
-        code = transfer_identify(op->client, args.job, args.part, &args.job_id, error);
+    if (!mode.by_name)
+        code = transfer_identify(op->client, args->job, args->part, &args->job_id, error);
     if (code != GF_OK)
         return code;
-    return pull_request_new(op->client, &args, !mode.by_name && args.job_id == 0, &op->pull, error);
+    const struct pull_options options = {.learns_id = !mode.by_name && args->job_id == 0,
+                                         .is_paired = mode.is_paired};
+    return pull_request_new(op->client, args, options, &op->pull, error);
 }
 
 /* Submits a push, a pull or both. *op is set on success only. */
@@ -77,14 +97,24 @@ static gf_code transfer_submit(gf_client *client, const gf_push_args *push,
                                const gf_pull_args *pull, struct transfer_mode mode, gf_op **op,
                                gf_error *error)
 {
+    gf_push_args push_args;
+    gf_pull_args pull_args;
+    gf_code code = GF_OK;
+    if (push != NULL)
+        code = args_read(&push_args, sizeof push_args, push, "gf_push_args", error);
+    if (pull != NULL && code == GF_OK)
+        code = args_read(&pull_args, sizeof pull_args, pull, "gf_pull_args", error);
+    if (code != GF_OK)
+        return code;
     struct gf_op *made = op_new(client);
     if (made == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for an operation");
-    gf_code code = GF_OK;
-    if (pull != NULL)
-        code = transfer_add_pull(made, pull, mode, error);
-    if (push != NULL && code == GF_OK)
-        code = transfer_add_push(made, push, mode, error);
+    mode.is_paired =
+        push != NULL && pull != NULL && transfer_is_paired(client, &push_args, &pull_args);
+    if (push != NULL)
+        code = transfer_add_push(made, &push_args, mode, error);
+    if (pull != NULL && code == GF_OK)
+        code = transfer_add_pull(made, &pull_args, mode, error);
     if (code == GF_OK)
         code = op_submit(made, mode.background, error);
     if (code != GF_OK) {

@@ -120,6 +120,7 @@ struct link {
     struct list awaiting; /* sent requests without an answer, in the order of sending */
     struct heap deadlines;
     _Atomic uint64_t last_id; /* id of the newest request; chosen without the lock */
+    bool cannot_map;          /* mapping has failed once, so memory is shared only on request */
     bool has_urgent_request;  /* the driver must send once more, even if its own wait is over */
     uint64_t last_order;      /* request.order of the newest submitted request */
 

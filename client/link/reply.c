@@ -162,7 +162,9 @@ static void reply_succeeds(struct link *link, struct request *request,
     if (code == GF_CLIENT_PROTOCOL) {
         reply_break(link, request, &error);
     } else if (code != GF_OK) {
-        if (request != NULL)
+        link->cannot_map = true;
+        if (request != NULL &&
+            (request->kind->again == NULL || !request->kind->again(request, code, clock_now_ms())))
             request_done(request, &error);
         link_broke(link, &error);
     } else if (request != NULL) {

@@ -124,19 +124,19 @@ def test_a_pull_does_not_see_what_the_program_wrote_to_its_view(sharing, job):
     ones = {"a": np.ones(BIG, np.float32)}
     _, view = sharing.push_pull_async(job, 0, 0, 0, ones, view=True).wait()
     view["a"][BIG // 2] = 7
-    assert (sharing.pull(job, 0)["a"] == 1).all()
+    assert (sharing.push_pull(job, 0, 0, 0, ones)[1]["a"] == 1).all()
     del view
-    assert (sharing.pull(job, 0)["a"] == 1).all()
+    assert (sharing.push_pull(job, 0, 0, 0, ones)[1]["a"] == 1).all()
     assert (sharing.pull_async(job, 0, view=True).wait()["a"] == 1).all()
 
 
-def test_a_push_that_has_timed_out_keeps_its_bytes_when_the_next_one_is_made(sharing, name):
+def test_a_push_whose_pull_has_timed_out_keeps_its_bytes_when_the_next_one_is_made(sharing, name):
     """A blocking push_pull() copies its arrays to a buffer, which it uses again."""
     ones, twos = {"a": np.ones(BIG, np.float32)}, {"a": np.full(BIG, 2, np.float32)}
     slow, other = sharing.create_job(name, ones, 2), sharing.create_job(f"{name}-other", ones, 1)
     sharing.push_pull(other, 0, 0, 0, twos)
     with pytest.raises(gradfold.DeadlineExceeded):
-        sharing.push_pull(slow, 0, 0, 0, ones, timeout=0.02)
+        sharing.push_pull(slow, 0, 0, 0, ones, timeout=1)
     sharing.push_pull(other, 1, 0, 0, twos)
     sharing.push(slow, 0, 0, 0, ones, final=True)
     assert (sharing.push_pull(slow, 0, 1, 0, ones)[1]["a"] == 2).all()
