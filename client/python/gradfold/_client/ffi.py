@@ -78,7 +78,7 @@ class Struct:
                 values[field] = ffi.new("char[]", value)
             elif isinstance(value, Struct):
                 values[field] = value.pointer
-        self.pointer = ffi.new(f"{name} *", values)
+        self.pointer: CData = ffi.new(f"{name} *", values)
         self._keep_alive = (keep_alive, fields, values)
 
 
