@@ -46,6 +46,7 @@ static void op_part_ended(struct request *request)
         op->client->driver.news = true;
     if (--op->in_flight > 0)
         return;
+    op->ended_ms = clock_now_ms();
     op->client->driver.news = true;
     atomic_store_explicit(&op->complete, true, memory_order_release);
 }

@@ -13,6 +13,7 @@ struct gf_op {
     gf_client *client;    /* must not be used once `complete` is set: it may be closed */
     atomic_bool complete; /* once it is set, the library does not touch the operation */
     unsigned in_flight;   /* requests that have not ended */
+    uint64_t ended_ms;    /* when the last request ended, by clock_now_ms() */
     struct request *push;
     struct request *pull;
     struct request *other; /* the request of a call without tensors */

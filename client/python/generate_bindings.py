@@ -12,7 +12,8 @@ import cffi
 
 HERE = Path(__file__).resolve().parent
 INCLUDE = HERE.parents[1] / "include" / "gradfold"
-HEADERS = ("types.h", "job.h", "gradfold.h", "communicator.h")  # each uses earlier ones
+# Each header uses earlier ones.
+HEADERS = ("types.h", "job.h", "gradfold.h", "communicator.h", "elastic.h")
 OUTPUT = HERE / "gradfold" / "_client" / "_bindings.py"
 PREAMBLE = """\
 # Do not edit. Run client/python/generate_bindings.py instead.

@@ -10,7 +10,7 @@
  *   - With a quorum, a push counts only if its worker becomes final. So it cannot be folded early,
  *     and the part needs P.
  *   - A small part gets accumulators in any case, so its workers can push a node many times.
- *   - An internal part begins with the sums of one round.
+ *   - An internal part begins with the sums of one round, unless it has the checkpoints of a model.
  *   - The room for keys that clients put begins with the first put, and grows with them.
  *   - A part with error feedback also needs the residuals of two rounds. */
 #include <inttypes.h>
@@ -92,7 +92,7 @@ void admission_plan(struct part *part)
                           part->rules.quorum == workers && declared == 0;
     part->list_bytes += rounds_list_bytes(part);
     part->needs = (struct reservation){
-        .sums = part->internal ? part->grads_bytes + part->residuals_bytes : all_sums(part),
+        .sums = part->internal && !part->elastic ? part->grads_bytes + part->residuals_bytes : all_sums(part),
         .staging = early ? one_push(part) : all,
         .accumulators = early || is_small ? all_accumulators(part) : 0,
         .keys = rounds_push_bytes(part, keys + KEYS_MIN, least(terms, UINT32_MAX))};

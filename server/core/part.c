@@ -80,6 +80,7 @@ enum code part_create(const struct part_spec *spec, struct part **part, struct e
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     p->number = spec->number;
     p->internal = spec->internal;
+    p->elastic = spec->elastic;
     p->round_bytes = spec->round_bytes;
     p->rules = effective_rules(spec);
     p->refs = 1;
@@ -152,6 +153,7 @@ enum code part_compare(const struct part *part, const struct part_spec *spec, st
         {"durability", is->durability, asked.durability},
         {"error_feedback", is->error_feedback, asked.error_feedback},
         {"internal", part->internal, spec->internal},
+        {"elastic", part->elastic, spec->elastic},
         {"round_bytes", part->round_bytes, spec->round_bytes},
         {"the number of the part", part->number, spec->number},
         {"the number of nodes", part->tape.size, spec->n_nodes},

@@ -50,6 +50,7 @@ struct part {
     char *name;
     uint32_t number; /* decides which of several servers has the part */
     bool internal;   /* the part has no sums that people care about */
+    bool elastic;    /* the part belongs to an elastic loop: its workers are micro-batches */
     struct part_rules rules;
     struct tape tape;     /* owned, with its names and shapes */
     uint64_t grads_bytes; /* size of the sums of one round */

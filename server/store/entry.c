@@ -24,7 +24,7 @@ struct entry_part { /* followed by the names of the job and the part, the nodes 
     uint32_t error_feedback;
     uint32_t internal;
     uint32_t number;
-    uint32_t unused;
+    uint32_t elastic;
     uint64_t n_nodes;
 };
 
@@ -152,6 +152,7 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
                               .retain_rounds = rules->retain_rounds,
                               .error_feedback = rules->error_feedback,
                               .internal = spec->internal,
+.elastic = spec->elastic,
                               .number = spec->number,
                               .n_nodes = spec->n_nodes};
     put_bytes(room, &part, sizeof part);
@@ -411,6 +412,7 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
                                .name = name,
                                .number = part->number,
                                .internal = part->internal != 0,
+.elastic = part->elastic != 0,
                                .round_bytes = part->round_bytes,
                                .nodes = nodes,
                                .n_nodes = part->n_nodes,

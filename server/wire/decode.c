@@ -41,6 +41,7 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
         .name = text_or_empty(from->part),
         .number = from->number,
         .internal = from->internal,
+        .elastic = from->elastic,
         .round_bytes = from->round_bytes,
         .nodes = nodes,
         .n_nodes = from->n_nodes,

@@ -152,6 +152,8 @@ static Gradfold__V1__JobStatus *encode_part(struct arena *arena, const struct pa
     spec->part = (char *)part->name;
     SET(spec, number, part->number);
     SET(spec, internal, part->internal);
+    if (part->elastic)
+        SET(spec, elastic, true);
     if (part->round_bytes > 0)
         SET(spec, round_bytes, part->round_bytes);
     SET(spec, world_size, rules->world_size);

@@ -55,7 +55,7 @@ expected=5 uint32, auxiliary=6 bool
 JobSpec: name=1 string, nodes=2 repeated Node, world_size=3 uint32, quorum=4 uint32, \
 grace_ms=5 uint64, reduction=6 enum (1), accumulation=7 enum (1), non_finite=8 enum (1), \
 retain_rounds=9 uint32 (2), durability=10 enum (1), error_feedback=20 bool, \
-part=21 string, number=22 uint32, internal=23 bool, round_bytes=25 uint64
+part=21 string, number=22 uint32, internal=23 bool, round_bytes=25 uint64, elastic=26 bool
 RoundStatus: round=1 uint64, state=2 enum, final_workers=3 packed uint32, pushes=4 uint64, \
 bytes=5 uint64, age_ms=6 uint64
 JobStatus: spec=1 JobSpec, rounds=2 repeated RoundStatus, job_id=3 fixed64

@@ -1,0 +1,607 @@
+/* The functions of elastic.h: the order of steps, and all that reads or writes the program's state.
+ *
+ * 1. A worker loads the newest checkpoint, and runs the steps from there. Those that have their
+ *    mean are replays. This one path serves a start, a join, and a worker that was frozen.
+ * 2. Before a step with a checkpoint, each worker copies its state. After the step, it compares the
+ *    copy with the checkpoint that counts. If they differ, it goes back to 1.
+ * 3. At the end, the first worker's state becomes a checkpoint, and the others take that one.
+ *
+ * The rehearsal finds programs that a replay would change:
+ *   - The first micro-batch is computed twice. It must give the same bytes, and leave the state.
+ *   - The second update is undone and made again. It must change the state, both times alike. The
+ *     first update would not do: optimizers create their arrays in it. */
+#include <inttypes.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/shape.h"
+#include "lib/client.h"
+#include "link/clock.h"
+#include "link/report.h"
+#include "loop/joining.h"
+#include "loop/microbatches.h"
+#include "loop/state_difference.h"
+
+enum {
+    CHECKPOINT_EVERY_DEFAULT = 4,
+    CHECKPOINT_EVERY_MAX = 127,
+    MICROBATCHES_MAX = 1 << 16,
+    WEIGHT_MAX = 1 << 24
+};
+
+enum phase {
+    PHASE_BETWEEN_STEPS,
+    PHASE_IN_STEP,
+    PHASE_COMPUTING, /* in a step; the program has an index that it has not pushed */
+    PHASE_FINISHED
+};
+
+enum rehearsal {
+    REHEARSAL_OVER,
+    REHEARSAL_DUE,
+    REHEARSAL_FIRST_TIME,
+    REHEARSAL_SECOND_TIME
+};
+
+struct gf_loop {
+    struct loop_job job;
+    bool owns_client;
+    gf_loop_args args;        /* without the texts and the gradients */
+    struct packed_state like; /* has the names and shapes of the gradients */
+    gf_array *like_arrays;
+    struct microbatches microbatches;
+
+    enum phase phase;
+    uint64_t step;          /* the current step, or the next one */
+    uint64_t steps_at_load; /* steps that the job had done when the state was loaded */
+    bool is_as_loaded;      /* no step has ended since the state was loaded or saved */
+    bool has_begun;         /* gf_loop_next_step() was called */
+    bool is_replay;
+    uint32_t index;             /* of the last micro-batch that the program has got */
+    uint64_t computing_from_ms; /* when the program got it */
+    struct packed_state before; /* the state before the step, if that is needed */
+
+    uint64_t updates; /* that this worker has made with a real mean */
+    enum rehearsal microbatch_rehearsal, update_rehearsal;
+    struct packed_state rehearsed;      /* the state before the micro-batch, or after the update */
+    struct packed_state first_gradient; /* of the rehearsed micro-batch */
+};
+
+static bool has_failed(const gf_loop *loop)
+{
+    return loop->job.failure.code != GF_OK;
+}
+
+static bool fail_in_order(gf_loop *loop, const char *what)
+{
+    return loop_fail(&loop->job, GF_INVALID_ARGUMENT, "step %" PRIu64 ": %s", loop->step, what);
+}
+
+/* -- The program's state ----------------------------------------------------------------------- */
+
+static bool get_state(gf_loop *loop, gf_state *state)
+{
+    *state = loop->args.state;
+    return loop->args.get_state == NULL || loop->args.get_state(loop->args.context, state) ||
+           loop_fail(&loop->job, GF_CLIENT_CANCELLED, "the program cannot give its state");
+}
+
+static bool copy_state(gf_loop *loop, struct packed_state *to)
+{
+    gf_state state;
+    gf_error error;
+    return get_state(loop, &state) &&
+           (packed_state_copy(to, &state, &error) == GF_OK || loop_fail_with(&loop->job, &error));
+}
+
+/* A state that set_state() writes can get further arrays, and other types. */
+static bool check_fit(gf_loop *loop, const gf_state *own, const gf_state *saved)
+{
+    const bool is_fixed = loop->args.set_state == NULL;
+    char own_shape[SHAPE_TEXT_MAX], saved_shape[SHAPE_TEXT_MAX];
+    for (size_t i = 0; i < own->n_arrays; i++) {
+        const gf_array *a = &own->arrays[i], *b = state_find(saved, a->name, i);
+        uint64_t a_bytes = 0, b_bytes = 0;
+        if (b != NULL && !shape_equal(a->shape, a->ndim, b->shape, b->ndim))
+            return loop_fail(&loop->job, GF_SHAPE_MISMATCH,
+                             "cannot load the state of job '%s': '%s' has the shape %s, and had %s "
+                             "when it was saved",
+                             loop->job.name, a->name, shape_text(own_shape, a->shape, a->ndim),
+                             shape_text(saved_shape, b->shape, b->ndim));
+        if (is_fixed && (b == NULL || a->dtype != b->dtype || !array_bytes(a, &a_bytes) ||
+                         !array_bytes(b, &b_bytes) || a_bytes != b_bytes))
+            return loop_fail(&loop->job, GF_SHAPE_MISMATCH,
+                             "cannot load the state of job '%s': it has no array '%s' of this type",
+                             loop->job.name, a->name);
+    }
+    if (is_fixed && own->n_arrays != saved->n_arrays)
+        return loop_fail(&loop->job, GF_SHAPE_MISMATCH,
+                         "cannot load the state of job '%s': it has %zu arrays, not %zu",
+                         loop->job.name, saved->n_arrays, own->n_arrays);
+    return true;
+}
+
+static bool set_state(gf_loop *loop, const struct packed_state *from)
+{
+    gf_state own;
+    if (!get_state(loop, &own) || !check_fit(loop, &own, &from->state))
+        return false;
+    if (loop->args.set_state != NULL)
+        return loop->args.set_state(loop->args.context, &from->state) ||
+               loop_fail(&loop->job, GF_CLIENT_CANCELLED, "the program cannot take a state");
+    for (size_t i = 0; i < own.n_arrays; i++) {
+        uint64_t bytes = 0;
+        if (array_bytes(&own.arrays[i], &bytes) && bytes > 0)
+            memcpy(own.arrays[i].data, state_find(&from->state, own.arrays[i].name, i)->data, bytes);
+    }
+    return true;
+}
+
+/* Compares the program's state with a copy. *differs: `text` tells how. */
+static bool compare_state(gf_loop *loop, const struct packed_state *copy, bool *differs,
+                          char text[static DIFFERENCE_TEXT_MAX])
+{
+    struct packed_state now = {0};
+    const bool is_copied = copy_state(loop, &now);
+    *differs = is_copied && state_difference(&copy->state, &now.state, text);
+    packed_state_free(&now);
+    return is_copied;
+}
+
+/* -- Checkpoints ------------------------------------------------------------------------------- */
+
+/* Step 1 has one, so that a state that grows in the first update is refused early if it is too
+ * large. */
+static bool has_checkpoint(const gf_loop *loop)
+{
+    return loop->step % loop->args.checkpoint_every == 0 || loop->step == 1;
+}
+
+static bool take_checkpoint(gf_loop *loop, uint64_t step, const struct packed_state *state)
+{
+    loop->step = step;
+    loop->is_as_loaded = true;
+    return set_state(loop, state);
+}
+
+static bool load_newest(gf_loop *loop)
+{
+    struct checkpoint_head head;
+    return job_load(&loop->job, &head, &loop->before, &loop->steps_at_load) &&
+           (head.format != 0 || loop_fail_as_vanished(&loop->job)) &&
+           take_checkpoint(loop, head.step, &loop->before);
+}
+
+static bool save_state(gf_loop *loop)
+{
+    struct checkpoint_save *save = &loop->microbatches.save;
+    return copy_state(loop, &loop->before) &&
+           checkpoint_save_begin(&loop->job, save, loop->step, &loop->before) &&
+           checkpoint_save_end(&loop->job, save);
+}
+
+/* Takes the checkpoint of this step if it differs from `before`. A later one cannot be compared. */
+static bool repair_drift(gf_loop *loop, bool *was_repaired)
+{
+    struct checkpoint_head head;
+    struct packed_state theirs = {0};
+    char text[DIFFERENCE_TEXT_MAX];
+    bool goes_on = checkpoint_read_head(&loop->job, &head);
+    if (goes_on && head.format != 0 && head.step == loop->step && head.hash != loop->before.hash)
+        goes_on = checkpoint_load(&loop->job, &head, &theirs);
+    *was_repaired = goes_on && theirs.bytes > 0 && head.step == loop->step &&
+                    state_difference(&theirs.state, &loop->before.state, text);
+    if (*was_repaired && loop_may_say(&loop->job, REMARK_OTHER_STATE))
+        loop_say(&loop->job, true,
+                 "this worker's state differs from the checkpoint of step %" PRIu64
+                 ", which counts: %s. The worker takes the checkpoint, now and whenever that "
+                 "happens. About 1e-07 comes from unequal processors or numbers of threads. Much "
+                 "more means that the update uses something that is not in the state",
+                 loop->step, text);
+    if (*was_repaired)
+        goes_on = take_checkpoint(loop, head.step, &theirs);
+    packed_state_free(&theirs);
+    return goes_on;
+}
+
+/* Leaves the state on the server, or takes the one that another worker has left. */
+static bool settle(gf_loop *loop)
+{
+    bool was_repaired;
+    if (!outbox_collect(&loop->job, &loop->microbatches.outbox, true))
+        return false;
+    if (loop->is_as_loaded)
+        return true;
+    loop->is_as_loaded = true;
+    return save_state(loop) && repair_drift(loop, &was_repaired);
+}
+
+/* -- Opening ----------------------------------------------------------------------------------- */
+
+static bool check_arguments(struct loop_job *job, const gf_loop_args *args)
+{
+    const char *wrong = NULL;
+    if (args->microbatches < 1 || args->microbatches > MICROBATCHES_MAX)
+        wrong = "microbatches must be 1 to 65,536";
+    else if (args->checkpoint_every > CHECKPOINT_EVERY_MAX)
+        wrong = "checkpoint_every must be 1 to 127";
+    else if (args->n_gradients == 0 || args->gradients == NULL)
+        wrong = "there is no gradient";
+    else if ((args->get_state == NULL) != (args->set_state == NULL))
+        wrong = "get_state and set_state go together";
+    else if (args->get_state == NULL && (args->state.n_arrays == 0 || args->state.arrays == NULL))
+        wrong = "the state has no array";
+    for (size_t i = 0; wrong == NULL && i < args->n_gradients; i++)
+        if (args->gradients[i].dtype == 0 || !array_bytes(&args->gradients[i], &(uint64_t){0}))
+            wrong = "each gradient needs a name, a shape, and a dtype without blocks";
+    return wrong == NULL ||
+           loop_fail(job, GF_INVALID_ARGUMENT, "cannot begin an elastic loop: %s", wrong);
+}
+
+/* Copies the names and shapes, by packing them with items of no bytes. */
+static bool keep_gradients(gf_loop *loop, const gf_loop_args *args, gf_state *like)
+{
+    gf_error error;
+    gf_array *arrays = loop->like_arrays = calloc(args->n_gradients, sizeof *arrays);
+    if (arrays == NULL)
+        return loop_fail_for_memory(&loop->job);
+    for (size_t i = 0; i < args->n_gradients; i++) {
+        const gf_array *given = &args->gradients[i];
+        arrays[i] =
+            (gf_array){.name = given->name, .shape = given->shape, .ndim = given->ndim, .typestr = ""};
+    }
+    *like = (gf_state){.arrays = arrays, .n_arrays = args->n_gradients};
+    if (packed_state_copy(&loop->like, like, &error) != GF_OK)
+        return loop_fail_with(&loop->job, &error);
+    for (size_t i = 0; i < args->n_gradients; i++) {
+        arrays[i] = loop->like.state.arrays[i];
+        arrays[i].dtype = args->gradients[i].dtype;
+    }
+    return true;
+}
+
+static bool check_names(gf_loop *loop, const gf_state *state)
+{
+    for (size_t i = 0; i < state->n_arrays; i++)
+        if (state_find(state, state->arrays[i].name, i + 1) != &state->arrays[i])
+            return loop_fail(&loop->job, GF_INVALID_ARGUMENT,
+                             "cannot begin an elastic loop: the state has two arrays named '%s'",
+                             state->arrays[i].name);
+    return true;
+}
+
+/* The first worker loads its own checkpoint, too, so that all workers take one path. */
+static bool begin_or_resume(gf_loop *loop, bool created)
+{
+    struct loop_job *job = &loop->job;
+    struct checkpoint_head head;
+    if (!job_load(job, &head, &loop->before, &loop->steps_at_load))
+        return false;
+    if (head.format == 0 && !save_state(loop)) {
+        if (created && (job->failure.code == GF_RESOURCE_EXHAUSTED || job->failure.code == GF_TOO_LARGE))
+            job_abandon(job);
+        return false;
+    }
+    const bool is_first = loop->microbatches.save.was_accepted;
+    if (!(head.format != 0 ? take_checkpoint(loop, head.step, &loop->before)
+          : is_first       ? take_checkpoint(loop, 0, &loop->before)
+                           : load_newest(loop)))
+        return false;
+    if (is_first)
+        loop_say(job, false, "job '%s' is new, and begins with this worker's state", job->name);
+    else
+        loop_say(job, false,
+                 "job '%s' goes on from step %" PRIu64 ", with the checkpoint of step %" PRIu64,
+                 job->name, loop->steps_at_load, loop->step);
+    return true;
+}
+
+static bool loop_begin(gf_loop *loop, gf_client *client, const gf_loop_args *args)
+{
+    struct loop_job *job = &loop->job;
+    gf_state like;
+    gf_error error;
+    bool created = false;
+    *job = (struct loop_job){
+        .client = client, .is_patient = true, .say = args->say, .context = args->context};
+    if (args->job == NULL)
+        return loop_fail(job, GF_INVALID_ARGUMENT, "cannot begin an elastic loop: job is NULL");
+    if ((job->name = strdup(args->job)) == NULL)
+        return loop_fail_for_memory(job);
+    loop->args = *args;
+    if (!args->no_rehearsal)
+        loop->microbatch_rehearsal = loop->update_rehearsal = REHEARSAL_DUE;
+    if (!check_arguments(job, args) || !keep_gradients(loop, args, &like) ||
+        !microbatches_init(job, &loop->microbatches, args->microbatches, &like) ||
+        !copy_state(loop, &loop->before) || !check_names(loop, &loop->before.state))
+        return false;
+    if (client == NULL && client_open(client_address(NULL), NULL, &job->client, &error) != GF_OK)
+        return loop_fail_with(job, &error);
+    loop->owns_client = client == NULL;
+    return job_join(job, args, &like, &created) && begin_or_resume(loop, created);
+}
+
+gf_code gf_loop_open(gf_client *client, const gf_loop_args *given, gf_loop **loop, gf_error *error)
+{
+    gf_loop_args args;
+    gf_code code = args_read(&args, sizeof args, given, "gf_loop_args", error);
+    if (code != GF_OK)
+        return code;
+    if (args.checkpoint_every == 0)
+        args.checkpoint_every = CHECKPOINT_EVERY_DEFAULT;
+    gf_loop *made = calloc(1, sizeof *made);
+    if (made == NULL)
+        return report(error, GF_CLIENT_NO_MEMORY, "no memory for the elastic loop");
+    loop_begin(made, client, &args);
+    code = gf_loop_error(made, error);
+    if (code == GF_OK)
+        *loop = made;
+    else
+        gf_loop_close(made);
+    return code;
+}
+
+gf_code gf_loop_error(const gf_loop *loop, gf_error *error)
+{
+    return report_copy(error, &loop->job.failure);
+}
+
+void gf_loop_close(gf_loop *loop)
+{
+    if (loop == NULL)
+        return;
+    microbatches_free(&loop->microbatches);
+    if (loop->owns_client)
+        gf_close(loop->job.client);
+    packed_state_free(&loop->like);
+    packed_state_free(&loop->before);
+    packed_state_free(&loop->rehearsed);
+    packed_state_free(&loop->first_gradient);
+    free(loop->like_arrays);
+    free(loop->job.name);
+    free(loop);
+}
+
+/* -- Steps ------------------------------------------------------------------------------------- */
+
+static bool begin_step(gf_loop *loop)
+{
+    if (loop->update_rehearsal == REHEARSAL_DUE && loop->updates > 0)
+        loop->update_rehearsal = REHEARSAL_FIRST_TIME;
+    const bool needs_copy = has_checkpoint(loop) || loop->update_rehearsal == REHEARSAL_FIRST_TIME;
+    if ((needs_copy && !copy_state(loop, &loop->before)) ||
+        !microbatches_begin_step(&loop->job, &loop->microbatches, loop->step,
+                                 has_checkpoint(loop) ? &loop->before : NULL))
+        return false;
+    loop->is_replay = loop->microbatches.outcome != STEP_OPEN;
+    loop->phase = PHASE_IN_STEP;
+    return true;
+}
+
+static bool check_has_outcome(gf_loop *loop)
+{
+    if (loop->phase == PHASE_BETWEEN_STEPS || loop->phase == PHASE_FINISHED)
+        return loop_fail(&loop->job, GF_INVALID_ARGUMENT, "this call belongs into a step");
+    return loop->microbatches.outcome != STEP_OPEN ||
+           fail_in_order(loop, "the loop over the micro-batches has not ended");
+}
+
+static bool means_are_zero(const struct gradients *means)
+{
+    const uint64_t bytes = means->bytes - sizeof(double); /* without the loss */
+    return bytes == 0 || (means->data[0] == 0 && memcmp(means->data, means->data + 1, bytes - 1) == 0);
+}
+
+/* Undoes the update, so that the program makes it again. */
+static bool repeat_update(gf_loop *loop)
+{
+    if (!copy_state(loop, &loop->rehearsed))
+        return false;
+    if (loop->rehearsed.hash == loop->before.hash && !means_are_zero(&loop->microbatches.means))
+        return fail_in_order(
+            loop, "the update has not changed the state, so the server would keep an untrained "
+                  "model. Usual cause: the program has put new arrays under its own names, as in "
+                  "`state = update(state, mean)`. Write `state |= update(state, mean)`. If the "
+                  "step is meant to change nothing, turn the rehearsal off");
+    loop->update_rehearsal = REHEARSAL_SECOND_TIME;
+    loop->is_replay = true;
+    return set_state(loop, &loop->before);
+}
+
+static bool check_repeated_update(gf_loop *loop)
+{
+    char text[DIFFERENCE_TEXT_MAX];
+    bool differs;
+    if (!compare_state(loop, &loop->rehearsed, &differs, text))
+        return false;
+    packed_state_free(&loop->rehearsed);
+    loop->update_rehearsal = REHEARSAL_OVER;
+    return !differs ||
+           loop_fail(&loop->job, GF_INVALID_ARGUMENT,
+                     "step %" PRIu64 ": the update was undone and repeated, and gave another "
+                     "result: %s. So a worker that joins would train another model. Usual causes: "
+                     "the state lacks the optimizer, a scheduler or a counter, or the program uses "
+                     "an old name for a tree that was replaced in the state",
+                     loop->step, text);
+}
+
+/* Leaves the loop between two steps, or in the same step for the rehearsal. */
+static bool end_step(gf_loop *loop, bool is_last)
+{
+    bool was_repaired = false;
+    if (!check_has_outcome(loop))
+        return false;
+    if (loop->microbatches.outcome == STEP_LOST) {
+        loop->phase = PHASE_BETWEEN_STEPS;
+        return load_newest(loop);
+    }
+    if (loop->update_rehearsal == REHEARSAL_FIRST_TIME && !is_last)
+        return repeat_update(loop);
+    if (loop->update_rehearsal == REHEARSAL_SECOND_TIME && !check_repeated_update(loop))
+        return false;
+    loop->phase = PHASE_BETWEEN_STEPS;
+    loop->updates++;
+    if (has_checkpoint(loop) && !loop->is_as_loaded && !is_last && !repair_drift(loop, &was_repaired))
+        return false;
+    loop->is_as_loaded = was_repaired;
+    loop->step += !was_repaired;
+    return true;
+}
+
+bool gf_loop_next_step(gf_loop *loop, uint64_t steps, uint64_t *step)
+{
+    if (has_failed(loop) || loop->phase == PHASE_FINISHED ||
+        (loop->phase != PHASE_BETWEEN_STEPS && !end_step(loop, false)))
+        return false;
+    const uint64_t done = loop->has_begun ? loop->step : loop->steps_at_load;
+    loop->has_begun = true;
+    if (done > steps)
+        return loop_fail(&loop->job, GF_INVALID_ARGUMENT,
+                         "cannot run %" PRIu64 " steps: job '%s' has done %" PRIu64
+                         " already. For a new training, take another name or delete the job",
+                         steps, loop->job.name, done);
+    if (loop->phase == PHASE_BETWEEN_STEPS && loop->step == steps) {
+        settle(loop);
+        return false;
+    }
+    *step = loop->step;
+    return loop->phase == PHASE_IN_STEP || begin_step(loop);
+}
+
+bool gf_loop_finish(gf_loop *loop)
+{
+    if (has_failed(loop) || loop->phase == PHASE_FINISHED)
+        return !has_failed(loop);
+    if (loop->phase != PHASE_BETWEEN_STEPS && !end_step(loop, true))
+        return false;
+    loop->phase = PHASE_FINISHED;
+    return settle(loop);
+}
+
+bool gf_loop_is_replay(const gf_loop *loop)
+{
+    return loop->is_replay;
+}
+
+/* -- Micro-batches ----------------------------------------------------------------------------- */
+
+/* The program has pushed the rehearsed micro-batch for the first time. */
+static bool check_state_is_unchanged(gf_loop *loop)
+{
+    char text[DIFFERENCE_TEXT_MAX];
+    bool differs;
+    if (!compare_state(loop, &loop->rehearsed, &differs, text))
+        return false;
+    packed_state_free(&loop->rehearsed);
+    return !differs ||
+           loop_fail(&loop->job, GF_INVALID_ARGUMENT,
+                     "step %" PRIu64 ": a micro-batch has changed the state: %s. Only the update "
+                     "may, because each worker computes other micro-batches. Usual causes: "
+                     "BatchNorm's statistics, which must be pushed like gradients, or a generator "
+                     "of random numbers, which must get its seed from the step and the index",
+                     loop->step, text);
+}
+
+bool gf_loop_next_microbatch(gf_loop *loop, uint32_t *index)
+{
+    if (has_failed(loop))
+        return false;
+    if (loop->phase == PHASE_COMPUTING)
+        return loop_fail(&loop->job, GF_INVALID_ARGUMENT,
+                         "step %" PRIu64 ": micro-batch %" PRIu32
+                         " was not pushed. To skip it, push it with the weight 0",
+                         loop->step, loop->index);
+    if (loop->phase != PHASE_IN_STEP)
+        return check_has_outcome(loop);
+    if (loop->microbatch_rehearsal == REHEARSAL_FIRST_TIME) {
+        loop->microbatch_rehearsal = REHEARSAL_SECOND_TIME;
+        if (!check_state_is_unchanged(loop))
+            return false;
+    } else if (!microbatches_claim(&loop->job, &loop->microbatches, &loop->index) ||
+               loop->microbatches.outcome != STEP_OPEN) {
+        loop->is_replay |= loop->microbatches.outcome == STEP_LOST;
+        return false;
+    } else if (loop->microbatch_rehearsal == REHEARSAL_DUE) {
+        loop->microbatch_rehearsal = REHEARSAL_FIRST_TIME;
+        if (!copy_state(loop, &loop->rehearsed))
+            return false;
+    }
+    *index = loop->index;
+    loop->phase = PHASE_COMPUTING;
+    loop->computing_from_ms = clock_now_ms();
+    return true;
+}
+
+/* Keeps the first of the two gradients in place of sending it, and compares the second. */
+static bool rehearse_gradient(gf_loop *loop)
+{
+    struct outbox *outbox = &loop->microbatches.outbox;
+    const gf_state pushed = {outbox->unsent->gradients.arrays, outbox->unsent->gradients.n, NULL};
+    char text[DIFFERENCE_TEXT_MAX];
+    gf_error error;
+    if (loop->microbatch_rehearsal == REHEARSAL_FIRST_TIME) {
+        outbox->unsent = NULL;
+        return packed_state_copy(&loop->first_gradient, &pushed, &error) == GF_OK ||
+               loop_fail_with(&loop->job, &error);
+    }
+    if (state_difference(&loop->first_gradient.state, &pushed, text))
+        loop_say(&loop->job, true,
+                 "micro-batch %" PRIu32 " of step %" PRIu64 " was computed twice, and gave another "
+                 "gradient: %s. So the result will depend on who computes what. Usual causes: "
+                 "dropout or data that do not follow from the step and the index, or gradients "
+                 "that are not set to zero for each micro-batch",
+                 loop->index, loop->step, text);
+    packed_state_free(&loop->first_gradient);
+    loop->microbatch_rehearsal = REHEARSAL_OVER;
+    return true;
+}
+
+bool gf_loop_push(gf_loop *loop, uint32_t index, const void *const *gradients, const double *loss,
+                  uint32_t weight)
+{
+    struct microbatches *all = &loop->microbatches;
+    if (has_failed(loop))
+        return false;
+    if (loop->phase != PHASE_COMPUTING || index != loop->index)
+        return loop_fail(&loop->job, GF_INVALID_ARGUMENT,
+                         "step %" PRIu64 ": cannot push micro-batch %" PRIu32
+                         ": push once, for the index that the loop has given",
+                         loop->step, index);
+    if (weight > WEIGHT_MAX)
+        return fail_in_order(loop, "a weight must be 0 to 2^24");
+    const uint64_t computing_ms = clock_now_ms() - loop->computing_from_ms;
+    if (!outbox_fill(&loop->job, &all->outbox, weight > 0 ? gradients : NULL, weight > 0 ? loss : NULL))
+        return false;
+    all->outbox.unsent->step = loop->step;
+    all->outbox.unsent->index = index;
+    all->outbox.unsent->weight = weight;
+    loop->phase = PHASE_IN_STEP;
+    if (weight > 0)
+        recent_times_add(&all->computing, computing_ms);
+    return loop->microbatch_rehearsal == REHEARSAL_OVER || rehearse_gradient(loop);
+}
+
+bool gf_loop_mean(gf_loop *loop, void *const *means)
+{
+    const struct microbatches *all = &loop->microbatches;
+    if (has_failed(loop) || !check_has_outcome(loop))
+        return false;
+    for (size_t i = 0; i + 1 < all->means.n; i++)
+        if (all->wanted[i].bytes > 0)
+            memcpy(means[i], all->wanted[i].data, all->wanted[i].bytes);
+    return true;
+}
+
+bool gf_loop_loss(gf_loop *loop, double *loss)
+{
+    const struct microbatches *all = &loop->microbatches;
+    const gf_gradient *mean = &all->wanted[all->means.n - 1];
+    if (has_failed(loop))
+        return false;
+    if (all->outcome == STEP_OPEN && loop->phase != PHASE_BETWEEN_STEPS)
+        return fail_in_order(loop, "the loop over the micro-batches has not ended");
+    if (all->outcome != STEP_HAS_MEAN || mean->contributions == 0)
+        return false;
+    memcpy(loss, mean->data, sizeof *loss);
+    return true;
+}

@@ -1,0 +1,108 @@
+#include "loop/state_difference.h"
+
+#include <math.h>
+#include <stdio.h>
+#include <string.h>
+
+#include "base/shape.h"
+#include "loop/packed_state.h"
+
+static double half_value(uint16_t bits)
+{
+    const int exponent = bits >> 10 & 31, fraction = bits & 1023;
+    const double size = exponent == 31  ? INFINITY
+                        : exponent == 0 ? fraction * 0x1p-24
+                                        : (1024 + fraction) * 0x1p-25 * (1 << exponent);
+    return bits >> 15 ? -size : size;
+}
+
+static double element_value(const gf_array *array, uint64_t i)
+{
+    union {
+        float f32;
+        double f64;
+        uint16_t half;
+        uint32_t bits;
+        int32_t i32;
+        int64_t i64;
+    } element = {.i64 = 0};
+    const size_t bytes = dtype_size((enum dtype)array->dtype);
+    memcpy(&element, (const char *)array->data + i * bytes, bytes);
+    switch (array->dtype) {
+    case GF_F64:
+        return element.f64;
+    case GF_F16:
+        return half_value(element.half);
+    case GF_I32:
+        return element.i32;
+    case GF_I64:
+        return (double)element.i64;
+    case GF_BF16:
+        element.bits <<= 16;
+        return element.f32;
+    default:
+        return element.f32;
+    }
+}
+
+static bool are_alike(const gf_array *a, const gf_array *b)
+{
+    return b != NULL && a->dtype == b->dtype && shape_equal(a->shape, a->ndim, b->shape, b->ndim) &&
+           (a->dtype != 0 || (a->item_bytes == b->item_bytes && !strcmp(a->typestr, b->typestr)));
+}
+
+/* The largest difference of two elements, relative to the largest element. Negative: the arrays
+ * have the same bytes. Infinite: there is no such number. */
+static double array_distance(const gf_array *a, const gf_array *b)
+{
+    uint64_t bytes = 0;
+    double largest = 0, distance = 0;
+    if (!are_alike(a, b) || !array_bytes(a, &bytes))
+        return INFINITY;
+    if (bytes == 0 || memcmp(a->data, b->data, bytes) == 0)
+        return -1;
+    if (a->dtype == 0)
+        return INFINITY;
+    for (uint64_t i = 0; i < bytes / dtype_size((enum dtype)a->dtype); i++) {
+        const double x = element_value(a, i), y = element_value(b, i);
+        const double size = fabs(x) > fabs(y) ? fabs(x) : fabs(y);
+        if (isfinite(x) != isfinite(y))
+            return INFINITY;
+        largest = isfinite(x) && size > largest ? size : largest;
+        distance = fabs(x - y) > distance ? fabs(x - y) : distance;
+    }
+    return largest > 0 ? distance / largest : 0;
+}
+
+/* A difference with a size tells more than one without. */
+static bool tells_more(double distance, double before)
+{
+    return before < 0 || (isfinite(distance) && (distance > before || !isfinite(before)));
+}
+
+bool state_difference(const gf_state *a, const gf_state *b, char text[static DIFFERENCE_TEXT_MAX])
+{
+    const gf_state *larger = a->n_arrays >= b->n_arrays ? a : b, *other = larger == a ? b : a;
+    const char *worst_name = NULL;
+    double worst = -1;
+    size_t n_different = 0;
+    for (size_t i = 0; i < larger->n_arrays; i++) {
+        const gf_array *array = &larger->arrays[i];
+        const double distance = array_distance(array, state_find(other, array->name, i));
+        n_different += distance >= 0;
+        if (distance >= 0 && tells_more(distance, worst)) {
+            worst = distance;
+            worst_name = array->name;
+        }
+    }
+    if (n_different == 0) {
+        snprintf(text, DIFFERENCE_TEXT_MAX, "the arrays are equal, but a text or the structure differs");
+        return strcmp(a->outline ? a->outline : "", b->outline ? b->outline : "") != 0;
+    }
+    char size[48] = "in its bytes or its type";
+    if (isfinite(worst))
+        snprintf(size, sizeof size, "by %.1e of its largest value", worst);
+    snprintf(text, DIFFERENCE_TEXT_MAX, "%zu of %zu arrays differ, '%.80s' %s", n_different,
+             larger->n_arrays, worst_name, size);
+    return true;
+}

@@ -1,0 +1,146 @@
+/* gradfold: a training loop whose workers come and go. docs/elastic.md is the guide.
+ *
+ *     gf_loop *loop;
+ *     if (gf_loop_open(client, &args, &loop, &error) != GF_OK)
+ *         die(error.message);
+ *     while (gf_loop_next_step(loop, 1000, &step)) {
+ *         while (gf_loop_next_microbatch(loop, &index)) {
+ *             double loss = compute_gradients(step, index);
+ *             gf_loop_push(loop, index, gradients, &loss, 1);
+ *         }
+ *         if (gf_loop_mean(loop, means))
+ *             update(means);
+ *     }
+ *     if (gf_loop_error(loop, &error) != GF_OK)
+ *         die(error.message);
+ *     gf_loop_close(loop);
+ *
+ * A step has a fixed number of micro-batches, and the workers that are there compute them. All
+ * workers run the same program, and can be started or killed at any time. The result has the same
+ * bits, if a gradient depends only on the state, the step and the index, and an update only on the
+ * state, the step, the mean and the loss.
+ *
+ * The server keeps the newest checkpoint of the state, and the means of the steps after it. A worker
+ * that is new or far behind loads the checkpoint, and replays these steps. So the numbers of steps
+ * can jump or repeat.
+ *
+ * ERRORS. After an error, each call on the loop returns false, and gf_loop_error() tells the
+ * error. The job is unharmed. Calls wait for the server without a limit. One thread uses a loop at
+ * a time. */
+#ifndef GRADFOLD_ELASTIC_H
+#define GRADFOLD_ELASTIC_H
+
+#include "gradfold/gradfold.h"
+
+#ifdef __cplusplus
+extern "C" {
+#endif
+
+/* A named array, row-major without padding. */
+typedef struct gf_array {
+    const char *name;
+    gf_dtype dtype;        /* 0: `typestr` and `item_bytes` tell the type. No block dtype. */
+    const uint64_t *shape; /* ndim dimensions; NULL with ndim 0: a scalar */
+    size_t ndim;
+    void *data;
+    const char *typestr; /* as in NumPy, such as "|b1" or "<u4"; at most 15 characters */
+    size_t item_bytes;
+} gf_array;
+
+/* All that an update changes: weights, the optimizer's moments, counters. */
+typedef struct gf_state {
+    const gf_array *arrays; /* with different names */
+    size_t n_arrays;
+    const char *outline; /* a text that is kept with the arrays; NULL: none */
+} gf_state;
+
+typedef struct gf_loop_args {
+    size_t size;           /* sizeof(gf_loop_args) */
+    const char *job;       /* copied */
+    uint32_t microbatches; /* in each step: 1 to 65,536 */
+    /* Steps from one checkpoint to the next: 1 to 127; 0: 4. The server keeps one mean more. */
+    uint32_t checkpoint_every;
+    const gf_array *gradients; /* names, dtypes and shapes, copied; `data` is not used */
+    size_t n_gradients;
+    gf_state state;       /* borrowed until gf_loop_close(); the data are written between steps */
+    const char *settings; /* a text that must be equal for all workers, copied; NULL: none */
+    /* Do not compute this worker's first micro-batch and second update twice. That rehearsal finds
+     * programs whose result would depend on faults. */
+    bool no_rehearsal;
+
+    /* For a state whose arrays move or become more, in place of `state`. What get_state() gives is
+     * borrowed until the call on the loop returns, or until the next get_state(). What set_state()
+     * gets is valid during that call. Both return false after an error, which ends the loop. */
+    bool (*get_state)(void *context, gf_state *state);
+    bool (*set_state)(void *context, const gf_state *state);
+    /* Gets lines for people, without a line break. NULL: they go to standard error. */
+    void (*say)(void *context, bool is_warning, const char *line);
+    void *context;
+} gf_loop_args;
+
+typedef struct gf_loop gf_loop;
+
+/* Joins the job and loads its checkpoint into the state, or begins the job with this state.
+ * client: borrowed until gf_loop_close(). NULL: the loop connects as gf_connect(NULL, NULL) does,
+ * but waits without a limit. loop: the caller's until gf_loop_close().
+ * GF_ALREADY_EXISTS: the job has other gradients, micro-batches or settings. GF_SHAPE_MISMATCH:
+ * the checkpoint does not fit the state. GF_RESOURCE_EXHAUSTED, GF_TOO_LARGE: the job is too large
+ * for the server. GF_NOT_FOUND: the checkpoint and the means do not fit together. */
+GF_API gf_code gf_loop_open(gf_client *client, const gf_loop_args *args, gf_loop **loop,
+                            gf_error *error);
+
+/* Ends the step before, and sets the number of the next one, from 0. Returns false when the job has
+ * done `steps` steps; the state is then the final one, and is on the server. It is an error if the
+ * job had done more steps at the first call. */
+GF_API bool gf_loop_next_step(gf_loop *loop, uint64_t steps, uint64_t *step);
+
+/* Sets the index of a micro-batch that this worker must compute and push. Returns false when the
+ * step has its mean. */
+GF_API bool gf_loop_next_microbatch(gf_loop *loop, uint32_t *index);
+
+/* Copies the gradients and returns; they travel during the next micro-batch. gradients: one pointer
+ * for each of gf_loop_args.gradients; a NULL among them stands for zeros. loss: NULL for none.
+ * weight: 0 to 2^24, such as the number of samples. With 0, nothing is added. */
+GF_API bool gf_loop_push(gf_loop *loop, uint32_t index, const void *const *gradients,
+                         const double *loss, uint32_t weight);
+
+/* Writes the weighted means of the step's gradients. means: memory for each gradient.
+ * In a replay whose mean the server no longer has, writes zeros. The next gf_loop_next_step() then
+ * replaces the state. */
+GF_API bool gf_loop_mean(gf_loop *loop, void *const *means);
+
+/* Sets the weighted mean of the step's losses, once the step has its mean. false: there is none. */
+GF_API bool gf_loop_loss(gf_loop *loop, double *loss);
+
+/* Was the mean of this step complete before this worker began the step? Do not log such a step. */
+GF_API bool gf_loop_is_replay(const gf_loop *loop);
+
+/* Stops early: call it after an update. Leaves a checkpoint, and gf_loop_next_step() returns false.
+ * A worker that starts later goes on from that checkpoint. */
+GF_API bool gf_loop_finish(gf_loop *loop);
+
+/* The first error of the loop, or GF_OK. Beside those of gf_loop_open() and gf_push():
+ * GF_INVALID_ARGUMENT: the calls had a wrong order, or the rehearsal has failed. GF_NOT_FOUND: the
+ * job was deleted. GF_CLIENT_CANCELLED: a callback has failed, or the wait was interrupted. */
+GF_API gf_code gf_loop_error(const gf_loop *loop, gf_error *error);
+
+/* Leaves the job, saves nothing, and waits for nobody. NULL is allowed. */
+GF_API void gf_loop_close(gf_loop *loop);
+
+/* Everything that this structure points to is valid until gf_checkpoint_free(). */
+typedef struct gf_checkpoint {
+    uint64_t step; /* the number of steps that are in the state */
+    gf_state state;
+} gf_checkpoint;
+
+/* Reads the newest checkpoint of an elastic job without joining the job. Uses the timeout of the
+ * client. checkpoint: the caller's. GF_NOT_FOUND: there is no such job, or it has no checkpoint. */
+GF_API gf_code gf_checkpoint_read(gf_client *client, const char *job, gf_checkpoint **checkpoint,
+                                  gf_error *error);
+GF_API void gf_checkpoint_free(gf_checkpoint *checkpoint); /* NULL is allowed */
+
+#ifdef __cplusplus
+}
+#endif
+
+#endif
