@@ -226,7 +226,8 @@ static bool shelf_create(struct loop_job *job, const struct checkpoint_save *sav
            save_fail(job, save, &error);
 }
 
-static bool shelf_push(struct loop_job *job, struct checkpoint_save *save, const struct shelf *shelf)
+static bool shelf_push(struct loop_job *job, struct checkpoint_save *save,
+                       const struct shelf *shelf)
 {
     gf_error error;
     if (packed_state_reserve(save->state, shelf->room, &error) != GF_OK)
@@ -265,8 +266,8 @@ static bool save_submit(struct loop_job *job, struct checkpoint_save *save)
 bool checkpoint_save_begin(struct loop_job *job, struct checkpoint_save *save, uint64_t step,
                            struct packed_state *state)
 {
-    *save = (struct checkpoint_save){.head = {FORMAT, step, state->bytes, state->hash},
-                                     .state = state};
+    *save =
+        (struct checkpoint_save){.head = {FORMAT, step, state->bytes, state->hash}, .state = state};
     return save_submit(job, save);
 }
 

@@ -33,7 +33,8 @@ bool checkpoint_part_is_named(const char *part);
 bool checkpoint_read_head(struct loop_job *job, struct checkpoint_head *head);
 
 /* Reads the newest checkpoint. If there is none, head->format is 0. */
-bool checkpoint_load(struct loop_job *job, struct checkpoint_head *head, struct packed_state *state);
+bool checkpoint_load(struct loop_job *job, struct checkpoint_head *head,
+                     struct packed_state *state);
 
 bool checkpoint_save_begin(struct loop_job *job, struct checkpoint_save *save, uint64_t step,
                            struct packed_state *state);

@@ -64,7 +64,8 @@ static uint64_t overdue_at_ms(const struct microbatch *microbatch, uint32_t own_
 }
 
 /* The time from which a check must be, so that the claim may be taken over. */
-static uint64_t takeover_at_ms(const struct microbatch *microbatch, uint32_t own_ms, uint64_t now_ms)
+static uint64_t takeover_at_ms(const struct microbatch *microbatch, uint32_t own_ms,
+                               uint64_t now_ms)
 {
     const uint64_t their_end_ms = microbatch->since_ms + microbatch->claim.expected_ms;
     const bool is_sooner =

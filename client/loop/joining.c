@@ -50,7 +50,8 @@ static bool check_parts(struct loop_job *job)
     return has_main || !has_checkpoint || fail_as_damaged(job, "it has a checkpoint, but no means");
 }
 
-static gf_spec *means_spec(const struct loop_job *job, const gf_loop_args *args, const gf_state *like)
+static gf_spec *means_spec(const struct loop_job *job, const gf_loop_args *args,
+                           const gf_state *like)
 {
     gf_spec *spec = gf_spec_new(job->name, args->microbatches);
     if (spec == NULL)
@@ -77,7 +78,8 @@ static bool fail_as_other_job(struct loop_job *job, const gf_loop_args *args, co
                   job->name);
     else if (gf_job_world_size(main) != args->microbatches)
         loop_fail(job, error->code,
-                  "cannot join job '%s': it has %" PRIu32 " micro-batches, not %" PRIu32 ". " ADVICE,
+                  "cannot join job '%s': it has %" PRIu32 " micro-batches, not %" PRIu32
+                  ". " ADVICE,
                   job->name, gf_job_world_size(main), args->microbatches);
     else if (gf_job_retain_rounds(main) != args->checkpoint_every + 1)
         loop_fail(job, error->code,
@@ -103,8 +105,11 @@ static bool check_settings(struct loop_job *job, const char *settings)
                        .value = settings,
                        .bytes = strlen(settings),
                        .conditional = true};
-    gf_read_args read = {
-        .size = sizeof read, .job = job->name, .job_id = job->id, .prefix = SETTINGS_KEY, .exact = true};
+    gf_read_args read = {.size = sizeof read,
+                         .job = job->name,
+                         .job_id = job->id,
+                         .prefix = SETTINGS_KEY,
+                         .exact = true};
     while (attempt_next(job, &attempt)) {
         put.timeout_ms = read.timeout_ms = attempt.timeout_ms;
         if (gf_put(job->client, &put, NULL, &attempt.error) == GF_OK)
@@ -172,8 +177,9 @@ bool job_load(struct loop_job *job, struct checkpoint_head *head, struct packed_
         if (!checkpoint_read_head(job, &later))
             return false;
     } while (memcmp(&later, head, sizeof later) != 0);
-    return fail_as_damaged(job, head->format == 0 ? "it has means, but no checkpoint"
-                                                  : "its checkpoint and its means do not fit together");
+    return fail_as_damaged(job, head->format == 0
+                                    ? "it has means, but no checkpoint"
+                                    : "its checkpoint and its means do not fit together");
 }
 
 void job_abandon(struct loop_job *job)

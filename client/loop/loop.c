@@ -132,7 +132,8 @@ static bool set_state(gf_loop *loop, const struct packed_state *from)
     for (size_t i = 0; i < own.n_arrays; i++) {
         uint64_t bytes = 0;
         if (array_bytes(&own.arrays[i], &bytes) && bytes > 0)
-            memcpy(own.arrays[i].data, state_find(&from->state, own.arrays[i].name, i)->data, bytes);
+            memcpy(own.arrays[i].data, state_find(&from->state, own.arrays[i].name, i)->data,
+                   bytes);
     }
     return true;
 }
@@ -247,8 +248,8 @@ static bool keep_gradients(gf_loop *loop, const gf_loop_args *args, gf_state *li
         return loop_fail_for_memory(&loop->job);
     for (size_t i = 0; i < args->n_gradients; i++) {
         const gf_array *given = &args->gradients[i];
-        arrays[i] =
-            (gf_array){.name = given->name, .shape = given->shape, .ndim = given->ndim, .typestr = ""};
+        arrays[i] = (gf_array){
+            .name = given->name, .shape = given->shape, .ndim = given->ndim, .typestr = ""};
     }
     *like = (gf_state){.arrays = arrays, .n_arrays = args->n_gradients};
     if (packed_state_copy(&loop->like, like, &error) != GF_OK)
@@ -278,7 +279,8 @@ static bool begin_or_resume(gf_loop *loop, bool created)
     if (!job_load(job, &head, &loop->before, &loop->steps_at_load))
         return false;
     if (head.format == 0 && !save_state(loop)) {
-        if (created && (job->failure.code == GF_RESOURCE_EXHAUSTED || job->failure.code == GF_TOO_LARGE))
+        if (created &&
+            (job->failure.code == GF_RESOURCE_EXHAUSTED || job->failure.code == GF_TOO_LARGE))
             job_abandon(job);
         return false;
     }
@@ -389,7 +391,8 @@ static bool check_has_outcome(gf_loop *loop)
 static bool means_are_zero(const struct gradients *means)
 {
     const uint64_t bytes = means->bytes - sizeof(double); /* without the loss */
-    return bytes == 0 || (means->data[0] == 0 && memcmp(means->data, means->data + 1, bytes - 1) == 0);
+    return bytes == 0 ||
+           (means->data[0] == 0 && memcmp(means->data, means->data + 1, bytes - 1) == 0);
 }
 
 /* Undoes the update, so that the program makes it again. */
@@ -441,7 +444,8 @@ static bool end_step(gf_loop *loop, bool is_last)
         return false;
     loop->phase = PHASE_BETWEEN_STEPS;
     loop->updates++;
-    if (has_checkpoint(loop) && !loop->is_as_loaded && !is_last && !repair_drift(loop, &was_repaired))
+    if (has_checkpoint(loop) && !loop->is_as_loaded && !is_last &&
+        !repair_drift(loop, &was_repaired))
         return false;
     loop->is_as_loaded = was_repaired;
     loop->step += !was_repaired;
@@ -570,7 +574,8 @@ bool gf_loop_push(gf_loop *loop, uint32_t index, const void *const *gradients, c
     if (weight > WEIGHT_MAX)
         return fail_in_order(loop, "a weight must be 0 to 2^24");
     const uint64_t computing_ms = clock_now_ms() - loop->computing_from_ms;
-    if (!outbox_fill(&loop->job, &all->outbox, weight > 0 ? gradients : NULL, weight > 0 ? loss : NULL))
+    if (!outbox_fill(&loop->job, &all->outbox, weight > 0 ? gradients : NULL,
+                     weight > 0 ? loss : NULL))
         return false;
     all->outbox.unsent->step = loop->step;
     all->outbox.unsent->index = index;

@@ -186,7 +186,8 @@ static bool try_claim(struct loop_job *job, struct microbatches *all,
     uint64_t version = 0;
     gf_code code = gf_put_submit(job->client, &put, &op, &error);
     microbatch->version = 0; /* stays so if another worker has created the part anew */
-    const bool has_read = code == GF_OK && read_submit(job, all, 0, &read) && read_end(job, all, read);
+    const bool has_read =
+        code == GF_OK && read_submit(job, all, 0, &read) && read_end(job, all, read);
     if (has_read && (code = loop_wait(job, code, op, &error)) == GF_OK)
         gf_op_put_result(op, &version);
     gf_op_free(op);
@@ -296,7 +297,8 @@ bool microbatches_claim(struct loop_job *job, struct microbatches *all, uint32_t
             return false;
         if (gf_op_test(all->pull)) /* a late gradient is still compared with the one that counts */
             return send_gradient(job, all) && take_mean(job, all);
-        const struct claims_decision next = claims_decide(&all->claims, own_ms(all), clock_now_ms());
+        const struct claims_decision next =
+            claims_decide(&all->claims, own_ms(all), clock_now_ms());
         if (!(next.kind == CLAIMS_CLAIM   ? try_claim(job, all, &next, &is_ours)
               : next.kind == CLAIMS_CHECK ? check_pushes(job, all)
                                           : wait_for_news(job, all, next.until_ms)))

@@ -33,7 +33,7 @@ struct microbatches {
     uint64_t save_began_ms;
     struct packed_state *checkpoint; /* of this step, borrowed; NULL: the step has none */
 
-    gf_op *pull;       /* NULL unless the step is open */
+    gf_op *pull; /* NULL unless the step is open */
     gf_gradient *wanted;
     struct gradients means;
     enum step_outcome outcome;

@@ -141,17 +141,17 @@ bool outbox_send(struct loop_job *job, struct outbox *outbox)
         const gf_array *array = &gradients->arrays[i];
         outbox->tensors[i] = (gf_tensor){i, array->dtype, array->shape, array->ndim, array->data};
     }
-    const gf_push_args push = {
-        .size = sizeof push,
-        .job = job->name,
-        .job_id = job->id,
-        .round = parcel->step,
-        .worker = parcel->index,
-        .final = true,
-        .tensors = outbox->tensors,
-        .n_tensors = parcel->weight == 0 ? 0 : gradients->n - !parcel->has_loss,
-        .weight = parcel->weight,
-        .timeout_ms = GF_NO_TIMEOUT};
+    const gf_push_args push = {.size = sizeof push,
+                               .job = job->name,
+                               .job_id = job->id,
+                               .round = parcel->step,
+                               .worker = parcel->index,
+                               .final = true,
+                               .tensors = outbox->tensors,
+                               .n_tensors =
+                                   parcel->weight == 0 ? 0 : gradients->n - !parcel->has_loss,
+                               .weight = parcel->weight,
+                               .timeout_ms = GF_NO_TIMEOUT};
     outbox->unsent = NULL;
     parcel->sent_ms = clock_now_ms();
     return gf_push_submit(job->client, &push, &parcel->op, &error) == GF_OK ||

@@ -92,7 +92,8 @@ void admission_plan(struct part *part)
                           part->rules.quorum == workers && declared == 0;
     part->list_bytes += rounds_list_bytes(part);
     part->needs = (struct reservation){
-        .sums = part->internal && !part->elastic ? part->grads_bytes + part->residuals_bytes : all_sums(part),
+        .sums = part->internal && !part->elastic ? part->grads_bytes + part->residuals_bytes
+                                                 : all_sums(part),
         .staging = early ? one_push(part) : all,
         .accumulators = early || is_small ? all_accumulators(part) : 0,
         .keys = rounds_push_bytes(part, keys + KEYS_MIN, least(terms, UINT32_MAX))};

@@ -54,7 +54,7 @@ struct part_spec {
     const char *name;     /* of the part; "" for the only part of most jobs */
     uint32_t number;      /* decides which of several servers has the part */
     bool internal;        /* the part has no sums that people care about */
-    bool elastic;    /* the part belongs to an elastic loop: its workers are micro-batches */
+    bool elastic;         /* the part belongs to an elastic loop: its workers are micro-batches */
     uint64_t round_bytes; /* size of all pushes of one round; 0: computed from the nodes */
     const struct node_spec *nodes;
     size_t n_nodes;

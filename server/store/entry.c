@@ -152,7 +152,7 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
                               .retain_rounds = rules->retain_rounds,
                               .error_feedback = rules->error_feedback,
                               .internal = spec->internal,
-.elastic = spec->elastic,
+                              .elastic = spec->elastic,
                               .number = spec->number,
                               .n_nodes = spec->n_nodes};
     put_bytes(room, &part, sizeof part);
@@ -412,7 +412,7 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
                                .name = name,
                                .number = part->number,
                                .internal = part->internal != 0,
-.elastic = part->elastic != 0,
+                               .elastic = part->elastic != 0,
                                .round_bytes = part->round_bytes,
                                .nodes = nodes,
                                .n_nodes = part->n_nodes,

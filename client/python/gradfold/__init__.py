@@ -15,6 +15,7 @@ PyTorch, see `gradfold.torch` and the command `gradfold run`.
 
 from gradfold._client.client import Client, ServerInfo, connect, narrow
 from gradfold._client.communicator import Collective, Communicator, Member, ShardServer
+from gradfold._client.elastic import ElasticLoop
 from gradfold._client.job import Job, Node, Part, Round
 from gradfold._client.operation import Operation, wait_any
 from gradfold._client.quantization import Quantized, dequantize, quantize
@@ -62,6 +63,7 @@ __all__ = [
     "Conflict",
     "DeadlineExceeded",
     "DtypeMismatch",
+    "ElasticLoop",
     "Error",
     "FutureRound",
     "Internal",

@@ -12,6 +12,7 @@ Python runs a signal handler only when its main thread executes Python code. So:
 import threading
 from collections.abc import Callable
 from types import TracebackType
+from typing import Any
 
 from gradfold import errors
 from gradfold._client.ffi import CData, ffi, lib
@@ -39,12 +40,17 @@ except MemoryError:  # the system forbids executable memory, so Ctrl-C acts at t
 
 def call(function: Callable[..., int], *arguments: object) -> CData:
     """Like `errors.checked()`, for a function of the library that may wait."""
+    return run(errors.checked, function, *arguments)
+
+
+def run(function: Callable[..., Any], *arguments: object) -> Any:
+    """Calls a function that waits in the library, and returns its result."""
     if threading.get_ident() != threading.main_thread().ident:
-        return errors.checked(function, *arguments)
+        return function(*arguments)
     check_before = ffi.NULL
     try:
         check_before = lib.gf_interrupt_set_check(_CHECK)
-        return errors.checked(function, *arguments)
+        return function(*arguments)
     finally:
         lib.gf_interrupt_set_check(check_before)
         if _exceptions:

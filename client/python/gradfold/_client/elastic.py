@@ -1,0 +1,372 @@
+"""A training loop whose workers come and go. This module binds elastic.h, and adds the trees."""
+
+import logging
+import operator
+import sys
+from collections.abc import Callable, Iterator
+from types import TracebackType
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gradfold import errors
+from gradfold._client import arrays, interrupt, leaves, state_trees, trees
+from gradfold._client.arrays import NUMPY, unsigned
+from gradfold._client.client import Client
+from gradfold._client.ffi import CODES, CData, Struct, ffi, lib, to_str
+from gradfold._client.leaves import LeafType
+from gradfold._client.trees import Path, Tree, path_text
+
+logger = logging.getLogger("gradfold.elastic")
+logger.setLevel(logging.INFO)  # a worker has few lines, and its owner needs them
+
+_NAMES = {code: name for name, code in CODES.items()}
+_CODES_OF_NUMPY = {
+    np.dtype(NUMPY[name]): CODES[name] for name in ("f16", "f32", "f64", "i32", "i64")
+}
+
+
+def _c_arrays(entries: list[dict[str, Any]]) -> tuple[CData, object]:
+    """Returns an array of gf_array, and the memory that it borrows."""
+    structs = [Struct("gf_array", **entry) for entry in entries]
+    return ffi.new("gf_array[]", [struct.pointer[0] for struct in structs]), structs
+
+
+def _fields_of(name: str, shape: tuple[int, ...], code: int) -> dict[str, Any]:
+    return {
+        "name": name.encode(errors="backslashreplace"),
+        "dtype": code,
+        "shape": ffi.new("uint64_t[]", shape),
+        "ndim": len(shape),
+    }
+
+
+def _memory_of(array: NDArray[Any]) -> CData:
+    return ffi.from_buffer(array.reshape(-1).view(np.uint8))  # not each dtype has a buffer
+
+
+def _array_of(entry: CData) -> NDArray[Any]:
+    """Returns an array in the memory of a gf_array."""
+    dtype = np.dtype(NUMPY[_NAMES[entry.dtype]] if entry.dtype else to_str(entry.typestr))
+    shape = tuple(entry.shape[0 : entry.ndim])
+    if not entry.dtype and dtype.itemsize != entry.item_bytes:
+        raise ValueError(f"the checkpoint has a wrong type for {to_str(entry.name)!r}")
+    memory = ffi.buffer(entry.data, int(np.prod(shape)) * dtype.itemsize)
+    return np.frombuffer(memory, dtype).reshape(shape)
+
+
+class _Callbacks:
+    """What the library calls. An exception cannot pass through C, so it is kept for the caller."""
+
+    def __init__(self, state: dict[Any, Tree]):
+        self.exception: BaseException | None = None
+        self.lent: object = None  # what the library borrows from the last get_state()
+        self._state = state
+        self._has_loaded = False
+        self.functions = {
+            "get_state": self._wrap("bool(void *, gf_state *)", self._get_state),
+            "set_state": self._wrap("bool(void *, const gf_state *)", self._set_state),
+            "say": self._wrap("void(void *, bool, const char *)", self._say),
+        }
+
+    def _wrap(self, signature: str, function: Callable[..., Any]) -> CData:
+        return ffi.callback(signature, function, onerror=self._keep_exception)
+
+    def _keep_exception(self, _: type, error: BaseException, traceback: TracebackType) -> None:
+        self.exception = error.with_traceback(traceback)
+
+    def _get_state(self, _: CData, out: CData) -> bool:
+        saved = state_trees.SavedState(self._state)
+        entries = []
+        for name, array in saved.arrays.items():
+            is_bfloat16 = name in saved.are_bfloat16
+            code = CODES["bf16"] if is_bfloat16 else _CODES_OF_NUMPY.get(array.dtype, 0)
+            entries.append(
+                _fields_of(name, array.shape, code)
+                | {"data": _memory_of(array)}
+                | {"typestr": array.dtype.str.encode(), "item_bytes": array.itemsize}
+            )
+        c_arrays, borrowed = _c_arrays(entries)
+        outline = ffi.new("char[]", saved.outline.encode())
+        out.arrays, out.n_arrays, out.outline = c_arrays, len(entries), outline
+        self.lent = c_arrays, borrowed, outline
+        return True
+
+    def _set_state(self, _: CData, saved: CData) -> bool:
+        self.lent = None
+        outline = to_str(saved.outline)
+        if not outline:
+            raise ValueError("cannot load the checkpoint: a program in C has written it")
+        unknown = [key for key in self._state if key not in state_trees.top_keys(outline)]
+        if unknown and not self._has_loaded:
+            raise errors.ShapeMismatch(f"cannot load the job's checkpoint: it lacks {unknown}")
+        entries = saved.arrays[0 : saved.n_arrays]
+        loader = state_trees.StateLoader(
+            {to_str(entry.name): _array_of(entry) for entry in entries}
+        )
+        loader.load(self._state, outline)
+        self._has_loaded = True
+        return True
+
+    @staticmethod
+    def _say(_: CData, is_warning: bool, line: CData) -> None:
+        if logger.hasHandlers():
+            logger.log(logging.WARNING if is_warning else logging.INFO, "%s", to_str(line))
+        else:
+            prefix = "gradfold: warning:" if is_warning else "gradfold:"
+            print(prefix, to_str(line), file=sys.stderr, flush=True)
+
+
+class _Gradient(NamedTuple):
+    """One leaf of `like`. dtype: the name in gradfold, such as "f32"."""
+
+    path: Path
+    shape: tuple[int, ...]
+    dtype: str
+    leaf_type: LeafType
+    leaf: Any
+
+
+def _convert(leaf: Any, what: str) -> tuple[NDArray[Any], LeafType, str]:
+    converted = leaves.to_numpy(leaf)
+    if converted is None:
+        raise TypeError(f"{what}: expected an array, not {type(leaf).__name__}")
+    array, leaf_type = converted
+    if leaf_type.detail not in ("", "bfloat16"):
+        raise TypeError(f"{what}: gradfold cannot add {leaf_type.detail}")
+    return array, leaf_type, arrays.dtype_name(array.dtype, what, bool(leaf_type.detail))
+
+
+class ElasticLoop:
+    """A training loop whose workers can be started and killed at any time, all with one command.
+
+        loop = gradfold.ElasticLoop(client, "job", state, like, microbatches=12)
+        for step in loop.steps(1000):
+            for index in loop.microbatches():
+                loop.push(index, gradient(state, batch(step, index)))
+            update(state, loop.mean())
+
+    The result has the same bits for any workers and faults, if a gradient depends only on the
+    state, the step and the index, and an update only on the state, the step, the mean and the loss.
+    The constructor loads the job's checkpoint into `state`, or begins the job with it. All calls
+    wait for the server without a limit. After an error, make a new loop. See docs/elastic.md.
+
+    Args:
+        client: Must stay open as long as the loop is used.
+        job: The name of the job. The server keeps the job until somebody deletes it.
+        state: All that an update changes. The dict is read anew for each checkpoint, and is written
+            only between steps. Arrays of NumPy and PyTorch, modules of Flax and MLX, and objects
+            with `load_state_dict()` are filled in place. Other trees are replaced in the dict. The
+            state may get further arrays, but each array must keep its shape.
+        like: A tree of arrays with the shapes and dtypes of the gradients.
+        microbatches: The number of micro-batches in each step, 1 to 65,536.
+        checkpoint_every: Steps from one checkpoint to the next, 1 to 127.
+        settings: A text that must be equal for all workers, such as the hyperparameters.
+        rehearse: Compute this worker's first micro-batch and second update twice. That finds
+            programs whose result would depend on faults.
+
+    Raises:
+        AlreadyExists: The job has other gradients, micro-batches or settings.
+        ShapeMismatch: The job's checkpoint does not fit the state.
+        ResourceExhausted: The job is too large for the server.
+        NotFound: The job's checkpoint and its means do not fit together.
+        TypeError: The state has something that cannot be saved, or `like` cannot be added.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        job: str,
+        state: dict[Any, Tree],
+        like: Tree,
+        microbatches: int,
+        *,
+        checkpoint_every: int = 4,
+        settings: str = "",
+        rehearse: bool = True,
+    ):
+        if not isinstance(state, dict):
+            raise TypeError(f"state must be a dict, not {type(state).__name__}")
+        if checkpoint_every < 1:
+            raise ValueError(f"checkpoint_every is {checkpoint_every}, but must be 1 to 127")
+        self._guard = client._guard
+        self._slot = ffi.new("gf_loop **")
+        self._close = lib.gf_loop_close  # `lib` is gone at the interpreter's exit
+        self._callbacks = _Callbacks(state)
+        self._is_in_step = False
+        self._rebuild = state_trees.rebuilder(like)
+        self._gradients = []
+        for path, leaf in state_trees.leaves_by_path(like):
+            if leaf is not None:
+                array, leaf_type, dtype = _convert(leaf, f"cannot use like{path_text(path)}")
+                self._gradients.append(_Gradient(path, array.shape, dtype, leaf_type, leaf))
+        names = trees.node_names(gradient.path or ("gradient",) for gradient in self._gradients)
+        gradients, borrowed = _c_arrays(
+            [
+                _fields_of(name, gradient.shape, CODES[gradient.dtype])
+                for name, gradient in zip(names, self._gradients)
+            ]
+        )
+        arguments = Struct(
+            "gf_loop_args",
+            size=ffi.sizeof("gf_loop_args"),
+            job=job.encode(),
+            microbatches=unsigned("microbatches", microbatches, 32),
+            checkpoint_every=unsigned("checkpoint_every", checkpoint_every, 32),
+            gradients=gradients,
+            n_gradients=len(gradients),
+            settings=settings.encode(),
+            no_rehearsal=not rehearse,
+            keep_alive=borrowed,
+            **self._callbacks.functions,
+        )
+        with self._guard as handle:
+            try:
+                interrupt.call(lib.gf_loop_open, handle, arguments, self._slot)
+            finally:
+                self._raise_exception_of_callback()
+
+    def __del__(self) -> None:
+        if hasattr(self, "_close") and not self._guard.forked and not self._guard.is_finalizing():
+            with self._guard.lock:
+                self._close(self._slot[0])
+
+    def _raise_exception_of_callback(self) -> None:
+        callbacks = self._callbacks
+        exception, callbacks.exception, callbacks.lent = callbacks.exception, None, None
+        if exception is not None:
+            raise exception from None
+
+    def _call(self, function: Callable[..., bool], *arguments: object) -> bool:
+        with self._guard:
+            try:
+                result = interrupt.run(function, self._slot[0], *arguments)
+            finally:
+                self._raise_exception_of_callback()
+        if not result:
+            errors.checked(lib.gf_loop_error, self._slot[0])
+        return bool(result)
+
+    def steps(self, count: int) -> Iterator[int]:
+        """Yields numbers of steps until the job has done `count` steps.
+
+        The numbers begin at the job's checkpoint, and can jump or repeat: see `is_replay`. At the
+        end, all workers have the same state, and the server has it as a checkpoint. A `break` or an
+        exception saves nothing.
+
+        Raises:
+            InvalidArgument: The job has done more steps already, or the rehearsal has failed.
+            NotFound: The job was deleted.
+        """
+        if self._is_in_step:
+            raise RuntimeError(
+                "cannot go on after a step was left early, because its update may be missing. "
+                "Make a new ElasticLoop"
+            )
+        step = ffi.new("uint64_t *")
+        while self._call(lib.gf_loop_next_step, unsigned("count", count, 64), step):
+            self._is_in_step = True
+            yield int(step[0])
+            self._is_in_step = False
+
+    def microbatches(self) -> Iterator[int]:
+        """Yields the indices that this worker must compute and push, until the step has its mean.
+
+        Raises:
+            InvalidArgument: An index was not pushed, or a micro-batch has changed the state.
+            NonFinite: A gradient or a loss of this worker has a NaN or an infinity.
+        """
+        index = ffi.new("uint32_t *")
+        while self._call(lib.gf_loop_next_microbatch, index):
+            yield int(index[0])
+
+    def push(self, index: int, gradients: Tree, loss: Any = None, weight: int = 1) -> None:
+        """Copies the gradients of a micro-batch. They travel during the next one.
+
+        Args:
+            index: The one that `microbatches()` has given.
+            gradients: A tree with the structure, shapes and dtypes of `like`. None stands for zeros.
+            loss: A number, or an array with one element.
+            weight: How often the gradients and the loss count, such as the number of samples: 0 to
+                2**24. With 0, nothing is added.
+
+        Raises:
+            ShapeMismatch: The tree or an array does not fit `like`.
+            DtypeMismatch: An array has another dtype than in `like`.
+        """
+        weight = unsigned("weight", operator.index(weight), 32)
+        memories = [
+            ffi.NULL if array is None else _memory_of(array) for array in self._arrays_of(gradients)
+        ]
+        number = ffi.NULL
+        if loss is not None:
+            number = ffi.new("double *", float(loss.item() if hasattr(loss, "item") else loss))
+        pointers = ffi.new("void *[]", memories)
+        self._call(lib.gf_loop_push, unsigned("index", index, 32), pointers, number, weight)
+
+    def _arrays_of(self, gradients: Tree) -> list[NDArray[Any] | None]:
+        given = dict(state_trees.leaves_by_path(gradients))
+        found: list[NDArray[Any] | None] = []
+        for path, shape, dtype, _, _ in self._gradients:
+            leaf = given.get(path)
+            if leaf is None:
+                if not any(
+                    path[:n] in given and given[path[:n]] is None for n in range(len(path) + 1)
+                ):
+                    raise errors.ShapeMismatch(
+                        f"cannot push: gradients{path_text(path)} is missing"
+                    )
+                found.append(None)
+                continue
+            what = f"cannot push gradients{path_text(path)}"
+            if type(leaf) in (int, float) and dtype in ("f16", "f32", "f64"):
+                leaf = arrays.nearest(leaf, dtype)
+            array, _, own_dtype = _convert(leaf, what)
+            if array.shape != shape:
+                raise errors.ShapeMismatch(f"{what}: it has the shape {array.shape}, not {shape}")
+            if own_dtype != dtype:
+                raise errors.DtypeMismatch(f"{what}: it is {own_dtype}, and `like` has {dtype}")
+            found.append(np.asarray(array, order="C"))
+            del given[path]
+        for path, leaf in given.items():
+            if leaf is not None:
+                raise errors.ShapeMismatch(
+                    f"cannot push gradients{path_text(path)}: `like` lacks it"
+                )
+        return found
+
+    def mean(self) -> Tree:
+        """Returns the weighted mean of the step's gradients: new arrays, with the types of `like`.
+
+        Call it after the loop over `microbatches()`. In a replay whose mean the server no longer
+        has, it returns zeros, and `steps()` replaces the state before it goes on or ends.
+        """
+        means = [np.empty(gradient.shape, NUMPY[gradient.dtype]) for gradient in self._gradients]
+        memories = [_memory_of(mean) for mean in means]
+        self._call(lib.gf_loop_mean, ffi.new("void *[]", memories))
+        return self._rebuild(
+            leaves.from_numpy(mean, gradient.leaf_type, beside=gradient.leaf)
+            for mean, gradient in zip(means, self._gradients)
+        )
+
+    def loss(self) -> float | None:
+        """Returns the weighted mean of the step's losses, which is the same for all workers.
+
+        Returns None if no push had a loss, or if the server no longer has the step's mean.
+        """
+        loss = ffi.new("double *")
+        return float(loss[0]) if self._call(lib.gf_loop_loss, loss) else None
+
+    @property
+    def is_replay(self) -> bool:
+        """True if the step had its mean before this worker began it. Do not log such a step."""
+        return bool(lib.gf_loop_is_replay(self._slot[0]))
+
+    def finish(self) -> None:
+        """Stops early. Call it after an update: it leaves a checkpoint, and `steps()` ends.
+
+        A worker that starts later goes on from that checkpoint.
+        """
+        self._call(lib.gf_loop_finish)
+        self._is_in_step = False

@@ -1,0 +1,120 @@
+"""Arrays of NumPy, PyTorch, JAX and MLX as NumPy arrays with the same bytes, and back.
+
+This module imports no framework. A program that has an array of one has imported it.
+"""
+
+import sys
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+
+class LeafType(NamedTuple):
+    """What is needed to make an array of the program from its bytes.
+
+    Attributes:
+        library: "numpy", "scalar" (of NumPy), "number" (of Python), "torch", "jax", "key" (of
+            JAX's random numbers) or "mlx".
+        detail: The name of a dtype that NumPy lacks, such as "bfloat16". The NumPy array then has
+            the bits as unsigned integers. For a key, the name of its generator.
+    """
+
+    library: str
+    detail: str = ""
+
+
+def _is_instance(leaf: object, module: str, name: str) -> bool:
+    return isinstance(leaf, getattr(sys.modules.get(module), name, ()))
+
+
+def _with_plain_dtype(array: NDArray[Any], library: str) -> tuple[NDArray[Any], LeafType]:
+    if array.dtype.type.__module__.startswith("ml_dtypes"):
+        return array.view(f"u{array.itemsize}"), LeafType(library, array.dtype.name)
+    return array, LeafType(library)
+
+
+def _from_torch(tensor: Any) -> tuple[NDArray[Any], LeafType]:
+    torch = sys.modules["torch"]
+    tensor = tensor.detach().cpu().resolve_conj().resolve_neg()
+    try:
+        return tensor.numpy(), LeafType("torch")
+    except TypeError:
+        bits = tensor.view({1: torch.int8, 2: torch.int16, 4: torch.int32}[tensor.element_size()])
+        name = str(tensor.dtype).removeprefix("torch.")
+        return bits.numpy().view(f"u{tensor.element_size()}"), LeafType("torch", name)
+
+
+def to_numpy(leaf: Any) -> tuple[NDArray[Any], LeafType] | None:
+    """Returns the bytes and the type of an array or a number, or None for anything else.
+
+    The array may share its memory with the leaf, and need not be contiguous.
+    """
+    if isinstance(leaf, np.ndarray):
+        return _with_plain_dtype(np.asarray(leaf), "numpy")
+    if isinstance(leaf, np.generic):
+        return _with_plain_dtype(np.asarray(leaf), "scalar")
+    if type(leaf) in (bool, float, complex) or (type(leaf) is int and abs(leaf) < 2**63):
+        return np.asarray(leaf), LeafType("number")
+    if _is_instance(leaf, "torch", "Tensor"):
+        return _from_torch(leaf)
+    if _is_instance(leaf, "mlx.core", "array"):
+        mlx = sys.modules["mlx.core"]
+        if leaf.dtype == mlx.bfloat16:
+            return np.asarray(leaf.view(mlx.uint16)), LeafType("mlx", "bfloat16")
+        return np.asarray(leaf), LeafType("mlx")
+    # A variable of Flax passes for an array, but is a tree with an array.
+    if _is_instance(leaf, "jax", "Array") and not _is_instance(leaf, "flax.nnx", "Variable"):
+        jax = sys.modules["jax"]
+        if jax.dtypes.issubdtype(leaf.dtype, jax.dtypes.prng_key):
+            generator = str(jax.random.key_impl(leaf))
+            return np.asarray(jax.random.key_data(leaf)), LeafType("key", generator)
+        return _with_plain_dtype(np.asarray(leaf), "jax")
+    return None
+
+
+def _library(name: str) -> Any:
+    if name not in sys.modules:
+        raise TypeError(f"the checkpoint has arrays of {name}, which this program does not use")
+    return sys.modules[name]
+
+
+def from_numpy(array: NDArray[Any], leaf_type: LeafType, beside: Any = None) -> Any:
+    """Undoes `to_numpy()`. The result may keep the array.
+
+    Args:
+        beside: If this is a tensor of PyTorch, a tensor is made on its device.
+    """
+    library, detail = leaf_type
+    if library == "torch":
+        torch = _library("torch")
+        tensor = torch.from_numpy(array.view(f"i{array.itemsize}") if detail else array)
+        if detail:
+            tensor = tensor.view(getattr(torch, detail))
+        return tensor.to(beside.device) if isinstance(beside, torch.Tensor) else tensor
+    if library == "mlx":
+        mlx = _library("mlx.core")
+        return mlx.array(array).view(mlx.bfloat16) if detail else mlx.array(array)
+    if library == "key":
+        return _library("jax").random.wrap_key_data(array, impl=detail)
+    if detail:
+        array = array.view(getattr(_library("ml_dtypes"), detail))
+    if library == "jax":
+        return _library("jax").numpy.asarray(array)
+    if library == "number":
+        return array.item()
+    return array[()] if library == "scalar" else array
+
+
+def fill(leaf: Any, value: Any) -> bool:
+    """Copies a value into an array of NumPy or PyTorch. Returns False if that is not possible."""
+    if isinstance(leaf, np.ndarray) and isinstance(value, np.ndarray):
+        if leaf.flags.writeable and (leaf.dtype, leaf.shape) == (value.dtype, value.shape):
+            leaf[...] = value
+            return True
+    elif _is_instance(leaf, "torch", "Tensor") and _is_instance(value, "torch", "Tensor"):
+        is_expanded = 0 in leaf.stride() and leaf.numel() > 1
+        if (leaf.dtype, leaf.shape) == (value.dtype, value.shape) and not is_expanded:
+            leaf.detach().copy_(value)
+            return True
+    return False

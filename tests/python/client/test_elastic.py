@@ -1,0 +1,358 @@
+"""The elastic loop, one situation at a time. tests/fault_injection/elastic has random faults."""
+
+import collections
+import concurrent.futures
+import itertools
+import logging
+import re
+import signal
+import threading
+
+import numpy as np
+import pytest
+import server
+from server import SCALE, wait_until
+
+import gradfold
+
+N = 3
+LIKE = {"w": np.zeros(5, np.float32)}
+
+
+def new_state():
+    return {"w": np.arange(5, dtype=np.float32), "moments": {}, "count": 0}
+
+
+def gradient(state, step, index):
+    """Small integers, so that NumPy's mean is exact."""
+    return {"w": (np.round(state["w"]) + step + index).astype(np.float32) * N}
+
+
+def update(state, mean):
+    moment = state["moments"].setdefault("w", np.zeros(5, np.float32))
+    moment[:] = moment / 2 + mean["w"]
+    state["w"] -= moment / 16
+    state["count"] += 1
+
+
+def expected(steps):
+    state = new_state()
+    for step in range(steps):
+        update(state, {"w": sum(gradient(state, step, i)["w"] for i in range(N)) / np.float32(N)})
+    return bits(state)
+
+
+def bits(state):
+    return state["w"].tobytes(), state["moments"]["w"].tobytes(), state["count"]
+
+
+class Worker:
+    def __init__(self, client, name, **options):
+        self.state = new_state()
+        self.loop = gradfold.ElasticLoop(client, name, self.state, LIKE, N, **options)
+        self.seen = []  # (step, is_replay, loss)
+
+    def each_step(self, steps):
+        for step in self.loop.steps(steps):
+            for index in self.loop.microbatches():
+                self.loop.push(index, gradient(self.state, step, index), loss=step + index)
+            update(self.state, self.loop.mean())
+            self.seen.append((step, self.loop.is_replay, self.loop.loss()))
+            yield step
+
+    def run(self, steps, leave_after=None):
+        for step in self.each_step(steps):
+            if step == leave_after:
+                break
+        return self
+
+
+@pytest.fixture
+def said(caplog):
+    """Counts the lines of the loops that match a pattern."""
+    caplog.set_level(logging.INFO)
+    return lambda pattern: sum(bool(re.search(pattern, line)) for line in caplog.messages)
+
+
+# -- Coming and going -----------------------------------------------------------------------------
+
+
+def test_a_new_worker_replays_the_steps_since_the_checkpoint(client, name, said):
+    Worker(client, name).run(20, leave_after=6)
+    assert said("is new, and begins with this worker's state") == said("power failure|ends") == 1
+    second = Worker(client, name, rehearse=False).run(9)
+    assert said("goes on from step 7, with the checkpoint of step 4") == 1
+    assert second.seen == [(step, step < 7, step + 1) for step in range(4, 9)]
+    assert bits(second.state) == expected(9)
+
+
+def test_the_first_state_counts_and_arrays_are_filled_in_place(client, name):
+    Worker(client, name)
+    weights = np.ones(5, np.float32)
+    gradfold.ElasticLoop(client, name, new_state() | {"w": weights}, LIKE, N)
+    assert weights.tolist() == [0, 1, 2, 3, 4]
+
+
+def test_after_the_end_a_worker_gets_the_final_state_or_goes_on(client, name):
+    Worker(client, name).run(6)
+    late = Worker(client, name).run(6)
+    assert (late.seen, bits(late.state)) == ([], expected(6))
+    assert bits(late.run(11).state) == expected(11)
+    with pytest.raises(gradfold.InvalidArgument, match="cannot run 10 steps.* has done 11"):
+        Worker(client, name).run(10)
+
+
+def test_finish_leaves_a_checkpoint_of_its_step(client, name):
+    first = Worker(client, name)
+    for step in first.each_step(100):
+        if step == 5:
+            first.loop.finish()
+    assert first.seen[-1][0] == 5
+    second = Worker(client, name, rehearse=False)
+    assert bits(second.state) == expected(6)
+    assert second.run(7).seen == [(6, False, 7)]
+
+
+@pytest.mark.parametrize("steps", [16, 20])
+def test_a_worker_whose_mean_is_gone_takes_a_checkpoint(client, name, steps):
+    frozen = Worker(client, name, rehearse=False)
+    for step in frozen.each_step(steps):
+        if step == 2:
+            Worker(client, name).run(16)
+    assert frozen.seen[3:] == [(3, True, None), *((s, False, s + 1) for s in range(16, steps))]
+    assert bits(frozen.state) == expected(steps)
+
+
+def test_others_take_over_and_a_late_gradient_with_other_bytes_is_said_once(client, name, said):
+    frozen = Worker(client, name, rehearse=False)
+    for step in frozen.loop.steps(2):
+        for index in frozen.loop.microbatches():
+            Worker(client, name, rehearse=False).run(2, leave_after=step)
+            frozen.loop.push(index, {"w": np.full(5, 99, np.float32)})
+        update(frozen.state, frozen.loop.mean())
+    assert bits(frozen.state) == expected(2)
+    assert said("another worker has pushed other bytes for micro-batch") == 1
+
+
+def test_drift_is_said_once_and_repaired(client, name, said):
+    exact, drifting = Worker(client, name, rehearse=False), Worker(client, name, rehearse=False)
+    leader = exact.each_step(10)
+    next(leader)
+    for _ in drifting.each_step(10):
+        drifting.state["w"][0] += 1e-3
+        while len(exact.seen) < min(drifting.seen[-1][0] + 2, 11) and next(leader, None):
+            pass
+        if drifting.seen[-1][0] == 9:
+            list(leader)
+    assert bits(drifting.state) == bits(exact.state) == expected(10)
+    assert said(r"differs from the checkpoint of step 1,.* 1 of 3 arrays differ, 'w' by \d") == 1
+    assert said("differs from the checkpoint") == 1
+
+
+def test_a_worker_waits_for_its_server_and_says_so_once(tmp_path, said):
+    with server.Server("--state-dir", str(tmp_path)) as first:
+        address = "{}:{}".format(*first.address)
+        with gradfold.connect(address) as client, concurrent.futures.ThreadPoolExecutor(1) as pool:
+            worker = Worker(client, "job")
+            steps = worker.each_step(9)
+            list(itertools.islice(steps, 7))
+            first.stop()
+            rest = pool.submit(list, steps)
+            wait_until(lambda: said("waiting for the server"), "the line")
+            with server.Server("--state-dir", str(tmp_path), listen=[address]):
+                rest.result()
+    assert bits(worker.state) == expected(9)
+    assert said("waiting for the server") == 1
+
+
+def test_ctrl_c_ends_the_wait_for_a_server():
+    with server.Server() as own, gradfold.connect("{}:{}".format(*own.address)) as client:
+        worker = Worker(client, "job")
+        own.stop()
+        main = threading.main_thread().ident
+        threading.Timer(0.2, signal.pthread_kill, [main, signal.SIGINT]).start()
+        with pytest.raises(KeyboardInterrupt):
+            worker.run(5)
+
+
+def test_all_of_a_job_lies_on_one_server(servers, name):
+    addresses = ["{}:{}".format(*one.address) for one in servers]
+    with gradfold.connect(",".join(addresses), call_timeout=20 * SCALE) as client:
+        assert bits(Worker(client, name).run(5).state) == expected(5)
+    assert sum(name in gradfold.connect(address).jobs() for address in addresses) == 1
+
+
+# -- Gradients ------------------------------------------------------------------------------------
+
+
+def test_weights_none_and_losses(client, name):
+    Pair = collections.namedtuple("Pair", "a b")
+    like = [Pair(np.zeros(2), np.zeros((), np.float16)), None, {"x/y": np.zeros(0, np.float32)}]
+    pushes = [
+        ([Pair(np.array([4.0, 8]), None), None, None], 10, 3),
+        ([Pair(np.arange(4.0)[::2], 8), None, like[2]], np.float32(2), 1),
+        ([Pair(np.full(2, np.nan), 1), None, None], np.nan, 0),
+    ]
+    loop = gradfold.ElasticLoop(client, name, {}, like, 3, rehearse=False)
+    for step in loop.steps(2):
+        for index in loop.microbatches():
+            gradients, loss, weight = pushes[index]
+            loop.push(index, gradients, loss, weight if step == 0 else 0)
+        (a, b), none, last = loop.mean()
+        assert (a.tolist(), b, loop.loss()) == (
+            ([3, 6.5], 2, 8) if step == 0 else ([0, 0], 0, None)
+        )
+        assert (b.dtype, none, last["x/y"].shape) == (np.float16, None, (0,))
+        assert loop.mean()[0].a is not a
+
+
+@pytest.mark.parametrize(
+    "pushed, error, text",
+    [
+        ({"w": np.zeros(4, np.float32)}, gradfold.ShapeMismatch, r"\['w'\].* \(4,\), not \(5,\)"),
+        ({"w": np.zeros(5)}, gradfold.DtypeMismatch, "it is f64, and `like` has f32"),
+        ({}, gradfold.ShapeMismatch, r"\['w'\] is missing"),
+        (LIKE | {"v": LIKE["w"]}, gradfold.ShapeMismatch, "`like` lacks it"),
+        ({"w": LIKE["w"] + np.nan}, gradfold.NonFinite, r"micro-batch \d of step 0"),
+        (None, gradfold.InvalidArgument, r"micro-batch \d was not pushed"),
+    ],
+)
+def test_a_wrong_push_is_an_error_and_the_job_goes_on(client, name, pushed, error, text):
+    loop = Worker(client, name).loop
+    with pytest.raises(error, match=text):
+        for _ in loop.steps(1):
+            for index in loop.microbatches():
+                if pushed is not None:
+                    loop.push(index, pushed)
+    assert bits(Worker(client, name).run(2).state) == expected(2)
+
+
+# -- The state ------------------------------------------------------------------------------------
+
+
+def test_a_state_keeps_its_bits_and_types_and_may_grow(client, name):
+    def grown(step):
+        return {
+            "floats": np.array([-0.0, np.nan, 1e-45], np.float32),
+            "others": (np.array([True]), np.array(["ab"]), np.uint16(7), np.array([1], "M8[s]")),
+            "plain": [1, 2.5, True, None, "text", 2**100, {3: -0.0}],
+            "log": [np.full(3000, i, np.uint8) for i in range(step)],
+        }
+
+    state = {"grown": None}
+    loop = gradfold.ElasticLoop(client, name, state, LIKE, 1, checkpoint_every=2)
+    for step in loop.steps(7):
+        for index in loop.microbatches():
+            loop.push(index, LIKE)
+        state["grown"] = grown(step + 1)
+    late = {"grown": None}
+    gradfold.ElasticLoop(client, name, late, LIKE, 1, checkpoint_every=2)
+    assert repr(late["grown"]) == repr(grown(7))
+    assert sum(part.startswith("checkpoint") for part in client.parts(name)) == 1
+
+
+def test_two_names_of_one_array_can_part(client, name):
+    gradfold.ElasticLoop(client, name, {"now": np.ones(2), "best": np.zeros(2)}, LIKE, 1)
+    state = dict.fromkeys(["now", "best"], np.zeros(2))
+    gradfold.ElasticLoop(client, name, state, LIKE, 1)
+    assert (state["now"].tolist(), state["best"].tolist()) == ([1, 1], [0, 0])
+
+
+@pytest.mark.parametrize(
+    "change, error, text",
+    [
+        ({"microbatches": 4}, gradfold.AlreadyExists, "it has 3 micro-batches, not 4"),
+        ({"checkpoint_every": 2}, gradfold.AlreadyExists, "checkpoint_every is 4, not 2"),
+        ({"settings": "lr=1"}, gradfold.AlreadyExists, "settings are '', not 'lr=1'"),
+        ({"like": {"w": np.zeros(6, "f4")}}, gradfold.AlreadyExists, "other gradients"),
+        ({"state": {"w": np.zeros(6)}}, gradfold.ShapeMismatch, r"'w' has the shape \[6\].* \[5\]"),
+        ({"state": {"v": 1}}, gradfold.ShapeMismatch, r"lacks \['v'\]"),
+        ({"state": {"v": np.random.default_rng()}}, TypeError, r"state\['v'\], a Generator"),
+    ],
+)
+def test_another_program_is_refused_and_changes_nothing(client, name, change, error, text):
+    Worker(client, name).run(9, leave_after=2)
+    arguments = {"state": new_state(), "like": LIKE, "microbatches": N} | change
+    with pytest.raises(error, match=text):
+        gradfold.ElasticLoop(client, name, **arguments)
+    assert bits(Worker(client, name).run(5).state) == expected(5)
+
+
+@pytest.mark.parametrize("is_created_anew", [False, True])
+def test_a_deleted_job_is_an_error_and_does_not_come_back(client, name, is_created_anew):
+    worker = Worker(client, name)
+    with pytest.raises(gradfold.NotFound, match="it was deleted"):
+        for step in worker.each_step(9):
+            if step == 3:
+                client.delete_job(name)
+                if is_created_anew:
+                    Worker(client, name)
+    if is_created_anew:
+        assert client.describe(name).open_round == 0
+    else:
+        assert name not in client.jobs()
+
+
+@pytest.mark.parametrize("lost", ["means", "checkpoint"])
+def test_a_job_that_lacks_a_part_is_an_error(client, name, lost):
+    Worker(client, name).run(3)
+    (checkpoint,) = (part for part in client.parts(name) if part.startswith("checkpoint"))
+    client.delete_job(gradfold.Part(name, checkpoint if lost == "checkpoint" else ""))
+    parts = client.parts(name)
+    with pytest.raises(gradfold.NotFound, match=f"but no {lost}"):
+        Worker(client, name)
+    assert client.parts(name) == parts
+
+
+@pytest.mark.parametrize("at_start", [True, False])
+def test_a_state_that_is_too_large_is_refused_by_the_second_step(at_start):
+    large = np.zeros(30 << 20, np.uint8)
+    with server.Server("--memory=64M") as small:
+        client = gradfold.connect("{}:{}".format(*small.address))
+        state, steps = {"large": large if at_start else None}, []
+        with pytest.raises(gradfold.ResourceExhausted, match="cannot save the checkpoint"):
+            loop = gradfold.ElasticLoop(client, "job", state, LIKE, 1)
+            for step in loop.steps(9):
+                steps.append(step)
+                for index in loop.microbatches():
+                    loop.push(index, LIKE)
+                state["large"] = large
+        assert (steps, client.jobs()) == (([], []) if at_start else ([0, 1], ["job"]))
+        client.close()
+
+
+# -- The rehearsal --------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "mistake, text",
+    [
+        ("statistics", "a micro-batch has changed the state: 1 of 2 arrays differ, 'count'"),
+        ("new name", "the update has not changed the state"),
+        ("hidden moment", r"undone and repeated.* 'w' by \d\.\de-0\d"),
+        ("iterator", None),
+    ],
+)
+def test_a_mistake_shows_with_one_worker(client, name, said, mistake, text):
+    def train(**options):
+        state, moment, data = {"w": np.ones(5, "f4"), "count": 0}, 0, itertools.count()
+        loop = gradfold.ElasticLoop(client, f"{name}{len(options)}", state, LIKE, N, **options)
+        for step in loop.steps(3):
+            for index in loop.microbatches():
+                state["count"] += mistake == "statistics"
+                loop.push(
+                    index, gradient(state, next(data) if mistake == "iterator" else step, index)
+                )
+            moment = loop.mean()["w"] + (moment if mistake == "hidden moment" else 0)
+            if mistake == "new name":
+                state = dict(state)
+            state["w"] = state["w"] - moment / 100
+
+    train(rehearse=False)
+    assert said("computed twice") == 0
+    if text is None:
+        train()
+        assert said(r"computed twice, and gave another gradient: 1 of 2 arrays differ, 'w' by") == 1
+    else:
+        with pytest.raises(gradfold.InvalidArgument, match=text):
+            train()
