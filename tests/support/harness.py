@@ -29,13 +29,17 @@ def die_with_the_tests():
 
 
 class Restartable(server.Server):
-    """A server without a state directory that comes back on the same port."""
+    """A server that comes back on the same port, by default without a state directory."""
 
-    def __init__(self, *options):
+    def __init__(self, *options, state="off", environment=None):
         with socket.create_server(("127.0.0.1", 0)) as probe:
             self.where = "{}:{}".format(*probe.getsockname())
         super().__init__(
-            "--state-dir", "off", *options, listen=[self.where], preexec=die_with_the_tests
+            f"--state-dir={state}",
+            *options,
+            listen=[self.where],
+            preexec=die_with_the_tests,
+            environment=environment,
         )
 
     def restart(self, meanwhile=lambda: None):

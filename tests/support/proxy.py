@@ -1,6 +1,7 @@
 """A TCP proxy that harms connections, as filters and tunnels do.
 
 cut:      it closes a connection after so many bytes of either side, when these have arrived
+cut_after(): it cuts one connection, when so many further bytes have passed in all
 forget(): connections that exist now go on to accept bytes, and deliver none
 forgets:  it calls forget() once, after so many bytes
 target:   where new connections go; it can change
@@ -18,6 +19,7 @@ class Proxy:
         self.address = "{}:{}".format(*self._listener.getsockname())
         self.bytes = self.connections = 0
         self.is_deaf = False
+        self._cut_at = math.inf
         self._living, self._forgotten = set(), set()
         threading.Thread(target=self._accept, daemon=True).start()
 
@@ -31,6 +33,9 @@ class Proxy:
     def cut_all(self):
         for pair in list(self._living):
             self._end(pair)
+
+    def cut_after(self, n_bytes):
+        self._cut_at = self.bytes + n_bytes
 
     def forget(self):
         self._forgotten |= self._living
@@ -76,6 +81,10 @@ class Proxy:
                         and source is pair[1]
                     ):
                         continue
+                    if (left := self._cut_at - self.bytes) < len(data):
+                        self._cut_at = math.inf
+                        to.sendall(data[: max(left, 0)])
+                        break
                     sent += len(data)
                     self.bytes += len(data)
                     to.sendall(data)

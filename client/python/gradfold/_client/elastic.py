@@ -286,7 +286,7 @@ class ElasticLoop:
 
         Args:
             index: The one that `microbatches()` has given.
-            gradients: A tree with the structure, shapes and dtypes of `like`. None stands for zeros.
+            gradients: A tree with the structure, shapes and dtypes of `like`. None means zeros.
             loss: A number, or an array with one element.
             weight: How often the gradients and the loss count, such as the number of samples: 0 to
                 2**24. With 0, nothing is added.

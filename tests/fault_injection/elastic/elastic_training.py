@@ -1,0 +1,89 @@
+"""The training of test_elastic_faults.py: a worker, and an oracle that needs no gradfold.
+
+The state has an exact half, on which all workers agree. In the other half, a drifting worker rounds
+in its own way, and its gradients have its signature.
+"""
+
+import dataclasses
+import math
+import os
+import pickle
+import sys
+import time
+
+import numpy as np
+
+
+@dataclasses.dataclass(frozen=True)
+class Plan:
+    job: str
+    steps: int
+    microbatches: int
+    checkpoint_every: int
+    elements: int
+    drifts: bool
+
+
+def new_state(plan):
+    return {"exact": np.linspace(-1, 1, plan.elements, dtype="f4"), "loose": np.ones(9, "f4")}
+
+
+def microbatch(plan, state, step, index):
+    """Returns a gradient, a loss and a weight. Multiples of 2**-20 have an exact sum in float64."""
+    wave = np.roll(state["exact"], 1 + step * plan.microbatches + index) * np.float32(37 + index)
+    gradient = np.round((wave % 2 - 1) * 2**20) / 2**20
+    return gradient, float(gradient[0]), (step + index) % 4
+
+
+def update(state, step, mean, loss):
+    moment = state.setdefault("moment", np.zeros_like(mean))
+    moment[:] = np.float32(0.9) * moment + mean
+    state["exact"] -= np.float32(0.01) * moment
+    state["losses"] = state.get("losses", 0.0) + (loss or 0.0)
+    if step % 16 == 5 and step < 64:  # the checkpoint outgrows its part
+        state[f"copy {step}"] = state["exact"][: len(mean) // 4 + 1000].copy()
+
+
+def oracle(plan):
+    state = new_state(plan)
+    for step in range(plan.steps):
+        pushes = [microbatch(plan, state, step, index) for index in range(plan.microbatches)]
+        total = sum(weight for _, _, weight in pushes)
+        mean = sum(gradient.astype("f8") * weight for gradient, _, weight in pushes) / total
+        loss = sum(loss * weight for _, loss, weight in pushes) / total
+        update(state, step, mean.astype("f4"), loss)
+    return state
+
+
+def work(plan, address, token, seconds, finished, folder):
+    """Trains, and writes the final state to the folder.
+
+    Args:
+        seconds: The time for a micro-batch.
+        finished: Shared by all workers: a number of steps that have had their mean.
+    """
+    import gradfold
+
+    with open(folder / f"{os.getpid()}.log", "w", encoding="utf-8") as log:
+        os.dup2(log.fileno(), sys.stderr.fileno())
+    client = gradfold.connect(address, token=token, connect_timeout=math.inf, shared_memory=False)
+    state = new_state(plan)
+    like = {"exact": state["exact"], "signature": np.zeros(plan.elements, "f4")}
+    signature = like["signature"] + (os.getpid() % 1000 if plan.drifts else 0)
+    loop = gradfold.ElasticLoop(
+        client, plan.job, state, like, plan.microbatches, checkpoint_every=plan.checkpoint_every
+    )
+    finished_before = finished.value
+    for step in loop.steps(plan.steps):
+        assert loop.is_replay or step >= finished_before, f"the finished step {step} is lost"
+        for index in loop.microbatches():
+            time.sleep(seconds)
+            gradient, loss, weight = microbatch(plan, state, step, index)
+            loop.push(index, {"exact": gradient, "signature": signature}, loss, weight)
+        mean = loop.mean()
+        assert np.ptp(mean["signature"]) == 0, f"step {step} has a spliced push"
+        update(state, step, mean["exact"], loop.loss())
+        state["loose"] += 1 + signature[0] * np.float32(1e-6)
+        finished.value = finished_before = max(finished.value, step + 1)
+    (folder / f"{os.getpid()}.new").write_bytes(pickle.dumps(state))
+    os.rename(folder / f"{os.getpid()}.new", folder / f"{os.getpid()}.state")

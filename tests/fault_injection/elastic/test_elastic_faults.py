@@ -1,0 +1,157 @@
+"""Whatever happens to the workers and the server, all workers end with the oracle's bits.
+
+Real processes train over TLS, through a proxy. Workers are killed, frozen and added, connections
+are cut at random bytes, and the server is killed, alone or with all workers. No worker may fail,
+find a finished step open again, or see a spliced push.
+
+GRADFOLD_TEST_SEED repeats the plans, but not their timing. GRADFOLD_TEST_FAULTS sets their number.
+"""
+
+import collections
+import contextlib
+import multiprocessing
+import os
+import pickle
+import random
+import signal
+import subprocess
+import time
+
+import elastic_training
+import numpy as np
+import pytest
+from elastic_training import Plan
+from forkserver import ForkServer
+from harness import BUILD, Restartable
+from proxy import Proxy
+from server import SCALE
+
+FAULTS = int(os.environ.get("GRADFOLD_TEST_FAULTS") or 60)
+WORKERS_MAX = 6
+KINDS = ["kill"] * 3 + ["join"] * 4 + ["freeze"] * 2 + ["cut"] * 3 + ["server", "all"]
+FORKS = ForkServer(["numpy", "gradfold"], {"OPENBLAS_NUM_THREADS": "1"})
+
+
+class Training:
+    """One job, with its workers."""
+
+    def __init__(self, plan, draw, server, proxy, token, folder):
+        self._plan, self._draw, self._server, self._proxy = plan, draw, server, proxy
+        self._token, self._folder = token, folder
+        self._finished = multiprocessing.get_context("forkserver").RawValue("q", 0)
+        self._workers = []
+        self._thaw_at = {}
+
+    def join(self):
+        seconds = self._draw.choice([0, 0.002, 0.002, 0.03])
+        arguments = self._plan, self._proxy.address, self._token, seconds, self._finished
+        self._workers.append(FORKS.fork(elastic_training.work, *arguments, self._folder))
+
+    def _kill(self, worker):
+        worker.kill()
+        worker.join()
+        self._workers.remove(worker)
+        self._thaw_at.pop(worker, None)
+        assert worker.exitcode in (0, -signal.SIGKILL), self._log_of(worker)
+
+    def _log_of(self, worker):
+        return (self._folder / f"{worker.pid}.log").read_text()
+
+    def _signal(self, worker, number):
+        if worker.is_alive():
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(worker.pid, number)
+
+    def _thaw(self, now):
+        for worker in [worker for worker, at in self._thaw_at.items() if at <= now]:
+            del self._thaw_at[worker]
+            self._signal(worker, signal.SIGCONT)
+
+    def disturb(self, kind):
+        victim = self._draw.choice(self._workers)
+        self._thaw(time.monotonic())
+        if kind == "freeze":
+            self._signal(victim, signal.SIGSTOP)
+            self._thaw_at[victim] = time.monotonic() + self._draw.uniform(0, 2)
+        elif kind == "cut":
+            self._proxy.cut_after(self._draw.randrange(8 * self._plan.elements))
+        elif kind == "kill" or (kind == "join" and len(self._workers) == WORKERS_MAX):
+            self._kill(victim)
+        elif kind == "all":
+            self.kill_all()
+        if kind in ("server", "all"):
+            self._server.restart()
+        if kind == "join" or not self._workers:
+            self.join()
+
+    def let_run(self):
+        """Often waits for a step. Otherwise, on a busy machine, all faults would hit the start."""
+        finished, end = self._finished.value, time.monotonic() + self._draw.choice([0, 0, 1])
+        while self._finished.value == finished and time.monotonic() < end:
+            time.sleep(0.005)
+        time.sleep(self._draw.uniform(0, 0.1))
+
+    def has_ended(self):
+        return any(worker.exitcode is not None for worker in self._workers)
+
+    def results(self):
+        """Waits for all workers, also for one that comes after the end."""
+        self._thaw(float("inf"))
+        self.join()
+        for worker in self._workers:
+            worker.join(120 * SCALE)
+            assert worker.exitcode == 0, self._log_of(worker)
+        return [pickle.loads(path.read_bytes()) for path in self._folder.glob("*.state")]
+
+    def kill_all(self):
+        for worker in list(self._workers):
+            self._kill(worker)
+
+
+def bits(state):
+    return {key: np.asarray(value).tobytes() for key, value in state.items()}
+
+
+@pytest.fixture
+def server(tmp_path):
+    variables = {**os.environ, "GRADFOLDD_IDENTITY": str(tmp_path / "identity")}
+    with Restartable("--local=token", state=tmp_path / "state", environment=variables) as started:
+        command = [f"{BUILD}/bin/gradfoldctl", "token", "new", "--quiet", "--job=elastic*"]
+        started.token = subprocess.check_output(command, env=variables, text=True).strip()
+        yield started
+
+
+@pytest.mark.parametrize("drifts", [False, True], ids=["exact", "drifting and large"])
+def test_random_faults_change_no_bit(server, tmp_path, drifts):
+    seed = int(os.environ.get("GRADFOLD_TEST_SEED") or random.randrange(2**32))
+    print(f"GRADFOLD_TEST_SEED={seed}")
+    draw, faults, jobs = random.Random(seed), collections.Counter(), 0
+    while faults.total() < FAULTS:
+        jobs += 1
+        plan = Plan(
+            job=f"elastic-{jobs}",
+            steps=draw.randrange(20, 40) if drifts else draw.randrange(60, 160),
+            microbatches=draw.choice([2, 3, 5, 12][: 3 if drifts else 4]),
+            checkpoint_every=draw.choice([1, 2, 4, 7]),
+            elements=draw.randrange(140_000, 180_000) if drifts else draw.randrange(10, 5000),
+            drifts=drifts,
+        )
+        folder = tmp_path / plan.job
+        folder.mkdir()
+        with Proxy(server.address) as proxy:
+            training = Training(plan, draw, server, proxy, server.token, folder)
+            try:
+                for _ in range(3):
+                    training.join()
+                while not training.has_ended() and faults.total() < FAULTS:
+                    training.let_run()
+                    kind = draw.choice(KINDS)
+                    training.disturb(kind)
+                    faults[kind] += 1
+                results = training.results()
+            finally:
+                training.kill_all()
+        right = elastic_training.oracle(plan) | {"loose": results[0]["loose"]}
+        assert all(bits(result) == bits(right) for result in results), plan
+        assert np.allclose(right["loose"], 1 + plan.steps, rtol=2e-3 if drifts else 0), plan
+    print(f"{jobs} jobs: {dict(faults)}")
