@@ -24,7 +24,8 @@ class LeafType(NamedTuple):
     detail: str = ""
 
 
-def _is_instance(leaf: object, module: str, name: str) -> bool:
+def is_instance(leaf: object, module: str, name: str) -> bool:
+    """Like isinstance(), for a class of a module that the program may not have imported."""
     return isinstance(leaf, getattr(sys.modules.get(module), name, ()))
 
 
@@ -56,15 +57,15 @@ def to_numpy(leaf: Any) -> tuple[NDArray[Any], LeafType] | None:
         return _with_plain_dtype(np.asarray(leaf), "scalar")
     if type(leaf) in (bool, float, complex) or (type(leaf) is int and abs(leaf) < 2**63):
         return np.asarray(leaf), LeafType("number")
-    if _is_instance(leaf, "torch", "Tensor"):
+    if is_instance(leaf, "torch", "Tensor"):
         return _from_torch(leaf)
-    if _is_instance(leaf, "mlx.core", "array"):
+    if is_instance(leaf, "mlx.core", "array"):
         mlx = sys.modules["mlx.core"]
         if leaf.dtype == mlx.bfloat16:
             return np.asarray(leaf.view(mlx.uint16)), LeafType("mlx", "bfloat16")
         return np.asarray(leaf), LeafType("mlx")
     # A variable of Flax passes for an array, but is a tree with an array.
-    if _is_instance(leaf, "jax", "Array") and not _is_instance(leaf, "flax.nnx", "Variable"):
+    if is_instance(leaf, "jax", "Array") and not is_instance(leaf, "flax.nnx", "Variable"):
         jax = sys.modules["jax"]
         if jax.dtypes.issubdtype(leaf.dtype, jax.dtypes.prng_key):
             generator = str(jax.random.key_impl(leaf))
@@ -112,7 +113,7 @@ def fill(leaf: Any, value: Any) -> bool:
         if leaf.flags.writeable and (leaf.dtype, leaf.shape) == (value.dtype, value.shape):
             leaf[...] = value
             return True
-    elif _is_instance(leaf, "torch", "Tensor") and _is_instance(value, "torch", "Tensor"):
+    elif is_instance(leaf, "torch", "Tensor") and is_instance(value, "torch", "Tensor"):
         is_expanded = 0 in leaf.stride() and leaf.numel() > 1
         if (leaf.dtype, leaf.shape) == (value.dtype, value.shape) and not is_expanded:
             leaf.detach().copy_(value)

@@ -119,9 +119,9 @@ def _open_holder(tree: Any) -> _Holder | None:
     nnx: Any = sys.modules.get("flax.nnx")
     if nnx and isinstance(tree, getattr(nnx, "Pytree", None) or nnx.Object):
         return _Holder(lambda: nnx.state(tree), lambda new: nnx.update(tree, new))
-    if isinstance(tree, getattr(sys.modules.get("mlx.nn"), "Module", ())):
+    if leaves.is_instance(tree, "mlx.nn", "Module"):
         return _Holder(tree.parameters, tree.update)
-    if isinstance(tree, getattr(sys.modules.get("mlx.optimizers"), "Optimizer", ())):
+    if leaves.is_instance(tree, "mlx.optimizers", "Optimizer"):
         return _Holder(lambda: tree.state, lambda new: setattr(tree, "state", new))
     return None
 
