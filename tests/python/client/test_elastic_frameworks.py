@@ -164,3 +164,10 @@ def test_workers_that_replace_each_other_end_as_one_worker(client, name, caplog,
 def test_a_natural_mistake_shows_with_one_worker(client, name, training, mistake, text):
     with pytest.raises(gradfold.InvalidArgument, match=text):
         train(client, name, training, "float32", mistake)
+
+
+def test_float64_of_mlx_keeps_its_bits(client, name):
+    mx = pytest.importorskip("mlx.core")
+    state = {"w": mx.array([1 + 2**-40], mx.float64)}
+    gradfold.ElasticLoop(client, name, state, np.zeros(1), N)
+    assert np.asarray(state["w"]).tolist() == [1 + 2**-40]

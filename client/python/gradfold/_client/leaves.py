@@ -64,8 +64,7 @@ def to_numpy(leaf: Any) -> tuple[NDArray[Any], LeafType] | None:
         if leaf.dtype == mlx.bfloat16:
             return np.asarray(leaf.view(mlx.uint16)), LeafType("mlx", "bfloat16")
         return np.asarray(leaf), LeafType("mlx")
-    # A variable of Flax passes for an array, but is a tree with an array.
-    if is_instance(leaf, "jax", "Array") and not is_instance(leaf, "flax.nnx", "Variable"):
+    if is_instance(leaf, "jax", "Array"):
         jax = sys.modules["jax"]
         if jax.dtypes.issubdtype(leaf.dtype, jax.dtypes.prng_key):
             generator = str(jax.random.key_impl(leaf))
@@ -95,6 +94,8 @@ def from_numpy(array: NDArray[Any], leaf_type: LeafType, beside: Any = None) -> 
         return tensor.to(beside.device) if isinstance(beside, torch.Tensor) else tensor
     if library == "mlx":
         mlx = _library("mlx.core")
+        if array.dtype == np.float64:  # MLX 0.32 would make float32 of it
+            return mlx.array(array, mlx.float64)
         return mlx.array(array).view(mlx.bfloat16) if detail else mlx.array(array)
     if library == "key":
         return _library("jax").random.wrap_key_data(array, impl=detail)
