@@ -42,7 +42,7 @@ USER 1000:1000
 WORKDIR /var/lib/worker
 ENTRYPOINT ["gradfold", "run"]
 
-# The example of docs/c-client.md, for deploy/compose.c.yaml.
+# The worker in C of docs/elastic.md, for deploy/compose.c.yaml and deploy/kubernetes/elastic.yaml.
 FROM debian:trixie-slim AS c-worker
 COPY --from=build /source/build/deb/packages/libgradfold0_*.deb /packages/
 RUN apt-get update && \

@@ -1,24 +1,12 @@
-# A parameter server and three workers in C, which print their equal weights. Run in the top folder:
+# A parameter server and any number of elastic workers in C. Run in the top folder:
 #
-#   docker compose -f deploy/compose.c.yaml up --build worker-0 worker-1 worker-2
+#   export COMPOSE_FILE=deploy/compose.c.yaml
+#   docker compose up --build --scale worker=5 worker && docker compose run --rm worker
 #
-# The server stays for the next run, until `docker compose -f deploy/compose.c.yaml down --volumes`.
-# docs/c-client.md explains the workers.
+# `up` succeeds however its workers end. The worker of `run` fetches the trained model, so its exit
+# status tells whether the training has failed. The model stays on the server until
+# `docker compose down --volumes`. docs/elastic.md is the guide.
 name: gradfold-c
-
-x-worker: &worker
-  build:
-    context: ..
-    dockerfile: deploy/Dockerfile
-    target: c-worker
-  environment:
-    GRADFOLD_TOKEN_FILE: /token/token
-  volumes:
-    - token:/token:ro
-  depends_on:
-    token:
-      condition: service_completed_successfully
-  cap_drop: [ALL]
 
 services:
   gradfoldd:
@@ -27,8 +15,10 @@ services:
       dockerfile: deploy/Dockerfile
     image: gradfoldd
     pull_policy: never # an image of this name in a registry is not ours
+    environment:
+      GRADFOLDD_STATE_DIR: /var/lib/gradfold/jobs # the model then survives a power failure
     volumes:
-      - secrets:/var/lib/gradfold
+      - server:/var/lib/gradfold
     read_only: true
     cap_drop: [ALL]
 
@@ -43,23 +33,31 @@ services:
     entrypoint: [bash, -ec]
     command:
       - |
-        install -m 400 -o 1000 /dev/null /token/token
-        gradfoldctl token new --quiet --job c-digits --for 1h >/token/token
+        install -m 400 -o 1000 /dev/null /token/new
+        gradfoldctl token new --quiet --job c-digits --for 1h >/token/new
+        mv /token/new /token/token
     network_mode: none
     volumes:
-      - secrets:/var/lib/gradfold:ro
+      - server:/var/lib/gradfold:ro
       - token:/token
 
-  worker-0:
-    <<: *worker
-    command: [gradfoldd:7433, "0", "3", /digits.csv]
-  worker-1:
-    <<: *worker
-    command: [gradfoldd:7433, "1", "3", /digits.csv]
-  worker-2:
-    <<: *worker
-    command: [gradfoldd:7433, "2", "3", /digits.csv]
+  worker:
+    build:
+      context: ..
+      dockerfile: deploy/Dockerfile
+      target: c-worker
+    command: [/digits.csv, "100"] # a micro-batch takes 100 ms, so you have time to kill a worker
+    environment:
+      GRADFOLD_SERVER: gradfoldd:7433
+      GRADFOLD_TOKEN_FILE: /token/token
+    volumes:
+      - token:/token:ro
+    depends_on:
+      token:
+        condition: service_completed_successfully
+    stop_signal: SIGKILL # a worker has nothing to save
+    cap_drop: [ALL]
 
 volumes:
-  secrets:
+  server:
   token:

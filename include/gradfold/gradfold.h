@@ -7,7 +7,7 @@
  *     gf_push_pull(client, &push, &pull, NULL, NULL, &error);
  *     gf_close(client);
  *
- * client/examples/worker.c is a complete program, which docs/c-client.md explains.
+ * docs/c-client.md has a complete program. elastic.h has a training loop on top of these calls.
  *
  * ARGUMENTS. A structure of arguments begins with its size: `{.size = sizeof args, …}`. A field
  * that is 0 has its default. A program can use a library of another version: fields that the

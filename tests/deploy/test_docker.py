@@ -237,9 +237,23 @@ def test_the_server_keeps_a_push_through_a_restart_of_its_host_and_a_new_contain
     assert int(sizes[0]) - int(sizes[1]) <= SERVER_MB_MAX * 1e6
 
 
-def test_compose_trains_with_workers_in_c_twice(new_host):
-    hashes = weights_in(new_host().sh(2 * pasted("docs/c-client.md", "docker compose")))
-    assert hashes == 6 * hashes[:1] != []
+def test_compose_with_workers_in_c_fails_for_an_error_but_not_for_a_killed_worker(new_host):
+    host = new_host()
+    up = pasted("docs/elastic.md", "--scale worker=5")
+    host.sh(f"(set +e; {up} echo $? >/tmp/status) >/tmp/log 2>&1 &")
+    host.wait_for("grep 'step 20:' /tmp/log || test -e /tmp/status")
+    host.sh(pasted("docs/elastic.md", "docker kill"))
+    host.wait_for("test -s /tmp/status")
+    log = host.sh("cat /tmp/log")
+    assert host.sh("cat /tmp/status") == "0", log
+
+    compose = "docker compose -f deploy/compose.c.yaml"
+    alone = host.sh(f"{compose} down --volumes && {compose} run --rm worker /digits.csv")
+    assert weights_in(log) == 5 * weights_in(alone) != []
+
+    host.sh("sed s,/digits.csv,/missing.csv, deploy/compose.c.yaml >deploy/broken.yaml")
+    broken = up.replace("deploy/compose.c.yaml", "deploy/broken.yaml").replace("--build", "")
+    assert "status 2" in host.sh(f"set +e; {broken} echo status $?")
 
 
 def test_a_training_on_two_hosts_survives_a_killed_container_and_a_restarted_host(new_host):
