@@ -25,10 +25,16 @@ def run_demo(*options, root=TOP, **variables):
     )
 
 
-def test_the_numpy_part_ignores_the_settings_of_the_user():
-    demo = run_demo("--numpy-only", GRADFOLDD_LOCAL="token")
-    assert demo.returncode == 0, demo.stdout
-    assert demo.stdout.count("test accuracy 9") == 4 and "Part 2" not in demo.stdout
+def test_killed_workers_in_c_end_with_the_weights_of_one_undisturbed_worker(tmp_path_factory):
+    temporary = tmp_path_factory.mktemp("t")  # short, for Unix sockets
+    # The demo must ignore the settings of the user.
+    demo = run_demo("--elastic-only", GRADFOLDD_LOCAL="token", TMPDIR=str(temporary))
+    assert demo.returncode == 0 and "Part 2" not in demo.stdout, demo.stdout
+    hashes = re.findall(r"weights (\w{16})", demo.stdout)
+    assert hashes == 4 * hashes[:1] != []
+    drawn = "".join(re.findall(r" ([A-Z*]{12})(?= |$)", demo.stdout, re.M))
+    assert len(drawn) == 60 * 12 and len(set(drawn)) > 3, demo.stdout
+    assert not list(temporary.iterdir())
 
 
 @pytest.mark.exhaustive

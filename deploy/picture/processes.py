@@ -1,0 +1,109 @@
+"""Starts and stops the processes of a part of deploy/demo."""
+
+import contextlib
+import ctypes
+import itertools
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+LOOPBACK = "127.0.0.1"
+TIMEOUT_SECONDS = 600
+PR_SET_PDEATHSIG = 1
+
+
+class DemoError(Exception):
+    """Ends the demo with a message."""
+
+
+def die_with_parent() -> None:
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+
+
+class Process:
+    """A child process whose output goes to a file."""
+
+    def __init__(self, command: list[str], variables: dict[str, str], log: Path) -> None:
+        self.command = command
+        self.variables = variables
+        self.log = log
+        self.start()
+
+    def start(self) -> None:
+        with self.log.open("ab") as output:
+            self.child = subprocess.Popen(
+                self.command,
+                env=os.environ | self.variables,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,  # after Ctrl-C, the demo stops its processes in order
+                preexec_fn=die_with_parent,
+            )
+
+    def stop(self, signal_number: int = signal.SIGTERM) -> None:
+        self.child.send_signal(signal_number)
+        self.child.wait()
+
+    def output(self) -> str:
+        return self.log.read_text("utf-8", errors="replace")
+
+
+class Cluster:
+    """The processes of a part. Closing the stack stops them and deletes their files."""
+
+    def __init__(self, stack: contextlib.ExitStack) -> None:
+        self.stack = stack
+        self.directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="gradfold-")))
+        self.processes: list[Process] = []
+        self.numbers = itertools.count()
+
+    def start(self, *command: str, **variables: str) -> Process:
+        # A killed machine cannot delete its temporary files, so they must lie in our directory.
+        log = self.directory / f"{next(self.numbers)}.log"
+        process = Process(list(command), variables | {"TMPDIR": str(self.directory)}, log)
+        self.processes.append(process)
+        self.stack.callback(process.stop)
+        return process
+
+    def kill(self, process: Process) -> None:
+        """Kills a process for good. That is no failure for wait_until()."""
+        process.stop(signal.SIGKILL)
+        self.processes.remove(process)
+
+    def wait_until(self, condition: Callable[[], bool], subject: str) -> None:
+        """Raises DemoError if a process fails first, or after the timeout."""
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        while not condition():
+            for process in self.processes:
+                if process.child.poll():
+                    command = " ".join(process.command)
+                    raise DemoError(f"'{command}' failed:\n{process.output()[-4000:]}")
+            if time.monotonic() > deadline:
+                raise DemoError(f"timeout after waiting {TIMEOUT_SECONDS} s for {subject}")
+            time.sleep(0.05)
+
+    def join(self, workers: list[Process]) -> None:
+        self.wait_until(lambda: all(worker.child.poll() == 0 for worker in workers), "the workers")
+
+
+def check_identical(hashes: list[str]) -> None:
+    if len(set(hashes)) != 1:
+        raise DemoError("the weights differ. This is a bug: please report it")
+    print("  All weights are bitwise identical.")
+
+
+def run_part(show: Callable[[Cluster], None]) -> None:
+    """Runs a part, and cleans up also after an error, Ctrl-C or SIGTERM."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        with contextlib.ExitStack() as stack:
+            show(Cluster(stack))
+    except (DemoError, OSError) as error:
+        sys.exit(f"demo: {error}")
+    except KeyboardInterrupt:
+        sys.exit(130)
