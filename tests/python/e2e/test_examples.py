@@ -1,5 +1,6 @@
 """Runs the Python programs in client/examples."""
 
+import importlib.util
 import os
 import re
 import subprocess
@@ -7,6 +8,7 @@ import sys
 import time
 
 import numpy as np
+import pytest
 from harness import ROOT
 from server import SCALE
 
@@ -17,7 +19,8 @@ import digits  # noqa: E402
 
 
 def start(command):
-    environment = {**os.environ, "PYTHONPATH": os.path.join(ROOT, "client/python")}
+    paths = [os.path.join(ROOT, "client/python"), os.environ.get("PYTHONPATH")]
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, paths))}
     return subprocess.Popen(
         [sys.executable, *command],
         env=environment,
@@ -27,11 +30,11 @@ def start(command):
     )
 
 
-def run_all(commands):
+def run_all(commands, seconds=60):
     """Runs the programs at the same time and returns their output."""
     started = [start(command) for command in commands]
     try:
-        said = [process.communicate(timeout=60 * SCALE)[0] for process in started]
+        said = [process.communicate(timeout=seconds * SCALE)[0] for process in started]
     finally:
         for process in started:
             process.kill()
@@ -94,14 +97,21 @@ def assert_same_trained_weights(outputs):
     assert float(accuracy) > 85, outputs
 
 
-def test_the_number_of_workers_changes_no_bit(address):
-    options = ["--steps=60", "--micro-batches=4"]
-    outputs = []
-    for workers in (1, 3, 3, 5):  # a job is used twice, and one of five workers has no micro-batch
-        outputs += run_all(
-            worker_command("same_weights.py", address, f"same-{workers}", worker, workers, *options)
-            for worker in range(workers)
-        )
+@pytest.mark.slow
+def test_flax_ends_with_the_same_weights_after_a_killed_worker(address, name):
+    for package in ("flax", "optax"):
+        if importlib.util.find_spec(package) is None:
+            pytest.skip(f"needs {package}: pip install -r client/examples/flax-requirements.txt")
+    command = [f"{EXAMPLES}/flax_worker.py", f"--server={address}"]
+    with start([*command, f"--job={name}"]) as victim:
+        try:
+            assert any(line.startswith("step 10:") for line in victim.stdout)
+        finally:
+            victim.kill()
+    commands = [[*command, f"--job={job}"] for job in (name, name, f"{name}-alone")]
+    outputs = run_all(commands, seconds=180)  # each worker imports JAX and compiles
+    assert "goes on from step" in outputs[0]
+    assert not re.search("computed twice|other bytes|differs from", "".join(outputs)), outputs
     assert_same_trained_weights(outputs)
 
 
