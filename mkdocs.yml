@@ -61,6 +61,7 @@ nav:
       - benchmarks.md
   - Parameter server:
       - parameter-server.md
+      - elastic.md
       - c-client.md
       - collectives.md
       - operations.md

@@ -62,9 +62,16 @@ def test_the_operator_makes_tokens_that_the_server_accepts(tmp_path):
     assert said.count("digits-1") >= 2 and "alice" in said, said
 
 
-def test_the_guide_shows_the_c_worker():
-    example = (TOP / "client/examples/worker.c").read_text("utf-8")
-    assert pasted("docs/c-client.md", "int main", "c") == example
+def test_the_pages_quote_the_elastic_examples():
+    for example, quote in [
+        ("worker.c", pasted("README.md", "gf_loop_push", "c")),
+        ("worker.c", pasted("docs/elastic.md", "gf_loop_push", "c")),
+        ("worker.c", pasted("docs/elastic.md", "gf_loop_open", "c")),
+        ("flax_worker.py", pasted("docs/elastic.md", "nnx.reseed", "python")),
+    ]:
+        lines = iter(map(str.strip, (TOP / "client/examples" / example).read_text().splitlines()))
+        for line in filter(None, map(str.strip, quote.splitlines())):
+            assert line in lines, f"{example} lacks this line, or has it earlier: {line}"
 
 
 @pytest.mark.skipif(
@@ -73,15 +80,17 @@ def test_the_guide_shows_the_c_worker():
 @pytest.mark.parametrize(
     "page, name, commands, result",
     [
-        ("docs/c-client.md", "worker", pasted("docs/c-client.md", "cc -o worker"), "test accuracy"),
+        ("docs/elastic.md", "worker", pasted("docs/elastic.md", "cc -o worker"), "test accuracy"),
+        ("docs/c-client.md", "mean", pasted("docs/c-client.md", "cc -o mean"), "mean: 1.5 15"),
         ("docs/collectives.md", "sum", pasted("docs/collectives.md", "cc -o sum"), "sum: 2 4 6"),
     ],
-    ids=["worker", "sum"],
+    ids=["worker", "mean", "sum"],
 )
 def test_the_c_program_is_built_and_adds(tmp_path, page, name, commands, result):
     library = Path(os.environ["GRADFOLD_LIBRARY"])
     job = "c-digits" if name == "worker" else "example"
-    (tmp_path / f"{name}.c").write_text(pasted(page, "int main", "c"))
+    if name != "worker":
+        (tmp_path / f"{name}.c").write_text(pasted(page, "int main", "c"))
     for folder in ("client", "tests"):
         (tmp_path / folder).symlink_to(TOP / folder)
     (tmp_path / "gradfold.pc").write_text(
@@ -98,7 +107,31 @@ def test_the_c_program_is_built_and_adds(tmp_path, page, name, commands, result)
             wait $!
         done""",
     )
-    assert said.count(result) == 4, said
+    # In the second run, the elastic worker that should be killed finds a finished job.
+    assert said.count(result) in ((4, 5) if name == "worker" else (4,)), said
+
+
+def test_elastic_numpy_workers_fit_a_line_and_a_late_one_gets_it(tmp_path):
+    (tmp_path / "line.py").write_text(pasted("docs/elastic.md", "# line.py", "python"))
+    commands = pasted("docs/elastic.md", "python3 line.py")
+    said = run_script(tmp_path, f"serve line\n{commands}\nwait $!\npython3 line.py")
+    assert said.count("weights [1. 2. 3.]") == 3, said
+
+
+@pytest.mark.slow
+def test_the_elastic_loop_for_pytorch_passes_its_rehearsal(tmp_path):
+    pytest.importorskip("torch", minversion="2.9")
+    setup = """import gradfold, torch
+client = gradfold.connect()
+model = torch.nn.Sequential(torch.nn.Dropout(0.1), torch.nn.Linear(3, 1))
+optimizer = torch.optim.Adam(model.parameters())
+scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+batch = lambda step, index: [torch.randn(8, 3)]
+loss_of = lambda model, x: model(x).square().mean()
+"""
+    (tmp_path / "train.py").write_text(setup + pasted("docs/elastic.md", "autograd", "python"))
+    said = run_script(tmp_path, "serve job\npython3 train.py\npython3 train.py")
+    assert "goes on from step 40" in said and "computed twice" not in said, said
 
 
 def test_the_numpy_program_takes_a_mean(tmp_path):
