@@ -39,7 +39,9 @@ static void train(gf_loop *loop, int pause_ms, bool traces)
 
 int main(int argc, char **argv)
 {
-    if (argc < 2 || !load_images(argv[1])) {
+    char *rest = NULL;
+    const long pause_ms = argc > 2 ? strtol(argv[2], &rest, 10) : 0;
+    if (argc < 2 || (rest && *rest) || pause_ms < 0 || pause_ms > 60000 || !load_images(argv[1])) {
         fprintf(stderr, "usage: %s tests/support/data/digits.csv [PAUSE_MS [trace]]\n", argv[0]);
         return 2;
     }
@@ -61,7 +63,7 @@ int main(int argc, char **argv)
     gf_error error;
     gf_code code = gf_loop_open(NULL, &args, &loop, &error);
     if (code == GF_OK) {
-        train(loop, argc > 2 ? abs(atoi(argv[2])) : 0, argc > 3);
+        train(loop, (int)pause_ms, argc > 3);
         code = gf_loop_error(loop, &error);
         gf_loop_close(loop);
     }
