@@ -101,7 +101,7 @@ static void logging_created(struct server *s, const struct part *part)
         return;
     log_at(s->log, level, LOG_GROUP_CORE, "job created", LOG_TEXT("job", part->job->name),
            LOG_TEXT("part", log_if_set(part->name)), LOG_UINT("nodes", part->tape.size),
-           LOG_UINT("world_size", part->rules.world_size),
+           LOG_UINT(part->elastic ? "microbatches" : "world_size", part->rules.world_size),
            LOG_UINT("gradient_bytes", part->grads_bytes));
 }
 

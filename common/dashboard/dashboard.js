@@ -73,6 +73,9 @@ const axisText = (y) => y !== 0 && Math.abs(y) < 0.001
 
 const roundsText = (n) => `${n.toLocaleString("en")} ${n === 1 ? "round" : "rounds"}`;
 
+const stepText = (job) => `step ${job.open_round.toLocaleString("en")}` +
+  (job.loss === null ? "" : `, loss ${numberText(job.loss)}`);
+
 function workersText(workers) {
   const shown = workers.slice(0, 5).join(", ") + (workers.length > 5 ? " …" : "");
   return `${workers.length === 1 ? "worker" : "workers"} ${shown}`;
@@ -85,6 +88,8 @@ function sentence(job, missing) {
     return [job.state, job.detail];
   if (job.internal) // the workers have not found each other yet
     return ["waits for workers to join", ""];
+  if (job.elastic && job.state === "waiting") // any worker may compute what is missing
+    return ["no push", `for ${time}`];
   switch (job.state) {
   case "waiting": return [`waits for ${missing ? workersText(missing) : "workers"}`, `for ${time}`];
   case "finished": return ["finished", `${time} ago`];
@@ -283,7 +288,12 @@ class JobView {
     const open = job.rounds.at(-1);
     this.drawState(job.state, ...sentence(job, open.missing_workers));
     setText(part(this.view, "rounds"), open.round.toLocaleString("en"));
-    this.drawWorkers(job, open);
+    setText(part(this.view, "rounds-name"), job.elastic ? "step" : "rounds since the start");
+    setText(part(this.view, "loss"), numberText(job.loss));
+    part(this.view, "loss").parentNode.hidden = !job.elastic;
+    part(this.view, "lanes").hidden = Boolean(job.elastic);
+    if (!job.elastic)
+      this.drawWorkers(job, open);
   }
 
   drawCharts(last) {
@@ -314,6 +324,10 @@ class JobView {
   }
 
   drawScalars() {
+    const losses = this.rounds.filter((round) => typeof round.loss === "number"); // of elastic jobs
+    if (losses.length > 0)
+      this.chart("scalars", "loss").update([{name: "mean", color: theme("--accent"), width: 2}],
+                                           losses.map((round) => [dateOf(round), round.loss]));
     for (const worker of this.rounds.slice(-LANE_ROUNDS).flatMap((round) => round.workers))
       for (const name of Object.keys(worker.scalars))
         if (this.scalars.size < SCALARS_MAX)
@@ -501,7 +515,7 @@ class JobsView {
         link.href = `#${job.name}`;
       setText(title, job.name);
       setText(state, sentence(job, job.missing_workers).join(" "));
-      setText(total, isRun(job) ? "" : roundsText(job.open_round));
+      setText(total, isRun(job) ? "" : job.elastic ? stepText(job) : roundsText(job.open_round));
     });
   }
 

@@ -217,7 +217,12 @@ void history_add_round(struct history *h, const struct round *round)
     text_real(&object, (double)(round->closed_ms - round->opened_ms) / 1000);
     text_number(&object, "pushes", round->pushes);
     text_number(&object, "bytes", round->bytes);
-    write_arrivals(&object, round->traces, round->opened_ms);
+    if (part_has_microbatches(part)) {
+        text_add(&object, ",\"workers\":[]");
+        elastic_write_loss(&object, round);
+    } else {
+        write_arrivals(&object, round->traces, round->opened_ms);
+    }
     write_norms(&object, round, round->traces->skips_norms ? 0 : part->tape.size);
     end_object(h, ENTRY_ROUND, id, part->job->name, &object);
 }

@@ -134,6 +134,17 @@ struct long_answer {
 /* Takes the answer, and calls free() at its end. */
 struct MHD_Response *answer_response(struct long_answer *answer);
 
+/* -- elastic_json.c. All functions need the core's mutex. -- */
+
+/* The part is the main part of an elastic job: its "workers" are micro-batches. */
+bool part_has_microbatches(const struct part *part);
+
+/* Adds the member "loss". It is null if the round has no loss, or if `closed` is NULL. */
+void elastic_write_loss(struct text *out, const struct round *closed);
+
+/* Adds the member "workers": who has the newest claims of the part's micro-batches. */
+void elastic_write_workers(struct text *out, const struct part *part);
+
 /* -- activity.c -- */
 
 struct activity {

@@ -65,6 +65,10 @@ static void write_part(struct text *out, const struct core *core, const struct p
     text_number(out, "result_bytes", result_bytes);
     if (!part->deleted)
         write_notice(out, part->job);
+    if (!part->deleted && part_has_microbatches(part)) {
+        text_bool(out, "elastic", true);
+        elastic_write_loss(out, round_newest_closed(part));
+    }
     if (!part->restored)
         return;
     text_number(out, "restored_round", part->restored_round);
@@ -272,6 +276,8 @@ static void stream_job(struct job_stream *s)
     text_number(&s->answer.text, "gradient_bytes", s->part->grads_bytes);
     if (!s->part->deleted)
         write_missing(&s->answer.text, s->part, s->now_ms);
+    if (!s->part->deleted && part_has_microbatches(s->part))
+        elastic_write_workers(&s->answer.text, s->part);
     text_add(&s->answer.text, ",\"rounds\":[");
     s->next = stream_rounds;
 }

@@ -192,6 +192,7 @@ struct job_figures {
     uint64_t values[JOB_METRICS];
     uint64_t refused[COUNT(faults)];
     bool is_run;
+    bool is_elastic;
 };
 
 static void read_figures(const struct core *core, const struct job *job, uint64_t now_ms,
@@ -201,9 +202,10 @@ static void read_figures(const struct core *core, const struct job *job, uint64_
     const struct activity activity = activity_of(open->part, now_ms);
     memcpy(figures->name, job->name, sizeof job->name);
     figures->is_run = run_report(job) != NULL;
+    figures->is_elastic = part_has_microbatches(open->part);
     figures->values[0] = open->part->rules.world_size;
     figures->values[1] = open->number;
-    figures->values[2] = open->n_final;
+    figures->values[2] = figures->is_elastic ? 0 : open->n_final;
     figures->values[3] = job->ended_ms != 0 ? 0 : age_at(now_ms, open->opened_ms) / 1000;
     figures->values[4] = activity.is_silent ? age_at(now_ms, activity.since_ms) / 1000 : 0;
     figures->values[5] = core_memory_held(core, job);
@@ -248,10 +250,10 @@ static void write_run(const struct admin *admin, struct text *out, size_t number
 static void job_metrics_write(struct long_answer *answer)
 {
     static const char *const metrics[JOB_METRICS + 1][3] = {
-        {"gradfoldd_job_workers", "gauge", "Number of workers of the job."},
+        {"gradfoldd_job_workers", "gauge", "Number of workers of the job, unless it is elastic."},
         {"gradfoldd_job_open_round", "gauge", "Number of the job's open round."},
         {"gradfoldd_job_final_workers", "gauge",
-         "Workers that have sent their final push of the job's open round."},
+         "Workers that have sent their final push of the job's open round; 0 for an elastic job."},
         {"gradfoldd_job_open_round_age_seconds", "gauge",
          "Time since the job's open round was opened; 0 if the job has ended."},
         {"gradfoldd_job_silent_seconds", "gauge",
@@ -280,7 +282,7 @@ static void job_metrics_write(struct long_answer *answer)
             continue;
         }
         const struct job_figures *job = &m->jobs[step - 1]; /* a name of a job needs no escaping */
-        if (i < JOB_METRICS)
+        if (i < JOB_METRICS && !(i == 0 && job->is_elastic))
             text_format(out, "%s{job=\"%s\"} %" PRIu64 "\n", metrics[i][0], job->name,
                         job->values[i]);
         for (size_t k = 0; i == JOB_METRICS && k < COUNT(faults); k++)

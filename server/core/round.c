@@ -223,7 +223,7 @@ bool round_worker_unfinished(const struct round *round, uint32_t worker)
 bool round_worker_missing(const struct round *round, uint32_t worker)
 {
     const struct round *before = round_before(round);
-    if (round_worker_final(round, worker))
+    if (round->part->elastic || round_worker_final(round, worker))
         return false;
     if (!has_quorum_rule(round->part) || round->number == 0)
         return true;

@@ -135,6 +135,20 @@ class Dashboard(unittest.TestCase):
 
     # -- What people see --------------------------------------------------------------------------
 
+    def test_an_elastic_job_has_step_and_loss_but_no_lanes(self):
+        like = {"w": np.zeros(2, np.float32)}
+        loop = gradfold.ElasticLoop(self.client, "elastic", {}, like, 4, rehearse=False)
+        self.addCleanup(self.client.delete_job, "elastic")
+        for step in loop.steps(3):
+            for index in loop.microbatches():
+                loop.push(index, like, loss=step + index)
+            loop.mean()
+        self.open(text="step 3, loss 3.5")
+        self.open("elastic", "mean 3.5")
+        self.assertRegex(self.browser.text(".figures"), r"^step\s+3\s+loss\s+3.5\s")
+        self.assertNotIn("on time", self.browser.text("body"))
+        self.leave()
+
     def test_all_jobs_are_listed_with_their_states(self):
         self.client.create_job("idle", {"weight": np.zeros(4)}, 2)
         self.open()
