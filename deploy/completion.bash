@@ -19,6 +19,7 @@ _gradfold()
         elif [[ -z $wanted ]]; then # the operands of the usage line
             wanted=$(sed -n '1s/.*\[OPTION\]\.\.\.//p' <<<"$help")
             words=$(grep -oE '[a-z]+' <<<"$wanted")
+            [[ $wanted != ' JOB FILE' || $before != "$command" ]] || wanted=JOB
         fi
     fi
     if [[ -z $words && $wanted =~ FILE|DIR|SCRIPT ]]; then

@@ -8,9 +8,8 @@
 
 /* -- Connections. All functions print their errors. -- */
 
-/* address: one server or a list. On STATUS_DONE the caller closes *client. */
-static enum exit_status connect_to(const char *address, const struct command_line *line,
-                                   gf_client **client)
+enum exit_status command_connect(const char *address, const struct command_line *line,
+                                 gf_client **client)
 {
     const uint32_t timeout_ms = (uint32_t)command_line_number(line, "timeout");
     const gf_options options = {
@@ -42,7 +41,7 @@ static enum exit_status ask_each_server(const struct command_line *line, server_
         return print_failure(STATUS_USAGE, "cannot use address '%.300s': %s", list, wrong);
     for (size_t i = 0; i < servers.n; i++) {
         gf_client *client = NULL;
-        enum exit_status one = connect_to(servers.text[i], line, &client);
+        enum exit_status one = command_connect(servers.text[i], line, &client);
         if (one == STATUS_DONE)
             one = task(line, servers.text[i], client, found);
         gf_close(client);
@@ -186,7 +185,7 @@ enum exit_status describe_command(const struct command_line *line)
 {
     gf_client *client = NULL;
     gf_job *job = NULL;
-    enum exit_status status = connect_to(command_line_text(line, "server"), line, &client);
+    enum exit_status status = command_connect(command_line_text(line, "server"), line, &client);
     if (status == STATUS_DONE)
         status = fetch_job(client, line->operands[0], &job);
     if (status == STATUS_DONE && command_line_on(line, "json")) {
@@ -226,7 +225,7 @@ enum exit_status close_command(const struct command_line *line)
     gf_job *job = NULL;
     gf_error error;
     gf_round_state state = GF_ROUND_OPEN;
-    enum exit_status status = connect_to(command_line_text(line, "server"), line, &client);
+    enum exit_status status = command_connect(command_line_text(line, "server"), line, &client);
     if (status == STATUS_DONE && command_line_text(line, "round") == NULL) {
         status = fetch_job(client, name, &job);
         round = status == STATUS_DONE ? gf_job_open_round(job) : 0;
@@ -256,7 +255,7 @@ const struct command_option delete_options[] = {
 enum exit_status delete_command(const struct command_line *line)
 {
     gf_client *client = NULL;
-    enum exit_status status = connect_to(command_line_text(line, "server"), line, &client);
+    enum exit_status status = command_connect(command_line_text(line, "server"), line, &client);
     for (int i = 0; client != NULL && i < line->n_operands; i++) {
         const char *job = line->operands[i];
         gf_error error;

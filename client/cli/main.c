@@ -34,6 +34,10 @@ static const struct command commands[] = {
      "Deletes jobs and their sums. Workers that wait for the job get the error\n"
      "NOT_FOUND. If one job cannot be deleted, the others still are.",
      RUN(delete)},
+    {"export", "write the checkpoint of an elastic job to a file", "JOB FILE", "JOB", 2,
+     "Writes the newest checkpoint of an elastic job as .npz, for numpy.load(). The\n"
+     "array " EXPORT_STEP_NAME " has its step. bfloat16 is written as its bits, in uint16.",
+     RUN(export)},
     {"jobs", "list the jobs", "", NULL, 0, "Lists the names of all jobs, one on each line.",
      RUN(jobs)},
     {"ping", "test the connection to the server", "", NULL, 0,
@@ -41,7 +45,8 @@ static const struct command commands[] = {
      "long a request takes.",
      RUN(ping)},
     {"status", "show the state of runs, servers and jobs", "[JOB]", NULL, 1,
-     "Shows the progress of each `gradfold run` of a server. For other jobs, shows\n"
+     "Shows the progress of each `gradfold run` of a server, and of each elastic job\n"
+     "the step, the loss and the workers with their shares. For other jobs, shows\n"
      "which workers are missing, and with JOB all rounds. Unless you name a server,\n"
      "`gradfold status` also shows the runs of this machine, which need no server.",
      RUN(status)},

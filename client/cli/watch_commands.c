@@ -106,15 +106,26 @@ static void print_missing(FILE *out, const json_t *round)
     fputc('\n', out);
 }
 
+static bool is_elastic_job(const json_t *job)
+{
+    return json_is_true(json_object_get(job, "elastic"));
+}
+
 /* Prints the state of a job. If the open round has pushes, prints which workers it waits for. */
 static void print_state(FILE *out, const json_t *job, const json_t *open)
 {
     const char *state = member_text(job, "state");
+    if (is_elastic_job(job))
+        fprintf(out, "elastic, step %lld, ", member_integer(open, "round"));
+    if (json_is_number(json_object_get(job, "loss")))
+        fprintf(out, "loss %.5g, ", member_number(job, "loss"));
     if (strcmp(state, "finished") == 0)
         fprintf(out, "finished %s ago\n", member_ms(job, "state_ms").text);
     else if (strcmp(state, "idle") == 0)
         fprintf(out, "no push yet\n");
-    else if (member_integer(open, "pushes") == 0) /* all workers compute */
+    else if (is_elastic_job(job) && strcmp(state, "waiting") == 0)
+        fprintf(out, "no push for %s\n", member_ms(job, "state_ms").text);
+    else if (is_elastic_job(job) || member_integer(open, "pushes") == 0) /* all workers compute */
         fprintf(out, "running\n");
     else
         print_missing(out, open);
@@ -167,7 +178,8 @@ static void print_jobs(FILE *out, const struct snapshot *snapshot, const json_t 
                 member_integer(json_object_get(job, "spec"), "node_count"),
                 text_bytes((uint64_t)member_integer(job, "gradient_bytes")).text,
                 text_bytes((uint64_t)member_integer(job, "job_memory_bytes")).text,
-                member_integer(open, "round"), is_starting ? "-" : final_text(job, open).text,
+                member_integer(open, "round"),
+                is_starting || is_elastic_job(job) ? "-" : final_text(job, open).text,
                 member_ms(open, "age_ms").text);
         if (rate != NULL)
             fprintf(out, "%8.1f  ", json_number_value(rate));
@@ -267,6 +279,32 @@ static void print_silent_workers(const json_t *job)
         printf("... and %zu more workers\n", n - SILENT_SHOWN);
 }
 
+/* Prints who has computed the latest micro-batches of an elastic job. */
+static void print_shares(const json_t *job)
+{
+    const json_t *workers = json_object_get(job, "workers");
+    double claimed = 0;
+    size_t i;
+    json_t *worker;
+    json_array_foreach(workers, i, worker)
+    {
+        claimed += member_number(worker, "microbatches");
+    }
+    if (claimed <= 0)
+        return;
+    printf("\n%13s  %5s  %12s  WORKER OF %s\n", "MICRO-BATCHES", "SHARE", "TIME FOR ONE",
+           member_text(job, "name"));
+    json_array_foreach(workers, i, worker)
+    {
+        const bool has_time = member_integer(worker, "microbatch_ms") > 0;
+        printf("%13lld  %4.0f%%  %12s", member_integer(worker, "microbatches"),
+               100 * member_number(worker, "microbatches") / claimed,
+               has_time ? member_ms(worker, "microbatch_ms").text : "-");
+        print_clean(stdout, "  ", member_text(worker, "name"));
+        putchar('\n');
+    }
+}
+
 /* -- status -- */
 
 const struct command_option status_options[] = {
@@ -295,11 +333,15 @@ static void print_snapshot(const struct snapshot *snapshot, bool is_one_job)
     print_servers(stdout, snapshot);
     print_runs(stdout, snapshot, true);
     print_jobs(stdout, snapshot, NULL);
-    if (is_one_job && job != NULL && !snapshot->parts) {
-        print_restored(job);
-        print_job_rounds(job);
-        print_silent_workers(job);
-    }
+    for (size_t i = 0; i < json_array_size(snapshot->jobs); i++)
+        print_shares(json_array_get(snapshot->jobs, i));
+    if (!is_one_job || job == NULL || snapshot->parts)
+        return;
+    print_restored(job);
+    if (is_elastic_job(job))
+        return;
+    print_job_rounds(job);
+    print_silent_workers(job);
 }
 
 /* If a server does not answer, shows the others. */

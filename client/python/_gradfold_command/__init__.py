@@ -55,7 +55,9 @@ def _print_help() -> None:
     print("Runs distributed training, and controls gradfoldd, which sums gradients.\n\nCommands:")
     for name, (_, summary) in COMMANDS.items():
         print(f"  {name:12} {summary}")
-    print(gradfoldctl.run(["help"]).stdout.partition("Commands:\n")[2], end="")
+    for line in gradfoldctl.run(["help"]).stdout.partition("Commands:\n")[2].splitlines():
+        if line.strip().partition(" ")[0] not in COMMANDS:  # both programs have an `export`
+            print(line)
 
 
 def _run_own(name: str, arguments: list[str]) -> int:

@@ -30,7 +30,7 @@ def options_of_help(command):
 
 @pytest.mark.parametrize(
     "program, section, commands",
-    [("gradfold", "1", COMMANDS), ("gradfoldctl", "1", COMMANDS[6:]), ("gradfoldd", "8", [])],
+    [("gradfold", "1", COMMANDS), ("gradfoldctl", "1", COMMANDS[5:]), ("gradfoldd", "8", [])],
 )
 def test_a_manual_page_has_the_whole_help(program, section, commands, monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
@@ -53,14 +53,14 @@ def test_the_reference_has_the_variables_of_the_library():
 
 
 class Completion(Case):
-    def complete(self, *words):
+    def complete(self, *words, program="gradfold"):
         """Returns the suggestions of bash for the last of these words."""
         script = (
             'source "$1"; shift; COMP_WORDS=("$@"); COMP_CWORD=$(($# - 1)); _gradfold; '
             'printf "%s\\n" "${COMPREPLY[@]}"'
         )
         done = subprocess.run(
-            ["bash", "--norc", "-uc", script, "bash", COMPLETION, binary("gradfold"), *words],
+            ["bash", "--norc", "-uc", script, "bash", COMPLETION, binary(program), *words],
             capture_output=True,
             text=True,
             cwd=self.folder,
@@ -96,6 +96,8 @@ class Completion(Case):
         self.write("spec.json", "")
         for command in ("describe", "close", "delete", "status"):
             self.assertIn(job, self.complete(command, "job"), command)
+        self.assertIn(job, self.complete("export", "job", program="gradfoldctl"))
+        self.assertEqual(self.complete("export", job, "sp", program="gradfoldctl"), ["spec.json"])
         self.assertEqual(self.complete("run", "sp"), ["spec.json"])
         self.assertEqual(self.complete("token", ""), ["new", "show", "revoke", "init"])
         self.assertEqual(self.complete("token", "--from", "sp"), ["spec.json"])

@@ -1,0 +1,115 @@
+# Tests export_command.c, npz.c, elastic_json.c.
+"""How gradfoldctl and the server show and export an elastic job."""
+
+import json
+import os
+import urllib.request
+import zipfile
+
+import numpy as np
+import pytest
+from server import wait_until
+from tool import FILE, USAGE, Case, node, numbers
+
+import gradfold
+
+LIKE = {"w": np.zeros(2, np.float32)}
+
+
+class ElasticJobs(Case):
+    def setUp(self):
+        super().setUp()
+        self.job = f"elastic-{next(numbers)}"
+
+    def join(self, state):
+        client = self.enterContext(gradfold.connect("%s:%d" % self.server.address))
+        return gradfold.ElasticLoop(client, self.job, state, LIKE, 4, rehearse=False)
+
+    def train(self, state, steps, has_loss=True):
+        loop = self.join(state)
+        for step in loop.steps(steps):
+            for index in loop.microbatches():
+                loop.push(index, LIKE, loss=step + index if has_loss else None)
+            loop.mean()
+
+    def get(self, path):
+        with urllib.request.urlopen("http://%s:%d" % self.server.admin + path) as answer:
+            return answer.read().decode()
+
+    def test_status_shows_step_loss_and_shares_but_no_missing_workers(self):
+        self.train({}, 3)
+        loops = [self.join({}), self.join({})]
+        steps = [loop.steps(4) for loop in loops]
+        self.assertEqual([next(step) for step in steps], [3, 3])
+        first, second = (loop.microbatches() for loop in loops)
+        next(second)
+        for _ in range(2):
+            loops[0].push(next(first), LIKE)
+        next(first)
+        wait_until(lambda: "no push for" in self.output("status", self.job), "the job waits")
+
+        text = self.output("status", self.job)
+        self.assertRegex(text, r" 3 +- .* elastic, step 3, loss 3\.5, no push for")
+        self.assertRegex(text, rf"(?m)^ +3 +75% +\d+ ms  \S+:{os.getpid()}$")
+        self.assertRegex(text, rf"(?m)^ +1 +25% +-  \S+:{os.getpid()}$")
+        self.assertNotIn("has sent nothing", text)
+        (job,) = self.json("status", self.job)["jobs"]
+        self.assertEqual((job["missing"], job["rounds"][-1]["missing_workers"]), ([], []))
+        history = json.loads(self.get(f"/v1/jobs/{self.job}/rounds"))
+        self.assertEqual(
+            [(step["loss"], step["workers"]) for step in history["rounds"]],
+            [(1.5, []), (2.5, []), (3.5, [])],
+        )
+        metrics = self.get("/metrics")
+        self.assertNotIn(f'gradfoldd_job_workers{{job="{self.job}"}}', metrics)
+        self.assertIn(f'gradfoldd_job_final_workers{{job="{self.job}"}} 0', metrics)
+
+    def test_a_job_without_a_loss_shows_none(self):
+        self.train({}, 2, has_loss=False)
+        self.assertIn("elastic, step 2, running", self.output("status", self.job))
+
+    def test_export_has_the_bits_of_each_type(self):
+        state = {
+            "w": np.array([[-0.0, np.nan, 1]] * 2, np.float32),
+            "step": np.array(77, np.int32),
+            "half": np.arange(3, dtype=np.float16),
+            "größe": np.array([True, False]),
+            "key": np.array([1, 2**32 - 1], np.uint32),
+            "empty": np.zeros((0, 3)),
+        }
+        self.train(state, 5)
+        self.assertIn("after 5 steps", self.output("export", self.job, "a.npz"))
+        with zipfile.ZipFile(self.path("a.npz")) as archive:
+            self.assertIsNone(archive.testzip())
+        expected = state | {"__step__": np.array(5)}
+        with np.load(self.path("a.npz")) as arrays:
+            self.assertEqual(
+                {name: (a.dtype, a.shape, a.tobytes()) for name, a in arrays.items()},
+                {name: (a.dtype, a.shape, a.tobytes()) for name, a in expected.items()},
+            )
+
+    def test_export_writes_bfloat16_as_uint16(self):
+        torch = pytest.importorskip("torch")
+        self.train({"w": torch.tensor([1.5, -2], dtype=torch.bfloat16)}, 1)
+        self.output("export", self.job, "a.npz")
+        with np.load(self.path("a.npz")) as arrays:
+            self.assertEqual(arrays["w"].dtype, np.uint16)
+            self.assertEqual(arrays["w"].tolist(), [0x3FC0, 0xC000])
+
+    def test_export_replaces_a_file_only_if_asked(self):
+        self.train({"w": np.ones(2)}, 1)
+        self.write("a.npz", "old")
+        self.assertIn("--force", self.error("export", self.job, "a.npz", status=FILE))
+        self.assertEqual(os.path.getsize(self.path("a.npz")), 3)
+        self.assertEqual(self.output("export", "-q", "-f", self.job, "a.npz"), "")
+        self.assertTrue(zipfile.is_zipfile(self.path("a.npz")))
+        self.assertEqual(os.listdir(self.folder), ["a.npz"])
+
+    def test_a_failed_export_leaves_no_file(self):
+        self.train({"__step__": np.ones(2)}, 1)
+        plain = self.create([node("a", "f32", [1])])
+        self.assertIn("'__step__'", self.error("export", self.job, "a.npz", status=FILE))
+        self.assertIn("no checkpoint", self.error("export", plain, "a.npz"))
+        self.assertIn("NOT_FOUND", self.error("export", "nowhere", "a.npz"))
+        self.assertIn("FILE is missing", self.error("export", self.job, status=USAGE))
+        self.assertEqual(os.listdir(self.folder), [])
