@@ -5,11 +5,17 @@
 enum {
     SLACK_MS = 20,     /* the scheduler and the network make short times uncertain */
     UNKNOWN_MS = 1000, /* the guess for a micro-batch if neither worker has computed one */
-    DOUBLINGS_MAX = 6
+    DOUBLINGS_MAX = 6,
+    GROWTH_MAX = 3 /* a new time counts as at most so many times the longest recent one */
 };
 
 void recent_times_add(struct recent_times *times, uint64_t ms)
 {
+    /* A time can include a freeze or an outage of the server. If the next claim expected as much,
+     * the others would wait that long for a dead worker. */
+    const uint64_t longest_ms = recent_times_longest(times);
+    if (longest_ms != 0)
+        ms = MIN(ms, GROWTH_MAX * longest_ms + SLACK_MS);
     /* The first time often includes a compilation, so the second one replaces it. */
     const uint64_t place = times->count == 0 ? 0 : times->count - 1;
     times->ms[place % RECENT_TIMES] = (uint32_t)MIN(MAX(ms, 1), UINT32_MAX / 4);
@@ -43,6 +49,7 @@ void claims_note(struct claims *claims, uint32_t index, const struct claim *clai
     const uint64_t age_ms = wall_ms > claim->began_ms ? wall_ms - claim->began_ms : 0;
     known->claim = *claim;
     known->version = version;
+    known->seen_ms = now_ms;
     known->since_ms = now_ms - MIN(age_ms, now_ms - claims->read_ms);
 }
 
@@ -51,16 +58,18 @@ static bool is_claimed(const struct claims *claims, const struct microbatch *mic
     return microbatch->version != 0 && microbatch->claim.step >= claims->step;
 }
 
-/* A guess doubles with each takeover. Otherwise all idle workers would soon compute a micro-batch
- * that merely takes long. */
+/* The patience doubles with each takeover. Otherwise all idle workers would soon compute a
+ * micro-batch that merely takes long. The time counts from the first read, because a claim from a
+ * clock that is behind seems older than it is. */
 static uint64_t overdue_at_ms(const struct microbatch *microbatch, uint32_t own_ms)
 {
     uint64_t expected_ms = microbatch->claim.expected_ms;
     if (expected_ms == 0 && own_ms != 0)
         expected_ms = own_ms;
     if (expected_ms == 0)
-        expected_ms = (uint64_t)UNKNOWN_MS << MIN(microbatch->claim.takeovers, DOUBLINGS_MAX);
-    return microbatch->since_ms + expected_ms * 3 / 2 + SLACK_MS;
+        expected_ms = UNKNOWN_MS;
+    expected_ms <<= MIN(microbatch->claim.takeovers, DOUBLINGS_MAX);
+    return microbatch->seen_ms + expected_ms * 3 / 2 + SLACK_MS;
 }
 
 /* The time from which a check must be, so that the claim may be taken over. */

@@ -31,6 +31,7 @@ struct microbatch {
     struct claim claim;
     uint64_t version;  /* of the claim's key; 0: there is no key */
     uint64_t since_ms; /* when the claim was made, by this worker's clock */
+    uint64_t seen_ms;  /* when this worker first read the claim */
     bool is_pushed;    /* the server had the push of this step at `checked_ms` */
 };
 
