@@ -1,0 +1,116 @@
+/* Tests loop/packed_state.c and loop/state_difference.c with damaged checkpoints: any worker can
+ * write any bytes. Each input has an allocation of its own size, for the sanitizers. */
+#include <setjmp.h>
+#include <stdarg.h>
+#include <stddef.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include <cmocka.h>
+
+#include "loop/packed_state.h"
+#include "loop/state_difference.h"
+
+static struct packed_state original;
+
+static int pack_original(void **state)
+{
+    static const uint64_t shape[] = {2, 3}, empty[] = {0, 5};
+    static double data[] = {1, -2, 0.5, 1e300, -0.0, 7};
+    const gf_array arrays[] = {
+        {.name = "w", .dtype = GF_F32, .shape = shape, .ndim = 2, .data = data},
+        {.name = "half", .dtype = GF_F16, .shape = shape, .ndim = 1, .data = data},
+        {.name = "mask",
+         .typestr = "|b1",
+         .item_bytes = 1,
+         .shape = shape,
+         .ndim = 2,
+         .data = data},
+        {.name = "none", .dtype = GF_BF16, .shape = empty, .ndim = 2},
+        {.name = "count", .dtype = GF_I64, .data = data},
+    };
+    const gf_state unpacked = {arrays, sizeof arrays / sizeof *arrays, "outline"};
+    (void)state;
+    return packed_state_copy(&original, &unpacked, NULL) != GF_OK;
+}
+
+static int free_original(void **state)
+{
+    (void)state;
+    packed_state_free(&original);
+    return 0;
+}
+
+static struct packed_state first_bytes(uint64_t bytes)
+{
+    struct packed_state packed = {.data = malloc(bytes + (bytes == 0)), .bytes = bytes};
+    assert_non_null(packed.data);
+    memcpy(packed.data, original.data, bytes);
+    return packed;
+}
+
+/* Returns whether the bytes are a state, and frees them. */
+static bool parse_and_compare(struct packed_state *packed)
+{
+    char text[DIFFERENCE_TEXT_MAX];
+    const gf_code code = packed_state_parse(packed, NULL);
+    assert_true(code == GF_OK || (code == GF_MALFORMED && packed->state.n_arrays == 0));
+    for (size_t i = 0; i < packed->state.n_arrays; i++) {
+        const gf_array *array = &packed->state.arrays[i];
+        const uint64_t offset = (uint64_t)((uint8_t *)array->data - packed->data);
+        uint64_t bytes;
+        assert_true(array_bytes(array, &bytes));
+        assert_true(offset <= packed->bytes && bytes <= packed->bytes - offset);
+    }
+    if (code == GF_OK) {
+        const bool differs = state_difference(&packed->state, &original.state, text);
+        assert_int_equal(state_difference(&original.state, &packed->state, text), differs);
+        assert_true(!differs || packed->hash != original.hash);
+    }
+    packed_state_free(packed);
+    return code == GF_OK;
+}
+
+static void only_the_whole_state_is_accepted(void **state)
+{
+    (void)state;
+    for (uint64_t bytes = 0; bytes <= original.bytes; bytes++) {
+        struct packed_state packed = first_bytes(bytes);
+        assert_int_equal(parse_and_compare(&packed), bytes == original.bytes);
+    }
+}
+
+static void any_wrong_byte_is_refused_or_stays_in_bounds(void **state)
+{
+    (void)state;
+    for (uint64_t i = 0; i < original.bytes * 256; i++) {
+        struct packed_state packed = first_bytes(original.bytes);
+        packed.data[i / 256] = (uint8_t)i;
+        parse_and_compare(&packed);
+    }
+}
+
+static void any_two_extreme_numbers_are_refused_or_stay_in_bounds(void **state)
+{
+    static const uint64_t numbers[] = {0, 1, 64, UINT32_MAX, 1ULL << 32, 1ULL << 63, UINT64_MAX};
+    const size_t n = sizeof numbers / sizeof *numbers, changes = original.bytes / 8 * n;
+    (void)state;
+    for (size_t a = 0; a < changes; a++) {
+        for (size_t b = a; b < changes; b++) {
+            struct packed_state packed = first_bytes(original.bytes);
+            memcpy(packed.data + a / n * 8, &numbers[a % n], 8);
+            memcpy(packed.data + b / n * 8, &numbers[b % n], 8);
+            parse_and_compare(&packed);
+        }
+    }
+}
+
+int main(void)
+{
+    const struct CMUnitTest tests[] = {
+        cmocka_unit_test(only_the_whole_state_is_accepted),
+        cmocka_unit_test(any_wrong_byte_is_refused_or_stays_in_bounds),
+        cmocka_unit_test(any_two_extreme_numbers_are_refused_or_stay_in_bounds),
+    };
+    return cmocka_run_group_tests(tests, pack_original, free_original);
+}
