@@ -356,6 +356,12 @@ struct round *jobs_close_round(struct core *core, const struct event *event, str
         error_set(error, CODE_INVALID_ARGUMENT, "cannot close a round without its number");
         return NULL;
     }
+    if (part->elastic) {
+        error_set(error, CODE_INVALID_ARGUMENT,
+                  "cannot close a round of an elastic job: that would change its result. Start a "
+                  "worker, which computes the missing micro-batches");
+        return NULL;
+    }
     struct round *round = round_need(part, ask->round, "close", error);
     if (round != round_open(part))
         return round;

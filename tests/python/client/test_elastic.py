@@ -175,6 +175,12 @@ def test_ctrl_c_ends_the_wait_for_a_server():
             worker.run(5)
 
 
+def test_a_step_cannot_be_closed_without_its_microbatches(client, name):
+    Worker(client, name)
+    with pytest.raises(gradfold.InvalidArgument, match="that would change its result"):
+        client.close_round(name, 0)
+
+
 def test_all_of_a_job_lies_on_one_server(servers, name):
     addresses = ["{}:{}".format(*one.address) for one in servers]
     with gradfold.connect(",".join(addresses), call_timeout=20 * SCALE) as client:
