@@ -264,10 +264,10 @@ static bool save_submit(struct loop_job *job, struct checkpoint_save *save)
 }
 
 bool checkpoint_save_begin(struct loop_job *job, struct checkpoint_save *save, uint64_t step,
-                           struct packed_state *state)
+                           bool is_finish, struct packed_state *state)
 {
-    *save =
-        (struct checkpoint_save){.head = {FORMAT, step, state->bytes, state->hash}, .state = state};
+    *save = (struct checkpoint_save){.head = {FORMAT, step, state->bytes, state->hash, is_finish},
+                                     .state = state};
     return save_submit(job, save);
 }
 

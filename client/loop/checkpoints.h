@@ -17,6 +17,7 @@ struct checkpoint_head {
     uint64_t step;
     uint64_t bytes; /* of the packed state */
     uint64_t hash;
+    uint64_t is_finish; /* 1: gf_loop_finish() has saved it */
 };
 
 /* A checkpoint on its way to the server. */
@@ -37,7 +38,7 @@ bool checkpoint_load(struct loop_job *job, struct checkpoint_head *head,
                      struct packed_state *state);
 
 bool checkpoint_save_begin(struct loop_job *job, struct checkpoint_save *save, uint64_t step,
-                           struct packed_state *state);
+                           bool is_finish, struct packed_state *state);
 
 /* Waits until the server has a checkpoint of this step or of a later one. Does nothing if no save
  * is under way. */

@@ -25,6 +25,7 @@
 enum {
     CHECKPOINT_EVERY_DEFAULT = 4,
     CHECKPOINT_EVERY_MAX = 127,
+    EARLY_STEP_MAX = 2, /* a worker that begins with the checkpoint of step 1 rehearses this one */
     MICROBATCHES_MAX = 1 << 16,
     WEIGHT_MAX = 1 << 24
 };
@@ -55,7 +56,8 @@ struct gf_loop {
     uint64_t step;          /* the current step, or the next one */
     uint64_t steps_at_load; /* steps that the job had done when the state was loaded */
     bool is_as_loaded;      /* no step has ended since the state was loaded or saved */
-    bool has_begun;         /* gf_loop_next_step() was called */
+    bool is_past_finish; /* the loaded checkpoint is one of gf_loop_finish(), which is not said */
+    bool has_begun;      /* gf_loop_next_step() was called */
     bool is_replay;
     uint32_t index;             /* of the last micro-batch that the program has got */
     uint64_t computing_from_ms; /* when the program got it */
@@ -158,9 +160,11 @@ static bool has_checkpoint(const gf_loop *loop)
     return loop->step % loop->args.checkpoint_every == 0 || loop->step == 1;
 }
 
-static bool take_checkpoint(gf_loop *loop, uint64_t step, const struct packed_state *state)
+static bool take_checkpoint(gf_loop *loop, const struct checkpoint_head *head,
+                            const struct packed_state *state)
 {
-    loop->step = step;
+    loop->step = head->step;
+    loop->is_past_finish = head->is_finish;
     loop->is_as_loaded = true;
     return set_state(loop, state);
 }
@@ -170,14 +174,15 @@ static bool load_newest(gf_loop *loop)
     struct checkpoint_head head;
     return job_load(&loop->job, &head, &loop->before, &loop->steps_at_load) &&
            (head.format != 0 || loop_fail_as_vanished(&loop->job)) &&
-           take_checkpoint(loop, head.step, &loop->before);
+           take_checkpoint(loop, &head, &loop->before);
 }
 
 static bool save_state(gf_loop *loop)
 {
     struct checkpoint_save *save = &loop->microbatches.save;
     return copy_state(loop, &loop->before) &&
-           checkpoint_save_begin(&loop->job, save, loop->step, &loop->before) &&
+           checkpoint_save_begin(&loop->job, save, loop->step, loop->phase == PHASE_FINISHED,
+                                 &loop->before) &&
            checkpoint_save_end(&loop->job, save);
 }
 
@@ -200,7 +205,7 @@ static bool repair_drift(gf_loop *loop, bool *was_repaired)
                  "more means that the update uses something that is not in the state",
                  loop->step, text);
     if (*was_repaired)
-        goes_on = take_checkpoint(loop, head.step, &theirs);
+        goes_on = take_checkpoint(loop, &head, &theirs);
     packed_state_free(&theirs);
     return goes_on;
 }
@@ -285,8 +290,8 @@ static bool begin_or_resume(gf_loop *loop, bool created)
         return false;
     }
     const bool is_first = loop->microbatches.save.was_accepted;
-    if (!(head.format != 0 ? take_checkpoint(loop, head.step, &loop->before)
-          : is_first       ? take_checkpoint(loop, 0, &loop->before)
+    if (!(head.format != 0 ? take_checkpoint(loop, &head, &loop->before)
+          : is_first       ? take_checkpoint(loop, &loop->microbatches.save.head, &loop->before)
                            : load_newest(loop)))
         return false;
     if (is_first)
@@ -395,17 +400,53 @@ static bool means_are_zero(const struct gradients *means)
            (means->data[0] == 0 && memcmp(means->data, means->data + 1, bytes - 1) == 0);
 }
 
-/* Undoes the update, so that the program makes it again. */
-static bool repeat_update(gf_loop *loop)
+/* Takes the first array with the shape of a gradient for its weights. Returns the name of one if the
+ * update has changed none of them, else NULL. The optimizer's moments may still have changed. */
+static const char *unchanged_weights(const gf_loop *loop)
 {
-    if (!copy_state(loop, &loop->rehearsed))
-        return false;
-    if (loop->rehearsed.hash == loop->before.hash && !means_are_zero(&loop->microbatches.means))
+    const gf_state *before = &loop->before.state, *after = &loop->rehearsed.state;
+    const char *name = NULL;
+    for (size_t g = 0; g < loop->args.n_gradients; g++) {
+        const gf_array *like = &loop->like_arrays[g], *a = before->arrays;
+        const gf_array *end = a + before->n_arrays;
+        char text[DIFFERENCE_TEXT_MAX];
+        while (a < end && !shape_equal(a->shape, a->ndim, like->shape, like->ndim))
+            a++;
+        const gf_array *b =
+            a < end ? state_find(after, a->name, (size_t)(a - before->arrays)) : NULL;
+        if (b == NULL || state_difference(&(gf_state){a, 1, NULL}, &(gf_state){b, 1, NULL}, text))
+            return NULL;
+        name = name != NULL ? name : a->name;
+    }
+    return name;
+}
+
+/* Later in a training, an update may be too small to change a bit. */
+static bool check_update_has_effect(gf_loop *loop)
+{
+    if (loop->step > EARLY_STEP_MAX || means_are_zero(&loop->microbatches.means))
+        return true;
+    if (loop->rehearsed.hash == loop->before.hash)
         return fail_in_order(
             loop, "the update has not changed the state, so the server would keep an untrained "
                   "model. Usual cause: the program has put new arrays under its own names, as in "
                   "`state = update(state, mean)`. Write `state |= update(state, mean)`. If the "
                   "step is meant to change nothing, turn the rehearsal off");
+    const char *name = unchanged_weights(loop);
+    if (name != NULL)
+        loop_say(&loop->job, true,
+                 "the update of step %" PRIu64 " has not changed '%s' and the arrays beside it. If "
+                 "these are the weights, the server keeps an untrained model. Usual cause: the "
+                 "program has the new weights under a name of its own, and not in the state",
+                 loop->step, name);
+    return true;
+}
+
+/* Undoes the update, so that the program makes it again. */
+static bool repeat_update(gf_loop *loop)
+{
+    if (!copy_state(loop, &loop->rehearsed) || !check_update_has_effect(loop))
+        return false;
     loop->update_rehearsal = REHEARSAL_SECOND_TIME;
     loop->is_replay = true;
     return set_state(loop, &loop->before);
@@ -506,6 +547,17 @@ static bool check_state_is_unchanged(gf_loop *loop)
                      loop->step, text);
 }
 
+static void say_if_past_finish(gf_loop *loop)
+{
+    if (loop->is_past_finish)
+        loop_say(&loop->job, true,
+                 "another worker has stopped job '%s' early with finish(), and this worker trains "
+                 "on. If the stop is meant to be final, keep it in the state, and leave the loop "
+                 "when a step begins with such a state",
+                 loop->job.name);
+    loop->is_past_finish = false;
+}
+
 bool gf_loop_next_microbatch(gf_loop *loop, uint32_t *index)
 {
     if (has_failed(loop))
@@ -530,6 +582,7 @@ bool gf_loop_next_microbatch(gf_loop *loop, uint32_t *index)
         if (!copy_state(loop, &loop->rehearsed))
             return false;
     }
+    say_if_past_finish(loop);
     *index = loop->index;
     loop->phase = PHASE_COMPUTING;
     loop->computing_from_ms = clock_now_ms();

@@ -213,7 +213,7 @@ static bool begin_computing(struct loop_job *job, struct microbatches *all, uint
         return false;
     all->save_began_ms = clock_now_ms();
     return !saves_first(all, index) ||
-           checkpoint_save_begin(job, &all->save, all->claims.step, all->checkpoint);
+           checkpoint_save_begin(job, &all->save, all->claims.step, false, all->checkpoint);
 }
 
 /* -- Waiting ----------------------------------------------------------------------------------- */

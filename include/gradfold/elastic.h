@@ -116,7 +116,8 @@ GF_API bool gf_loop_loss(gf_loop *loop, double *loss);
 GF_API bool gf_loop_is_replay(const gf_loop *loop);
 
 /* Stops early: call it after an update. Leaves a checkpoint, and gf_loop_next_step() returns false.
- * A worker that starts later goes on from that checkpoint. */
+ * A worker that loads that checkpoint later trains on, with a warning. To stop for good, keep the
+ * decision in the state, and leave the loop when a step begins with such a state. */
 GF_API bool gf_loop_finish(gf_loop *loop);
 
 /* The first error of the loop, or GF_OK. Beside those of gf_loop_open() and gf_push():

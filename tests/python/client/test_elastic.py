@@ -102,7 +102,7 @@ def test_after_the_end_a_worker_gets_the_final_state_or_goes_on(client, name):
         Worker(client, name).run(10)
 
 
-def test_finish_leaves_a_checkpoint_of_its_step(client, name):
+def test_finish_leaves_a_checkpoint_of_its_step(client, name, said):
     first = Worker(client, name)
     for step in first.each_step(100):
         if step == 5:
@@ -110,7 +110,10 @@ def test_finish_leaves_a_checkpoint_of_its_step(client, name):
     assert first.seen[-1][0] == 5
     second = Worker(client, name, rehearse=False)
     assert bits(second.state) == expected(6)
+    assert next(Worker(client, name).loop.steps(100)) == 6
+    assert said("trains on") == 0
     assert second.run(7).seen == [(6, False, 7)]
+    assert said("early with finish.*trains on") == 1
 
 
 @pytest.mark.parametrize("steps", [16, 20])
@@ -257,11 +260,19 @@ def test_a_state_keeps_its_bits_and_types_and_may_grow(client, name):
     assert sum(part.startswith("checkpoint") for part in client.parts(name)) == 1
 
 
-def test_two_names_of_one_array_can_part(client, name):
-    gradfold.ElasticLoop(client, name, {"now": np.ones(2), "best": np.zeros(2)}, LIKE, 1)
-    state = dict.fromkeys(["now", "best"], np.zeros(2))
+def test_arrays_that_share_memory_can_part(client, name):
+    saved = {"half": np.ones(2), "flat": np.array([1.0, 1, 2, 2]), "best": np.zeros(2)}
+    gradfold.ElasticLoop(client, name, saved, LIKE, 1)
+    flat = np.zeros(4)
+    state = {"half": flat[:2], "flat": flat, "best": flat[::-2]}
     gradfold.ElasticLoop(client, name, state, LIKE, 1)
-    assert (state["now"].tolist(), state["best"].tolist()) == ([1, 1], [0, 0])
+    assert repr(state) == repr(saved)
+    assert state["flat"] is state["half"].base is flat
+
+
+class Model:
+    def __call__(self):
+        pass
 
 
 @pytest.mark.parametrize(
@@ -273,6 +284,7 @@ def test_two_names_of_one_array_can_part(client, name):
         ({"like": {"w": np.zeros(6, "f4")}}, gradfold.AlreadyExists, "other gradients"),
         ({"state": {"w": np.zeros(6)}}, gradfold.ShapeMismatch, r"'w' has the shape \[6\].* \[5\]"),
         ({"state": {"v": 1}}, gradfold.ShapeMismatch, r"lacks \['v'\]"),
+        ({"state": {"v": Model()}}, TypeError, r"state\['v'\], a Model"),
         ({"state": {"v": np.random.default_rng()}}, TypeError, r"state\['v'\], a Generator"),
     ],
 )
@@ -362,3 +374,24 @@ def test_a_mistake_shows_with_one_worker(client, name, said, mistake, text):
     else:
         with pytest.raises(gradfold.InvalidArgument, match=text):
             train()
+
+
+def test_weights_outside_the_state_are_said_although_the_moments_change(client, name, said):
+    state = {"w": np.ones(5, "f4"), "moment": np.zeros(5, "f4")}
+    loop, weights = gradfold.ElasticLoop(client, name, state, LIKE, 1), state["w"]
+    for step in loop.steps(3):
+        for index in loop.microbatches():
+            loop.push(index, gradient({"w": weights}, step, index))
+        state["moment"] += loop.mean()["w"]
+        weights = weights - state["moment"] / 100
+    assert said("has not changed 'w'") == 1
+
+
+def test_a_worker_can_join_when_updates_change_nothing_any_more(client, name):
+    for steps in 8, 16:
+        state = {"w": np.ones(5, "f4")}
+        loop = gradfold.ElasticLoop(client, name, state, LIKE, 1)
+        for step in loop.steps(steps):
+            for index in loop.microbatches():
+                loop.push(index, gradient(state, step, index))
+            state["w"] -= loop.mean()["w"] * 100.0**-step

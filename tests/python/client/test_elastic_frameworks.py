@@ -171,3 +171,22 @@ def test_float64_of_mlx_keeps_its_bits(client, name):
     state = {"w": mx.array([1 + 2**-40], mx.float64)}
     gradfold.ElasticLoop(client, name, state, np.zeros(1), N)
     assert np.asarray(state["w"]).tolist() == [1 + 2**-40]
+
+
+def test_a_weak_type_of_jax_stays(client, name):
+    jax = pytest.importorskip("jax")
+    state = {"rate": jax.numpy.asarray(0.1), "all": jax.numpy.full(2, 3), "f": jax.nn.relu}
+    before = repr(state)
+    gradfold.ElasticLoop(client, name, state, np.zeros(1), N)
+    assert repr(state) == before
+
+
+def test_an_average_that_begins_in_the_memory_of_its_model_leaves_the_model_alone(client, name):
+    torch = pytest.importorskip("torch")
+    first, later = torch.nn.Linear(2, 2), torch.nn.Linear(2, 2)
+    average = {key: tensor * 2 for key, tensor in first.state_dict().items()}
+    gradfold.ElasticLoop(client, name, {"average": average, "model": first}, np.zeros(1), N)
+    state = {"average": later.state_dict(), "model": later}
+    gradfold.ElasticLoop(client, name, state, np.zeros(1), N)
+    assert later.weight.equal(first.weight)
+    assert state["average"]["weight"].equal(2 * first.weight)

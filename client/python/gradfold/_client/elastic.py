@@ -366,7 +366,8 @@ class ElasticLoop:
     def finish(self) -> None:
         """Stops early. Call it after an update: it leaves a checkpoint, and `steps()` ends.
 
-        A worker that starts later goes on from that checkpoint.
+        A worker that loads that checkpoint later trains on, with a warning. To stop for good, keep
+        the decision in the state, and `break` when a step begins with such a state.
         """
         self._call(lib.gf_loop_finish)
         self._is_in_step = False

@@ -14,8 +14,8 @@ class LeafType(NamedTuple):
     """What is needed to make an array of the program from its bytes.
 
     Attributes:
-        library: "numpy", "scalar" (of NumPy), "number" (of Python), "torch", "jax", "key" (of
-            JAX's random numbers) or "mlx".
+        library: "numpy", "scalar" (of NumPy), "number" (of Python), "torch", "jax", "weak" (an
+            array of JAX with a weak type), "key" (of JAX's random numbers) or "mlx".
         detail: The name of a dtype that NumPy lacks, such as "bfloat16". The NumPy array then has
             the bits as unsigned integers. For a key, the name of its generator.
     """
@@ -69,7 +69,7 @@ def to_numpy(leaf: Any) -> tuple[NDArray[Any], LeafType] | None:
         if jax.dtypes.issubdtype(leaf.dtype, jax.dtypes.prng_key):
             generator = str(jax.random.key_impl(leaf))
             return np.asarray(jax.random.key_data(leaf)), LeafType("key", generator)
-        return _with_plain_dtype(np.asarray(leaf), "jax")
+        return _with_plain_dtype(np.asarray(leaf), "weak" if leaf.weak_type else "jax")
     return None
 
 
@@ -103,9 +103,25 @@ def from_numpy(array: NDArray[Any], leaf_type: LeafType, beside: Any = None) -> 
         array = array.view(getattr(_library("ml_dtypes"), detail))
     if library == "jax":
         return _library("jax").numpy.asarray(array)
+    if library == "weak":  # only numbers of Python make such an array
+        return _library("jax").numpy.full(array.shape, array.dtype.type().item()).at[...].set(array)
     if library == "number":
         return array.item()
     return array[()] if library == "scalar" else array
+
+
+def memory_range(leaf: Any) -> range:
+    """Returns the addresses that `fill()` may write. They are none for an immutable array."""
+    if isinstance(leaf, np.ndarray):
+        first, item_bytes, strides = leaf.ctypes.data, leaf.itemsize, leaf.strides
+    elif is_instance(leaf, "torch", "Tensor"):
+        first, item_bytes = leaf.data_ptr(), leaf.element_size()
+        strides = tuple(stride * item_bytes for stride in leaf.stride())
+    else:
+        return range(0)
+    reaches = [stride * max(size - 1, 0) for stride, size in zip(strides, leaf.shape)]
+    before, behind = sum(min(r, 0) for r in reaches), sum(max(r, 0) for r in reaches)
+    return range(first + before, first + behind + item_bytes)
 
 
 def fill(leaf: Any, value: Any) -> bool:

@@ -6,6 +6,8 @@ of a new worker still lacks, such as the moments of Adam.
 """
 
 import copy
+import functools
+import inspect
 import json
 import sys
 from collections.abc import Callable, Iterator, Mapping
@@ -126,6 +128,12 @@ def _open_holder(tree: Any) -> _Holder | None:
     return None
 
 
+def _is_function(tree: Any) -> bool:
+    """Other objects that can be called may be models, with weights of their own."""
+    is_wrapper = callable(tree) and inspect.isroutine(inspect.unwrap(tree))
+    return is_wrapper or isinstance(tree, (type, functools.partial, np.ufunc))
+
+
 class SavedState:
     """The arrays and the outline of a state, as they are now.
 
@@ -161,7 +169,7 @@ class SavedState:
                 container.kind,
                 [[key, self._add(tree, (*path, key))] for key, tree in children],
             ]
-        if callable(tree) and not hasattr(tree, "parameters"):  # such as Equinox's activations
+        if _is_function(tree):  # such as Equinox's activations
             return ["function"]
         raise TypeError(
             f"cannot save state{path_text(path)}, a {type(tree).__name__}: the state can have "
@@ -180,6 +188,15 @@ class SavedState:
         return ["array", name, *leaf_type]
 
 
+class _Filled(NamedTuple):
+    """An array of the program that has got the array `name` of the checkpoint."""
+
+    memory: range
+    leaf: Any
+    name: str
+    leaf_type: LeafType
+
+
 class StateLoader:
     """Writes what a `SavedState` had to a state.
 
@@ -189,7 +206,7 @@ class StateLoader:
 
     def __init__(self, arrays: dict[str, NDArray[Any]]):
         self._arrays = arrays
-        self._filled: dict[int, Any] = {}  # by id(); each is kept so that its id stays unique
+        self._filled: list[_Filled] = []
 
     def load(self, state: dict[Any, Tree], outline: str) -> None:
         """Raises ValueError if the outline has a tree that cannot be made from the state."""
@@ -221,21 +238,36 @@ class StateLoader:
                 f"{keys}, and this worker has {list(children) or 'none'}. Only dicts, lists and "
                 "tuples can appear or grow after the start"
             )
-        return rebuild(
-            {
-                key: self._restore(children.get(key), child, (*path, key))
-                for key, child in outline[1]
-            }
-        )
+        restored = dict.fromkeys(keys)
+        # A model comes before a copy of it that shares its memory, and so keeps that memory.
+        for key, child in sorted(
+            outline[1], key=lambda pair: not _open_holder(children.get(pair[0]))
+        ):
+            restored[key] = self._restore(children.get(key), child, (*path, key))
+        return rebuild(restored)
+
+    def _new(self, name: str, leaf_type: LeafType, old: Any) -> Any:
+        return leaves.from_numpy(self._arrays[name].copy(), leaf_type, beside=old)
 
     def _restore_array(self, old: Any, name: str, leaf_type: LeafType) -> Any:
-        value = leaves.from_numpy(self._arrays[name].copy(), leaf_type, beside=old)
-        if id(old) in self._filled:  # one array under two names, which may have parted since
-            is_equal = _bytes_of(old) == _bytes_of(value)
-            return old if is_equal else value
+        """Arrays that share memory at the start, such as weights and their average, may have parted
+        in the checkpoint. The first one then keeps the memory."""
+        value = self._new(name, leaf_type, old)
         if not leaves.fill(old, value):
             return value
-        self._filled[id(old)] = old
+        memory = leaves.memory_range(old)
+        spoiled = [
+            other
+            for other in self._filled
+            if other.memory.start < memory.stop
+            and memory.start < other.memory.stop
+            and _bytes_of(other.leaf) != self._arrays[other.name].tobytes()
+        ]
+        for other in spoiled:
+            leaves.fill(other.leaf, self._new(other.name, other.leaf_type, other.leaf))
+        if spoiled:
+            return value
+        self._filled.append(_Filled(memory, old, name, leaf_type))
         return old
 
 
