@@ -1,6 +1,8 @@
 """Memory shared with the server: buffers and views, over TCP and over the Unix socket."""
 
 import gc
+import subprocess
+import sys
 
 import numpy as np
 import pytest
@@ -140,3 +142,19 @@ def test_a_push_whose_pull_has_timed_out_keeps_its_bytes_when_the_next_one_is_ma
     sharing.push_pull(other, 1, 0, 0, twos)
     sharing.push(slow, 0, 0, 0, ones, final=True)
     assert (sharing.push_pull(slow, 0, 1, 0, ones)[1]["a"] == 2).all()
+
+
+def test_a_worker_without_a_free_descriptor_uses_its_socket(running, name):
+    program = f"""
+import contextlib, os, resource, gradfold, numpy
+ones = {{"a": numpy.ones({BIG}, "f4")}}
+client = gradfold.connect({running.unix!r})
+job = client.create_job({name!r}, ones, 1)
+resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))
+with contextlib.suppress(OSError):
+    while True:
+        os.dup(0)
+for round in range(3):
+    assert (client.push_pull(job, round, 0, 0, ones)[1]["a"] == 1).all()
+"""
+    subprocess.run([sys.executable, "-c", program], stdin=subprocess.DEVNULL, check=True)

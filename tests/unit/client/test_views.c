@@ -170,6 +170,7 @@ static void the_first_result_gets_the_view(void **state)
     assert_ok(f, gf_pull_submit(f->client, &pull, &op, &f->error));
     assert_ok(f, gf_op_wait(op, &f->error));
     gf_op_free(op); /* with the view that nobody asked for */
+    assert_ok(f, gf_ping(f->client, GF_DEFAULT_TIMEOUT, NULL, &f->error));
     AWAIT(f, ended, 2);
 }
 
