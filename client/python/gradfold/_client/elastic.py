@@ -98,7 +98,8 @@ class _Callbacks:
         outline = to_str(saved.outline)
         if not outline:
             raise ValueError("cannot load the checkpoint: a program in C has written it")
-        unknown = [key for key in self._state if key not in state_trees.top_keys(outline)]
+        saved_keys = set(state_trees.top_keys(outline))
+        unknown = [key for key in self._state if key not in saved_keys]
         if unknown and not self._has_loaded:
             raise errors.ShapeMismatch(f"cannot load the job's checkpoint: it lacks {unknown}")
         entries = saved.arrays[0 : saved.n_arrays]

@@ -131,7 +131,8 @@ def _open_holder(tree: Any) -> _Holder | None:
 def _is_function(tree: Any) -> bool:
     """Other objects that can be called may be models, with weights of their own."""
     is_wrapper = callable(tree) and inspect.isroutine(inspect.unwrap(tree))
-    return is_wrapper or isinstance(tree, (type, functools.partial, np.ufunc))
+    is_compiled = type(tree).__name__ in ("ufunc", "nb_func")  # of NumPy and JAX; of MLX
+    return is_wrapper or is_compiled or isinstance(tree, (type, functools.partial))
 
 
 class SavedState:
