@@ -67,8 +67,10 @@ static bool can_repay(const struct part *part, uint64_t cost)
 bool staging_has_pile(const struct core *core, const struct part *part)
 {
     const struct round *open = round_open(part);
+    const uint64_t pile_bytes = most(PILE_MODELS * part->grads_bytes, core->config.pile_bytes_min);
+    /* Bodies that arrive count for at most half, so that slow senders keep nobody waiting. */
     return part->reservation.accumulators > 0 && !open->stuck &&
-           open->staged_bytes >= most(PILE_MODELS * part->grads_bytes, core->config.pile_bytes_min);
+           open->staged_bytes + least(part->arriving_bytes, pile_bytes / 2) >= pile_bytes;
 }
 
 /* Step 1. Returns true if a fold will make the pile smaller, or must end before that. */
