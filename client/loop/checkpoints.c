@@ -1,10 +1,12 @@
 #include "loop/checkpoints.h"
 
 #include <inttypes.h>
+#include <poll.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
+#include "link/clock.h"
 #include "link/report.h"
 
 #define PART_PREFIX "checkpoint-" /* the room of the part follows, in bytes */
@@ -15,6 +17,8 @@ enum {
     NODE_STATE = 1, /* of integers, because a sum of floats would turn -0 into 0 */
     ROOM_STEP_MIN = 4096,
     ROOM_STEPS = 32, /* a part wastes at most one of so many bytes */
+    OTHER_SAVE_MS = 40,
+    OTHER_SAVE_BYTES_A_MS = 50 * 1000,
     PART_NAME_BYTES = 40
 };
 
@@ -269,6 +273,18 @@ bool checkpoint_save_begin(struct loop_job *job, struct checkpoint_save *save, u
     *save = (struct checkpoint_save){.head = {FORMAT, step, state->bytes, state->hash, is_finish},
                                      .state = state};
     return save_submit(job, save);
+}
+
+bool checkpoint_let_other_save(struct loop_job *job, uint64_t step, uint64_t bytes)
+{
+    const uint64_t end_ms = clock_now_ms() + OTHER_SAVE_MS + bytes / OTHER_SAVE_BYTES_A_MS;
+    struct checkpoint_head head;
+    while (checkpoint_read_head(job, &head)) {
+        if ((head.format != 0 && head.step >= step) || clock_now_ms() >= end_ms)
+            return true;
+        poll(NULL, 0, OTHER_SAVE_MS / 4);
+    }
+    return false;
 }
 
 static bool delete_smaller_parts(struct loop_job *job)

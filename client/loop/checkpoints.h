@@ -40,6 +40,10 @@ bool checkpoint_load(struct loop_job *job, struct checkpoint_head *head,
 bool checkpoint_save_begin(struct loop_job *job, struct checkpoint_save *save, uint64_t step,
                            bool is_finish, struct packed_state *state);
 
+/* Gives another worker the time that a checkpoint of this size usually needs, and no more. If all
+ * workers sent theirs at once, the server would need memory for all. */
+bool checkpoint_let_other_save(struct loop_job *job, uint64_t step, uint64_t bytes);
+
 /* Waits until the server has a checkpoint of this step or of a later one. Does nothing if no save
  * is under way. */
 bool checkpoint_save_end(struct loop_job *job, struct checkpoint_save *save);

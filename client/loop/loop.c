@@ -177,10 +177,12 @@ static bool load_newest(gf_loop *loop)
            take_checkpoint(loop, &head, &loop->before);
 }
 
-static bool save_state(gf_loop *loop)
+/* is_first: of the workers that save now, this one goes ahead. */
+static bool save_state(gf_loop *loop, bool is_first)
 {
     struct checkpoint_save *save = &loop->microbatches.save;
     return copy_state(loop, &loop->before) &&
+           (is_first || checkpoint_let_other_save(&loop->job, loop->step, loop->before.bytes)) &&
            checkpoint_save_begin(&loop->job, save, loop->step, loop->phase == PHASE_FINISHED,
                                  &loop->before) &&
            checkpoint_save_end(&loop->job, save);
@@ -219,7 +221,9 @@ static bool settle(gf_loop *loop)
     if (loop->is_as_loaded)
         return true;
     loop->is_as_loaded = true;
-    return save_state(loop) && repair_drift(loop, &was_repaired);
+    const struct claims *claims = &loop->microbatches.claims;
+    return save_state(loop, claims->microbatches[0].claim.worker == claims->worker) &&
+           repair_drift(loop, &was_repaired);
 }
 
 /* -- Opening ----------------------------------------------------------------------------------- */
@@ -283,7 +287,7 @@ static bool begin_or_resume(gf_loop *loop, bool created)
     struct checkpoint_head head;
     if (!job_load(job, &head, &loop->before, &loop->steps_at_load))
         return false;
-    if (head.format == 0 && !save_state(loop)) {
+    if (head.format == 0 && !save_state(loop, created)) {
         if (created &&
             (job->failure.code == GF_RESOURCE_EXHAUSTED || job->failure.code == GF_TOO_LARGE))
             job_abandon(job);
