@@ -238,7 +238,7 @@ static char *keep_text(char **room, const char *text)
     return copy;
 }
 
-static size_t text_bytes(const gf_push_args *args)
+static size_t push_text_bytes(const gf_push_args *args)
 {
     const char *part = part_text(args->part);
     size_t bytes = strlen(args->job) + 1 + (part != NULL ? strlen(part) + 1 : 0);
@@ -247,7 +247,7 @@ static size_t text_bytes(const gf_push_args *args)
     return bytes;
 }
 
-/* room: for text_bytes() */
+/* room: for push_text_bytes() */
 static void push_set_message(struct push_request *push, const gf_push_args *args, char *room)
 {
     Gradfold__V1__Push *message = &push->message;
@@ -281,7 +281,7 @@ static struct push_request *push_allocate(const gf_push_args *args, size_t n_dim
     const size_t list_bytes = tensor_list_bytes(n, n_dimensions);
     struct push_request *push =
         malloc(sizeof *push + (n + 1) * (sizeof *push->body + sizeof *push->buffers) + list_bytes +
-               text_bytes(args));
+               push_text_bytes(args));
     if (push == NULL)
         return NULL;
     *push = (struct push_request){.request.kind = &push_kind, .body = (void *)(push + 1)};

@@ -270,7 +270,7 @@ static bool keep_gradients(gf_loop *loop, const gf_loop_args *args, gf_state *li
     return true;
 }
 
-static bool check_names(gf_loop *loop, const gf_state *state)
+static bool check_array_names(gf_loop *loop, const gf_state *state)
 {
     for (size_t i = 0; i < state->n_arrays; i++)
         if (state_find(state, state->arrays[i].name, i + 1) != &state->arrays[i])
@@ -324,7 +324,7 @@ static bool loop_begin(gf_loop *loop, gf_client *client, const gf_loop_args *arg
         loop->microbatch_rehearsal = loop->update_rehearsal = REHEARSAL_DUE;
     if (!check_arguments(job, args) || !keep_gradients(loop, args, &like) ||
         !microbatches_init(job, &loop->microbatches, args->microbatches, &like) ||
-        !copy_state(loop, &loop->before) || !check_names(loop, &loop->before.state))
+        !copy_state(loop, &loop->before) || !check_array_names(loop, &loop->before.state))
         return false;
     if (client == NULL && client_open(client_address(NULL), NULL, &job->client, &error) != GF_OK)
         return loop_fail_with(job, &error);

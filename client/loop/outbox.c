@@ -14,7 +14,7 @@ static uint64_t bytes_of(const gf_array *array)
     return bytes;
 }
 
-static uint64_t aligned(uint64_t bytes)
+static uint64_t in_whole_words(uint64_t bytes)
 {
     return (bytes + sizeof(double) - 1) / sizeof(double) * sizeof(double);
 }
@@ -23,7 +23,7 @@ bool gradients_init(struct gradients *gradients, const gf_state *like)
 {
     *gradients = (struct gradients){.n = like->n_arrays + 1, .bytes = sizeof(double)};
     for (size_t i = 0; i < like->n_arrays; i++)
-        gradients->bytes += aligned(bytes_of(&like->arrays[i]));
+        gradients->bytes += in_whole_words(bytes_of(&like->arrays[i]));
     gradients->arrays = calloc(gradients->n, sizeof *gradients->arrays);
     gradients->data = calloc(1, gradients->bytes);
     if (gradients->arrays == NULL || gradients->data == NULL)
@@ -33,7 +33,7 @@ bool gradients_init(struct gradients *gradients, const gf_state *like)
         gf_array *array = &gradients->arrays[i];
         *array = i < like->n_arrays ? like->arrays[i] : (gf_array){.name = "loss", .dtype = GF_F64};
         array->data = at;
-        at += aligned(bytes_of(array));
+        at += in_whole_words(bytes_of(array));
     }
     return true;
 }

@@ -99,7 +99,7 @@ static gf_code pack_state(struct packer *packer, const gf_state *state, gf_error
     return GF_OK;
 }
 
-static gf_code make_room(struct packed_state *packed, uint64_t room, gf_error *error)
+static gf_code grow_data(struct packed_state *packed, uint64_t room, gf_error *error)
 {
     if (room <= packed->room)
         return GF_OK;
@@ -117,7 +117,7 @@ gf_code packed_state_copy(struct packed_state *packed, const gf_state *state, gf
     struct packer counter = {0};
     gf_code code = pack_state(&counter, state, error);
     if (code == GF_OK)
-        code = make_room(packed, counter.at, error);
+        code = grow_data(packed, counter.at, error);
     if (code == GF_OK)
         code = pack_state(&(struct packer){.to = packed->data}, state, error);
     if (code != GF_OK)
@@ -198,7 +198,7 @@ gf_code packed_state_parse(struct packed_state *packed, gf_error *error)
 
 gf_code packed_state_reserve(struct packed_state *packed, uint64_t room, gf_error *error)
 {
-    const gf_code code = make_room(packed, room, error);
+    const gf_code code = grow_data(packed, room, error);
     if (code != GF_OK || packed->bytes == 0)
         return code;
     memset(packed->data + packed->bytes, 0, room - packed->bytes);

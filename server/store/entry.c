@@ -24,8 +24,12 @@ struct entry_part { /* followed by the names of the job and the part, the nodes 
     uint32_t error_feedback;
     uint32_t internal;
     uint32_t number;
-    uint32_t elastic;
+    uint32_t flags; /* PART_ELASTIC. Release 0.9 has used the lowest bit. */
     uint64_t n_nodes;
+};
+
+enum {
+    PART_ELASTIC = 2
 };
 
 struct entry_node { /* followed by the shape and the name */
@@ -152,7 +156,7 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
                               .retain_rounds = rules->retain_rounds,
                               .error_feedback = rules->error_feedback,
                               .internal = spec->internal,
-                              .elastic = spec->elastic,
+                              .flags = spec->elastic ? PART_ELASTIC : 0,
                               .number = spec->number,
                               .n_nodes = spec->n_nodes};
     put_bytes(room, &part, sizeof part);
@@ -412,7 +416,7 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
                                .name = name,
                                .number = part->number,
                                .internal = part->internal != 0,
-                               .elastic = part->elastic != 0,
+                               .elastic = (part->flags & PART_ELASTIC) != 0,
                                .round_bytes = part->round_bytes,
                                .nodes = nodes,
                                .n_nodes = part->n_nodes,
