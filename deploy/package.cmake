@@ -27,7 +27,7 @@ install(FILES deploy/prometheus.yml deploy/alerts.yml deploy/grafana/dashboard.j
 configure_file(deploy/debian/changelog.in ${CMAKE_BINARY_DIR}/changelog @ONLY)
 execute_process(COMMAND gzip -9nf ${CMAKE_BINARY_DIR}/changelog COMMAND_ERROR_IS_FATAL ANY)
 
-install(DIRECTORY client/python/gradfold client/python/_gradfold_command
+install(DIRECTORY client/python/gradfold
     client/python/_gradfold_startup DESTINATION lib/python3/dist-packages COMPONENT python
     PATTERN __pycache__ EXCLUDE)
 install(DIRECTORY ${GRADFOLD_DIST_INFO} DESTINATION lib/python3/dist-packages COMPONENT python)

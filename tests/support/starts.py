@@ -12,8 +12,9 @@ from machines import Machine
 from server import SCALE
 
 from _gradfold_startup import integrations
-from gradfold import _first_step, _worker
-from gradfold._log import log_to_stderr
+from gradfold import _worker
+from gradfold._util.log import log_to_stderr
+from gradfold._worker import first_step
 
 
 def _rank(program, **options):
@@ -28,7 +29,7 @@ def _rank(program, **options):
         os.environ["GRADFOLD_ATTEMPT_ID"] = os.getenv("MASTER_PORT", "1")
         stores.use(os.environ["GRADFOLD_JOB"])
         log_to_stderr("gradfold")
-        _first_step.install()
+        first_step.install()
         _worker.register_backend("gloo")
         integrations.install()
     return program(**options)

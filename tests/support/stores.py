@@ -5,12 +5,12 @@ import threading
 from pathlib import Path
 
 from _gradfold_startup import messages
-from gradfold._checkpoint.local_store import LocalStore
+from gradfold._checkpoint.storage.local_store import LocalStore
 from gradfold._launcher.core import events
 from gradfold._launcher.core.checkpoints import Checkpoints
 from gradfold._launcher.core.workers import Workers
-from gradfold._launcher.disk import Disk
-from gradfold._launcher.inbox import Inbox
+from gradfold._launcher.storage.disk import Disk
+from gradfold._launcher.workers.worker_socket import Inbox
 
 
 def directory(job, machine=0):

@@ -13,44 +13,49 @@ The call of push_pull() returns when worker 1 has pushed as well. All times are 
 PyTorch, see `gradfold.torch` and the command `gradfold run`.
 """
 
-from gradfold._client.client import Client, ServerInfo, connect, narrow
-from gradfold._client.communicator import Collective, Communicator, Member, ShardServer
-from gradfold._client.elastic import ElasticLoop
-from gradfold._client.job import Job, Node, Part, Round
-from gradfold._client.operation import Operation, wait_any
-from gradfold._client.quantization import Quantized, dequantize, quantize
-from gradfold._client.transfer import PullResult, PushResult
+import importlib
+from typing import TYPE_CHECKING, Any
+
 from gradfold._version import VERSION as __version__
-from gradfold.errors import (
-    AlreadyExists,
-    BufferMismatch,
-    Cancelled,
-    ChecksumMismatch,
-    Conflict,
-    DeadlineExceeded,
-    DtypeMismatch,
-    Error,
-    FutureRound,
-    Internal,
-    InvalidArgument,
-    Malformed,
-    NoMemory,
-    NonFinite,
-    NotFound,
-    OutOfRange,
-    Pending,
-    PermissionDenied,
-    ProtocolError,
-    ResourceExhausted,
-    ShapeMismatch,
-    StaleRound,
-    SystemFailure,
-    TooLarge,
-    Unauthenticated,
-    Unavailable,
-    UnknownNode,
-    Unreachable,
-)
+
+if TYPE_CHECKING:
+    from gradfold._client.client import Client, ServerInfo, connect, narrow
+    from gradfold._client.communicator import Collective, Communicator, Member, ShardServer
+    from gradfold._client.elastic import ElasticLoop
+    from gradfold._client.job import Job, Node, Part, Round
+    from gradfold._client.operation import Operation, wait_any
+    from gradfold._client.quantization import Quantized, dequantize, quantize
+    from gradfold._client.transfer import PullResult, PushResult
+    from gradfold.errors import (
+        AlreadyExists,
+        BufferMismatch,
+        Cancelled,
+        ChecksumMismatch,
+        Conflict,
+        DeadlineExceeded,
+        DtypeMismatch,
+        Error,
+        FutureRound,
+        Internal,
+        InvalidArgument,
+        Malformed,
+        NoMemory,
+        NonFinite,
+        NotFound,
+        OutOfRange,
+        Pending,
+        PermissionDenied,
+        ProtocolError,
+        ResourceExhausted,
+        ShapeMismatch,
+        StaleRound,
+        SystemFailure,
+        TooLarge,
+        Unauthenticated,
+        Unavailable,
+        UnknownNode,
+        Unreachable,
+    )
 
 __all__ = [
     "AlreadyExists",
@@ -103,3 +108,33 @@ __all__ = [
     "quantize",
     "wait_any",
 ]
+
+# The modules that define the names above
+_MODULES = (
+    "errors",
+    "_client.client",
+    "_client.communicator",
+    "_client.elastic",
+    "_client.job",
+    "_client.operation",
+    "_client.quantization",
+    "_client.transfer",
+)
+
+
+def _load(name: str) -> Any:
+    """Loads NumPy and the C library on first use, so that the command `gradfold` starts quickly."""
+    if name not in __all__ and name != "errors":
+        raise AttributeError(f"module 'gradfold' has no attribute {name!r}")
+    for module_name in _MODULES:
+        module = importlib.import_module(f"gradfold.{module_name}")
+        globals().update({key: value for key, value in vars(module).items() if key in __all__})
+    return globals()[name]
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
+
+
+if not TYPE_CHECKING:  # a type checker would accept each misspelled name
+    __getattr__ = _load

@@ -7,10 +7,10 @@ from typing import Any
 
 import torch
 
-from gradfold._checkpoint.data_position import is_stream
 from gradfold._checkpoint.manager import CheckpointManager, check_interval, is_launched
-from gradfold._checkpoint.rng import Epoch, batch_size_of
-from gradfold._checkpoint.state_dict import check_stateful
+from gradfold._checkpoint.state.data_position import is_stream
+from gradfold._checkpoint.state.rng import Epoch, batch_size_of
+from gradfold._checkpoint.state.state_dict import check_stateful
 
 __all__ = ["resume"]
 

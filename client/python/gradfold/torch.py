@@ -7,10 +7,10 @@ from typing import SupportsFloat
 
 from gradfold._checkpoint.manager import CheckpointManager, check_interval, is_launched
 from gradfold._checkpoint.resume_checks import LoopVariables
-from gradfold._checkpoint.state_dict import check_stateful, lacks_scheduler
+from gradfold._checkpoint.state.state_dict import check_stateful, lacks_scheduler
 from gradfold._diloco.registry import registry
-from gradfold._log import once_per_machine
 from gradfold._monitoring.meter import meter
+from gradfold._util.log import once_per_machine
 
 logger = logging.getLogger(__name__)
 logger.addFilter(once_per_machine)

@@ -33,7 +33,7 @@ class PassingOn(Case):
         self.run_tool("ping", PATH=os.path.dirname(sys.executable))
 
     def test_files_in_the_current_directory_replace_no_module(self):
-        for module in ("argparse", "numpy", "gradfold", "_gradfold_command"):
+        for module in ("argparse", "numpy", "gradfold"):
             self.write(f"{module}.py", "raise SystemExit('replaced')")
         self.assertIn("--nproc-per-node", self.output("help", "run"))
 

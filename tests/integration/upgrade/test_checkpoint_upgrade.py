@@ -97,7 +97,7 @@ def test_a_newer_checkpoint_is_refused_and_stays_as_it_is(training, change):
 
 
 def test_a_newer_checkpoint_does_not_expire(training, monkeypatch):
-    from gradfold._launcher import checkpoint_directory
+    from gradfold._launcher.storage import checkpoint_directory
 
     monkeypatch.setenv("XDG_STATE_HOME", str(training))
     monkeypatch.setattr(checkpoint_directory, "EXPIRY_SECONDS", float("-inf"))

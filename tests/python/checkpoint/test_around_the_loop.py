@@ -200,7 +200,7 @@ class Plain:
 
 def restored(model, initial, **changed):
     """Returns a callback of a new process. initial: gives its attributes at the start"""
-    from gradfold._checkpoint.callbacks import CallbackAttributes
+    from gradfold._checkpoint.state.callbacks import CallbackAttributes
 
     old, new = Plain(**initial()), Plain(**initial())
     saving, loading = (CallbackAttributes([callback], [], model) for callback in (old, new))

@@ -7,7 +7,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from gradfold._checkpoint import attributes  # noqa: E402
+from gradfold._checkpoint.state import attributes  # noqa: E402
 
 
 def module_with(**values):

@@ -15,7 +15,7 @@ from tensors import batch, sha_of
 
 import gradfold.torch as gt
 from gradfold._checkpoint.serialization import pack, unpack
-from gradfold._checkpoint.state_dict import TrainingState, with_replica
+from gradfold._checkpoint.state.state_dict import TrainingState, with_replica
 
 nn = torch.nn
 

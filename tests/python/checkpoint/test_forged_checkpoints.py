@@ -10,7 +10,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from gradfold._checkpoint.serialization import pack, unpack  # noqa: E402
-from gradfold._checkpoint.state_dict import TrainingState, with_replica  # noqa: E402
+from gradfold._checkpoint.state.state_dict import TrainingState, with_replica  # noqa: E402
 
 BYTES = 1 << 16
 BLOCK = {"tensor": ["torch.uint8", [BYTES], [0]]}

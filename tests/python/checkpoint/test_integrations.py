@@ -17,7 +17,7 @@ from machines import Failure, die, weights_of  # noqa: E402
 from recorded import Model, with_accelerate, with_lightning, with_trainer  # noqa: E402
 from starts import assert_same, start  # noqa: E402
 
-from gradfold._checkpoint.local_store import LocalStore  # noqa: E402
+from gradfold._checkpoint.storage.local_store import LocalStore  # noqa: E402
 
 pytestmark = pytest.mark.skipif(
     not all(map(importlib.util.find_spec, ("transformers", "pytorch_lightning"))),

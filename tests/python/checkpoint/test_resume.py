@@ -18,7 +18,7 @@ from torch.distributed.optim import ZeroRedundancyOptimizer  # noqa: E402
 from torch.optim import lr_scheduler  # noqa: E402
 
 from _gradfold_startup import messages  # noqa: E402
-from gradfold._launcher.checkpoint_commands import export  # noqa: E402
+from gradfold._cli.checkpoints import export  # noqa: E402
 from gradfold.torch import steps  # noqa: E402
 
 dist, nn = torch.distributed, torch.nn

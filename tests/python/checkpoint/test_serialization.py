@@ -11,8 +11,8 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from gradfold._checkpoint.optimizer_state import describe_optimizer, load_optimizer  # noqa: E402
 from gradfold._checkpoint.serialization import pack, unpack  # noqa: E402
+from gradfold._checkpoint.state.optimizer_state import describe_optimizer, load_optimizer  # noqa: E402
 
 
 def test_a_checkpoint_comes_back_as_it_was():

@@ -12,12 +12,16 @@ import stores
 from ranks import torch
 
 import gradfold.torch
-from gradfold._checkpoint import archive, host_memory, placement, replication
-from gradfold._checkpoint.local_store import ArchiveSet, LocalStore
-from gradfold._checkpoint.manifest import Manifest, RankBlobs, total_size
 from gradfold._checkpoint.ranks import RankError, Ranks
-from gradfold._checkpoint.storage import CheckpointStorage, HashedState, IncompleteCheckpoint
-from gradfold._launcher import disk
+from gradfold._checkpoint.storage import archive, host_memory, placement, replication
+from gradfold._checkpoint.storage.distributed_store import (
+    CheckpointStorage,
+    HashedState,
+    IncompleteCheckpoint,
+)
+from gradfold._checkpoint.storage.local_store import ArchiveSet, LocalStore
+from gradfold._checkpoint.storage.manifest import Manifest, RankBlobs, total_size
+from gradfold._launcher.storage import disk
 
 LARGE = 400_000  # elements; ranks that differ in so many are sharded
 

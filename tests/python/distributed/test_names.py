@@ -11,9 +11,10 @@ from gpus import DEVICE, torch
 from torch.distributed.fsdp import fully_shard
 
 import gradfold.torch
-from gradfold import _first_step, _worker
-from gradfold._client import env
+from gradfold import _worker
 from gradfold._torch_utils import gpus as product_gpus
+from gradfold._util import env
+from gradfold._worker import first_step
 
 dist, nn = torch.distributed, torch.nn
 PAIRS = ["cuda:nccl,cpu:gloo", "cpu:gloo,cuda:nccl"]
@@ -136,7 +137,7 @@ def without_effect(kind, _):
         model(torch.ones(4, dtype=torch.bfloat16)).sum().backward()
         optimizer.step()
     if kind == "plain":
-        _first_step._check_options_at_exit()
+        first_step._check_options_at_exit()
     return ranks.said
 
 

@@ -21,8 +21,8 @@ from scripts import SCRIPTS, Accumulation, Buffers, MasterWeights, Overflow, Ran
 from server import wait_until  # noqa: E402
 from starts import start  # noqa: E402
 
-from gradfold._checkpoint.archive import Archive, ArchiveWriter, DamagedArchive  # noqa: E402
-from gradfold._checkpoint.local_store import ArchiveSet, LocalStore  # noqa: E402
+from gradfold._checkpoint.storage.archive import Archive, ArchiveWriter, DamagedArchive  # noqa: E402
+from gradfold._checkpoint.storage.local_store import ArchiveSet, LocalStore  # noqa: E402
 from gradfold.torch import steps  # noqa: E402
 
 STEPS = 12

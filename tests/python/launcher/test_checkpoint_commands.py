@@ -12,9 +12,9 @@ from ranks import dist, torch
 from torch.distributed.fsdp import fully_shard
 
 import gradfold.torch
-from gradfold._launcher.checkpoint_commands import checkpoints, export
-from gradfold._launcher.checkpoint_directory import MachineDirectory
+from gradfold._cli.checkpoints import checkpoints, export
 from gradfold._launcher.errors import LaunchError
+from gradfold._launcher.storage.checkpoint_directory import MachineDirectory
 
 
 def network():

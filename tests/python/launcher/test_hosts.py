@@ -18,8 +18,8 @@ from pages import pasted
 from server import wait_until
 from ssh_hosts import Hosts
 
-from _gradfold_command.hosts import environment, project, run
-from _gradfold_command.hosts.ssh import HostError, Session, Unreachable
+from gradfold._hosts import controller, environment, project
+from gradfold._hosts.ssh import HostError, Session, Unreachable
 
 PROGRAM = """
 import json, os, sys, held, torch, gradfold.torch
@@ -188,9 +188,9 @@ def test_the_advice_after_a_refused_connection_does_not_blame_the_key():
 
 @pytest.mark.parametrize("is_open", [False, True])
 def test_a_stop_that_reaches_no_host_neither_opens_nor_closes_a_run(monkeypatch, is_open):
-    monkeypatch.setattr(run, "_ask_all", lambda *_, **__: {})
+    monkeypatch.setattr(controller, "_ask_all", lambda *_, **__: {})
     record = types.SimpleNamespace(name="job", hosts=["gpu1"], is_open=is_open, save=lambda: None)
-    assert run.stop(record) != 0 and record.is_open is is_open
+    assert controller.stop(record) != 0 and record.is_open is is_open
 
 
 @pytest.mark.parametrize("is_repository", [False, True])

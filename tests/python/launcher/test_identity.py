@@ -11,9 +11,9 @@ import stores
 
 import _gradfold_startup
 from _gradfold_startup import messages, seeds
-from gradfold._launcher import checkpoint_directory
 from gradfold._launcher.core.sources import Sources
 from gradfold._launcher.identity import Identity
+from gradfold._launcher.storage import checkpoint_directory
 
 
 class Worker:

@@ -12,16 +12,17 @@ import pytest
 from server import wait_until
 
 import gradfold
-from _gradfold_command.run_files import AGENT_VARIABLE
-from gradfold._launcher import addresses, checkpoint_directory
-from gradfold._launcher.checkpoint_directory import claim
 from gradfold._launcher.core.coordinator import best_server
 from gradfold._launcher.core.events import Server
 from gradfold._launcher.errors import LaunchError
-from gradfold._launcher.join import Join, ServerKeys
-from gradfold._launcher.machine_server import MachineServer
+from gradfold._launcher.network import addresses
+from gradfold._launcher.network.join import Join, ServerKeys
+from gradfold._launcher.network.machine_server import MachineServer
+from gradfold._launcher.network.peers import Peers
 from gradfold._launcher.options import parse_run_options
-from gradfold._launcher.peers import Peers
+from gradfold._launcher.storage import checkpoint_directory
+from gradfold._launcher.storage.checkpoint_directory import claim
+from gradfold._runs.run_directory import AGENT_VARIABLE
 
 SECRET = "the secret of these tests"
 

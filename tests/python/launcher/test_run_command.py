@@ -14,7 +14,6 @@ from harness import die_with_the_tests
 from network import Command, environment, needs_launcher
 from server import Server, wait_until
 
-import _gradfold_command
 import _gradfold_startup
 import gradfold
 from gradfold._launcher.options import parse_run_options, run_parser
@@ -95,7 +94,7 @@ def test_the_python_of_the_script_needs_gradfold_and_pytorch(run, tmp_path):
     python = tmp_path / "env/bin/python3"
     active = {"PATH": f"{python.parent}:{environment(tmp_path)['PATH']}"}  # the script uses env
     (tmp_path / "only").mkdir()
-    (tmp_path / "only/_gradfold_command").symlink_to(*_gradfold_command.__path__)
+    (tmp_path / "only/gradfold").symlink_to(*gradfold.__path__)
     assert f"cannot load the package gradfold in '{python}'" in said(
         run("", "train.py", PYTHONPATH=str(tmp_path / "only"), **active), 1
     )
@@ -106,7 +105,6 @@ def test_the_python_of_the_script_needs_gradfold_and_pytorch(run, tmp_path):
         *xxhash.__path__,
         numpy,
         f"{numpy}.libs",
-        *gradfold.__path__,
         *_gradfold_startup.__path__,
     ):
         (tmp_path / "only" / os.path.basename(path)).symlink_to(path)

@@ -6,7 +6,7 @@ import gpus
 import pytest
 from network import Command, environment, needs_launcher
 
-from gradfold._launcher.selftest import Results, judge
+from gradfold._cli.check import Results, judge
 
 RIGHT = {
     "first_step": 4,

@@ -14,14 +14,14 @@ from server import wait_until
 from test_fault_tolerance import is_running
 
 import gradfold
-from gradfold._launcher import link_rates
-from gradfold._launcher.addresses import Route, host_of, route_to, servers_of
 from gradfold._launcher.core.machines import Attempt
 from gradfold._launcher.errors import AttemptAborted
-from gradfold._launcher.join import ServerKeys
-from gradfold._launcher.machine_server import MachineServer
-from gradfold._launcher.meeting import Meeting
-from gradfold._launcher.shard_servers import ShardServers
+from gradfold._launcher.network import link_rates
+from gradfold._launcher.network.addresses import Route, host_of, route_to, servers_of
+from gradfold._launcher.network.join import ServerKeys
+from gradfold._launcher.network.machine_server import MachineServer
+from gradfold._launcher.network.rendezvous import Meeting
+from gradfold._launcher.network.shard_servers import ShardServers
 
 
 class Launcher:

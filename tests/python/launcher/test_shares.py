@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from gradfold._launcher import shares
+from gradfold._launcher.network import shard_weights
 
 
 def seconds(parts, rates, machines):
@@ -31,7 +31,7 @@ def test_no_other_shares_are_faster(machines, dedicated):
     for _ in range(15):
         spread = draw.choice([1.3, 2, 10])
         rates = [spread ** draw.uniform(-1, 1) for _ in range(machines + dedicated)]
-        chosen = shares.choose(rates, machines)
+        chosen = shard_weights.choose(rates, machines)
         assert all(isinstance(share, int) and share >= 0 for share in chosen), rates
         best = min(seconds(split, rates, machines) for split in splits)
         assert seconds(chosen, rates, machines) <= 1.02 * best, rates  # the shares are rounded
@@ -40,7 +40,7 @@ def test_no_other_shares_are_faster(machines, dedicated):
 @pytest.mark.parametrize("machines", [*range(2, 9), 64])
 def test_equal_rates_give_exactly_the_shares_of_byteps(machines):
     for dedicated in range(machines + 2):
-        chosen = shares.choose([2e8] * (machines + dedicated), machines)
+        chosen = shard_weights.choose([2e8] * (machines + dedicated), machines)
         expected = [max(0, machines - dedicated)] * machines + [2 * (machines - 1)] * dedicated
         assert [share * max(expected) for share in chosen] == [
             share * max(chosen) for share in expected
@@ -60,5 +60,5 @@ def test_equal_rates_give_exactly_the_shares_of_byteps(machines):
     ],
 )
 def test_only_clear_differences_count(measured, machines, expected):
-    rates = shares.without_noise([1e6 * mbit for mbit in measured], machines)
+    rates = shard_weights.without_noise([1e6 * mbit for mbit in measured], machines)
     assert rates == [1e6 * mbit for mbit in expected]

@@ -14,9 +14,9 @@ from pages import pasted
 from server import wait_until
 from unattended import Home
 
-from _gradfold_command import crontab, run_files
-from gradfold._launcher import processes
 from gradfold._launcher.core import events
+from gradfold._launcher.workers import processes
+from gradfold._runs import crontab, run_directory
 
 
 @pytest.fixture
@@ -293,8 +293,10 @@ def test_a_table_that_cannot_be_read_is_never_replaced(tmp_path, monkeypatch):
 
 
 def test_a_log_keeps_the_newest_lines_and_no_secret(tmp_path, monkeypatch):
-    monkeypatch.setattr(run_files, "MAX_LOG_BYTES", 1000)
-    log = run_files.LogFile(tmp_path / "log", run_files.Redactor({"GRADFOLD_JOIN": "hunter2@a"}))
+    monkeypatch.setattr(run_directory, "MAX_LOG_BYTES", 1000)
+    log = run_directory.LogFile(
+        tmp_path / "log", run_directory.Redactor({"GRADFOLD_JOIN": "hunter2@a"})
+    )
     reader, writer = os.pipe()
     os.write(writer, b"".join(b"%d hunter2 \xff\r" % i for i in range(1000)) + b"no end")
     os.close(writer)

@@ -11,14 +11,14 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import gradfold
-from gradfold import _records
-from gradfold._mirror import machines as machines_module
-from gradfold._mirror.cuts import Cuts
+from gradfold._mirror import transfer as machines_module
 from gradfold._mirror.directory import SMALL_BYTES, Directory
-from gradfold._mirror.machines import Machines, MirrorError, Stopped
+from gradfold._mirror.manifest import State
 from gradfold._mirror.mirror import Mirror, PartlyShared
-from gradfold._mirror.state import State
+from gradfold._mirror.scan_points import Cuts
 from gradfold._mirror.store import Store
+from gradfold._mirror.transfer import Machines, MirrorError, Stopped
+from gradfold._util import records
 
 LARGE = 2 * SMALL_BYTES
 attempts = itertools.count()
@@ -228,7 +228,7 @@ def test_a_state_with_a_path_that_leaves_the_directory_is_refused(path):
     file = f'{{"path":"{path}","blob":"{16 * "0"}","size":0,"modified_ns":0,"mode":0,"machine":0}}'
     for fields in (f'{{"files":[{file}]}}', f'{{"directories":["{path}"]}}'):
         with pytest.raises(ValueError, match="leaves the mirrored directory"):
-            _records.decode(State, fields.encode())
+            records.decode(State, fields.encode())
 
 
 def test_a_shared_directory_is_left_alone(address, two, tmp_path):

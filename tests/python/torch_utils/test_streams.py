@@ -4,8 +4,8 @@ import fakecuda
 import gpus
 from gpus import DEVICE, torch
 
-from gradfold._checkpoint import replication
 from gradfold._checkpoint.serialization import to_blobs
+from gradfold._checkpoint.storage import replication
 from gradfold._torch_utils import streams
 
 

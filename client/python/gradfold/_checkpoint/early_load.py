@@ -20,12 +20,12 @@ from typing import Any
 import torch
 
 from gradfold._checkpoint.manager import storage_of_next_loop
-from gradfold._checkpoint.names import respell
 from gradfold._checkpoint.ranks import RankError, Ranks
 from gradfold._checkpoint.serialization import StateDict, loading
-from gradfold._checkpoint.state_dict import load_object, restored, unwrapped, with_replica
-from gradfold._checkpoint.storage import IncompleteCheckpoint
-from gradfold._log import once_per_machine
+from gradfold._checkpoint.state.names import respell
+from gradfold._checkpoint.state.state_dict import load_object, restored, unwrapped, with_replica
+from gradfold._checkpoint.storage.distributed_store import IncompleteCheckpoint
+from gradfold._util.log import once_per_machine
 
 logger = logging.getLogger(__name__)
 logger.addFilter(once_per_machine)

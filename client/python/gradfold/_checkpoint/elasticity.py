@@ -12,9 +12,9 @@ import torch
 
 from _gradfold_startup import messages, world
 from _gradfold_startup.imports import after_import
-from gradfold._client import env
 from gradfold._torch_utils import internals
 from gradfold._torch_utils.dtensor import is_sharded
+from gradfold._util import env
 
 
 def refuse_range(sharding: str) -> None:

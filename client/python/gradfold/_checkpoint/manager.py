@@ -26,12 +26,8 @@ from collections.abc import Iterable
 import torch
 
 from _gradfold_startup import messages
-from gradfold._checkpoint import elasticity, pretrained
-from gradfold._checkpoint.data_position import warn_of_shuffle_buffer
-from gradfold._checkpoint.fingerprint import Fingerprint
-from gradfold._checkpoint.hyperparameters import Hyperparameters, Overrides, learning_rates
-from gradfold._checkpoint.local_store import LocalStore
-from gradfold._checkpoint.names import respell
+from gradfold._checkpoint import elasticity
+from gradfold._checkpoint.export import pretrained
 from gradfold._checkpoint.ranks import RankError, Ranks
 from gradfold._checkpoint.replica_check import InputCheck, ReplicaCheck, ddp_models
 from gradfold._checkpoint.resume_checks import (
@@ -40,17 +36,26 @@ from gradfold._checkpoint.resume_checks import (
     warn_of_persistent_workers,
 )
 from gradfold._checkpoint.serialization import StateDict, loading
-from gradfold._checkpoint.state_dict import TrainingState, with_replica
-from gradfold._checkpoint.storage import CheckpointStorage, HashedState, IncompleteCheckpoint
-from gradfold._client import env
+from gradfold._checkpoint.state.data_position import warn_of_shuffle_buffer
+from gradfold._checkpoint.state.fingerprint import Fingerprint
+from gradfold._checkpoint.state.hyperparameters import Hyperparameters, Overrides, learning_rates
+from gradfold._checkpoint.state.names import respell
+from gradfold._checkpoint.state.state_dict import TrainingState, with_replica
+from gradfold._checkpoint.storage.distributed_store import (
+    CheckpointStorage,
+    HashedState,
+    IncompleteCheckpoint,
+)
+from gradfold._checkpoint.storage.local_store import LocalStore
 from gradfold._diloco import config
 from gradfold._diloco.registry import registry
-from gradfold._log import once_per_machine
 from gradfold._monitoring.meter import meter
 from gradfold._torch_utils import progress
 from gradfold._torch_utils.devices import tensors_in
 from gradfold._torch_utils.dtensor import is_sharded
 from gradfold._torch_utils.internals import is_joining, is_within_reduction, not_compiled
+from gradfold._util import env
+from gradfold._util.log import once_per_machine
 from gradfold.distributed import _versions
 from gradfold.distributed._own_group import meet
 

@@ -16,8 +16,8 @@ import torch
 import torch.distributed as dist
 
 from gradfold._checkpoint.serialization import Schema, pack, unpack
-from gradfold._log import printable
 from gradfold._torch_utils.memory import Bytes
+from gradfold._util.log import printable
 from gradfold.distributed._own_group import own_group
 
 logger = logging.getLogger(__name__)

@@ -10,11 +10,11 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from gradfold._checkpoint.ranks import Ranks
-from gradfold._checkpoint.variables import hashes
+from gradfold._checkpoint.state.variables import hashes
 from gradfold._diloco import config
-from gradfold._log import once_per_machine
 from gradfold._torch_utils.dtensor import is_opaque, is_sharded, local
 from gradfold._torch_utils.streams import on_host
+from gradfold._util.log import once_per_machine
 from gradfold.distributed._own_group import own_group
 
 logger = logging.getLogger(__name__)

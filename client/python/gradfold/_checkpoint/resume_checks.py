@@ -18,9 +18,9 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader
 
-from gradfold._log import once_per_machine
 from gradfold._torch_utils.dtensor import is_opaque, local
 from gradfold._torch_utils.internals import not_compiled
+from gradfold._util.log import once_per_machine
 
 logger = logging.getLogger(__name__)
 logger.addFilter(once_per_machine)

@@ -25,11 +25,11 @@ from typing import Any
 import numpy as np
 import torch
 
-from gradfold._log import printable
 from gradfold._torch_utils.devices import WAS_ON_DEVICE, check_device
 from gradfold._torch_utils.dtensor import inner_tensors, is_opaque, local
 from gradfold._torch_utils.memory import Bytes, memory_of
 from gradfold._torch_utils.streams import on_host
+from gradfold._util.log import printable
 
 StateDict = dict[str, Any]
 Schema = type | tuple["Schema", ...] | list[Any] | dict[Any, Any]  # see checked()

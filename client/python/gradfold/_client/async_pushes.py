@@ -20,7 +20,7 @@ from gradfold import errors
 from gradfold._client.ffi import ffi, lib
 from gradfold._client.guard import Guard
 from gradfold._client.operation import WAIT_SLICE_MS, Submission
-from gradfold._log import printable
+from gradfold._util.log import printable
 
 logger = logging.getLogger(__name__)
 

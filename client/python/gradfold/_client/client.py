@@ -16,7 +16,7 @@ from numpy.typing import DTypeLike
 
 from gradfold import errors
 from gradfold._client import arrays as arrays_module
-from gradfold._client import env, interrupt, transfer
+from gradfold._client import interrupt, transfer
 from gradfold._client import job as job_module
 from gradfold._client.arrays import JobAndPart, Key, milliseconds, unsigned
 from gradfold._client.async_pushes import AsyncPushes
@@ -27,7 +27,8 @@ from gradfold._client.kv import KEYS_PART, Values, key_bytes, put_result, read_r
 from gradfold._client.operation import Operation, Result, Submission
 from gradfold._client.transfer import NO_SCALARS, Pull, PullResult, Push, PushResult, Scalars
 from gradfold._client.trees import Bfloat16, Structure, Tree
-from gradfold._log import printable
+from gradfold._util import env
+from gradfold._util.log import printable
 
 logger = logging.getLogger(__name__)
 

@@ -12,10 +12,11 @@ from typing import Any, Literal, NamedTuple
 from numpy.typing import NDArray
 
 from gradfold import errors
-from gradfold._client import env, interrupt
+from gradfold._client import interrupt
 from gradfold._client.arrays import dtype_name, milliseconds
 from gradfold._client.client import DEFAULT_ADDRESS
 from gradfold._client.ffi import CODES, CData, Struct, ffi, lib, to_str
+from gradfold._util import env
 
 ALL_RANKS: int = lib.GF_ALL_RANKS
 Reduction = Literal["sum", "mean"]

@@ -3,7 +3,8 @@
 import os
 from typing import Any, TypeAlias
 
-from gradfold._client import _bindings, env
+from gradfold._client import _bindings
+from gradfold._util import env
 from gradfold._version import VERSION
 
 CData: TypeAlias = Any  # an object of cffi, whose members exist only at run time

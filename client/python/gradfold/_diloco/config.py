@@ -3,7 +3,7 @@
 import os
 from dataclasses import dataclass
 
-from gradfold._client import env
+from gradfold._util import env
 from gradfold.distributed._compression import chosen_compression
 
 MOMENTUM_WARMUP_STEPS = 300

@@ -22,10 +22,10 @@ from gradfold._diloco.registry import registry
 from gradfold._diloco.synchronizer import Model, Synchronizer
 from gradfold._diloco.topology import Topology, current_topology
 from gradfold._diloco.weight_copies import has_detached_copy, parameters_of
-from gradfold._log import once_per_machine
 from gradfold._torch_utils import internals
 from gradfold._torch_utils.dtensor import is_sharded
 from gradfold._torch_utils.streams import has_streams
+from gradfold._util.log import once_per_machine
 
 logger = logging.getLogger(__name__)
 logger.addFilter(once_per_machine)

@@ -12,9 +12,9 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from gradfold._checkpoint.data_position import is_a
 from gradfold._checkpoint.ranks import Ranks
-from gradfold._checkpoint.variables import hashes
+from gradfold._checkpoint.state.data_position import is_a
+from gradfold._checkpoint.state.variables import hashes
 from gradfold._integrations import support
 from gradfold._torch_utils.dtensor import is_opaque, is_sharded
 from gradfold._torch_utils.patches import replaced

@@ -16,17 +16,17 @@ from typing import Any
 
 import torch
 
-from gradfold._checkpoint.callbacks import CallbackAttributes
-from gradfold._checkpoint.data_position import is_a, is_stream, skip
 from gradfold._checkpoint.early_load import EarlyLoad
 from gradfold._checkpoint.manager import CheckpointManager, has_had_loop, is_launched, skip_loop
-from gradfold._checkpoint.rng import Epoch, batch_size_of
-from gradfold._checkpoint.state_dict import restored
-from gradfold._checkpoint.variables import hashes
+from gradfold._checkpoint.state.callbacks import CallbackAttributes
+from gradfold._checkpoint.state.data_position import is_a, is_stream, skip
+from gradfold._checkpoint.state.rng import Epoch, batch_size_of
+from gradfold._checkpoint.state.state_dict import restored
+from gradfold._checkpoint.state.variables import hashes
 from gradfold._integrations import best_model, loggers, support
-from gradfold._log import once_per_machine
 from gradfold._torch_utils.devices import is_stateful, tensors_in
 from gradfold._torch_utils.patches import replaced
+from gradfold._util.log import once_per_machine
 from gradfold.torch import average_weights, log
 
 logger = logging.getLogger(__name__)

@@ -14,7 +14,7 @@ import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from gradfold._checkpoint.data_position import is_a
+from gradfold._checkpoint.state.data_position import is_a
 from gradfold._integrations import support
 from gradfold._torch_utils.patches import replaced
 

@@ -17,11 +17,11 @@ from _gradfold_startup import world
 from gradfold._checkpoint.manager import has_checkpoint, is_inside_loop, is_launched
 from gradfold._checkpoint.ranks import RankError, Ranks
 from gradfold._checkpoint.serialization import to_blobs, without_functions
-from gradfold._checkpoint.state_dict import check_modules, check_stateful
-from gradfold._client import env
-from gradfold._log import once_per_machine
+from gradfold._checkpoint.state.state_dict import check_modules, check_stateful
 from gradfold._torch_utils.devices import is_stateful
 from gradfold._torch_utils.progress import has_trained
+from gradfold._util import env
+from gradfold._util.log import once_per_machine
 from gradfold.distributed import _own_group, _versions
 
 logger = logging.getLogger(__name__)

@@ -11,12 +11,12 @@ from typing import Any
 
 import torch
 
-from gradfold._checkpoint.callbacks import CallbackAttributes
-from gradfold._checkpoint.data_position import is_stream
 from gradfold._checkpoint.early_load import EarlyLoad
 from gradfold._checkpoint.manager import CheckpointManager, skip_loop
-from gradfold._checkpoint.rng import Epoch
-from gradfold._checkpoint.state_dict import unwrapped
+from gradfold._checkpoint.state.callbacks import CallbackAttributes
+from gradfold._checkpoint.state.data_position import is_stream
+from gradfold._checkpoint.state.rng import Epoch
+from gradfold._checkpoint.state.state_dict import unwrapped
 from gradfold._integrations import best_model, loggers, support, trainer_mirror
 from gradfold._torch_utils.patches import replaced
 from gradfold.torch import average_weights, log

@@ -16,13 +16,12 @@ from typing import Any
 from _gradfold_startup import messages, seeds
 from gradfold._checkpoint.manager import take_loop_number
 from gradfold._checkpoint.ranks import Ranks
-from gradfold._client import env
 from gradfold._integrations import loggers, support
-from gradfold._log import once_per_machine
-from gradfold._monitoring import words
 from gradfold._monitoring.meter import meter
 from gradfold._torch_utils import progress
 from gradfold._torch_utils.patches import replaced
+from gradfold._util import env, formatting
+from gradfold._util.log import once_per_machine
 from gradfold.torch import log
 
 logger = logging.getLogger(__name__)
@@ -153,8 +152,8 @@ class Mirrored(_Callback):  # type: ignore[misc]
         logger.info(
             "a failure costs the work since the Trainer's last mirrored checkpoint: up to %s, or "
             "about %s, plus the time of the copy. save_steps changes that",
-            words.counted(steps, "step"),
-            words.duration(seconds),
+            formatting.counted(steps, "step"),
+            formatting.duration(seconds),
         )
 
     def on_log(

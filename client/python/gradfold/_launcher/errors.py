@@ -1,16 +1,6 @@
 """The exceptions that end a command or an attempt."""
 
-import enum
-
-
-class ExitStatus(enum.IntEnum):
-    """As in `gradfold help`."""
-
-    FAILED = 1
-    USAGE = 2
-    FILE = 3
-    UNREACHABLE = 4
-    INTERRUPTED = 130
+from gradfold._util.exit_status import ExitStatus
 
 
 class LaunchError(Exception):

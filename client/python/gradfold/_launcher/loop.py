@@ -17,20 +17,21 @@ from typing import TYPE_CHECKING
 
 from gradfold._client.client import Client
 from gradfold._launcher import threads
-from gradfold._launcher.checkpoint_directory import MachineDirectory, MachineRecord
 from gradfold._launcher.core import events
+from gradfold._launcher.core.machine_record import MachineRecord
 from gradfold._launcher.core.state import State
 from gradfold._launcher.core.supervisor import step
-from gradfold._launcher.disk import Disk
-from gradfold._launcher.inbox import Inbox
-from gradfold._launcher.owner import Owner
-from gradfold._launcher.peers import Peers
-from gradfold._launcher.processes import WorkerProcesses
+from gradfold._launcher.network.peers import Peers
+from gradfold._launcher.network.session import Session
 from gradfold._launcher.publisher import Publisher
-from gradfold._launcher.session import Session
+from gradfold._launcher.run_log import Owner
+from gradfold._launcher.storage.checkpoint_directory import MachineDirectory
+from gradfold._launcher.storage.disk import Disk
+from gradfold._launcher.workers.processes import WorkerProcesses
+from gradfold._launcher.workers.worker_socket import Inbox
 
 if TYPE_CHECKING:
-    from gradfold._launcher.agent import Agent  # which imports PyTorch
+    from gradfold._launcher.workers.elastic_agent import Agent  # which imports PyTorch
 
 logger = logging.getLogger(__name__)
 

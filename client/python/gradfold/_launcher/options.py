@@ -14,11 +14,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
-from _gradfold_command.run_files import AGENT_VARIABLE
-from gradfold._client import env
-from gradfold._launcher import addresses
-from gradfold._launcher.errors import ExitStatus, LaunchError
-from gradfold._launcher.join import Join
+from gradfold._launcher.errors import LaunchError
+from gradfold._launcher.network import addresses
+from gradfold._launcher.network.join import Join
+from gradfold._runs.run_directory import AGENT_VARIABLE
+from gradfold._util import env
+from gradfold._util.exit_status import ExitStatus
 
 _MAX_NODES = 4096
 _COMPRESSIONS = ("none", "bf16", "int8", "int4")

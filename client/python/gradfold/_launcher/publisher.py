@@ -16,16 +16,19 @@ import zlib
 from collections.abc import Iterator
 from pathlib import Path
 
-from gradfold import _records, errors
+from gradfold import errors
 from gradfold._client.client import Client
-from gradfold._launcher import checkpoint_directory, links, threads
+from gradfold._launcher import threads
 from gradfold._launcher.core import overview
 from gradfold._launcher.core.events import ReportsRead
 from gradfold._launcher.core.machines import LEASE_SECONDS
 from gradfold._launcher.core.state import Phase, State
-from gradfold._launcher.machine_server import MachineServer
+from gradfold._launcher.network import links
+from gradfold._launcher.network.machine_server import MachineServer
+from gradfold._launcher.storage import checkpoint_directory
 from gradfold._monitoring.status import FINAL_STATES, MachineReport, Status
 from gradfold._monitoring.status import State as ShownState
+from gradfold._util import records
 
 logger = logging.getLogger(__name__)
 
@@ -112,9 +115,9 @@ class Publisher:
                 if self._coordinator:
                     self._coordinator.close()
                 self._coordinator = StatusServer(address, None, self._job)
-            prefix, value = f"{_REPORTS}{attempt}/", _records.encode(own)
+            prefix, value = f"{_REPORTS}{attempt}/", records.encode(own)
             if values := self._coordinator.exchange(prefix, str(own.rank), value, LEASE_SECONDS):
-                reports = [_records.decode(MachineReport, value) for value in values]
+                reports = [records.decode(MachineReport, value) for value in values]
                 return ReportsRead([report for report in reports if report.rank != own.rank])
         return None
 
@@ -128,7 +131,7 @@ def _best_effort() -> Iterator[None]:
 
 
 class StatusFile:
-    """A file that `gradfold status` finds on this machine. _gradfold_command/status.py reads it."""
+    """A file that `gradfold status` finds on this machine. _runs/reports.py reads it."""
 
     def __init__(self, checkpoints: Path) -> None:
         """checkpoints: The directory that this launcher has locked."""

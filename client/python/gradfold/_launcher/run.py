@@ -1,13 +1,12 @@
-"""`gradfold run`: sets this machine up, and lets the supervisor take part in the job.
+"""The launcher: sets this machine up, and lets the supervisor take part in the job.
 
-1. Mistakes that need no PyTorch are reported first, because its import takes seconds.
+1. The command has reported mistakes that need no PyTorch, because its import takes seconds.
 2. The launcher claims a checkpoint directory, and starts its server. If the checkpoint is that of
    a finished or a different command, the user must choose --resume or --fresh.
 3. From then on, core/supervisor.py decides everything, and `loop` performs that.
 """
 
 import contextlib
-import dataclasses
 import hashlib
 import importlib.metadata
 import importlib.util
@@ -21,36 +20,37 @@ import shutil
 import socket
 import sys
 import tempfile
-from collections.abc import Sequence
 from pathlib import Path
 
 import _gradfold_startup
-from _gradfold_command import keeper
-from _gradfold_command.run_files import AGENT_VARIABLE, RunFiles
 from _gradfold_startup import seeds
 from gradfold import errors
-from gradfold._checkpoint.local_store import LocalStore
-from gradfold._client import env
+from gradfold._checkpoint.storage.local_store import LocalStore
 from gradfold._client.client import Client
-from gradfold._launcher import addresses, checkpoint_directory, links, owner
-from gradfold._launcher.checkpoint_directory import SECRET_FILE, MachineDirectory
+from gradfold._launcher import run_log
 from gradfold._launcher.core import events
 from gradfold._launcher.core.checkpoints import Checkpoints
 from gradfold._launcher.core.machines import Command
 from gradfold._launcher.core.restart_policy import NO_RESTART
 from gradfold._launcher.core.state import Phase, Settings, State
-from gradfold._launcher.disk import Disk, create_snapshots
-from gradfold._launcher.errors import ExitStatus, LaunchError
+from gradfold._launcher.errors import LaunchError
 from gradfold._launcher.identity import Identity
-from gradfold._launcher.inbox import Inbox
-from gradfold._launcher.join import DEFAULT_PORT, Join, ServerKeys
 from gradfold._launcher.loop import Loop
-from gradfold._launcher.machine_server import MachineServer
-from gradfold._launcher.options import RunOptions, parse_run_options
-from gradfold._launcher.peers import Peers
+from gradfold._launcher.network import addresses, links
+from gradfold._launcher.network.join import DEFAULT_PORT, Join, ServerKeys
+from gradfold._launcher.network.machine_server import MachineServer
+from gradfold._launcher.network.peers import Peers
+from gradfold._launcher.network.shard_servers import ShardServers
+from gradfold._launcher.options import RunOptions
 from gradfold._launcher.publisher import Publisher
-from gradfold._launcher.shard_servers import ShardServers
+from gradfold._launcher.storage import checkpoint_directory
+from gradfold._launcher.storage.checkpoint_directory import SECRET_FILE, MachineDirectory
+from gradfold._launcher.storage.disk import Disk, create_snapshots
+from gradfold._launcher.workers.worker_socket import Inbox
 from gradfold._monitoring import status
+from gradfold._runs.run_directory import RunFiles
+from gradfold._util import env
+from gradfold._util.exit_status import ExitStatus
 from gradfold.distributed import check_pytorch
 
 logger = logging.getLogger(__name__)
@@ -58,52 +58,14 @@ logger = logging.getLogger(__name__)
 _RECONNECT_SECONDS = 60.0  # between two lines about a dedicated server that does not answer
 # Machines with one secret must meet even if their commands, and so their default names, differ.
 _UNNAMED_JOB = "training"
-_SIGNALLED = "stopped by a signal"
+SIGNALLED = "stopped by a signal"
 _BACKENDS = {
     "gradfold": 'gradfold all-reduces, also if the script asks for "nccl" or "gloo"',
     "native": "the script gets the backend that it asks for, such as NCCL",
 }
 
 
-def main(argv: Sequence[str]) -> int:
-    options = parse_run_options(argv)
-    if options.hosts:
-        from gradfold._launcher import on_hosts
-
-        return on_hosts.main(options, _default_name(options))
-    _check_script(options)
-    kept = owner.kept_files()
-    if options.detach and not kept:
-        return _detach(options, argv)
-    os.environ.pop(AGENT_VARIABLE, None)  # a command that the script starts is the user's own
-    if os.environ.pop(env.JOIN, None) and not options.join:  # workers get only a token
-        logger.warning("ignoring %s, which is for several machines without --server", env.JOIN)
-    if options.fresh and os.environ.get("SLURM_RESTART_COUNT", "0") != "0":
-        logger.info("--fresh has no effect, because Slurm has requeued this job")
-        options = dataclasses.replace(options, fresh=False)
-    is_restart = kept is not None and kept.started.exists()
-    options = dataclasses.replace(options, fresh=options.fresh and not is_restart)
-    try:
-        with contextlib.ExitStack() as stack:
-            _Launcher(options, stack, kept, is_restart).run()
-    except KeyboardInterrupt as interrupt:
-        command = "The command without --fresh" if options.fresh else "The same command"
-        reason = str(interrupt) or _SIGNALLED
-        logger.info("%s. %s resumes from a checkpoint, if there is one", reason, command)
-        raise
-    return 0
-
-
-def _detach(options: RunOptions, argv: Sequence[str]) -> int:
-    root = (options.checkpoint_dir or checkpoint_directory.default_root()).absolute()
-    name = _choose_name(options, root, _identity_of(options))
-    try:
-        return keeper.detach(RunFiles.of(name), list(argv), root, options.notify)
-    except (keeper.DetachError, OSError) as error:
-        raise LaunchError(f"cannot start job '{name}' in the background: {error}") from None
-
-
-class _Launcher:
+class Launcher:
     """All that outlives an attempt. The stack closes it.
 
     Args:
@@ -130,10 +92,10 @@ class _Launcher:
                 "another --checkpoint-dir",
                 ExitStatus.USAGE,
             )
-        identity = _identity_of(options)
-        self._name = kept.name if kept else _choose_name(options, self._root, identity)
+        identity = identity_of(options)
+        self._name = kept.name if kept else choose_name(options, self._root, identity)
         self._is_kept, self._is_restart = kept is not None, is_restart
-        self._owner = owner.Owner(kept or RunFiles.of(self._name), self._is_kept, options.notify)
+        self._owner = run_log.Owner(kept or RunFiles.of(self._name), self._is_kept, options.notify)
         stack.callback(self._owner.close)
         stack.push(self._log_end)
         self._job = self._name if options.nnodes.max == 1 else options.job or _UNNAMED_JOB
@@ -159,7 +121,7 @@ class _Launcher:
     def _log_end(self, _: object, error: BaseException | None, __: object) -> None:
         """The terminal gets these lines from the callers."""
         if isinstance(error, KeyboardInterrupt):
-            self._owner.write_last_line(str(error) or _SIGNALLED)
+            self._owner.write_last_line(str(error) or SIGNALLED)
         else:
             self._owner.write_last_line(str(error) if error else "the job has finished")
 
@@ -207,7 +169,7 @@ class _Launcher:
     ) -> State:
         """Returns the last state."""
         _import_torch()
-        from gradfold._launcher.agent import Agent
+        from gradfold._launcher.workers.elastic_agent import Agent
 
         options, store, post = self._options, self._store, happenings.put
         inbox, servers = Inbox(post), ShardServers(options.listen, self._summing_server)
@@ -292,7 +254,7 @@ class _Launcher:
             directory=f"~/{directory.relative_to(home)}" if is_at_home else str(directory),
             own_address=self._server.local_address if self._server else None,
             has_peers=self._peers is not None,
-            default_name="" if options.job else _default_name(options),
+            default_name="" if options.job else default_name(options),
             changes=self._changes,
             hang_timeout=options.hang_timeout,
             is_kept=self._is_kept,
@@ -380,21 +342,21 @@ class _Launcher:
         return self._server
 
 
-def _identity_of(options: RunOptions) -> Identity:
+def identity_of(options: RunOptions) -> Identity:
     return Identity.of(options.command, not (options.module or options.no_python))
 
 
-def _choose_name(options: RunOptions, root: Path, identity: Identity) -> str:
+def choose_name(options: RunOptions, root: Path, identity: Identity) -> str:
     if options.job:
         return options.job
     resumed = identity if options.resume else None
-    name = checkpoint_directory.find_run(root, _default_name(options), resumed)
+    name = checkpoint_directory.find_run(root, default_name(options), resumed)
     if name and options.resume:
         logger.info("--resume takes job '%s', the last run of this script here", name)
-    return name or _default_name(options)
+    return name or default_name(options)
 
 
-def _check_script(options: RunOptions) -> None:
+def check_script(options: RunOptions) -> None:
     script = options.command[0]
     if options.no_python and not shutil.which(script):
         raise LaunchError(f"cannot run '{script}': no such executable", ExitStatus.FILE)
@@ -442,7 +404,7 @@ def _hash(*words: str) -> str:
     return hashlib.sha256(json.dumps(words).encode()).hexdigest()[:8]
 
 
-def _default_name(options: RunOptions) -> str:
+def default_name(options: RunOptions) -> str:
     """Returns a name that the same command gets again.
 
     With --checkpoint-dir, the command may come back anywhere. Otherwise the working directory

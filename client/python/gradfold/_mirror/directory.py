@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from gradfold._mirror.state import File, parents_of
+from gradfold._mirror.manifest import File, parents_of
 
 logger = logging.getLogger(__name__)
 

@@ -9,9 +9,9 @@ import secrets
 from dataclasses import dataclass, field, replace
 
 from gradfold._mirror.directory import PROBE_PREFIX, Directory, Scan, Version
-from gradfold._mirror.machines import Machines, MirrorError, Pair
-from gradfold._mirror.state import Changes, File, State, next_state, parents_of
+from gradfold._mirror.manifest import Changes, File, State, next_state, parents_of
 from gradfold._mirror.store import Store
+from gradfold._mirror.transfer import Machines, MirrorError, Pair
 
 logger = logging.getLogger(__name__)
 

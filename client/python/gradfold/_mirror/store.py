@@ -15,9 +15,9 @@ import shutil
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from gradfold import _records
 from gradfold._mirror.directory import SMALL_BYTES, Directory, Version, read_edges
-from gradfold._mirror.state import File, State
+from gradfold._mirror.manifest import File, State
+from gradfold._util import records
 
 logger = logging.getLogger(__name__)
 
@@ -61,20 +61,20 @@ class Store:
         return [file for state in self._read("local.json") for file in state.files]
 
     def write_local_files(self, files: Iterable[File]) -> None:
-        self._write_file("local.json", _records.encode(State(files=list(files))))
+        self._write_file("local.json", records.encode(State(files=list(files))))
 
     def _read(self, pattern: str) -> list[State]:
         states = []
         for path in self.path.glob(pattern):
             try:
-                states.append(_records.decode(State, path.read_bytes()))
+                states.append(records.decode(State, path.read_bytes()))
             except (OSError, ValueError) as error:
                 logger.warning("cannot read '%s': %s", path, error)
         return states
 
     def write(self, state: State) -> None:
         _sync(self._blobs)
-        self._write_file(f"state-{state.number}.json", _records.encode(state))
+        self._write_file(f"state-{state.number}.json", records.encode(state))
         if state.files or state.step:
             self._write_file(RESUMABLE, str(state.step).encode())
         for directory in (self.path, *self.path.parents[:4]):  # the directories may be new, too

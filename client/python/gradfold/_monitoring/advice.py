@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from gradfold._monitoring.progress import StepCost
-from gradfold._monitoring.words import duration
+from gradfold._util.formatting import duration
 
 # CPU nanoseconds of all threads of a worker, without its server, on an AMD EPYC. The benchmark
 # tests/benchmarks/side_by_side shows the first two as "CPU time of a worker".

@@ -16,8 +16,8 @@ from dataclasses import astuple
 from typing import NamedTuple
 
 from _gradfold_startup import messages
-from gradfold._client import env
 from gradfold._monitoring.progress import Progress, StepCost
+from gradfold._util import env
 
 STALL_SECONDS = 5.0  # a shorter wait for a collective is not reported
 _PUBLISHER = "GRADFOLD_METER_PID"

@@ -12,7 +12,7 @@ from typing import Any, Literal
 from gradfold._monitoring.history import History
 from gradfold._monitoring.progress import Progress, StepCost, with_stragglers
 from gradfold._monitoring.ranks import RankReport
-from gradfold._monitoring.words import counted, duration, size
+from gradfold._util.formatting import counted, duration, size
 
 State = Literal["running", "waiting", "restarting", "stopped", "failed", "finished"]
 FINAL_STATES = ("stopped", "failed", "finished")

@@ -10,8 +10,8 @@ import socket
 
 import torch
 
-from gradfold._client import env
-from gradfold._log import once_per_machine
+from gradfold._util import env
+from gradfold._util.log import once_per_machine
 
 logger = logging.getLogger(__name__)
 logger.addFilter(once_per_machine)

@@ -41,7 +41,7 @@ def register(name: str = "gradfold", *, before_new_group: Callable[[], None] | N
     import torch
 
     from gradfold._torch_utils import compat
-    from gradfold.distributed import _names
+    from gradfold.distributed import _backend_choice
 
     def create(options: compat.BackendOptions) -> Any:
         # Imported late, because register() may run during `import torch`.
@@ -49,8 +49,8 @@ def register(name: str = "gradfold", *, before_new_group: Callable[[], None] | N
 
         if before_new_group is not None:
             before_new_group()
-        return _backend.create(_names.asked_name(), options)
+        return _backend.create(_backend_choice.asked_name(), options)
 
     device = torch.accelerator.current_accelerator()
     compat.register_backend(create, ["cpu", device.type] if device else ["cpu"])
-    _names.replace(name)
+    _backend_choice.replace(name)

@@ -14,11 +14,11 @@ import torch
 import torch.distributed as dist
 
 from _gradfold_startup.imports import after_import
-from gradfold._client import env
 from gradfold._client.communicator import OuterStep
 from gradfold._torch_utils import compat, internals
 from gradfold._torch_utils.devices import RECORDING, check_device
 from gradfold._torch_utils.interrupt import interrupt
+from gradfold._util import env
 from gradfold.distributed import _collectives as collectives
 from gradfold.distributed import _own_group
 from gradfold.distributed._bootstrap import Members, rendezvous

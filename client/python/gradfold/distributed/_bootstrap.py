@@ -23,12 +23,12 @@ from typing import Any, NamedTuple
 
 from _gradfold_startup import world
 from gradfold import errors
-from gradfold._client import env
 from gradfold._client.client import Client
 from gradfold._client.deadline import POLL
 from gradfold._client.job import Part
 from gradfold._client.local_server import choose_server
 from gradfold._torch_utils.internals import Store
+from gradfold._util import env
 from gradfold.distributed._watchdog import CALL_SECONDS, TICK, Failure, Wait
 
 PREFIX = "c10d."  # of the names of all parts

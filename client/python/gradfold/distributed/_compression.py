@@ -3,7 +3,7 @@
 import os
 from typing import NamedTuple
 
-from gradfold._client import env
+from gradfold._util import env
 
 DTYPES = {"bf16": "bf16", "int8": "i8_block", "int4": "i4_block"}  # on the wire
 

@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterator, Sequence
 import torch
 
 from gradfold import errors
-from gradfold._client import env
 from gradfold._client.communicator import (
     Call,
     Collective,
@@ -28,6 +27,7 @@ from gradfold._client.communicator import (
 )
 from gradfold._monitoring.meter import meter
 from gradfold._torch_utils.streams import SharedBuffer
+from gradfold._util import env
 from gradfold.distributed import _arithmetic
 from gradfold.distributed._bootstrap import PREFIX, Members
 from gradfold.distributed._compression import Bucket

@@ -19,11 +19,11 @@ from urllib.parse import parse_qsl, urlparse
 import torch.distributed as dist
 
 from _gradfold_startup import world
-from gradfold._client import env
 from gradfold._client.client import Client
 from gradfold._client.deadline import FIRST_REPORT
 from gradfold._client.job_keys import attempt_prefix
 from gradfold._torch_utils import internals
+from gradfold._util import env
 from gradfold.distributed._store import Store
 
 logger = logging.getLogger(__name__)

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import torch
 
-from gradfold._log import once_per_machine
+from gradfold._util.log import once_per_machine
 from gradfold.distributed._own_group import OwnGroup
 
 logger = logging.getLogger(__name__)

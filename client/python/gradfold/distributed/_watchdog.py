@@ -7,8 +7,8 @@ from collections.abc import Callable
 import torch.distributed as dist
 
 from gradfold._client.deadline import Deadline
-from gradfold._log import printable
 from gradfold._torch_utils.interrupt import interrupt
+from gradfold._util.log import printable
 
 logger = logging.getLogger(__name__)
 

@@ -8,9 +8,9 @@ from sim_servers import Peers, Server, Session
 from sim_training import Workers
 
 from _gradfold_startup import messages
-from gradfold._launcher.checkpoint_directory import MachineRecord
 from gradfold._launcher.core import events, supervisor
 from gradfold._launcher.core.checkpoints import Checkpoints
+from gradfold._launcher.core.machine_record import MachineRecord
 from gradfold._launcher.core.machines import Command
 from gradfold._launcher.core.state import Phase, Settings, State
 from gradfold._launcher.identity import Identity
@@ -196,7 +196,7 @@ class Launcher:
 
 
 class Disk:
-    """Performs the actions on checkpoints in their order, like _launcher/disk.py."""
+    """Performs the actions on checkpoints in their order, like _launcher/storage/disk.py."""
 
     def __init__(self, launcher):
         self._launcher, self._world, self._host = launcher, launcher.world, launcher.host

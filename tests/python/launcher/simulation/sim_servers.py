@@ -1,4 +1,4 @@
-"""The keys of a server, and what _launcher/session.py and peers.py do with them."""
+"""The keys of a server, and what _launcher/network/session.py and peers.py do with them."""
 
 from gradfold._launcher.core import events
 from gradfold._launcher.core.machines import LEASE_SECONDS, Attempt, View

@@ -1,4 +1,5 @@
-"""The workers of an attempt. They make a step each second, and save like _checkpoint/storage.py."""
+"""The workers of an attempt. They make a step each second, and save like
+_checkpoint/storage/distributed_store.py."""
 
 import itertools
 import signal

@@ -7,7 +7,7 @@ from gradfold._launcher.core.events import ExplainHowToJoin
 from gradfold._launcher.core.machines import Attempt, View
 from gradfold._launcher.core.state import State
 from gradfold._launcher.identity import describe_arguments
-from gradfold._monitoring.words import duration
+from gradfold._util.formatting import duration
 
 
 def announce_attempt(state: State, view: View) -> None:

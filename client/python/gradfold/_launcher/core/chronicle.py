@@ -14,7 +14,7 @@ from gradfold._launcher.core.events import Action, Log, SaveHistory
 from gradfold._launcher.core.machines import Attempt, View
 from gradfold._monitoring.history import Cause, CauseKind, History
 from gradfold._monitoring.progress import Progress
-from gradfold._monitoring.words import duration
+from gradfold._util.formatting import duration
 
 STEP_CURVE = "seconds a step"  # no logged name has spaces
 _POINT_SECONDS = 1.0  # between two points of that curve

@@ -4,13 +4,13 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from _gradfold_startup.messages import Checkpoint, MirrorQuestion, Notice, Question
-from gradfold._launcher.checkpoint_directory import MachineRecord
+from gradfold._launcher.core.machine_record import MachineRecord
 from gradfold._launcher.core.machines import Attempt, Machine, View
-from gradfold._launcher.errors import ExitStatus
 from gradfold._monitoring.history import History
 from gradfold._monitoring.progress import Progress
 from gradfold._monitoring.ranks import Stack
 from gradfold._monitoring.status import MachineReport
+from gradfold._util.exit_status import ExitStatus
 
 
 class Server(NamedTuple):

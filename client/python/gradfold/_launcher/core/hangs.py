@@ -20,7 +20,7 @@ from gradfold._launcher.core.events import Action, Log, SampleWorkers, TakeStack
 from gradfold._launcher.core.machines import IdleLimit, Machine, Quiet
 from gradfold._monitoring.history import Cause, CauseKind
 from gradfold._monitoring.ranks import Activity, RankReport, Stack
-from gradfold._monitoring.words import duration
+from gradfold._util.formatting import duration
 
 IDLE_SECONDS = 90.0
 QUIET_SECONDS = 30.0  # without a step, beyond the usual time of two, after which ranks are reported

@@ -11,9 +11,9 @@ from gradfold._launcher.core.coordinator import Connection
 from gradfold._launcher.core.events import Answer, DeleteUncommitted, SaveRecord
 from gradfold._launcher.core.machines import Lease, View
 from gradfold._launcher.core.state import End, Phase, State
-from gradfold._launcher.errors import ExitStatus
 from gradfold._monitoring import progress
 from gradfold._monitoring.history import Cause, CauseKind
+from gradfold._util.exit_status import ExitStatus
 
 NO_SERVER = "the server of the job does not answer"
 _RECONNECT_SECONDS = 0.1

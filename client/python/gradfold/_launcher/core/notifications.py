@@ -4,12 +4,12 @@ At the end, the attempt's key names that machine. During a wait, it is the first
 have last seen. A machine that is cut off from all others cannot know better, and runs it, too.
 """
 
-from _gradfold_command.notify import WAIT_SECONDS
 from gradfold._launcher.core import overview
 from gradfold._launcher.core.events import Notify
 from gradfold._launcher.core.machines import Attempt, View
 from gradfold._launcher.core.state import Phase, State
-from gradfold._monitoring.words import duration
+from gradfold._runs.notify import WAIT_SECONDS
+from gradfold._util.formatting import duration
 
 
 def choose(view: View, attempt: Attempt) -> str:

@@ -8,7 +8,7 @@ from gradfold._monitoring import progress
 from gradfold._monitoring.ranks import RankReport
 from gradfold._monitoring.status import MachineReport, Status
 from gradfold._monitoring.status import State as ShownState
-from gradfold._monitoring.words import duration
+from gradfold._util.formatting import duration
 
 _QUIET_SECONDS = 30.0  # without a step, after which a running job mentions that
 _ADVICE_STEPS, _ADVICE_SECONDS = 4, 5.0  # the training that is needed before any advice

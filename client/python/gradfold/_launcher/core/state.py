@@ -4,19 +4,19 @@ import enum
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from gradfold._launcher.checkpoint_directory import MachineRecord
 from gradfold._launcher.core.checkpoints import Checkpoints
 from gradfold._launcher.core.chronicle import Chronicle
 from gradfold._launcher.core.coordinator import Connection
 from gradfold._launcher.core.events import Action, LinksProbed, Log, Server, WorkersEnded
 from gradfold._launcher.core.hangs import Watch
+from gradfold._launcher.core.machine_record import MachineRecord
 from gradfold._launcher.core.machines import Attempt, Command, LastAttempt, Lease, Machine, View
 from gradfold._launcher.core.sources import Sources
 from gradfold._launcher.core.workers import Workers
-from gradfold._launcher.errors import ExitStatus
 from gradfold._launcher.identity import Identity
 from gradfold._monitoring.history import History
 from gradfold._monitoring.status import MachineReport
+from gradfold._util.exit_status import ExitStatus
 
 
 class Phase(enum.Enum):

@@ -68,9 +68,9 @@ from gradfold._launcher.core.machines import (
 )
 from gradfold._launcher.core.state import End, Phase, Start, State
 from gradfold._launcher.core.workers import Workers
-from gradfold._launcher.errors import ExitStatus
 from gradfold._launcher.identity import different_files
 from gradfold._monitoring.history import Cause, CauseKind
+from gradfold._util.exit_status import ExitStatus
 
 _REWRITE_SECONDS = 1.0  # after which an attempt is written again if its key has not changed
 _LAST_SECONDS = 60.0  # for which a success waits for a silent server, to tell the others

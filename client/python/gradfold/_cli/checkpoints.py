@@ -1,0 +1,196 @@
+"""`gradfold checkpoints` and `gradfold export`. They read files, and need no running job."""
+
+import contextlib
+import importlib.util
+import logging
+import time
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+from gradfold._checkpoint.storage.archive import UnknownFormat
+from gradfold._checkpoint.storage.local_store import ArchiveSet
+from gradfold._checkpoint.storage.manifest import Manifest
+from gradfold._launcher.errors import LaunchError
+from gradfold._launcher.options import Parser, integer_from
+from gradfold._launcher.storage.checkpoint_directory import (
+    MachineDirectory,
+    default_root,
+    machine_directories,
+    read_record,
+)
+from gradfold._util import env
+from gradfold._util.exit_status import ExitStatus
+
+logger = logging.getLogger(__name__)
+
+
+def _add_root_option(parser: Parser) -> None:
+    parser.add(
+        "--checkpoint-dir",
+        env.CHECKPOINT_DIR,
+        type=Path,
+        default=default_root(),
+        metavar="DIR",
+        help="as for gradfold run [default: ~/.local/state/gradfold-checkpoints]",
+    )
+
+
+def checkpoints(argv: Sequence[str]) -> int:
+    parser = Parser(
+        "checkpoints",
+        "[JOB]...",
+        "Lists the checkpoint files of all jobs or of some, or deletes them.",
+    )
+    _add_root_option(parser)
+    parser.add("--delete", action="store_true", help="delete the checkpoints of the named jobs")
+    parser.add_argument("jobs", nargs="*", metavar="JOB")
+    args = parser.parse_intermixed_args(argv)
+    if args.delete and not args.jobs:
+        parser.error("--delete needs the names of jobs")
+    jobs = [_job_directory(args.checkpoint_dir, name) for name in args.jobs]
+    if args.delete:
+        _delete(jobs)
+    elif rows := [
+        row for job in jobs or sorted(args.checkpoint_dir.glob("*")) if (row := _row(job))
+    ]:
+        _print_table([("JOB", "STEP", "STATE", "SIZE", "WRITTEN", "DIRECTORY"), *rows])
+    else:
+        logger.info("there is no checkpoint file in '%s'", args.checkpoint_dir)
+    return 0
+
+
+def export(argv: Sequence[str]) -> int:
+    parser = Parser(
+        "export",
+        "JOB | DIRECTORY...",
+        "Writes the weights of the newest checkpoint. With FSDP2, name directories that together "
+        "have all shards.",
+    )
+    _add_root_option(parser)
+    parser.add(
+        "-o --output",
+        required=True,
+        metavar="PATH",
+        help="a .safetensors file, a .pt file, or a directory for from_pretrained()",
+    )
+    parser.add(
+        "--model",
+        type=integer_from(0),
+        default=0,
+        metavar="N",
+        help="which of the models that steps() has got [default: 0]",
+    )
+    parser.add_argument("sources", nargs="+", metavar="SOURCE")
+    args = parser.parse_intermixed_args(argv)
+    archives = _open(
+        Path(name) if _files(Path(name)) else _job_directory(args.checkpoint_dir, name)
+        for name in args.sources
+    )
+    if importlib.util.find_spec("torch") is None:
+        raise LaunchError("cannot find PyTorch: activate the environment of your script")
+    from gradfold._checkpoint.export import model_files
+    from gradfold._checkpoint.export.model import MissingBlobs, read_model
+
+    for manifest in _newest_first(archives):
+        try:
+            count = model_files.write(read_model(archives, manifest, args.model), args.output)
+        except MissingBlobs as error:
+            logger.warning("%s", error)
+            continue
+        except (TypeError, ValueError) as error:
+            raise LaunchError(f"cannot export step {manifest.step}: {error}") from None
+        except OSError as error:
+            problem = f"cannot write '{args.output}': {error.strerror or error}"
+            raise LaunchError(problem, ExitStatus.FILE) from None
+        logger.info("wrote %d tensors of step %d to %s", count, manifest.step, args.output)
+        if not manifest.is_final:
+            logger.info("these are not the final weights: the loop had not ended at that step")
+        return 0
+    raise LaunchError(
+        "cannot find a complete checkpoint: copy the job's directories from the other machines, "
+        "and name them, too",
+        ExitStatus.FILE,
+    )
+
+
+def _job_directory(root: Path, name: str) -> Path:
+    if not machine_directories(root / name):
+        raise LaunchError(
+            f"cannot find job '{name}' in '{root}': `gradfold checkpoints` lists the jobs",
+            ExitStatus.FILE,
+        )
+    return root / name
+
+
+def _files(directory: Path) -> list[Path]:
+    """Returns the files of a job's directory, or of a directory within it."""
+    patterns = "step*.ckpt", "generation*/*.ckpt", "machine-*/generation*/*.ckpt"
+    return [path for pattern in patterns for path in sorted(directory.glob(pattern))]
+
+
+def _open(directories: Iterable[Path]) -> ArchiveSet:
+    archives = ArchiveSet()
+    for directory in directories:
+        for path in _files(directory):
+            archives.add(path)
+    return archives
+
+
+def _newest_first(archives: ArchiveSet) -> list[Manifest]:
+    """Returns the checkpoints of the last loop, in the run that has written last."""
+    last = max(archives.archives.values(), key=lambda archive: archive.modified, default=None)
+    manifests = [m for m in archives.manifests if last and m.generation == last.manifest.generation]
+    manifests = [m for m in manifests if m.loop == max(other.loop for other in manifests)]
+    return sorted(manifests, key=lambda manifest: manifest.progress, reverse=True)
+
+
+def _row(job: Path) -> tuple[str, ...] | None:
+    stats = []
+    for path in (*_files(job), *job.glob("machine-*/generation*/mirror*/blobs/*")):
+        with contextlib.suppress(FileNotFoundError):  # a running job has replaced it
+            stats.append(path.stat())
+    if not stats:
+        return None
+    try:
+        archives = _open([job])
+    except UnknownFormat:
+        archives = None
+    manifests = _newest_first(archives) if archives else []
+    if archives is None:
+        state = "newer format"
+    elif archives.damage:
+        state = "damaged"
+    elif any(read_record(path).finished_at for path in machine_directories(job)):
+        state = "finished"
+    else:
+        state = "unfinished"
+    return (
+        job.name,
+        str(manifests[0].step) if manifests else "-",
+        state,
+        f"{sum(stat.st_size for stat in stats) / 1e6:,.1f} MB",
+        time.strftime("%Y-%m-%d %H:%M", time.localtime(max(stat.st_mtime for stat in stats))),
+        str(job),
+    )
+
+
+def _print_table(rows: list[tuple[str, ...]]) -> None:
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        print("  ".join(map(str.ljust, row, widths)).rstrip())
+
+
+def _delete(jobs: list[Path]) -> None:
+    """Deletes nothing if one of the jobs is running."""
+    paths = {path for job in jobs for path in machine_directories(job)}
+    with contextlib.ExitStack() as stack:
+        try:
+            locked = [stack.enter_context(contextlib.closing(MachineDirectory(p))) for p in paths]
+        except BlockingIOError as error:
+            raise LaunchError(f"cannot delete a running job: {error}") from None
+        for directory in locked:
+            directory.delete()
+    for job in jobs:
+        if _files(job):
+            raise LaunchError(f"cannot delete all files in '{job}'", ExitStatus.FILE)
+        logger.info("deleted the checkpoints of job '%s'", job.name)

@@ -1,0 +1,123 @@
+"""`gradfold logs` and `gradfold stop`, for the runs of this machine, and those that it has started
+on hosts."""
+
+import contextlib
+import logging
+import os
+import signal
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from gradfold._hosts import controller as hosts
+from gradfold._hosts.record import Record
+from gradfold._launcher.errors import LaunchError
+from gradfold._launcher.options import Parser
+from gradfold._runs.run_directory import AGENT_VARIABLE, STOP_SIGNAL, RunFiles
+
+logger = logging.getLogger(__name__)
+
+_POLL_SECONDS = 0.2
+
+
+def logs(argv: Sequence[str]) -> int:
+    parser = Parser(
+        "logs",
+        "[JOB]",
+        "Prints what a run has written on this machine or on its --hosts, with times. With "
+        "--detach or --hosts, that includes the output of the script. The default JOB is the "
+        "newest.",
+    )
+    parser.add("-f --follow", action="store_true", help="keep printing until the run ends")
+    parser.add(
+        "--events", action="store_true", help="only the launcher's lines, which go back further"
+    )
+    parser.add_argument("job", nargs="?", metavar="JOB", help="as in gradfold status")
+    args = parser.parse_args(argv)
+    if record := _find_on_hosts(args.job):
+        return hosts.print_logs(record, args.events, args.follow)
+    run = _find(args.job, RunFiles.of_this_machine())
+    is_detached = run.output.exists() and run.ready.exists()
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # for `gradfold logs | head`
+    path = run.output if is_detached and not args.events else run.log
+    _print(Path(f"{path}.1"), 0)
+    inode, offset = _print(path, 0)
+    is_on = args.follow
+    while is_on:
+        time.sleep(_POLL_SECONDS)
+        is_on = run.is_running
+        with contextlib.suppress(FileNotFoundError):
+            if path.stat().st_ino != inode:  # the file was full, and has another name now
+                _print(Path(f"{path}.1"), offset)
+                offset = 0
+            inode, offset = _print(path, offset)
+    return 0
+
+
+def _print(path: Path, offset: int) -> tuple[int, int]:
+    """Returns the inode of the file, and the next offset."""
+    with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
+        file.seek(offset)
+        sys.stdout.buffer.write(file.read())
+        sys.stdout.flush()
+        return os.fstat(file.fileno()).st_ino, file.tell()
+    return 0, offset
+
+
+def stop(argv: Sequence[str]) -> int:
+    parser = Parser(
+        "stop",
+        "[JOB]",
+        "Stops a run on all its machines, so that nothing starts it again. The command that has "
+        "started it resumes it. JOB is needed if this machine has several runs.",
+    )
+    parser.add("--this-machine", action="store_true", help="the other machines wait, or go on")
+    parser.add_argument("job", nargs="?", metavar="JOB", help="as in gradfold status")
+    args = parser.parse_args(argv)
+    runs = RunFiles.of_this_machine()
+    alive = [run for run in runs if run.is_alive]
+    on_hosts = [] if args.this_machine else [one for one in Record.all() if one.is_open]
+    names = sorted({run.name for run in alive} | {record.name for record in on_hosts})
+    if args.job is None and len(names) > 1:
+        raise LaunchError(f"name one of the jobs: {', '.join(names)}")
+    if not args.this_machine and (record := _find_on_hosts(args.job)):
+        return hosts.stop(record)
+    run = _find(args.job, runs)
+    if not run.is_alive:
+        logger.info("job '%s' does not run on this machine", run.name)
+        return 0
+    run.end()
+    asked: set[int] = set()
+    while run.is_running:
+        for launcher in set(run.launchers()) - asked:
+            logger.info("the workers of '%s' stop, and the checkpoint is written", run.name)
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(launcher, signal.SIGTERM if args.this_machine else STOP_SIGNAL)
+            asked.add(launcher)
+        time.sleep(_POLL_SECONDS)
+    others = ", and on all others that it was in contact with" if asked else ""
+    logger.info(
+        "job '%s' has stopped on this machine%s", run.name, others * (not args.this_machine)
+    )
+    return 0
+
+
+def _find_on_hosts(name: str | None) -> Record | None:
+    """Returns None if a run of this machine alone is meant. Without a name, that is the newest."""
+    if os.environ.get(AGENT_VARIABLE):  # the starting machine may be one of the hosts
+        return None
+    record = next((record for record in Record.all() if name in (None, record.name)), None)
+    runs = [run for run in RunFiles.of_this_machine() if name in (None, run.name)]
+    if record and runs and not record.is_open:
+        if runs[0].is_alive or runs[0].log.stat().st_mtime > record.saved_time:
+            return None
+    return record
+
+
+def _find(name: str | None, runs: list[RunFiles]) -> RunFiles:
+    for run in runs:
+        if name in (None, run.name):
+            return run
+    known = f". It has {', '.join(run.name for run in runs[:5])}" if runs else ""
+    raise LaunchError(f"cannot find {f'job {name!r}' if name else 'a job'} on this machine{known}")

@@ -1,0 +1,253 @@
+"""Follows a run on all its hosts, until it ends or the user leaves."""
+
+import contextlib
+import logging
+import os
+import queue
+import re
+import socket
+import sys
+import threading
+import time
+import urllib.parse
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from gradfold._hosts.protocol import Entry, entries_from
+from gradfold._hosts.record import Record
+from gradfold._hosts.setup import CONSENT_BYTES, Agent, Setup, size_of
+from gradfold._hosts.ssh import Host, HostError, Session, Unreachable
+from gradfold._util.exit_status import ExitStatus
+
+logger = logging.getLogger("gradfold.hosts")
+
+RETRY_SECONDS = 3.0
+_SETUP_RETRY_SECONDS = 60.0
+_END_SECONDS = 60.0  # for which the other hosts may follow one that has finished
+_SILENCE_SECONDS = 600.0  # after a host has given up, the silent ones may still be training
+_BAR_SECONDS = 5.0  # between two states of a progress bar
+_EARLIER_BYTES = 4000  # of the output before a command attaches
+_TIME = re.compile(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d ")
+_BAR = re.compile(r"\d+%\|.*\|")
+
+
+class End(NamedTuple):
+    """Attributes:
+    first_time: When the host has last started its workers as machine 0, or 0.
+    """
+
+    status: int
+    first_time: float
+
+
+class _Dashboard:
+    """Forwards one port of this machine to the dashboard of any host that answers."""
+
+    def __init__(self, job: str) -> None:
+        self._job, self._lock = job, threading.Lock()
+        self._forward: Session | None = None
+        self._source: tuple[str, str] | None = None  # the host and its URL
+        self._printed = ""
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            self._port = free.getsockname()[1]
+
+    def offer(self, host: Host, url: str) -> None:
+        with self._lock:
+            if self._source and self._source[0] != host.name:
+                if self._forward is None or not self._forward.is_over:
+                    return
+            if self._source == (host.name, url):  # also if the host refuses to forward
+                return
+            self._close()
+            self._source = host.name, url
+            parts = urllib.parse.urlsplit(url)
+            if not host.is_local:
+                try:
+                    forward = f"127.0.0.1:{self._port}:{parts.netloc}"
+                    self._forward = host.start("cat >/dev/null", forward)
+                except HostError as error:
+                    logger.warning("%s: cannot forward the dashboard: %s", host.name, error)
+                    return
+                url = parts._replace(netloc=f"127.0.0.1:{self._port}").geturl()
+            if url != self._printed:
+                self._printed = url
+                logger.info("the dashboard is at %s#%s", url, self._job)
+
+    def withdraw(self, host: Host) -> None:
+        with self._lock:
+            if self._source and self._source[0] == host.name:
+                self._close()
+
+    def _close(self) -> None:
+        if self._forward:
+            self._forward.close()
+        self._forward = self._source = None
+
+
+class Watch:
+    """Has a thread for each host.
+
+    Args:
+        is_owner: Sets up hosts that have come back empty, and shows the dashboard.
+        is_new: Shows the output from the start of the run on, and not only its last lines.
+    """
+
+    def __init__(self, record: Record, is_owner: bool, is_new: bool) -> None:
+        self._record, self._is_owner, self._is_new = record, is_owner, is_new
+        self._dashboard = _Dashboard(record.name)
+        self._width = max(map(len, record.hosts))
+        self._news = queue.SimpleQueue[tuple[str, End | HostError | None]]()
+        self._states: dict[str, End | HostError | None] = dict.fromkeys(record.hosts)
+        self._is_over = threading.Event()
+
+    def start(self, agents: dict[str, Agent]) -> None:
+        """agents: those that are connected already"""
+        for name in self._record.hosts:
+            arguments = name, agents.get(name)
+            threading.Thread(target=self._follow, args=arguments, daemon=True).start()
+
+    def wait(self) -> dict[str, End]:
+        """Returns when the run has ended, with the hosts that have said so."""
+        success_time, heard_time = None, time.monotonic()
+        while True:
+            with contextlib.suppress(queue.Empty):
+                name, self._states[name] = self._news.get(timeout=0.2)
+            states = self._states.values()
+            ends = {name: end for name, end in self._states.items() if isinstance(end, End)}
+            if any(end.status in (0, ExitStatus.INTERRUPTED) for end in ends.values()):
+                self._is_over.set()
+            if success_time is None and any(end.status == 0 for end in ends.values()):
+                success_time = time.monotonic()
+            has_first = any(end.first_time for end in ends.values())
+            is_late = success_time is not None and time.monotonic() > success_time + _END_SECONDS
+            if None in states or not ends:
+                heard_time = time.monotonic()
+                if is_late and has_first:
+                    return ends
+            elif success_time is not None:
+                if has_first or is_late:
+                    return ends
+            elif len(ends) == len(states) or time.monotonic() > heard_time + _SILENCE_SECONDS:
+                return ends
+            elif not (record := Record.find(self._record.name)) or not record.is_open:
+                return ends  # `gradfold stop` has reached the hosts that it could
+
+    def _follow(self, name: str, agent: Agent | None) -> None:
+        setup, cursor, problem = Setup(self._record, name), None, ""
+        bar_time = 0.0
+
+        def on_news(news: dict[str, Any]) -> None:
+            nonlocal cursor, bar_time, problem
+            if problem:
+                logger.info("%s: is connected again", name)
+                self._news.put((name, None))
+            cursor, problem = news["cursor"], ""
+            if news["dashboard"] and self._is_owner:
+                self._dashboard.offer(setup.host, news["dashboard"])
+            for line in news["text"].split("\n")[:-1]:
+                is_bar = _BAR.search(line) and "100%|" not in line
+                if (is_bar and time.monotonic() < bar_time + _BAR_SECONDS) or (
+                    news["dashboard"] and news["dashboard"] in line  # which opens only on the host
+                ):
+                    continue
+                bar_time = time.monotonic() if is_bar else bar_time
+                show(f"{name:{self._width}} | {_TIME.sub('', line)}")
+
+        while True:
+            try:
+                if agent is None:
+                    agent, is_set_up = self._connect(setup)
+                    cursor = None if is_set_up else cursor
+                with contextlib.closing(agent), agent.talking() as channel:
+                    last_bytes = 1 << 40 if self._is_new else _EARLIER_BYTES
+                    channel.send(["follow", {"cursor": cursor, "last_bytes": last_bytes}])
+                    end = End(**agent.result(on_news))
+                self._dashboard.withdraw(setup.host)
+                self._news.put((name, end))
+                return
+            except (HostError, OSError, ValueError) as error:
+                if not problem or not isinstance(error, Unreachable) and problem != str(error):
+                    logger.warning("%s: %s. This command keeps trying", name, error)
+                agent, problem = None, str(error)
+                self._dashboard.withdraw(setup.host)
+                self._news.put((name, HostError(problem)))
+                is_away = isinstance(error, Unreachable)
+                time.sleep(RETRY_SECONDS if is_away else _SETUP_RETRY_SECONDS)
+
+    def _connect(self, setup: Setup) -> tuple[Agent, bool]:
+        """Also returns whether the host had to be set up."""
+        setup.check()
+        if not setup.is_bare:
+            agent = setup.connect()
+            if agent.call("hello")["start_id"] == self._record.start_id:
+                return agent, False
+            agent.close()
+        if not self._is_owner or self._is_over.wait(RETRY_SECONDS):
+            raise HostError("this host does not have the run")
+        logger.info("%s: has lost the run, and is set up again", setup.host.name)
+        setup.check_space()
+        setup.install()
+        agent = setup.connect(checks_gpu=True)
+        agent.call("stop", is_for_job=False)  # an earlier start of the job
+        setup.send_files(agent)
+        if self._is_over.is_set():
+            agent.close()
+            raise HostError("the job has ended without this host")
+        status, output = setup.start(agent)
+        if status:
+            agent.close()
+            raise HostError(f"cannot start: {' '.join(output.split()[-60:])}")
+        return agent, True
+
+
+def show(line: str) -> None:
+    """A closed pipe must not end the watch, which still has to fetch the results."""
+    with contextlib.suppress(OSError):
+        sys.stdout.write(f"{line}\n")
+        sys.stdout.flush()
+
+
+def status_of(ends: dict[str, End]) -> int:
+    """A machine that has given up alone does not make a finished job a failure."""
+    statuses = {end.status for end in ends.values()}
+    return 0 if 0 in statuses else min(statuses, key=lambda s: s == ExitStatus.INTERRUPTED)
+
+
+def fetch_results(record: Record, agent: Agent, asks: Callable[[str], bool]) -> bool:
+    """Returns False if the user has not agreed. Raises HostError and OSError."""
+    directory, host = Path(record.directory), agent.host.name
+    found = entries_from(agent.call("results"))
+    results = {path: entry for path, entry in found.items() if not entry.link}
+    for path in sorted(found.keys() - results.keys())[:8]:
+        logger.warning("%s: the link '%s' and what lies behind it stay on the host", host, path)
+    wanted = {path: entry for path, entry in results.items() if Entry.of(directory / path) != entry}
+    size = size_of(wanted)
+    if size > CONSENT_BYTES and not asks(f"fetch {size / 1e9:.1f} GB of results from {host}"):
+        return False
+    agent.report_progress("fetched", size)
+    agent.call("send_results", files=wanted)
+    with agent.talking() as channel:
+        for path, entry in wanted.items():
+            channel.receive_file(_target_of(record, path, host), entry._replace(link=""))
+    agent.result()
+    agent.call("forget_results", files=results)
+    if wanted:
+        tops = ", ".join(sorted({path.partition("/")[0] for path in wanted})[:8])
+        logger.info("the results of %s are now here: %s (%.1f MB)", host, tops, size / 1e6)
+    return True
+
+
+def _target_of(record: Record, path: str, host: str) -> Path:
+    """A file that the user has changed during the run stays."""
+    target = own = Path(record.directory, path)
+    count = 0
+    while os.path.lexists(target):
+        if target == own and own.is_file() and own.stat().st_ctime_ns < record.begun_ns:
+            break
+        count += 1
+        suffix = f".from-{host}" + (f"-{count}" if count > 1 else "")
+        target = own.with_name(own.name + suffix.replace("/", "-"))
+    if target != own:
+        logger.warning("'%s' has changed here, so that of %s is in '%s'", path, host, target.name)
+    return target

@@ -1,0 +1,148 @@
+"""What the starting machine keeps about a run on hosts. Only the owner can read it.
+
+~/.local/state/gradfold-hosts/
+    bundles/HASH.tar      gradfold and uv
+    runs/NAME/run.json    the record, with the secret and the values of --env
+    runs/NAME/files/      the project's files as they were at the start
+"""
+
+import contextlib
+import dataclasses
+import json
+import os
+import shutil
+import time
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from gradfold._hosts.environment import Environment
+from gradfold._hosts.protocol import Entries, Entry, copy_file, entries_from
+from gradfold._runs import run_directory
+
+_EXPIRY_SECONDS = 30 * 24 * 3600  # of a run that has ended
+
+
+def root() -> Path:
+    return run_directory.root().with_name("gradfold-hosts")
+
+
+@dataclass
+class Job:
+    """What the command line says about a run, and what the record keeps of that.
+
+    Attributes:
+        options: Of `gradfold run` on each host, without --job, --nnodes and --fresh.
+        machines: That train at once. Further hosts are spares.
+        variables: Those of --env.
+    """
+
+    name: str
+    hosts: list[str]
+    options: list[str]
+    command: list[str]
+    nnodes: str
+    machines: int
+    variables: dict[str, str]
+
+
+@dataclass
+class Record(Job):
+    """Attributes:
+    start_id: Differs for each start of the job.
+    begun_ns: A local file that has changed since then is not overwritten by a result.
+    ports: Of the hosts' servers. Is empty if the hosts need not reach each other.
+    secrets: The variables with which the launchers meet, and show their dashboard.
+    is_open: The hosts may be training, or may have results that were not fetched.
+    has_fetched: The hosts have no results that this machine lacks.
+    reports: Of `gradfold status` on a host, at the end.
+    """
+
+    directory: str
+    environment: Environment
+    bundle: str
+    files: Entries
+    start_id: str
+    begun_ns: int
+    ports: dict[str, int] = field(default_factory=dict)
+    secrets: dict[str, str] = field(default_factory=dict)
+    is_open: bool = False
+    has_fetched: bool = False
+    reports: list[dict[str, Any]] = field(default_factory=list)
+
+    @classmethod
+    def find(cls, name: str) -> "Record | None":
+        try:
+            fields = json.loads((root() / "runs" / name / "run.json").read_bytes())
+            fields["environment"] = Environment(**fields["environment"])
+            return cls(**fields | {"files": entries_from(fields["files"])})
+        except (KeyError, OSError, TypeError, ValueError):
+            return None
+
+    @classmethod
+    def all(cls) -> list["Record"]:
+        """Returns the open ones first, and then the newest."""
+        records = filter(None, (cls.find(path.name) for path in root().glob("runs/*")))
+        return sorted(records, key=lambda record: (not record.is_open, -record.saved_time))
+
+    @property
+    def _path(self) -> Path:
+        return root() / "runs" / self.name / "run.json"
+
+    @property
+    def saved_time(self) -> float:
+        return self._path.stat().st_mtime
+
+    @property
+    def frozen(self) -> Path:
+        return self._path.with_name("files")
+
+    @property
+    def bundle_path(self) -> Path:
+        return root() / "bundles" / f"{self.bundle}.tar"
+
+    def save(self) -> None:
+        self._path.parent.mkdir(parents=True, exist_ok=True)
+        run_directory.RunFiles(self._path.parent).write(
+            self._path, json.dumps(dataclasses.asdict(self))
+        )
+
+    def new_bytes(self) -> int:
+        """The size of the files that no earlier run of this directory has sent."""
+        known = {pair for record in self._relatives() for pair in record.files.items()}
+        return sum(entry.size for path, entry in self.files.items() if (path, entry) not in known)
+
+    def _relatives(self) -> list["Record"]:
+        return [record for record in Record.all() if record.directory == self.directory]
+
+    def freeze(self) -> None:
+        """Copies the files. Runs share the copies of equal ones. Raises OSError and EOFError."""
+        new = self.frozen.with_name("new")
+        shutil.rmtree(new, ignore_errors=True)
+        new.mkdir(parents=True)
+        copies = {
+            pair: record.frozen for record in self._relatives() for pair in record.files.items()
+        }
+        for path, entry in self.files.items():
+            copy = copies.get((path, entry))
+            if copy and not entry.link and Entry.of(copy / path) == entry:
+                (new / path).parent.mkdir(parents=True, exist_ok=True)
+                with contextlib.suppress(OSError):  # a file system without hard links
+                    os.link(copy / path, new / path)
+                    continue
+            copy_file(Path(self.directory, path), new / path, entry)
+        shutil.rmtree(self.frozen, ignore_errors=True)
+        new.rename(self.frozen)
+
+
+def prepare_root() -> None:
+    """Also deletes the runs that have ended long ago, and bundles that no run needs."""
+    root().parent.mkdir(parents=True, exist_ok=True)
+    root().mkdir(0o700, exist_ok=True)
+    for record in Record.all():
+        if not record.is_open and time.time() > record.saved_time + _EXPIRY_SECONDS:
+            shutil.rmtree(record.frozen.parent, ignore_errors=True)
+    needed = {record.bundle_path for record in Record.all()}
+    for path in set(root().glob("bundles/*")) - needed:
+        if time.time() > path.stat().st_mtime + _EXPIRY_SECONDS:
+            path.unlink()

@@ -1,0 +1,297 @@
+"""Runs on a host for as long as its ssh connection lasts, and answers the starting machine.
+
+~/gradfold-runs/NAME/            the working directory of a run
+~/gradfold-runs/.NAME@HOST.json  the files that were sent or fetched, and the current start
+"""
+
+import contextlib
+import fcntl
+import functools
+import json
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from gradfold._hosts import project
+from gradfold._hosts.protocol import Channel, Entries, Entry, copy_file, entries_from
+from gradfold._hosts.ssh import in_threads
+from gradfold._runs import crontab, daemon
+from gradfold._runs.reports import runs_of_this_machine
+from gradfold._runs.run_directory import AGENT_VARIABLE, RunFiles
+from gradfold._util.exit_status import ExitStatus
+
+_POLL_SECONDS = 0.1
+_HEARTBEAT_SECONDS = 2.0  # a write shows that the starting machine has gone
+_CONNECT_SECONDS = 3.0
+_BATCH_BYTES = 1 << 20
+_DEFAULT_PORT = 7433
+
+Cursor = list[int]  # the inode of the output file, and an offset in it
+
+
+class _Agent:
+    """Each public method is a request, and gets that request's fields."""
+
+    def __init__(self, channel: Channel, name: str) -> None:
+        self._channel, self._run = channel, RunFiles.of(name)
+        self._directory = Path.home() / "gradfold-runs" / name
+        self._state_file = self._directory.with_name(f".{self._run.directory.name}.json")
+        self._state: dict[str, Any] = {"start_id": "", "cursor": [0, 0], "known": {}, "sent": []}
+        if self._directory.exists():
+            with contextlib.suppress(OSError, ValueError):
+                self._state |= json.loads(self._state_file.read_bytes())
+        self._known = entries_from(self._state["known"])  # as the starting machine has seen them
+        self._listener: socket.socket | None = None
+
+    def _save(self) -> None:
+        state = json.dumps(self._state | {"known": self._known})
+        RunFiles(self._state_file.parent).write(self._state_file, state)
+
+    def _gradfold(
+        self, *words: str, variables: dict[str, str] | None = None
+    ) -> "subprocess.CompletedProcess[str]":
+        script = Path(__file__).parents[3] / "bin/gradfold"
+        return subprocess.run(
+            [sys.executable, script, *words],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            errors="replace",
+            cwd=self._directory if self._directory.exists() else "/",
+            env=os.environ | (variables or {}) | {AGENT_VARIABLE: "1"},
+        )
+
+    def hello(self) -> dict[str, Any]:
+        has_run = self._run.is_alive or self._run.exit_status.exists()
+        status = None if self._run.is_alive else self._exit_status()
+        return {"start_id": self._state["start_id"] if has_run else "", "status": status}
+
+    def _exit_status(self) -> int:
+        return int(_text_of(self._run.exit_status) or ExitStatus.INTERRUPTED)
+
+    # -- Files ------------------------------------------------------------------------------------
+
+    def receive_files(self, files: dict[str, list[Any]]) -> None:
+        """A file that the script has changed stays, unless the user has changed it, too."""
+        directory, entries, missing = self._directory, entries_from(files), {}
+        directory.mkdir(parents=True, exist_ok=True)
+        for path in set(self._state["sent"]) - entries.keys():
+            if Entry.of(directory / path) == self._known.pop(path, None):
+                (directory / path).unlink(missing_ok=True)
+        others = [path for path in directory.parent.iterdir() if path.is_dir()]
+        for path, entry in entries.items():
+            present = Entry.of(directory / path)
+            if present == entry or (present and self._known.get(path) == entry):
+                continue
+            if source := next((o / path for o in others if Entry.of(o / path) == entry), None):
+                copy_file(source, directory / path, entry)
+            else:
+                missing[path] = entry
+        self._channel.send({"result": missing})
+        for path, entry in missing.items():
+            self._channel.receive_file(directory / path, entry)
+        self._known |= entries
+        self._state["sent"] = list(entries)
+        self._save()
+
+    def lacking(self, paths: list[str]) -> list[str]:
+        return [path for path in paths if not (self._directory / path).exists()]
+
+    def results(self) -> Entries:
+        """Returns the files and links that the script has written since the last fetch, and the
+        links to other directories, through which it may have written."""
+        entries = {path: Entry.of(self._directory / path) for path in project.walk(self._directory)}
+        return {
+            path: entry
+            for path, entry in entries.items()
+            if entry and ".set-aside-" not in path
+            if entry != self._known.get(path) or (entry.link and self._leads_outside(path))
+        }
+
+    def _leads_outside(self, link: str) -> bool:
+        target = (self._directory / link).resolve()
+        return target.is_dir() and not target.is_relative_to(self._directory.resolve())
+
+    def send_results(self, files: dict[str, list[Any]]) -> None:
+        self._channel.send({"result": None})
+        self._channel.send_files(self._directory, entries_from(files))
+
+    def forget_results(self, files: dict[str, list[Any]]) -> None:
+        self._known |= entries_from(files)
+        self._save()
+
+    # -- Ports ------------------------------------------------------------------------------------
+
+    def listen(self, port: int, greeting: str) -> dict[str, Any]:
+        """Stands in for the launcher's server. port 0: the usual one, or else any"""
+        for candidate in [port] if port else [_DEFAULT_PORT, 0]:
+            with contextlib.suppress(OSError):
+                self._listener = listener = _listening(candidate)
+                threading.Thread(target=_greet, args=(listener, greeting), daemon=True).start()
+                return {"port": listener.getsockname()[1], "addresses": _own_addresses()}
+        raise OSError(f"cannot listen on port {port}, which is in use. Choose another --listen")
+
+    def stop_listening(self) -> None:
+        if self._listener:
+            self._listener.shutdown(socket.SHUT_RDWR)
+            self._listener.close()
+
+    def probe(self, targets: list[list[Any]]) -> list[str | None]:
+        """Takes addresses, a port and a greeting for each host. Returns the first that works."""
+        tries = [
+            zip(addresses, in_threads(functools.partial(_greeting_at, port=port), addresses))
+            for addresses, port, _ in targets
+        ]
+        return [
+            next((address for address, future in futures if future.result() == greeting), None)
+            for futures, (_, _, greeting) in zip(tries, targets)
+        ]
+
+    # -- The launcher -----------------------------------------------------------------------------
+
+    def start(self, start_id: str, arguments: list[str], variables: dict[str, str]) -> list[Any]:
+        """Returns the exit status and the output of `gradfold run --detach`."""
+        with contextlib.suppress(FileNotFoundError):
+            status = self._run.output.stat()
+            self._state["cursor"] = [status.st_ino, status.st_size]
+        self._state["start_id"] = start_id
+        self._save()
+        variables = variables | {"PWD": str(self._directory)}
+        threading.Thread(target=os.sync, daemon=True).start()  # the files must survive a power cut
+        with self._taking_turns():
+            done = self._gradfold("run", "--detach", *arguments, variables=variables)
+        covers_reboots = crontab.has_daemon() and bool(shutil.which("crontab"))
+        return [done.returncode, done.stderr, covers_reboots]
+
+    def stop(self, is_for_job: bool = True) -> None:
+        with self._taking_turns():
+            if self._run.is_alive:
+                self._gradfold("stop", *([] if is_for_job else ["--this-machine"]), self._run.name)
+
+    @contextlib.contextmanager
+    def _taking_turns(self) -> Iterator[None]:
+        """A run that another agent is starting is not alive yet, and a stop would miss it."""
+        self._directory.parent.mkdir(parents=True, exist_ok=True)
+        with open(self._state_file.with_suffix(".lock"), "a") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            yield
+
+    def reports(self) -> list[dict[str, Any]]:
+        return [run for run in runs_of_this_machine() if run.get("name") == self._run.name]
+
+    def log(self, has_only_events: bool) -> str:
+        return self._gradfold(
+            "logs", *(["--events"] if has_only_events else []), self._run.name
+        ).stdout
+
+    def follow(self, cursor: Cursor | None, last_bytes: int) -> dict[str, Any]:
+        """Sends the output until the run has ended on this host. Without a cursor, it begins with
+        at most `last_bytes` of the current start."""
+        run, send_time = self._run, 0.0
+        if cursor is None:
+            cursor = self._first_cursor(last_bytes)
+        while True:
+            is_alive = run.is_running
+            if not is_alive and run.start.exists() and run.script.exists():  # after a reboot
+                daemon.start_keeper(run, subprocess.DEVNULL)
+                is_alive = True
+                time.sleep(1)
+            text, cursor = self._read_output(cursor)
+            if text or time.monotonic() > send_time + _HEARTBEAT_SECONDS:
+                news = {"text": text, "cursor": cursor, "dashboard": _text_of(run.dashboard)}
+                self._channel.send({"news": news})
+                send_time = time.monotonic()
+            if not (text or is_alive):
+                is_first = _text_of(run.rank) == "0"
+                return {
+                    "status": self._exit_status(),
+                    "first_time": run.rank.stat().st_mtime if is_first else 0,
+                }
+            time.sleep(0 if text else _POLL_SECONDS)
+
+    def _first_cursor(self, last_bytes: int) -> Cursor:
+        inode, offset = self._state["cursor"]
+        with contextlib.suppress(FileNotFoundError), open(self._run.output, "rb") as file:
+            status = os.fstat(file.fileno())
+            offset = offset if status.st_ino == inode else 0
+            if status.st_size - last_bytes > offset:
+                file.seek(status.st_size - last_bytes)
+                offset = file.tell() + len(file.readline())
+            return [status.st_ino, offset]
+        return [0, 0]
+
+    def _read_output(self, cursor: Cursor) -> tuple[str, Cursor]:
+        """Returns whole lines. A full file has another name now, and is read to its end first."""
+        inode, offset = cursor
+        for path in (Path(f"{self._run.output}.1"), self._run.output):
+            with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
+                own = os.fstat(file.fileno()).st_ino
+                if own != inode and path != self._run.output:
+                    continue
+                start = file.seek(offset if own == inode else 0)
+                data = file.read(_BATCH_BYTES)
+                data = data[: data.rfind(b"\n") + 1]
+                if data or path == self._run.output:
+                    return data.decode(errors="replace"), [own, start + len(data)]
+        return "", cursor
+
+
+def _text_of(path: Path) -> str:
+    try:
+        return path.read_text()
+    except FileNotFoundError:
+        return ""
+
+
+def _listening(port: int) -> socket.socket:
+    if socket.has_dualstack_ipv6():
+        return socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True)
+    return socket.create_server(("", port))
+
+
+def _greet(listener: socket.socket, greeting: str) -> None:
+    while listener.fileno() >= 0:
+        with contextlib.suppress(OSError), listener.accept()[0] as connection:
+            connection.sendall(greeting.encode())
+
+
+def _greeting_at(address: str, port: int) -> str:
+    try:
+        with socket.create_connection((address, port), _CONNECT_SECONDS) as connection:
+            return connection.recv(256).decode(errors="replace")
+    except (OSError, UnicodeError):
+        return ""
+
+
+def _own_addresses() -> list[str]:
+    """The address at which ssh has arrived, and those of the interfaces."""
+    addresses = os.environ.get("SSH_CONNECTION", "").split()[2:3]
+    with contextlib.suppress(OSError):
+        addresses += subprocess.run(
+            ["hostname", "-I"], capture_output=True, text=True
+        ).stdout.split()
+    return addresses
+
+
+def main() -> None:
+    channel = Channel(sys.stdin.buffer, sys.stdout.buffer)
+    agent = _Agent(channel, sys.argv[1])
+    with contextlib.suppress(BrokenPipeError, EOFError):
+        while True:
+            name, fields = channel.receive()
+            try:
+                channel.send({"result": getattr(agent, name)(**fields)})
+            except BrokenPipeError:
+                raise
+            except OSError as error:
+                sys.exit(str(error))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,22 @@
+"""The record that a launcher keeps in its checkpoint directory."""
+
+import dataclasses
+
+from gradfold._launcher.identity import Identity
+
+
+@dataclasses.dataclass
+class MachineRecord:
+    """What the next launcher in a directory takes over. A job can resume without it."""
+
+    host: str = ""
+    slot: int | None = None  # which determines the machine's rank
+    port: int = 0  # of its server
+    peers: list[str] = dataclasses.field(default_factory=list)  # addresses of the other servers
+    is_spare: bool = False  # so the machine has no checkpoint, or an old one
+    size: int = 0  # the machines in its last attempt
+    gpus: int = 0  # of this machine in that attempt
+    is_last_attempt: bool = False  # the script has trained, and may not be restarted
+    finished_at: float | None = None  # seconds since 1970
+    identity: Identity = Identity()  # of the command that has last trained here
+    default_name: str = ""  # of that command; after --resume, not that of its job

@@ -1,0 +1,1 @@
+"""Leases, the rendezvous, and the servers of a machine. Runs in the launcher."""

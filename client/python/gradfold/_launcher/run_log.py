@@ -1,0 +1,123 @@
+"""What a launcher does for a user who is away: the log file, --notify, and its side of --detach."""
+
+import contextlib
+import logging
+import logging.handlers
+import os
+import queue
+import select
+import signal
+import threading
+from pathlib import Path
+
+from gradfold._launcher.core import events
+from gradfold._runs import notify, run_directory
+from gradfold._runs.run_directory import LogFile, Redactor, RunFiles
+from gradfold._util.log import printable
+
+logger = logging.getLogger(__name__)
+
+
+def kept_files() -> RunFiles | None:
+    """Returns the files of the run if the keeper has started this process."""
+    directory = os.environ.pop(run_directory.VARIABLE, None)
+    return RunFiles(Path(directory)) if directory else None
+
+
+class Owner:
+    """A launcher without a home directory works, too, but keeps no log.
+
+    Args:
+        is_kept: The keeper has started this launcher.
+        notify: The command of --notify.
+    """
+
+    def __init__(self, files: RunFiles, is_kept: bool, notify: str | None) -> None:
+        self._files, self._is_kept, self._notify = files, is_kept, notify
+        self._variables = dict(os.environ)  # before the launcher adds those for workers
+        self._redact, self._lock = Redactor(os.environ), threading.Lock()
+        signal.signal(run_directory.STOP_SIGNAL, signal.default_int_handler)
+        try:
+            files.create()
+            files.register_launcher()
+            if not (is_kept or files.start.exists()):
+                files.ready.unlink(missing_ok=True)
+        except OSError as error:
+            logger.debug("cannot keep a log in '%s': %s", files.directory, error)
+        lines = queue.SimpleQueue[logging.LogRecord]()  # so a slow disk blocks nobody
+        self._handler = logging.handlers.QueueHandler(lines)
+        log = LogFile(files.log, lambda text: printable(self._redact(text)))
+        self._listener = logging.handlers.QueueListener(lines, log)
+        self._listener.start()
+        logging.getLogger("gradfold").addHandler(self._handler)
+
+    def close(self) -> None:
+        logging.getLogger("gradfold").removeHandler(self._handler)
+        self._listener.stop()
+
+    def write_last_line(self, text: str) -> None:
+        """For a text that the terminal gets only after close()."""
+        self._handler.handle(logging.makeLogRecord({"msg": text}))
+
+    # -- The keeper -------------------------------------------------------------------------------
+
+    def saved_secret(self) -> str:
+        """The secret outlives the checkpoints, so that the machine can come back without them."""
+        return (
+            self._files.secret.read_text() if self._is_kept and self._files.secret.exists() else ""
+        )
+
+    def keep_secret(self, secret: str) -> None:
+        self._redact.secrets.add(secret)
+        if self._is_kept and secret != self.saved_secret():
+            self._files.write(self._files.secret, secret)
+
+    def mark_ready(self) -> None:
+        if self._is_kept and not self._files.ready.exists():
+            self._files.write(self._files.ready, "")
+
+    def mark_started(self) -> None:
+        if self._is_kept and not self._files.started.exists():
+            self._files.write(self._files.started, "")
+
+    def note_dashboard(self, url: str) -> None:
+        self._note(self._files.dashboard, url)
+
+    def note_rank(self, rank: int) -> None:
+        """`gradfold run --hosts` fetches the results from the last machine 0."""
+        self._note(self._files.rank, str(rank))
+
+    def _note(self, path: Path, text: str) -> None:
+        if self._is_kept:
+            with contextlib.suppress(OSError):  # the checkpoints report a full disk
+                self._files.write(path, text)
+
+    def mark_end(self) -> None:
+        if self._is_kept:
+            self._files.end()
+
+    # -- The user ---------------------------------------------------------------------------------
+
+    def replace_closed_output(self) -> events.OutputLost | None:
+        """Any thread may call this. Each print() to such a descriptor would raise an error."""
+        poll = select.poll()
+        for descriptor in (1, 2):
+            poll.register(descriptor, 0)
+        with self._lock:
+            closed = [fd for fd, state in poll.poll(0) if state & (select.POLLHUP | select.POLLERR)]
+            if not closed:
+                return None
+            reader, writer = os.pipe()
+            output = LogFile(self._files.output, self._redact)
+            threading.Thread(target=output.copy_from, args=(reader,), daemon=True).start()
+            for descriptor in closed:
+                os.dup2(writer, descriptor)
+            os.close(writer)
+        return events.OutputLost(str(self._files.output))
+
+    def notify(self, action: events.Notify) -> None:
+        if self._notify is None:
+            return
+        message = printable(self._redact(" ".join(action.text.split())))
+        if problem := notify.run(self._notify, message, self._variables):
+            logger.warning("%s", problem)

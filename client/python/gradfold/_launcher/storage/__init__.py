@@ -1,0 +1,1 @@
+"""Writes checkpoint files, and runs the threads of the mirror. Runs in the launcher."""

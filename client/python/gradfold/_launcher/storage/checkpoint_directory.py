@@ -1,0 +1,208 @@
+"""The directories in which launchers keep checkpoints: ROOT/JOB/MACHINE.
+
+A launcher locks one machine directory for as long as it runs. So launchers that share a host, a
+home directory or a volume never write to the same one.
+"""
+
+import contextlib
+import fcntl
+import json
+import logging
+import os
+import secrets
+import shutil
+import socket
+import time
+from pathlib import Path
+
+from gradfold._checkpoint.storage.archive import Archive, DamagedArchive, UnknownFormat
+from gradfold._checkpoint.storage.local_store import LocalStore, NewFile, saved_files
+from gradfold._launcher.core.machine_record import MachineRecord
+from gradfold._launcher.identity import Identity
+from gradfold._monitoring.history import History
+from gradfold._util import records
+
+logger = logging.getLogger(__name__)
+
+EXPIRY_SECONDS = 7 * 24 * 3600  # of finished jobs in the default root
+SECRET_FILE = "secret"  # in the directory of a job, in the default root only
+PREVIOUS = ".previous"  # after the name of a job, for the run that --fresh has set aside
+_LOCK_FILE = "lock"
+_RECORD_FILE = "machine.json"
+_HISTORY_FILE = "history.json"  # in the directory of a run's first loop
+
+
+def default_root() -> Path:
+    state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+    return Path(state, "gradfold-checkpoints").absolute()
+
+
+def read_record(directory: Path) -> MachineRecord:
+    try:
+        fields = json.loads((directory / _RECORD_FILE).read_bytes())
+        return MachineRecord(**fields | {"identity": Identity(**fields.get("identity", {}))})
+    except (AttributeError, OSError, TypeError, ValueError) as error:
+        logger.debug("cannot read the record in '%s': %s", directory, error)
+        return MachineRecord()
+
+
+class MachineDirectory:
+    """Locks a directory until close(). Raises BlockingIOError if a launcher uses it."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.record = read_record(path)
+        self._lock = os.open(path / _LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o666)
+        try:
+            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            # On a file system without locks, a directory belongs to the host that has made it.
+            is_foreign = self.record.host not in ("", socket.gethostname())
+            if isinstance(error, BlockingIOError) or is_foreign:
+                self.close()
+                raise BlockingIOError(f"a launcher on {self.record.host} uses '{path}'") from None
+
+    def close(self) -> None:
+        os.close(self._lock)
+
+    def save(self, record: MachineRecord) -> None:
+        try:
+            _write(self.path / _RECORD_FILE, json.dumps(record, default=vars).encode(), self.path)
+        except OSError as error:
+            logger.warning("cannot write to '%s': %s", self.path, error.strerror)
+
+    def _history_path(self, generation: int) -> Path:
+        return LocalStore(self.path, generation).loop_directory(0) / _HISTORY_FILE
+
+    def read_history(self, generation: int) -> History:
+        try:
+            return records.decode(History, self._history_path(generation).read_bytes())
+        except (OSError, ValueError) as error:
+            logger.debug("cannot read the history in '%s': %s", self.path, error)
+            return History(generation)
+
+    def save_history(self, history: History) -> None:
+        try:
+            _write(self._history_path(history.generation), records.encode(history), self.path)
+        except OSError as error:  # the checkpoints report a full disk
+            logger.debug("cannot write the history to '%s': %s", self.path, error)
+
+    def set_aside(self, generation: int, record: MachineRecord) -> None:
+        """Makes the checkpoints of other runs a job of their own, in place of an earlier one."""
+        runs = [
+            path
+            for path in self.path.glob("generation*")
+            if not path.match(f"generation{generation}-*") and saved_files([path])
+        ]
+        if not runs:
+            return
+        # A repeated command with --fresh must not replace a finished run by its own few steps.
+        suffix = f"{PREVIOUS}-finished" if record.finished_at else PREVIOUS
+        job = self.path.parent.with_name(self.path.parent.name + suffix)
+        target = job / self.path.name
+        try:
+            target.mkdir(parents=True, exist_ok=True)
+            with contextlib.closing(MachineDirectory(target)) as previous:
+                for path in target.glob("generation*"):
+                    logger.info("deleting '%s', which an earlier --fresh has set aside", path)
+                    shutil.rmtree(path)
+                for path in runs:
+                    path.rename(target / path.name)
+                previous.save(record)
+        except OSError as error:
+            logger.warning("the previous checkpoint stays in '%s': %s", self.path, error)
+        else:
+            logger.info(
+                "the previous checkpoint is now in '%s'. `--job %s --resume` continues it",
+                target,
+                job.name,
+            )
+
+    def delete(self) -> None:
+        """Deletes the directory of the job, too, if no other machine has one there."""
+        shutil.rmtree(self.path, ignore_errors=True)  # NFS keeps the open lock file
+        job = self.path.parent
+        if not machine_directories(job):
+            with contextlib.suppress(OSError):  # the user has put other files there
+                (job / SECRET_FILE).unlink(missing_ok=True)
+                job.rmdir()
+
+
+def _write(path: Path, content: bytes, directory: Path) -> None:
+    with contextlib.closing(NewFile(directory)) as file:
+        os.write(file.descriptor, content)
+        file.commit(path)
+
+
+def machine_directories(job: Path) -> list[Path]:
+    return sorted(path for path in job.glob("machine-*") if path.is_dir())
+
+
+def _check_formats(job: Path) -> None:
+    """Raises UnknownFormat if a later release has written one of the job's files."""
+    for path in job.glob("machine-*/generation*/*.ckpt"):
+        with contextlib.suppress(DamagedArchive, OSError):  # the workers report these
+            Archive(path)
+
+
+def claim(job: Path, is_only_machine: bool) -> MachineDirectory:
+    """Takes a free directory of a job, if possible this host's or else the newest, or a new one.
+
+    Raises:
+        BlockingIOError: The job has only one machine, and that is running.
+        OSError: The directory cannot be made.
+        UnknownFormat: The job belongs to a later release. Nothing was changed.
+    """
+    _check_formats(job)
+    host = socket.gethostname()
+
+    def preference(path: Path) -> tuple[bool, float]:
+        times = [child.stat().st_mtime for child in path.glob("generation*")]
+        return read_record(path).host == host, max(times, default=0)
+
+    candidates = sorted(machine_directories(job), key=preference, reverse=True)
+    while True:
+        path = candidates.pop(0) if candidates else job / f"machine-{secrets.token_hex(4)}"
+        path.mkdir(parents=True, exist_ok=True)
+        try:
+            directory = MachineDirectory(path)
+            break
+        except BlockingIOError:
+            if is_only_machine:
+                raise
+    directory.record.host = host
+    directory.save(directory.record)
+    return directory
+
+
+def find_run(root: Path, default_name: str, resumed: Identity | None) -> str | None:
+    """Returns the job whose checkpoint a command without --job continues.
+
+    That is the job in which the same command has last run. For the identity of a command with
+    --resume, it is otherwise the last job of that script in that working directory.
+    """
+    runs = []
+    for path in root.glob("*/machine-*"):
+        record = read_record(path)
+        is_same = default_name in (record.default_name, path.parent.name)
+        is_candidate = is_same or (resumed and resumed.has_script_of(record.identity))
+        if is_candidate and PREVIOUS not in path.parent.name:
+            is_here = record.host == socket.gethostname()  # hosts may share a home directory
+            with contextlib.suppress(FileNotFoundError):  # a running job has replaced a file
+                times = [file.stat().st_mtime for file in saved_files(path.glob("generation*"))]
+                runs += [(is_same, is_here, seconds, path.parent.name) for seconds in times]
+    return max(runs)[-1] if runs else None
+
+
+def delete_expired() -> None:
+    for job in default_root().glob("*"):
+        for path in machine_directories(job):
+            finished_at = read_record(path).finished_at
+            if finished_at and time.time() > finished_at + EXPIRY_SECONDS:
+                try:
+                    _check_formats(job)
+                    with contextlib.closing(MachineDirectory(path)) as directory:
+                        directory.delete()
+                    logger.info("deleted the expired checkpoint of finished job '%s'", job.name)
+                except (OSError, UnknownFormat) as error:
+                    logger.debug("cannot delete '%s': %s", path, error)

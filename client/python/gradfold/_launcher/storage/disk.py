@@ -1,0 +1,161 @@
+"""Performs the actions on checkpoint files that core/checkpoints.py has decided.
+
+No other code commits or deletes such a file while a launcher runs. One thread calls the methods.
+"""
+
+import contextlib
+import logging
+import os
+import re
+import shutil
+import time
+from pathlib import Path
+
+from _gradfold_startup.messages import Checkpoint
+from gradfold._checkpoint.storage.archive import Archive, DamagedArchive, make_blank, write_at
+from gradfold._checkpoint.storage.local_store import (
+    UNCOMMITTED,
+    LocalStore,
+    NewFile,
+    WriteError,
+    commit,
+    locked,
+)
+from gradfold._launcher.core import events
+from gradfold._mirror.store import RESUMABLE
+
+logger = logging.getLogger(__name__)
+
+LOCK_SECONDS = 30.0  # a worker that needs longer for a snapshot hangs
+_COPY_BYTES = 4 << 20
+_OWN_FILES = "launcher"  # in the place of an attempt's id, for uncommitted copies of snapshots
+
+
+def create_snapshots(count: int) -> list[Path]:
+    """Returns memory that outlives the workers. /dev/shm would be too small in Docker."""
+    process = Path("/proc/self").resolve()  # in a PID namespace, getpid() may name another
+    return [process / f"fd/{os.memfd_create('gradfold-snapshot')}" for _ in range(count)]
+
+
+class Disk:
+    def __init__(self, store: LocalStore) -> None:
+        self._store = store
+
+    def scan(self) -> dict[str, Checkpoint]:
+        """Returns the committed files by their paths. Any checkpoint replaces a damaged one."""
+        files = {}
+        for path in self._store.directory.glob("generation*-loop*/*.ckpt"):
+            try:
+                files[str(path)] = Archive(path).manifest.summary
+            except (DamagedArchive, OSError):  # the workers report these
+                if numbers := re.fullmatch(r"generation(\d+)-loop(\d+)", path.parent.name):
+                    generation, loop = map(int, numbers.groups())
+                    files[str(path)] = Checkpoint("", generation, loop, -1, -1, False)
+        for path in self._store.directory.glob(f"generation*-loop*/mirror*/{RESUMABLE}"):
+            with contextlib.suppress(OSError, ValueError):
+                generation, loop = map(int, re.findall(r"\d+", path.parent.parent.name))
+                if step := int(path.read_bytes()):
+                    store = path.parent
+                    files[str(store)] = Checkpoint(store.name, generation, loop, step, 0, False)
+        return files
+
+    def tidy(self, files: dict[str, Checkpoint]) -> None:
+        """Deletes what an earlier launcher has left. Takes the result of scan()."""
+        store = self._store
+        shutil.rmtree(store.directory / UNCOMMITTED, ignore_errors=True)
+        needed = {store.replay_record(checkpoint) for checkpoint in files.values()}
+        partial = store.directory.glob("generation*/*.partial")  # of gradfold 0.10.0
+        for path in {*store.replay_records(), *partial} - needed:
+            _delete(path)
+
+    def prepare(self, action: events.PrepareDisk) -> events.DiskPrepared:
+        store = self._store
+        if action.forgets_steps:
+            for path in store.replay_records():
+                _delete(path)
+        if action.generation != store.generation:
+            with locked(store.snapshots, LOCK_SECONDS):
+                for path in store.snapshots:
+                    make_blank(path)
+            store.generation = action.generation
+            with contextlib.suppress(OSError):  # the first file reports a full disk
+                store.loop_directory(0).mkdir(exist_ok=True)
+                os.utime(store.loop_directory(0))  # see saved_generation()
+        return events.DiskPrepared()
+
+    def write_snapshot(self) -> events.SnapshotWritten:
+        """The older files stay, whatever happens."""
+        try:
+            with locked(self._store.snapshots, LOCK_SECONDS, shared=True) as is_locked:
+                if is_locked:
+                    return self._copy_snapshots()
+            error = "cannot write the snapshot to a file: a worker hangs while it saves"
+        except OSError as problem:
+            error = str(WriteError(self._store.directory, problem))
+        except Exception as problem:  # the training goes on, and so do later writes
+            logger.debug("cannot write the snapshot", exc_info=True)
+            error = f"cannot write the snapshot to a file: {problem!r}"
+        return events.SnapshotWritten({}, error=error)
+
+    def _copy_snapshots(self) -> events.SnapshotWritten:
+        store, start_time = self._store, time.monotonic()
+        snapshots = store.complete_snapshots()
+        if not snapshots or not store.can_resume(snapshots[0].manifest):
+            return events.SnapshotWritten({})
+        checkpoint = snapshots[0].manifest.summary
+        with contextlib.ExitStack() as stack:
+            copies: dict[Path, NewFile] = {}
+            size_bytes = 0
+            for snapshot in snapshots:
+                path = store.path_of(checkpoint, snapshot.id)
+                if snapshot.manifest.id == checkpoint.id and not path.exists():
+                    copy = NewFile(store.uncommitted_directory(_OWN_FILES))
+                    copies[path] = stack.enter_context(contextlib.closing(copy))
+                    _copy(snapshot, copy)
+                    size_bytes += snapshot.size
+            for path, copy in copies.items():
+                copy.commit(path)
+        files = {str(path): checkpoint for path in copies}
+        return events.SnapshotWritten(files, size_bytes, time.monotonic() - start_time)
+
+    def commit(self, action: events.CommitFiles) -> events.FilesCommitted:
+        store, checkpoint = self._store, action.checkpoint
+        files: dict[str, Checkpoint] = {}
+        try:
+            for archive_id in action.archives:
+                if not f"{checkpoint.id}{archive_id}".isalnum():
+                    return events.FilesCommitted(files, "cannot commit a file with such an id")
+                path = store.path_of(checkpoint, archive_id)
+                commit(store.uncommitted_directory(action.attempt) / archive_id, path)
+                files[str(path)] = checkpoint
+        except OSError as error:
+            directory = store.loop_directory(checkpoint.loop)
+            return events.FilesCommitted(files, str(WriteError(directory, error)))
+        except Exception as error:  # the worker and the supervisor wait for an answer
+            return events.FilesCommitted(files, f"cannot commit a file: {error!r}")
+        return events.FilesCommitted(files)
+
+    def delete(self, action: events.DeleteFiles) -> events.FilesDeleted:
+        for path, checkpoint in action.files.items():
+            _delete(Path(path))
+            _delete(self._store.replay_record(checkpoint))
+        if not action.successor.is_final:  # a loop of one step has no other one, and repeats it
+            with contextlib.suppress(OSError, ValueError):  # the next file reports a full disk
+                self._store.complete_mark(action.successor).touch()
+        return events.FilesDeleted()
+
+    def delete_uncommitted(self, action: events.DeleteUncommitted) -> None:
+        shutil.rmtree(self._store.uncommitted_directory(action.attempt), ignore_errors=True)
+
+
+def _delete(path: Path) -> None:
+    with contextlib.suppress(OSError, ValueError):  # NFS keeps a file that is still open
+        path.unlink()
+
+
+def _copy(snapshot: Archive, target: NewFile) -> None:
+    with open(snapshot.path, "rb") as source:
+        for offset in range(0, snapshot.size, _COPY_BYTES):
+            data = source.read(min(_COPY_BYTES, snapshot.size - offset))
+            write_at(target.descriptor, data, offset)
+    os.fsync(target.descriptor)

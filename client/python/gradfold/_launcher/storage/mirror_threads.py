@@ -1,0 +1,422 @@
+"""Runs the mirrors of one attempt: that of --mirror, and one for each Trainer that asks for it.
+
+Each mirror has two threads. One answers the workers, and scans while they stand still. The other
+one takes part in the collectives of the launchers. gradfold/_mirror/__init__.py has the story.
+"""
+
+import contextlib
+import json
+import logging
+import math
+import queue
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from _gradfold_startup import messages
+from gradfold import errors
+from gradfold._checkpoint.storage.local_store import LocalStore
+from gradfold._client.communicator import Communicator, ShardServer
+from gradfold._launcher import threads
+from gradfold._launcher.core import events
+from gradfold._launcher.errors import LaunchError
+from gradfold._launcher.network.rendezvous import Meeting
+from gradfold._mirror.directory import Directory, Scan
+from gradfold._mirror.manifest import State
+from gradfold._mirror.mirror import Mirror, PartlyShared
+from gradfold._mirror.scan_points import Cuts
+from gradfold._mirror.store import Store
+from gradfold._mirror.transfer import Machines, MirrorError, Stopped
+from gradfold._util import formatting
+from gradfold.distributed._bootstrap import prefix_of_attempt
+
+logger = logging.getLogger(__name__)
+
+Answer = Callable[[events.Answer], None]
+
+_LAST_CUT = 1 << 62
+_POLL_SECONDS = 0.1
+_HOLD_SECONDS = 2.0  # for which ranks wait at an optimizer step for the other local ranks
+_MANY_TIMEOUTS = 5  # of that wait, in a row
+_QUESTION_SECONDS = 0.001  # that a worker needs to ask its launcher
+_RETRY_SECONDS = 10.0  # the least time from a second failed copy to the next try
+_REPORT_SECONDS = 15.0  # between two lines about a long copy
+_LOG_SECONDS = 60.0  # between two lines about states of --mirror
+_SUSPICIOUS_SECONDS = 1800.0  # without any cut
+_LOSS_SECONDS = 30.0  # in which the supervisor ends an attempt that has lost a machine
+
+
+@dataclass(frozen=True)
+class _Offer:
+    steps: list[int] = field(default_factory=list)  # of the machine's scans
+    is_rested: bool = True
+    is_last: bool = False  # the machine will make no further scan
+
+
+class Mirrors:
+    """Args:
+    store: Has the generation of the attempt.
+    shard_servers: The value of GRADFOLD_SHARD_SERVERS.
+    workers: The number of local ranks.
+    """
+
+    def __init__(
+        self,
+        post: threads.Post,
+        answer: Answer,
+        meeting: Meeting,
+        store: LocalStore,
+        shard_servers: str,
+        workers: int,
+    ) -> None:
+        self.post, self.answer, self.meeting = post, answer, meeting
+        self.store, self.workers = store, workers
+        self.stop = threading.Event()
+        self._shard_servers = shard_servers
+        self._runners: dict[int, _Runner] = {}  # by the loop
+        self._lock = threading.Lock()
+
+    def open_directory(self, path: Path) -> None:
+        """Restores the directory of --mirror. Raises AttemptAborted and LaunchError."""
+        runner = self._runners[messages.MIRROR_OPTION] = _Runner(self, messages.MIRROR_OPTION, path)
+        self._wait_for(runner.opened)
+        if runner.refusal:
+            raise LaunchError(runner.refusal)
+
+    def ask(self, action: events.AskMirror) -> None:
+        """Is called in the supervisor's thread."""
+        question = action.question
+        with self._lock:
+            is_new = question.loop not in self._runners and not self.stop.is_set()
+            if is_new and isinstance(question, messages.OpenMirror):
+                path = Path(*question.directory)
+                self._runners[question.loop] = _Runner(self, question.loop, path)
+            if runner := self._runners.get(question.loop):
+                runner.questions.put(action)
+            else:
+                self.answer(events.Answer(action.asker, _LAST_CUT))
+
+    def finish(self) -> None:
+        """Is called when the workers have succeeded. Raises AttemptAborted."""
+        for runner in list(self._runners.values()):
+            runner.questions.put(None)
+            self._wait_for(runner.ended)
+
+    def _wait_for(self, event: threading.Event) -> None:
+        while not event.wait(_POLL_SECONDS):
+            self.meeting.raise_if_aborted()
+
+    def close(self) -> None:
+        """Waits for the threads, so that none touches the files in the next attempt."""
+        with self._lock:
+            self.stop.set()
+        for runner in self._runners.values():
+            runner.copier.join()
+
+    def connect(self, loop: int) -> Communicator | None:
+        meeting = self.meeting
+        if len(meeting.attempt.members) == 1:
+            return None
+        servers = [
+            ShardServer(entry["address"], entry["token"], entry["share"], entry["machine"])
+            for entry in json.loads(self._shard_servers)
+            if entry["share"]
+        ]
+        return Communicator(
+            meeting.job,
+            f"{prefix_of_attempt(meeting.attempt.id)}mirror{loop}",
+            meeting.rank,
+            len(meeting.attempt.members),
+            address=meeting.client.address,
+            servers=servers,
+            timeout=math.inf,
+        )
+
+
+class _Runner:
+    """Attributes:
+    questions: Of the workers. None stands for their end.
+    refusal: Why the directory could not be restored.
+    """
+
+    def __init__(self, mirrors: Mirrors, loop: int, path: Path) -> None:
+        self._mirrors, self._loop, self._path = mirrors, loop, path
+        self._is_trainer = loop != messages.MIRROR_OPTION
+        self.questions = queue.SimpleQueue[events.AskMirror | None]()
+        self.opened, self.ended = threading.Event(), threading.Event()
+        self.refusal = ""
+        self._is_partly_shared = False
+        self._mirror: Mirror
+        self._cuts = Cuts[Scan]()
+        self._has_last_cut = False
+        self._changed = threading.Condition()  # guards the two attributes above
+        self._work_time = self._report_time = self._start_time = time.monotonic()
+        self._log_time = -math.inf
+        self._failures = 0  # of copies, in a row
+        self._rest_time = 0.0  # before which the files in `_restless` cause no state
+        self._restless: set[str] = set()
+        self._restless_states = 0
+        self.copier = threads.start(mirrors.post, "mirror", self._run_copier)
+        threads.start(mirrors.post, "cuts", self._serve_workers)
+
+    # -- The thread that answers the workers ------------------------------------------------------
+
+    def _serve_workers(self) -> None:
+        held: list[events.AskMirror] = []
+        hold_time, timeouts = 0.0, 0
+        while not self._mirrors.stop.is_set():
+            with contextlib.suppress(queue.Empty):
+                action = self.questions.get(timeout=_POLL_SECONDS)
+                if action is None:
+                    self._cut(_LAST_CUT)
+                elif self._is_past(action.question):
+                    self._answer([action], self._next_step)
+                else:
+                    hold_time = hold_time if held else time.monotonic()
+                    held.append(action)
+            if not held:
+                continue
+            question = held[0].question
+            if [action.question for action in held] == [question] * self._mirrors.workers:
+                self._answer(held, self._perform(question))
+                held, timeouts = [], 0
+            elif not self._is_trainer and time.monotonic() > hold_time + _HOLD_SECONDS:
+                assert isinstance(question, messages.Cut)
+                self._cuts.skip(question.step)
+                self._answer(held, self._next_step)
+                held, timeouts = [], timeouts + 1
+                if timeouts == _MANY_TIMEOUTS:
+                    logger.warning(
+                        "--mirror copies nothing, because the ranks of this machine do not make "
+                        "the same optimizer steps. A restart would go back to the last state"
+                    )
+
+    def _is_past(self, question: messages.MirrorQuestion) -> bool:
+        is_step = isinstance(question, messages.Cut) and not self._is_trainer
+        return is_step and question.step < self._next_step  # type: ignore[union-attr]
+
+    @property
+    def _next_step(self) -> int:
+        return _LAST_CUT if self.ended.is_set() else self._cuts.next_step
+
+    def _answer(self, actions: list[events.AskMirror], value: int | str) -> None:
+        for action in actions:
+            self._mirrors.answer(events.Answer(action.asker, value))
+
+    def _perform(self, question: messages.MirrorQuestion) -> int | str:
+        """Is called when all local ranks have asked."""
+        match question:
+            case messages.OpenMirror():
+                self._await(self.opened)
+                if self.refusal:
+                    return messages.PARTLY_SHARED if self._is_partly_shared else self.refusal
+                return self._mirror.state.step if self.opened.is_set() else "the attempt has ended"
+            case messages.Cut(_, step):
+                self._cut(step)
+                return self._mirror.state.step if self._is_trainer else self._next_step
+            case messages.CloseMirror():
+                self._cut(_LAST_CUT)
+                self._await(self.ended)
+                return self._mirror.state.step
+
+    def _await(self, event: threading.Event) -> None:
+        while not (event.wait(_POLL_SECONDS) or self._mirrors.stop.is_set()):
+            pass
+
+    def _cut(self, step: int) -> None:
+        start_time, scan = time.monotonic(), None
+        if not (self.ended.is_set() or (self._is_trainer and step == _LAST_CUT)):
+            try:
+                scan = self._mirror.scan()
+            except OSError as error:
+                logger.warning("cannot read the mirrored directory '%s': %s", self._path, error)
+        with self._changed:
+            if scan is None:
+                self._cuts.skip(step)
+            else:
+                now = time.monotonic()
+                self._cuts.add(step, scan, now, now - start_time + _QUESTION_SECONDS)
+            self._has_last_cut |= step == _LAST_CUT
+            self._changed.notify()
+
+    # -- The thread that copies -------------------------------------------------------------------
+
+    def _run_copier(self) -> None:
+        mirrors, communicator = self._mirrors, None
+        try:
+            communicator = mirrors.connect(self._loop)
+            machines = Machines(communicator, mirrors.stop, self._on_transfer)
+            if self._open(machines):
+                self._copy_until_the_end(machines)
+            if communicator:
+                communicator.close()
+        except Stopped:
+            pass
+        except (errors.Error, ValueError) as error:  # ValueError: a machine has sent nonsense
+            if communicator:
+                communicator.abort()
+            if not mirrors.stop.wait(_LOSS_SECONDS):
+                self.refusal = f"cannot mirror '{self._path}': {error}"
+                if self.opened.is_set():
+                    logger.warning("%s. A restart would go back to the last state", self.refusal)
+                self.opened.set()
+        finally:
+            if communicator:
+                communicator.abort()
+                communicator.close()
+            if not mirrors.stop.is_set():
+                self.ended.set()
+
+    def _open(self, machines: Machines) -> bool:
+        """Returns False if there is nothing to copy in this attempt."""
+        path = self._mirrors.store.mirror_directory(self._loop)
+        store = Store(path, self._is_trainer, self._on_work)
+        directory = Directory(self._path, "checkpoint-*" if self._is_trainer else "*", path)
+        self._mirror = mirror = Mirror(directory, store, machines, is_whole=not self._is_trainer)
+        try:
+            mirror.restore()
+        except MirrorError as error:
+            self._is_partly_shared = isinstance(error, PartlyShared)
+            self.refusal = f"cannot restore the mirrored directory '{self._path}': {error}"
+            self.opened.set()
+            return False
+        is_off = mirror.is_shared and not self._is_trainer
+        if is_off:
+            logger.info("the machines share '%s', so --mirror leaves it alone", self._path)
+            self.ended.set()
+        elif mirror.state.files:
+            logger.info("'%s' has the newest whole state %s", self._path, self._cost(mirror.state))
+        self._tell_supervisor()
+        self.opened.set()
+        return not is_off
+
+    def _copy_until_the_end(self, machines: Machines) -> None:
+        done = 0  # the step of the last cut that needs no further try
+        while True:
+            scans, is_last = self._wait_for_scans(after=done)
+            offer = _Offer(sorted(scans), time.monotonic() >= self._rest_time, is_last)
+            offers = machines.gather(offer)
+            is_end = all(offer.is_last for offer in offers)
+            step = max(set(scans).intersection(*(offer.steps for offer in offers)), default=0)
+            if step and self._copy(step, scans[step], is_end or offers[0].is_rested):
+                done = step
+            if is_end:
+                break
+            if self._mirrors.stop.wait(_POLL_SECONDS):
+                raise Stopped
+        self._start_time = self._report_time = time.monotonic()
+        if self._failures:  # the other machines would get old files under the final names
+            logger.warning(
+                "the last files of '%s' are only on the machines that have written them, mostly "
+                "machine 0. Files with these names on other machines are outdated",
+                self._path,
+            )
+            return
+        try:
+            self._mirror.complete_directories()
+        except MirrorError as error:
+            logger.warning("cannot bring all files of '%s' to each machine: %s", self._path, error)
+
+    def _wait_for_scans(self, after: int) -> tuple[dict[int, Scan], bool]:
+        """Returns those of later steps, and whether no more will come."""
+        warning_time = time.monotonic() + _SUSPICIOUS_SECONDS
+        with self._changed:
+            while not self._mirrors.stop.is_set():
+                scans = {step: scan for step, scan in self._cuts.scans.items() if step > after}
+                if scans or self._has_last_cut:
+                    return scans, self._has_last_cut
+                if not (after or self._is_trainer) and time.monotonic() > warning_time:
+                    warning_time = math.inf
+                    logger.warning(
+                        "--mirror has copied nothing so far, because it waits for a step of a "
+                        "torch.optim.Optimizer that is not compiled"
+                    )
+                self._changed.wait(_POLL_SECONDS)
+        raise Stopped
+
+    def _copy(self, step: int, scan: Scan, is_rested: bool) -> bool:
+        """Returns False if the cut is to be tried again."""
+        mirror, before = self._mirror, self._mirror.state
+        self._start_time = self._report_time = time.monotonic()
+        state = mirror.propose(step if self._is_trainer else 0, scan)
+        if state is None:
+            self._failures = 0
+            return True
+        new = set(state.files) - set(before.files)
+        paths = {file.path for file in new}
+        is_restless = bool(paths) and paths <= self._restless
+        if not is_rested and (is_restless or self._failures > 1):
+            return False
+        try:
+            mirror.commit(state, scan)
+        except MirrorError as error:
+            self._on_failure(error, is_last=step == _LAST_CUT)
+            return True
+        now = time.monotonic()
+        self._restless_states = self._restless_states + 1 if is_restless else 0
+        self._restless = paths
+        # A log changes in each step. Its copies must not keep the link and the disk busy.
+        self._rest_time = now + max(
+            3 * (now - self._start_time), min(self._restless_states / 10, 10)
+        )
+        is_news = self._is_trainer or self._failures > 1 or now > self._log_time + _LOG_SECONDS
+        if new and is_news and not (is_restless and self._restless_states > 3):
+            self._log_time = now
+            what = self._path / f"checkpoint-{step}" if self._is_trainer else self._path
+            logger.info("mirrored '%s' %s", what, self._cost(State(files=list(new))))
+        self._failures = 0
+        self._tell_supervisor()
+        return True
+
+    def _on_failure(self, error: MirrorError, is_last: bool) -> None:
+        """A file that changes once during its copy is no reason for a warning."""
+        now = time.monotonic()
+        self._failures += 1
+        self._rest_time = now + max(3 * (now - self._start_time), _RETRY_SECONDS)
+        if is_last:
+            logger.warning("cannot mirror '%s': %s", self._path, error)
+        elif self._failures == 2 or self._is_trainer:
+            logger.warning(
+                "cannot mirror '%s': %s. Training continues, but a restart would go back to the "
+                "last mirrored state",
+                self._path,
+                error,
+            )
+
+    def _cost(self, state: State) -> str:
+        files, seconds = (
+            formatting.counted(len(state.files), "file"),
+            time.monotonic() - self._start_time,
+        )
+        return f"({files}, {formatting.size(state.size)}, {formatting.duration(seconds)})"
+
+    def _tell_supervisor(self) -> None:
+        if step := self._mirror.state.step:
+            store = self._mirrors.store
+            path = store.mirror_directory(self._loop)
+            checkpoint = messages.Checkpoint(
+                path.name, store.generation, self._loop, step, 0, False
+            )
+            self._mirrors.post(events.MirrorCommitted({str(path): checkpoint}))
+
+    def _on_transfer(self, moved_bytes: int, total_bytes: int) -> None:
+        self._on_work()
+        if moved_bytes < total_bytes and time.monotonic() > self._report_time + _REPORT_SECONDS:
+            is_awaited = self._has_last_cut or not self.opened.is_set()
+            self._report_time = time.monotonic()
+            logger.log(
+                logging.INFO if is_awaited else logging.DEBUG,
+                "copying '%s' between the machines: %s of %s",
+                self._path,
+                formatting.size(moved_bytes),
+                formatting.size(total_bytes),
+            )
+
+    def _on_work(self) -> None:
+        if self._mirrors.stop.is_set():
+            raise Stopped
+        if time.monotonic() > self._work_time + 1:
+            self._work_time = time.monotonic()
+            self._mirrors.post(events.MirrorWorked())

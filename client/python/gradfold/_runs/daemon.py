@@ -1,0 +1,255 @@
+"""`gradfold run --detach`: a small parent keeps the launcher alive, and cron starts that parent.
+
+1. detach() writes how the launcher is started, installs the line for cron, and starts the keeper in
+   a session of its own. It shows the output until the launcher is ready, or has ended.
+2. The keeper starts the launcher again for as long as start.json exists. The launcher deletes that
+   file when the job has finished or given up, and so does `gradfold stop`.
+3. A signal to the keeper or to the launcher ends nothing for good, because a shutdown sends these.
+"""
+
+import contextlib
+import fcntl
+import json
+import os
+import resource
+import select
+import shlex
+import signal
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+from typing import NamedTuple
+
+from gradfold._runs import crontab, notify, run_directory
+from gradfold._runs.run_directory import LogFile, Redactor, RunFiles
+from gradfold._util.exit_status import ExitStatus
+
+PAUSES = (2, 10, 30, 60)  # seconds after each short life of a launcher in a row; the last repeats
+_LONG_LIFE_SECONDS = 120.0
+_POLL_SECONDS = 0.1
+_MAIN = "import sys; sys.path.append(sys.argv[1]); from gradfold._runs import daemon; daemon.main()"
+
+
+class Start(NamedTuple):
+    command: list[str]
+    directory: str
+    variables: dict[str, str]
+    mounts: list[str]  # without which the command would find empty directories
+    limits: dict[str, int]  # the soft ones, by their names. cron has others than a shell
+    umask: int
+    notify: str | None
+
+
+class DetachError(Exception):
+    pass
+
+
+def detach(files: RunFiles, arguments: list[str], checkpoints: Path, on_news: str | None) -> int:
+    """Returns the exit status of the command. Raises DetachError and OSError.
+
+    on_news: the command of --notify"""
+    files.create()
+    if files.is_running:
+        raise DetachError(f"it runs already. `gradfold stop {files.name}` stops it")
+    for mark in (files.ready, files.started, files.exit_status, files.rank, files.dashboard):
+        mark.unlink(missing_ok=True)
+    command = [sys.executable, os.path.abspath(sys.argv[0]), "run", *arguments]
+    mounts = sorted({_mount_point(path) for path in (Path.cwd(), checkpoints)})
+    names = [name for name in dir(resource) if name.startswith("RLIMIT_")]
+    limits = {name: resource.getrlimit(getattr(resource, name))[0] for name in names}
+    os.umask(umask := os.umask(0o077))
+    start = Start(command, os.getcwd(), dict(os.environ), mounts, limits, umask, on_news)
+    files.write(files.start, json.dumps(start))
+    words = [
+        sys.executable,
+        "-I",
+        "-c",
+        _MAIN,
+        str(Path(__file__).parents[2]),
+        str(files.directory),
+    ]
+    files.write(files.script, f"exec {shlex.join(words)}\n")
+    after_reboot = _cover_reboots(files)
+
+    keeper = start_keeper(files, subprocess.PIPE)
+    if not _relay_until_ready(keeper, files):
+        return keeper.wait()
+    print(
+        f"gradfold run: job '{files.name}' goes on in the background, even if it is killed",
+        f"gradfold run: {after_reboot}",
+        "\n    gradfold status",
+        f"    gradfold logs --follow {files.name}",
+        f"    gradfold stop {files.name}\n",
+        sep="\n",
+        file=sys.stderr,
+    )
+    return 0
+
+
+def start_keeper(files: RunFiles, output: int) -> "subprocess.Popen[bytes]":
+    return subprocess.Popen(
+        ["/bin/sh", files.script],
+        stdin=subprocess.DEVNULL,
+        stdout=output,
+        stderr=subprocess.DEVNULL,
+        cwd="/",
+        start_new_session=True,
+    )
+
+
+def _mount_point(path: Path) -> str:
+    path = path.resolve()
+    return str(next(parent for parent in (path, *path.parents) if os.path.ismount(parent)))
+
+
+def _cover_reboots(files: RunFiles) -> str:
+    """Returns a sentence for the user."""
+    try:
+        crontab.install(files.script)
+    except crontab.CronError as error:
+        return (
+            f"a reboot is not covered: {error}. After one, give the command again without --fresh"
+        )
+    text = f"until the job ends, your crontab has this line: {crontab.line_for(files.script)}"
+    return text if crontab.has_daemon() else f"{text}. But a reboot is not covered unless cron runs"
+
+
+def _relay_until_ready(keeper: "subprocess.Popen[bytes]", files: RunFiles) -> bool:
+    """Returns False if the keeper has ended before."""
+    assert keeper.stdout
+    with keeper.stdout as pipe:
+        while True:
+            is_ready = files.ready.exists()
+            if select.select([pipe], [], [], 3 * _POLL_SECONDS)[0]:
+                if not (data := os.read(pipe.fileno(), 1 << 16)):
+                    return False
+                sys.stderr.buffer.write(data)
+                sys.stderr.flush()
+            if is_ready:
+                return True
+
+
+class _Keeper:
+    def __init__(self, files: RunFiles, start: Start) -> None:
+        self._files, self._start = files, start
+        self._redact = Redactor(start.variables)
+        self._output, self._log = (LogFile(p, self._redact) for p in (files.output, files.log))
+        self._launcher: subprocess.Popen[bytes] | None = None
+        self._has_signal = False
+
+    def run(self) -> int:
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            signal.signal(number, self._on_signal)
+        short_lives, has_notified, good_time = 0, False, time.monotonic()
+        while True:
+            start_time = time.monotonic()
+            status, text = self._run_launcher()
+            if not self._files.ready.exists():  # the user sees the mistake, and mends it
+                self._files.end()
+            if self._is_over:
+                return status if status >= 0 else ExitStatus.INTERRUPTED
+            is_long = time.monotonic() > start_time + _LONG_LIFE_SECONDS
+            if is_long and status != ExitStatus.UNREACHABLE:
+                short_lives, has_notified, good_time = 0, False, time.monotonic()
+            short_lives += 1
+            if not has_notified and time.monotonic() > good_time + notify.WAIT_SECONDS:
+                has_notified = True
+                self._notify(text)
+            pause = PAUSES[min(short_lives, len(PAUSES)) - 1]
+            self._say(f"{text}. It starts again in {pause} s")
+            deadline = time.monotonic() + pause
+            while time.monotonic() < deadline and not self._is_over:
+                time.sleep(_POLL_SECONDS)
+            if self._is_over:
+                return ExitStatus.INTERRUPTED
+
+    @property
+    def _is_over(self) -> bool:
+        return self._has_signal or not self._files.start.exists()
+
+    def _on_signal(self, *_: object) -> None:
+        self._has_signal = True
+        if self._launcher:
+            self._launcher.terminate()
+
+    def _run_launcher(self) -> tuple[int, str]:
+        """Returns the exit status, and a sentence about it."""
+        start = self._start
+        try:
+            for mount in start.mounts:
+                if not os.path.ismount(mount):
+                    raise OSError(f"'{mount}' is not mounted")
+            self._launcher = launcher = subprocess.Popen(
+                start.command,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                cwd=start.directory,
+                env=start.variables | {run_directory.VARIABLE: str(self._files.directory)},
+            )
+        except OSError as error:
+            return ExitStatus.FAILED, f"cannot start the launcher: {error}"
+        copier = threading.Thread(target=self._copy, args=(launcher,), daemon=True)
+        copier.start()
+        status = launcher.wait()
+        copier.join(1.0)  # a process that has escaped may still have the pipe
+        how = f"ended with exit status {status}" if status >= 0 else f"got signal {-status}"
+        return status, f"the launcher has {how}"
+
+    def _copy(self, launcher: "subprocess.Popen[bytes]") -> None:
+        assert launcher.stdout
+        with launcher.stdout as pipe:
+            self._output.copy_from(pipe.fileno(), self._on_output)
+
+    def _on_output(self, data: bytes) -> None:
+        with contextlib.suppress(OSError):  # the launcher writes the file before it prints that
+            self._redact.secrets.add(self._files.secret.read_text())
+        with contextlib.suppress(OSError):  # detach() has returned
+            os.write(sys.stdout.fileno(), data)
+
+    def _notify(self, text: str) -> None:
+        name, host = self._files.name, os.uname().nodename
+        message = f"job '{name}' does not start on {host}: {text}. See `gradfold logs {name}` there"
+        command, variables = self._start.notify, self._start.variables
+        if command and (problem := notify.run(command, " ".join(message.split()), variables)):
+            self._say(problem)
+
+    def _say(self, text: str) -> None:
+        self._log.write_line(text)
+        self._output.write_line(f"gradfold run: {text}")
+
+
+def _restore_limits(start: Start) -> None:
+    os.umask(start.umask)
+    for name, soft in start.limits.items():
+        with contextlib.suppress(AttributeError, OSError, ValueError):
+            hard = resource.getrlimit(getattr(resource, name))[1]
+            is_allowed = hard == resource.RLIM_INFINITY or 0 <= soft <= hard
+            resource.setrlimit(getattr(resource, name), (soft if is_allowed else hard, hard))
+
+
+def main() -> None:
+    files = RunFiles(Path(sys.argv[2]))
+    with open(files.keeper_lock, "a") as lock:
+        time_limit = time.monotonic() + 1.0  # others lock the file for a moment, to look
+        while True:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            except BlockingIOError:
+                if time.monotonic() > time_limit:
+                    sys.exit("another keeper runs")
+                time.sleep(_POLL_SECONDS)
+        try:
+            start = Start(*json.loads(files.start.read_text()))
+        except FileNotFoundError:  # the machine has gone down just at the end of the job
+            files.end()
+            return
+        os.environ["PATH"] = start.variables.get("PATH", os.defpath)  # for crontab
+        _restore_limits(start)
+        status = _Keeper(files, start).run()
+        if not files.start.exists():
+            with contextlib.suppress(OSError):  # a full disk
+                files.write(files.exit_status, str(status))
+        sys.exit(status)

@@ -1,0 +1,181 @@
+"""What this machine keeps about a run, besides its checkpoints. Only the owner can read it.
+
+~/.local/state/gradfold-runs/NAME@HOST/
+    log, log.1          the launcher's lines
+    output, output.1    all output, with --detach or after the terminal has closed
+    launcher-PID        is locked while that launcher runs
+    start.json          how to start the launcher again. A run without it is never started
+    keep, keeper.lock   the script that starts the keeper, and the lock that it holds
+    ready, started      the launcher has come up; its --fresh has had its effect
+    exit-status         of the launcher that has ended the run
+    rank, dashboard     of this machine, for `gradfold run --hosts`
+    secret              a copy of the one that this machine has made for the job
+"""
+
+import contextlib
+import fcntl
+import logging
+import logging.handlers
+import os
+import re
+import shutil
+import signal
+import socket
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from gradfold._runs import crontab
+
+VARIABLE = "GRADFOLD_KEPT_IN"  # the directory, in a launcher that the keeper has started
+AGENT_VARIABLE = "GRADFOLD_IN_AGENT"  # in commands that act for `gradfold run --hosts` on a host
+STOP_SIGNAL = signal.SIGRTMAX - 4  # asks a launcher to stop the job on all machines
+MAX_LOG_BYTES = 5 << 20  # of each file
+_MAX_LINE_BYTES = 1 << 16
+_EXPIRY_SECONDS = 30 * 24 * 3600
+_TOKEN = re.compile(r"gf1\S{16,}")
+
+
+def root() -> Path:
+    state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+    return Path(state, "gradfold-runs").absolute()
+
+
+def is_locked(path: Path) -> bool:
+    try:
+        with open(path, "rb") as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
+
+
+class RunFiles:
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.name = directory, directory.name.rpartition("@")[0]
+        self.log, self.output = directory / "log", directory / "output"
+        self.start, self.script = directory / "start.json", directory / "keep"
+        self.ready, self.started = directory / "ready", directory / "started"
+        self.keeper_lock, self.secret = directory / "keeper.lock", directory / "secret"
+        self.exit_status, self.rank = directory / "exit-status", directory / "rank"
+        self.dashboard = directory / "dashboard"
+
+    @classmethod
+    def of(cls, name: str) -> "RunFiles":
+        """Hosts may share a home directory."""
+        return cls(root() / f"{name}@{socket.gethostname()}")
+
+    @classmethod
+    def of_this_machine(cls) -> list["RunFiles"]:
+        """Returns the runs that go on first, and then the newest."""
+        host = socket.gethostname()
+        runs = [cls(log.parent) for log in root().glob("*/log") if log.match(f"*@{host}/log")]
+        return sorted(runs, key=lambda run: (not run.is_alive, -run.log.stat().st_mtime))
+
+    def create(self) -> None:
+        """Raises OSError. Also deletes the files of runs that have ended long ago."""
+        for other in self.of_this_machine():
+            if time.time() > other.log.stat().st_mtime + _EXPIRY_SECONDS and not other.is_alive:
+                shutil.rmtree(other.directory, ignore_errors=True)
+        root().parent.mkdir(parents=True, exist_ok=True)
+        for directory in (root(), self.directory):
+            directory.mkdir(0o700, exist_ok=True)
+        self.log.touch(0o600)
+
+    def write(self, path: Path, text: str) -> None:
+        """The file survives a power cut, whole or not at all."""
+        partial = path.with_suffix(".partial")
+        with open(partial, "w", opener=lambda p, flags: os.open(p, flags, 0o600)) as file:
+            file.write(text)
+            file.flush()
+            os.fsync(file.fileno())
+        partial.replace(path)
+        self._sync()
+
+    def _sync(self) -> None:
+        with contextlib.suppress(OSError):  # some network file systems cannot do this
+            descriptor = os.open(self.directory, os.O_RDONLY)
+            try:
+                os.fsync(descriptor)
+            finally:
+                os.close(descriptor)
+
+    # -- Processes --------------------------------------------------------------------------------
+
+    def register_launcher(self) -> None:
+        """Lets `gradfold stop` find this process."""
+        for path in self.directory.glob("launcher-*"):
+            if not is_locked(path):
+                path.unlink(missing_ok=True)
+        path = self.directory / f"launcher-{os.getpid()}"
+        fcntl.flock(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), fcntl.LOCK_EX)
+
+    def launchers(self) -> list[int]:
+        paths = filter(is_locked, self.directory.glob("launcher-*"))
+        return [int(path.name.partition("-")[2]) for path in paths]
+
+    @property
+    def is_running(self) -> bool:
+        return bool(self.launchers()) or is_locked(self.keeper_lock)
+
+    @property
+    def is_alive(self) -> bool:
+        """It runs, or the next reboot would start it."""
+        return self.is_running or self.start.exists()
+
+    def end(self) -> None:
+        """From now on, nothing starts the run by itself."""
+        self.start.unlink(missing_ok=True)
+        self._sync()
+        if self.script.exists():
+            crontab.remove(self.script)
+        for path in (self.script, self.secret):
+            path.unlink(missing_ok=True)
+
+
+# -- Logs -----------------------------------------------------------------------------------------
+
+
+class Redactor:
+    """Removes the job's secret and all tokens from a text."""
+
+    def __init__(self, variables: Mapping[str, str]) -> None:
+        joined = variables.get("GRADFOLD_JOIN", "").strip().rpartition("@")[0]
+        self.secrets = {joined, variables.get("GRADFOLD_TOKEN", "")} - {""}
+
+    def __call__(self, text: str) -> str:
+        for secret in self.secrets:
+            text = text.replace(secret, "SECRET")
+        return _TOKEN.sub("SECRET", text)
+
+
+class LogFile(logging.handlers.RotatingFileHandler):
+    """Keeps the newest lines in two files, each with its time."""
+
+    def __init__(self, path: Path, redact: Callable[[str], str]) -> None:
+        super().__init__(path, "a", MAX_LOG_BYTES, 1, "utf-8", delay=True, errors="replace")
+        self.setFormatter(logging.Formatter("%(asctime)s %(message)s", "%Y-%m-%d %H:%M:%S"))
+        self._redact = redact
+
+    def format(self, record: logging.LogRecord) -> str:
+        return self._redact(super().format(record))
+
+    def handleError(self, record: logging.LogRecord) -> None:
+        """A full disk must not end the training."""
+
+    def write_line(self, text: str) -> None:
+        self.handle(logging.makeLogRecord({"msg": text}))
+
+    def copy_from(self, descriptor: int, tee: Callable[[bytes], Any] = len) -> None:
+        """Returns when the pipe has no writer. Each state of a progress bar is a line."""
+        rest = b""
+        while data := os.read(descriptor, _MAX_LINE_BYTES):
+            tee(data)
+            *lines, rest = re.split(rb"\r\n|[\r\n]", rest + data)
+            if len(rest) > _MAX_LINE_BYTES:
+                lines, rest = [*lines, rest], b""
+            for line in filter(None, lines):
+                self.write_line(line.decode(errors="replace"))
+        if rest:
+            self.write_line(rest.decode(errors="replace"))

@@ -1,0 +1,1 @@
+"""Helpers for any process. They import only the standard library."""

@@ -1,0 +1,32 @@
+"""Logging. Each module has its own logger below the logger "gradfold"."""
+
+import logging
+import os
+
+from gradfold._util import env
+
+
+def printable(text: str) -> str:
+    """Escapes control characters, because another process may have chosen a part of the text."""
+    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text[:2000])
+
+
+def once_per_machine(record: logging.LogRecord) -> bool:
+    """A filter for loggers whose messages are the same on all ranks."""
+    return os.environ.get("LOCAL_RANK", "0") == "0"
+
+
+class _EscapingFormatter(logging.Formatter):
+    def formatMessage(self, record: logging.LogRecord) -> str:
+        return printable(super().formatMessage(record))
+
+
+def log_to_stderr(prefix: str) -> None:
+    """Prints the package's log in a process of `gradfold run`, by default from level INFO on."""
+    handler = logging.StreamHandler()
+    handler.setFormatter(_EscapingFormatter(f"{prefix}: %(message)s"))
+    logger = logging.getLogger("gradfold")
+    logger.handlers = [handler]
+    logger.propagate = False
+    level = logging.getLevelName(os.environ.get(env.LOG_LEVEL, "INFO").upper())
+    logger.setLevel(level if isinstance(level, int) else logging.INFO)
