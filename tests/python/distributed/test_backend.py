@@ -5,15 +5,12 @@ import json
 import os
 import subprocess
 import sys
-import tempfile
-from pathlib import Path
 
 import pytest
 import ranks
 from harness import ROOT, SUPPORT
 from ranks import dist, torch
-from server import BIN, wait_until
-from test_local_server import stop_servers
+from server import wait_until
 from torch.distributed import _functional_collectives
 
 import gradfold
@@ -248,36 +245,15 @@ print(f"the sum is {total.item()}\\n", end="")
 """
 
 
-def test_plain_torchrun_needs_no_import_and_no_server(tmp_path):
+def test_plain_torchrun_needs_no_import(tmp_path, address):
     (tmp_path / "train.py").write_text(PROGRAM)
-    with tempfile.TemporaryDirectory() as short:
-        try:
-            done = subprocess.run(
-                [
-                    sys.executable,
-                    "-m",
-                    "torch.distributed.run",
-                    "--standalone",
-                    "--local-addr",
-                    "127.0.0.1",
-                    "--nproc-per-node",
-                    "3",
-                    tmp_path / "train.py",
-                ],
-                capture_output=True,
-                text=True,
-                check=False,
-                timeout=5 * ranks.SECONDS,
-                env={
-                    **os.environ,
-                    "GRADFOLD_SERVER": "",
-                    "TMPDIR": short,
-                    "XDG_STATE_HOME": short,
-                    "PATH": f"{BIN[0]}:{os.environ['PATH']}",
-                    "PYTHONPATH": PATH,
-                },
-            )
-        finally:
-            stop_servers(Path(short))
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
+    done = subprocess.run(
+        [*torchrun, "--local-addr=127.0.0.1", "--nproc-per-node=3", tmp_path / "train.py"],
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=5 * ranks.SECONDS,
+        env={**os.environ, "GRADFOLD_SERVER": address, "PYTHONPATH": PATH},
+    )
     assert done.returncode == 0 and done.stdout == "the sum is 1.0\n" * 3, done.stderr
-    assert "this job uses a local server" in done.stderr

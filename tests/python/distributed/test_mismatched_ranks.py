@@ -191,7 +191,7 @@ def test_a_rank_that_never_comes_is_named(far, name):
     assert error.endswith("s for rank 1 in the creation of a process group")
 
 
-def test_several_hosts_need_a_server():
+def test_the_backend_needs_a_server():
     with pytest.raises(AssertionError, match="(?s)Set GRADFOLD_SERVER.*Set GRADFOLD_SERVER"):
         ranks.run(print, [1, 1], None)
 

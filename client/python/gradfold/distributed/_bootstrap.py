@@ -2,8 +2,7 @@
 
 1. Each rank writes its host and its machine. A machine is what one torchrun has started. Without
    torchrun, each rank is a machine.
-2. The first rank chooses the job and a random name for the group. If no server is given and all
-   ranks are on its host, it starts a local server.
+2. The first rank chooses the job and a random name for the group.
 3. For the default group, the first rank deletes the parts and the notice of earlier attempts.
 """
 
@@ -26,7 +25,6 @@ from gradfold import errors
 from gradfold._client.client import Client
 from gradfold._client.deadline import POLL
 from gradfold._client.job import Part
-from gradfold._client.local_server import choose_server
 from gradfold._torch_utils.internals import Store
 from gradfold._util import env
 from gradfold.distributed._watchdog import CALL_SECONDS, TICK, Failure, Wait
@@ -44,7 +42,6 @@ class Members(NamedTuple):
         ranks: The numbers in the default group.
         machines: Equal for the ranks of one machine.
         is_colocated: All ranks and the servers are on one host, and share memory.
-        server: None: that of the environment.
     """
 
     me: int
@@ -53,7 +50,6 @@ class Members(NamedTuple):
     machines: list[str]
     name: str
     job: str
-    server: str | None
     is_colocated: bool
 
     def subset(self, ranks: Sequence[int], suffix: str) -> "Members":
@@ -92,7 +88,7 @@ class Members(NamedTuple):
         )
 
     def client(self) -> Client:
-        return client_of(self.server or os.environ.get(env.SERVER))
+        return client_of(os.environ.get(env.SERVER))
 
 
 def rendezvous(
@@ -137,7 +133,7 @@ def rendezvous(
     if "error" in chosen:
         raise Failure(f"rank {ranks[0]} cannot create the process group: {chosen['error']}")
     if is_default:
-        _default.update(job=chosen["job"], server=chosen["server"])
+        _default.update(job=chosen["job"])
         world.note_group(len(ranks), len(set(chosen["machines"])))
     return Members(me, list(ranks), **chosen)
 
@@ -149,17 +145,14 @@ def _choose(
     name = attempt + secrets.token_hex(4)
     run = os.environ.get("TORCHELASTIC_RUN_ID", "none")  # stays the same after a restart
     job = os.environ.get(env.JOB) or (f"torch-{name}" if run == "none" else run)
-    server = None
     if _default and not is_default:
-        job, server = _default["job"], _default["server"]
-    elif not os.environ.get(env.SERVER):
-        if not is_one_host:
-            raise ValueError(
-                "cannot determine the server: this script runs on several machines. "
-                "Set GRADFOLD_SERVER to the same address on all of them"
-            )
-        server = choose_server(job)
-    client = client_of(server or os.environ.get(env.SERVER))
+        job = _default["job"]
+    if not os.environ.get(env.SERVER):
+        raise ValueError(
+            "cannot determine the server of the backend. Set GRADFOLD_SERVER to the address of a "
+            "gradfoldd, the same on all machines, or start the script with `gradfold run`"
+        )
+    client = client_of(os.environ[env.SERVER])
     if is_default:
         _delete_earlier_parts(client, job, attempt)
         with contextlib.suppress(errors.NotFound):
@@ -169,7 +162,6 @@ def _choose(
         "machines": machines,
         "name": name,
         "job": job,
-        "server": server,
         "is_colocated": is_one_host and client.ping().shared_memory,
     }
 

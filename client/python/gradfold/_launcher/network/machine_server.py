@@ -9,9 +9,11 @@ import http.client
 import logging
 import os
 import secrets
+import shutil
 import socket
 import subprocess
 import sys
+import sysconfig
 import threading
 import time
 import urllib.request
@@ -19,7 +21,6 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from gradfold._client.client import narrow
-from gradfold._client.local_server import find_gradfoldd
 from gradfold._launcher.network import addresses
 from gradfold._launcher.network.join import ServerKeys
 from gradfold._util import env
@@ -218,3 +219,8 @@ def _free_port() -> int:
     with socket.socket() as probe:
         probe.bind(("", 0))
         return int(probe.getsockname()[1])
+
+
+def find_gradfoldd() -> str | None:
+    directories = [sysconfig.get_path("scripts"), os.environ.get("PATH", os.defpath)]
+    return shutil.which("gradfoldd", path=os.pathsep.join(directories))
