@@ -95,7 +95,7 @@ def test_a_slow_link_a_straggler_a_crash_and_a_lost_machine(tmp_path):
         network.join(PROGRAM, options=["--max-restarts", "1"])
         page = Page(browser, third)
 
-        third.wait_for(r"the network is the limit.* --compression int8.* --sync-every \d+")
+        third.wait_for(r"the network is the limit.* --compression int8.* --sync-every N")
         page.shows(r"running at step \d+ of 5,000, .* left(?s:.*)network is the limit", "slow-link")
         ring_bytes = 2 * (3 - 1) * 4 * PARAMETERS  # of all machines together
         assert 0.9 < sum(page.samples("sent_bytes").values()) / ring_bytes < 1.3

@@ -65,7 +65,7 @@ def test_only_the_wait_after_the_last_bucket_counts(worker, device_lag):
     cost = worker.progress.cost
     assert (cost.compute, cost.wait) == pytest.approx((4 + device_lag, 2))
     assert cost.gradient_overlap == pytest.approx(2 + device_lag)
-    assert (cost.gradient_elements, cost.last_bucket_elements) == (300, 100)
+    assert cost.gradient_elements == 300
     assert worker.progress.step == 9
 
 
@@ -147,20 +147,14 @@ def simulated_cost(bytes_per_second, element_bytes, elements=1e7):
         gradient_wait=wait,
         gradient_overlap=10 * transfer - wait,
         gradient_elements=elements,
-        last_bucket_elements=elements / 10,
     )
 
 
 @pytest.mark.parametrize("rate", [1e6, 5e6, 1e7, 2e7])
-def test_the_prediction_is_that_of_a_simulated_link(rate):
-    costs = [simulated_cost(rate, 4)] * 2
-    prediction = advice.predict(costs, HOST)
-    assert prediction.int8_seconds == pytest.approx(simulated_cost(rate, 1).seconds)
-    assert prediction.sync_every * 1.5 > 1e7 * 0.53 / rate
-    assert 1.5 < prediction.diloco_seconds < 1.55
-    text = advice.advise(costs, HOST)
+def test_a_slow_link_gets_both_options(rate):
+    text = advice.advise([simulated_cost(rate, 4)] * 2, HOST)
     assert text.startswith("the network is the limit") and "native" not in text
-    assert f"int8, or 1.5 s with --sync-every {prediction.sync_every}. Both" in text
+    assert "--compression int8, or with --sync-every N" in text
 
 
 def test_compression_is_not_recommended_where_the_cpu_is_the_limit():

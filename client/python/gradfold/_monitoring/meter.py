@@ -253,7 +253,6 @@ class Meter:
                 self._totals["straggler"] += seconds
             if awaited.bucket_elements:
                 self._totals["gradient_wait"] += seconds
-                self._totals["last_bucket_elements"] += awaited.bucket_elements
 
     def on_long_collective(self, is_moving: bool) -> None:
         """Is called several times a second. A slow link needs too little CPU time to show there."""

@@ -15,7 +15,6 @@ class StepCost:
     gradient_wait: float = 0.0  # the part of `wait` that is for DDP's buckets
     gradient_overlap: float = 0.0  # the time in which all-reduces overlap with the backward pass
     gradient_elements: float = 0.0
-    last_bucket_elements: float = 0.0  # the elements of the last bucket of each backward pass
 
     @property
     def compute(self) -> float:
