@@ -8,13 +8,18 @@ import signal
 import sys
 import time
 from collections.abc import Sequence
-from pathlib import Path
 
 from gradfold._hosts import controller as hosts
 from gradfold._hosts.record import Record
 from gradfold._launcher.errors import LaunchError
 from gradfold._launcher.options import Parser
-from gradfold._runs.run_directory import AGENT_VARIABLE, STOP_SIGNAL, RunFiles
+from gradfold._runs.run_directory import (
+    AGENT_VARIABLE,
+    STOP_SIGNAL,
+    RunFiles,
+    oldest_cursor,
+    read_log,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -41,28 +46,16 @@ def logs(argv: Sequence[str]) -> int:
     is_detached = run.output.exists() and run.ready.exists()
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # for `gradfold logs | head`
     path = run.output if is_detached and not args.events else run.log
-    _print(Path(f"{path}.1"), 0)
-    inode, offset = _print(path, 0)
-    is_on = args.follow
-    while is_on:
-        time.sleep(_POLL_SECONDS)
-        is_on = run.is_running
-        with contextlib.suppress(FileNotFoundError):
-            if path.stat().st_ino != inode:  # the file was full, and has another name now
-                _print(Path(f"{path}.1"), offset)
-                offset = 0
-            inode, offset = _print(path, offset)
-    return 0
-
-
-def _print(path: Path, offset: int) -> tuple[int, int]:
-    """Returns the inode of the file, and the next offset."""
-    with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
-        file.seek(offset)
-        sys.stdout.buffer.write(file.read())
-        sys.stdout.flush()
-        return os.fstat(file.fileno()).st_ino, file.tell()
-    return 0, offset
+    cursor = oldest_cursor(path)
+    while True:
+        may_grow = args.follow and run.is_running
+        lines, cursor = read_log(path, cursor)
+        sys.stdout.buffer.write(lines)
+        sys.stdout.buffer.flush()
+        if not lines and not may_grow:
+            return 0
+        if not lines:
+            time.sleep(_POLL_SECONDS)
 
 
 def stop(argv: Sequence[str]) -> int:

@@ -16,6 +16,7 @@ from gradfold._runs import run_directory
 from gradfold._runs.reports import OLD_SECONDS, Run, age_seconds, runs_of_this_machine, time_of
 from gradfold._util import gradfoldctl
 from gradfold._util.exit_status import ExitStatus
+from gradfold._util.formatting import duration
 
 _RUNS_SHOWN = 10
 _CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
@@ -39,22 +40,12 @@ def _clean(text: object) -> str:
     return _CONTROL_CHARACTER.sub("?", text) if isinstance(text, str) else "?"
 
 
-def _duration(seconds: int) -> str:
-    if seconds < 60:
-        return f"{seconds:.1f} s"
-    if seconds < 3600:
-        return f"{seconds // 60} min {seconds % 60} s"
-    if seconds < 86400:
-        return f"{seconds // 3600} h {seconds % 3600 // 60} min"
-    return f"{seconds // 86400} d {seconds % 86400 // 3600} h"
-
-
 def _headline(run: Run) -> str:
     line = f"{_clean(run.get('name'))}  {_clean(run.get('state'))}"
     if detail := _clean(run.get("detail")):
         line += f" {detail}"
     if time_of(run) and age_seconds(run) > OLD_SECONDS:
-        line += f" ({_duration(age_seconds(run))} ago)"
+        line += f" ({duration(age_seconds(run))} ago)"
     return line
 
 

@@ -24,16 +24,13 @@ from gradfold._hosts.protocol import Channel, Entries, Entry, copy_file, entries
 from gradfold._hosts.ssh import in_threads
 from gradfold._runs import crontab, daemon
 from gradfold._runs.reports import runs_of_this_machine
-from gradfold._runs.run_directory import AGENT_VARIABLE, RunFiles
+from gradfold._runs.run_directory import AGENT_VARIABLE, Cursor, RunFiles, read_log
 from gradfold._util.exit_status import ExitStatus
 
 _POLL_SECONDS = 0.1
 _HEARTBEAT_SECONDS = 2.0  # a write shows that the starting machine has gone
 _CONNECT_SECONDS = 3.0
-_BATCH_BYTES = 1 << 20
 _DEFAULT_PORT = 7433
-
-Cursor = list[int]  # the inode of the output file, and an offset in it
 
 
 class _Agent:
@@ -227,19 +224,8 @@ class _Agent:
         return [0, 0]
 
     def _read_output(self, cursor: Cursor) -> tuple[str, Cursor]:
-        """Returns whole lines. A full file has another name now, and is read to its end first."""
-        inode, offset = cursor
-        for path in (Path(f"{self._run.output}.1"), self._run.output):
-            with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
-                own = os.fstat(file.fileno()).st_ino
-                if own != inode and path != self._run.output:
-                    continue
-                start = file.seek(offset if own == inode else 0)
-                data = file.read(_BATCH_BYTES)
-                data = data[: data.rfind(b"\n") + 1]
-                if data or path == self._run.output:
-                    return data.decode(errors="replace"), [own, start + len(data)]
-        return "", cursor
+        data, cursor = read_log(self._run.output, cursor)
+        return data.decode(errors="replace"), cursor
 
 
 def _text_of(path: Path) -> str:

@@ -18,6 +18,7 @@ from pathlib import Path
 from gradfold._mirror.directory import SMALL_BYTES, Directory, Version, read_edges
 from gradfold._mirror.manifest import File, State
 from gradfold._util import records
+from gradfold._util.files import fsync_path, write_atomically
 
 logger = logging.getLogger(__name__)
 
@@ -73,20 +74,15 @@ class Store:
         return states
 
     def write(self, state: State) -> None:
-        _sync(self._blobs)
+        fsync_path(self._blobs)
         self._write_file(f"state-{state.number}.json", records.encode(state))
         if state.files or state.step:
             self._write_file(RESUMABLE, str(state.step).encode())
         for directory in (self.path, *self.path.parents[:4]):  # the directories may be new, too
-            _sync(directory)
+            fsync_path(directory)
 
     def _write_file(self, name: str, content: bytes) -> None:
-        partial = self.path / "partial"
-        with open(partial, "wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        partial.rename(self.path / name)
+        write_atomically(self.path / name, content, self.path / "partial", mode=0o666)
 
     def keep_only(self, states: Iterable[State], files: Iterable[File]) -> None:
         names = {f"state-{state.number}.json" for state in states} | {file.blob for file in files}
@@ -156,7 +152,7 @@ class Store:
     def seal(self, file: File) -> None:
         """Is called when a blob has all its bytes. Only then does has() find it."""
         blob = self.blob_of(file)
-        _sync(blob)
+        fsync_path(blob)
         os.utime(blob, ns=(file.modified_ns, file.modified_ns))
 
     def place(self, file: File, target: Path) -> None:
@@ -188,14 +184,3 @@ class Store:
                     return
                 offset += count
                 self._on_progress()
-
-
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    except OSError as error:
-        if error.errno != errno.EINVAL:  # some network file systems cannot do this for a directory
-            raise
-    finally:
-        os.close(descriptor)

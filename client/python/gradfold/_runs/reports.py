@@ -1,11 +1,11 @@
 """Reads the reports that this user's launchers keep in files on this machine."""
 
-import fcntl
 import json
-import os
 import time
 from pathlib import Path
 from typing import Any
+
+from gradfold._util.files import is_locked, state_home
 
 Run = dict[str, Any]
 
@@ -26,15 +26,9 @@ def age_seconds(run: Run) -> int:
 def _read_run(path: Path) -> Run | None:
     """A launcher locks its file for as long as it runs. On a file system without locks, a new
     report shows that the launcher runs."""
-    is_locked: bool | None = False
     run = None
     with open(path, "rb", buffering=0) as file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:
-            is_locked = True
-        except OSError:
-            is_locked = None
+        has_launcher = is_locked(file)
         for _ in range(_READS):
             file.seek(0)
             try:
@@ -45,10 +39,10 @@ def _read_run(path: Path) -> Run | None:
     if not isinstance(run, dict):
         return None
     has_ended = run.get("state") in _FINAL_STATES
-    if is_locked is None:
-        is_locked = age_seconds(run) < OLD_SECONDS and not has_ended
-    run["has_launcher"] = is_locked
-    if not is_locked and not has_ended:
+    if has_launcher is None:
+        has_launcher = age_seconds(run) < OLD_SECONDS and not has_ended
+    run["has_launcher"] = has_launcher
+    if not has_launcher and not has_ended:
         run.update(state="unknown", detail="(its launcher here was killed)")
     return run
 
@@ -63,9 +57,8 @@ def _is_same_run(run: Run, other: Run) -> bool:
 
 def runs_of_this_machine() -> list[Run]:
     """Returns the runs with a launcher first, and then the newest."""
-    state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
     reports = []
-    for path in sorted(Path(state, "gradfold-status").glob("*.json")):
+    for path in sorted((state_home() / "gradfold-status").glob("*.json")):
         try:
             report = _read_run(path)
         except OSError:  # a launcher has just deleted an expired file

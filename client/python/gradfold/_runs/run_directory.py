@@ -27,28 +27,54 @@ from pathlib import Path
 from typing import Any
 
 from gradfold._runs import crontab
+from gradfold._util.files import fsync_directory, is_locked, state_home, write_atomically
 
 VARIABLE = "GRADFOLD_KEPT_IN"  # the directory, in a launcher that the keeper has started
 AGENT_VARIABLE = "GRADFOLD_IN_AGENT"  # in commands that act for `gradfold run --hosts` on a host
 STOP_SIGNAL = signal.SIGRTMAX - 4  # asks a launcher to stop the job on all machines
 MAX_LOG_BYTES = 5 << 20  # of each file
 _MAX_LINE_BYTES = 1 << 16
+Cursor = list[int]  # the inode of the output file, and an offset in it
+_BATCH_BYTES = 1 << 20
 _EXPIRY_SECONDS = 30 * 24 * 3600
 _TOKEN = re.compile(r"gf1\S{16,}")
 
 
 def root() -> Path:
-    state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
-    return Path(state, "gradfold-runs").absolute()
+    return state_home() / "gradfold-runs"
 
 
-def is_locked(path: Path) -> bool:
-    try:
-        with open(path, "rb") as file:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except OSError as error:
-        return isinstance(error, BlockingIOError)
+def _is_in_use(path: Path) -> bool:
+    with contextlib.suppress(OSError), open(path, "rb") as file:
+        return bool(is_locked(file))
     return False
+
+
+def read_log(path: Path, cursor: Cursor) -> tuple[bytes, Cursor]:
+    """Returns the next whole lines of a `LogFile`, and the cursor behind them.
+
+    A file that has become full has another name now, and is read to its end first.
+    """
+    inode, offset = cursor
+    for source in (Path(f"{path}.1"), path):
+        with contextlib.suppress(FileNotFoundError), open(source, "rb") as file:
+            own = os.fstat(file.fileno()).st_ino
+            if own != inode and source != path:
+                continue
+            start = file.seek(offset if own == inode else 0)
+            data = file.read(_BATCH_BYTES)
+            data = data[: data.rfind(b"\n") + 1]
+            if data or source == path:
+                return data, [own, start + len(data)]
+    return b"", cursor
+
+
+def oldest_cursor(path: Path) -> Cursor:
+    """Returns the cursor of the oldest line that a `LogFile` still has."""
+    try:
+        return [os.stat(f"{path}.1").st_ino, 0]
+    except FileNotFoundError:
+        return [0, 0]
 
 
 class RunFiles:
@@ -85,39 +111,26 @@ class RunFiles:
 
     def write(self, path: Path, text: str) -> None:
         """The file survives a power cut, whole or not at all."""
-        partial = path.with_suffix(".partial")
-        with open(partial, "w", opener=lambda p, flags: os.open(p, flags, 0o600)) as file:
-            file.write(text)
-            file.flush()
-            os.fsync(file.fileno())
-        partial.replace(path)
-        self._sync()
-
-    def _sync(self) -> None:
-        with contextlib.suppress(OSError):  # some network file systems cannot do this
-            descriptor = os.open(self.directory, os.O_RDONLY)
-            try:
-                os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
+        write_atomically(path, os.fsencode(text), path.with_suffix(".partial"))
+        fsync_directory(self.directory)
 
     # -- Processes --------------------------------------------------------------------------------
 
     def register_launcher(self) -> None:
         """Lets `gradfold stop` find this process."""
         for path in self.directory.glob("launcher-*"):
-            if not is_locked(path):
+            if not _is_in_use(path):
                 path.unlink(missing_ok=True)
         path = self.directory / f"launcher-{os.getpid()}"
         fcntl.flock(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), fcntl.LOCK_EX)
 
     def launchers(self) -> list[int]:
-        paths = filter(is_locked, self.directory.glob("launcher-*"))
+        paths = filter(_is_in_use, self.directory.glob("launcher-*"))
         return [int(path.name.partition("-")[2]) for path in paths]
 
     @property
     def is_running(self) -> bool:
-        return bool(self.launchers()) or is_locked(self.keeper_lock)
+        return bool(self.launchers()) or _is_in_use(self.keeper_lock)
 
     @property
     def is_alive(self) -> bool:
@@ -127,7 +140,7 @@ class RunFiles:
     def end(self) -> None:
         """From now on, nothing starts the run by itself."""
         self.start.unlink(missing_ok=True)
-        self._sync()
+        fsync_directory(self.directory)
         if self.script.exists():
             crontab.remove(self.script)
         for path in (self.script, self.secret):

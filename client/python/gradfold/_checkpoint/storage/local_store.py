@@ -26,6 +26,7 @@ from _gradfold_startup.messages import MIRROR_OPTION, Checkpoint
 from gradfold._checkpoint.storage.archive import Archive, DamagedArchive, is_blank
 from gradfold._checkpoint.storage.manifest import Manifest
 from gradfold._mirror.store import RESUMABLE
+from gradfold._util.files import fsync_directory
 
 logger = logging.getLogger(__name__)
 
@@ -80,12 +81,7 @@ def commit(source: Path, path: Path) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     source.rename(path)
     for directory in path.parents[:4]:  # the directories may be new, too
-        with contextlib.suppress(OSError):  # some network file systems cannot do this
-            descriptor = os.open(directory, os.O_RDONLY)
-            try:
-                os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
+        fsync_directory(directory)
 
 
 class NewFile:

@@ -8,7 +8,6 @@ import hashlib
 import hmac
 import os
 import secrets
-import tempfile
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -16,6 +15,7 @@ from gradfold._launcher.errors import LaunchError
 from gradfold._launcher.network import addresses
 from gradfold._util import env
 from gradfold._util.exit_status import ExitStatus
+from gradfold._util.files import write_atomically
 
 DEFAULT_PORT = 7433
 PLACEHOLDER = "SECRET"  # in logs
@@ -78,9 +78,6 @@ class Join:
         if len(secret) < MIN_SECRET_LENGTH:
             secret = known or secrets.token_hex(16)
             path.parent.mkdir(parents=True, exist_ok=True)
-            with tempfile.NamedTemporaryFile("w", dir=path.parent, delete=False) as file:  # 0600
-                file.write(secret)
-                file.flush()
-                os.fsync(file.fileno())
-            os.replace(file.name, path)
+            partial = path.with_name(f"{path.name}.{secrets.token_hex(4)}")  # of this launcher
+            write_atomically(path, secret.encode(), partial)
         return cls(secret, [])

@@ -21,6 +21,7 @@ from gradfold._launcher.core.machine_record import MachineRecord
 from gradfold._launcher.identity import Identity
 from gradfold._monitoring.history import History
 from gradfold._util import records
+from gradfold._util.files import state_home
 
 logger = logging.getLogger(__name__)
 
@@ -33,8 +34,7 @@ _HISTORY_FILE = "history.json"  # in the directory of a run's first loop
 
 
 def default_root() -> Path:
-    state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
-    return Path(state, "gradfold-checkpoints").absolute()
+    return state_home() / "gradfold-checkpoints"
 
 
 def read_record(directory: Path) -> MachineRecord:
