@@ -37,6 +37,13 @@ class PassingOn(Case):
             self.write(f"{module}.py", "raise SystemExit('replaced')")
         self.assertIn("--nproc-per-node", self.output("help", "run"))
 
+    def test_the_help_of_run_begins_with_a_few_common_options(self):
+        first_group = self.output("help", "run").partition("options:\n")[2].partition("\n\n")[0]
+        self.assertEqual(
+            [line.split()[0] for line in first_group.splitlines() if line.startswith("  --")],
+            ["--nproc-per-node", "--hosts", "--resume", "--fresh", "--detach"],
+        )
+
     def test_a_mistyped_command_gets_a_suggestion(self):
         for typed, meant in (("rnu", "run"), ("checkpoint", "checkpoints"), ("delte", "delete")):
             self.assertIn(f"did you mean '{meant}'?", self.error(typed, status=USAGE))

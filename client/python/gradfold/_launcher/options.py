@@ -1,7 +1,7 @@
 """The command line of `gradfold run`: torchrun's options, and those of gradfold.
 
 torchrun's own parser needs `import torch`, which takes seconds. So this parser checks the options
-first, and `agent` passes those about processes and logs on to torchrun.
+first, and `elastic_agent` passes those about processes and logs on to torchrun.
 """
 
 import argparse
@@ -25,6 +25,9 @@ _MAX_NODES = 4096
 _COMPRESSIONS = ("none", "bf16", "int8", "int4")
 _BACKENDS = ("auto", "gradfold", "native")
 _SECONDS = {"ms": 0.001, "s": 1, "": 1, "m": 60, "h": 3600}
+
+# The options that most people need, with which the help begins
+_COMMON = ("--nproc-per-node", "--hosts", "--resume", "--fresh", "--detach")
 
 # Options that torchrun handles alone: the name of the value, and the help
 _FORWARDED = {
@@ -172,6 +175,11 @@ class Parser(argparse.ArgumentParser):
             allow_abbrev=False,
         )
         self.from_environment: list[str] = []  # defaults that variables have set, as options
+        self._group: argparse._ActionsContainer = self
+
+    def begin_group(self, title: str) -> None:
+        """The help lists the following options under this title, unless they are common ones."""
+        self._group = self.add_argument_group(title)
 
     def error(self, message: str) -> NoReturn:
         raise LaunchError(message, ExitStatus.USAGE)
@@ -183,7 +191,8 @@ class Parser(argparse.ArgumentParser):
         if os.environ.get(variable):
             settings["default"] = os.environ[variable]
             self.from_environment.append(f"{names.split()[-1]}={os.environ[variable]}")
-        self.add_argument(*names.split(), **settings)
+        group = self if names in _COMMON else self._group
+        group.add_argument(*names.split(), **settings)
         name = names.rpartition("--")[2]
         if "-" in name:
             settings.update(help=argparse.SUPPRESS, default=argparse.SUPPRESS)
@@ -300,6 +309,7 @@ def _dashboard_address(string: str) -> str:
 
 
 def _add_process_options(parser: Parser) -> None:
+    parser.begin_group("machines and workers")
     parser.add(
         "--nnodes",
         "PET_NNODES",
@@ -345,6 +355,7 @@ def _add_process_options(parser: Parser) -> None:
 
 
 def _add_job_options(parser: Parser) -> None:
+    parser.begin_group("job and servers")
     parser.add(
         "-s --server",
         metavar="ADDRESS",
@@ -375,6 +386,15 @@ def _add_job_options(parser: Parser) -> None:
         metavar="ADDRESS",
         help=":PORT or HOST:PORT of this machine's dashboard [default: 127.0.0.1, and a free port]",
     )
+    parser.add(
+        "--timeout",
+        env.TIMEOUT,
+        type=duration,
+        default="30s",
+        metavar="TIME",
+        help="how long to wait for the server at the start; later there is no limit [default: 30s]",
+    )
+    parser.begin_group("checkpoints and recovery")
     parser.add(
         "--checkpoint-dir",
         env.CHECKPOINT_DIR,
@@ -416,17 +436,10 @@ def _add_job_options(parser: Parser) -> None:
         help="how long to wait for a missing machine before a spare replaces it, or before the "
         "others go on with --nnodes MIN:MAX [default: 30s]",
     )
-    parser.add(
-        "--timeout",
-        env.TIMEOUT,
-        type=duration,
-        default="30s",
-        metavar="TIME",
-        help="how long to wait for the server at the start; later there is no limit [default: 30s]",
-    )
 
 
 def _add_host_options(parser: Parser) -> None:
+    parser.begin_group("with --hosts")
     parser.add(
         "--hosts",
         type=_host_names,
@@ -441,14 +454,14 @@ def _add_host_options(parser: Parser) -> None:
         action="append",
         default=[],
         metavar="NAME",
-        help="with --hosts: the hosts get this variable, or NAME=VALUE. May be repeated",
+        help="the hosts get this variable, or NAME=VALUE. May be repeated",
     )
     parser.add(
         "--python",
         metavar="PATH",
-        help="with --hosts: an interpreter that the hosts have, in place of a new environment",
+        help="an interpreter that the hosts have, in place of a new environment",
     )
-    parser.add("--yes", action="store_true", help="with --hosts: agree to copies of over 1 GB")
+    parser.add("--yes", action="store_true", help="agree to copies of over 1 GB")
 
 
 def _check_host_options(parser: Parser, args: argparse.Namespace) -> None:
@@ -468,6 +481,7 @@ def _check_host_options(parser: Parser, args: argparse.Namespace) -> None:
 
 
 def _add_unattended_options(parser: Parser) -> None:
+    parser.begin_group("unattended runs")
     parser.add(
         "--detach",
         action="store_true",
@@ -489,6 +503,7 @@ def _add_unattended_options(parser: Parser) -> None:
 
 
 def _add_bandwidth_options(parser: Parser) -> None:
+    parser.begin_group("network traffic")
     parser.add(
         "--backend",
         env.BACKEND,
@@ -533,10 +548,11 @@ def run_parser() -> Parser:
         "GRADFOLD_JOIN. Options stand before SCRIPT, and may also be spelled with underscores.",
     )
     _add_process_options(parser)
-    _add_job_options(parser)
     _add_host_options(parser)
+    _add_job_options(parser)
     _add_unattended_options(parser)
     _add_bandwidth_options(parser)
+    parser.begin_group("passed on to torchrun")
     unset = argparse.SUPPRESS
     for names, (metavar, summary) in _FORWARDED.items():
         nargs = None if metavar else 0
