@@ -82,7 +82,7 @@ class RunsOfThisMachine(Case):
                 "  x",
                 "",
                 "killed  unknown (its launcher here was killed)",
-                "old  finished at step 7 (2 h 0 min ago)",
+                "old  finished at step 7 (2.0 h ago)",
             ],
         )
         told = self.json("status", "old")

@@ -197,7 +197,7 @@ def test_the_backend_adds_exactly_under_torchrun(tmp_path):
     pytest.importorskip("torch", minversion="2.9")
     (tmp_path / "sum.py").write_text(pasted("docs/backend.md", "all_reduce", "python"))
     command = pasted("docs/backend.md", "torchrun")
-    said = run_script(tmp_path, f"unset GRADFOLDD_LOCAL GRADFOLDD_UNIX\n{command}")
+    said = run_script(tmp_path, f"serve sum\nexport GRADFOLD_JOB=sum\n{command}")
     assert pasted("docs/backend.md", "tensor(", "text") in said
 
 
