@@ -82,7 +82,7 @@ nav:
       - reference/protocol.md
       - reference/glossary.md
   - Design:
-      - design/backend.md
+      - design/python.md
       - design/server.md
       - design/fold.md
       - design/client.md
