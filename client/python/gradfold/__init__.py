@@ -124,7 +124,9 @@ _MODULES = (
 
 def _load(name: str) -> Any:
     """Loads NumPy and the C library on first use, so that the command `gradfold` starts quickly."""
-    if name not in __all__ and name != "errors":
+    if name == "errors":
+        return importlib.import_module("gradfold.errors")
+    if name not in __all__:
         raise AttributeError(f"module 'gradfold' has no attribute {name!r}")
     for module_name in _MODULES:
         module = importlib.import_module(f"gradfold.{module_name}")
