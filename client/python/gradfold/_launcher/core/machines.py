@@ -50,7 +50,7 @@ class Lease:
     """
 
     id: str = ""  # random
-    arrival: int = 0  # a number that rises with each arrival at the job
+    arrival: int = 0  # the server's version number at the arrival; comparable with View.version
     acknowledged: int = 0  # the highest `arrival` that this machine has seen
     owns_server: bool = False
     files: dict[str, str] = field(default_factory=dict)  # see Identity
@@ -198,11 +198,19 @@ class View:
         return self.present + self.spares[: 1 if is_sharded else None]
 
     def concerns(self, machine: Machine) -> bool:
-        """The machine ends when this attempt ends the job."""
-        was_away = machine.command.is_restart and machine.is_new and self.attempt.has_ended
-        was_away &= all(other.command.is_restart for other in self.present)  # or the user goes on
+        """Returns whether the machine ends when this attempt ends the job."""
+        if self.is_member(machine) or machine.last.is_spare:
+            return True
+        if not self.attempt.has_ended:
+            return False
+        if machine.lease.arrival < self.version:  # it was waiting for a rank when the job ended
+            return True
+        # A machine that was off at the end is started again by cron, and must not train alone.
+        # But if a person has started any launcher, that person wants the run to continue.
+        is_back_from_reboot = machine.command.is_restart and machine.is_new
+        is_resumed_by_user = any(not other.command.is_restart for other in self.present)
         is_same_run = machine.last.generation == self.attempt.generation
-        return self.is_member(machine) or machine.last.is_spare or (was_away and is_same_run)
+        return is_back_from_reboot and is_same_run and not is_resumed_by_user
 
     @functools.cached_property
     def members(self) -> list[Machine]:
