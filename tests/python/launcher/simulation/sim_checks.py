@@ -6,6 +6,9 @@ from gradfold._launcher.core import events
 from gradfold._launcher.core.machines import LEASE_SECONDS
 from gradfold._monitoring.history import CauseKind
 
+DEFAULT_INTERVAL_SECONDS = 60.0  # between two files of the snapshot
+WRITE_SECONDS = 5.0  # the longest write on a healthy disk
+
 
 class Checks:
     """
@@ -15,6 +18,8 @@ class Checks:
         absences: When each launcher has last ended, left its server, or failed to reach it.
         cuts: The pairs of hosts whose cable has been cut, and when that has last been mended.
         faults: The kind of each other fault so far, with its host or with None.
+        witnesses: The launchers that had a lease when the end of the job was written.
+        finished: The ids of the attempts that are marked as finished.
         completed: The ids of the checkpoints that have been on the disks with all their parts.
     """
 
@@ -22,11 +27,15 @@ class Checks:
         self._world = world
         self.failures, self.idlers, self.completed = set(), set(), set()
         self.absences, self.cuts, self.faults = {}, {}, set()
+        self.witnesses, self.finished = set(), set()
+        self._leases_at_end = set()  # the id of an attempt that has ended the job, and of a lease
+        self._snapshots_at_risk = collections.Counter()  # since the last file, by the launcher
+        self._end_times = {}  # when each launcher has decided to end
         self._ranks = {}  # the launcher of each attempt and rank
         self._attempts = {}  # by the id: the attempt, the time of its key, and its server
         self._forgetful = set()  # the ids of attempts that belong to no run of their members
         self._parents, self._parts = {}, {}  # by the id of a checkpoint
-        self._newest = {}  # the newest complete checkpoint on the disks, by the generation
+        self._newest = {}  # the newest complete checkpoint on the disks, by generation and loop
         self._causes = {}  # the last one checked, by the launcher
 
     # -- Ranks are unique -------------------------------------------------------------------------
@@ -34,7 +43,13 @@ class Checks:
     def on_attempt(self, attempt, before, address):
         self._attempts.setdefault(attempt.id, (attempt, self._world.now, address))
         members = [machine for machine in before.leases if machine.id in attempt.slots]
-        if not attempt.has_ended and len(members) == len(attempt.members):
+        if attempt.is_finished:
+            self.finished.add(attempt.id)
+        if attempt.has_ended:
+            self.witnesses |= {machine.command.launcher for machine in before.leases}
+            self._leases_at_end |= {(attempt.id, machine.id) for machine in before.leases}
+        elif len(members) == len(attempt.members):
+            self._check_members(attempt, members, before)
             commands = [machine.command for machine in members]
             assert all(c.min_nodes <= len(attempt.members) <= c.max_nodes for c in commands)
             assert len(set(attempt.members)) == len(attempt.members), "a machine has two ranks"
@@ -44,6 +59,19 @@ class Checks:
                 # as long as no worker starts in it, which on_start() checks.
                 self._forgetful.add(attempt.id)
 
+    def _check_members(self, attempt, members, before):
+        launchers = [
+            launcher
+            for launcher in self._world.launchers
+            if launcher.state.command.launcher in attempt.launchers
+        ]
+        last_start = max(launcher.start_time for launcher in launchers)
+        for launcher in launchers:
+            assert launcher.exit_time >= last_start, "a dead launcher gets a rank"
+        if any(machine.last.is_sharded for machine in members if not machine.last.is_spare):
+            spares = [m for m in members if m.last.is_spare and m.id not in before.attempt.slots]
+            assert len(spares) <= 1, "several spares replace shards at once"
+
     def on_start(self, launcher, order):
         attempt, name = order.attempt, launcher.state.command.launcher
         assert not (launcher.workers and launcher.workers.is_running), "workers run twice"
@@ -52,6 +80,38 @@ class Checks:
         assert attempt.launchers[order.rank] == name
         assert attempt.id not in self._forgetful, "a run is forgotten"
         self._ranks[attempt.id, order.rank] = name
+
+    def on_keys_read(self, launcher, view):
+        if (
+            view.attempt.has_ended
+            and (view.attempt.id, launcher.state.me.id) in self._leases_at_end
+        ):
+            assert launcher.state.end, "a machine goes on after the end of its job"
+
+    # -- Work at risk is bounded ------------------------------------------------------------------
+
+    def on_snapshot(self, launcher):
+        """A step takes at least a second, so the number of snapshots is a bound of the time."""
+        host = launcher.host
+        if self._world.now < max(host.slow_until, host.full_until) + WRITE_SECONDS:
+            self._snapshots_at_risk[launcher] = 0
+        self._snapshots_at_risk[launcher] += 1
+        limit = (launcher.script.file_interval or DEFAULT_INTERVAL_SECONDS) + WRITE_SECONDS
+        assert self._snapshots_at_risk[launcher] <= limit, "no file for more than one interval"
+
+    def on_file_written(self, launcher):
+        self._snapshots_at_risk[launcher] = 0
+
+    def on_orderly_exit(self, launcher):
+        snapshot, host = launcher.snapshot, launcher.host
+        if snapshot is None or host.full_until > self._end_times[launcher]:
+            return
+        is_written = any(
+            (file.generation, file.loop) == (snapshot.generation, snapshot.loop)
+            and (file.rank_steps, file.step) >= (snapshot.rank_steps, snapshot.step)
+            for file in host.files.values()
+        )
+        assert is_written, f"{host.name} has ended without a file of its snapshot"
 
     # -- The newest checkpoint stays --------------------------------------------------------------
 
@@ -72,11 +132,11 @@ class Checks:
         for checkpoint in sorted(holders, key=lambda one: one.step):
             if len(holders[checkpoint]) >= self._parts.get(checkpoint.id, 1):
                 self.completed.add(checkpoint.id)
-                newest[checkpoint.generation] = checkpoint
-        for generation, before in self._newest.items():
-            is_kept = generation in newest and newest[generation].step >= before.step
+                newest[checkpoint.generation, checkpoint.loop] = checkpoint
+        for loop, before in self._newest.items():
+            is_kept = loop in newest and newest[loop].step >= before.step
             is_excused = is_disk_lost or (successor and self._is_merge(before, successor))
-            assert is_kept or is_excused, f"{before} is lost, and {newest.get(generation)} is left"
+            assert is_kept or is_excused, f"{before} is lost, and {newest.get(loop)} is left"
         self._newest = newest
 
     def _is_merge(self, lost, successor):
@@ -84,7 +144,8 @@ class Checks:
         ancestor = lost
         while ancestor and ancestor != successor:
             ancestor = self._parents.get(ancestor.id)
-        is_branch = ancestor is None and successor.generation == lost.generation
+        is_same_loop = (successor.generation, successor.loop) == (lost.generation, lost.loop)
+        is_branch = ancestor is None and is_same_loop
         return (
             is_branch and successor.id in self.completed and successor.rank_steps >= lost.rank_steps
         )
@@ -92,6 +153,8 @@ class Checks:
     # -- Each interruption has a fitting cause ----------------------------------------------------
 
     def after_event(self, launcher):
+        if launcher.state.end:
+            self._end_times.setdefault(launcher, self._world.now)
         interruptions = launcher.interruptions
         if interruptions and self._causes.get(launcher) is not interruptions[-1].cause:
             self._causes[launcher] = interruptions[-1].cause
@@ -110,8 +173,6 @@ class Checks:
             return any(one.state.settings.hang_timeout for one in self._world.launchers)
         if kind in (CauseKind.SIGNAL, CauseKind.KILLED, CauseKind.OUTPUT):
             return bool({(kind, *hosts), (kind, None)} & self.faults)
-        if kind is CauseKind.LINK:
-            return tuple(hosts) in self.cuts
         if kind is CauseKind.EMPTY_SERVER:
             return (kind, None) in self.faults
         if kind is CauseKind.REFUSAL:
@@ -127,12 +188,15 @@ class Checks:
             for host, launcher in zip(attempt.member_hosts, attempt.launchers, strict=True)
             if self.absences.get(launcher, 0) > lease_time
         }
+        cuts = {cable for cable, mend_time in self.cuts.items() if mend_time > lease_time}
+        if kind is CauseKind.LINK:
+            return tuple(hosts) in cuts
         if kind is CauseKind.NEWCOMER:
             return hosts[0] in absent or hosts[0] not in attempt.member_hosts
         if kind is CauseKind.MACHINE:  # who is cut off has lost the others
-            behind_cuts = {host for host, _ in self.cuts}
+            behind_cuts = set()
             observer = interruption.cause.text.split()[0]
-            if (observer, address) in self.cuts:  # the others may stay with the coordinator
-                behind_cuts |= set(attempt.member_hosts) - {observer}
+            if (observer, address) in cuts:  # the others may stay with the coordinator
+                behind_cuts = set(attempt.member_hosts) - {observer}
             return bool(absent) and set(hosts) <= absent | behind_cuts | {address}
-        return bool(absent or self.failures or self.idlers or self.cuts or self.faults)  # a symptom
+        return bool(absent or self.failures or self.idlers or cuts or self.faults)  # a symptom

@@ -23,11 +23,14 @@ class Storm:
     def __init__(self, seed):
         rng = self._rng = random.Random(seed)
         count = rng.choice([2, 2, 2, 2, 3, 3, 3, 3, 4, 4, 5, rng.randint(6, 8)])
-        self.names = [f"host{number}" for number in range(count + rng.choice([0, 0, 1]))]
+        self.names = [f"host{number}" for number in range(count + rng.choice([0, 0, 0, 1, 1, 2]))]
         self._nodes = rng.choice([count, count, rng.randint(1, count)]), count
         self._grace = rng.choice([3.0, 10.0])
+        self._is_detached = rng.random() < 0.3  # launchers start again without the user
+        is_long = count <= 3 and rng.random() < 0.08  # longer than the interval between two files
         script = Script(
-            steps=rng.randint(8, 20),
+            steps=90 if is_long else rng.randint(8, 20),
+            first_loop_steps=rng.choice([math.inf, math.inf, rng.randint(2, 6)]),
             is_sharded=rng.random() < 0.25,
             file_chance=rng.choice([0, 0.3]),
             panic_chance=rng.choice([0, 0, 0.5]),
@@ -52,9 +55,10 @@ class Storm:
         world.run(LONGEST_FAULT_SECONDS + 4 * LEASE_SECONDS, until=lambda: not world.living)
         self._check_end()
 
-    def _launch(self, name, fresh=False):
+    def _launch(self, name, fresh=False, is_restart=False):
         if self.end_time is None and all(one.host.name != name for one in self.world.living):
-            self.world.launch(name, self._nodes, grace=self._grace, fresh=fresh, can_notify=True)
+            options = {"fresh": fresh, "is_restart": is_restart, "can_notify": True}
+            self.world.launch(name, self._nodes, grace=self._grace, **options)
 
     def _look(self):
         for launcher in self.world.launchers:
@@ -66,7 +70,8 @@ class Storm:
                 reason = end.reason if end and end.phase is Phase.FAILED else ""
                 assert not reason or "--fresh" in reason or self._has_failed(launcher), reason
                 fresh = "Add --fresh" in reason or "this machine has no --fresh" in reason
-                launch = functools.partial(self._launch, launcher.host.name, fresh)
+                is_restart = self._is_detached and not (fresh or launcher.has_final_end)
+                launch = functools.partial(self._launch, launcher.host.name, fresh, is_restart)
                 self.world.after(self._seconds(), launch)
 
     def _has_failed(self, launcher):
@@ -86,16 +91,18 @@ class Storm:
             ):
                 is_earned = len(world.checks.failures) >= 3 or self._has_failed(launcher)
                 assert is_earned, f"without a reason: {end.reason}"
-            if end and end.phase is Phase.FINISHED and not launcher.state.me.last.is_spare:
+            # A spare and a machine that was waiting for a rank end with the job, too.
+            is_member = launcher.state.me.id in launcher.state.attempt.slots
+            is_outsider = (
+                world.checks.finished and launcher.state.attempt.id not in world.checks.finished
+            )
+            if end and end.phase is Phase.FINISHED and is_member and not is_outsider:
                 training = launcher.workers.training
                 assert len(training.workers) == len(launcher.state.attempt.members)
                 assert all(workers.has_succeeded for workers in training.workers)
         ends = [text for text in world.notifications if "has waited" not in text]
         is_whole = not (world.checks.cuts or world.checks.faults)
-        # A machine that comes as the job gives up may train alone, in a run of its own.
-        ended = [one.state for one in world.launchers if one.state.end and one.state.end.is_of_job]
-        runs = max(len({state.attempt.generation for state in ended} - {0}), 1)
-        assert len(ends) == runs or not is_whole, f"the end is reported {len(ends)} times"
+        assert len(ends) == 1 or not is_whole, f"the end is reported {len(ends)} times"
         # Who was away at the end cannot tell that from a lost machine, and waits for it.
         for launcher in world.living:
             absence = world.checks.absences.get(launcher.state.command.launcher, 0)
@@ -124,6 +131,16 @@ class Storm:
 
     def interrupt(self, launcher):
         launcher.interrupt()
+
+    def stop_job(self, launcher):
+        """The stop reaches the other machines only from a member or a spare that has a server."""
+        launcher.stop_job()
+        self.world.after(3 * LEASE_SECONDS, self._stop_where_unheard)
+
+    def _stop_where_unheard(self):
+        for launcher in self.world.living:
+            if launcher.state.command.launcher not in self.world.checks.witnesses:
+                launcher.stop_job()
 
     def lose_disk(self, launcher):
         self.kill(launcher)
@@ -180,7 +197,7 @@ class Storm:
 
     FAULTS = (fail_worker, kill, pull_cable, split, stop_server, slow_disk) * 3
     FAULTS += (interrupt, lose_disk, fill_disk) * 2
-    FAULTS += (start_from_scratch, hang, evaluate, lose_data, close_terminal)
+    FAULTS += (start_from_scratch, hang, evaluate, lose_data, close_terminal, stop_job)
 
 
 def run_seed(seed):

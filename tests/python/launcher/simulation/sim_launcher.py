@@ -1,6 +1,7 @@
 """A launcher: the real step(), and a stand-in for each thread of _launcher/loop.py."""
 
 import collections
+import math
 import signal
 from dataclasses import dataclass, field
 
@@ -62,6 +63,7 @@ class Launcher:
     ):
         self.world, self.host, self.script = world, host, script or world.script
         self.is_alive, self.start_time = True, world.now
+        self.exit_time = math.inf
         self.starts, self.said, self.has_final_end = [], [], False
         self.snapshot = self.workers = self.session = None
         self.disk = Disk(self)
@@ -130,12 +132,18 @@ class Launcher:
         for action in supervisor.step(self.state, events.Event(self.world.now, what)):
             self._perform(action)
         self.world.checks.after_event(self)
+        if isinstance(what, events.KeysRead) and self._is_current(what):
+            self.world.checks.on_keys_read(self, what.view)
         if self.state.is_over:
+            self.world.checks.on_orderly_exit(self)
             self.world.note(self.host.name, f"* has ended: {self.ending}")
             self._exit()
 
+    def _is_current(self, keys):
+        return self.state.view is keys.view
+
     def _exit(self):
-        self.is_alive = False
+        self.is_alive, self.exit_time = False, self.world.now
         self.world.checks.on_absence(self)
         if self.workers:
             self.workers.is_running = False
@@ -251,5 +259,6 @@ class Disk:
     def _add(self, checkpoint):
         files = {f"{self._host.name}/{checkpoint.id}-{self._world.now}": checkpoint}
         self._host.files |= files
+        self._world.checks.on_file_written(self._launcher)
         self._world.checks.on_files_changed()
         return files

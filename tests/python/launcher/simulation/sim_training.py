@@ -15,6 +15,7 @@ from gradfold._monitoring.ranks import Frame, Stack
 
 class Script(NamedTuple):
     steps: float = float("inf")
+    first_loop_steps: float = float("inf")  # a second loop makes the other steps
     is_checkpointing: bool = True
     is_training: bool = True  # otherwise it stays in its imports
     is_sharded: bool = False  # each machine has a part of a checkpoint, in a file
@@ -188,7 +189,7 @@ class Training:
         self.step = self.resumed_step = self._checkpoint.step if self._checkpoint else 0
         for one in self.workers:
             if one.launcher.script.is_checkpointing:
-                one.tell(messages.LoopBegun(0))
+                one.tell(messages.LoopBegun(self._loop_of(self.step + 1)))
             one.tell(messages.GroupCreated(len(self.workers), len(self.workers)))
             one.tell(messages.TrainingBegun())
         self._next = self._train
@@ -211,9 +212,25 @@ class Training:
         for one in self.workers:
             one.launcher.post(events.ProgressReceived(attempt.id, 0, progress))
         if script.is_checkpointing:
-            self._save(is_final=self.step >= script.steps)
+            self._save(is_final=self.step >= script.steps or self.step == script.first_loop_steps)
+            if self.step == script.first_loop_steps:
+                self._next = self._begin_second_loop
         if self.step >= script.steps:
             self._next = self.finish
+
+    def _loop_of(self, step):
+        return int(step > self._world.script.first_loop_steps)
+
+    def _begin_second_loop(self):
+        """The new loop overwrites the snapshot, so the workers wait for a file of the old one."""
+        self._next = self._train
+        for one in self.workers:
+            self._open_requests += 1
+            one.ask(messages.KeepSnapshot(), self._on_snapshot_kept)
+            one.tell(messages.LoopBegun(1))
+
+    def _on_snapshot_kept(self, _):
+        self._open_requests -= 1
 
     def hang(self):
         self._next = None
@@ -228,7 +245,10 @@ class Training:
         work = (self.step - (parent.step if parent else 0)) * len(self.workers)
         work += parent.rank_steps if parent else 0
         name, generation = f"{self._attempt.id}.{self.step}", self._attempt.generation
-        self._checkpoint = checkpoint = Checkpoint(name, generation, 0, self.step, work, is_final)
+        checkpoint = Checkpoint(
+            name, generation, self._loop_of(self.step), self.step, work, is_final
+        )
+        self._checkpoint = checkpoint
         is_sharded = world.script.is_sharded
         world.checks.on_checkpoint(checkpoint, parent, len(self.workers) if is_sharded else 1)
         self._has_failed_request = False
@@ -239,6 +259,7 @@ class Training:
                 one.ask(messages.Commit(checkpoint, ["x"], not is_sharded), self._on_committed)
             else:
                 one.launcher.snapshot = checkpoint
+                world.checks.on_snapshot(one.launcher)
                 one.tell(messages.SnapshotSaved(checkpoint))
 
     def _on_committed(self, error):
