@@ -229,7 +229,7 @@ def _note_message(state: State, event: events.MessageReceived) -> None:
 
 def _record_files(state: State) -> None:
     """The record keeps the hashes with which the command has begun."""
-    if "started" in state.said:
+    if state.has_started_workers:
         first = state.record.identity.files
         current = state.sources.identity.files
         files = {name: first.get(name) or digest for name, digest in current.items()}

@@ -23,9 +23,9 @@ def choose(view: View, attempt: Attempt) -> str:
 def announce_end(state: State) -> None:
     end, command = state.end, state.command
     assert end
-    if "end" in state.said or not command.can_notify:
+    if state.has_announced_end or not command.can_notify:
         return
-    state.said.add("end")
+    state.has_announced_end = True
     is_alone = command.max_nodes == 1 and (
         end.is_final or (end.may_pass and not state.settings.is_kept)
     )

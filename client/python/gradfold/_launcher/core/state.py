@@ -127,7 +127,11 @@ class State:
     mirror_time: float = 0.0  # when a mirror has last copied files
     reports_time: float = 0.0
     waiting_for: str = ""  # as the log has said last
-    said: set[str] = field(default_factory=set)  # the topics that the log has only once
+    said: set[str] = field(default_factory=set)  # topics that are logged once; only for the log
+    has_started_workers: bool = False  # in any attempt of this launcher
+    has_unapplied_changes: bool = False  # the disk is not yet prepared for Settings.changes
+    has_marked_ready: bool = False  # MarkReady was returned
+    has_announced_end: bool = False  # it is decided whether --notify runs for the end
     actions: list[Action] = field(default_factory=list)  # of the current step
 
     @classmethod
@@ -157,6 +161,7 @@ class State:
             Chronicle(command.host, history),
             Workers(command.host),
             disk_generation=generation,
+            has_unapplied_changes=bool(settings.changes),
         )
 
     @property

@@ -249,7 +249,7 @@ def _record_last_attempt(state: State) -> None:
     """So an automatic start knows that it must not repeat the script from its first step."""
     last = state.me.last
     is_last = last.has_trained and not (last.is_checkpointing or state.command.max_restarts)
-    if "started" in state.said and is_last != state.record.is_last_attempt:
+    if state.has_started_workers and is_last != state.record.is_last_attempt:
         state.record = replace(state.record, is_last_attempt=is_last)
         state.actions.append(SaveRecord(state.record))
 
@@ -258,8 +258,9 @@ def _mark_ready(state: State) -> None:
     """Most refusals have come by then, so the user sees them at the terminal."""
     state.first_time = state.first_time or state.now
     has_waited = state.now > state.first_time + LEASE_SECONDS + 2
-    if "ready" not in state.said and (state.attempt.id or state.me.last.is_spare or has_waited):
-        state.said.add("ready")
+    is_admitted = bool(state.attempt.id) or state.me.last.is_spare
+    if not state.has_marked_ready and (is_admitted or has_waited):
+        state.has_marked_ready = True
         state.actions.append(MarkReady())
 
 
@@ -301,19 +302,20 @@ def _enter(state: State, connection: Connection, view: View) -> None:
 def _is_disk_ready(state: State) -> bool:
     """A restart of the same run does not wait for the disk."""
     attempt, checkpoints = state.attempt, state.checkpoints
-    forgets_steps = state.command.resume and state.settings.changes and "changes" not in state.said
+    forgets_steps = state.command.resume and state.has_unapplied_changes
     if attempt.generation != state.disk_generation or forgets_steps:
         if checkpoints.saved_steps(state.disk_generation) and not (attempt.fresh or forgets_steps):
             directory = state.settings.directory
             state.log(WARNING, f"ignoring the checkpoint of another run in '{directory}'")
         if forgets_steps:
             changes = "; ".join(state.settings.changes)
-            state.log(INFO, f"resuming because of --resume, although {changes}", once="changes")
+            state.log(INFO, f"resuming because of --resume, although {changes}")
+            state.has_unapplied_changes = False
         state.actions += checkpoints.decide(state.now, is_urgent=True)
         if attempt.generation != state.disk_generation:
             checkpoints.forget_snapshot()
         set_aside = state.record if attempt.fresh else None
-        state.actions.append(PrepareDisk(attempt.generation, set_aside, bool(forgets_steps)))
+        state.actions.append(PrepareDisk(attempt.generation, set_aside, forgets_steps))
         state.disk_generation = attempt.generation
         state.preparations += 1
     return state.preparations == 0
@@ -322,8 +324,8 @@ def _is_disk_ready(state: State) -> bool:
 def _start_workers(state: State) -> None:
     assert state.connection
     record, settings, identity = state.record, state.settings, state.sources.identity
-    is_first = "started" not in state.said
-    state.said.add("started")
+    is_first = not state.has_started_workers
+    state.has_started_workers = True
     if is_first:
         record = replace(record, identity=identity, default_name=settings.default_name)
     elif changes := identity.changes_since(record.identity):
