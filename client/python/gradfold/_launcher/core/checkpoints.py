@@ -98,7 +98,8 @@ class Checkpoints:
         """is_urgent: the snapshot may be the last copy, or is about to be discarded"""
         if self._is_writing or self._commits:  # a commit may replace the snapshot
             return []
-        if self._is_unwritten and (is_urgent or self._write_askers or now >= self._due):
+        is_wanted_now = is_urgent or bool(self._write_askers) or now >= self._due
+        if self._is_unwritten and is_wanted_now:
             self._is_unwritten, self._is_writing = False, True
             return [WriteSnapshot()]
         askers, self._write_askers = self._write_askers, []

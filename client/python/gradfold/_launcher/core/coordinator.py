@@ -64,7 +64,8 @@ def reason_to_move(
     if best is None:
         return None
     is_same = (best.id, best.address) == (choice.id, choice.address)
-    if is_same or (is_in_attempt and best.reached_by < command.min_nodes):
+    could_start_there = best.reached_by >= command.min_nodes
+    if is_same or (is_in_attempt and not could_start_there):
         connection.content_at = now
     if now < connection.content_at + (_SETTLE_SECONDS if is_in_attempt else HEARTBEAT_SECONDS):
         return None

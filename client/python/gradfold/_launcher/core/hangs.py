@@ -99,17 +99,13 @@ class Watch:
         self._activities = {rank: self._ranks[rank].activity() for rank in sorted(usages)}
 
     def on_stacks(self, stacks: dict[int, list[Stack]]) -> None:
-        self._is_busy, self._stacks, self._has_stacks = (
-            False,
-            stacks,
-            self._stacks_occasion is not None,
-        )
+        self._is_busy = False
+        self._stacks = stacks
+        self._has_stacks = self._stacks_occasion is not None
 
     def decide(self, now: float) -> list[Action]:
-        if (
-            self._is_busy
-            or now < max(self.since + SAMPLE_SECONDS, self._sample_time) + SAMPLE_SECONDS
-        ):
+        next_sample_time = max(self.since + SAMPLE_SECONDS, self._sample_time) + SAMPLE_SECONDS
+        if self._is_busy or now < next_sample_time:
             return []
         self._is_busy = True
         is_last = self._is_near_hard_limit(now)
@@ -169,11 +165,8 @@ class Watch:
         members: None if one is missing. A wait for a machine is no hang"""
         self._missing_time = now if members is None else self._missing_time
         quiets = [machine.last.quiet for machine in members or []]
-        if (
-            quiets
-            and all(quiet and quiet.is_silent for quiet in quiets)
-            and ranks_of(members or [])
-        ):
+        are_all_idle = all(quiet and quiet.is_silent for quiet in quiets)
+        if are_all_idle and ranks_of(members or []):
             self.silent_since = self.silent_since or now - WINDOW_SECONDS
             return 0.0
         has_woken = any(rank.activity is Activity.WORKING for rank in ranks_of(members or []))
@@ -193,12 +186,9 @@ class Watch:
             lines = [f"  {line}" for rank in ranks for line in rank.lines()]
             return [Log(WARNING, line) for line in (f"{since}: {describe(ranks)}", *lines)]
         is_working = any(rank.activity is Activity.WORKING for rank in ranks)
-        if (
-            is_working
-            and has_stacks
-            and self.usual_seconds is not None
-            and not self._has_logged_work
-        ):
+        has_made_step = self.usual_seconds is not None
+        is_long_work = is_working and has_stacks and has_made_step
+        if is_long_work and not self._has_logged_work:
             self._has_logged_work = True
             return [Log(INFO, f"{since}: {describe(ranks, has_places=False)}")]
         return []

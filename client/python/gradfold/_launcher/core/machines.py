@@ -192,7 +192,8 @@ class View:
     def candidates(self, is_grace_over: bool) -> list[Machine]:
         """Spares wait for the grace, because a cable may come back. They have no checkpoint, or an
         old one, so they need a machine that has the run. Shards survive only one lost machine."""
-        if not (is_grace_over and any(machine.last.generation for machine in self.present)):
+        is_run_present = any(machine.last.generation for machine in self.present)
+        if not (is_grace_over and is_run_present):
             return self.present
         is_sharded = any(machine.last.is_sharded for machine in self.present)
         return self.present + self.spares[: 1 if is_sharded else None]

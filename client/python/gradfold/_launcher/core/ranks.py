@@ -28,12 +28,14 @@ def reason_to_leave(view: View, command: Command, is_grace_over: bool) -> Cause 
         others = [m for m in view.candidates(is_grace_over) if not view.is_member(m)]
         new = [machine for machine in others if admission.is_compatible(view, machine)]
         is_closed = view.is_complete and restart_policy.is_last_attempt(view, command)
-        if new and not is_closed and count + len(new) >= command.min_nodes:
+        are_enough = count + len(new) >= command.min_nodes
+        if new and are_enough and not is_closed:
             if new[0].last.is_spare and (lost := list(view.missing.values())):
                 text = f"{', '.join(lost)} did not come back, and {new[0].host} takes over"
                 return Cause(CauseKind.MACHINE, text, lost)
             return Cause(CauseKind.NEWCOMER, f"{new[0].host} has joined", [new[0].host])
-    if not view.is_complete and count >= command.min_nodes and is_grace_over:
+    can_go_on_without_missing = count >= command.min_nodes and is_grace_over
+    if not view.is_complete and can_go_on_without_missing:
         if lost := list(view.missing.values()):
             return Cause(CauseKind.MACHINE, f"{', '.join(lost)} did not come back", lost)
         return Cause(CauseKind.CONSEQUENCE, "a machine has not come back in time")
@@ -53,15 +55,17 @@ def next_members(view: View, command: Command, is_grace_over: bool) -> list[Mach
         needed = len(view.attempt.members)
     else:
         needed = command.max_nodes
-    if candidates and not view.running and all(one.command.is_restart for one in candidates):
+    are_all_automatic = all(machine.command.is_restart for machine in candidates)
+    if candidates and are_all_automatic and not view.running:
         # The missing machines may have finished or stopped the job while these were away.
-        latest = max(view.present, key=lambda one: (one.last.generation, one.last.saved_steps))
+        latest = max(view.present, key=lambda m: (m.last.generation, m.last.saved_steps))
         needed = max(needed, latest.command.last_size)
     if len(candidates) < needed or restart_policy.failed_newcomers(view, command):
         return []
     newest = max(machine.lease.arrival for machine in view.present + candidates)
     for machine in candidates:
-        if machine.lease.acknowledged < newest or not admission.is_compatible(view, machine):
+        is_known_alive = machine.lease.acknowledged >= newest
+        if not is_known_alive or not admission.is_compatible(view, machine):
             return []
     return candidates
 

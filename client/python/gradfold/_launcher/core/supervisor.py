@@ -133,7 +133,8 @@ def _waiting(state: State) -> Phase:
         return Phase.PAUSING
     has_waited = state.now > connection.opened_at + LEASE_SECONDS
     if state.sources.is_current and (refusal := admission.refusal(view, me, has_waited)):
-        may_pass = me.command.is_restart and not (me.command.objection or view.is_member(me))
+        needs_user = bool(me.command.objection) or view.is_member(me)
+        may_pass = me.command.is_restart and not needs_user
         state.end = End(Phase.FAILED, refusal, ExitStatus.FAILED, may_pass=may_pass)
         return _end(state, state.end)
     if not me.last.is_spare and admission.is_one_too_many(view, me):
@@ -180,7 +181,8 @@ def _training(state: State) -> Phase:
 def _finishing(state: State) -> Phase:
     """A machine may be switched off after its success, even the coordinator."""
     has_succeeded = {state.me.id, *state.start.succeeded}.issuperset(state.attempt.members)
-    if has_succeeded and state.view is None and state.now > state.phase_time + _LAST_SECONDS:
+    is_server_gone = state.view is None and state.now > state.phase_time + _LAST_SECONDS
+    if has_succeeded and is_server_gone:
         state.end = state.end or End(Phase.FINISHED, is_of_job=True)
     _watch_ranks(state)
     if _must_leave(state):
@@ -191,7 +193,8 @@ def _finishing(state: State) -> Phase:
 
 
 def _stopping(state: State) -> Phase:
-    if state.start.is_running or not (state.sources.is_current or state.end):
+    waits_for_hashes = not state.sources.is_current and not state.end
+    if state.start.is_running or waits_for_hashes:
         return Phase.STOPPING
     if not state.end:
         ended = state.start.ended
@@ -200,7 +203,8 @@ def _stopping(state: State) -> Phase:
             _note_failure(state, failure)
         saved_steps = state.checkpoints.saved_steps(state.attempt.generation)
         last = state.me.last
-        is_false_start = bool(last.failure and not last.failure.is_symptom and not last.has_trained)
+        has_own_failure = last.failure is not None and not last.failure.is_symptom
+        is_false_start = has_own_failure and not last.has_trained
         state.change_last(
             has_stopped=True,
             saved_steps=saved_steps,
@@ -214,8 +218,10 @@ def _ended(state: State) -> Phase:
     """The server of a launcher ends with it, so it stays until the others have read the end."""
     end, view = state.end, state.view
     is_late = state.now > state.phase_time + 2 * LEASE_SECONDS
-    if end and end.is_of_job and end.signal and view and not (view.attempt.has_ended or is_late):
-        if view.attempt.id and view.concerns(state.me):  # `gradfold stop` has come here
+    is_stopped_here = end is not None and end.is_of_job and bool(end.signal)  # `gradfold stop`
+    if is_stopped_here and view and not is_late:
+        is_job_running = bool(view.attempt.id) and not view.attempt.has_ended
+        if is_job_running and view.concerns(state.me):
             _write_attempt(state, view, replace(view.attempt, stopped_by=state.me.host))
             return state.phase
     notifications.announce_end(state)
@@ -225,7 +231,8 @@ def _ended(state: State) -> Phase:
         has_readers = view is not None and any(
             view.concerns(machine) and machine.id != state.me.id for machine in view.leases
         )
-        is_needed = is_owner and (has_end or state.connection.written[1] >= state.phase_time)
+        has_written_end = state.connection.written[1] >= state.phase_time
+        is_needed = is_owner and (has_end or has_written_end)
         if not (is_needed and has_readers) or is_late:
             _disconnect(state)
     return state.phase
@@ -248,7 +255,8 @@ _DECISIONS: dict[Phase, Callable[[State], Phase]] = {
 def _record_last_attempt(state: State) -> None:
     """So an automatic start knows that it must not repeat the script from its first step."""
     last = state.me.last
-    is_last = last.has_trained and not (last.is_checkpointing or state.command.max_restarts)
+    may_restart = last.is_checkpointing or bool(state.command.max_restarts)
+    is_last = last.has_trained and not may_restart
     if state.has_started_workers and is_last != state.record.is_last_attempt:
         state.record = replace(state.record, is_last_attempt=is_last)
         state.actions.append(SaveRecord(state.record))
@@ -303,8 +311,10 @@ def _is_disk_ready(state: State) -> bool:
     """A restart of the same run does not wait for the disk."""
     attempt, checkpoints = state.attempt, state.checkpoints
     forgets_steps = state.command.resume and state.has_unapplied_changes
-    if attempt.generation != state.disk_generation or forgets_steps:
-        if checkpoints.saved_steps(state.disk_generation) and not (attempt.fresh or forgets_steps):
+    is_other_run = attempt.generation != state.disk_generation
+    if is_other_run or forgets_steps:
+        is_asked_for = attempt.fresh or forgets_steps
+        if checkpoints.saved_steps(state.disk_generation) and not is_asked_for:
             directory = state.settings.directory
             state.log(WARNING, f"ignoring the checkpoint of another run in '{directory}'")
         if forgets_steps:
@@ -312,7 +322,7 @@ def _is_disk_ready(state: State) -> bool:
             state.log(INFO, f"resuming because of --resume, although {changes}")
             state.has_unapplied_changes = False
         state.actions += checkpoints.decide(state.now, is_urgent=True)
-        if attempt.generation != state.disk_generation:
+        if is_other_run:
             checkpoints.forget_snapshot()
         set_aside = state.record if attempt.fresh else None
         state.actions.append(PrepareDisk(attempt.generation, set_aside, forgets_steps))
@@ -370,8 +380,9 @@ def _watched_members(state: State) -> list[Machine] | None:
     if not (view and state.start.have_met and view.attempt.id == state.attempt.id):
         return None
     members = [state.me if machine.id == state.me.id else machine for machine in view.entered]
-    is_on = len(members) == len(state.attempt.members) and not any(m.last.reason for m in members)
-    return members if is_on else None
+    have_all_entered = len(members) == len(state.attempt.members)
+    has_any_left = any(machine.last.reason for machine in members)
+    return members if have_all_entered and not has_any_left else None
 
 
 def _idle_seconds(state: State, members: list[Machine]) -> float:
@@ -380,11 +391,13 @@ def _idle_seconds(state: State, members: list[Machine]) -> float:
 
 
 def _hang(state: State) -> Cause | None:
-    members = state.watch.has_logged_stacks and _watched_members(state)
-    cause = members and state.watch.verdict(state.now, members, _idle_seconds(state, members))
-    return (
-        _note_failure(state, cause) if cause and cause.kind is CauseKind.TIMEOUT else cause or None
-    )
+    members = _watched_members(state)
+    if not members:
+        return None
+    cause = state.watch.verdict(state.now, members, _idle_seconds(state, members))
+    if cause and cause.kind is CauseKind.TIMEOUT:  # only --hang-timeout counts as a failure
+        return _note_failure(state, cause)
+    return cause
 
 
 # -- Leaving an attempt ---------------------------------------------------------------------------
@@ -501,7 +514,8 @@ def _end(state: State, end: End) -> Phase:
         state.actions.append(SaveRecord(state.record))
     elif end.phase is Phase.INTERRUPTED:
         chronicle.interrupt(Cause(CauseKind.SIGNAL, end.reason, [state.me.host], state.now))
-        if view and view.is_member(state.me) and not (view.attempt.has_ended or end.is_of_job):
+        leaves_others_behind = view and not view.attempt.has_ended and not end.is_of_job
+        if view and view.is_member(state.me) and leaves_others_behind:
             _end_job_without_restarts(state, view)
     elif chronicle.is_interrupted:  # if that has only a symptom so far
         chronicle.interrupt(Cause(CauseKind.REFUSAL, end.reason, [], state.now))
@@ -516,7 +530,8 @@ def _end_job_without_restarts(state: State, view: View) -> None:
     """The other machines would wait in vain for this one to come back."""
     last, command = state.me.last, state.command
     may_restart = last.is_checkpointing or restart_policy.may_restart(view, command)
-    if not may_restart and (last.has_trained or restart_policy.is_last_attempt(view, command)):
+    has_job_trained = last.has_trained or restart_policy.is_last_attempt(view, command)
+    if has_job_trained and not may_restart:
         reason = f"{restart_policy.NO_RESTART}. {command.host} was stopped by a signal"
         assert state.connection
         state.connection.written = (-1, 0.0)
