@@ -34,13 +34,19 @@ def refusal(view: View, me: Machine, has_waited: bool) -> str | None:
 
 
 def is_one_too_many(view: View, me: Machine) -> bool:
-    """A killed launcher still has its lease, but acknowledges nothing."""
+    """Returns whether the job is full, so that this machine becomes a spare.
+
+    A killed launcher still has its lease, but acknowledges nothing.
+    """
     ahead = [m for m in view.ahead_of(me) if m.lease.acknowledged >= me.lease.arrival]
     return not view.is_member(me) and sum(map(view.is_member, ahead)) >= me.command.max_nodes > 1
 
 
 def _objects(view: View, machine: Machine) -> bool:
-    """If the job runs, the machine only rejoins it, and the others have decided to resume."""
+    """Returns whether the machine's checkpoint needs --resume or --fresh.
+
+    If the job runs, the machine only rejoins it, and the others have decided to resume.
+    """
     return bool(machine.is_new and machine.command.objection and not view.running)
 
 
@@ -119,7 +125,10 @@ def compare_code(first: Machine, second: Machine) -> str:
 
 
 def binding_files(names: list[str], machine: Machine) -> list[str]:
-    """A JSON file that no argument names may have the results that only machine 0 writes."""
+    """Returns the files that must be equal on all machines.
+
+    A JSON file that no argument names may have the results that only machine 0 writes.
+    """
     arguments = " ".join(machine.command.arguments)
     return [n for n in names if not n.endswith(".json") or os.path.basename(n) in arguments]
 

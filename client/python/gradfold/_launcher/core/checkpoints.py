@@ -46,7 +46,7 @@ def replaces(new: Checkpoint, old: Checkpoint) -> bool:
 
 @dataclass
 class Checkpoints:
-    """The methods return actions.
+    """The snapshot and the checkpoint files of this machine. The methods return actions.
 
     Attributes:
         interval: Seconds between two files of the snapshot, or None to choose by their size.
@@ -87,7 +87,7 @@ class Checkpoints:
         self.snapshot, self._is_unwritten, self._has_failed = None, False, False
 
     def retry(self) -> None:
-        """A failed write is repeated only with the next snapshot, or after this call."""
+        """Repeats a failed write, which would otherwise wait for the next snapshot."""
         self._is_unwritten |= self._has_failed
 
     def keep_snapshot(self, asker: Asker) -> None:
@@ -95,7 +95,9 @@ class Checkpoints:
         self._write_askers.append(asker)
 
     def decide(self, now: float, is_urgent: bool) -> list[Action]:
-        """is_urgent: the snapshot may be the last copy, or is about to be discarded"""
+        """Writes the snapshot if that is due, and replies to the workers that wait for its file.
+
+        is_urgent: the snapshot may be the last copy, or is about to be discarded"""
         if self._is_writing or self._commits:  # a commit may replace the snapshot
             return []
         is_wanted_now = is_urgent or bool(self._write_askers) or now >= self._due
@@ -136,7 +138,10 @@ class Checkpoints:
         return [Answer(asker, event.error)]
 
     def complete(self, checkpoint: Checkpoint, asker: Asker | None) -> list[Action]:
-        """The worker gets its answer after the deletion, so no disk needs room for three."""
+        """Deletes what a complete checkpoint replaces.
+
+        The worker gets its reply after the deletion, so no disk needs room for three.
+        """
         if self.snapshot and replaces(checkpoint, self.snapshot):
             self.forget_snapshot()
         replaced = {path: old for path, old in self.files.items() if replaces(checkpoint, old)}

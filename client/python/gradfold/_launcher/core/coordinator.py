@@ -26,7 +26,7 @@ _SETTLE_SECONDS = 3.0  # announcements reach the servers at different times
 
 @dataclass
 class Connection:
-    """This launcher's stay at one coordinator."""
+    """This launcher's connection to one coordinator."""
 
     number: int
     server: Server
@@ -43,7 +43,7 @@ class Connection:
 
 
 def best_server(servers: Iterable[Server], max_nodes: int, address: str = "") -> Server | None:
-    """Among several addresses of the best server, prefers the given one, and then the first."""
+    """Returns the best server, at the given address if it has that one, else at its first."""
     by_id: dict[int, Server] = {}
     for server in servers:
         if server.id not in by_id or server.address == address:

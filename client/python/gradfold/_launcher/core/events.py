@@ -1,4 +1,7 @@
-"""All that the supervisor hears, and all that it orders. An action names the events that answer."""
+"""The events that `step()` takes, and the actions that it returns.
+
+The docstring of an action names the events that follow it.
+"""
 
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -23,7 +26,7 @@ class Server(NamedTuple):
 
 
 class Asker(NamedTuple):
-    """Where the answer to a worker's question goes."""
+    """The socket address to which the reply to a worker's request is sent."""
 
     address: bytes
 
@@ -177,7 +180,7 @@ class DiskPrepared:
 
 @dataclass(frozen=True)
 class SnapshotWritten:
-    """Without files, there was no complete snapshot, or there is an error."""
+    """WriteSnapshot has ended. `files` is empty after an error, or without a complete snapshot."""
 
     files: dict[str, Checkpoint]  # by their paths
     size_bytes: int = 0
@@ -246,7 +249,7 @@ class Event(NamedTuple):
 
 @dataclass(frozen=True)
 class Connect:
-    """Connected or ServerSilent follows, and then KeysRead after each change of the keys."""
+    """Connects to a server. Connected or ServerSilent follows, then KeysRead for each change."""
 
     connection: int
     server: Server
@@ -261,7 +264,7 @@ class Publish:
 
 @dataclass(frozen=True)
 class WriteAttempt:
-    """Has no effect unless the attempt's key still has this version."""
+    """Sets the attempt's key, if that key still has this version."""
 
     attempt: Attempt
     version: int
@@ -284,7 +287,7 @@ class ExplainHowToJoin:
 
 @dataclass(frozen=True)
 class StartWorkers:
-    """MachinesMet follows unless the attempt ends before, and WorkersEnded in any case."""
+    """Starts the workers. MachinesMet follows unless the attempt ends, and WorkersEnded always."""
 
     attempt: Attempt
     rank: int  # of this machine
@@ -301,14 +304,14 @@ class StopWorkers:
 
 @dataclass(frozen=True)
 class SampleWorkers:
-    """WorkersSampled follows."""
+    """Reads the workers' counters of CPU time and bytes. WorkersSampled follows."""
 
     attempt: str
 
 
 @dataclass(frozen=True)
 class TakeStacks:
-    """StacksTaken follows."""
+    """Takes the workers' Python stacks. StacksTaken follows."""
 
     attempt: str
     is_last: bool  # the workers are about to be stopped, so this may harm them
@@ -316,7 +319,7 @@ class TakeStacks:
 
 @dataclass(frozen=True)
 class AskMirror:
-    """The mirror answers the worker itself."""
+    """Passes a worker's request to the mirror, which sends the reply itself."""
 
     question: MirrorQuestion
     asker: Asker
@@ -333,14 +336,14 @@ class Answer:
 
 @dataclass(frozen=True)
 class HashFiles:
-    """FilesHashed follows."""
+    """Hashes the script's files. FilesHashed follows."""
 
     names: list[str]
 
 
 @dataclass(frozen=True)
 class PrepareDisk:
-    """DiskPrepared follows."""
+    """Prepares the checkpoint directory for a run. DiskPrepared follows."""
 
     generation: int  # if that is another one than before, the snapshots are discarded
     set_aside: MachineRecord | None  # with --fresh: of the runs that become a job of their own
@@ -354,7 +357,7 @@ class WriteSnapshot:
 
 @dataclass(frozen=True)
 class CommitFiles:
-    """FilesCommitted follows."""
+    """Gives the files that workers have written their final names. FilesCommitted follows."""
 
     attempt: str
     checkpoint: Checkpoint
@@ -363,7 +366,7 @@ class CommitFiles:
 
 @dataclass(frozen=True)
 class DeleteFiles:
-    """FilesDeleted follows."""
+    """Deletes checkpoint files that a newer checkpoint replaces. FilesDeleted follows."""
 
     files: dict[str, Checkpoint]
     successor: Checkpoint  # which is complete

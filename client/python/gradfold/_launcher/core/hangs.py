@@ -58,7 +58,7 @@ class _Rank:
 
 @dataclass
 class Watch:
-    """The time since the last step of an attempt. The next step begins a new Watch.
+    """Detects a hang after one step of an attempt. The next step begins a new Watch.
 
     Attributes:
         since: The time of that step, or of the start of the workers.
@@ -118,7 +118,7 @@ class Watch:
         return [SampleWorkers(self.attempt)]
 
     def own_quiet(self, now: float, is_running: bool, is_saving: bool) -> Quiet | None:
-        """What the other machines hear. A machine whose workers have succeeded does not work.
+        """Returns this machine's report. A machine whose workers have succeeded is idle.
 
         is_saving: the launcher writes a checkpoint file, for which its workers may wait"""
         if not is_running:
@@ -139,7 +139,10 @@ class Watch:
         return self._stacks_occasion == (self._activities, self._is_near_hard_limit(now))
 
     def _is_quiet(self, now: float) -> bool:
-        """An idle rank needs no comparison with the usual time."""
+        """Returns whether the last step is so old that the ranks are reported.
+
+        An idle rank needs no comparison with the usual time.
+        """
         is_working = all(one is Activity.WORKING for one in self._activities.values())
         usual = 2 * (self.usual_seconds or 0.0) if is_working else 0.0
         is_starting = is_working and self.usual_seconds is None
@@ -232,5 +235,8 @@ def longest(limits: list[IdleLimit]) -> IdleLimit:
 
 
 def seconds_of(limit: IdleLimit, position: int) -> float:
-    """position: of the last step, see History"""
+    """Returns the idle time after which the job restarts.
+
+    position: of the last step, see History
+    """
     return max(limit.seconds, IDLE_SECONDS) * (4 if position <= limit.position else 1)

@@ -18,7 +18,7 @@ LEASE_SECONDS = 5.0  # of silence, after which a machine counts as lost
 
 @dataclass(frozen=True)
 class Command:
-    """What one `gradfold run` is. It never changes."""
+    """The options and the identity of one `gradfold run`. They never change."""
 
     launcher: str  # a random id
     host: str
@@ -43,7 +43,7 @@ class Command:
 
 @dataclass(frozen=True)
 class Lease:
-    """The stay of a launcher at one server.
+    """A launcher's registration at the coordinator. It expires after 5 s without a renewal.
 
     A killed launcher keeps its lease for some seconds. So a machine counts as alive only when it
     has acknowledged the newest arrival.
@@ -58,7 +58,7 @@ class Lease:
 
 @dataclass(frozen=True)
 class Quiet:
-    """What the ranks of a machine do while no step is made. See `hangs`."""
+    """A machine's report of what its ranks do while no step is made. See `hangs`."""
 
     is_silent: bool = False  # none of them works
     has_stacks: bool = False  # these are as new as the activities
@@ -66,7 +66,7 @@ class Quiet:
 
 
 class IdleLimit(NamedTuple):
-    """What a job has learned about its idle waits. See `hangs`."""
+    """The idle time after which a job restarts, as earlier waits have raised it. See `hangs`."""
 
     seconds: float = 0.0
     position: int = -1  # of the last step before a restart because of a hang
@@ -190,8 +190,11 @@ class View:
         return sorted(spares, key=lambda machine: machine.lease.arrival)
 
     def candidates(self, is_grace_over: bool) -> list[Machine]:
-        """Spares wait for the grace, because a cable may come back. They have no checkpoint, or an
-        old one, so they need a machine that has the run. Shards survive only one lost machine."""
+        """Returns the machines that may get a rank in the next attempt.
+
+        Spares wait for the grace, because a cable may come back. They have no checkpoint, or an
+        old one, so they need a machine that has the run. Shards survive only one lost machine.
+        """
         is_run_present = any(machine.last.generation for machine in self.present)
         if not (is_grace_over and is_run_present):
             return self.present

@@ -228,7 +228,10 @@ def _note_message(state: State, event: events.MessageReceived) -> None:
 
 
 def _record_files(state: State) -> None:
-    """The record keeps the hashes with which the command has begun."""
+    """Adds the hashes of newly read files to the machine's record.
+
+    The record keeps the hashes with which the command has begun.
+    """
     if state.has_started_workers:
         first = state.record.identity.files
         current = state.sources.identity.files

@@ -69,7 +69,10 @@ def _stands_still(state: State) -> bool:
 
 
 def _has_gone_on(state: State) -> bool:
-    """Attempts that fail before a step belong to one wait."""
+    """Returns whether the wait is over.
+
+    Attempts that fail before a step belong to one wait.
+    """
     return state.me.last.is_spare or state.chronicle.history.open_interruption is None
 
 

@@ -28,7 +28,10 @@ def may_restart(view: View, command: Command) -> bool:
 
 
 def is_last_attempt(view: View, command: Command) -> bool:
-    """Until a script has trained, a change of the machines may restart it in any case."""
+    """Returns whether no attempt may follow the current one.
+
+    Until a script has trained, a change of the machines may restart it in any case.
+    """
     return not may_restart(view, command) and _has_trained(view)
 
 

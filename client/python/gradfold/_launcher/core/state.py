@@ -1,4 +1,4 @@
-"""All that the supervisor remembers."""
+"""The state that `step()` keeps between two events."""
 
 import enum
 from dataclasses import dataclass, field, replace
@@ -20,7 +20,7 @@ from gradfold._util.exit_status import ExitStatus
 
 
 class Phase(enum.Enum):
-    """`supervisor` tells what each phase means, and what ends it."""
+    """A phase of the launcher. `supervisor` tells what each one means, and what ends it."""
 
     JOINING = enum.auto()
     WAITING = enum.auto()
@@ -53,7 +53,7 @@ class End:
 
 @dataclass(frozen=True)
 class Settings:
-    """What concerns this machine alone."""
+    """The options that the other machines need not know."""
 
     grace: float  # seconds
     directory: str  # of the checkpoints
@@ -91,7 +91,7 @@ class Start:
 
 @dataclass
 class Wait:
-    """The time for which the job has stood still. See `notifications`."""
+    """The time for which the job has stalled. See `notifications`."""
 
     since: float | None = None
     notifiers: list[Machine] = field(default_factory=list)  # in the newest view
@@ -195,7 +195,7 @@ class State:
         return has_ended and self.connection is None and not self.checkpoints.is_busy
 
     def log(self, level: int, text: str, once: str = "") -> None:
-        """once: a topic, on which only the first text is logged"""
+        """Adds a line to the log. once: a topic, on which only the first text is logged"""
         if once not in self.said:
             self.actions.append(Log(level, text))
         if once:

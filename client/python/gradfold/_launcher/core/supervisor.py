@@ -179,7 +179,10 @@ def _training(state: State) -> Phase:
 
 
 def _finishing(state: State) -> Phase:
-    """A machine may be switched off after its success, even the coordinator."""
+    """Waits until all members have succeeded, and then marks the job as finished.
+
+    A machine may be switched off after its success, even the coordinator.
+    """
     has_succeeded = {state.me.id, *state.start.succeeded}.issuperset(state.attempt.members)
     is_server_gone = state.view is None and state.now > state.phase_time + _LAST_SECONDS
     if has_succeeded and is_server_gone:
@@ -215,7 +218,10 @@ def _stopping(state: State) -> Phase:
 
 
 def _ended(state: State) -> Phase:
-    """The server of a launcher ends with it, so it stays until the others have read the end."""
+    """Tells the other machines of the end, and disconnects.
+
+    The server of a launcher ends with it, so it stays until the others have read the end.
+    """
     end, view = state.end, state.view
     is_late = state.now > state.phase_time + 2 * LEASE_SECONDS
     is_stopped_here = end is not None and end.is_of_job and bool(end.signal)  # `gradfold stop`
@@ -253,7 +259,10 @@ _DECISIONS: dict[Phase, Callable[[State], Phase]] = {
 
 
 def _record_last_attempt(state: State) -> None:
-    """So an automatic start knows that it must not repeat the script from its first step."""
+    """Saves on the disk whether the script may start again.
+
+    An automatic start must not repeat the script from its first step.
+    """
     last = state.me.last
     may_restart = last.is_checkpointing or bool(state.command.max_restarts)
     is_last = last.has_trained and not may_restart
@@ -263,7 +272,10 @@ def _record_last_attempt(state: State) -> None:
 
 
 def _mark_ready(state: State) -> None:
-    """Most refusals have come by then, so the user sees them at the terminal."""
+    """Lets `gradfold run --detach` return, once this machine is admitted or has waited.
+
+    Most refusals have come by then, so the user sees them at the terminal.
+    """
     state.first_time = state.first_time or state.now
     has_waited = state.now > state.first_time + LEASE_SECONDS + 2
     is_admitted = bool(state.attempt.id) or state.me.last.is_spare
@@ -308,7 +320,10 @@ def _enter(state: State, connection: Connection, view: View) -> None:
 
 
 def _is_disk_ready(state: State) -> bool:
-    """A restart of the same run does not wait for the disk."""
+    """Prepares the disk for the attempt if necessary, and returns whether that is done.
+
+    A restart of the same run does not wait for the disk.
+    """
     attempt, checkpoints = state.attempt, state.checkpoints
     forgets_steps = state.command.resume and state.has_unapplied_changes
     is_other_run = attempt.generation != state.disk_generation
@@ -404,7 +419,7 @@ def _hang(state: State) -> Cause | None:
 
 
 def _must_leave(state: State) -> bool:
-    """If so, this tells the other machines why, and orders the workers to stop."""
+    """Returns whether this machine leaves the attempt. If so, says why and stops the workers."""
     if not state.end:
         reason = _reason_to_leave(state)
         if reason is None:
@@ -466,7 +481,10 @@ def _note_failure(state: State, failure: Cause | None) -> Cause | None:
 
 
 def _compare_files(state: State, view: View) -> Cause | None:
-    """The workers report most files only when they run. An automatic restart goes on anyway."""
+    """Returns a refusal if the script's files differ between members of a first attempt.
+
+    The workers report most files only when they run. An automatic restart goes on anyway.
+    """
     me, start = state.me, state.start
     if start.compared_in[0] is view and start.compared_in[1] is me.lease.files:
         return None
@@ -527,7 +545,10 @@ def _end(state: State, end: End) -> Phase:
 
 
 def _end_job_without_restarts(state: State, view: View) -> None:
-    """The other machines would wait in vain for this one to come back."""
+    """Ends the job after a signal, if the script cannot restart.
+
+    The other machines would wait in vain for this one to come back.
+    """
     last, command = state.me.last, state.command
     may_restart = last.is_checkpointing or restart_policy.may_restart(view, command)
     has_job_trained = last.has_trained or restart_policy.is_last_attempt(view, command)
@@ -552,8 +573,11 @@ def _write_attempt(state: State, view: View, attempt: Attempt) -> None:
 
 
 def _publish(state: State) -> None:
-    """A new machine is compared with the files that a restart would read. So this machine
-    acknowledges an arrival only when it has hashed its files again."""
+    """Sets this machine's key if its content has changed.
+
+    A new machine is compared with the files that a restart would read. So this machine
+    acknowledges an arrival only when it has hashed its files again.
+    """
     connection, lease, files = state.connection, state.me.lease, state.sources.identity.files
     if connection is None or connection.opened_at is None:
         return
