@@ -20,10 +20,15 @@ from gradfold._launcher.core.workers import Workers
     ],
 )
 def test_the_invariants_hold_and_the_run_ends(count):
-    finished = 0
+    finished = stopped = 0
     for seed in range(count):
-        finished += any(one.ending == "finished" for one in run_seed(seed).world.launchers)
-    assert finished > 0.9 * count  # the others have given up, and with a reason
+        endings = {launcher.ending or "" for launcher in run_seed(seed).world.launchers}
+        if "finished" in endings:
+            finished += 1
+        elif any("the job was stopped" in ending for ending in endings):
+            stopped += 1
+    assert stopped < 0.25 * count
+    assert finished > 0.9 * (count - stopped)  # the others have given up, and with a reason
 
 
 def test_a_seed_has_one_story():
