@@ -63,7 +63,10 @@ def _quiet_ranks(state: State) -> list[RankReport]:
 
 def describe_spare(state: State, view: View) -> str:
     if not view.present:
-        return "this machine is a spare, and waits for one that has trained. --fresh starts anew"
+        return (
+            "this machine is a spare, and waits for one that has trained. "
+            "--fresh starts from scratch"
+        )
     hosts = ", ".join(sorted(m.host for m in view.present if m.id != state.me.id))
     grace = state.settings.grace
     return f"this machine is a spare for {hosts}. It replaces one that stays away for {grace:g} s"
