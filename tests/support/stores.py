@@ -53,28 +53,28 @@ class Launcher:
                 event.set()
             case events.ProgressReceived():
                 self.heard.append(event.progress)
-            case events.MessageReceived(attempt, rank, message, asker):
+            case events.MessageReceived(attempt, rank, message, reply_to):
                 self.heard.append(message)
-                self._answer(attempt, rank, message, asker)
+                self._answer(attempt, rank, message, reply_to)
             case _:
                 raise AssertionError(event)
 
-    def _answer(self, attempt, rank, message, asker):
+    def _answer(self, attempt, rank, message, reply_to):
         if isinstance(message, messages.KeepSnapshot):
-            self._inbox.answer(events.Answer(asker, self.write_snapshot().error))
+            self._inbox.answer(events.Reply(reply_to, self.write_snapshot().error))
         elif isinstance(message, messages.Commit):
             checkpoints = self._checkpoints()
-            self._perform(checkpoints, checkpoints.commit(attempt, message, asker))
+            self._perform(checkpoints, checkpoints.commit(attempt, message, reply_to))
         elif isinstance(message, messages.Complete):
             checkpoints = self._checkpoints()
-            self._perform(checkpoints, checkpoints.complete(message.checkpoint, asker))
-        elif (answer := self.workers.note(rank, message, len(self.heard) / 1e6)) is not None:
-            self._inbox.answer(events.Answer(asker, answer))
+            self._perform(checkpoints, checkpoints.complete(message.checkpoint, reply_to))
+        elif (answer := self.workers.handle(rank, message, len(self.heard) / 1e6)) is not None:
+            self._inbox.answer(events.Reply(reply_to, answer))
 
     def _perform(self, checkpoints, actions):
         disk = Disk(self._store)
         for action in actions:
-            if isinstance(action, events.Answer):
+            if isinstance(action, events.Reply):
                 self._inbox.answer(action)
             elif isinstance(action, events.CommitFiles):
                 self._perform(checkpoints, checkpoints.on_committed(disk.commit(action)))

@@ -70,7 +70,7 @@ def test_the_files_of_a_run_are_its_modules_and_what_it_only_reads_before_its_lo
     sources = Sources(Identity.of(["train.py", "--config=../named.toml"], True))
     for message in worker.launcher.heard:
         if isinstance(message, (messages.FileRead, messages.FileWritten)):
-            sources.note(message)
+            sources.handle(message)
     [order] = sources.decide()
     sources.on_hashed(sources.identity.hashes_of(order.names))
     saved = sources.identity

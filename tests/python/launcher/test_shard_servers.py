@@ -14,7 +14,7 @@ from server import wait_until
 from test_fault_tolerance import is_running
 
 import gradfold
-from gradfold._launcher.core.machines import Attempt
+from gradfold._launcher.core.records import Attempt
 from gradfold._launcher.errors import AttemptAborted
 from gradfold._launcher.network import link_rates
 from gradfold._launcher.network.addresses import Route, host_of, route_to, servers_of

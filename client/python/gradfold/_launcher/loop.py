@@ -50,7 +50,7 @@ class Loop:
     def __init__(
         self,
         state: State,
-        events_queue: "queue.SimpleQueue[events.Happening]",
+        events_queue: "queue.SimpleQueue[events.Event]",
         job: str,
         connect: Callable[[str], Client],
         peers: Peers | None,
@@ -97,14 +97,14 @@ class Loop:
     def _take_turns(self) -> None:
         while not self._state.is_over:
             what, phase = self._next_event(), self._state.phase
-            actions = step(self._state, events.Event(self._epoch + time.monotonic(), what))
+            actions = step(self._state, events.TimedEvent(self._epoch + time.monotonic(), what))
             for action in actions:
                 self._perform(action)
             if self._peers:
                 self._peers.choice = self._state.choice
             self._publisher.follow(self._state, must_show=self._state.phase is not phase)
 
-    def _next_event(self) -> events.Happening:
+    def _next_event(self) -> events.Event:
         if (seconds := self._tick_time - time.monotonic()) > 0:
             with contextlib.suppress(queue.Empty):
                 return self._queue.get(timeout=seconds)
@@ -150,7 +150,7 @@ class Loop:
                 self._process_thread.submit(functools.partial(self._processes.sample, action))
             case events.TakeStacks():
                 self._process_thread.submit(functools.partial(self._processes.take_stacks, action))
-            case events.Answer():
+            case events.Reply():
                 self._inbox.answer(action)
             case events.AskMirror():
                 self._agent.ask_mirror(action)

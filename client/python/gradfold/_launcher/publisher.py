@@ -19,9 +19,9 @@ from pathlib import Path
 from gradfold import errors
 from gradfold._client.client import Client
 from gradfold._launcher import threads
-from gradfold._launcher.core import overview
+from gradfold._launcher.core import run_status
 from gradfold._launcher.core.events import ReportsRead
-from gradfold._launcher.core.machines import LEASE_SECONDS
+from gradfold._launcher.core.records import LEASE_SECONDS
 from gradfold._launcher.core.state import Phase, State
 from gradfold._launcher.network import links
 from gradfold._launcher.network.machine_server import MachineServer
@@ -80,11 +80,11 @@ class Publisher:
         has_job_ended = state.end and (state.end.is_of_job or state.end.phase is Phase.FINISHED)
         with _best_effort():
             if state.connection and view and len(state.attempt.members) > 1:
-                address, report = state.connection.server.address, overview.own_report(state)
+                address, report = state.connection.server.address, run_status.own_report(state)
                 task = functools.partial(self._exchange, address, state.attempt.id, report)
                 self._thread.submit(task, topic="reports")
             is_shared = (self._is_first_machine and (view or state.end)) or has_job_ended
-            self.show(overview.status(state), bool(is_shared))
+            self.show(run_status.status(state), bool(is_shared))
 
     def show(self, status: Status, is_shared: bool = False) -> None:
         """is_shared: a dedicated server gets the status, too"""

@@ -30,7 +30,7 @@ from gradfold._client.client import Client
 from gradfold._launcher import run_log
 from gradfold._launcher.core import events
 from gradfold._launcher.core.checkpoints import Checkpoints
-from gradfold._launcher.core.machines import Command
+from gradfold._launcher.core.records import Command
 from gradfold._launcher.core.restart_policy import NO_RESTART
 from gradfold._launcher.core.state import Phase, Settings, State
 from gradfold._launcher.errors import LaunchError
@@ -131,9 +131,9 @@ class Launcher:
             self._owner.mark_end()  # the launcher before this one did not get that far
             return
         self._start_network()
-        happenings = queue.SimpleQueue[events.Happening]()
+        event_queue = queue.SimpleQueue[events.Event]()
         publisher = Publisher(
-            happenings.put, self._job, self._server, self._options.server, self._directory.path
+            event_queue.put, self._job, self._server, self._options.server, self._directory.path
         )
         self._stack.callback(publisher.close)
         publisher.show(status.before_the_job(self._name, "waiting", "the job starts"))
@@ -141,7 +141,7 @@ class Launcher:
             self._owner.note_dashboard(self._server.dashboard)
             logger.info("the dashboard is at %s#%s", self._server.dashboard, self._job)
         try:
-            state = self._supervise(happenings, publisher)
+            state = self._supervise(event_queue, publisher)
         except (KeyboardInterrupt, LaunchError) as error:
             word: status.State = "failed" if isinstance(error, LaunchError) else "stopped"
             publisher.show_end(word, str(error))
@@ -165,13 +165,13 @@ class Launcher:
         self._secret_file.unlink(missing_ok=True)
 
     def _supervise(
-        self, happenings: "queue.SimpleQueue[events.Happening]", publisher: Publisher
+        self, event_queue: "queue.SimpleQueue[events.Event]", publisher: Publisher
     ) -> State:
         """Returns the last state."""
         _import_torch()
         from gradfold._launcher.workers.elastic_agent import Agent
 
-        options, store, post = self._options, self._store, happenings.put
+        options, store, post = self._options, self._store, event_queue.put
         inbox, servers = Inbox(post), ShardServers(options.listen, self._summing_server)
         lifeline = str(self._private / "lifeline")
         agent = Agent(post, options, self._job, inbox, servers, store, self._owner, lifeline)
@@ -196,7 +196,7 @@ class Launcher:
         if not self._peers:
             state.servers = [events.Server(options.server or state.settings.own_address or "")]
         performers = self._peers, agent, inbox, disk, self._directory, publisher, self._owner
-        agent.serve(Loop(state, happenings, self._job, self._connect, *performers).run)
+        agent.serve(Loop(state, event_queue, self._job, self._connect, *performers).run)
         return state
 
     def _connect(self, address: str) -> Client:

@@ -5,13 +5,13 @@ import threading
 from collections.abc import Callable
 
 from gradfold import errors
-from gradfold._launcher.core.events import Crashed, Happening
+from gradfold._launcher.core.events import Crashed, Event
 from gradfold._launcher.errors import LaunchError
 
 logger = logging.getLogger(__name__)
 
-Post = Callable[[Happening], None]  # any thread may call it, and so may a signal handler
-Task = Callable[[], Happening | None]
+Post = Callable[[Event], None]  # any thread may call it, and so may a signal handler
+Task = Callable[[], Event | None]
 
 
 def crash_of(error: Exception) -> Crashed:

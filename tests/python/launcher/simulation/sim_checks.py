@@ -3,7 +3,7 @@
 import collections
 
 from gradfold._launcher.core import events
-from gradfold._launcher.core.machines import LEASE_SECONDS
+from gradfold._launcher.core.records import LEASE_SECONDS
 from gradfold._monitoring.history import CauseKind
 
 DEFAULT_INTERVAL_SECONDS = 60.0  # between two files of the snapshot

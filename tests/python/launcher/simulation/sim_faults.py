@@ -9,7 +9,7 @@ from sim_training import Script
 from sim_world import DEDICATED, World
 
 from _gradfold_startup import messages
-from gradfold._launcher.core.machines import LEASE_SECONDS
+from gradfold._launcher.core.records import LEASE_SECONDS
 from gradfold._launcher.core.state import Phase
 
 STORM_SECONDS = 25.0  # in which faults begin

@@ -12,7 +12,7 @@ from _gradfold_startup import messages
 from gradfold._launcher.core import events, supervisor
 from gradfold._launcher.core.checkpoints import Checkpoints
 from gradfold._launcher.core.machine_record import MachineRecord
-from gradfold._launcher.core.machines import Command
+from gradfold._launcher.core.records import Command
 from gradfold._launcher.core.state import Phase, Settings, State
 from gradfold._launcher.identity import Identity
 from gradfold._monitoring.history import CauseKind, History
@@ -102,7 +102,7 @@ class Launcher:
 
     @property
     def interruptions(self):
-        return self.state.chronicle.history.interruptions
+        return self.state.history_recorder.history.interruptions
 
     def kill(self):
         self.world.note(self.host.name, "* the launcher is killed")
@@ -129,7 +129,7 @@ class Launcher:
     def post(self, what):
         if not self.is_alive:
             return
-        for action in supervisor.step(self.state, events.Event(self.world.now, what)):
+        for action in supervisor.step(self.state, events.TimedEvent(self.world.now, what)):
             self._perform(action)
         self.world.checks.after_event(self)
         if isinstance(what, events.KeysRead) and self._is_current(what):
@@ -180,7 +180,7 @@ class Launcher:
                 self.workers = Workers(self, action)
             case events.StopWorkers():
                 self.workers.stop()
-            case events.Answer():
+            case events.Reply():
                 self.workers.on_answer(action)
             case events.SaveRecord(record):
                 host.record = record

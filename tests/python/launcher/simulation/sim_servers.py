@@ -1,7 +1,7 @@
 """The keys of a server, and what _launcher/network/session.py and peers.py do with them."""
 
 from gradfold._launcher.core import events
-from gradfold._launcher.core.machines import LEASE_SECONDS, Attempt, View
+from gradfold._launcher.core.records import LEASE_SECONDS, Attempt, View
 
 
 class Server:

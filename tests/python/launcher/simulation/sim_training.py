@@ -44,17 +44,17 @@ class Workers:
         self.training = self._world.trainings[order.attempt.id]
         self.training.workers.append(self)
 
-    def tell(self, message, asker=None):
+    def tell(self, message, reply_to=None):
         rank = str(self.order.rank)
-        self.launcher.post(events.MessageReceived(self.order.attempt.id, rank, message, asker))
+        self.launcher.post(events.MessageReceived(self.order.attempt.id, rank, message, reply_to))
 
     def ask(self, question, on_answer):
-        asker = events.Asker(self._world.rng.randbytes(8))
-        self._on_answer[asker] = on_answer
-        self.tell(question, asker)
+        reply_to = events.ReplyAddress(self._world.rng.randbytes(8))
+        self._on_answer[reply_to] = on_answer
+        self.tell(question, reply_to)
 
     def on_answer(self, action):
-        if on_answer := self._on_answer.pop(action.asker, None):
+        if on_answer := self._on_answer.pop(action.reply_to, None):
             self._world.after(self._world.latency(), on_answer, action.value)
 
     def stay_away(self, seconds, is_working, file="train.py"):

@@ -18,7 +18,7 @@ from sim_training import Script
 from sim_world import DEDICATED, World
 
 from _gradfold_startup.messages import Raised, Waiting
-from gradfold._launcher.core import overview
+from gradfold._launcher.core import run_status
 from gradfold._monitoring.history import CauseKind
 
 
@@ -42,7 +42,7 @@ def seconds_until(world, condition, limit=4000):
 def trains(*launchers):
     world = launchers[0].world
     world.run(8)
-    return all(world.now - (one.state.chronicle.step_time or 0) < 5 for one in launchers)
+    return all(world.now - (one.state.history_recorder.step_time or 0) < 5 for one in launchers)
 
 
 # -- Failures -------------------------------------------------------------------------------------
@@ -127,7 +127,7 @@ def test_an_idle_hang_is_named_and_ended(world, victims):
         launcher.workers.stay_away(math.inf, is_working=False)
     named = seconds_until(world, lambda: all(has_said(one, "away (train.py:1)") for one in (a, b)))
     assert 30 <= named <= 45
-    status = overview.status(a.state)
+    status = run_status.status(a.state)
     assert status.state == "waiting" and "rank 1 on b is idle in away" in status.detail
     assert ("rank 0 on a waits for others" in "\n".join(status.lines())) == (victims == "b")
     assert 90 <= named + seconds_until(world, lambda: len(a.starts) == 2) <= 110
@@ -142,7 +142,7 @@ def test_work_gets_one_line_and_no_restart(world):
     assert [line for line in a.said[lines:] if "wrote" not in line] == [
         f"{line.partition(':')[0]}: rank 1 on b works" for line in a.said if "no step" in line
     ]
-    assert overview.status(a.state).state == "running" and has_said(a, "no step")
+    assert run_status.status(a.state).state == "running" and has_said(a, "no step")
     world.run(20)
     assert trains(a, b) and len(a.starts) == 1
 
@@ -233,7 +233,7 @@ def test_a_spare_replaces_a_machine_after_the_grace_and_that_becomes_the_spare(w
     wait_for(spare, "this machine is a spare for")
     world.run(2)
     lost, (other,) = members.pop(victim), members
-    assert overview.status(other.state).spares == ["spare"] and len(other.starts) == 1
+    assert run_status.status(other.state).spares == ["spare"] and len(other.starts) == 1
     lost.kill()
     assert 30 < seconds_until(world, lambda: spare.starts) < 50
     assert trains(other, spare) and causes(spare) == [(CauseKind.MACHINE, lost.host.name)]

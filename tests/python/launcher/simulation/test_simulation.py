@@ -6,7 +6,7 @@ import pytest
 from sim_faults import run_seed
 
 from _gradfold_startup import messages
-from gradfold._launcher.core import checkpoints, chronicle, coordinator, ranks
+from gradfold._launcher.core import checkpoints, coordinator, history_recorder, membership
 from gradfold._launcher.core.checkpoints import Checkpoints
 from gradfold._launcher.core.workers import Workers
 
@@ -47,8 +47,8 @@ def an_older_snapshot_replaces_a_newer_file(monkeypatch):
 
 
 def a_shard_replaces_a_complete_checkpoint(monkeypatch):
-    def commit(original, self, attempt, request, asker):
-        return original(self, attempt, request._replace(is_complete=True), asker)
+    def commit(original, self, attempt, request, reply_to):
+        return original(self, attempt, request._replace(is_complete=True), reply_to)
 
     wrap(monkeypatch, Checkpoints, "commit", commit)
 
@@ -58,23 +58,28 @@ def both_halves_of_a_split_job_have_one_attempt(monkeypatch):
         attempt = original(*arguments)
         return dataclasses.replace(attempt, id=str(attempt.number))
 
-    wrap(monkeypatch, ranks, "next_attempt", next_attempt)
+    wrap(monkeypatch, membership, "next_attempt", next_attempt)
 
 
 def each_attempt_begins_a_new_run(monkeypatch):
-    monkeypatch.setattr(ranks, "_choose_generation", lambda members, fresh, now_us: now_us)
+    monkeypatch.setattr(membership, "_choose_generation", lambda members, fresh, now_us: now_us)
 
 
 def a_worker_that_has_waited_in_vain_is_blamed(monkeypatch):
-    def note(original, self, rank, message, now):
+    def handle(original, self, rank, message, now):
         is_raised = isinstance(message, messages.Raised)
         return original(self, rank, messages.Raised(message.text) if is_raised else message, now)
 
-    wrap(monkeypatch, Workers, "note", note)
+    wrap(monkeypatch, Workers, "handle", handle)
 
 
 def the_observer_is_named_as_the_lost_machine(monkeypatch):
-    wrap(monkeypatch, chronicle, "lost_contact", lambda original, host, _: original(host, [host]))
+    wrap(
+        monkeypatch,
+        history_recorder,
+        "lost_contact",
+        lambda original, host, _: original(host, [host]),
+    )
 
 
 def nobody_leaves_a_dead_coordinator(monkeypatch):

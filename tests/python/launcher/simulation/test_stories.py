@@ -15,8 +15,8 @@ from sim_training import Script
 from sim_world import DEDICATED, World
 
 from _gradfold_startup.messages import Raised, Refused
-from gradfold._launcher.core import events, overview, ranks
-from gradfold._launcher.core.machines import Attempt, Command, LastAttempt, Lease, Machine, View
+from gradfold._launcher.core import events, membership, run_status
+from gradfold._launcher.core.records import Attempt, Command, LastAttempt, Lease, Machine, View
 from gradfold._launcher.options import parse_run_options
 from gradfold._monitoring.history import Cause, CauseKind
 from gradfold._monitoring.progress import Progress
@@ -311,7 +311,7 @@ def test_long_attempts_are_progress_unless_they_fail_after_the_same_time(duratio
         assert not attempt.fatal_error
         last = {"failure": failure, "runtime_seconds": seconds, "is_checkpointing": True}
         me = machine(0, id=attempt.id, number=attempt.number, **last)
-        attempt = ranks.next_attempt(View(attempt, [me]), me, [me], now=0)
+        attempt = membership.next_attempt(View(attempt, [me]), me, [me], now=0)
     assert bool(attempt.fatal_error) == gives_up
 
 
@@ -345,7 +345,7 @@ def test_the_checkpoint_of_another_run_never_wins_by_its_step(generations, runni
         machine(i, generation=value, number=int(i < running), saved_steps=i)
         for i, value in enumerate(generations)
     ]
-    attempt = ranks.next_attempt(View(Attempt(), machines), machines[0], machines, now=100e-6)
+    attempt = membership.next_attempt(View(Attempt(), machines), machines[0], machines, now=100e-6)
     assert (None if attempt.fatal_error else attempt.generation) == expected
 
 
@@ -376,7 +376,7 @@ def test_a_disk_that_stands_still_delays_neither_a_stop_nor_a_restart(world):
 def test_one_fault_is_one_interruption_with_its_machine_for_all(has_peers, victim, seed):
     world = World(seed, has_peers, Script(panic_chance=0.5 * (seed % 2)))
     launchers = {name: world.launch(name, 3) for name in "abc"}
-    wait(world, lambda: all(one.state.chronicle.step_time for one in launchers.values()))
+    wait(world, lambda: all(one.state.history_recorder.step_time for one in launchers.values()))
     launchers[victim].workers.fail()
     world.run(20)
     launchers[victim].kill()
@@ -394,13 +394,13 @@ def test_interruptions_and_goodput_survive_the_end_of_all_launchers(world):
     ranks_in_attempt(1, a, b, seconds=20)
     b.workers.fail()
     ranks_in_attempt(2, a, b, seconds=70)
-    before = overview.status(a.state)
+    before = run_status.status(a.state)
     a.kill(), b.kill()
     world.run(100)
     a, c = world.launch("a", 2), world.launch("c", 2)
     ranks_in_attempt(3, a, c, seconds=10)
     assert causes(a) == causes(c) == [(CauseKind.WORKER, "b"), (CauseKind.KILLED, "a")]
-    after = overview.status(c.state)
+    after = run_status.status(c.state)
     assert before.useful_seconds - 30 < after.useful_seconds < before.useful_seconds + 11
     assert after.history.seconds > before.history.seconds + 100
 
@@ -410,17 +410,17 @@ def test_a_machine_that_has_returned_is_not_blamed_for_a_crash(world):
     ranks_in_attempt(1, a, b, seconds=5)
     a.workers.training.hang()
     mend = world.cut("b")
-    wait(world, lambda: overview.status(a.state).state == "waiting")
+    wait(world, lambda: run_status.status(a.state).state == "waiting")
     mend()
-    wait(world, lambda: overview.status(a.state).state == "running")
+    wait(world, lambda: run_status.status(a.state).state == "running")
     a.workers.fail(Raised("out of memory"))
-    wait(world, lambda: overview.status(a.state).reason.endswith("out of memory"))
+    wait(world, lambda: run_status.status(a.state).reason.endswith("out of memory"))
     assert causes(a) == [(CauseKind.WORKER, "a")]
 
 
 def test_a_script_with_several_loops_resumes_in_the_last_one_that_has_a_checkpoint(world):
     def report(loop, step, resumed_step):
-        seconds = a.state.chronicle.trained_seconds + 1
+        seconds = a.state.history_recorder.trained_seconds + 1
         progress = Progress(a.state.attempt.id, loop, step, resumed_step, trained_seconds=seconds)
         a.post(events.ProgressReceived(a.state.attempt.id, 0, progress))
 
@@ -436,9 +436,9 @@ def test_a_script_with_several_loops_resumes_in_the_last_one_that_has_a_checkpoi
 def test_old_reports_tell_nothing_about_the_steps_at_risk(world):
     a, b = world.launch("a", 2), world.launch("b", 2)
     ranks_in_attempt(1, a, b, seconds=6)
-    a.post(events.ReportsRead([overview.own_report(b.state)]))
-    assert "steps_at_risk" in overview.status(a.state).summary()
+    a.post(events.ReportsRead([run_status.own_report(b.state)]))
+    assert "steps_at_risk" in run_status.status(a.state).summary()
     world.run(6)
-    status = overview.status(a.state)
+    status = run_status.status(a.state)
     assert "steps_at_risk" not in status.summary()
     assert "if one machine dies" not in dict(status.checkpoint_facts())

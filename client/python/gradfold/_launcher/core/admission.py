@@ -4,7 +4,7 @@ import os.path
 import zlib
 
 from gradfold._launcher.core import restart_policy
-from gradfold._launcher.core.machines import Machine, View
+from gradfold._launcher.core.records import Machine, View
 from gradfold._launcher.identity import describe_arguments, different_files, list_files
 
 

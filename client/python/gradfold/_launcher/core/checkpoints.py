@@ -17,12 +17,12 @@ from logging import INFO, WARNING
 from _gradfold_startup.messages import Checkpoint, Commit
 from gradfold._launcher.core.events import (
     Action,
-    Answer,
-    Asker,
     CommitFiles,
     DeleteFiles,
     FilesCommitted,
     Log,
+    Reply,
+    ReplyAddress,
     SnapshotWritten,
     WriteSnapshot,
 )
@@ -60,10 +60,12 @@ class Checkpoints:
     _has_failed: bool = False  # the last write
     _is_writing: bool = False
     _due: float = 0.0  # the earliest time for the next write, unless that is urgent
-    _write_askers: list[Asker] = field(default_factory=list)
+    _write_reply_addresses: list[ReplyAddress] = field(default_factory=list)
     # Who waits for each CommitFiles and for each DeleteFiles, in their order
-    _commits: collections.deque[tuple[Commit, Asker]] = field(default_factory=collections.deque)
-    _deletions: collections.deque[Asker | None] = field(default_factory=collections.deque)
+    _commits: collections.deque[tuple[Commit, ReplyAddress]] = field(
+        default_factory=collections.deque
+    )
+    _deletions: collections.deque[ReplyAddress | None] = field(default_factory=collections.deque)
 
     @property
     def is_busy(self) -> bool:
@@ -90,9 +92,9 @@ class Checkpoints:
         """Repeats a failed write, which would otherwise wait for the next snapshot."""
         self._is_unwritten |= self._has_failed
 
-    def keep_snapshot(self, asker: Asker) -> None:
+    def keep_snapshot(self, reply_to: ReplyAddress) -> None:
         self.retry()
-        self._write_askers.append(asker)
+        self._write_reply_addresses.append(reply_to)
 
     def decide(self, now: float, is_urgent: bool) -> list[Action]:
         """Writes the snapshot if that is due, and replies to the workers that wait for its file.
@@ -100,13 +102,13 @@ class Checkpoints:
         is_urgent: the snapshot may be the last copy, or is about to be discarded"""
         if self._is_writing or self._commits:  # a commit may replace the snapshot
             return []
-        is_wanted_now = is_urgent or bool(self._write_askers) or now >= self._due
+        is_wanted_now = is_urgent or bool(self._write_reply_addresses) or now >= self._due
         if self._is_unwritten and is_wanted_now:
             self._is_unwritten, self._is_writing = False, True
             return [WriteSnapshot()]
-        askers, self._write_askers = self._write_askers, []
+        reply_addresses, self._write_reply_addresses = self._write_reply_addresses, []
         error = "the snapshot is only in memory" if self._has_failed else ""
-        return [Answer(asker, error) for asker in askers]
+        return [Reply(reply_to, error) for reply_to in reply_addresses]
 
     def on_written(self, event: SnapshotWritten, now: float) -> list[Action]:
         self._is_writing, self._has_failed = False, bool(event.error)
@@ -126,18 +128,18 @@ class Checkpoints:
         )
         return [*self.complete(checkpoint, None), Log(INFO, text)]
 
-    def commit(self, attempt: str, request: Commit, asker: Asker) -> list[Action]:
-        self._commits.append((request, asker))
+    def commit(self, attempt: str, request: Commit, reply_to: ReplyAddress) -> list[Action]:
+        self._commits.append((request, reply_to))
         return [CommitFiles(attempt, request.checkpoint, request.archives)]
 
     def on_committed(self, event: FilesCommitted) -> list[Action]:
-        request, asker = self._commits.popleft()
+        request, reply_to = self._commits.popleft()
         self.files |= event.files
         if request.is_complete and not event.error:
-            return self.complete(request.checkpoint, asker)
-        return [Answer(asker, event.error)]
+            return self.complete(request.checkpoint, reply_to)
+        return [Reply(reply_to, event.error)]
 
-    def complete(self, checkpoint: Checkpoint, asker: Asker | None) -> list[Action]:
+    def complete(self, checkpoint: Checkpoint, reply_to: ReplyAddress | None) -> list[Action]:
         """Deletes what a complete checkpoint replaces.
 
         The worker gets its reply after the deletion, so no disk needs room for three.
@@ -146,9 +148,9 @@ class Checkpoints:
             self.forget_snapshot()
         replaced = {path: old for path, old in self.files.items() if replaces(checkpoint, old)}
         self.files = {path: old for path, old in self.files.items() if path not in replaced}
-        self._deletions.append(asker)
+        self._deletions.append(reply_to)
         return [DeleteFiles(replaced, checkpoint)]
 
     def on_deleted(self) -> list[Action]:
-        asker = self._deletions.popleft()
-        return [Answer(asker, "")] if asker else []
+        reply_to = self._deletions.popleft()
+        return [Reply(reply_to, "")] if reply_to else []

@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from gradfold._launcher.core.events import Server
-from gradfold._launcher.core.machines import Command, Machine, View
+from gradfold._launcher.core.records import Command, Machine, View
 from gradfold._monitoring.history import Cause, CauseKind
 
 HEARTBEAT_SECONDS = 1.0  # between two announcements

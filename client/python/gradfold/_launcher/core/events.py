@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from _gradfold_startup.messages import Checkpoint, MirrorQuestion, Notice, Question
 from gradfold._launcher.core.machine_record import MachineRecord
-from gradfold._launcher.core.machines import Attempt, Machine, View
+from gradfold._launcher.core.records import Attempt, Machine, View
 from gradfold._monitoring.history import History
 from gradfold._monitoring.progress import Progress
 from gradfold._monitoring.ranks import Stack
@@ -25,7 +25,7 @@ class Server(NamedTuple):
     chosen_by: int = 0  # launchers that have entered an attempt there
 
 
-class Asker(NamedTuple):
+class ReplyAddress(NamedTuple):
     """The socket address to which the reply to a worker's request is sent."""
 
     address: bytes
@@ -143,7 +143,7 @@ class MessageReceived:
     attempt: str
     rank: str
     message: Notice | Question
-    asker: Asker | None = None
+    reply_to: ReplyAddress | None = None
 
 
 @dataclass(frozen=True)
@@ -211,7 +211,7 @@ class FilesDeleted:
     pass
 
 
-Happening = (
+Event = (
     Tick
     | SignalReceived
     | OutputLost
@@ -239,9 +239,9 @@ Happening = (
 )
 
 
-class Event(NamedTuple):
+class TimedEvent(NamedTuple):
     time: float  # seconds since 1970, from a clock that never jumps
-    what: Happening
+    what: Event
 
 
 # -- Actions: servers -----------------------------------------------------------------------------
@@ -321,13 +321,13 @@ class TakeStacks:
 class AskMirror:
     """Passes a worker's request to the mirror, which sends the reply itself."""
 
-    question: MirrorQuestion
-    asker: Asker
+    request: MirrorQuestion
+    reply_to: ReplyAddress
 
 
 @dataclass(frozen=True)
-class Answer:
-    asker: Asker
+class Reply:
+    reply_to: ReplyAddress
     value: int | str
 
 
@@ -423,7 +423,7 @@ Action = (
     | StopWorkers
     | SampleWorkers
     | TakeStacks
-    | Answer
+    | Reply
     | AskMirror
     | HashFiles
     | PrepareDisk

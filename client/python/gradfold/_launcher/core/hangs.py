@@ -4,9 +4,9 @@
    a core or move 1 kB/s over 10 s, or if its collective moves data. One that waits for others in a
    collective does not work, whatever it uses.
 2. After 30 s without a step, each machine tells the others what its ranks do, with their stacks.
-3. The *silence* is the time in which no rank of the job has worked. After a third of the limit, the
+3. In the *idle time*, no rank of the job has worked. After a third of the limit, the
    log gets the stacks. At the limit of 90 s, a job with automatic checkpoints restarts.
-4. The limit is four times as long until the job has passed the step of that restart. A silence that
+4. The limit is four times as long until the job has passed the step of that restart. A wait that
    ends by itself raises it to three times its length. So a harmless wait passes in the end.
 5. --hang-timeout limits the time without a step, whatever the ranks do. That counts as a failure.
 """
@@ -17,7 +17,7 @@ from dataclasses import dataclass, field, replace
 from logging import INFO, WARNING
 
 from gradfold._launcher.core.events import Action, Log, SampleWorkers, TakeStacks, Usage
-from gradfold._launcher.core.machines import IdleLimit, Machine, Quiet
+from gradfold._launcher.core.records import IdleLimit, Machine, StallReport
 from gradfold._monitoring.history import Cause, CauseKind
 from gradfold._monitoring.ranks import Activity, RankReport, Stack
 from gradfold._util.formatting import duration
@@ -57,13 +57,13 @@ class _Rank:
 
 
 @dataclass
-class Watch:
-    """Detects a hang after one step of an attempt. The next step begins a new Watch.
+class HangDetector:
+    """Detects a hang after one step of an attempt. The next step begins a new HangDetector.
 
     Attributes:
         since: The time of that step, or of the start of the workers.
         hard_limit: Seconds of --hang-timeout. 0 turns all restarts off.
-        silent_since: When a rank of the job has last worked; None while one works.
+        idle_since: When a rank of the job has last worked; None while one works.
     """
 
     attempt: str = ""
@@ -71,8 +71,8 @@ class Watch:
     since: float = 0.0
     usual_seconds: float | None = None  # of a step; None before the first one
     hard_limit: float | None = None
-    silent_since: float | None = None
-    has_logged_stacks: bool = False  # of this silence
+    idle_since: float | None = None
+    has_logged_stacks: bool = False  # of this idle time
     _has_logged_work: bool = False
     _missing_time: float = 0.0  # when a machine was last missing
     _saving_since: float | None = None
@@ -117,12 +117,12 @@ class Watch:
         self._sample_time = now
         return [SampleWorkers(self.attempt)]
 
-    def own_quiet(self, now: float, is_running: bool, is_saving: bool) -> Quiet | None:
+    def own_stall_report(self, now: float, is_running: bool, is_saving: bool) -> StallReport | None:
         """Returns this machine's report. A machine whose workers have succeeded is idle.
 
         is_saving: the launcher writes a checkpoint file, for which its workers may wait"""
         if not is_running:
-            return Quiet(is_silent=True, has_stacks=True)
+            return StallReport(is_silent=True, has_stacks=True)
         is_silent = bool(self._activities) and Activity.WORKING not in self._activities.values()
         self._saving_since = (self._saving_since or now) if is_saving else None
         if self._saving_since and now > self._saving_since + WINDOW_SECONDS:
@@ -133,7 +133,7 @@ class Watch:
             RankReport(rank, self.host, activity, self._stacks.get(rank, []))
             for rank, activity in self._activities.items()
         ]
-        return Quiet(is_silent, self._has_stacks and self._is_current(now), ranks)
+        return StallReport(is_silent, self._has_stacks and self._is_current(now), ranks)
 
     def _is_current(self, now: float) -> bool:
         return self._stacks_occasion == (self._activities, self._is_near_hard_limit(now))
@@ -159,30 +159,30 @@ class Watch:
 
     # -- The job ----------------------------------------------------------------------------------
 
-    def silence(self, now: float) -> float:
-        return 0.0 if self.silent_since is None else now - self.silent_since
+    def idle_time(self, now: float) -> float:
+        return 0.0 if self.idle_since is None else now - self.idle_since
 
     def follow(self, now: float, members: list[Machine] | None) -> float:
-        """Returns the length of a silence that has just ended by itself, or 0.
+        """Returns the length of an idle time that has just ended by itself, or 0.
 
         members: None if one is missing. A wait for a machine is no hang"""
         self._missing_time = now if members is None else self._missing_time
-        quiets = [machine.last.quiet for machine in members or []]
-        are_all_idle = all(quiet and quiet.is_silent for quiet in quiets)
+        stall_reports = [machine.last.quiet for machine in members or []]
+        are_all_idle = all(quiet and quiet.is_silent for quiet in stall_reports)
         if are_all_idle and ranks_of(members or []):
-            self.silent_since = self.silent_since or now - WINDOW_SECONDS
+            self.idle_since = self.idle_since or now - WINDOW_SECONDS
             return 0.0
         has_woken = any(rank.activity is Activity.WORKING for rank in ranks_of(members or []))
-        ended = self.silence(now) if has_woken else 0.0
-        self.silent_since, self.has_logged_stacks = None, self.has_logged_stacks and not ended
+        ended = self.idle_time(now) if has_woken else 0.0
+        self.idle_since, self.has_logged_stacks = None, self.has_logged_stacks and not ended
         return ended
 
     def report(self, now: float, members: list[Machine], limit: float) -> list[Action]:
         """Returns the lines for the log."""
-        quiets, ranks = [machine.last.quiet for machine in members], ranks_of(members)
-        has_stacks = all(quiet and quiet.has_stacks for quiet in quiets)
+        stall_reports, ranks = [machine.last.quiet for machine in members], ranks_of(members)
+        has_stacks = all(quiet and quiet.has_stacks for quiet in stall_reports)
         since = f"no step for {duration(now - self.since)}"
-        is_due = self.silence(now) >= limit / 3 or self._is_near_hard_limit(now)
+        is_due = self.idle_time(now) >= limit / 3 or self._is_near_hard_limit(now)
         is_late = now >= self._hard_deadline() + _WARNING_SECONDS
         if not self.has_logged_stacks and ((is_due and has_stacks) or is_late):
             self.has_logged_stacks = True
@@ -196,7 +196,7 @@ class Watch:
             return [Log(INFO, f"{since}: {describe(ranks, has_places=False)}")]
         return []
 
-    def verdict(self, now: float, members: list[Machine], limit: float) -> Cause | None:
+    def hang_cause(self, now: float, members: list[Machine], limit: float) -> Cause | None:
         """Returns why the workers must restart, if they must. That is never before the stacks."""
         if not self.has_logged_stacks or self.hard_limit == 0:
             return None
@@ -207,8 +207,8 @@ class Watch:
         if now >= self._hard_deadline():
             text = f"no step within --hang-timeout {duration(self.hard_limit or 0)}"
             return Cause(CauseKind.TIMEOUT, f"{text}: {describe(ranks)}", hosts, now)
-        if self.silence(now) >= limit and any(m.last.is_checkpointing for m in members):
-            text = f"no rank has worked for {duration(self.silence(now))}"
+        if self.idle_time(now) >= limit and any(m.last.is_checkpointing for m in members):
+            text = f"no rank has worked for {duration(self.idle_time(now))}"
             return Cause(CauseKind.HANG, f"{text}: {describe(ranks)}", hosts, now)
         return None
 

@@ -4,9 +4,9 @@ At the end, the attempt's key names that machine. During a wait, it is the first
 have last seen. A machine that is cut off from all others cannot know better, and runs it, too.
 """
 
-from gradfold._launcher.core import overview
+from gradfold._launcher.core import run_status
 from gradfold._launcher.core.events import Notify
-from gradfold._launcher.core.machines import Attempt, View
+from gradfold._launcher.core.records import Attempt, View
 from gradfold._launcher.core.state import Phase, State
 from gradfold._runs.notify import WAIT_SECONDS
 from gradfold._util.formatting import duration
@@ -30,7 +30,7 @@ def announce_end(state: State) -> None:
     ends_only_machine = command.max_nodes == 1 and (end.is_final or is_crash_without_restart)
     is_chosen = end.is_of_job and state.wait.end_notifier == command.launcher
     if ends_only_machine or is_chosen:
-        status = overview.status(state)
+        status = run_status.status(state)
         verb = {Phase.FINISHED: "has finished", Phase.FAILED: "has given up"}.get(end.phase)
         state.actions.append(Notify(f"job '{status.name}' {verb or 'has stopped'} {status.detail}"))
 
@@ -39,7 +39,7 @@ def follow(state: State) -> None:
     wait, view, me = state.wait, state.view, state.me
     if view:
         wait.notifiers = [m for m in view.present + view.spares if m.command.can_notify]
-    if state.end or not _stands_still(state):
+    if state.end or not _is_stalled(state):
         if _has_gone_on(state):
             wait.since = None
             if me.last.has_notified:
@@ -53,18 +53,18 @@ def follow(state: State) -> None:
         return
     state.change_last(has_notified=True)
     if me.command.can_notify and _is_chosen(state):
-        status, seconds = overview.status(state), duration(state.now - wait.since)
+        status, seconds = run_status.status(state), duration(state.now - wait.since)
         state.actions.append(
             Notify(f"job '{status.name}' has waited for {seconds} {status.detail}")
         )
 
 
-def _stands_still(state: State) -> bool:
+def _is_stalled(state: State) -> bool:
     view = state.view
     if view is None or not (view.members and view.is_complete):
         return True
     if state.phase in (Phase.TRAINING, Phase.FINISHING):
-        return state.watch.silent_since is not None
+        return state.hang_detector.idle_since is not None
     return not state.me.last.is_spare
 
 
@@ -73,7 +73,7 @@ def _has_gone_on(state: State) -> bool:
 
     Attempts that fail before a step belong to one wait.
     """
-    return state.me.last.is_spare or state.chronicle.history.open_interruption is None
+    return state.me.last.is_spare or state.history_recorder.history.open_interruption is None
 
 
 def _is_chosen(state: State) -> bool:

@@ -9,7 +9,7 @@ might overwrite its own checkpoints.
 
 from dataclasses import replace
 
-from gradfold._launcher.core.machines import Attempt, Command, Machine, View
+from gradfold._launcher.core.records import Attempt, Command, Machine, View
 from gradfold._monitoring.history import CauseKind
 
 MAX_FAILURES = 3  # in a row without progress, unless --max-restarts is given

@@ -23,7 +23,7 @@ class Sources:
     def add(self, names: Iterable[str]) -> None:
         self._unhashed |= set(names) - self._written - self.identity.files.keys()
 
-    def note(self, message: messages.FileRead | messages.FileWritten) -> None:
+    def handle(self, message: messages.FileRead | messages.FileWritten) -> None:
         name = self.identity.name_of(message.path)
         if isinstance(message, messages.FileRead):
             self.add([name])

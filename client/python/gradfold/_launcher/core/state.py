@@ -5,12 +5,12 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from gradfold._launcher.core.checkpoints import Checkpoints
-from gradfold._launcher.core.chronicle import Chronicle
 from gradfold._launcher.core.coordinator import Connection
 from gradfold._launcher.core.events import Action, LinksProbed, Log, Server, WorkersEnded
-from gradfold._launcher.core.hangs import Watch
+from gradfold._launcher.core.hangs import HangDetector
+from gradfold._launcher.core.history_recorder import HistoryRecorder
 from gradfold._launcher.core.machine_record import MachineRecord
-from gradfold._launcher.core.machines import Attempt, Command, LastAttempt, Lease, Machine, View
+from gradfold._launcher.core.records import Attempt, Command, LastAttempt, Lease, Machine, View
 from gradfold._launcher.core.sources import Sources
 from gradfold._launcher.core.workers import Workers
 from gradfold._launcher.identity import Identity
@@ -105,7 +105,7 @@ class State:
     record: MachineRecord
     sources: Sources
     checkpoints: Checkpoints
-    chronicle: Chronicle
+    history_recorder: HistoryRecorder
     workers: Workers
     servers: list[Server] = field(default_factory=list)
 
@@ -116,7 +116,7 @@ class State:
     end: End | None = None  # once it is decided
     attempt: Attempt = field(default_factory=Attempt)  # the newest that this machine has entered
     start: Start = field(default_factory=Start)
-    watch: Watch = field(default_factory=Watch)
+    hang_detector: HangDetector = field(default_factory=HangDetector)
     wait: Wait = field(default_factory=Wait)
     connection: Connection | None = None
     connection_count: int = 0
@@ -158,7 +158,7 @@ class State:
             record,
             Sources(identity),
             checkpoints,
-            Chronicle(command.host, history),
+            HistoryRecorder(command.host, history),
             Workers(command.host),
             disk_generation=generation,
             has_unapplied_changes=bool(settings.changes),
@@ -201,12 +201,14 @@ class State:
         if once:
             self.said.add(once)
 
-    def begin_watch(self, usual_seconds: float | None) -> None:
+    def reset_hang_detector(self, usual_seconds: float | None) -> None:
         limit = self.settings.hang_timeout
-        self.watch = Watch(self.attempt.id, self.me.host, self.now, usual_seconds, limit)
+        self.hang_detector = HangDetector(
+            self.attempt.id, self.me.host, self.now, usual_seconds, limit
+        )
 
-    def learn_silence(self, seconds: float) -> None:
-        """Takes the length of a silence that has ended by itself."""
+    def learn_idle_time(self, seconds: float) -> None:
+        """Takes the length of an idle time that has ended by itself."""
         if 3 * seconds > self.me.last.idle_limit.seconds:
             self.change_last(idle_limit=self.me.last.idle_limit._replace(seconds=3 * seconds))
 

@@ -25,7 +25,7 @@ the attempt's key, by the refusal of this machine, or by a crashed thread. In FI
 INTERRUPTED, the launcher writes its snapshot. If its server coordinates, it also waits until the
 others have heard the end.
 
-Each step first notes what has happened (`notes`). Then the function of the phase decides.
+Each step first applies the event (`event_handlers`). Then the function of the phase decides.
 """
 
 from collections.abc import Callable
@@ -35,12 +35,12 @@ from signal import SIGTERM
 
 from gradfold._launcher.core import (
     admission,
-    announcements,
     coordinator,
+    event_handlers,
     hangs,
-    notes,
+    log_messages,
+    membership,
     notifications,
-    ranks,
     restart_policy,
 )
 from gradfold._launcher.core.coordinator import Connection
@@ -48,7 +48,6 @@ from gradfold._launcher.core.events import (
     Action,
     Connect,
     Disconnect,
-    Event,
     MarkEnd,
     MarkReady,
     PrepareDisk,
@@ -56,9 +55,10 @@ from gradfold._launcher.core.events import (
     SaveRecord,
     StartWorkers,
     StopWorkers,
+    TimedEvent,
     WriteAttempt,
 )
-from gradfold._launcher.core.machines import (
+from gradfold._launcher.core.records import (
     LEASE_SECONDS,
     Attempt,
     IdleLimit,
@@ -79,11 +79,11 @@ _BROKEN_LINK_SECONDS = 15.0  # a shorter outage is only a pause
 _STARTUP_SECONDS = 600.0
 
 
-def step(state: State, event: Event) -> list[Action]:
+def step(state: State, event: TimedEvent) -> list[Action]:
     """Changes the state, and returns what must be done. None of the actions may block."""
     state.now, state.actions = event.time, []
-    state.chronicle.advance(event.time)
-    notes.note(state, event.what)
+    state.history_recorder.advance(event.time)
+    event_handlers.handle(state, event.what)
     while (phase := _DECISIONS[state.phase](state)) is not state.phase:
         state.phase, state.phase_time = phase, state.now
 
@@ -93,7 +93,7 @@ def step(state: State, event: Event) -> list[Action]:
     state.actions += state.sources.decide()
     notifications.follow(state)
     if not state.end:
-        state.actions += state.chronicle.decide()
+        state.actions += state.history_recorder.decide()
         _mark_ready(state)
         _record_last_attempt(state)
     _publish(state)
@@ -141,11 +141,11 @@ def _waiting(state: State) -> Phase:
         state.change_last(is_spare=True)
         state.record = replace(state.record, is_spare=True, finished_at=None)
         state.actions.append(SaveRecord(state.record))
-    members = ranks.next_members(view, me.command, state.is_grace_over)
+    members = membership.next_members(view, me.command, state.is_grace_over)
     if any(machine.id == me.id for machine in members):
-        _write_attempt(state, view, ranks.next_attempt(view, me, members, state.now))
+        _write_attempt(state, view, membership.next_attempt(view, me, members, state.now))
     elif not members or me.last.is_spare:
-        announcements.report_missing(state, view)
+        log_messages.report_missing(state, view)
     return Phase.WAITING
 
 
@@ -203,7 +203,7 @@ def _stopping(state: State) -> Phase:
         ended = state.start.ended
         if ended and ended.failed_rank is not None:  # torchrun saw that before it got the order
             failure = state.workers.failure(state.now, ended.failed_rank, ended.exit_code)
-            _note_failure(state, failure)
+            _record_failure(state, failure)
         saved_steps = state.checkpoints.saved_steps(state.attempt.generation)
         last = state.me.last
         has_own_failure = last.failure is not None and not last.failure.is_symptom
@@ -289,11 +289,11 @@ def _mark_ready(state: State) -> None:
 
 def _enter(state: State, connection: Connection, view: View) -> None:
     attempt, before = view.attempt, state.me.last
-    announcements.announce_attempt(state, view)
+    log_messages.announce_attempt(state, view)
     connection.first_id = attempt.first_id
     state.attempt, state.start = attempt, Start(state.now)
     state.workers, state.reports = Workers(state.me.host), []
-    state.chronicle.begin_attempt(attempt)
+    state.history_recorder.begin_attempt(attempt)
     last = LastAttempt(
         id=attempt.id,
         number=attempt.number,
@@ -316,7 +316,7 @@ def _enter(state: State, connection: Connection, view: View) -> None:
         saved_steps=state.checkpoints.saved_steps(attempt.generation),
     )
     state.me = replace(state.me, last=last)
-    state.chronicle.on_view(view)
+    state.history_recorder.on_view(view)
 
 
 def _is_disk_ready(state: State) -> bool:
@@ -365,8 +365,8 @@ def _start_workers(state: State) -> None:
         state.attempt,
         state.rank,
         state.connection.server.address,
-        state.chronicle.history.copy(),
-        has_gap=state.chronicle.has_gap,
+        state.history_recorder.history.copy(),
+        has_gap=state.history_recorder.has_gap,
         others_have_gpus=any(machine.command.gpus for machine in members),
     )
     state.actions += [SaveRecord(state.record), start]
@@ -377,16 +377,18 @@ def _start_workers(state: State) -> None:
 
 
 def _watch_ranks(state: State) -> None:
-    watch, is_running = state.watch, state.start.is_running
+    detector, is_running = state.hang_detector, state.start.is_running
     if is_running:
-        state.actions += watch.decide(state.now)
+        state.actions += detector.decide(state.now)
     is_saving = state.checkpoints.is_busy or state.now < state.mirror_time + hangs.WINDOW_SECONDS
-    if (quiet := watch.own_quiet(state.now, is_running, is_saving)) != state.me.last.quiet:
+    if (
+        quiet := detector.own_stall_report(state.now, is_running, is_saving)
+    ) != state.me.last.quiet:
         state.change_last(quiet=quiet)
     members = _watched_members(state)
-    state.learn_silence(watch.follow(state.now, members))
+    state.learn_idle_time(detector.follow(state.now, members))
     if members:
-        state.actions += watch.report(state.now, members, _idle_seconds(state, members))
+        state.actions += detector.report(state.now, members, _idle_seconds(state, members))
 
 
 def _watched_members(state: State) -> list[Machine] | None:
@@ -402,16 +404,16 @@ def _watched_members(state: State) -> list[Machine] | None:
 
 def _idle_seconds(state: State, members: list[Machine]) -> float:
     limit = hangs.longest([machine.last.idle_limit for machine in (state.me, *members)])
-    return hangs.seconds_of(limit, state.chronicle.history.position)
+    return hangs.seconds_of(limit, state.history_recorder.history.position)
 
 
 def _hang(state: State) -> Cause | None:
     members = _watched_members(state)
     if not members:
         return None
-    cause = state.watch.verdict(state.now, members, _idle_seconds(state, members))
+    cause = state.hang_detector.hang_cause(state.now, members, _idle_seconds(state, members))
     if cause and cause.kind is CauseKind.TIMEOUT:  # only --hang-timeout counts as a failure
-        return _note_failure(state, cause)
+        return _record_failure(state, cause)
     return cause
 
 
@@ -433,11 +435,11 @@ def _must_leave(state: State) -> bool:
         if not state.me.last.failure:  # a worker that is still ending may have reported its own
             is_checkpointing = state.me.last.is_checkpointing
             own = state.workers.failure(state.now) or state.workers.stop_signal(is_checkpointing)
-            _note_failure(state, own)
+            _record_failure(state, own)
         if reason.kind is CauseKind.HANG:  # then each machine knows when the job is past that step
-            position = state.chronicle.history.position
+            position = state.history_recorder.history.position
             state.change_last(idle_limit=IdleLimit(_idle_seconds(state, []), position))
-        state.chronicle.interrupt(reason)
+        state.history_recorder.interrupt(reason)
         state.sources.reread()
     if state.start.is_running:
         state.actions.append(StopWorkers((state.end and state.end.signal) or SIGTERM))
@@ -449,9 +451,9 @@ def _reason_to_leave(state: State) -> Cause | None:
     assert connection
     if ended and ended.failed_rank is not None:
         failure = state.workers.failure(state.now, ended.failed_rank, ended.exit_code)
-        return _note_failure(state, failure)
+        return _record_failure(state, failure)
     if ended and (failure := state.workers.stop_signal(state.me.last.is_checkpointing)):
-        return _note_failure(state, failure)
+        return _record_failure(state, failure)
     if connection.loss:
         return connection.loss
     view = connection.view
@@ -460,23 +462,23 @@ def _reason_to_leave(state: State) -> Cause | None:
     if view.attempt.id != state.attempt.id:
         return Cause(CauseKind.CONSEQUENCE, "the other machines went on without this one")
     if difference := _compare_files(state, view):
-        return _note_failure(state, difference)
-    if reason := ranks.reason_to_leave(view, state.command, state.is_grace_over):
+        return _record_failure(state, difference)
+    if reason := membership.reason_to_leave(view, state.command, state.is_grace_over):
         return reason
     if hang := _hang(state):
         return hang
-    announcements.report_missing(state, view)
+    log_messages.report_missing(state, view)
     is_settled = view.is_complete and state.now > connection.stable_since + _BROKEN_LINK_SECONDS
     return _broken_link(state) if is_settled else None  # otherwise the leases show the cause
 
 
-def _note_failure(state: State, failure: Cause | None) -> Cause | None:
+def _record_failure(state: State, failure: Cause | None) -> Cause | None:
     if failure and failure.kind is CauseKind.WORKER and state.start.has_dead_output:
         text = f"the terminal or pipe on {state.me.host} is closed, and {failure.text}"
         failure = replace(failure, kind=CauseKind.OUTPUT, text=text)
     if failure:
         state.change_last(failure=failure)
-        state.chronicle.interrupt(failure)
+        state.history_recorder.interrupt(failure)
     return failure
 
 
@@ -523,24 +525,24 @@ def _broken_link(state: State) -> Cause | None:
 
 
 def _end(state: State, end: End) -> Phase:
-    view, chronicle = state.view, state.chronicle
+    view, history_recorder = state.view, state.history_recorder
     if end.is_of_job and state.me.last.is_spare:  # it has no part in the result
         state.actions.append(SaveRecord(replace(state.record, is_spare=False)))
     elif end.phase is Phase.FINISHED:
-        announcements.warn_if_alone(state)
+        log_messages.warn_if_alone(state)
         state.record = replace(state.record, finished_at=state.now)
         state.actions.append(SaveRecord(state.record))
     elif end.phase is Phase.INTERRUPTED:
-        chronicle.interrupt(Cause(CauseKind.SIGNAL, end.reason, [state.me.host], state.now))
+        history_recorder.interrupt(Cause(CauseKind.SIGNAL, end.reason, [state.me.host], state.now))
         leaves_others_behind = view and not view.attempt.has_ended and not end.is_of_job
         if view and view.is_member(state.me) and leaves_others_behind:
             _end_job_without_restarts(state, view)
-    elif chronicle.is_interrupted:  # if that has only a symptom so far
-        chronicle.interrupt(Cause(CauseKind.REFUSAL, end.reason, [], state.now))
+    elif history_recorder.is_interrupted:  # if that has only a symptom so far
+        history_recorder.interrupt(Cause(CauseKind.REFUSAL, end.reason, [], state.now))
     if end.is_final:
         state.actions.append(MarkEnd())
     state.checkpoints.retry()
-    state.actions += chronicle.close(has_finished=end.phase is Phase.FINISHED)
+    state.actions += history_recorder.close(has_finished=end.phase is Phase.FINISHED)
     return end.phase
 
 

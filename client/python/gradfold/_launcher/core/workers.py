@@ -30,8 +30,8 @@ class Workers:
         if progress.waited_seconds:
             self._last_stall = progress.waiting_for, now
 
-    def note(self, rank: str, message: object, now: float) -> int | None:
-        """Returns the answer if the message is a question about these workers."""
+    def handle(self, rank: str, message: object, now: float) -> int | None:
+        """Returns the reply if the message is a request about these workers."""
         match message:
             case messages.LoopBegun(number):
                 self._loops[rank] += 1

@@ -16,7 +16,7 @@ from gradfold import errors
 from gradfold._client.client import Client
 from gradfold._launcher.core.coordinator import HEARTBEAT_SECONDS
 from gradfold._launcher.core.events import Server
-from gradfold._launcher.core.machines import LEASE_SECONDS
+from gradfold._launcher.core.records import LEASE_SECONDS
 from gradfold._launcher.network import addresses, links
 from gradfold._launcher.network.join import DEFAULT_PORT, PLACEHOLDER, Join
 from gradfold._launcher.network.machine_server import MachineServer

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from gradfold._client import job_keys
 from gradfold._client.client import Client
-from gradfold._launcher.core.machines import Attempt
+from gradfold._launcher.core.records import Attempt
 from gradfold._launcher.errors import AttemptAborted
 from gradfold._launcher.network import session
 from gradfold._util import records

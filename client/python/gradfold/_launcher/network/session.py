@@ -26,7 +26,7 @@ from gradfold._client import job_keys
 from gradfold._client.client import Client
 from gradfold._launcher import threads
 from gradfold._launcher.core import events
-from gradfold._launcher.core.machines import LEASE_SECONDS, Attempt, Machine, View
+from gradfold._launcher.core.records import LEASE_SECONDS, Attempt, Machine, View
 from gradfold._launcher.errors import LaunchError
 from gradfold._util import env, records
 

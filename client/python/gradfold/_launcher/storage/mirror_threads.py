@@ -34,7 +34,7 @@ from gradfold.distributed._bootstrap import prefix_of_attempt
 
 logger = logging.getLogger(__name__)
 
-Answer = Callable[[events.Answer], None]
+Reply = Callable[[events.Reply], None]
 
 _LAST_CUT = 1 << 62
 _POLL_SECONDS = 0.1
@@ -65,7 +65,7 @@ class Mirrors:
     def __init__(
         self,
         post: threads.Post,
-        answer: Answer,
+        answer: Reply,
         meeting: Meeting,
         store: LocalStore,
         shard_servers: str,
@@ -87,21 +87,21 @@ class Mirrors:
 
     def ask(self, action: events.AskMirror) -> None:
         """Is called in the supervisor's thread."""
-        question = action.question
+        request = action.request
         with self._lock:
-            is_new = question.loop not in self._runners and not self.stop.is_set()
-            if is_new and isinstance(question, messages.OpenMirror):
-                path = Path(*question.directory)
-                self._runners[question.loop] = _Runner(self, question.loop, path)
-            if runner := self._runners.get(question.loop):
-                runner.questions.put(action)
+            is_new = request.loop not in self._runners and not self.stop.is_set()
+            if is_new and isinstance(request, messages.OpenMirror):
+                path = Path(*request.directory)
+                self._runners[request.loop] = _Runner(self, request.loop, path)
+            if runner := self._runners.get(request.loop):
+                runner.requests.put(action)
             else:
-                self.answer(events.Answer(action.asker, _LAST_CUT))
+                self.answer(events.Reply(action.reply_to, _LAST_CUT))
 
     def finish(self) -> None:
         """Is called when the workers have succeeded. Raises AttemptAborted."""
         for runner in list(self._runners.values()):
-            runner.questions.put(None)
+            runner.requests.put(None)
             self._wait_for(runner.ended)
 
     def _wait_for(self, event: threading.Event) -> None:
@@ -137,14 +137,14 @@ class Mirrors:
 
 class _Runner:
     """Attributes:
-    questions: Of the workers. None stands for their end.
+    requests: Of the workers. None stands for their end.
     refusal: Why the directory could not be restored.
     """
 
     def __init__(self, mirrors: Mirrors, loop: int, path: Path) -> None:
         self._mirrors, self._loop, self._path = mirrors, loop, path
         self._is_trainer = loop != messages.MIRROR_OPTION
-        self.questions = queue.SimpleQueue[events.AskMirror | None]()
+        self.requests = queue.SimpleQueue[events.AskMirror | None]()
         self.opened, self.ended = threading.Event(), threading.Event()
         self.refusal = ""
         self._is_partly_shared = False
@@ -168,23 +168,23 @@ class _Runner:
         hold_time, timeouts = 0.0, 0
         while not self._mirrors.stop.is_set():
             with contextlib.suppress(queue.Empty):
-                action = self.questions.get(timeout=_POLL_SECONDS)
+                action = self.requests.get(timeout=_POLL_SECONDS)
                 if action is None:
                     self._cut(_LAST_CUT)
-                elif self._is_past(action.question):
+                elif self._is_past(action.request):
                     self._answer([action], self._next_step)
                 else:
                     hold_time = hold_time if held else time.monotonic()
                     held.append(action)
             if not held:
                 continue
-            question = held[0].question
-            if [action.question for action in held] == [question] * self._mirrors.workers:
-                self._answer(held, self._perform(question))
+            request = held[0].request
+            if [action.request for action in held] == [request] * self._mirrors.workers:
+                self._answer(held, self._perform(request))
                 held, timeouts = [], 0
             elif not self._is_trainer and time.monotonic() > hold_time + _HOLD_SECONDS:
-                assert isinstance(question, messages.Cut)
-                self._cuts.skip(question.step)
+                assert isinstance(request, messages.Cut)
+                self._cuts.skip(request.step)
                 self._answer(held, self._next_step)
                 held, timeouts = [], timeouts + 1
                 if timeouts == _MANY_TIMEOUTS:
@@ -193,9 +193,9 @@ class _Runner:
                         "the same optimizer steps. A restart would go back to the last state"
                     )
 
-    def _is_past(self, question: messages.MirrorQuestion) -> bool:
-        is_step = isinstance(question, messages.Cut) and not self._is_trainer
-        return is_step and question.step < self._next_step  # type: ignore[union-attr]
+    def _is_past(self, request: messages.MirrorQuestion) -> bool:
+        is_step = isinstance(request, messages.Cut) and not self._is_trainer
+        return is_step and request.step < self._next_step  # type: ignore[union-attr]
 
     @property
     def _next_step(self) -> int:
@@ -203,11 +203,11 @@ class _Runner:
 
     def _answer(self, actions: list[events.AskMirror], value: int | str) -> None:
         for action in actions:
-            self._mirrors.answer(events.Answer(action.asker, value))
+            self._mirrors.answer(events.Reply(action.reply_to, value))
 
-    def _perform(self, question: messages.MirrorQuestion) -> int | str:
+    def _perform(self, request: messages.MirrorQuestion) -> int | str:
         """Is called when all local ranks have asked."""
-        match question:
+        match request:
             case messages.OpenMirror():
                 self._await(self.opened)
                 if self.refusal:

@@ -12,11 +12,11 @@ import time
 from _gradfold_startup import messages
 from gradfold._launcher import threads
 from gradfold._launcher.core.events import (
-    Answer,
-    Asker,
-    Happening,
+    Event,
     MessageReceived,
     ProgressReceived,
+    Reply,
+    ReplyAddress,
 )
 from gradfold._monitoring.progress import Progress
 from gradfold._util import records
@@ -41,20 +41,20 @@ class Inbox:
         self._socket.bind(self._address)
         self._progress: dict[int, messages.Envelope] = {}  # the newest, by the local rank
         self._progress_time = 0.0
-        self._delayed = collections.deque[Happening]()
+        self._delayed = collections.deque[Event]()
         self._marker = secrets.token_bytes(16)
         threads.start(post, "inbox", self._receive)
 
-    def post_after_messages(self, event: Happening) -> None:
+    def post_after_messages(self, event: Event) -> None:
         """Posts an event behind all messages that have been sent so far."""
         self._delayed.append(event)
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel:
             channel.sendto(self._marker, self._address)
 
-    def answer(self, action: Answer) -> None:
+    def answer(self, action: Reply) -> None:
         with contextlib.suppress(OSError):  # the worker has ended
             data = json.dumps(action.value).encode()
-            self._socket.sendto(data, socket.MSG_DONTWAIT, action.asker.address)
+            self._socket.sendto(data, socket.MSG_DONTWAIT, action.reply_to.address)
 
     def _receive(self) -> None:
         """Goes on after an exception, because the end of the workers passes through here."""
@@ -89,8 +89,8 @@ class Inbox:
             logger.debug("ignoring a message: %r", error)
             return
         if not isinstance(envelope.message, messages.Ping):
-            asker = Asker(sender) if sender else None
-            self._post(MessageReceived(envelope.attempt, envelope.rank, envelope.message, asker))
+            reply_to = ReplyAddress(sender) if sender else None
+            self._post(MessageReceived(envelope.attempt, envelope.rank, envelope.message, reply_to))
 
     def _post_progress(self) -> None:
         envelopes, self._progress, self._progress_time = self._progress, {}, time.monotonic()

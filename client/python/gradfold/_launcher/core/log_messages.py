@@ -2,9 +2,9 @@
 
 from logging import INFO, WARNING
 
-from gradfold._launcher.core import overview, restart_policy
+from gradfold._launcher.core import restart_policy, run_status
 from gradfold._launcher.core.events import ExplainHowToJoin
-from gradfold._launcher.core.machines import Attempt, View
+from gradfold._launcher.core.records import Attempt, View
 from gradfold._launcher.core.state import State
 from gradfold._launcher.identity import describe_arguments
 from gradfold._util.formatting import duration
@@ -74,7 +74,7 @@ def report_missing(state: State, view: View) -> None:
     if all(machine.id != state.me.id for machine in view.leases):  # this is no news of the others
         return
     if state.me.last.is_spare:
-        report(state, overview.describe_spare(state, view))
+        report(state, run_status.describe_spare(state, view))
     elif view.members and view.is_complete:
         if not state.me.last.reason:
             report(state, "")
@@ -129,8 +129,8 @@ def apart(size: int, machines: int, attempt: Attempt) -> str:
 
 
 def name_stragglers(state: State) -> None:
-    if overview.is_measured(state):
-        for row in overview.status(state).machine_rows():
+    if run_status.is_measured(state):
+        for row in run_status.status(state).machine_rows():
             if row["is_straggler"]:
                 text = f"{row['name']} is a straggler: the other machines wait for it in each step"
                 text += f". It computes for {duration(row['compute_seconds'])}"
@@ -139,7 +139,7 @@ def name_stragglers(state: State) -> None:
 
 def advise(state: State) -> None:
     """The status has the advice for as long as it holds. The log gets it only after the start."""
-    if "advice" not in state.said and (advice := overview.advice(state)) is not None:
+    if "advice" not in state.said and (advice := run_status.advice(state)) is not None:
         state.said.add("advice")
         if advice:
             state.log(INFO, advice)

@@ -1,15 +1,15 @@
-"""Notes each event in the state. What concerns an attempt is decided later, by `supervisor`."""
+"""Applies each event to the state. What concerns an attempt is decided later, by `supervisor`."""
 
 from dataclasses import replace
 from logging import DEBUG, INFO, WARNING
 from signal import SIGINT
 
 from _gradfold_startup import messages
-from gradfold._launcher.core import announcements, coordinator, events
-from gradfold._launcher.core.chronicle import lost_contact
+from gradfold._launcher.core import coordinator, events, log_messages
 from gradfold._launcher.core.coordinator import Connection
-from gradfold._launcher.core.events import Answer, DeleteUncommitted, SaveRecord
-from gradfold._launcher.core.machines import Lease, View
+from gradfold._launcher.core.events import DeleteUncommitted, Reply, SaveRecord
+from gradfold._launcher.core.history_recorder import lost_contact
+from gradfold._launcher.core.records import Lease, View
 from gradfold._launcher.core.state import End, Phase, State
 from gradfold._monitoring import progress
 from gradfold._monitoring.history import Cause, CauseKind
@@ -19,24 +19,24 @@ NO_SERVER = "the server of the job does not answer"
 _RECONNECT_SECONDS = 0.1
 
 
-def note(state: State, event: events.Happening) -> None:
+def handle(state: State, event: events.Event) -> None:
     match event:
         case events.Tick():
             _consider_moving(state)
-            announcements.explain_how_to_join(state)
+            log_messages.explain_how_to_join(state)
         case events.Connected() | events.KeysRead() | events.ServerSilent() | events.JobLost():
             if state.connection and state.connection.number == event.connection:
-                _note_of_server(state, state.connection, event)
+                _handle_server_event(state, state.connection, event)
         case events.ProgressReceived(attempt, local_rank, reported):
             if attempt == state.attempt.id:
                 state.workers.on_progress(local_rank, reported, state.now)
-                _note_progress(state)
+                _handle_progress(state)
         case events.MessageReceived():
-            _note_message(state, event)
+            _handle_message(state, event)
         case events.WorkersSampled(attempt, usages) if attempt == state.attempt.id:
-            state.watch.on_sampled(state.now, usages)
+            state.hang_detector.on_sampled(state.now, usages)
         case events.StacksTaken(attempt, stacks) if attempt == state.attempt.id:
-            state.watch.on_stacks(stacks)
+            state.hang_detector.on_stacks(stacks)
         case events.OutputLost(path):
             state.start.has_dead_output = state.start.is_ordered
             state.log(WARNING, f"the terminal or pipe is closed. The output goes to '{path}'")
@@ -51,12 +51,12 @@ def note(state: State, event: events.Happening) -> None:
             state.reports_time = state.now
             if not state.end or len(reports) >= len(state.reports):  # some may have left already
                 state.reports = reports
-            announcements.advise(state)
-            announcements.name_stragglers(state)
+            log_messages.advise(state)
+            log_messages.name_stragglers(state)
         case events.MachinesMet(histories):
             state.start.have_met = True
-            state.chronicle.adopt(histories)
-            state.begin_watch(usual_seconds=None)
+            state.history_recorder.adopt(histories)
+            state.reset_hang_detector(usual_seconds=None)
         case events.WorkersEnded():
             state.start.ended = event
             state.actions.append(DeleteUncommitted(state.attempt.id))
@@ -79,10 +79,10 @@ def note(state: State, event: events.Happening) -> None:
             state.preparations -= 1
         case events.SnapshotWritten():
             state.actions += state.checkpoints.on_written(event, state.now)
-            state.chronicle.on_files(event.files.values())
+            state.history_recorder.on_files(event.files.values())
         case events.FilesCommitted():
             state.actions += state.checkpoints.on_committed(event)
-            state.chronicle.on_files(event.files.values())
+            state.history_recorder.on_files(event.files.values())
         case events.FilesDeleted():
             state.actions += state.checkpoints.on_deleted()
         case events.MirrorCommitted(files):
@@ -101,7 +101,7 @@ def _consider_moving(state: State) -> None:
         connection.loss = coordinator.reason_to_move(connection, servers, state.command, state.now)
 
 
-def _note_of_server(state: State, connection: Connection, event: object) -> None:
+def _handle_server_event(state: State, connection: Connection, event: object) -> None:
     address = connection.server.address
     match event:
         case events.Connected(_, lease_id, arrival):
@@ -117,29 +117,29 @@ def _note_of_server(state: State, connection: Connection, event: object) -> None
         case events.ServerSilent(_, error, is_stranger):
             if (connection.view or is_stranger) and not state.end:
                 server = f"the server of {connection.owner}" if connection.owner else "the server"
-                announcements.report(state, f"waiting for {server} at {address}: {error}")
+                log_messages.report(state, f"waiting for {server} at {address}: {error}")
             if connection.view and not state.end:
-                _note_silence(state, connection)
+                _handle_silence(state, connection)
             connection.view = None
         case events.KeysRead(_, view) if connection.first_id in ("", view.attempt.first_id):
-            _note_view(state, connection, view)
+            _handle_view(state, connection, view)
         case _:  # a worker that connects to an empty server creates the job again
             text = f"the server at {address} has come back without the job"
             connection.loss = connection.loss or Cause(CauseKind.EMPTY_SERVER, text)
             connection.view = None
-            state.chronicle.on_contact()
+            state.history_recorder.on_contact()
 
 
-def _note_silence(state: State, connection: Connection) -> None:
+def _handle_silence(state: State, connection: Connection) -> None:
     if not connection.first_id:  # the attempt has ended before, at another server
         return
     if connection.owner is None:
-        state.chronicle.interrupt(Cause(CauseKind.SILENCE, NO_SERVER))
+        state.history_recorder.interrupt(Cause(CauseKind.SILENCE, NO_SERVER))
     else:
-        state.chronicle.interrupt(lost_contact(state.me.host, [connection.owner]))
+        state.history_recorder.interrupt(lost_contact(state.me.host, [connection.owner]))
 
 
-def _note_view(state: State, connection: Connection, view: View) -> None:
+def _handle_view(state: State, connection: Connection, view: View) -> None:
     me, before = state.me, connection.view
     if before is None or [m.id for m in view.leases] != [m.id for m in before.leases]:
         connection.stable_since = state.now
@@ -158,7 +158,7 @@ def _note_view(state: State, connection: Connection, view: View) -> None:
         return
     # A lease that has expired during a silence is back only with the next renewal.
     if connection.first_id and any(machine.id == me.id for machine in view.leases):
-        state.chronicle.on_view(view)
+        state.history_recorder.on_view(view)
     if view.concerns(me) and view.attempt.is_finished:
         state.end = End(Phase.FINISHED, is_of_job=True)
     elif view.concerns(me) and view.attempt.fatal_error:
@@ -174,57 +174,60 @@ def _stopped_on(host: str) -> str:
 # -- Workers --------------------------------------------------------------------------------------
 
 
-def _note_progress(state: State) -> None:
+def _handle_progress(state: State) -> None:
     if 0 in state.workers.progress:
         view = state.view
         is_undisturbed = state.phase is Phase.TRAINING and view is not None and view.is_complete
-        own, before = progress.of_machine(state.workers.progress), state.chronicle.trained_seconds
-        state.actions += state.chronicle.on_progress(own, is_undisturbed)
+        own, before = (
+            progress.of_machine(state.workers.progress),
+            state.history_recorder.trained_seconds,
+        )
+        state.actions += state.history_recorder.on_progress(own, is_undisturbed)
         if own.trained_seconds != before:
-            state.learn_silence(state.watch.silence(state.now))
-            state.begin_watch(own.step_seconds)
+            state.learn_idle_time(state.hang_detector.idle_time(state.now))
+            state.reset_hang_detector(own.step_seconds)
 
 
-def _note_message(state: State, event: events.MessageReceived) -> None:
-    message, asker, checkpoints = event.message, event.asker, state.checkpoints
+def _handle_message(state: State, event: events.MessageReceived) -> None:
+    message, reply_to, checkpoints = event.message, event.reply_to, state.checkpoints
     if event.attempt != state.attempt.id or not state.start.is_running:
-        if asker:  # a process that has outlived its attempt must change nothing
+        if reply_to:  # a process that has outlived its attempt must change nothing
             is_about_files = isinstance(
                 message,
                 (messages.Commit, messages.Complete, messages.KeepSnapshot, messages.OpenMirror),
             )
-            state.actions.append(Answer(asker, "its attempt has ended" if is_about_files else 0))
+            state.actions.append(Reply(reply_to, "its attempt has ended" if is_about_files else 0))
         return
-    if (answer := state.workers.note(event.rank, message, state.now)) is not None and asker:
-        state.actions.append(Answer(asker, answer))
+    if (reply := state.workers.handle(event.rank, message, state.now)) is not None and reply_to:
+        state.actions.append(Reply(reply_to, reply))
     match message:
         case messages.SnapshotSaved(checkpoint):
             checkpoints.on_snapshot(checkpoint)
         case messages.Waiting(is_moving) if event.rank.isdecimal():
-            state.watch.on_waiting(state.now, int(event.rank), is_moving)
-        case messages.Commit() if asker:
-            state.actions += checkpoints.commit(event.attempt, message, asker)
+            state.hang_detector.on_waiting(state.now, int(event.rank), is_moving)
+        case messages.Commit() if reply_to:
+            state.actions += checkpoints.commit(event.attempt, message, reply_to)
             if not (message.is_complete or state.me.last.is_sharded):
                 state.change_last(is_sharded=True)
         case messages.Complete(checkpoint):
-            state.actions += checkpoints.complete(checkpoint, asker)
-        case messages.KeepSnapshot() if asker:
-            checkpoints.keep_snapshot(asker)
-        case messages.OpenMirror() | messages.Cut() | messages.CloseMirror() if asker:
-            state.actions.append(events.AskMirror(message, asker))
+            state.actions += checkpoints.complete(checkpoint, reply_to)
+        case messages.KeepSnapshot() if reply_to:
+            checkpoints.keep_snapshot(reply_to)
+        case messages.OpenMirror() | messages.Cut() | messages.CloseMirror() if reply_to:
+            state.actions.append(events.AskMirror(message, reply_to))
         case messages.FileRead() | messages.FileWritten():
-            state.sources.note(message)
+            state.sources.handle(message)
             _record_files(state)
         case messages.LoopBegun() if not state.me.last.is_checkpointing:
             state.change_last(is_checkpointing=True)
         case messages.TrainingBegun():
-            announcements.warn_if_alone(state)
+            log_messages.warn_if_alone(state)
             if not state.me.last.has_trained:
                 state.change_last(has_trained=True)
         case messages.GroupCreated(size, machines):
             state.said.add("alone")
             if machines is not None and machines < len(state.attempt.members):
-                state.log(WARNING, announcements.apart(size, machines, state.attempt), once="apart")
+                state.log(WARNING, log_messages.apart(size, machines, state.attempt), once="apart")
 
 
 def _record_files(state: State) -> None:

@@ -1,7 +1,7 @@
 """The status of the run, which the dashboard, /metrics and `gradfold status` show."""
 
-from gradfold._launcher.core import chronicle, hangs
-from gradfold._launcher.core.machines import LEASE_SECONDS, View
+from gradfold._launcher.core import hangs, history_recorder
+from gradfold._launcher.core.records import LEASE_SECONDS, View
 from gradfold._launcher.core.state import Phase, State
 from gradfold._monitoring import advice as advisor
 from gradfold._monitoring import progress
@@ -21,7 +21,7 @@ _FINAL_STATES: dict[Phase, ShownState] = {
 
 def own_report(state: State) -> MachineReport:
     """What the other machines show of this one."""
-    own = state.chronicle.progress
+    own = state.history_recorder.progress
     file_step = state.checkpoints.newest_file_step(state.disk_generation, own.loop or 0)
     return MachineReport(state.me.host, state.rank, own, file_step)
 
@@ -33,7 +33,7 @@ def _reports(state: State) -> list[MachineReport]:
 
 def status(state: State) -> Status:
     shown, reason = _describe(state)
-    history, record = state.chronicle.history, state.chronicle
+    history, record = state.history_recorder.history, state.history_recorder
     is_lost = state.me.last.reason is not None and state.phase not in _FINAL_STATES
     has_reports = len(state.attempt.members) < 2 or state.now < state.reports_time + LEASE_SECONDS
     return Status(
@@ -73,7 +73,7 @@ def describe_spare(state: State, view: View) -> str:
 
 
 def _describe(state: State) -> tuple[ShownState, str]:
-    view, attempt, record = state.view, state.attempt, state.chronicle
+    view, attempt, record = state.view, state.attempt, state.history_recorder
     if state.end and state.phase in _FINAL_STATES:
         return _FINAL_STATES[state.phase], state.end.reason
     if state.me.last.is_spare and view:
@@ -84,18 +84,20 @@ def _describe(state: State) -> tuple[ShownState, str]:
             return "waiting", "the job starts"
         return "waiting", f"the job has {len(hosts)} of {count} machines: {', '.join(hosts)}"
     if lost := _lost_hosts(state):
-        text = chronicle.lost_contact(state.me.host, lost).text
+        text = history_recorder.lost_contact(state.me.host, lost).text
         return "waiting", f"{text}. Another machine can replace a dead one"
     if view is None:
         return "waiting", "the server of the job does not answer"
     interruption = record.history.open_interruption
-    is_resuming = not record.trained_seconds and chronicle.STEP_CURVE in record.history.curves
+    is_resuming = (
+        not record.trained_seconds and history_recorder.STEP_CURVE in record.history.curves
+    )
     if interruption and state.phase is Phase.PAUSING:
         seconds = duration(max(state.phase_time + attempt.pause_seconds - state.now, 0))
         return "restarting", f"{interruption.cause.text.rstrip('.')}. The next try is in {seconds}"
     if ranks := _quiet_ranks(state):
-        since = f"no step for {duration(state.now - state.watch.since)}"
-        shown: ShownState = "waiting" if state.watch.silent_since else "running"
+        since = f"no step for {duration(state.now - state.hang_detector.since)}"
+        shown: ShownState = "waiting" if state.hang_detector.idle_since else "running"
         return shown, f"{since}: {hangs.describe(ranks)}"
     if interruption and (state.me.last.reason or is_resuming):
         return "restarting", interruption.cause.text
@@ -119,7 +121,7 @@ def _lost_hosts(state: State) -> list[str]:
         return [state.connection.owner] if state.connection and state.connection.owner else []
     if view.attempt.has_ended or len(view.present) >= len(state.attempt.members):
         return []
-    return chronicle.lost_hosts(state.attempt, [m.command.launcher for m in view.leases])
+    return history_recorder.lost_hosts(state.attempt, [m.command.launcher for m in view.leases])
 
 
 def is_measured(state: State) -> bool:

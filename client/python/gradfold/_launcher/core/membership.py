@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from gradfold._launcher.core import admission, restart_policy
-from gradfold._launcher.core.machines import Attempt, Command, LastAttempt, Machine, View
+from gradfold._launcher.core.records import Attempt, Command, LastAttempt, Machine, View
 from gradfold._monitoring.history import Cause, CauseKind
 
 

@@ -11,7 +11,7 @@ from logging import INFO
 
 from _gradfold_startup.messages import Checkpoint
 from gradfold._launcher.core.events import Action, Log, SaveHistory
-from gradfold._launcher.core.machines import Attempt, View
+from gradfold._launcher.core.records import Attempt, View
 from gradfold._monitoring.history import Cause, CauseKind, History
 from gradfold._monitoring.progress import Progress
 from gradfold._util.formatting import duration
@@ -33,7 +33,7 @@ def lost_hosts(attempt: Attempt, launchers: list[str]) -> list[str]:
 
 
 @dataclass
-class Chronicle:
+class HistoryRecorder:
     host: str
     history: History  # at first that of an earlier launcher in this directory
     attempt: Attempt = field(default_factory=Attempt)

@@ -57,7 +57,7 @@ class Lease:
 
 
 @dataclass(frozen=True)
-class Quiet:
+class StallReport:
     """A machine's report of what its ranks do while no step is made. See `hangs`."""
 
     is_silent: bool = False  # none of them works
@@ -93,7 +93,7 @@ class LastAttempt:
     idle_limit: IdleLimit = IdleLimit()
     is_spare: bool = False  # the machine has found the job full, and has had no attempt since
     has_notified: bool = False  # the user knows of the current wait
-    quiet: Quiet | None = None
+    quiet: StallReport | None = None
 
     false_starts: int = 0  # failures of this launcher's workers before their first step
     is_checkpointing: bool = False  # workers of this launcher have begun automatic checkpoints
