@@ -25,7 +25,7 @@ def clean(**more):
 
 def test_only_the_library_in_the_variable_is_loaded():
     done = subprocess.run(
-        [sys.executable, "-c", "import gradfold"],
+        [sys.executable, "-c", "from gradfold import Client"],
         capture_output=True,
         text=True,
         cwd=SOURCE,
@@ -55,7 +55,7 @@ def test_a_library_that_does_not_fit_is_refused(tmp_path):
         source.write_text(text)
         run("cc", "-shared", "-fPIC", "-w", "-o", str(library), str(source))
         done = subprocess.run(
-            [sys.executable, "-c", "import gradfold"],
+            [sys.executable, "-c", "from gradfold import Client"],
             capture_output=True,
             text=True,
             check=False,
