@@ -7,6 +7,7 @@ import sys
 from harness import ROOT
 
 import gradfold
+from gradfold._client import ffi
 
 SOURCE = os.path.join(ROOT, "client/python")
 
@@ -40,7 +41,7 @@ def test_a_library_that_does_not_fit_is_refused(tmp_path):
     """One library lacks a function, the other has another version."""
     functions = "".join(
         f"void {name}(void) {{}}\n"
-        for name in dir(gradfold._client.ffi.lib)
+        for name in dir(ffi.lib)
         if name != "gf_version"
     )
     for name, text, words in (
