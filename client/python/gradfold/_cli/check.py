@@ -1,10 +1,11 @@
 """`gradfold check` tests whether gradfold is right on this machine's GPUs, and how fast it is.
 
-1. It lets `gradfold run --backend gradfold` run selftest_worker.py, with a temporary directory.
+1. It lets `gradfold run --backend gradfold` run check_script.py, with a temporary directory.
 2. If each worker has a GPU, it repeats that with --backend native, which one machine gets by
    default. So NCCL makes the same training.
 3. The workers write their results into the directory. This file needs no PyTorch.
-4. It prints a report with a verdict. If a training has failed, the report has its last output.
+4. It tests whether the installed libraries have all names of _gradfold_startup/patches.py.
+5. It prints a report with a verdict. If a training has failed, the report has its last output.
 """
 
 import contextlib
@@ -30,6 +31,12 @@ _PINNED_BYTES_MAX = 256 << 20
 _LOG_LINES = 30
 _STOP_SECONDS = 10  # from SIGTERM to SIGKILL
 _KEPT = (env.LIBRARY, env.TRACE)  # other variables are for the user's own server
+_REPORT = """
+import pathlib, sys
+sys.path = [path for path in sys.path if path]  # the user's files could hide a library
+from _gradfold_startup import patches
+pathlib.Path(sys.argv[1]).write_text(patches.report(), "utf-8")
+"""
 
 
 class CheckFailed(Exception):
@@ -38,7 +45,7 @@ class CheckFailed(Exception):
 
 @dataclass(frozen=True)
 class Results:
-    """What selftest_worker.py writes as JSON."""
+    """What check_script.py writes as JSON."""
 
     first_step: int  # after the restart
     checkpoint_step: int
@@ -77,7 +84,7 @@ def _running(command: list[str], log: Path) -> Iterator["subprocess.Popen[bytes]
 def _train(backend: str, processes: int, seconds: float, directory: Path) -> Results:
     """Runs the workers. Raises CheckFailed if they produce no results."""
     gradfold = [sys.executable, sys.argv[0]]  # the console script
-    worker = Path(__file__).with_name("selftest_worker.py")
+    worker = Path(__file__).with_name("check_script.py")
     run = [*gradfold, "run", "--standalone", "--checkpoint-dir", str(directory)]
     run += ["--backend", backend, "--max-restarts", "1", "--nproc-per-node", str(processes)]
     run += [str(worker), str(directory), backend]
@@ -161,6 +168,17 @@ def _read(path: Path) -> dict[str, Any] | None:
     return None
 
 
+def _check_patches(seconds: float) -> str:
+    """Tests the table of patches in another process, because that imports all libraries."""
+    with tempfile.TemporaryDirectory(prefix="gradfold-") as directory:
+        path = Path(directory, "report")  # libraries print during their import
+        with _running([sys.executable, "-c", _REPORT, str(path)], Path(os.devnull)) as process:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(seconds)
+        report = path.read_text("utf-8") if path.exists() else ""
+    return report or "not tested: the import of the libraries has failed, or took too long"
+
+
 def _check(processes: int, seconds: float, directory: Path) -> bool:
     print(
         f"gradfold check: {processes} processes train, and one is killed. This takes about "
@@ -179,6 +197,7 @@ def _check(processes: int, seconds: float, directory: Path) -> bool:
         ("system", f"{platform.platform()}, {len(os.sched_getaffinity(0))} CPUs"),
         ("Python", platform.python_version()),
         *(_read(directory / "facts") or {}).items(),
+        *(("patches", line) for line in _check_patches(seconds).splitlines()),
         *judged.items(),
     ]
     print("```", *(f"{name:9}{text}" for name, text in lines), sep="\n")
