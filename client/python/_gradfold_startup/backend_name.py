@@ -10,7 +10,7 @@ def register_on_first_use() -> None:
     backend: Any = getattr(sys.modules.get("torch.distributed"), "Backend", None)
     if backend is None or hasattr(backend, "_ensure_backend_registered"):
         return
-    original = backend.__new__
+    from _gradfold_startup import patches  # only older versions pay for this import
 
     def new(cls: type, name: object) -> object:
         if "gradfold" in str(name).lower():
@@ -19,4 +19,4 @@ def register_on_first_use() -> None:
             _worker.register_backend()
         return original(cls, name)
 
-    backend.__new__ = staticmethod(new)
+    original = patches.wrap(backend, "__new__", new)

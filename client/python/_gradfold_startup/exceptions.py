@@ -1,9 +1,10 @@
 """Reports the exception that ends a process, so that the terminals of all machines can show it."""
 
-import functools
 import sys
+from collections.abc import Callable
 from typing import Any, NoReturn
 
+from _gradfold_startup import patches
 from _gradfold_startup.messages import Raised, tell
 
 _has_failed_collective = False
@@ -11,9 +12,7 @@ _has_failed_collective = False
 
 def watch() -> None:
     sys.addaudithook(_on_event)  # libraries replace sys.excepthook
-    original = sys.exit
 
-    @functools.wraps(original)
     def exit(status: Any = None, /) -> NoReturn:
         """Hydra and argparse catch an exception, print it, and exit."""
         handled = sys.exc_info()[1]
@@ -23,7 +22,8 @@ def watch() -> None:
             report_exception(handled)
         original(status)
 
-    sys.exit = exit
+    if patches.EXIT_REPORT.is_available():
+        original: Callable[[Any], NoReturn] = patches.wrap(sys, "exit", exit)
 
 
 def _on_event(event: str, arguments: tuple[Any, ...]) -> None:

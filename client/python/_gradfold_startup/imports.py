@@ -8,6 +8,8 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
+from _gradfold_startup import patches
+
 Callback = Callable[[ModuleType], None]
 
 
@@ -59,8 +61,6 @@ class _Finder:
         return spec
 
     def _wrap(self, loader: Any) -> None:
-        original = loader.exec_module
-
         def exec_module(module: ModuleType) -> None:
             original(module)
             if module.__name__ == self._name:  # one loader may serve many modules
@@ -69,4 +69,4 @@ class _Finder:
                     del loader.exec_module
                 self._callback(module)
 
-        loader.exec_module = exec_module
+        original = patches.wrap(loader, "exec_module", exec_module)

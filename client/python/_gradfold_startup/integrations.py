@@ -2,10 +2,10 @@
 
 import functools
 import pkgutil
-from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
+from _gradfold_startup import patches
 from _gradfold_startup.imports import after_import
 
 # The methods of each module's Trainer, with the functions in gradfold._integrations that call them
@@ -24,12 +24,14 @@ def install() -> None:
 
 def _wrap_all(methods: dict[str, str], library: ModuleType) -> None:
     for method, function in methods.items():
-        setattr(library.Trainer, method, _wrap(getattr(library.Trainer, method), function))
+        if hasattr(library.Trainer, method):
+            _wrap(library.Trainer, method, function)
 
 
-def _wrap(original: Callable[..., Any], function: str) -> Callable[..., Any]:
-    @functools.wraps(original)
+def _wrap(trainer_class: type, method: str, function: str) -> None:
     def wrapper(*args: Any, **kwargs: Any) -> Any:
+        if not patches.BACKEND.is_available():  # even the import of an integration may fail
+            return original(*args, **kwargs)
         return pkgutil.resolve_name(f"gradfold._integrations.{function}")(original, *args, **kwargs)
 
-    return wrapper
+    original = patches.wrap(trainer_class, method, wrapper)

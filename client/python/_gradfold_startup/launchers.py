@@ -5,7 +5,6 @@ so the script gets the arguments and variables that these ask for. A launcher th
 during the training, as for an evaluation, stays what it is.
 """
 
-import functools
 import logging
 import os
 import signal
@@ -14,7 +13,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from _gradfold_startup import lifeline, seeds, world
+from _gradfold_startup import lifeline, patches, seeds, world
 from _gradfold_startup.imports import after_import
 
 logger = logging.getLogger("gradfold.launchers")
@@ -31,11 +30,10 @@ def watch() -> None:
 
 def _adapt_torchrun(api: Any) -> None:
     """All forms of torchrun end in launch_agent(), and so does Accelerate with several GPUs."""
+    if not patches.INNER_TORCHRUN.is_available():
+        return
     from torch.distributed.elastic.utils.api import macros
 
-    original = api.launch_agent
-
-    @functools.wraps(original)
     def launch_agent(
         config: Any, entrypoint: Callable[..., object] | str, args: list[Any], **options: object
     ) -> Any:
@@ -59,14 +57,14 @@ def _adapt_torchrun(api: Any) -> None:
         _run([entrypoint, *map(str, words)], {**os.environ, **_variables_of_worker(place)})
         return {place.rank: None}
 
-    api.launch_agent = launch_agent
+    original = patches.wrap(api, "launch_agent", launch_agent)
 
 
 def _adapt_accelerate(launch: Any) -> None:
     """Without several GPUs, Accelerate starts the script itself."""
-    original = launch.prepare_simple_launcher_cmd_env
+    if not patches.INNER_ACCELERATE.is_available():
+        return
 
-    @functools.wraps(original)
     def prepare(args: Any) -> Any:
         place = world.place()
         if place is None or world.is_rank():
@@ -80,7 +78,7 @@ def _adapt_accelerate(launch: Any) -> None:
         command, variables = original(args)
         return command, {**variables, **_variables_of_worker(place)}
 
-    launch.prepare_simple_launcher_cmd_env = prepare
+    original = patches.wrap(launch, "prepare_simple_launcher_cmd_env", prepare)
 
 
 def _variables_of_worker(place: world.WorldPosition) -> dict[str, str]:

@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 
+from _gradfold_startup import patches
 from gradfold._checkpoint.manager import CheckpointManager, check_interval, is_launched
 from gradfold._checkpoint.state.data_position import is_stream
 from gradfold._checkpoint.state.rng import Epoch, batch_size_of
@@ -53,6 +54,7 @@ def resume(
     """
     check_stateful(stateful)
     check_interval(every)
+    patches.ACCELERATE.require()
     if loader not in accelerator._dataloaders:
         raise ValueError(
             "cannot skip batches of this loader: pass the result of accelerator.prepare(loader)"

@@ -25,7 +25,7 @@ from collections.abc import Iterable
 
 import torch
 
-from _gradfold_startup import messages
+from _gradfold_startup import messages, patches
 from gradfold._checkpoint import elasticity
 from gradfold._checkpoint.export import pretrained
 from gradfold._checkpoint.ranks import RankError, Ranks
@@ -249,6 +249,8 @@ class CheckpointManager:
                 "cannot begin a checkpointed loop inside of another one: a restart could not "
                 "tell which inner loop a checkpoint belongs to. Keep only one of the two"
             )
+        patches.BACKEND.require()
+        patches.CHECKPOINTS.require()
         self.ranks = Ranks()
         self._store = store = LocalStore.from_json(os.environ[env.CHECKPOINTS])
         self._job = store.job
@@ -257,6 +259,8 @@ class CheckpointManager:
         self._variables = variables
         if self._state.is_sharded:
             has_shards = any(map(is_sharded, self._state.parameters().values()))
+            if has_shards:
+                patches.SHARDED_CHECKPOINTS.require()
             elasticity.refuse_range("FSDP2" if has_shards else "ZeRO (ZeroRedundancyOptimizer)")
         _versions.warn_of_differences()
         self._ddp_models = ddp_models(self._state.wrapped_modules)

@@ -15,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from _gradfold_startup import world
+from _gradfold_startup import patches, world
 from gradfold._diloco import learning_rates
 from gradfold._diloco.config import Config
 from gradfold._diloco.registry import registry
@@ -40,7 +40,8 @@ _optimizer_steps = weakref.WeakKeyDictionary[Optimizer, int]()
 
 @functools.cache  # once in a process
 def install() -> None:
-    """Raises ValueError for invalid options."""
+    """Raises ValueError for invalid options, and RuntimeError if PyTorch lacks a name."""
+    patches.DILOCO.require()
     Config.from_environment()
     internals.call_after(DistributedDataParallel, "__init__", _attach_to_ddp)
     internals.call_after(DistributedDataParallel, "__setstate__", _attach_to_ddp)

@@ -12,12 +12,12 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from _gradfold_startup.patches import replaced
 from gradfold._checkpoint.ranks import Ranks
 from gradfold._checkpoint.state.data_position import is_a
 from gradfold._checkpoint.state.variables import hashes
 from gradfold._integrations import support
 from gradfold._torch_utils.dtensor import is_opaque, is_sharded
-from gradfold._torch_utils.patches import replaced
 
 logger = logging.getLogger(__name__)
 

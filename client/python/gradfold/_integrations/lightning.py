@@ -16,6 +16,7 @@ from typing import Any
 
 import torch
 
+from _gradfold_startup.patches import LIGHTNING, LIGHTNING_LOGGERS, LIGHTNING_PACKAGES, replaced
 from gradfold._checkpoint.early_load import EarlyLoad
 from gradfold._checkpoint.manager import CheckpointManager, has_had_loop, is_launched, skip_loop
 from gradfold._checkpoint.state.callbacks import CallbackAttributes
@@ -25,14 +26,12 @@ from gradfold._checkpoint.state.state_dict import restored
 from gradfold._checkpoint.state.variables import hashes
 from gradfold._integrations import best_model, loggers, support
 from gradfold._torch_utils.devices import is_stateful, tensors_in
-from gradfold._torch_utils.patches import replaced
 from gradfold._util.log import once_per_machine
 from gradfold.torch import average_weights, log
 
 logger = logging.getLogger(__name__)
 logger.addFilter(once_per_machine)
 
-_PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 _END = object()  # no iterator yields it
 
 
@@ -48,7 +47,10 @@ def fit(original: Callable[..., object], trainer: Any, *args: object, **kwargs: 
         support.refuse(obstacle, is_explicit=False)
         return original(trainer, *args, **kwargs)
     hooks = _callback_class(_package_of(trainer))(every=None, is_explicit=False)
-    trainer.callbacks = trainer._callback_connector._reorder_callbacks([*trainer.callbacks, hooks])
+    trainer.callbacks = [*trainer.callbacks, hooks]
+    # With a missing name, the hooks only look for a checkpoint, once there is a process group.
+    if not _missing_name(trainer):
+        trainer.callbacks = trainer._callback_connector._reorder_callbacks(trainer.callbacks)
     try:
         with _preparing(trainer):
             return original(trainer, *args, **kwargs)
@@ -59,6 +61,8 @@ def fit(original: Callable[..., object], trainer: Any, *args: object, **kwargs: 
 def _preparing(trainer: Any) -> contextlib.AbstractContextManager[None]:
     """Lightning has no hook between making the process group and starting the loggers."""
     if is_a(trainer.strategy.launcher, "_MultiProcessingLauncher"):  # it pickles the Trainer
+        return contextlib.nullcontext()
+    if _missing_name(trainer):  # Hooks.setup() reports it
         return contextlib.nullcontext()
     original = trainer._data_connector.prepare_data
 
@@ -76,7 +80,11 @@ def _last_hooks(trainer: Any) -> "Hooks":
 
 def _package_of(trainer: Any) -> str:
     module = type(trainer.fit_loop.epoch_progress).__module__
-    return next(package for package in _PACKAGES if module.startswith(package))
+    return next(package for package in LIGHTNING_PACKAGES if module.startswith(package))
+
+
+def _missing_name(trainer: Any) -> str | None:
+    return support.missing_name(LIGHTNING[_package_of(trainer)])
 
 
 @functools.cache
@@ -203,7 +211,8 @@ class _Start:
             self._checkpoint = self._early.state_of(_Checkpoint)
             epoch_loop = self._checkpoint["loops"]["fit_loop"]["epoch_loop.state_dict"]
             runs = self._checkpoint.get("gradfold", {}).get("loggers", [])
-            loggers.continue_lightning(trainer, runs, epoch_loop["_batches_that_stepped"])
+            if LIGHTNING_LOGGERS[_package_of(trainer)].is_available():
+                loggers.continue_lightning(trainer, runs, epoch_loop["_batches_that_stepped"])
         for callback in trainer.callbacks:
             if is_a(callback, "SaveConfigCallback"):  # of LightningCLI; it refuses its own old file
                 callback.overwrite = True
@@ -267,6 +276,9 @@ class Hooks:
                 getattr(callback, "_early_exit", False) for callback in trainer.callbacks
             )
             support.refuse(obstacle, self._is_explicit and not is_tuning)
+            return
+        if reason := _missing_name(trainer):
+            support.refuse_for_missing_name(reason, self._is_explicit)
             return
         self._is_pending, self._start = True, _Start(trainer)
 

@@ -14,9 +14,9 @@ import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from _gradfold_startup.patches import replaced
 from gradfold._checkpoint.state.data_position import is_a
 from gradfold._integrations import support
-from gradfold._torch_utils.patches import replaced
 
 logger = logging.getLogger(__name__)
 

@@ -13,11 +13,18 @@ from typing import Any
 
 import torch
 
-from _gradfold_startup import world
-from gradfold._checkpoint.manager import has_checkpoint, is_inside_loop, is_launched
+from _gradfold_startup import patches, world
+from gradfold._checkpoint.manager import (
+    has_checkpoint,
+    is_inside_loop,
+    is_launched,
+    take_loop_number,
+)
 from gradfold._checkpoint.ranks import RankError, Ranks
 from gradfold._checkpoint.serialization import to_blobs, without_functions
 from gradfold._checkpoint.state.state_dict import check_modules, check_stateful
+from gradfold._checkpoint.storage.local_store import LocalStore
+from gradfold._mirror.store import RESUMABLE
 from gradfold._torch_utils.devices import is_stateful
 from gradfold._torch_utils.progress import has_trained
 from gradfold._util import env
@@ -137,6 +144,35 @@ def refuse(obstacle: str, is_explicit: bool) -> None:
     if is_explicit:
         raise TypeError(message)
     _log_once(logging.WARNING, f"{message}. It trains without gradfold's checkpoints")
+
+
+def missing_name(integration: patches.Feature) -> str | None:
+    """Returns which private name an integration needs and a library lacks, if there is one."""
+    return (
+        patches.BACKEND.unsupported_reason()
+        or patches.CHECKPOINTS.unsupported_reason()
+        or integration.unsupported_reason()
+    )
+
+
+def refuse_for_missing_name(reason: str, is_explicit: bool) -> None:
+    """Like refuse(), for a loop that may have saved checkpoints before a library was upgraded.
+
+    All ranks must make this call.
+
+    Raises:
+        RuntimeError: The loop has a checkpoint, and would silently begin from scratch.
+    """
+    if not is_explicit and _has_checkpoint_or_mirror():
+        raise patches.refusal(f"cannot resume this Trainer from its checkpoint: {reason}")
+    refuse(reason, is_explicit)
+
+
+def _has_checkpoint_or_mirror() -> bool:
+    """Gives the next loop its number, so that a later loop has the same one in each attempt."""
+    has_own = has_checkpoint()
+    mirror = LocalStore.from_json(os.environ[env.CHECKPOINTS]).mirror_directory(take_loop_number())
+    return any(Ranks().gather(has_own or (mirror / RESUMABLE).exists(), bool))
 
 
 def announce(library: str) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from _gradfold_startup.patches import TRAINER, replaced
 from gradfold._checkpoint.early_load import EarlyLoad
 from gradfold._checkpoint.manager import CheckpointManager, skip_loop
 from gradfold._checkpoint.state.callbacks import CallbackAttributes
@@ -18,7 +19,6 @@ from gradfold._checkpoint.state.data_position import is_stream
 from gradfold._checkpoint.state.rng import Epoch
 from gradfold._checkpoint.state.state_dict import unwrapped
 from gradfold._integrations import best_model, loggers, support, trainer_mirror
-from gradfold._torch_utils.patches import replaced
 from gradfold.torch import average_weights, log
 
 # A type checker gives the same result with and without the package.
@@ -50,7 +50,7 @@ _TRL_SUMS = ("_total_train_tokens",)
 
 def request(trainer: Any, every: int | None) -> None:
     """Notes that the script itself asks for checkpoints."""
-    if obstacle := _class_obstacle(trainer):
+    if obstacle := _class_obstacle(trainer) or support.missing_name(TRAINER):
         support.refuse(obstacle, is_explicit=True)
     setattr(trainer, _EVERY, every)
 
@@ -75,6 +75,8 @@ def train(
         if is_explicit or support.is_automatic():
             if obstacle := _class_obstacle(trainer) or _setup_obstacle(trainer):
                 support.refuse(obstacle, is_explicit)
+            elif reason := support.missing_name(TRAINER):
+                support.refuse_for_missing_name(reason, is_explicit)
             elif trainer_mirror.is_needed(trainer):
                 support.compare_samples(trainer.train_dataset)
                 mirrored = trainer_mirror.Mirrored(trainer)
@@ -93,6 +95,8 @@ def train(
 def _class_obstacle(trainer: Any) -> str | None:
     if obstacle := support.version_obstacle("transformers"):
         return obstacle
+    if not all(hasattr(type(trainer), name) for name in _LOOP):
+        return None  # support.missing_name() tells the reason
     for name, callee in zip(_LOOP, _LOOP[1:]):
         code = getattr(inspect.unwrap(getattr(type(trainer), name)), "__code__", None)
         if code and name not in code.co_names and callee not in code.co_names:

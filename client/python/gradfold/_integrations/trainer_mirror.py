@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import Any
 
 from _gradfold_startup import messages, seeds
+from _gradfold_startup.patches import replaced
 from gradfold._checkpoint.manager import take_loop_number
 from gradfold._checkpoint.ranks import Ranks
 from gradfold._integrations import loggers, support
 from gradfold._monitoring.meter import meter
 from gradfold._torch_utils import progress
-from gradfold._torch_utils.patches import replaced
 from gradfold._util import env, formatting
 from gradfold._util.log import once_per_machine
 from gradfold.torch import log

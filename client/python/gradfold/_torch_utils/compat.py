@@ -18,12 +18,15 @@ import torch
 import torch.distributed as dist
 from torch._C import _distributed_c10d as c10d
 
+from _gradfold_startup import patches
 from _gradfold_startup.imports import after_import
 
 if TYPE_CHECKING:
     from torch.distributed.fsdp._fully_shard._fsdp_state import FSDPState
 
-BackendOptions = c10d._DistributedBackendOptions
+    BackendOptions = c10d._DistributedBackendOptions
+else:  # only annotations use this private name
+    BackendOptions = Any
 
 _VERSION: Any = torch.__version__  # which can be compared with numbers
 _HAS_PYTHON_BACKENDS = hasattr(dist.Backend, "_ensure_backend_registered")  # from 2.14 on
@@ -62,7 +65,6 @@ class Work(_Work):  # type: ignore[misc]
 def _forward_to_inner_work(name: str, to: str) -> None:
     """Before 2.16, PyTorch wraps each Work in one that passes on only wait() and get_future(). So
     is_completed() would never be true. The call of get_future() finds the Work inside."""
-    original = getattr(_Work, name)
 
     def method(wrapper: dist.Work) -> object:
         _asked.work = None
@@ -71,7 +73,7 @@ def _forward_to_inner_work(name: str, to: str) -> None:
         work_ref: Any = _asked.work
         return getattr(work_ref(), to)() if work_ref else original(wrapper)
 
-    setattr(_Work, name, method)
+    original = patches.wrap(_Work, name, method)
 
 
 def premul_factor(operation: dist.ReduceOp) -> Any:
@@ -141,9 +143,12 @@ def _show_groups_to_compiler_later() -> None:
 def _show_groups_to_compiler(module: Any) -> None:
     """torch.compile() would not accept a subclass of ProcessGroup in a collective."""
     if variable := getattr(module, "ProcessGroupVariable", None):
-        original = variable.is_process_group
-        variable.is_process_group = staticmethod(
-            lambda value: type(value) is ProcessGroup or original(value)
+
+        def is_process_group(value: object) -> bool:
+            return type(value) is ProcessGroup or original(value)
+
+        original: Callable[[object], bool] = patches.wrap(
+            variable, "is_process_group", is_process_group
         )
 
 
@@ -306,10 +311,9 @@ def keep_ignoring_sighup(config: Any) -> None:
     context = importlib.import_module(
         "torch.distributed.elastic.multiprocessing.api"
     ).SubprocessContext
-    original = context._start
 
     def start(self: object) -> None:
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
         original(self)
 
-    context._start = start
+    original = patches.wrap(context, "_start", start)

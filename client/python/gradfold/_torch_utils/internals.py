@@ -1,4 +1,7 @@
-"""Uses of names that PyTorch does not promise to keep. `compat` has those that vary by version."""
+"""Uses of names that PyTorch does not promise to keep. `compat` has those that vary by version.
+
+Each of these names needs a row in _gradfold_startup/patches.py.
+"""
 
 import contextlib
 import datetime
@@ -17,9 +20,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 import torch
 import torch.distributed as dist
 from torch._C import _autograd, _distributed_c10d
-from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 
+from _gradfold_startup import patches
 from gradfold._torch_utils import compat
 
 if TYPE_CHECKING:
@@ -41,6 +44,8 @@ unsaved_buffers = operator.attrgetter("_non_persistent_buffers_set")  # their na
 def not_compiled(function: Function) -> Function:
     """Keeps torch.compile() out of a function, and out of all that it calls. Unlike
     torch.compiler.disable(), this imports the compiler only at the first call."""
+    from torch._compile import _disable_dynamo  # the launcher must start without this name
+
     return cast(Function, _disable_dynamo(function))
 
 
@@ -119,9 +124,7 @@ def intercept_new_groups(
     """From now on, the handler makes each process group. It gets a function that creates the group
     with any backend. PyTorch still reports the backend that the script has asked for."""
     module: Any = dist.distributed_c10d
-    original = module._new_process_group_helper
 
-    @functools.wraps(original)
     def new_group(*args: Any, **kwargs: Any) -> object:
         call = inspect.signature(original).bind(*args, **kwargs)
         given, stores = call.arguments, []
@@ -146,16 +149,14 @@ def intercept_new_groups(
         )
         return handler(request, create), stores[0]
 
-    module._new_process_group_helper = new_group
+    original = patches.wrap(module, "_new_process_group_helper", new_group)
 
 
 def split_groups_by_hand(cannot_split: Callable[[dist.ProcessGroup], bool]) -> None:
     """Lets split_group() create new groups, for a parent whose backend cannot split itself.
     PyTorch's own way gives a part one backend for all devices, where it needs NCCL and gloo."""
     module: Any = dist.distributed_c10d
-    original = module.split_group
 
-    @functools.wraps(original)
     def split_group(*args: Any, **kwargs: Any) -> object:
         given = inspect.signature(original).bind(*args, **kwargs).arguments
         parent = given.get("parent_pg") or module._get_default_group()
@@ -175,8 +176,9 @@ def split_groups_by_hand(cannot_split: Callable[[dist.ProcessGroup], bool]) -> N
             module._process_group_name([], use_hashed_name=True)  # members have counted a group
         return own
 
-    for owner in (module, dist):
-        setattr(owner, "split_group", split_group)  # noqa: B010
+    original = patches.wrap(module, "split_group", split_group)
+    if hasattr(dist, "split_group"):
+        patches.wrap(dist, "split_group", split_group)
 
 
 def dtensor_of(shard: torch.Tensor, mesh: Any, placements: Any, shape: Any, stride: Any) -> Any:
@@ -222,7 +224,7 @@ def wrap_rendezvous_handler(scheme: str, handler: Callable[..., object]) -> None
 
     handler: takes the original handler, and then the arguments of that one"""
     handlers = importlib.import_module("torch.distributed.rendezvous")._rendezvous_handlers
-    handlers[scheme] = functools.partial(handler, handlers[scheme])
+    patches.wrap(handlers, scheme, functools.partial(handler, handlers[scheme]))
 
 
 def control_stop_of_workers(
@@ -233,13 +235,12 @@ def control_stop_of_workers(
     After the failure of a worker, torchrun ignores its own option for this time, and waits 30 s.
     """
     context = importlib.import_module("torch.distributed.elastic.multiprocessing").PContext
-    original = context.close
 
     def close(self: object, death_sig: int | None = None, timeout: int | None = None) -> None:
         with guard():
             original(self, death_sig, seconds)
 
-    context.close = close
+    original = patches.wrap(context, "close", close)
 
 
 def take_over_from_torchrun(on_signal: Callable[[int, FrameType | None], None]) -> None:
@@ -247,9 +248,9 @@ def take_over_from_torchrun(on_signal: Callable[[int, FrameType | None], None]) 
     any moment. And when its workers have succeeded, it does not wait for other machines."""
     elastic = "torch.distributed.elastic"
     processes: Any = importlib.import_module(f"{elastic}.multiprocessing.api")
-    processes._terminate_process_handler = on_signal
+    patches.wrap(processes, "_terminate_process_handler", on_signal)
     agent = importlib.import_module(f"{elastic}.agent.server.api").SimpleElasticAgent
-    agent._exit_barrier = lambda self: None
+    patches.wrap(agent, "_exit_barrier", lambda self: None)
 
 
 # -- DDP and FSDP2, for DiLoCo --------------------------------------------------------------------
@@ -257,27 +258,24 @@ def take_over_from_torchrun(on_signal: Callable[[int, FrameType | None], None]) 
 
 def call_before(owner: type[T], method: str, callback: Callable[[T], None]) -> None:
     """From now on, each call of the method first passes its object to the callback."""
-    original, callback = getattr(owner, method), not_compiled(callback)
+    callback = not_compiled(callback)
 
-    @functools.wraps(original)
     def wrapper(self: T, /, *args: object, **kwargs: object) -> object:
         callback(self)
         return original(self, *args, **kwargs)
 
-    setattr(owner, method, wrapper)
+    original = patches.wrap(owner, method, wrapper)
 
 
 def call_after(owner: type[T], method: str, callback: Callable[[T], None]) -> None:
     """From now on, each call of the method passes its object to the callback before it returns."""
-    original = getattr(owner, method)
 
-    @functools.wraps(original)
     def wrapper(self: T, /, *args: object, **kwargs: object) -> object:
         result = original(self, *args, **kwargs)
         callback(self)
         return result
 
-    setattr(owner, method, wrapper)
+    original = patches.wrap(owner, method, wrapper)
 
 
 def before_ddp_forward(callback: Callable[[DistributedDataParallel], None]) -> None:
@@ -286,7 +284,7 @@ def before_ddp_forward(callback: Callable[[DistributedDataParallel], None]) -> N
 
 def allow_copies_of_ddp_on_subgroups() -> None:
     """Otherwise deepcopy() and torch.save() of such a model raise an error."""
-    DistributedDataParallel._check_default_group = lambda self: None  # type: ignore[method-assign]
+    patches.wrap(DistributedDataParallel, "_check_default_group", lambda self: None)
 
 
 def set_ddp_process_group(ddp: DistributedDataParallel, group: dist.ProcessGroup) -> None:
@@ -464,9 +462,9 @@ def prefetch_asynchronously(module: Any, has_backend: Callable[[dist.ProcessGrou
         module: PyTorch's module FSDP_GROUP_MODULE.
         has_backend: Tells for which process groups to do that.
     """
-    original = module.FSDPParamGroup._prefetch_unshard
+    if not patches.FSDP2_PREFETCH.is_available():
+        return
 
-    @functools.wraps(original)
     def prefetch(target: Any, *args: object, **kwargs: object) -> None:
         is_async = target.unshard_async_op
         group = getattr(target.mesh_info, "shard_process_group", None)
@@ -477,4 +475,4 @@ def prefetch_asynchronously(module: Any, has_backend: Callable[[dist.ProcessGrou
         finally:
             target.unshard_async_op = is_async
 
-    module.FSDPParamGroup._prefetch_unshard = staticmethod(prefetch)
+    original = patches.wrap(module.FSDPParamGroup, "_prefetch_unshard", prefetch)

@@ -23,6 +23,7 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
+from _gradfold_startup import patches
 from gradfold._checkpoint import elasticity
 from gradfold._monitoring.meter import meter
 from gradfold._torch_utils import internals, progress
@@ -72,8 +73,11 @@ def install() -> None:
 def _on_new_model(ddp: DistributedDataParallel) -> None:
     from gradfold.distributed import _meeting  # this module is loaded during `import torch`
 
-    _unchecked.append(_Unchecked(ddp))
-    _meeting.note_model(ddp)
+    is_checked = patches.REPLICA_CHECK.is_available()
+    if is_checked:
+        _unchecked.append(_Unchecked(ddp))
+    if is_checked or not patches.CHECKPOINTS.unsupported_reason():  # both let the ranks meet
+        _meeting.note_model(ddp)
 
 
 def _before_optimizer_step(optimizer: Optimizer, *_: object) -> None:

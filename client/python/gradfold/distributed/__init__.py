@@ -12,6 +12,8 @@ import re
 from collections.abc import Callable
 from typing import Any
 
+from _gradfold_startup import patches
+
 OLDEST_PYTORCH = (2, 9)
 
 
@@ -35,9 +37,10 @@ def register(name: str = "gradfold", *, before_new_group: Callable[[], None] | N
         before_new_group: Is called before each process group is created.
 
     Raises:
-        RuntimeError: PyTorch is too old.
+        RuntimeError: PyTorch is too old, or lacks a private name that the backend needs.
     """
     check_pytorch()
+    patches.BACKEND.require()
     import torch
 
     from gradfold._torch_utils import compat

@@ -12,6 +12,7 @@ from typing import Literal, cast
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from _gradfold_startup import patches
 from gradfold._torch_utils import compat, internals
 from gradfold.distributed._compression import Bucket, chosen_compression, saves_bytes
 from gradfold.distributed._pieces import count_pieces
@@ -112,6 +113,7 @@ def why_nothing_is_compressed() -> str | None:
 @functools.cache  # once
 def watch_ddp() -> None:
     """From now on, each new DDP on this backend gets the hook, and so does each copy."""
+    patches.COMPRESSION.require()
     internals.call_after(DistributedDataParallel, "__init__", _add_hook)
     internals.call_after(DistributedDataParallel, "__setstate__", _add_hook)
     internals.call_before(DistributedDataParallel, "register_comm_hook", _reject_other_hook)

@@ -7,7 +7,6 @@ use their store at any time, also while Python ends, and must not need Python fo
 """
 
 import contextlib
-import functools
 import logging
 import os
 import socket
@@ -18,7 +17,7 @@ from urllib.parse import parse_qsl, urlparse
 
 import torch.distributed as dist
 
-from _gradfold_startup import world
+from _gradfold_startup import patches, world
 from gradfold._client.client import Client
 from gradfold._client.deadline import FIRST_REPORT
 from gradfold._client.job_keys import attempt_prefix
@@ -95,17 +94,14 @@ def _claim(store: Store, rank: int, size: int, place: world.WorldPosition) -> No
 
 def explain_waits(is_native: bool) -> None:
     """From now on, a TCPStore says why it waits."""
-    store_type: Any = internals.TCPStore
-    original = store_type.__init__
 
-    @functools.wraps(original)
     def init(store: object, *args: object, **kwargs: object) -> None:
         address = {**dict(zip(("host_name", "port"), args)), **kwargs}
         where = f"{address.get('host_name')}:{address.get('port')}"
         with _warning_if_slow((_NATIVE_WAIT if is_native else _OWN_WAIT).format(where)):
             original(store, *args, **kwargs)
 
-    store_type.__init__ = init
+    original = patches.wrap(internals.TCPStore, "__init__", init)
 
 
 @contextlib.contextmanager

@@ -16,10 +16,10 @@ from typing import Any
 
 import torch
 
+from _gradfold_startup.patches import replaced
 from gradfold._checkpoint.ranks import Ranks
 from gradfold._checkpoint.serialization import to_blobs
 from gradfold._torch_utils.devices import is_stateful
-from gradfold._torch_utils.patches import replaced
 from gradfold._util.log import once_per_machine
 
 logger = logging.getLogger(__name__)

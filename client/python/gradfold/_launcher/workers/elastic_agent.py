@@ -27,7 +27,7 @@ from torch.distributed.elastic.multiprocessing import LogsDest, LogsSpecs, Signa
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
-from _gradfold_startup import messages, seeds, world
+from _gradfold_startup import messages, patches, seeds, world
 from _gradfold_startup.lifeline import Lifeline
 from gradfold import errors
 from gradfold._checkpoint.storage.local_store import LocalStore, locked
@@ -104,6 +104,7 @@ class Agent:
         elastic.rendezvous_handler_registry.register("gradfold", lambda _: self._handler)
         self._lifeline = Lifeline(lifeline)
         world.begin()
+        check_torchrun()
         internals.control_stop_of_workers(options.shutdown_timeout, self._stopping)
         internals.take_over_from_torchrun(self._on_signal)
         os.environ.pop("TORCH_ELASTIC_WORKER_IDENTICAL", None)  # machines may have other sizes
@@ -325,6 +326,12 @@ class _WorkerVariables(LogsSpecs):
             variables.update(self._variables)
             world.remember_place(variables)
         return destinations
+
+
+def check_torchrun() -> None:
+    """Raises LaunchError if torchrun lacks a name that the launcher must replace."""
+    if reason := patches.LAUNCHER.unsupported_reason():
+        raise LaunchError(f"cannot start workers: {reason}. {patches.REMEDY}")
 
 
 def _configure_torchrun(options: RunOptions, job: str) -> tuple[LaunchConfig, list[str]]:
