@@ -75,6 +75,7 @@ nav:
       - reference/frameworks.md
       - reference/compression.md
       - reference/backend.md
+      - reference/patches.md
       - reference/dashboard.md
       - reference/server.md
       - reference/python.md

@@ -1,0 +1,106 @@
+"""Keeps the table of patches complete, and makes its page.
+
+`PYTHONPATH=client/python python tests/lint/rules/patches.py` writes the page.
+"""
+
+import ast
+import textwrap
+from pathlib import Path
+
+PAGE = Path(__file__).parents[3] / "docs/reference/patches.md"
+
+_HEAD = """\
+# Patches of other libraries
+
+<!-- Made from client/python/_gradfold_startup/patches.py by tests/lint/rules/patches.py. -->
+
+gradfold replaces some functions of other libraries in memory, and reads some of their private
+names. Any release of a library may rename these, so each feature first checks its names. If one is
+missing:
+
+- A feature that you have not asked for turns itself off, with one warning. The script goes on.
+- What you have asked for, such as `--sync-every` or `resume()`, fails at the start.
+- A job that has a checkpoint to resume fails at the start, and keeps the checkpoint.
+
+Then upgrade gradfold, or install an earlier version of the library. `gradfold check` tests the
+names against the installed versions. It finds a missing name, but not a changed meaning.
+
+`Trainer()` stands for an instance of `Trainer`. Names that are *not checked* exist or matter only
+in some versions or objects, or each class has them. `pytorch_lightning` has the names that this
+page lists for `lightning.pytorch`.
+"""
+
+
+def page():
+    from _gradfold_startup import patches
+
+    features = {}
+    for feature in patches.FEATURES:
+        features.setdefault(feature.title, feature)  # Lightning's two packages have one section
+    return "\n".join([_HEAD, *map(_section, features.values())])
+
+
+def _section(feature):
+    text = feature.why
+    if feature.loss:
+        text += f" **If a name is missing:** {feature.loss}."
+    elif feature.needs:
+        text += " **A missing name is an error.**"
+    title = feature.title
+    if not title.startswith("gradfold"):
+        title = title[0].upper() + title[1:]
+    lines = [
+        f"## {title}",
+        "",
+        textwrap.fill(text, 100),
+        "",
+        "| use | in | names |",
+        "|---|---|---|",
+    ]
+    for use, names in (
+        ("replaces", feature.replaces),
+        ("reads", feature.reads),
+        ("replaces, not checked", feature.may_replace),
+        ("reads, not checked", feature.may_read),
+    ):
+        places = {}
+        for name in names:
+            place = ".".join(filter(None, (name.module, name.owner)))
+            places.setdefault(place, []).append(f"`{name.attribute}`")
+        lines += [f"| {use} | `{place}` | {', '.join(row)} |" for place, row in places.items()]
+    return "\n".join(lines) + "\n"
+
+
+def patches_by_hand(text):
+    """Yields the lines that assign a local function to an attribute of an object other than self,
+    or that assign anything to an attribute of an imported name."""
+    tree = ast.parse(text)
+    imported, functions = set(), set()
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            if "gradfold" not in (getattr(node, "module", None) or ""):
+                imported |= {(alias.asname or alias.name).split(".")[0] for alias in node.names}
+        elif isinstance(node, ast.FunctionDef):
+            inner = [child for child in ast.walk(node) if isinstance(child, ast.FunctionDef)]
+            functions |= {child.name for child in inner if child is not node}
+
+    def is_function(value):
+        if isinstance(value, ast.Call) and ast.unparse(value.func) == "staticmethod":
+            return True
+        return isinstance(value, ast.Lambda) or ast.unparse(value) in functions
+
+    for node in ast.walk(tree):
+        owners = []
+        if isinstance(node, ast.Assign):
+            owners = [target.value for target in node.targets if isinstance(target, ast.Attribute)]
+            value = node.value
+        elif isinstance(node, ast.Call) and ast.unparse(node.func) == "setattr":
+            owners, value = node.args[:1], node.args[-1]
+        for owner in owners:
+            root = ast.unparse(owner).split(".")[0]
+            if root in imported or (root != "self" and is_function(value)):
+                yield node.lineno
+
+
+if __name__ == "__main__":
+    PAGE.write_text(page(), "utf-8")
