@@ -46,8 +46,8 @@ bool lane_turn(struct lane *lane, size_t n_other, int timeout_ms)
         if (transfer->trip.part == NULL || transfer->outcome.code != GF_OK)
             timeout_ms = 0; /* the transfer can end at once */
     }
-    drive_together(lane->connections->clients, lane->connections->n_clients, lane->fds, n_other,
-                   lane_can_begin(lane) ? 0 : timeout_ms);
+    event_loop_together(lane->connections->clients, lane->connections->n_clients, lane->fds,
+                        n_other, lane_can_begin(lane) ? 0 : timeout_ms);
     const struct shard *restarted = shards_restarted(lane->workspace.shards, lane->index);
     const bool is_news = restarted != NULL && atomic_exchange(&lane->restarted, restarted) == NULL;
     return lane_end_transfers(lane) || is_news;

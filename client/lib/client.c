@@ -265,9 +265,9 @@ void gf_shutdown(gf_client *client)
 {
     pthread_mutex_lock(&client->lock);
     client->is_shut_down = true;
-    drive_settle(client);
+    event_loop_settle(client);
     client_cancel_requests(client);
-    drive_ended(client);
+    event_loop_ended(client);
     pthread_mutex_unlock(&client->lock);
 }
 
@@ -280,7 +280,7 @@ void gf_close(gf_client *client)
     pthread_mutex_lock(&client->lock);
     link_each (link, client) /* the server never reuses the memory of a view that is not ended */
         if (link->segments.n_ends > 0)
-            drive_nudge(client);
+            event_loop_nudge(client);
     client_cancel_requests(client);
     buffers_closed(client);
     views_closed(client);

@@ -8,7 +8,7 @@
  *      from the first asynchronous operation on.
  *
  * The driver holds the lock, except while it waits in poll(), reads or writes. A thread that ends a
- * request first calls drive_settle(), which waits for the current read or write, because that may
+ * request first calls event_loop_settle(), which waits for the current read or write, because that may
  * use the caller's memory. */
 #pragma once
 
@@ -26,8 +26,8 @@ struct driver {
     bool polling;       /* the driver sleeps in poll(): wake_fd wakes it */
     bool moving;        /* the driver is in a read or a write, without the lock */
     bool news;          /* operations have ended, and waiting threads are not woken yet */
-    unsigned waiters;   /* threads in drive_until() */
-    unsigned onlookers; /* threads in drive_settle() */
+    unsigned waiters;   /* threads in event_loop_until() */
+    unsigned onlookers; /* threads in event_loop_settle() */
     int wake_fd;        /* an eventfd that ends the poll() of the driver */
 
     bool background_started;
@@ -43,8 +43,8 @@ void driver_free(struct driver *driver);
 /* One turn of n handles with one link each, which only the calling thread uses. Do not hold their
  * locks. fds: n for these handles, and then n_other of the caller, which are polled, too.
  * timeout_ms: as for poll(). */
-void drive_together(struct gf_client *const *clients, size_t n, struct pollfd *fds, size_t n_other,
-                    int timeout_ms);
+void event_loop_together(struct gf_client *const *clients, size_t n, struct pollfd *fds,
+                         size_t n_other, int timeout_ms);
 
 /* Starts a thread that blocks all signals: they are for the threads of the program. The thread has
  * the default floating-point mode. */
@@ -54,20 +54,20 @@ gf_code thread_start_quiet(pthread_t *thread, void *(*run)(void *), void *data, 
 
 /* Drives, or waits for the driver, until ready(what) is true. Returns false if that is not so at
  * until_ms. */
-bool drive_until(struct gf_client *client, bool (*ready)(const void *what), const void *what,
-                 uint64_t until_ms);
+bool event_loop_until(struct gf_client *client, bool (*ready)(const void *what), const void *what,
+                      uint64_t until_ms);
 
 /* Call it after queueing a request: wakes the thread that sends it. */
-void drive_attend(struct gf_client *client);
+void event_loop_attend(struct gf_client *client);
 
-/* Like drive_attend(), but this thread sends the request if there is no driver. Never blocks. */
-void drive_nudge(struct gf_client *client);
+/* Like event_loop_attend(), but this thread sends the request if there is no driver. Never blocks. */
+void event_loop_nudge(struct gf_client *client);
 
 /* Waits until no thread reads or writes. */
-void drive_settle(struct gf_client *client);
+void event_loop_settle(struct gf_client *client);
 
 /* Call it after a thread that does not drive has ended requests. */
-void drive_ended(struct gf_client *client);
+void event_loop_ended(struct gf_client *client);
 
 /* Starts the background thread if it does not run. */
 gf_code background_start(struct gf_client *client, gf_error *error);

@@ -213,7 +213,7 @@ gf_code known_jobs_ask_others(gf_client *client, struct job_address address, uin
         awaited.servers[i] = client->known_jobs.questions[i] == 0;
         code = question_submit(client, &client->links[i], address, number, error);
     }
-    drive_until(client, awaited_have_answered, &awaited, clock_now_ms() + ANSWER_WAIT_MS);
+    event_loop_until(client, awaited_have_answered, &awaited, clock_now_ms() + ANSWER_WAIT_MS);
     if (code == GF_OK)
         code = known_job_check(known_job_find(&client->known_jobs, address), error);
     pthread_mutex_unlock(&client->lock);

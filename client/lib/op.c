@@ -80,7 +80,7 @@ gf_code op_submit(struct gf_op *op, bool background, gf_error *error)
         op_submit_part(op, op->other);
     }
     if (code == GF_OK && background)
-        drive_attend(client);
+        event_loop_attend(client);
     pthread_mutex_unlock(&client->lock);
     return code;
 }
@@ -125,9 +125,9 @@ void gf_op_free(gf_op *op)
     gf_client *client = op->client;
     if (!op_is_complete(op)) {
         pthread_mutex_lock(&client->lock);
-        drive_settle(client);
+        event_loop_settle(client);
         op_cancel(client, op);
-        drive_ended(client);
+        event_loop_ended(client);
         pthread_mutex_unlock(&client->lock);
     }
     request_free(op->push);
@@ -179,11 +179,11 @@ static void interrupt_ask(gf_client *client)
 
 static void choice_cancel(gf_client *client, const struct choice *choice)
 {
-    drive_settle(client);
+    event_loop_settle(client);
     for (size_t i = 0; i < choice->n; i++)
         if (choice->ops[i] != NULL && !op_is_complete(choice->ops[i]))
             op_cancel(client, choice->ops[i]);
-    drive_ended(client);
+    event_loop_ended(client);
 }
 
 /* Every wait for operations is this one. An interrupt completes the operations, so a caller needs
@@ -195,7 +195,8 @@ static size_t choice_wait(gf_client *client, const struct choice *choice, uint64
         const uint64_t check_ms =
             thread_interrupt.check != NULL ? clock_now_ms() + INTERRUPT_CHECK_MS : NEVER;
         const bool is_last = until_ms <= check_ms;
-        if (drive_until(client, choice_ready, choice, is_last ? until_ms : check_ms) || is_last)
+        if (event_loop_until(client, choice_ready, choice, is_last ? until_ms : check_ms) ||
+            is_last)
             break;
         interrupt_ask(client);
     }
@@ -252,7 +253,7 @@ bool gf_flush(gf_client *client, uint32_t timeout_ms)
 {
     const uint64_t until_ms = clock_after(clock_now_ms(), timeout_ms);
     pthread_mutex_lock(&client->lock);
-    const bool have_ended = drive_until(client, pushes_have_ended, client, until_ms);
+    const bool have_ended = event_loop_until(client, pushes_have_ended, client, until_ms);
     pthread_mutex_unlock(&client->lock);
     return have_ended;
 }

@@ -30,7 +30,7 @@ gf_code op_submit(struct gf_op *op, bool background, gf_error *error);
 gf_code op_start(gf_client *client, struct request *request, struct gf_op **op, gf_error *error);
 
 /* These functions start an operation without the background thread. It moves while a thread waits
- * for it, or in drive_together(). *op is NULL or must be freed, whatever the code is. */
+ * for it, or in event_loop_together(). *op is NULL or must be freed, whatever the code is. */
 gf_code transfer_start(gf_client *client, const gf_push_args *push, const gf_pull_args *pull,
                        gf_op **op, gf_error *error);
 gf_code job_create_start(gf_client *client, const gf_spec *spec, uint32_t timeout_ms, gf_op **op,

@@ -86,7 +86,7 @@ void gf_view_free(gf_view *view)
         pthread_mutex_lock(&client->lock);
         list_remove(&view->entry);
         if (lease_end(view->lease->end.link, view->lease))
-            drive_nudge(client);
+            event_loop_nudge(client);
         pthread_mutex_unlock(&client->lock);
     } else if (view->lease != NULL) {
         lease_end(NULL, view->lease);

@@ -286,11 +286,11 @@ def tuner(model):
         (tuner, "tuner"),
     ],
 )
-def test_an_unsupported_script_runs_as_without_gradfold(address, name, script, obstacle):
+def test_an_unsupported_script_runs_as_without_gradfold(address, name, script, unsupported_reason):
     run = start(address, name, 2, killed, script=script, dies=None)
     assert_same(run, start(address, None, 2, killed, script=script, dies=None))
     (line,) = (line for line in lines_of_gradfold(run) if "saved a checkpoint" not in line)
-    assert "cannot resume this Trainer" in line and obstacle in line
+    assert "cannot resume this Trainer" in line and unsupported_reason in line
     assert script is inside_steps or "saved a checkpoint" not in run.said
 
 

@@ -20,7 +20,7 @@ from gradfold._launcher.network import link_rates
 from gradfold._launcher.network.addresses import Route, host_of, route_to, servers_of
 from gradfold._launcher.network.join import ServerKeys
 from gradfold._launcher.network.machine_server import MachineServer
-from gradfold._launcher.network.rendezvous import Meeting
+from gradfold._launcher.network.rendezvous import Rendezvous
 from gradfold._launcher.network.shard_servers import ShardServers
 
 
@@ -38,7 +38,7 @@ class Launcher:
         """Returns the meeting of the next attempt."""
         self._number += 1
         attempt = Attempt(f"{self._number}-x", self._number, self._hosts, self._hosts)
-        return Meeting(self._client, self._job, attempt, self._rank, threading.Event())
+        return Rendezvous(self._client, self._job, attempt, self._rank, threading.Event())
 
     def start(self):
         self.entries = json.loads(self.servers.negotiate(self.meet()))

@@ -13,11 +13,11 @@ import pytest
 import gradfold
 from gradfold._mirror import transfer as machines_module
 from gradfold._mirror.directory import SMALL_BYTES, Directory
-from gradfold._mirror.manifest import State
+from gradfold._mirror.manifest import Manifest
 from gradfold._mirror.mirror import Mirror, PartlyShared
-from gradfold._mirror.scan_points import Cuts
+from gradfold._mirror.scan_points import ScanPoints
 from gradfold._mirror.store import Store
-from gradfold._mirror.transfer import Machines, MirrorError, Stopped
+from gradfold._mirror.transfer import Transfer, MirrorError, Stopped
 from gradfold._util import records
 
 LARGE = 2 * SMALL_BYTES
@@ -36,7 +36,7 @@ class Attempt:
         ]
         self.mirrors = []
         for rank, folder in enumerate(folders):
-            machines = Machines(self._communicators[rank], self.stop, lambda *_: None)
+            machines = Transfer(self._communicators[rank], self.stop, lambda *_: None)
             machines._wait = self._with_fuse(machines._wait)
             output = outputs[rank] if outputs else folder / "out"
             directory = Directory(output, "checkpoint-*" if is_trainer else "*", folder)
@@ -228,7 +228,7 @@ def test_a_state_with_a_path_that_leaves_the_directory_is_refused(path):
     file = f'{{"path":"{path}","blob":"{16 * "0"}","size":0,"modified_ns":0,"mode":0,"machine":0}}'
     for fields in (f'{{"files":[{file}]}}', f'{{"directories":["{path}"]}}'):
         with pytest.raises(ValueError, match="leaves the mirrored directory"):
-            records.decode(State, fields.encode())
+            records.decode(Manifest, fields.encode())
 
 
 def test_a_shared_directory_is_left_alone(address, two, tmp_path):
@@ -274,7 +274,7 @@ def test_two_lost_disks_are_an_error_and_no_start_from_scratch(address, two, tmp
 
 def test_machines_with_slow_and_fast_scans_have_a_recent_common_cut():
     costs, steps, step_seconds = [0.001, 0.3], 100_000, 0.05
-    machines, held_seconds = [Cuts() for _ in costs], 0.0
+    machines, held_seconds = [ScanPoints() for _ in costs], 0.0
     for step in range(1, steps):
         for cuts, seconds in zip(machines, costs):
             if step >= cuts.next_step:

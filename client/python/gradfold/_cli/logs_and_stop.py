@@ -16,7 +16,7 @@ from gradfold._launcher.options import Parser
 from gradfold._runs.run_directory import (
     AGENT_VARIABLE,
     STOP_SIGNAL,
-    RunFiles,
+    RunDirectory,
     oldest_cursor,
     read_log,
 )
@@ -42,7 +42,7 @@ def logs(argv: Sequence[str]) -> int:
     args = parser.parse_args(argv)
     if record := _find_on_hosts(args.job):
         return hosts.print_logs(record, args.events, args.follow)
-    run = _find(args.job, RunFiles.of_this_machine())
+    run = _find(args.job, RunDirectory.of_this_machine())
     is_detached = run.output.exists() and run.ready.exists()
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # for `gradfold logs | head`
     path = run.output if is_detached and not args.events else run.log
@@ -68,7 +68,7 @@ def stop(argv: Sequence[str]) -> int:
     parser.add("--this-machine", action="store_true", help="the other machines wait, or go on")
     parser.add_argument("job", nargs="?", metavar="JOB", help="as in gradfold status")
     args = parser.parse_args(argv)
-    runs = RunFiles.of_this_machine()
+    runs = RunDirectory.of_this_machine()
     alive = [run for run in runs if run.is_alive]
     on_hosts = [] if args.this_machine else [one for one in Record.all() if one.is_open]
     names = sorted({run.name for run in alive} | {record.name for record in on_hosts})
@@ -101,14 +101,14 @@ def _find_on_hosts(name: str | None) -> Record | None:
     if os.environ.get(AGENT_VARIABLE):  # the starting machine may be one of the hosts
         return None
     record = next((record for record in Record.all() if name in (None, record.name)), None)
-    runs = [run for run in RunFiles.of_this_machine() if name in (None, run.name)]
+    runs = [run for run in RunDirectory.of_this_machine() if name in (None, run.name)]
     if record and runs and not record.is_open:
         if runs[0].is_alive or runs[0].log.stat().st_mtime > record.saved_time:
             return None
     return record
 
 
-def _find(name: str | None, runs: list[RunFiles]) -> RunFiles:
+def _find(name: str | None, runs: list[RunDirectory]) -> RunDirectory:
     for run in runs:
         if name in (None, run.name):
             return run

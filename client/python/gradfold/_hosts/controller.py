@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from gradfold._hosts import environment, follow, project, record
 from gradfold._hosts.record import Job, Record
-from gradfold._hosts.setup import CONSENT_BYTES, Agent, Setup
+from gradfold._hosts.setup import CONSENT_BYTES, RemoteClient, Setup
 from gradfold._hosts.ssh import HostError, in_threads
 from gradfold._util.exit_status import ExitStatus
 
@@ -163,14 +163,14 @@ def _on_all(names: Sequence[str], function: Callable[[str], T]) -> dict[str, T]:
     return results
 
 
-def _start(run: Record, request: Request) -> dict[str, Agent]:
+def _start(run: Record, request: Request) -> dict[str, RemoteClient]:
     setups = _on_all(run.hosts, lambda name: Setup(run, name))
     _on_all(run.hosts, lambda name: setups[name].check())
     _on_all(run.hosts, lambda name: setups[name].check_space())
     run.freeze()
     run.save()
 
-    def prepare(name: str) -> Agent:
+    def prepare(name: str) -> RemoteClient:
         setups[name].install()
         agent = setups[name].connect(checks_gpu=True)
         agent.call("stop")  # a host that the last stop has not reached
@@ -202,7 +202,7 @@ def _start(run: Record, request: Request) -> dict[str, Agent]:
     return agents
 
 
-def _check_named_paths(run: Record, agent: Agent) -> None:
+def _check_named_paths(run: Record, agent: RemoteClient) -> None:
     """A directory may be one that the script makes itself."""
     lacking = agent.call("lacking", paths=project.named_paths(run.command))
     lacking = [path for path in lacking if project.is_outside(path) or path in run.files]
@@ -213,7 +213,7 @@ def _check_named_paths(run: Record, agent: Agent) -> None:
         logger.warning("%s: lacks '%s', which an argument names. %s", agent.host.name, path, remedy)
 
 
-def _find_addresses(run: Record, agents: dict[str, Agent], port: int) -> list[str]:
+def _find_addresses(run: Record, agents: dict[str, RemoteClient], port: int) -> list[str]:
     """Sets the ports. Returns the addresses at which the hosts reach each other's servers."""
     greetings = {name: secrets.token_hex(8) for name in run.hosts}
     offers = _on_all(
@@ -253,8 +253,8 @@ def _find_addresses(run: Record, agents: dict[str, Agent], port: int) -> list[st
 # -- Watching -------------------------------------------------------------------------------------
 
 
-def _attach(run: Record, agrees: bool, agents: dict[str, Agent] | None) -> int:
-    watching = follow.Watch(run, is_owner=True, is_new=agents is not None)
+def _attach(run: Record, agrees: bool, agents: dict[str, RemoteClient] | None) -> int:
+    watching = follow.Follower(run, is_owner=True, is_new=agents is not None)
     watching.start(agents or {})
     ends = watching.wait()
     status = follow.status_of(ends)
@@ -300,7 +300,7 @@ def _attach(run: Record, agrees: bool, agents: dict[str, Agent] | None) -> int:
 
 
 def _ask_all(
-    run: Record, question: Callable[[Agent], T], is_quiet: bool = False, names: Sequence[str] = ()
+    run: Record, question: Callable[[RemoteClient], T], is_quiet: bool = False, names: Sequence[str] = ()
 ) -> dict[str, T]:
     """Returns the answers of the hosts that give one. names: all hosts by default"""
     names = names or run.hosts
@@ -363,7 +363,7 @@ def reports(run: Record) -> list[dict[str, Any]]:
 
 def print_logs(run: Record, has_only_events: bool, follows: bool) -> int:
     if follows:
-        watching = follow.Watch(run, is_owner=False, is_new=True)
+        watching = follow.Follower(run, is_owner=False, is_new=True)
         watching.start({})
         watching.wait()
         return 0

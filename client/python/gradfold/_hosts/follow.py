@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from gradfold._hosts.protocol import Entry, entries_from
 from gradfold._hosts.record import Record
-from gradfold._hosts.setup import CONSENT_BYTES, Agent, Setup, size_of
+from gradfold._hosts.setup import CONSENT_BYTES, RemoteClient, Setup, size_of
 from gradfold._hosts.ssh import Host, HostError, Session, Unreachable
 from gradfold._util.exit_status import ExitStatus
 
@@ -85,7 +85,7 @@ class _Dashboard:
         self._forward = self._source = None
 
 
-class Watch:
+class Follower:
     """Has a thread for each host.
 
     Args:
@@ -101,7 +101,7 @@ class Watch:
         self._states: dict[str, End | HostError | None] = dict.fromkeys(record.hosts)
         self._is_over = threading.Event()
 
-    def start(self, agents: dict[str, Agent]) -> None:
+    def start(self, agents: dict[str, RemoteClient]) -> None:
         """agents: those that are connected already"""
         for name in self._record.hosts:
             arguments = name, agents.get(name)
@@ -133,7 +133,7 @@ class Watch:
             elif not (record := Record.find(self._record.name)) or not record.is_open:
                 return ends  # `gradfold stop` has reached the hosts that it could
 
-    def _follow(self, name: str, agent: Agent | None) -> None:
+    def _follow(self, name: str, agent: RemoteClient | None) -> None:
         setup, cursor, problem = Setup(self._record, name), None, ""
         bar_time = 0.0
 
@@ -175,7 +175,7 @@ class Watch:
                 is_away = isinstance(error, Unreachable)
                 time.sleep(RETRY_SECONDS if is_away else _SETUP_RETRY_SECONDS)
 
-    def _connect(self, setup: Setup) -> tuple[Agent, bool]:
+    def _connect(self, setup: Setup) -> tuple[RemoteClient, bool]:
         """Also returns whether the host had to be set up."""
         setup.check()
         if not setup.is_bare:
@@ -214,7 +214,7 @@ def status_of(ends: dict[str, End]) -> int:
     return 0 if 0 in statuses else min(statuses, key=lambda s: s == ExitStatus.INTERRUPTED)
 
 
-def fetch_results(record: Record, agent: Agent, asks: Callable[[str], bool]) -> bool:
+def fetch_results(record: Record, agent: RemoteClient, asks: Callable[[str], bool]) -> bool:
     """Returns False if the user has not agreed. Raises HostError and OSError."""
     directory, host = Path(record.directory), agent.host.name
     found = entries_from(agent.call("results"))

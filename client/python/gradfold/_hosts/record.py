@@ -103,7 +103,7 @@ class Record(Job):
 
     def save(self) -> None:
         self._path.parent.mkdir(parents=True, exist_ok=True)
-        run_directory.RunFiles(self._path.parent).write(
+        run_directory.RunDirectory(self._path.parent).write(
             self._path, json.dumps(dataclasses.asdict(self))
         )
 

@@ -24,7 +24,7 @@ from gradfold._hosts.protocol import Channel, Entries, Entry, copy_file, entries
 from gradfold._hosts.ssh import in_threads
 from gradfold._runs import crontab, daemon
 from gradfold._runs.reports import runs_of_this_machine
-from gradfold._runs.run_directory import AGENT_VARIABLE, Cursor, RunFiles, read_log
+from gradfold._runs.run_directory import AGENT_VARIABLE, Cursor, RunDirectory, read_log
 from gradfold._util.exit_status import ExitStatus
 
 _POLL_SECONDS = 0.1
@@ -33,11 +33,11 @@ _CONNECT_SECONDS = 3.0
 _DEFAULT_PORT = 7433
 
 
-class _Agent:
+class RemoteServer:
     """Each public method is a request, and gets that request's fields."""
 
     def __init__(self, channel: Channel, name: str) -> None:
-        self._channel, self._run = channel, RunFiles.of(name)
+        self._channel, self._run = channel, RunDirectory.of(name)
         self._directory = Path.home() / "gradfold-runs" / name
         self._state_file = self._directory.with_name(f".{self._run.directory.name}.json")
         self._state: dict[str, Any] = {"start_id": "", "cursor": [0, 0], "known": {}, "sent": []}
@@ -49,7 +49,7 @@ class _Agent:
 
     def _save(self) -> None:
         state = json.dumps(self._state | {"known": self._known})
-        RunFiles(self._state_file.parent).write(self._state_file, state)
+        RunDirectory(self._state_file.parent).write(self._state_file, state)
 
     def _gradfold(
         self, *words: str, variables: dict[str, str] | None = None
@@ -196,7 +196,7 @@ class _Agent:
         while True:
             is_alive = run.is_running
             if not is_alive and run.start.exists() and run.script.exists():  # after a reboot
-                daemon.start_keeper(run, subprocess.DEVNULL)
+                daemon.start_daemon(run, subprocess.DEVNULL)
                 is_alive = True
                 time.sleep(1)
             text, cursor = self._read_output(cursor)
@@ -267,7 +267,7 @@ def _own_addresses() -> list[str]:
 
 def main() -> None:
     channel = Channel(sys.stdin.buffer, sys.stdout.buffer)
-    agent = _Agent(channel, sys.argv[1])
+    agent = RemoteServer(channel, sys.argv[1])
     with contextlib.suppress(BrokenPipeError, EOFError):
         while True:
             name, fields = channel.receive()

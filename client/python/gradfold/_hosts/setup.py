@@ -73,7 +73,7 @@ echo "$driver" >"$packages/gpu-$(uname -n)"
 """
 
 
-class Agent:
+class RemoteClient:
     """The other end of agent.py. Call close() in any case."""
 
     def __init__(self, host: Host, session: Session) -> None:
@@ -210,7 +210,7 @@ class Setup:
         files = [f"printf %s {shlex.quote(text)} >{name}" for name, text in described.files.items()]
         return _BUILD.format(write_files="\n".join(files), commands=" && ".join(commands))
 
-    def connect(self, checks_gpu: bool = False) -> Agent:
+    def connect(self, checks_gpu: bool = False) -> RemoteClient:
         """Call install() first."""
         work = f'"$HOME"/gradfold-runs/{self.record.name}'
         roots = "".join(f":{work}/{shlex.quote(root)}" for root in self.record.environment.roots)
@@ -223,16 +223,16 @@ class Setup:
             f"check_gpu() {{ {_CHECK_GPU} }}; check_gpu" if checks_gpu else "",
             f'cd /; exec "$python" -m gradfold._hosts.remote {self.record.name}',
         ]
-        return Agent(self.host, self.host.start(self._script("\n".join(lines))))
+        return RemoteClient(self.host, self.host.start(self._script("\n".join(lines))))
 
-    def send_files(self, agent: Agent) -> None:
+    def send_files(self, agent: RemoteClient) -> None:
         missing = entries_from(agent.call("receive_files", files=self.record.files))
         agent.report_progress("sent", size_of(missing))
         with agent.talking() as channel:
             channel.send_files(self.record.frozen, {p: self.record.files[p] for p in missing})
         agent.result()
 
-    def start(self, agent: Agent, is_fresh: bool = False) -> tuple[int, str]:
+    def start(self, agent: RemoteClient, is_fresh: bool = False) -> tuple[int, str]:
         """Returns the exit status of `gradfold run --detach`, and its output."""
         record, name = self.record, self.host.name
         arguments = ["--job", record.name, "--nnodes", record.nnodes, *record.options]

@@ -43,8 +43,8 @@ def fit(original: Callable[..., object], trainer: Any, *args: object, **kwargs: 
             return original(trainer, *args, **kwargs)
     if not support.is_automatic():
         return original(trainer, *args, **kwargs)
-    if obstacle := _setup_obstacle(trainer):
-        support.refuse(obstacle, is_explicit=False)
+    if unsupported_reason := _unsupported_setup_reason(trainer):
+        support.refuse(unsupported_reason, is_explicit=False)
         return original(trainer, *args, **kwargs)
     hooks = _callback_class(_package_of(trainer))(every=None, is_explicit=False)
     trainer.callbacks = [*trainer.callbacks, hooks]
@@ -93,10 +93,10 @@ def _callback_class(package: str) -> type:
     return type("Resume", (Hooks, importlib.import_module(package).Callback), {})
 
 
-def _setup_obstacle(trainer: Any) -> str | None:
+def _unsupported_setup_reason(trainer: Any) -> str | None:
     """Raises RuntimeError if the Trainer is not made for the ranks of `gradfold run`."""
-    if obstacle := support.caller_obstacle():
-        return obstacle
+    if unsupported_reason := support.unsupported_caller_reason():
+        return unsupported_reason
     if any(is_a(c, "LearningRateFinder", "BatchSizeFinder") for c in trainer.callbacks):
         return "it runs Lightning's tuner"
     if is_a(trainer.strategy.launcher, "_MultiProcessingLauncher"):
@@ -105,8 +105,8 @@ def _setup_obstacle(trainer: Any) -> str | None:
         if not has_had_loop():
             raise RuntimeError(_other_world(trainer))
         return "it does not use all ranks"  # such as a probe on rank 0, after the real training
-    if obstacle := support.version_obstacle(_package_of(trainer).partition(".")[0]):
-        return obstacle
+    if unsupported_reason := support.unsupported_version_reason(_package_of(trainer).partition(".")[0]):
+        return unsupported_reason
     if is_a(trainer.strategy, "DeepSpeedStrategy"):
         return "it uses DeepSpeed"
     if is_a(trainer.strategy, "FSDPStrategy"):
@@ -271,11 +271,11 @@ class Hooks:
         self._is_prepared, self._is_pending = True, False
         if not is_launched() or self is not _last_hooks(trainer):
             return
-        if obstacle := _setup_obstacle(trainer):
+        if unsupported_reason := _unsupported_setup_reason(trainer):
             is_tuning = any(
                 getattr(callback, "_early_exit", False) for callback in trainer.callbacks
             )
-            support.refuse(obstacle, self._is_explicit and not is_tuning)
+            support.refuse(unsupported_reason, self._is_explicit and not is_tuning)
             return
         if reason := _missing_name(trainer):
             support.refuse_for_missing_name(reason, self._is_explicit)
@@ -287,8 +287,8 @@ class Hooks:
             return
         self._start.end_loading()
         loop = _Loop(trainer, self._start.schedulers)
-        if obstacle := support.state_obstacle(loop.stateful):
-            support.refuse(obstacle, self._is_explicit)
+        if unsupported_reason := support.unsupported_state_reason(loop.stateful):
+            support.refuse(unsupported_reason, self._is_explicit)
             return
         if not self._is_explicit:
             support.announce("Lightning")

@@ -57,7 +57,7 @@ def world_size() -> int:
     return int(os.environ.get("WORLD_SIZE", "1"))
 
 
-def version_obstacle(package: str) -> str | None:
+def unsupported_version_reason(package: str) -> str | None:
     """Counts the versions of all ranks, so that all choose the same integration."""
     _versions.warn_of_differences()
     version, oldest = sys.modules[package].__version__, OLDEST[package]
@@ -73,7 +73,7 @@ def _numbers(version: str) -> list[int]:
     return [int(number) for number in re.findall("[0-9]+", version)[:2]]
 
 
-def caller_obstacle() -> str | None:
+def unsupported_caller_reason() -> str | None:
     """Returns why no loop that begins now can be resumed, if there is a reason."""
     if is_inside_loop():
         return "it runs inside another checkpointed loop"
@@ -83,7 +83,7 @@ def caller_obstacle() -> str | None:
     return None
 
 
-def state_obstacle(objects: Iterable[object]) -> str | None:
+def unsupported_state_reason(objects: Iterable[object]) -> str | None:
     """Returns why some rank cannot save these objects. All ranks must make this call."""
     try:
         with Ranks().fail_together():
@@ -138,9 +138,9 @@ def _tell_of_results(directory: str) -> None:
     )
 
 
-def refuse(obstacle: str, is_explicit: bool) -> None:
+def refuse(unsupported_reason: str, is_explicit: bool) -> None:
     """Logs the obstacle, or raises TypeError if the script itself has asked for checkpoints."""
-    message = f"cannot resume this Trainer after a failure: {obstacle}"
+    message = f"cannot resume this Trainer after a failure: {unsupported_reason}"
     if is_explicit:
         raise TypeError(message)
     _log_once(logging.WARNING, f"{message}. It trains without gradfold's checkpoints")

@@ -50,16 +50,16 @@ _TRL_SUMS = ("_total_train_tokens",)
 
 def request(trainer: Any, every: int | None) -> None:
     """Notes that the script itself asks for checkpoints."""
-    if obstacle := _class_obstacle(trainer) or support.missing_name(TRAINER):
-        support.refuse(obstacle, is_explicit=True)
+    if unsupported_reason := _unsupported_class_reason(trainer) or support.missing_name(TRAINER):
+        support.refuse(unsupported_reason, is_explicit=True)
     setattr(trainer, _EVERY, every)
 
 
 def create(original: Callable[..., None], trainer: Any, *args: object, **kwargs: object) -> None:
     """Runs in the place of Trainer.__init__(). A subclass may never call Trainer.train()."""
     original(trainer, *args, **kwargs)
-    if support.is_automatic() and (obstacle := _class_obstacle(trainer)):
-        support.refuse(obstacle, is_explicit=False)
+    if support.is_automatic() and (unsupported_reason := _unsupported_class_reason(trainer)):
+        support.refuse(unsupported_reason, is_explicit=False)
 
 
 def train(
@@ -73,8 +73,8 @@ def train(
     is_explicit = hasattr(trainer, _EVERY)
     with contextlib.ExitStack() as cleanup:
         if is_explicit or support.is_automatic():
-            if obstacle := _class_obstacle(trainer) or _setup_obstacle(trainer):
-                support.refuse(obstacle, is_explicit)
+            if unsupported_reason := _unsupported_class_reason(trainer) or _unsupported_setup_reason(trainer):
+                support.refuse(unsupported_reason, is_explicit)
             elif reason := support.missing_name(TRAINER):
                 support.refuse_for_missing_name(reason, is_explicit)
             elif trainer_mirror.is_needed(trainer):
@@ -92,9 +92,9 @@ def train(
         return original(trainer, resume_from_checkpoint, *args, **kwargs)
 
 
-def _class_obstacle(trainer: Any) -> str | None:
-    if obstacle := support.version_obstacle("transformers"):
-        return obstacle
+def _unsupported_class_reason(trainer: Any) -> str | None:
+    if unsupported_reason := support.unsupported_version_reason("transformers"):
+        return unsupported_reason
     if not all(hasattr(type(trainer), name) for name in _LOOP):
         return None  # support.missing_name() tells the reason
     for name, callee in zip(_LOOP, _LOOP[1:]):
@@ -104,9 +104,9 @@ def _class_obstacle(trainer: Any) -> str | None:
     return None
 
 
-def _setup_obstacle(trainer: Any) -> str | None:
-    if trainer_mirror.is_needed(trainer) and (obstacle := trainer_mirror.obstacle(trainer)):
-        return obstacle
+def _unsupported_setup_reason(trainer: Any) -> str | None:
+    if trainer_mirror.is_needed(trainer) and (unsupported_reason := trainer_mirror.unsupported_reason(trainer)):
+        return unsupported_reason
     if trainer.hp_search_backend is not None:
         return "it is a trial of a hyperparameter search"
     if trainer.args.world_size != support.world_size():
@@ -114,7 +114,7 @@ def _setup_obstacle(trainer: Any) -> str | None:
             f"it uses {trainer.args.world_size} of {support.world_size()} ranks, so the ranks "
             "train apart (on CPUs, set use_cpu=True)"
         )
-    return support.caller_obstacle()
+    return support.unsupported_caller_reason()
 
 
 class _Progress:
@@ -273,8 +273,8 @@ class _Resume(_Callback):  # type: ignore[misc]
         # With this option, TRL updates the reference model during the training.
         if getattr(args, "sync_ref_model", False):
             stateful.append(getattr(trainer, "ref_model", None))
-        if obstacle := support.state_obstacle(stateful):
-            support.refuse(obstacle, self._is_explicit)
+        if unsupported_reason := support.unsupported_state_reason(stateful):
+            support.refuse(unsupported_reason, self._is_explicit)
             skip_loop()
             return
         self._manager = CheckpointManager(stateful, state.max_steps, getattr(trainer, _EVERY, None))

@@ -38,7 +38,7 @@ def is_needed(trainer: Any) -> bool:
     return bool(trainer.is_deepspeed_enabled or is_fsdp1)
 
 
-def obstacle(trainer: Any) -> str | None:
+def unsupported_reason(trainer: Any) -> str | None:
     args = trainer.args
     engine = "DeepSpeed" if trainer.is_deepspeed_enabled else "FSDP1"
     prefix = f"with {engine}, only the Trainer's own checkpoints can be resumed"

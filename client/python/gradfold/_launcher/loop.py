@@ -24,14 +24,14 @@ from gradfold._launcher.core.supervisor import step
 from gradfold._launcher.network.peers import Peers
 from gradfold._launcher.network.session import Session
 from gradfold._launcher.publisher import Publisher
-from gradfold._launcher.run_log import Owner
+from gradfold._launcher.run_log import RunLog
 from gradfold._launcher.storage.checkpoint_directory import MachineDirectory
 from gradfold._launcher.storage.disk import Disk
 from gradfold._launcher.workers.processes import WorkerProcesses
 from gradfold._launcher.workers.worker_socket import Inbox
 
 if TYPE_CHECKING:
-    from gradfold._launcher.workers.elastic_agent import Agent  # which imports PyTorch
+    from gradfold._launcher.workers.elastic_agent import ElasticAgent  # which imports PyTorch
 
 logger = logging.getLogger(__name__)
 
@@ -59,7 +59,7 @@ class Loop:
         disk: Disk,
         directory: MachineDirectory,
         publisher: Publisher,
-        owner: Owner,
+        run_log: RunLog,
     ) -> None:
         self._state, self._queue, self._job, self._connect = state, events_queue, job, connect
         self._peers, self._agent, self._inbox = peers, agent, inbox
@@ -71,7 +71,7 @@ class Loop:
         self._log_thread = threads.TaskThread(events_queue.put, "log")
         self._process_thread = threads.TaskThread(events_queue.put, "processes")
         self._notify_thread = threads.TaskThread(events_queue.put, "notify")
-        self._owner, self._processes = owner, WorkerProcesses()
+        self._run_log, self._processes = run_log, WorkerProcesses()
         self._session: Session | None = None
         self._epoch = time.time() - time.monotonic()
         self._tick_time = 0.0
@@ -109,7 +109,7 @@ class Loop:
             with contextlib.suppress(queue.Empty):
                 return self._queue.get(timeout=seconds)
         self._tick_time = time.monotonic() + _TICK_SECONDS
-        if lost := self._owner.replace_closed_output():
+        if lost := self._run_log.replace_closed_output():
             return lost
         if self._peers and (servers := self._peers.reachable()) != self._state.servers:
             return events.ServersSeen(servers)
@@ -122,11 +122,11 @@ class Loop:
             case events.Log(level, text):
                 self._log_thread.submit(functools.partial(logger.log, level, "%s", text))
             case events.Notify():
-                self._notify_thread.submit(functools.partial(self._owner.notify, action))
+                self._notify_thread.submit(functools.partial(self._run_log.notify, action))
             case events.MarkReady():
-                self._file_thread.submit(self._owner.mark_ready)
+                self._file_thread.submit(self._run_log.mark_ready)
             case events.MarkEnd():
-                self._file_thread.submit(self._owner.mark_end)
+                self._file_thread.submit(self._run_log.mark_end)
 
             case events.Connect(number, server):
                 connect = functools.partial(self._connect, server.address)
@@ -177,7 +177,7 @@ class Loop:
     def _save_record(self, record: MachineRecord) -> None:
         """The first record is that of an attempt or of a spare. No later start is the first."""
         self._directory.save(record)
-        self._owner.mark_started()
+        self._run_log.mark_started()
 
     def _prepare_disk(self, action: events.PrepareDisk) -> events.DiskPrepared:
         if action.set_aside:

@@ -132,7 +132,7 @@ class RunOptions:
         """Returns "gradfold" or "native", and the reason. Takes the numbers of this machine."""
         if self.backend != "auto":
             return self.backend, f"--backend {self.backend}"
-        obstacles = {
+        unsupported_reasons = {
             "--compression": self.compression != "none" and not self.sync_every,
             "--sync-every": self.sync_every,
             "--server": self.server,
@@ -140,7 +140,7 @@ class RunOptions:
             "no GPU": gpus == 0,
             "workers share a GPU": workers > gpus,
         }
-        if reason := next((reason for reason, holds in obstacles.items() if holds), None):
+        if reason := next((reason for reason, holds in unsupported_reasons.items() if holds), None):
             return "gradfold", reason
         return "native", "one machine, and a GPU for each worker"
 

@@ -48,7 +48,7 @@ from gradfold._launcher.storage.checkpoint_directory import SECRET_FILE, Machine
 from gradfold._launcher.storage.disk import Disk, create_snapshots
 from gradfold._launcher.workers.worker_socket import Inbox
 from gradfold._monitoring import status
-from gradfold._runs.run_directory import RunFiles
+from gradfold._runs.run_directory import RunDirectory
 from gradfold._util import env
 from gradfold._util.exit_status import ExitStatus
 from gradfold.distributed import check_pytorch
@@ -69,15 +69,15 @@ class Launcher:
     """All that outlives an attempt. The stack closes it.
 
     Args:
-        kept: The files of the run, if the keeper has started this launcher.
-        is_restart: An earlier launcher of the keeper has begun the run, so no question is asked.
+        detached: The files of the run, if the daemon has started this launcher.
+        is_restart: An earlier launcher of the daemon has begun the run, so no question is asked.
     """
 
     def __init__(
         self,
         options: RunOptions,
         stack: contextlib.ExitStack,
-        kept: RunFiles | None,
+        detached: RunDirectory | None,
         is_restart: bool,
     ) -> None:
         self._options = options
@@ -93,10 +93,10 @@ class Launcher:
                 ExitStatus.USAGE,
             )
         identity = identity_of(options)
-        self._name = kept.name if kept else choose_name(options, self._root, identity)
-        self._is_kept, self._is_restart = kept is not None, is_restart
-        self._owner = run_log.Owner(kept or RunFiles.of(self._name), self._is_kept, options.notify)
-        stack.callback(self._owner.close)
+        self._name = detached.name if detached else choose_name(options, self._root, identity)
+        self._is_detached, self._is_restart = detached is not None, is_restart
+        self._run_log = run_log.RunLog(detached or RunDirectory.of(self._name), self._is_detached, options.notify)
+        stack.callback(self._run_log.close)
         stack.push(self._log_end)
         self._job = self._name if options.nnodes.max == 1 else options.job or _UNNAMED_JOB
         self._secret_file = self._default_root / self._name / SECRET_FILE
@@ -121,14 +121,14 @@ class Launcher:
     def _log_end(self, _: object, error: BaseException | None, __: object) -> None:
         """The terminal gets these lines from the callers."""
         if isinstance(error, KeyboardInterrupt):
-            self._owner.write_last_line(str(error) or SIGNALLED)
+            self._run_log.write_last_line(str(error) or SIGNALLED)
         else:
-            self._owner.write_last_line(str(error) if error else "the job has finished")
+            self._run_log.write_last_line(str(error) if error else "the job has finished")
 
     def run(self) -> None:
         """Raises LaunchError after a failure, and KeyboardInterrupt after a signal."""
         if self._is_restart and self._directory.record.finished_at:
-            self._owner.mark_end()  # the launcher before this one did not get that far
+            self._run_log.mark_end()  # the launcher before this one did not get that far
             return
         self._start_network()
         event_queue = queue.SimpleQueue[events.Event]()
@@ -138,7 +138,7 @@ class Launcher:
         self._stack.callback(publisher.close)
         publisher.show(status.before_the_job(self._name, "waiting", "the job starts"))
         if self._server:
-            self._owner.note_dashboard(self._server.dashboard)
+            self._run_log.note_dashboard(self._server.dashboard)
             logger.info("the dashboard is at %s#%s", self._server.dashboard, self._job)
         try:
             state = self._supervise(event_queue, publisher)
@@ -169,12 +169,12 @@ class Launcher:
     ) -> State:
         """Returns the last state."""
         _import_torch()
-        from gradfold._launcher.workers.elastic_agent import Agent
+        from gradfold._launcher.workers.elastic_agent import ElasticAgent
 
         options, store, post = self._options, self._store, event_queue.put
         inbox, servers = Inbox(post), ShardServers(options.listen, self._summing_server)
         lifeline = str(self._private / "lifeline")
-        agent = Agent(post, options, self._job, inbox, servers, store, self._owner, lifeline)
+        agent = ElasticAgent(post, options, self._job, inbox, servers, store, self._run_log, lifeline)
         if self._is_restart and agent.gpus < (gpus := self._directory.record.gpus):
             raise LaunchError(f"PyTorch finds {agent.gpus} of {gpus} GPUs. Check `nvidia-smi`")
         store.snapshots = create_snapshots(agent.workers)
@@ -195,7 +195,7 @@ class Launcher:
         )
         if not self._peers:
             state.servers = [events.Server(options.server or state.settings.own_address or "")]
-        performers = self._peers, agent, inbox, disk, self._directory, publisher, self._owner
+        performers = self._peers, agent, inbox, disk, self._directory, publisher, self._run_log
         agent.serve(Loop(state, event_queue, self._job, self._connect, *performers).run)
         return state
 
@@ -257,7 +257,7 @@ class Launcher:
             default_name="" if options.job else default_name(options),
             changes=self._changes,
             hang_timeout=options.hang_timeout,
-            is_kept=self._is_kept,
+            is_detached=self._is_detached,
             has_mirror=options.mirror is not None,
             has_diloco=bool(options.sync_every),
             wants_advice=options.compression == "none" and not options.sync_every,
@@ -312,8 +312,8 @@ class Launcher:
             os.environ[env.TOKEN] = server.token
             return
 
-        join = options.join or Join.of_first_machine(self._secret_file, self._owner.saved_secret())
-        self._owner.keep_secret(join.secret)
+        join = options.join or Join.of_first_machine(self._secret_file, self._run_log.saved_secret())
+        self._run_log.keep_secret(join.secret)
         ports = [
             *(addresses.split(server)[1] for server in join.servers),
             record.port,

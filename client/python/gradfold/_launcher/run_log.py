@@ -12,35 +12,35 @@ from pathlib import Path
 
 from gradfold._launcher.core import events
 from gradfold._runs import notify, run_directory
-from gradfold._runs.run_directory import LogFile, Redactor, RunFiles
+from gradfold._runs.run_directory import LogFile, Redactor, RunDirectory
 from gradfold._util.log import printable
 
 logger = logging.getLogger(__name__)
 
 
-def kept_files() -> RunFiles | None:
-    """Returns the files of the run if the keeper has started this process."""
+def files_of_daemon() -> RunDirectory | None:
+    """Returns the files of the run if the daemon has started this process."""
     directory = os.environ.pop(run_directory.VARIABLE, None)
-    return RunFiles(Path(directory)) if directory else None
+    return RunDirectory(Path(directory)) if directory else None
 
 
-class Owner:
+class RunLog:
     """A launcher without a home directory works, too, but keeps no log.
 
     Args:
-        is_kept: The keeper has started this launcher.
+        is_detached: The daemon has started this launcher.
         notify: The command of --notify.
     """
 
-    def __init__(self, files: RunFiles, is_kept: bool, notify: str | None) -> None:
-        self._files, self._is_kept, self._notify = files, is_kept, notify
+    def __init__(self, files: RunDirectory, is_detached: bool, notify: str | None) -> None:
+        self._files, self._is_detached, self._notify = files, is_detached, notify
         self._variables = dict(os.environ)  # before the launcher adds those for workers
         self._redact, self._lock = Redactor(os.environ), threading.Lock()
         signal.signal(run_directory.STOP_SIGNAL, signal.default_int_handler)
         try:
             files.create()
             files.register_launcher()
-            if not (is_kept or files.start.exists()):
+            if not (is_detached or files.start.exists()):
                 files.ready.unlink(missing_ok=True)
         except OSError as error:
             logger.debug("cannot keep a log in '%s': %s", files.directory, error)
@@ -59,25 +59,25 @@ class Owner:
         """For a text that the terminal gets only after close()."""
         self._handler.handle(logging.makeLogRecord({"msg": text}))
 
-    # -- The keeper -------------------------------------------------------------------------------
+    # -- The daemon -------------------------------------------------------------------------------
 
     def saved_secret(self) -> str:
         """The secret outlives the checkpoints, so that the machine can come back without them."""
         return (
-            self._files.secret.read_text() if self._is_kept and self._files.secret.exists() else ""
+            self._files.secret.read_text() if self._is_detached and self._files.secret.exists() else ""
         )
 
     def keep_secret(self, secret: str) -> None:
         self._redact.secrets.add(secret)
-        if self._is_kept and secret != self.saved_secret():
+        if self._is_detached and secret != self.saved_secret():
             self._files.write(self._files.secret, secret)
 
     def mark_ready(self) -> None:
-        if self._is_kept and not self._files.ready.exists():
+        if self._is_detached and not self._files.ready.exists():
             self._files.write(self._files.ready, "")
 
     def mark_started(self) -> None:
-        if self._is_kept and not self._files.started.exists():
+        if self._is_detached and not self._files.started.exists():
             self._files.write(self._files.started, "")
 
     def note_dashboard(self, url: str) -> None:
@@ -88,12 +88,12 @@ class Owner:
         self._note(self._files.rank, str(rank))
 
     def _note(self, path: Path, text: str) -> None:
-        if self._is_kept:
+        if self._is_detached:
             with contextlib.suppress(OSError):  # the checkpoints report a full disk
                 self._files.write(path, text)
 
     def mark_end(self) -> None:
-        if self._is_kept:
+        if self._is_detached:
             self._files.end()
 
     # -- The user ---------------------------------------------------------------------------------

@@ -27,7 +27,7 @@ class Version(NamedTuple):
     """A file at a scan.
 
     Attributes:
-        edges: The first and the last bytes of a file that is not in a state yet, else None.
+        edges: The first and the last bytes of a file that is not in a manifest yet, else None.
     """
 
     size: int

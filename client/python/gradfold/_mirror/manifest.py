@@ -1,4 +1,4 @@
-"""What a mirrored directory contains, and how the changes of all machines give the next state."""
+"""What a mirrored directory contains, and how the changes of all machines give the next manifest."""
 
 import re
 from collections.abc import Sequence
@@ -29,13 +29,13 @@ class File:
         if not re.fullmatch("[0-9a-f]{16}", self.blob) or self.size < 0:
             raise ValueError(f"cannot use the entry of the file {self.path!r}")
 
-    def keepers(self, machines: int) -> set[int]:
+    def replicas(self, machines: int) -> set[int]:
         return {self.machine % machines, (self.machine + 1) % machines}
 
 
 @dataclass(frozen=True)
-class State:
-    """The directory at one cut.
+class Manifest:
+    """The directory at one scan point.
 
     Attributes:
         number: Grows with each state of a run.
@@ -77,7 +77,7 @@ def parents_of(path: str) -> list[str]:
     return ["/".join(names[:count]) for count in range(1, len(names))]
 
 
-def next_state(state: State, step: int, changes: Sequence[Changes]) -> State:
+def next_state(state: Manifest, step: int, changes: Sequence[Changes]) -> Manifest:
     """Takes the changes of each machine. If several have written one file, the first one counts.
 
     Often only rank 0 deletes an old checkpoint. So a directory that one machine has deleted loses
@@ -100,4 +100,4 @@ def next_state(state: State, step: int, changes: Sequence[Changes]) -> State:
         directories.update(machine.new_directories)
     directories.update(parent for path in [*files, *directories] for parent in parents_of(path))
     kept = [files[path] for path in sorted(files) if path not in directories]
-    return State(state.number + 1, step, kept, sorted(directories))
+    return Manifest(state.number + 1, step, kept, sorted(directories))

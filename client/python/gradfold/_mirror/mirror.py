@@ -9,9 +9,9 @@ import secrets
 from dataclasses import dataclass, field, replace
 
 from gradfold._mirror.directory import PROBE_PREFIX, Directory, Scan, Version
-from gradfold._mirror.manifest import Changes, File, State, next_state, parents_of
+from gradfold._mirror.manifest import Changes, File, Manifest, next_state, parents_of
 from gradfold._mirror.store import Store
-from gradfold._mirror.transfer import Machines, MirrorError, Pair
+from gradfold._mirror.transfer import Transfer, MirrorError, Pair
 
 logger = logging.getLogger(__name__)
 
@@ -27,7 +27,7 @@ class _Names:
 
 @dataclass(frozen=True)
 class _States:
-    states: list[State] = field(default_factory=list)
+    states: list[Manifest] = field(default_factory=list)
 
 
 @dataclass(frozen=True)
@@ -48,22 +48,22 @@ class Mirror:
     """
 
     def __init__(
-        self, directory: Directory, store: Store, machines: Machines, is_whole: bool
+        self, directory: Directory, store: Store, machines: Transfer, is_whole: bool
     ) -> None:
         self.directory, self._store, self._machines = directory, store, machines
         self._is_whole = is_whole
         self.is_shared = False
-        self.state = State()
+        self.state = Manifest()
         self._begun_ns = 0
         self._newest = Scan()
-        self._base = Scan()  # the directory of this machine at the cut of `state`
-        self._base_files: dict[str, File] = {}  # what the files of `_base` were in a state
+        self._base = Scan()  # the directory of this machine at the scan point of `state`
+        self._base_files: dict[str, File] = {}  # what the files of `_base` were in a manifest
         self._removed_directories: set[str] = set()  # by the mirror, and still in `_base`
 
     # -- Before the workers read the directory ----------------------------------------------------
 
     def restore(self) -> None:
-        """Makes the directory equal to the newest whole state. Raises PartlyShared, too."""
+        """Makes the directory equal to the newest complete manifest. Raises PartlyShared, too."""
         machines, store = self._machines, self._store
         was_deleted = not self.directory.path.exists() and store.is_resumable
         self.is_shared = self._find_sharing() if machines.count > 1 else not self._is_whole
@@ -93,7 +93,7 @@ class Mirror:
         self.state = replace(state, number=number)
         if not self.is_shared:
             machines.together(lambda: self._replace_files(own_states))
-        with contextlib.suppress(MirrorError):  # the next state reports a full disk
+        with contextlib.suppress(MirrorError):  # the next manifest reports a full disk
             self._commit_state(self.state)
 
     def _begin(self) -> None:
@@ -132,7 +132,7 @@ class Mirror:
         offers = self._machines.gather(replace(changes, written=adopted))
         self.commit(next_state(self.state, 0, offers), scans[0])
 
-    def _fetch(self, state: State, reserved_bytes: int = 0) -> bool:
+    def _fetch(self, state: Manifest, reserved_bytes: int = 0) -> bool:
         """Brings each file into the store or the directory of each machine, if that is possible.
 
         reserved_bytes: must stay free on the disk"""
@@ -149,7 +149,7 @@ class Mirror:
             holders = [rank for rank in range(machines.count) if file.blob in presents[rank]]
             if not holders:
                 return False
-            needed = file.keepers(machines.count).intersection(holders)
+            needed = file.replicas(machines.count).intersection(holders)
             for target in sorted(set(range(machines.count)).difference(holders)):
                 source = min(holders, key=lambda r: (file.blob not in intacts[r], sent_bytes[r]))
                 sent_bytes[source] += file.size
@@ -181,7 +181,7 @@ class Mirror:
                 return version
         return None
 
-    def _replace_files(self, own_states: list[State]) -> None:
+    def _replace_files(self, own_states: list[Manifest]) -> None:
         directory, scan = self.directory, self.directory.scan()
         wanted = {file.path: file for file in self.state.files}
         written = collections.defaultdict(list)
@@ -226,12 +226,12 @@ class Mirror:
     # -- While the workers run --------------------------------------------------------------------
 
     def scan(self) -> Scan:
-        """Is called at a cut, by another thread. Raises OSError."""
+        """Is called at a scan point, by another thread. Raises OSError."""
         if not self.is_shared:
             self._newest = self.directory.scan(self._newest)
         return self._newest
 
-    def propose(self, step: int, scan: Scan) -> State | None:
+    def propose(self, step: int, scan: Scan) -> Manifest | None:
         """Takes this machine's scan at a common cut. Returns None if nothing has changed."""
         state = next_state(self.state, step, self._machines.gather(self._changes(scan)))
         return None if replace(state, number=self.state.number) == self.state else state
@@ -251,14 +251,14 @@ class Mirror:
             sorted(base.directories - scan.directories - self._removed_directories),
         )
 
-    def commit(self, state: State, scan: Scan) -> None:
-        """Takes a result of propose(), and its scan. After an error, the state before counts."""
+    def commit(self, state: Manifest, scan: Scan) -> None:
+        """Takes a result of propose(), and its scan. After an error, the manifest before counts."""
         machines, store, before = self._machines, self._store, self.state
         new = sorted(set(state.files) - set(before.files), key=lambda file: file.path)
         own = [file for file in new if file.machine == machines.rank]
         transfers: dict[Pair, list[File]] = collections.defaultdict(list)
         for file in new:
-            for keeper in file.keepers(machines.count) - {file.machine}:
+            for keeper in file.replicas(machines.count) - {file.machine}:
                 transfers[file.machine, keeper].append(file)
 
         def take() -> None:
@@ -284,13 +284,13 @@ class Mirror:
 
     def _kept(self, files: list[File]) -> list[File]:
         machines = self._machines
-        return [file for file in files if machines.rank in file.keepers(machines.count)]
+        return [file for file in files if machines.rank in file.replicas(machines.count)]
 
-    def _commit_state(self, state: State) -> None:
+    def _commit_state(self, state: Manifest) -> None:
         self._machines.together(lambda: self._store.write(state))
         self._store.keep_only([state], self._kept(state.files))
 
-    def _pass_deletions_on(self, before: State) -> None:
+    def _pass_deletions_on(self, before: Manifest) -> None:
         """Removes what the workers of another machine have deleted, unless it has changed here."""
         directory, paths = self.directory, {file.path for file in self.state.files}
         for file in self._base_files.values():

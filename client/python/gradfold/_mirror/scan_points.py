@@ -15,9 +15,9 @@ _MAX_DEBT_SECONDS = 0.05  # so a single slow scan has no lasting effect
 _KEPT = 3  # scans for each power of two
 
 
-class Cuts(Generic[Scan]):
+class ScanPoints(Generic[Scan]):
     """Attributes:
-    next_step: Before which the workers must stand still again.
+    next_step: Before which the workers must pause again.
     scans: The newest ones, by their steps.
     """
 

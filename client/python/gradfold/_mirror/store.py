@@ -1,10 +1,10 @@
 """What one machine keeps of a mirrored directory. All methods raise OSError.
 
-STORE/state-N.json  a state
+STORE/state-N.json  a manifest
 STORE/blobs/NAME    a version of a file, with that file's time of change
 STORE/local.json    the versions that this machine's directory has, also outdated ones
 STORE/begun         has the time at which the run has first used the directory on this machine
-STORE/resumable     has the step of the newest state. Is missing while all states are empty
+STORE/resumable     has the step of the newest manifest. Is missing while all states are empty
 """
 
 import contextlib
@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from gradfold._mirror.directory import SMALL_BYTES, Directory, Version, read_edges
-from gradfold._mirror.manifest import File, State
+from gradfold._mirror.manifest import File, Manifest
 from gradfold._util import records
 from gradfold._util.files import fsync_path, write_atomically
 
@@ -55,25 +55,25 @@ class Store:
     def is_resumable(self) -> bool:
         return (self.path / RESUMABLE).exists()
 
-    def states(self) -> list[State]:
+    def states(self) -> list[Manifest]:
         return self._read("state-*.json")
 
     def local_files(self) -> list[File]:
         return [file for state in self._read("local.json") for file in state.files]
 
     def write_local_files(self, files: Iterable[File]) -> None:
-        self._write_file("local.json", records.encode(State(files=list(files))))
+        self._write_file("local.json", records.encode(Manifest(files=list(files))))
 
-    def _read(self, pattern: str) -> list[State]:
+    def _read(self, pattern: str) -> list[Manifest]:
         states = []
         for path in self.path.glob(pattern):
             try:
-                states.append(records.decode(State, path.read_bytes()))
+                states.append(records.decode(Manifest, path.read_bytes()))
             except (OSError, ValueError) as error:
                 logger.warning("cannot read '%s': %s", path, error)
         return states
 
-    def write(self, state: State) -> None:
+    def write(self, state: Manifest) -> None:
         fsync_path(self._blobs)
         self._write_file(f"state-{state.number}.json", records.encode(state))
         if state.files or state.step:
@@ -84,7 +84,7 @@ class Store:
     def _write_file(self, name: str, content: bytes) -> None:
         write_atomically(self.path / name, content, self.path / "partial", mode=0o666)
 
-    def keep_only(self, states: Iterable[State], files: Iterable[File]) -> None:
+    def keep_only(self, states: Iterable[Manifest], files: Iterable[File]) -> None:
         names = {f"state-{state.number}.json" for state in states} | {file.blob for file in files}
         for path in (*self.path.glob("state-*.json"), *self._blobs.glob("*")):
             if path.name not in names:

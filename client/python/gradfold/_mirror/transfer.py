@@ -41,7 +41,7 @@ class _Outcome:
     problem: str = ""
 
 
-class Machines:
+class Transfer:
     """Methods raise Stopped after `stop`, and errors.Error if a server or a machine is lost.
 
     Args:

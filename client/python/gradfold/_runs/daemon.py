@@ -1,10 +1,10 @@
 """`gradfold run --detach`: a small parent keeps the launcher alive, and cron starts that parent.
 
-1. detach() writes how the launcher is started, installs the line for cron, and starts the keeper in
+1. detach() writes how the launcher is started, installs the line for cron, and starts the daemon in
    a session of its own. It shows the output until the launcher is ready, or has ended.
-2. The keeper starts the launcher again for as long as start.json exists. The launcher deletes that
+2. The daemon starts the launcher again for as long as start.json exists. The launcher deletes that
    file when the job has finished or given up, and so does `gradfold stop`.
-3. A signal to the keeper or to the launcher ends nothing for good, because a shutdown sends these.
+3. A signal to the daemon or to the launcher ends nothing for good, because a shutdown sends these.
 """
 
 import contextlib
@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from gradfold._runs import crontab, notify, run_directory
-from gradfold._runs.run_directory import LogFile, Redactor, RunFiles
+from gradfold._runs.run_directory import LogFile, Redactor, RunDirectory
 from gradfold._util.exit_status import ExitStatus
 
 PAUSES = (2, 10, 30, 60)  # seconds after each short life of a launcher in a row; the last repeats
@@ -46,7 +46,7 @@ class DetachError(Exception):
     pass
 
 
-def detach(files: RunFiles, arguments: list[str], checkpoints: Path, on_news: str | None) -> int:
+def detach(files: RunDirectory, arguments: list[str], checkpoints: Path, on_news: str | None) -> int:
     """Returns the exit status of the command. Raises DetachError and OSError.
 
     on_news: the command of --notify"""
@@ -73,9 +73,9 @@ def detach(files: RunFiles, arguments: list[str], checkpoints: Path, on_news: st
     files.write(files.script, f"exec {shlex.join(words)}\n")
     after_reboot = _cover_reboots(files)
 
-    keeper = start_keeper(files, subprocess.PIPE)
-    if not _relay_until_ready(keeper, files):
-        return keeper.wait()
+    daemon = start_daemon(files, subprocess.PIPE)
+    if not _relay_until_ready(daemon, files):
+        return daemon.wait()
     print(
         f"gradfold run: job '{files.name}' goes on in the background, even if it is killed",
         f"gradfold run: {after_reboot}",
@@ -88,7 +88,7 @@ def detach(files: RunFiles, arguments: list[str], checkpoints: Path, on_news: st
     return 0
 
 
-def start_keeper(files: RunFiles, output: int) -> "subprocess.Popen[bytes]":
+def start_daemon(files: RunDirectory, output: int) -> "subprocess.Popen[bytes]":
     return subprocess.Popen(
         ["/bin/sh", files.script],
         stdin=subprocess.DEVNULL,
@@ -104,7 +104,7 @@ def _mount_point(path: Path) -> str:
     return str(next(parent for parent in (path, *path.parents) if os.path.ismount(parent)))
 
 
-def _cover_reboots(files: RunFiles) -> str:
+def _cover_reboots(files: RunDirectory) -> str:
     """Returns a sentence for the user."""
     try:
         crontab.install(files.script)
@@ -116,10 +116,10 @@ def _cover_reboots(files: RunFiles) -> str:
     return text if crontab.has_daemon() else f"{text}. But a reboot is not covered unless cron runs"
 
 
-def _relay_until_ready(keeper: "subprocess.Popen[bytes]", files: RunFiles) -> bool:
-    """Returns False if the keeper has ended before."""
-    assert keeper.stdout
-    with keeper.stdout as pipe:
+def _relay_until_ready(daemon: "subprocess.Popen[bytes]", files: RunDirectory) -> bool:
+    """Returns False if the daemon has ended before."""
+    assert daemon.stdout
+    with daemon.stdout as pipe:
         while True:
             is_ready = files.ready.exists()
             if select.select([pipe], [], [], 3 * _POLL_SECONDS)[0]:
@@ -131,8 +131,8 @@ def _relay_until_ready(keeper: "subprocess.Popen[bytes]", files: RunFiles) -> bo
                 return True
 
 
-class _Keeper:
-    def __init__(self, files: RunFiles, start: Start) -> None:
+class _Daemon:
+    def __init__(self, files: RunDirectory, start: Start) -> None:
         self._files, self._start = files, start
         self._redact = Redactor(start.variables)
         self._output, self._log = (LogFile(p, self._redact) for p in (files.output, files.log))
@@ -146,7 +146,7 @@ class _Keeper:
         while True:
             start_time = time.monotonic()
             status, text = self._run_launcher()
-            if not self._files.ready.exists():  # the user sees the mistake, and mends it
+            if not self._files.ready.exists():  # the user sees the mistake, and fixes it
                 self._files.end()
             if self._is_over:
                 return status if status >= 0 else ExitStatus.INTERRUPTED
@@ -230,8 +230,8 @@ def _restore_limits(start: Start) -> None:
 
 
 def main() -> None:
-    files = RunFiles(Path(sys.argv[2]))
-    with open(files.keeper_lock, "a") as lock:
+    files = RunDirectory(Path(sys.argv[2]))
+    with open(files.daemon_lock, "a") as lock:
         time_limit = time.monotonic() + 1.0  # others lock the file for a moment, to look
         while True:
             try:
@@ -248,7 +248,7 @@ def main() -> None:
             return
         os.environ["PATH"] = start.variables.get("PATH", os.defpath)  # for crontab
         _restore_limits(start)
-        status = _Keeper(files, start).run()
+        status = _Daemon(files, start).run()
         if not files.start.exists():
             with contextlib.suppress(OSError):  # a full disk
                 files.write(files.exit_status, str(status))

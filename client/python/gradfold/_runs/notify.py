@@ -1,4 +1,4 @@
-"""Runs the command of --notify, for the launcher and for the keeper."""
+"""Runs the command of --notify, for the launcher and for the daemon."""
 
 import contextlib
 import os
@@ -6,7 +6,7 @@ import signal
 import subprocess
 from collections.abc import Mapping
 
-WAIT_SECONDS = 300.0  # for which a job stands still before the user hears of it
+WAIT_SECONDS = 300.0  # for which a job stalls before the user hears of it
 _COMMAND_SECONDS = 60.0
 
 

@@ -5,7 +5,7 @@
     output, output.1    all output, with --detach or after the terminal has closed
     launcher-PID        is locked while that launcher runs
     start.json          how to start the launcher again. A run without it is never started
-    keep, keeper.lock   the script that starts the keeper, and the lock that it holds
+    keep, keeper.lock   the script that starts the daemon, and the lock that it holds
     ready, started      the launcher has come up; its --fresh has had its effect
     exit-status         of the launcher that has ended the run
     rank, dashboard     of this machine, for `gradfold run --hosts`
@@ -29,7 +29,7 @@ from typing import Any
 from gradfold._runs import crontab
 from gradfold._util.files import fsync_directory, is_locked, state_home, write_atomically
 
-VARIABLE = "GRADFOLD_KEPT_IN"  # the directory, in a launcher that the keeper has started
+VARIABLE = "GRADFOLD_KEPT_IN"  # the directory, in a launcher that the daemon has started
 AGENT_VARIABLE = "GRADFOLD_IN_AGENT"  # in commands that act for `gradfold run --hosts` on a host
 STOP_SIGNAL = signal.SIGRTMAX - 4  # asks a launcher to stop the job on all machines
 MAX_LOG_BYTES = 5 << 20  # of each file
@@ -77,13 +77,13 @@ def oldest_cursor(path: Path) -> Cursor:
         return [0, 0]
 
 
-class RunFiles:
+class RunDirectory:
     def __init__(self, directory: Path) -> None:
         self.directory, self.name = directory, directory.name.rpartition("@")[0]
         self.log, self.output = directory / "log", directory / "output"
         self.start, self.script = directory / "start.json", directory / "keep"
         self.ready, self.started = directory / "ready", directory / "started"
-        self.keeper_lock, self.secret = directory / "keeper.lock", directory / "secret"
+        self.daemon_lock, self.secret = directory / "keeper.lock", directory / "secret"
         self.exit_status, self.rank = directory / "exit-status", directory / "rank"
         self.dashboard = directory / "dashboard"
 
@@ -130,7 +130,7 @@ class RunFiles:
 
     @property
     def is_running(self) -> bool:
-        return bool(self.launchers()) or _is_in_use(self.keeper_lock)
+        return bool(self.launchers()) or _is_in_use(self.daemon_lock)
 
     @property
     def is_alive(self) -> bool:

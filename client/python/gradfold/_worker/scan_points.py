@@ -1,4 +1,4 @@
-"""Under --mirror, a worker stands still before some optimizer steps, while its launcher scans."""
+"""Under --mirror, a worker pauses before some optimizer steps, while its launcher scans."""
 
 import contextlib
 import functools

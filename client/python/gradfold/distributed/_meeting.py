@@ -102,7 +102,7 @@ def _owed_broadcast(votes: list[_Vote]) -> int | None:
     return None
 
 
-class Meetings:
+class CheckpointBarrier:
     """The meetings of all ranks of the default process group."""
 
     def __init__(

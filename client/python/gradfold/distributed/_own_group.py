@@ -20,7 +20,7 @@ from gradfold._torch_utils import internals
 from gradfold.distributed import _collectives as collectives
 from gradfold.distributed._bootstrap import Members, rendezvous
 from gradfold.distributed._group import Group
-from gradfold.distributed._meeting import Meetings
+from gradfold.distributed._meeting import CheckpointBarrier
 
 
 class OwnGroup:
@@ -31,7 +31,7 @@ class OwnGroup:
         self.rank, self.size = members.me, len(members.ranks)
         self._group = Group(members, seconds, is_shown=False, parent=parent)
         self._subgroups: dict[tuple[int, ...], OwnGroup] = {}
-        self.meetings = None if parent else Meetings(members, self.all_gather)
+        self.meetings = None if parent else CheckpointBarrier(members, self.all_gather)
 
     def all_gather(self, tensor: torch.Tensor) -> torch.Tensor:
         """Returns the tensors of all ranks, stacked."""

@@ -30,7 +30,7 @@ class Host:
     record: MachineRecord = field(default_factory=MachineRecord)
     history: History | None = None
     sources: dict = field(default_factory=dict)  # a hash for each name
-    slow_until: float = 0.0  # the disk stands still
+    slow_until: float = 0.0  # the disk stalls
     full_until: float = 0.0
 
 

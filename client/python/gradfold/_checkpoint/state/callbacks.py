@@ -113,14 +113,14 @@ class _Callback:
             if not callable(getattr(self._callback, key, None)):
                 device = device_of(self._model)
                 values[key] = placed(unpack(data.cpu().numpy()), own.get(key), device)
-        obstacles = self.missing(state)
-        obstacles += [key for key, value in values.items() if _lacks_factory(own.get(key), value)]
-        if not obstacles:
+        unsupported_reasons = self.missing(state)
+        unsupported_reasons += [key for key, value in values.items() if _lacks_factory(own.get(key), value)]
+        if not unsupported_reasons:
             for key, value in values.items():
                 # A tensor of the callback may be a weight of the model, so none is overwritten.
                 own[key] = replace_content(own.get(key), value, overwrites_tensors=False)
             self._loaded.update(values)
-        return obstacles
+        return unsupported_reasons
 
 
 class CallbackAttributes:

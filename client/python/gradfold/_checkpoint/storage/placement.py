@@ -41,8 +41,8 @@ def states_kept(manifest: Manifest, machines: Sequence[int]) -> dict[int, set[st
         return dict.fromkeys(range(count), everything)
     kept = collections.defaultdict[int, set[str]](set)
     for rank, machine in enumerate(machines):
-        for keeper in (machine, (machine + 1) % count):
-            kept[keeper].update(manifest.ranks[min(rank, len(manifest.ranks) - 1)].state)
+        for replica in (machine, (machine + 1) % count):
+            kept[replica].update(manifest.ranks[min(rank, len(manifest.ranks) - 1)].state)
     return kept
 
 

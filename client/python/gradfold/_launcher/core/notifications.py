@@ -26,7 +26,7 @@ def announce_end(state: State) -> None:
     if state.has_announced_end or not command.can_notify:
         return
     state.has_announced_end = True
-    is_crash_without_restart = end.may_pass and not state.settings.is_kept
+    is_crash_without_restart = end.may_pass and not state.settings.is_detached
     ends_only_machine = command.max_nodes == 1 and (end.is_final or is_crash_without_restart)
     is_chosen = end.is_of_job and state.wait.end_notifier == command.launcher
     if ends_only_machine or is_chosen:

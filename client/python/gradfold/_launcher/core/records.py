@@ -32,7 +32,7 @@ class Command:
     fresh: bool = False  # --fresh
     resume: bool = False  # --resume
     has_changes: bool = False  # the script is not that of the checkpoint, and may never have worked
-    is_restart: bool = False  # no person has given it, but the keeper of --detach
+    is_restart: bool = False  # no person has given it, but the daemon of --detach
     last_size: int = 0  # the machines in the last attempt of an earlier launcher
     can_notify: bool = False  # --notify
     objection: str = ""  # why the checkpoint of this machine needs --resume or --fresh

@@ -62,7 +62,7 @@ class Settings:
     default_name: str = ""  # see MachineRecord
     changes: list[str] = field(default_factory=list)  # of the command, since the checkpoint
     hang_timeout: float | None = None  # seconds; 0 turns the restarts after hangs off
-    is_kept: bool = False  # --detach
+    is_detached: bool = False  # --detach
     has_mirror: bool = False
     has_diloco: bool = False
     wants_advice: bool = False  # the command has no option for a slow network

@@ -24,7 +24,7 @@ from gradfold._client.client import Client
 from gradfold._client.kv import Values
 from gradfold._client.operation import Operation
 from gradfold._launcher.network import links
-from gradfold._launcher.network.rendezvous import Meeting
+from gradfold._launcher.network.rendezvous import Rendezvous
 
 logger = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ class _MeasurementError(Exception):
     """A machine has failed. All machines raise this error in the same step."""
 
 
-def measure(meeting: Meeting, servers: Sequence[tuple[str, str | None]]) -> list[float]:
+def measure(rendezvous: Rendezvous, servers: Sequence[tuple[str, str | None]]) -> list[float]:
     """Returns the bit/s of each server's link, or [] after an error. All members get one result.
 
     Args:
@@ -54,12 +54,12 @@ def measure(meeting: Meeting, servers: Sequence[tuple[str, str | None]]) -> list
     Raises:
         AttemptAborted: A machine has left.
     """
-    machines = len(meeting.attempt.members)
+    machines = len(rendezvous.attempt.members)
     try:
-        received = _read_together(meeting, "machines", servers[:machines], meeting.rank)
+        received = _read_together(rendezvous, "machines", servers[:machines], rendezvous.rank)
         rates = [min(sum(row), sum(column)) for row, column in zip(received, zip(*received))]
         if dedicated := servers[machines:]:
-            received = _read_together(meeting, "dedicated", dedicated, None)
+            received = _read_together(rendezvous, "dedicated", dedicated, None)
             # The machines cannot fill the links of more servers than there are machines.
             factor = max(1, len(dedicated) / machines)
             rates += [factor * sum(column) for column in zip(*received)]
@@ -69,20 +69,20 @@ def measure(meeting: Meeting, servers: Sequence[tuple[str, str | None]]) -> list
 
 
 def _read_together(
-    meeting: Meeting, name: str, servers: Sequence[tuple[str, str | None]], own: int | None
+    rendezvous: Rendezvous, name: str, servers: Sequence[tuple[str, str | None]], own: int | None
 ) -> list[list[float]]:
     """Returns the bit/s that each machine has received from each server.
 
     Args:
         own: The index of this machine's server. None if the servers are dedicated.
     """
-    job = meeting.job
+    job = rendezvous.job
     with contextlib.ExitStack() as stack, ThreadPoolExecutor(len(servers)) as pool:
         clients: dict[int, Client] = {}
 
         def prepare(index: int) -> float:
             clients[index] = stack.enter_context(links.connect(*servers[index], job))
-            if index == own or (own is None and meeting.rank == 0):
+            if index == own or (own is None and rendezvous.rank == 0):
                 for size in _VALUE_BYTES:
                     value = os.urandom(size)  # incompressible
                     clients[index].put(job, _KEY.format(size), value, lease=_LEASE_SECONDS)
@@ -98,7 +98,7 @@ def _read_together(
             except errors.Error as error:
                 logger.info("cannot measure the links, so all count as equal: %s", error)
                 report = _Report(has_failed=True)
-            reports = meeting.all_gather(f"rates/{name}/{step.__name__}", report)
+            reports = rendezvous.all_gather(f"rates/{name}/{step.__name__}", report)
             if any(report.has_failed for report in reports):
                 raise _MeasurementError
     return [report.rates for report in reports]

@@ -5,7 +5,7 @@ import socket
 
 from gradfold._launcher.network import addresses
 from gradfold._launcher.network.addresses import Route
-from gradfold._launcher.network.rendezvous import Meeting
+from gradfold._launcher.network.rendezvous import Rendezvous
 
 
 @dataclasses.dataclass(frozen=True)
@@ -15,19 +15,19 @@ class _Endpoint:
     routes: list[Route]  # to the servers
 
 
-def agree(meeting: Meeting, listen: str) -> tuple[str, int]:
+def agree(rendezvous: Rendezvous, listen: str) -> tuple[str, int]:
     """Returns the address of machine 0, and a port that is free there. Raises AttemptAborted."""
     with socket.socket() as probe:
         probe.bind(("", 0))
         port = probe.getsockname()[1]
-    if len(meeting.attempt.members) == 1:
+    if len(rendezvous.attempt.members) == 1:
         return addresses.LOOPBACK, port
     host = addresses.split(listen)[0]
     own = _Endpoint(
         "" if host in ("off", "0.0.0.0", "::") else host,
         port,
-        [addresses.route_to(server) for server in addresses.servers_of(meeting.client.address)],
+        [addresses.route_to(server) for server in addresses.servers_of(rendezvous.client.address)],
     )
-    offers = meeting.all_gather("master", own)
+    offers = rendezvous.all_gather("master", own)
     routes = [offer.routes for offer in offers]
     return offers[0].host or addresses.host_of(routes[0], routes), offers[0].port

@@ -18,7 +18,7 @@ _POLL_SECONDS = 0.5
 
 
 @dataclass(frozen=True)
-class Meeting:
+class Rendezvous:
     """A wait has no timeout. The supervisor ends it by `stop` if the attempt cannot go on.
 
     Attributes:

@@ -28,7 +28,7 @@ from gradfold._launcher.core.events import LinksProbed
 from gradfold._launcher.network import addresses, link_rates, links, shard_weights
 from gradfold._launcher.network.addresses import Route
 from gradfold._launcher.network.machine_server import MachineServer
-from gradfold._launcher.network.rendezvous import Meeting
+from gradfold._launcher.network.rendezvous import Rendezvous
 from gradfold._util import env
 
 logger = logging.getLogger(__name__)
@@ -68,7 +68,7 @@ class ShardServers:
     def __init__(self, listen: str, server: MachineServer | None) -> None:
         self._listen = listen
         self._server = server
-        self._meeting: Meeting
+        self._rendezvous: Rendezvous
         self._links: dict[int, links.Link] = {}  # by the rank of the machine
         self._coordinator: links.Link | None = None
         self._rates: dict[tuple[str, ...], list[float]] = {}  # by the members, of one measurement
@@ -88,25 +88,25 @@ class ShardServers:
         }
         return LinksProbed(silent, str(self._coordinator and self._coordinator.error or ""))
 
-    def negotiate(self, meeting: Meeting) -> str:
+    def negotiate(self, rendezvous: Rendezvous) -> str:
         """Returns GRADFOLD_SHARD_SERVERS for an attempt. Raises AttemptAborted."""
         self.stop_probing()
-        self._meeting = meeting
-        self._coordinator = links.Link(meeting.client.address, None, meeting.job, period=20)
+        self._rendezvous = rendezvous
+        self._coordinator = links.Link(rendezvous.client.address, None, rendezvous.job, period=20)
         servers = []
-        if len(self._meeting.attempt.members) > 1:
+        if len(self._rendezvous.attempt.members) > 1:
             try:
                 servers = self._agree()
             except _ShardingError as error:
-                address = self._meeting.client.address
+                address = self._rendezvous.client.address
                 if self._server and address == self._server.local_address:
                     address = "this machine"
                 logger.info("all gradients go through %s, because %s", address, error)
         return json.dumps([vars(server) for server in servers])
 
     def _agree(self) -> list[_Server]:
-        rank = self._meeting.rank
-        listed = addresses.servers_of(self._meeting.client.address)
+        rank = self._rendezvous.rank
+        listed = addresses.servers_of(self._rendezvous.client.address)
         offers = self._all_gather("routes", lambda: self._offer_routes(listed))
         routes = [offer.routes for offer in offers]
 
@@ -115,13 +115,13 @@ class ShardServers:
         own = _Negotiation(
             address=addresses.joined(host, self._server.port),
             token=self._server.token,
-            rates=self._rates.get(tuple(self._meeting.attempt.members), []),
+            rates=self._rates.get(tuple(self._rendezvous.attempt.members), []),
         )
         offers = self._all_gather("servers", lambda: own)
         servers = [_Server(offer.address, offer.token, i) for i, offer in enumerate(offers)]
         servers[rank].address = self._server.local_address
 
-        job, own_server = self._meeting.job, self._server
+        job, own_server = self._rendezvous.job, self._server
         self._all_gather("reached", lambda: _probe_all(servers, job, rank, own_server))
         for machine, server in enumerate(servers):
             self._links[machine] = links.Link(server.address, server.token, job)
@@ -148,9 +148,9 @@ class ShardServers:
         if len(servers) > 2 and not is_one_host:
             # A machine that left during the measurement has no result, and takes that of another.
             measured = max(offer.rates for offer in offers) or link_rates.measure(
-                self._meeting, [(server.address, server.token) for server in servers]
+                self._rendezvous, [(server.address, server.token) for server in servers]
             )
-            self._rates = {tuple(self._meeting.attempt.members): measured}
+            self._rates = {tuple(self._rendezvous.attempt.members): measured}
             if measured:
                 logger.debug("Mbit/s of the links: %s", [round(rate / 1e6) for rate in measured])
                 rates = shard_weights.without_noise(measured, machines)
@@ -159,7 +159,7 @@ class ShardServers:
         self._report_slow_links(servers, rates)
 
     def _report_slow_links(self, servers: list[_Server], rates: list[float]) -> None:
-        attempt = self._meeting.attempt
+        attempt = self._rendezvous.attempt
         names = [host for host, member in zip(attempt.hosts, attempt.slots) if member]
         usual_rate = max(rates[: len(names)])
         names += [server.address for server in servers[len(names) :]]
@@ -181,7 +181,7 @@ class ShardServers:
             offer = make_offer()
         except _ShardingError as error:
             offer = _Negotiation(problem=f"{socket.gethostname()} {error}")
-        offers = self._meeting.all_gather(f"sharding/{step}", offer)
+        offers = self._rendezvous.all_gather(f"sharding/{step}", offer)
         for offer in offers:
             if offer.problem:
                 raise _ShardingError(offer.problem)
@@ -194,7 +194,7 @@ class ShardServers:
             raise _ShardingError("has no server")
         if os.environ.get(env.INSECURE) in ("1", "on", "true", "yes"):
             raise _ShardingError(f"has {env.INSECURE}, and the servers of the machines need TLS")
-        if len(self._meeting.attempt.members) > MAX_MACHINES:
+        if len(self._rendezvous.attempt.members) > MAX_MACHINES:
             raise _ShardingError(f"is one of more than {MAX_MACHINES} machines")
         return _Negotiation(routes=[addresses.route_to(address) for address in listed])
 

@@ -1,6 +1,6 @@
 """Runs the mirrors of one attempt: that of --mirror, and one for each Trainer that asks for it.
 
-Each mirror has two threads. One answers the workers, and scans while they stand still. The other
+Each mirror has two threads. One answers the workers, and scans while they pause. The other
 one takes part in the collectives of the launchers. gradfold/_mirror/__init__.py has the story.
 """
 
@@ -22,13 +22,13 @@ from gradfold._client.communicator import Communicator, ShardServer
 from gradfold._launcher import threads
 from gradfold._launcher.core import events
 from gradfold._launcher.errors import LaunchError
-from gradfold._launcher.network.rendezvous import Meeting
+from gradfold._launcher.network.rendezvous import Rendezvous
 from gradfold._mirror.directory import Directory, Scan
-from gradfold._mirror.manifest import State
+from gradfold._mirror.manifest import Manifest
 from gradfold._mirror.mirror import Mirror, PartlyShared
-from gradfold._mirror.scan_points import Cuts
+from gradfold._mirror.scan_points import ScanPoints
 from gradfold._mirror.store import Store
-from gradfold._mirror.transfer import Machines, MirrorError, Stopped
+from gradfold._mirror.transfer import Transfer, MirrorError, Stopped
 from gradfold._util import formatting
 from gradfold.distributed._bootstrap import prefix_of_attempt
 
@@ -66,12 +66,12 @@ class Mirrors:
         self,
         post: threads.Post,
         answer: Reply,
-        meeting: Meeting,
+        rendezvous: Rendezvous,
         store: LocalStore,
         shard_servers: str,
         workers: int,
     ) -> None:
-        self.post, self.answer, self.meeting = post, answer, meeting
+        self.post, self.answer, self.rendezvous = post, answer, rendezvous
         self.store, self.workers = store, workers
         self.stop = threading.Event()
         self._shard_servers = shard_servers
@@ -106,7 +106,7 @@ class Mirrors:
 
     def _wait_for(self, event: threading.Event) -> None:
         while not event.wait(_POLL_SECONDS):
-            self.meeting.raise_if_aborted()
+            self.rendezvous.raise_if_aborted()
 
     def close(self) -> None:
         """Waits for the threads, so that none touches the files in the next attempt."""
@@ -116,8 +116,8 @@ class Mirrors:
             runner.copier.join()
 
     def connect(self, loop: int) -> Communicator | None:
-        meeting = self.meeting
-        if len(meeting.attempt.members) == 1:
+        rendezvous = self.rendezvous
+        if len(rendezvous.attempt.members) == 1:
             return None
         servers = [
             ShardServer(entry["address"], entry["token"], entry["share"], entry["machine"])
@@ -125,11 +125,11 @@ class Mirrors:
             if entry["share"]
         ]
         return Communicator(
-            meeting.job,
-            f"{prefix_of_attempt(meeting.attempt.id)}mirror{loop}",
-            meeting.rank,
-            len(meeting.attempt.members),
-            address=meeting.client.address,
+            rendezvous.job,
+            f"{prefix_of_attempt(rendezvous.attempt.id)}mirror{loop}",
+            rendezvous.rank,
+            len(rendezvous.attempt.members),
+            address=rendezvous.client.address,
             servers=servers,
             timeout=math.inf,
         )
@@ -149,15 +149,15 @@ class _Runner:
         self.refusal = ""
         self._is_partly_shared = False
         self._mirror: Mirror
-        self._cuts = Cuts[Scan]()
+        self._cuts = ScanPoints[Scan]()
         self._has_last_cut = False
         self._changed = threading.Condition()  # guards the two attributes above
         self._work_time = self._report_time = self._start_time = time.monotonic()
         self._log_time = -math.inf
         self._failures = 0  # of copies, in a row
-        self._rest_time = 0.0  # before which the files in `_restless` cause no state
-        self._restless: set[str] = set()
-        self._restless_states = 0
+        self._rest_time = 0.0  # before which the files in `_frequently_changed` cause no state
+        self._frequently_changed: set[str] = set()
+        self._frequent_changes = 0
         self.copier = threads.start(mirrors.post, "mirror", self._run_copier)
         threads.start(mirrors.post, "cuts", self._serve_workers)
 
@@ -247,7 +247,7 @@ class _Runner:
         mirrors, communicator = self._mirrors, None
         try:
             communicator = mirrors.connect(self._loop)
-            machines = Machines(communicator, mirrors.stop, self._on_transfer)
+            machines = Transfer(communicator, mirrors.stop, self._on_transfer)
             if self._open(machines):
                 self._copy_until_the_end(machines)
             if communicator:
@@ -269,7 +269,7 @@ class _Runner:
             if not mirrors.stop.is_set():
                 self.ended.set()
 
-    def _open(self, machines: Machines) -> bool:
+    def _open(self, machines: Transfer) -> bool:
         """Returns False if there is nothing to copy in this attempt."""
         path = self._mirrors.store.mirror_directory(self._loop)
         store = Store(path, self._is_trainer, self._on_work)
@@ -292,7 +292,7 @@ class _Runner:
         self.opened.set()
         return not is_off
 
-    def _copy_until_the_end(self, machines: Machines) -> None:
+    def _copy_until_the_end(self, machines: Transfer) -> None:
         done = 0  # the step of the last cut that needs no further try
         while True:
             scans, is_last = self._wait_for_scans(after=done)
@@ -337,7 +337,7 @@ class _Runner:
         raise Stopped
 
     def _copy(self, step: int, scan: Scan, is_rested: bool) -> bool:
-        """Returns False if the cut is to be tried again."""
+        """Returns False if the scan point is to be tried again."""
         mirror, before = self._mirror, self._mirror.state
         self._start_time = self._report_time = time.monotonic()
         state = mirror.propose(step if self._is_trainer else 0, scan)
@@ -346,8 +346,8 @@ class _Runner:
             return True
         new = set(state.files) - set(before.files)
         paths = {file.path for file in new}
-        is_restless = bool(paths) and paths <= self._restless
-        if not is_rested and (is_restless or self._failures > 1):
+        changes_frequently = bool(paths) and paths <= self._frequently_changed
+        if not is_rested and (changes_frequently or self._failures > 1):
             return False
         try:
             mirror.commit(state, scan)
@@ -355,17 +355,17 @@ class _Runner:
             self._on_failure(error, is_last=step == _LAST_CUT)
             return True
         now = time.monotonic()
-        self._restless_states = self._restless_states + 1 if is_restless else 0
-        self._restless = paths
+        self._frequent_changes = self._frequent_changes + 1 if changes_frequently else 0
+        self._frequently_changed = paths
         # A log changes in each step. Its copies must not keep the link and the disk busy.
         self._rest_time = now + max(
-            3 * (now - self._start_time), min(self._restless_states / 10, 10)
+            3 * (now - self._start_time), min(self._frequent_changes / 10, 10)
         )
         is_news = self._is_trainer or self._failures > 1 or now > self._log_time + _LOG_SECONDS
-        if new and is_news and not (is_restless and self._restless_states > 3):
+        if new and is_news and not (changes_frequently and self._frequent_changes > 3):
             self._log_time = now
             what = self._path / f"checkpoint-{step}" if self._is_trainer else self._path
-            logger.info("mirrored '%s' %s", what, self._cost(State(files=list(new))))
+            logger.info("mirrored '%s' %s", what, self._cost(Manifest(files=list(new))))
         self._failures = 0
         self._tell_supervisor()
         return True
@@ -385,7 +385,7 @@ class _Runner:
                 error,
             )
 
-    def _cost(self, state: State) -> str:
+    def _cost(self, state: Manifest) -> str:
         files, seconds = (
             formatting.counted(len(state.files), "file"),
             time.monotonic() - self._start_time,

@@ -38,10 +38,10 @@ from gradfold._launcher.core import events
 from gradfold._launcher.errors import AttemptAborted, LaunchError
 from gradfold._launcher.network import links, master_address, session
 from gradfold._launcher.network.machine_server import dying_with_launcher
-from gradfold._launcher.network.rendezvous import Meeting
+from gradfold._launcher.network.rendezvous import Rendezvous
 from gradfold._launcher.network.shard_servers import ShardServers
 from gradfold._launcher.options import RunOptions
-from gradfold._launcher.run_log import Owner
+from gradfold._launcher.run_log import RunLog
 from gradfold._launcher.storage import disk
 from gradfold._launcher.storage.mirror_threads import Mirrors
 from gradfold._launcher.workers.worker_socket import Inbox
@@ -75,7 +75,7 @@ class _Past:
     has_gap: bool
 
 
-class Agent:
+class ElasticAgent:
     """The workers of this machine. Raises LaunchError if torchrun rejects an option.
 
     Args:
@@ -91,12 +91,12 @@ class Agent:
         inbox: Inbox,
         servers: ShardServers,
         store: LocalStore,
-        owner: Owner,
+        run_log: RunLog,
         lifeline: str,
     ) -> None:
         _silence_torchrun()
         self._post, self._options, self._job = post, options, job
-        self._inbox, self._servers, self._store, self._owner = inbox, servers, store, owner
+        self._inbox, self._servers, self._store, self._run_log = inbox, servers, store, run_log
         self._launches = queue.SimpleQueue[_Launch]()
         self._launch: _Launch | None = None
         self._interrupt_times: list[float] = []
@@ -147,7 +147,7 @@ class Agent:
             except queue.Empty:
                 continue
             ended = self._run(launch, supervisor)
-            if lost := self._owner.replace_closed_output():  # which may explain a failure
+            if lost := self._run_log.replace_closed_output():  # which may explain a failure
                 self._post(lost)
             self._inbox.post_after_messages(ended)
 
@@ -174,8 +174,8 @@ class Agent:
         try:
             with self._connect(launch) as client:
                 order = launch.order
-                meeting = Meeting(client, self._job, order.attempt, order.rank, launch.stop)
-                self._call_torchrun(launch, meeting, supervisor)
+                rendezvous = Rendezvous(client, self._job, order.attempt, order.rank, launch.stop)
+                self._call_torchrun(launch, rendezvous, supervisor)
             return events.WorkersEnded(has_succeeded=True)
         except ChildFailedError as error:  # torchrun has ended the other workers with a signal
             rank, failure = next(iter(error.failures.items()))
@@ -211,25 +211,25 @@ class Agent:
         raise AttemptAborted
 
     def _call_torchrun(
-        self, launch: _Launch, meeting: Meeting, supervisor: threading.Thread
+        self, launch: _Launch, rendezvous: Rendezvous, supervisor: threading.Thread
     ) -> None:
         order = launch.order
-        self._owner.note_rank(order.rank)
+        self._run_log.note_rank(order.rank)
         if order.rank == 0:
-            meeting.delete_earlier_keys()
+            rendezvous.delete_earlier_keys()
         pasts = []
         if len(order.attempt.members) > 1:
-            pasts = meeting.all_gather("history", _Past(order.history, order.has_gap))
-        servers = self._servers.negotiate(meeting)
+            pasts = rendezvous.all_gather("history", _Past(order.history, order.has_gap))
+        servers = self._servers.negotiate(rendezvous)
         store = dataclasses.replace(self._store, generation=order.attempt.generation)
         variables = self._variables(order, store) | {env.SHARD_SERVERS: servers}
         launch.mirrors = Mirrors(
-            self._post, self._inbox.answer, meeting, store, servers, self.workers
+            self._post, self._inbox.answer, rendezvous, store, servers, self.workers
         )
         if self._options.mirror:
             launch.mirrors.open_directory(self._options.mirror)
-        master = master_address.agree(meeting, self._options.listen)
-        meeting.raise_if_aborted()
+        master = master_address.agree(rendezvous, self._options.listen)
+        rendezvous.raise_if_aborted()
         # A launcher that has been there all the time knows more than the file of a new one.
         pasts = [past for past in pasts if not past.has_gap] or pasts
         self._post(events.MachinesMet([past.history for past in pasts]))
@@ -243,7 +243,7 @@ class Agent:
             if (faults := self._servers.faults()) != last_faults:
                 self._post(last_faults := faults)
 
-        self._handler = _RendezvousHandler(meeting, master, watch)
+        self._handler = _RendezvousHandler(rendezvous, master, watch)
         assert self._config.logs_specs
         logs = _WorkerVariables(self._config.logs_specs, variables)
         config = dataclasses.replace(self._config, logs_specs=logs)
@@ -274,15 +274,15 @@ class Agent:
 class _RendezvousHandler(elastic.RendezvousHandler):
     """Tells torchrun of one attempt. `watch` is called again and again while the workers run."""
 
-    def __init__(self, meeting: Meeting, master: tuple[str, int], watch: Callable[[], None]):
-        self._meeting, self._master, self._watch = meeting, master, watch
+    def __init__(self, rendezvous: Rendezvous, master: tuple[str, int], watch: Callable[[], None]):
+        self._rendezvous, self._master, self._watch = rendezvous, master, watch
 
     def next_rendezvous(self) -> elastic.RendezvousInfo:
-        meeting = self._meeting
-        prefix = f"{job_keys.attempt_prefix(meeting.attempt.id)}torchrun/"
-        store = Store(meeting.client, meeting.job, prefix, meeting.raise_if_aborted)
+        rendezvous = self._rendezvous
+        prefix = f"{job_keys.attempt_prefix(rendezvous.attempt.id)}torchrun/"
+        store = Store(rendezvous.client, rendezvous.job, prefix, rendezvous.raise_if_aborted)
         master = elastic.RendezvousStoreInfo(*self._master)
-        return elastic.RendezvousInfo(store, meeting.rank, len(meeting.attempt.members), master)
+        return elastic.RendezvousInfo(store, rendezvous.rank, len(rendezvous.attempt.members), master)
 
     def num_nodes_waiting(self) -> int:
         self._watch()
@@ -292,7 +292,7 @@ class _RendezvousHandler(elastic.RendezvousHandler):
         return "gradfold"
 
     def get_run_id(self) -> str:
-        return self._meeting.job
+        return self._rendezvous.job
 
     def is_closed(self) -> bool:
         return False
