@@ -161,7 +161,7 @@ def _after_optimizer_step(optimizer: Optimizer, *_: object) -> None:
         learning_rates.optimizers.add(optimizer)
     if step == _CHECK_STEP:
         _check_master_weights(optimizer)
-        if world.place() is None and (reason := why_nothing_is_synchronized()):  # see _first_step
+        if world.place() is None and (reason := why_nothing_is_synchronized()):  # see first_step.py
             _warn_once(f"--sync-every has had no effect so far: {reason}")
     registry.weight_copies.inspect(optimizer)
 

@@ -300,7 +300,10 @@ def _attach(run: Record, agrees: bool, agents: dict[str, RemoteClient] | None) -
 
 
 def _ask_all(
-    run: Record, question: Callable[[RemoteClient], T], is_quiet: bool = False, names: Sequence[str] = ()
+    run: Record,
+    question: Callable[[RemoteClient], T],
+    is_quiet: bool = False,
+    names: Sequence[str] = (),
 ) -> dict[str, T]:
     """Returns the answers of the hosts that give one. names: all hosts by default"""
     names = names or run.hosts

@@ -105,7 +105,9 @@ def _unsupported_setup_reason(trainer: Any) -> str | None:
         if not has_had_loop():
             raise RuntimeError(_other_world(trainer))
         return "it does not use all ranks"  # such as a probe on rank 0, after the real training
-    if unsupported_reason := support.unsupported_version_reason(_package_of(trainer).partition(".")[0]):
+    if unsupported_reason := support.unsupported_version_reason(
+        _package_of(trainer).partition(".")[0]
+    ):
         return unsupported_reason
     if is_a(trainer.strategy, "DeepSpeedStrategy"):
         return "it uses DeepSpeed"

@@ -73,7 +73,9 @@ def train(
     is_explicit = hasattr(trainer, _EVERY)
     with contextlib.ExitStack() as cleanup:
         if is_explicit or support.is_automatic():
-            if unsupported_reason := _unsupported_class_reason(trainer) or _unsupported_setup_reason(trainer):
+            if unsupported_reason := _unsupported_class_reason(
+                trainer
+            ) or _unsupported_setup_reason(trainer):
                 support.refuse(unsupported_reason, is_explicit)
             elif reason := support.missing_name(TRAINER):
                 support.refuse_for_missing_name(reason, is_explicit)
@@ -105,7 +107,9 @@ def _unsupported_class_reason(trainer: Any) -> str | None:
 
 
 def _unsupported_setup_reason(trainer: Any) -> str | None:
-    if trainer_mirror.is_needed(trainer) and (unsupported_reason := trainer_mirror.unsupported_reason(trainer)):
+    if trainer_mirror.is_needed(trainer) and (
+        unsupported_reason := trainer_mirror.unsupported_reason(trainer)
+    ):
         return unsupported_reason
     if trainer.hp_search_backend is not None:
         return "it is a trial of a hyperparameter search"

@@ -31,7 +31,7 @@ from gradfold._launcher.workers.processes import WorkerProcesses
 from gradfold._launcher.workers.worker_socket import Inbox
 
 if TYPE_CHECKING:
-    from gradfold._launcher.workers.elastic_agent import ElasticAgent  # which imports PyTorch
+    pass  # which imports PyTorch
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +54,7 @@ class Loop:
         job: str,
         connect: Callable[[str], Client],
         peers: Peers | None,
-        agent: "Agent",
+        agent: "ElasticAgent",
         inbox: Inbox,
         disk: Disk,
         directory: MachineDirectory,

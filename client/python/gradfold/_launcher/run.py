@@ -95,7 +95,9 @@ class Launcher:
         identity = identity_of(options)
         self._name = detached.name if detached else choose_name(options, self._root, identity)
         self._is_detached, self._is_restart = detached is not None, is_restart
-        self._run_log = run_log.RunLog(detached or RunDirectory.of(self._name), self._is_detached, options.notify)
+        self._run_log = run_log.RunLog(
+            detached or RunDirectory.of(self._name), self._is_detached, options.notify
+        )
         stack.callback(self._run_log.close)
         stack.push(self._log_end)
         self._job = self._name if options.nnodes.max == 1 else options.job or _UNNAMED_JOB
@@ -174,7 +176,9 @@ class Launcher:
         options, store, post = self._options, self._store, event_queue.put
         inbox, servers = Inbox(post), ShardServers(options.listen, self._summing_server)
         lifeline = str(self._private / "lifeline")
-        agent = ElasticAgent(post, options, self._job, inbox, servers, store, self._run_log, lifeline)
+        agent = ElasticAgent(
+            post, options, self._job, inbox, servers, store, self._run_log, lifeline
+        )
         if self._is_restart and agent.gpus < (gpus := self._directory.record.gpus):
             raise LaunchError(f"PyTorch finds {agent.gpus} of {gpus} GPUs. Check `nvidia-smi`")
         store.snapshots = create_snapshots(agent.workers)
@@ -312,7 +316,9 @@ class Launcher:
             os.environ[env.TOKEN] = server.token
             return
 
-        join = options.join or Join.of_first_machine(self._secret_file, self._run_log.saved_secret())
+        join = options.join or Join.of_first_machine(
+            self._secret_file, self._run_log.saved_secret()
+        )
         self._run_log.keep_secret(join.secret)
         ports = [
             *(addresses.split(server)[1] for server in join.servers),

@@ -64,7 +64,9 @@ class RunLog:
     def saved_secret(self) -> str:
         """The secret outlives the checkpoints, so that the machine can come back without them."""
         return (
-            self._files.secret.read_text() if self._is_detached and self._files.secret.exists() else ""
+            self._files.secret.read_text()
+            if self._is_detached and self._files.secret.exists()
+            else ""
         )
 
     def keep_secret(self, secret: str) -> None:

@@ -1,4 +1,4 @@
-"""What a mirrored directory contains, and how the changes of all machines give the next manifest."""
+"""What a mirrored directory contains, and how all machines' changes give the next manifest."""
 
 import re
 from collections.abc import Sequence

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from gradfold._mirror.directory import PROBE_PREFIX, Directory, Scan, Version
 from gradfold._mirror.manifest import Changes, File, Manifest, next_state, parents_of
 from gradfold._mirror.store import Store
-from gradfold._mirror.transfer import Transfer, MirrorError, Pair
+from gradfold._mirror.transfer import MirrorError, Pair, Transfer
 
 logger = logging.getLogger(__name__)
 

@@ -46,7 +46,9 @@ class DetachError(Exception):
     pass
 
 
-def detach(files: RunDirectory, arguments: list[str], checkpoints: Path, on_news: str | None) -> int:
+def detach(
+    files: RunDirectory, arguments: list[str], checkpoints: Path, on_news: str | None
+) -> int:
     """Returns the exit status of the command. Raises DetachError and OSError.
 
     on_news: the command of --notify"""
@@ -239,7 +241,7 @@ def main() -> None:
                 break
             except BlockingIOError:
                 if time.monotonic() > time_limit:
-                    sys.exit("another keeper runs")
+                    sys.exit("another daemon runs")
                 time.sleep(_POLL_SECONDS)
         try:
             start = Start(*json.loads(files.start.read_text()))

@@ -88,12 +88,12 @@ class RunDirectory:
         self.dashboard = directory / "dashboard"
 
     @classmethod
-    def of(cls, name: str) -> "RunFiles":
+    def of(cls, name: str) -> "RunDirectory":
         """Hosts may share a home directory."""
         return cls(root() / f"{name}@{socket.gethostname()}")
 
     @classmethod
-    def of_this_machine(cls) -> list["RunFiles"]:
+    def of_this_machine(cls) -> list["RunDirectory"]:
         """Returns the runs that go on first, and then the newest."""
         host = socket.gethostname()
         runs = [cls(log.parent) for log in root().glob("*/log") if log.match(f"*@{host}/log")]

@@ -81,7 +81,7 @@ class World:
         return self.servers.get(address) if self.reaches(seen_from, address) else None
 
     def cut(self, name, others=None):
-        """ScanPoints a host off from some others, or from all. Returns the function that fixes that."""
+        """Cuts a host off from some others, or from all. Returns the function that undoes that."""
         others = {*self.hosts, DEDICATED} if others is None else set(others)
         cables = {pair for other in others - {name} for pair in ((name, other), (other, name))}
         self.note(name, f"* is cut off from {sorted(others - {name})}")

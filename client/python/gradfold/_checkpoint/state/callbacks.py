@@ -114,7 +114,9 @@ class _Callback:
                 device = device_of(self._model)
                 values[key] = placed(unpack(data.cpu().numpy()), own.get(key), device)
         unsupported_reasons = self.missing(state)
-        unsupported_reasons += [key for key, value in values.items() if _lacks_factory(own.get(key), value)]
+        unsupported_reasons += [
+            key for key, value in values.items() if _lacks_factory(own.get(key), value)
+        ]
         if not unsupported_reasons:
             for key, value in values.items():
                 # A tensor of the callback may be a weight of the model, so none is overwritten.

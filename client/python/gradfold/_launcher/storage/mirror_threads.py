@@ -28,7 +28,7 @@ from gradfold._mirror.manifest import Manifest
 from gradfold._mirror.mirror import Mirror, PartlyShared
 from gradfold._mirror.scan_points import ScanPoints
 from gradfold._mirror.store import Store
-from gradfold._mirror.transfer import Transfer, MirrorError, Stopped
+from gradfold._mirror.transfer import MirrorError, Stopped, Transfer
 from gradfold._util import formatting
 from gradfold.distributed._bootstrap import prefix_of_attempt
 

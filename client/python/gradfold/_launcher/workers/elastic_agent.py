@@ -282,7 +282,9 @@ class _RendezvousHandler(elastic.RendezvousHandler):
         prefix = f"{job_keys.attempt_prefix(rendezvous.attempt.id)}torchrun/"
         store = Store(rendezvous.client, rendezvous.job, prefix, rendezvous.raise_if_aborted)
         master = elastic.RendezvousStoreInfo(*self._master)
-        return elastic.RendezvousInfo(store, rendezvous.rank, len(rendezvous.attempt.members), master)
+        return elastic.RendezvousInfo(
+            store, rendezvous.rank, len(rendezvous.attempt.members), master
+        )
 
     def num_nodes_waiting(self) -> int:
         self._watch()
