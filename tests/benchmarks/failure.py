@@ -104,7 +104,7 @@ class Machine:
         self.peak_bytes = max(self.peak_bytes, anonymous + sum(shared.values()))
 
     def _processes(self) -> list[Path]:
-        """Returns the processes in the network namespace of this machine, except for its daemon."""
+        """Returns the processes in the network namespace of this machine, except for its keeper."""
         network, processes = os.readlink(f"/proc/{self._host.pid}/ns/net"), []
         for process in Path("/proc").glob("[0-9]*"):
             with contextlib.suppress(OSError):

@@ -212,7 +212,7 @@ def test_a_detached_run_outlives_its_launcher_and_a_reboot_and_then_leaves_nothi
     (home.folder / "hold").unlink()
     home.boot()
     wait_for(home, "the job has finished", name="log")
-    wait_until(lambda: not home.processes(), "the end of the keeper")
+    wait_until(lambda: not home.processes(), "the end of the daemon")
 
     assert home.crontab() == ["0 1 * * * backup"] and not (directory / "start.json").exists()
     output = home.gradfold("logs", "night")[1]

@@ -53,6 +53,9 @@ def logs(argv: Sequence[str]) -> int:
         sys.stdout.buffer.write(lines)
         sys.stdout.buffer.flush()
         if not lines and not may_grow:
+            with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
+                file.seek(cursor[1])  # a full disk may have cut the last line off
+                sys.stdout.buffer.write(file.read())
             return 0
         if not lines:
             time.sleep(_POLL_SECONDS)

@@ -74,7 +74,7 @@ echo "$driver" >"$packages/gpu-$(uname -n)"
 
 
 class RemoteClient:
-    """The other end of agent.py. Call close() in any case."""
+    """The other end of remote.py. Call close() in any case."""
 
     def __init__(self, host: Host, session: Session) -> None:
         self.host, self._session = host, session

@@ -31,7 +31,7 @@ from gradfold._launcher.workers.processes import WorkerProcesses
 from gradfold._launcher.workers.worker_socket import Inbox
 
 if TYPE_CHECKING:
-    pass  # which imports PyTorch
+    from gradfold._launcher.workers.elastic_agent import ElasticAgent  # which imports PyTorch
 
 logger = logging.getLogger(__name__)
 

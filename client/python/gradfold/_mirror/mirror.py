@@ -258,8 +258,8 @@ class Mirror:
         own = [file for file in new if file.machine == machines.rank]
         transfers: dict[Pair, list[File]] = collections.defaultdict(list)
         for file in new:
-            for keeper in file.replicas(machines.count) - {file.machine}:
-                transfers[file.machine, keeper].append(file)
+            for replica in file.replicas(machines.count) - {file.machine}:
+                transfers[file.machine, replica].append(file)
 
         def take() -> None:
             foreign = [file for file in self._kept(new) if file.machine != machines.rank]

@@ -4,7 +4,7 @@ STORE/state-N.json  a manifest
 STORE/blobs/NAME    a version of a file, with that file's time of change
 STORE/local.json    the versions that this machine's directory has, also outdated ones
 STORE/begun         has the time at which the run has first used the directory on this machine
-STORE/resumable     has the step of the newest manifest. Is missing while all states are empty
+STORE/resumable     has the step of the newest manifest. Is missing while all manifests are empty
 """
 
 import contextlib

@@ -1,4 +1,4 @@
-"""ScanPoints a collective into pieces that fit into one pinned buffer, and moves them.
+"""Cuts a collective into pieces that fit into one pinned buffer, and moves them.
 
 1. A piece has an equal share of each part of the collective. The cut depends only on the sizes,
    because the ranks must agree on it even if their tensors are on different kinds of devices.
