@@ -168,7 +168,9 @@ def test_a_worker_waits_for_its_server_and_says_so_once(tmp_path, said):
     assert said("waiting for the server") == 1
 
 
-def test_ctrl_c_ends_the_wait_for_a_server():
+def test_ctrl_c_ends_the_wait_for_a_server(request):
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
+    request.addfinalizer(lambda: signal.signal(signal.SIGINT, before))
     with server.Server() as own, gradfold.connect("{}:{}".format(*own.address)) as client:
         worker = Worker(client, "job")
         own.stop()

@@ -40,9 +40,7 @@ def test_only_the_library_in_the_variable_is_loaded():
 def test_a_library_that_does_not_fit_is_refused(tmp_path):
     """One library lacks a function, the other has another version."""
     functions = "".join(
-        f"void {name}(void) {{}}\n"
-        for name in dir(ffi.lib)
-        if name != "gf_version"
+        f"void {name}(void) {{}}\n" for name in dir(ffi.lib) if name != "gf_version"
     )
     for name, text, words in (
         ("older", "", "has no function gf_version(): the library is older"),
