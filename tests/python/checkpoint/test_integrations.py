@@ -269,7 +269,7 @@ def tuner(model):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "script, obstacle",
+    "script, unsupported_reason",
     [
         (inside_steps, "inside another checkpointed loop"),
         (search_of_the_trainer, "hyperparameter search"),

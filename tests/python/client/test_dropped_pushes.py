@@ -145,4 +145,4 @@ def test_the_last_push_of_a_client_that_is_never_closed_counts(client, address, 
     start = f"import gradfold, numpy\naddress, job = {address!r}, {job.name!r}\n"
     start += "ones = {'w': numpy.ones(2**21, 'f4')}"
     subprocess.run([sys.executable, "-c", start + body], check=True)
-    assert (client.pull(job, 0, wait=False)["w"] == 1).all()
+    assert (client.pull(job, 0)["w"] == 1).all()
