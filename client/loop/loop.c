@@ -56,14 +56,14 @@ struct gf_loop {
     uint64_t step;          /* the current step, or the next one */
     uint64_t steps_at_load; /* steps that the job had done when the state was loaded */
     bool is_as_loaded;      /* no step has ended since the state was loaded or saved */
-    bool is_past_finish; /* the loaded checkpoint is one of gf_loop_finish(), which is not said */
-    bool has_begun;      /* gf_loop_next_step() was called */
+    bool is_past_finish;    /* gf_loop_finish() saved the loaded checkpoint; a warning is due */
+    bool has_begun;         /* gf_loop_next_step() was called */
     bool is_replay;
     uint32_t index;             /* of the last micro-batch that the program has got */
     uint64_t computing_from_ms; /* when the program got it */
     struct packed_state before; /* the state before the step, if that is needed */
 
-    uint64_t updates; /* that this worker has made with a real mean */
+    uint64_t updates; /* optimizer steps that this worker has made */
     enum rehearsal microbatch_rehearsal, update_rehearsal;
     struct packed_state rehearsed;      /* the state before the micro-batch, or after the update */
     struct packed_state first_gradient; /* of the rehearsed micro-batch */
@@ -96,7 +96,8 @@ static bool copy_state(gf_loop *loop, struct packed_state *to)
            (packed_state_copy(to, &state, &error) == GF_OK || loop_fail_with(&loop->job, &error));
 }
 
-/* A state that set_state() writes can get further arrays, and other types. */
+/* Checks that a saved state can be loaded. The shapes must match. If the program has no set_state
+ * callback, the number of arrays and their dtypes must match, too. */
 static bool check_fit(gf_loop *loop, const gf_state *own, const gf_state *saved)
 {
     const bool is_fixed = loop->args.set_state == NULL;
@@ -177,7 +178,7 @@ static bool load_newest(gf_loop *loop)
            take_checkpoint(loop, &head, &loop->before);
 }
 
-/* is_first: of the workers that save now, this one goes ahead. */
+/* Saves a checkpoint. Unless is_first, it first gives another worker a short time to do so. */
 static bool save_state(gf_loop *loop, bool is_first)
 {
     struct checkpoint_save *save = &loop->microbatches.save;
@@ -188,7 +189,8 @@ static bool save_state(gf_loop *loop, bool is_first)
            checkpoint_save_end(&loop->job, save);
 }
 
-/* Takes the checkpoint of this step if it differs from `before`. A later one cannot be compared. */
+/* Loads the server's checkpoint of this step if it differs from this worker's copy, `before`. Does
+ * nothing if the server's checkpoint is of another step. */
 static bool repair_drift(gf_loop *loop, bool *was_repaired)
 {
     struct checkpoint_head head;
@@ -248,7 +250,7 @@ static bool check_arguments(struct loop_job *job, const gf_loop_args *args)
            loop_fail(job, GF_INVALID_ARGUMENT, "cannot begin an elastic loop: %s", wrong);
 }
 
-/* Copies the names and shapes, by packing them with items of no bytes. */
+/* Copies the names, shapes and dtypes of the gradients. An empty typestr packs no data. */
 static bool keep_gradients(gf_loop *loop, const gf_loop_args *args, gf_state *like)
 {
     gf_error error;
@@ -425,7 +427,8 @@ static const char *unchanged_weights(const gf_loop *loop)
     return name;
 }
 
-/* Later in a training, an update may be too small to change a bit. */
+/* Fails if an update with a nonzero gradient has left the state unchanged. Only the first steps are
+ * checked: later, an update may be too small to change a bit. */
 static bool check_update_has_effect(gf_loop *loop)
 {
     if (loop->step > EARLY_STEP_MAX || means_are_zero(&loop->microbatches.means))

@@ -16,7 +16,8 @@ bool part_has_microbatches(const struct part *part)
     return part->elastic && !part->internal;
 }
 
-/* NAN: the round has no loss. Any client can create an elastic part with other nodes. */
+/* Returns the round's loss, which is the last node, or NAN if there is none. The node is checked,
+ * because any client can create an elastic part whose last node is no float64 scalar. */
 static double round_loss(const struct round *round)
 {
     double loss = NAN;

@@ -145,7 +145,8 @@ struct reservation admission_reservation_for_keys(const struct part *part, uint6
     return reservation;
 }
 
-/* A grace can still close the round of a part that gets no request. */
+/* A part with pushes in its open round keeps the memory for its sums: the end of a grace period can
+ * close that round without a further request. */
 struct reservation admission_used_reservation(const struct part *part)
 {
     const struct round *open = round_open(part);

@@ -56,7 +56,7 @@ struct batch {
     bool measures;                 /* the fold estimates norms */
     uint64_t measured_max;         /* nodes with more tensors add nothing to the norms of workers */
     uint64_t bytes;                /* bytes of all tensors */
-    bool is_small;                 /* the fold takes less time than to wake a thread twice */
+    bool is_small;                 /* folding is faster than handing it to another thread */
     struct results *before;        /* the residuals of the round before; NULL: none */
     atomic_bool failed; /* the sums were not stored, or an in-place fold gave a bad sum */
     unsigned n_tasks;
