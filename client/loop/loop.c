@@ -145,11 +145,14 @@ static bool set_state(gf_loop *loop, const struct packed_state *from)
 static bool compare_state(gf_loop *loop, const struct packed_state *copy, bool *differs,
                           char text[static DIFFERENCE_TEXT_MAX])
 {
-    struct packed_state now = {0};
-    const bool is_copied = copy_state(loop, &now);
-    *differs = is_copied && state_difference(&copy->state, &now.state, text);
-    packed_state_free(&now);
-    return is_copied;
+    gf_state now;
+    gf_error error;
+    if (!get_state(loop, &now))
+        return false;
+    if (state_check(&now, &error) != GF_OK)
+        return loop_fail_with(&loop->job, &error);
+    *differs = state_difference(&copy->state, &now, text);
+    return true;
 }
 
 /* -- Checkpoints ------------------------------------------------------------------------------- */
@@ -462,7 +465,7 @@ static bool repeat_update(gf_loop *loop)
 static bool check_repeated_update(gf_loop *loop)
 {
     char text[DIFFERENCE_TEXT_MAX];
-    bool differs;
+    bool differs = false;
     if (!compare_state(loop, &loop->rehearsed, &differs, text))
         return false;
     packed_state_free(&loop->rehearsed);
@@ -541,7 +544,7 @@ bool gf_loop_is_replay(const gf_loop *loop)
 static bool check_state_is_unchanged(gf_loop *loop)
 {
     char text[DIFFERENCE_TEXT_MAX];
-    bool differs;
+    bool differs = false;
     if (!compare_state(loop, &loop->rehearsed, &differs, text))
         return false;
     packed_state_free(&loop->rehearsed);

@@ -99,6 +99,11 @@ static gf_code pack_state(struct packer *packer, const gf_state *state, gf_error
     return GF_OK;
 }
 
+gf_code state_check(const gf_state *state, gf_error *error)
+{
+    return pack_state(&(struct packer){0}, state, error);
+}
+
 static gf_code grow_data(struct packed_state *packed, uint64_t room, gf_error *error)
 {
     if (room <= packed->room)

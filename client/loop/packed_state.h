@@ -23,6 +23,9 @@ bool array_bytes(const gf_array *array, uint64_t *bytes);
 /* NULL: the state has no array with this name. hint: the index at which it probably is. */
 const gf_array *state_find(const gf_state *state, const char *name, size_t hint);
 
+/* GF_INVALID_ARGUMENT: an array lacks a name, a type, a shape or data. */
+gf_code state_check(const gf_state *state, gf_error *error);
+
 /* Replaces the content by a copy of the state, which must lie elsewhere. */
 gf_code packed_state_copy(struct packed_state *packed, const gf_state *state, gf_error *error);
 
