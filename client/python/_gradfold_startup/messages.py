@@ -1,4 +1,4 @@
-"""All that a worker tells or asks its launcher. Each message is one datagram on one Unix socket.
+"""The messages from a worker to its launcher. Each message is one datagram on one Unix socket.
 
 Datagrams need no connection, so any thread and any fork can send, and all arrive in one order. The
 socket has an abstract name, which a sandbox without the launcher's files reaches, too. Other users
@@ -126,23 +126,26 @@ class KeepSnapshot(NamedTuple):
 class OpenMirror(NamedTuple):
     """Restores a Trainer's checkpoints. The answer is the newest one's step, 0, or an error text.
 
-    This and the next two questions get their answer when all local ranks have asked.
+    This and the next two requests get their answer when all local ranks have asked.
     """
 
     loop: int
     directory: list[str]  # the parts of its absolute path
 
 
-class Cut(NamedTuple):
-    """This rank is not inside of a save. For --mirror, the answer is the step at which to ask
-    again. For a Trainer, it is the step of the newest mirrored checkpoint."""
+class ScanPoint(NamedTuple):
+    """Lets the launcher scan the mirrored directory, because this rank is not inside of a save.
+
+    For --mirror, the answer is the step at which to ask again. For a Trainer, it is the step of the
+    newest mirrored checkpoint.
+    """
 
     loop: int
     step: int
 
 
 class CloseMirror(NamedTuple):
-    """Waits until each machine has all of a Trainer's checkpoints. The answer is as for Cut."""
+    """Waits until each machine has all of a Trainer's checkpoints. Is answered like ScanPoint."""
 
     loop: int
 
@@ -151,9 +154,9 @@ class Ping(NamedTuple):
     """Has no effect, and no answer."""
 
 
-MirrorQuestion = OpenMirror | Cut | CloseMirror
-Question = (
-    CountStarts | CountLoops | WasTerminated | Commit | Complete | KeepSnapshot | MirrorQuestion
+MirrorRequest = OpenMirror | ScanPoint | CloseMirror
+Request = (
+    CountStarts | CountLoops | WasTerminated | Commit | Complete | KeepSnapshot | MirrorRequest
 )
 Notice = (
     FileRead
@@ -169,7 +172,7 @@ Notice = (
     | Refused
     | Ping
 )
-_TYPES = {kind.__name__: kind for kind in (*get_args(Question), *get_args(Notice))}
+_TYPES = {kind.__name__: kind for kind in (*get_args(Request), *get_args(Notice))}
 
 
 class Envelope(NamedTuple):
@@ -177,10 +180,10 @@ class Envelope(NamedTuple):
     attempt: str
     rank: str
     local_rank: str
-    message: Question | Notice
+    message: Request | Notice
 
 
-def encode(message: Question | Notice, token: str) -> bytes:
+def encode(message: Request | Notice, token: str) -> bytes:
     sender = [os.environ.get(name, "0") for name in (ATTEMPT_ID, "RANK", "LOCAL_RANK")]
     fields = [value[:_MAX_TEXT] if isinstance(value, str) else value for value in message]
     return json.dumps([token, *sender, type(message).__name__, fields]).encode()
@@ -211,13 +214,13 @@ def tell(message: Notice) -> None:
             channel.sendto(encode(message, token), address)
 
 
-def ask(question: Question) -> Any:
+def ask(request: Request) -> Any:
     """Waits for the launcher's answer. Raises OSError if there is no launcher, or no longer."""
     address, token = _launcher()
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel:
         channel.bind("")  # any free name, to which the answer goes
         channel.connect(address)  # so nobody else can answer
-        channel.send(encode(question, token))
+        channel.send(encode(request, token))
         channel.settimeout(_PATIENCE_SECONDS)
         while True:
             with contextlib.suppress(TimeoutError):
@@ -226,9 +229,9 @@ def ask(question: Question) -> Any:
                 channel.send(encode(Ping(), token))
 
 
-def count(question: CountStarts | CountLoops | WasTerminated) -> int:
+def count(request: CountStarts | CountLoops | WasTerminated) -> int:
     """Returns 0 without a launcher."""
     try:
-        return int(ask(question))
+        return int(ask(request))
     except OSError:
         return 0

@@ -218,7 +218,7 @@ def test_restoring_a_callback_overwrites_no_weight_and_names_what_is_lost(caplog
     assert "lacks the attribute losses" in caplog.text
     counts = collections.defaultdict(int, a=1)
     assert restored(model, lambda: {"counts": None}, counts=counts).counts is None
-    assert "begins anew" in caplog.text
+    assert "starts from scratch" in caplog.text
 
 
 def opens_a_file_late(model, every):
@@ -235,9 +235,9 @@ def opens_a_file_late(model, every):
     return with_trainer(model, every, callbacks=[Notes()])
 
 
-def test_a_callback_that_cannot_be_restored_begins_anew_and_is_named(address, name):
+def test_a_callback_that_cannot_be_restored_starts_from_scratch_and_is_named(address, name):
     (line,) = notices(start(address, name, 1, killed, script=opens_a_file_late))
-    assert "Notes begins anew" in line and "attribute file" in line
+    assert "Notes starts from scratch" in line and "attribute file" in line
 
 
 # -- Loggers and the best checkpoint --------------------------------------------------------------

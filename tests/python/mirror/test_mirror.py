@@ -41,7 +41,7 @@ class Attempt:
             output = outputs[rank] if outputs else folder / "out"
             directory = Directory(output, "checkpoint-*" if is_trainer else "*", folder)
             store = Store(folder / "store", is_trainer, lambda: None)
-            self.mirrors.append(Mirror(directory, store, machines, is_whole=not is_trainer))
+            self.mirrors.append(Mirror(directory, store, machines, covers_all_files=not is_trainer))
 
     def _with_fuse(self, wait):
         def wait_with_fuse(collective):
@@ -67,15 +67,15 @@ class Attempt:
     def restore(self):
         self.each(Mirror.restore)
 
-    def cut(self):
+    def scan(self):
         return {mirror: mirror.scan() for mirror in self.mirrors}
 
     def commit(self, scans=None):
-        scans = scans or self.cut()
+        scans = scans or self.scan()
 
         def commit(mirror):
-            if state := mirror.propose(0, scans[mirror]):
-                mirror.commit(state, scans[mirror])
+            if manifest := mirror.propose(0, scans[mirror]):
+                mirror.commit(manifest, scans[mirror])
 
         self.each(commit)
 
@@ -144,18 +144,18 @@ def test_any_machine_may_lose_its_disk_at_any_moment(address, tmp_path, monkeypa
         generator.shuffle(folders)
 
 
-def test_a_file_that_changes_after_the_cut_voids_the_state_but_a_log_may_grow(address, two):
+def test_a_file_that_changes_after_the_scan_voids_the_manifest_but_a_log_may_grow(address, two):
     with Attempt(address, two) as attempt:
         attempt.restore()
         for name in ("ckpt.pt", "log"):
             write(two[0] / "out" / name, b"1" * LARGE)
-        scans = attempt.cut()
+        scans = attempt.scan()
         with open(two[0] / "out/log", "ab") as log:
             log.write(b"a later line")
         attempt.commit(scans)
 
         write(two[0] / "out/ckpt.pt", b"2" * LARGE)
-        scans = attempt.cut()
+        scans = attempt.scan()
         write(two[0] / "out/ckpt.pt", b"3" * (LARGE + 1))
         with pytest.raises(MirrorError, match="ckpt.pt' has changed before it was copied"):
             attempt.commit(scans)
@@ -224,7 +224,7 @@ def test_links_are_neither_read_nor_written_through(address, two, tmp_path, capl
 
 
 @pytest.mark.parametrize("path", ["../a", "/a", "a/../../b", "", "a//b"])
-def test_a_state_with_a_path_that_leaves_the_directory_is_refused(path):
+def test_a_manifest_with_a_path_that_leaves_the_directory_is_refused(path):
     file = f'{{"path":"{path}","blob":"{16 * "0"}","size":0,"modified_ns":0,"mode":0,"machine":0}}'
     for fields in (f'{{"files":[{file}]}}', f'{{"directories":["{path}"]}}'):
         with pytest.raises(ValueError, match="leaves the mirrored directory"):
@@ -243,7 +243,7 @@ def test_a_shared_directory_is_left_alone(address, two, tmp_path):
             attempt.restore()
 
 
-def test_a_full_disk_leaves_the_state_before(address, two, monkeypatch):
+def test_a_full_disk_leaves_the_manifest_before(address, two, monkeypatch):
     with Attempt(address, two) as attempt:
         attempt.restore()
         write(two[0] / "out/a", b"1" * LARGE)
@@ -272,13 +272,13 @@ def test_two_lost_disks_are_an_error_and_no_start_from_scratch(address, two, tmp
         attempt.restore()
 
 
-def test_machines_with_slow_and_fast_scans_have_a_recent_common_cut():
+def test_machines_with_slow_and_fast_scans_have_a_recent_common_scan_point():
     costs, steps, step_seconds = [0.001, 0.3], 100_000, 0.05
     machines, held_seconds = [ScanPoints() for _ in costs], 0.0
     for step in range(1, steps):
-        for cuts, seconds in zip(machines, costs):
-            if step >= cuts.next_step:
-                cuts.add(step, None, step * step_seconds, seconds)
+        for scan_points, seconds in zip(machines, costs):
+            if step >= scan_points.next_step:
+                scan_points.add(step, None, step * step_seconds, seconds)
                 held_seconds += seconds
         if step % 997 == 0:
             assert step - max(machines[0].scans.keys() & machines[1].scans.keys()) <= 4096

@@ -106,12 +106,15 @@ def take_loop_number() -> int:
 
 @functools.cache
 def _loops_of_earlier_processes() -> int:
-    """A shell script may run several trainings, one after the other. This is a collective call."""
+    """Returns how many checkpointed loops the earlier processes of this attempt have begun.
+
+    A shell script may run several trainings, one after the other. This is a collective call.
+    """
     return max(Ranks().gather(messages.count(messages.CountLoops()), int))
 
 
 def storage_of_next_loop() -> CheckpointStorage:
-    """All ranks must make this call."""
+    """Returns the storage of the next checkpointed loop. All ranks must make this call."""
     store = LocalStore.from_json(os.environ[env.CHECKPOINTS])
     return CheckpointStorage(Ranks(), store, _loops_of_earlier_processes() + _loop_count)
 
@@ -169,7 +172,10 @@ class SaveSchedule:
         self._plan(step, 0.0)
 
     def postpone(self, step: int, misses: int) -> None:
-        """Each missed check costs a wait, so the distance doubles with the misses in a row."""
+        """Moves the next check to a later step.
+
+        Each missed check costs a wait, so the distance doubles with the misses in a row.
+        """
         self.next_check = step + min(2 ** (misses - 1), _MAX_POSTPONEMENT)
 
     def _plan(self, step: int, seconds_since_save: float) -> None:
@@ -422,7 +428,10 @@ class CheckpointManager:
             )
 
     def _reject_other_loop(self) -> None:
-        """An earlier attempt was past this loop. The script may now have left it out."""
+        """Raises an error, or warns under --resume, because the checkpoint may be of another loop.
+
+        An earlier attempt was past this loop. The script may now have left it out.
+        """
         problem = (
             f"cannot tell whether the checkpoint of job '{self._job}' belongs to this loop: loops "
             "are told apart by their order, so the script must not skip those that have finished"

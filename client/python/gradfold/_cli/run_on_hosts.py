@@ -35,7 +35,10 @@ def main(options: RunOptions, default_name: str) -> int:
 
 
 def _resumed_name(options: RunOptions, default_name: str) -> str:
-    """With --resume, other arguments continue the last run of this script, as on one machine."""
+    """Returns the name of the earlier run that this command continues, or the default name.
+
+    With --resume, other arguments continue the last run of this script, as on one machine.
+    """
     records = [record for record in Record.all() if record.directory == os.getcwd()]
     if any(record.name == default_name for record in records):
         return default_name

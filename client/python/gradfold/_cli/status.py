@@ -36,7 +36,10 @@ def _runs_on_hosts(job: str | None) -> list[Run]:
 
 
 def _clean(text: object) -> str:
-    """Any worker of a job can choose its texts, so they must not control the terminal."""
+    """Replaces control characters.
+
+    Any worker of a job can choose its texts, so they must not control the terminal.
+    """
     return _CONTROL_CHARACTER.sub("?", text) if isinstance(text, str) else "?"
 
 

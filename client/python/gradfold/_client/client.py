@@ -427,7 +427,7 @@ class Client:
         """Deletes a job on all servers, or only the given `Part`.
 
         Pushes and pulls in progress fail with NotFound. So do later ones of other clients that have
-        used the job, even if it is created anew, until they call `create_job()` or `describe()`.
+        used the job, even if it is re-created, until they call `create_job()` or `describe()`.
 
         Args:
             job: The name of the job, a `Job`, or a `Part`.
@@ -876,7 +876,7 @@ class Client:
             if_version: Put only if `key` has this version; 0: only if it is absent.
             lease: Seconds after which the key vanishes. A put with the value and the lease that the
                 key has renews the lease: the version stays, and no read wakes up. A restarted
-                server grants all leases anew.
+                server grants all leases again.
             exact: True: a value of None deletes only `key` itself.
             timeout: Seconds until DeadlineExceeded is raised. By default, the client's
                 `call_timeout`.
@@ -1032,7 +1032,7 @@ class Client:
         return self._jobs.get(part) or self.describe(part, timeout)
 
     def _check_identity(self, job: AnyJob, timeout: float | None) -> None:
-        """Raises NotFound if a `Job` was created anew. For calls of C that take only a name."""
+        """Raises NotFound if a `Job` was re-created. For calls of C that take only a name."""
         try:
             if isinstance(job, Job) and job.job_id != 0:
                 self.read(job, exact=True, values=False, timeout=timeout)

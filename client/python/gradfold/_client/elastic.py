@@ -156,7 +156,7 @@ class ElasticLoop:
     Args:
         client: Must stay open as long as the loop is used.
         job: The name of the job. The server keeps the job until somebody deletes it.
-        state: All that an update changes. The dict is read anew for each checkpoint, and is written
+        state: All that an update changes. The dict is read for each checkpoint, and is written
             only between steps. Arrays of NumPy and PyTorch, modules of Flax and MLX, and objects
             with `load_state_dict()` are filled in place. Other trees are replaced in the dict. The
             state may get further arrays, but each array must keep its shape.

@@ -89,7 +89,7 @@ class Job:
 
     Attributes:
         job_id: A random number, or 0 from a server of release 0.11. If the job is deleted and
-            created anew, it has another one. Pushes and pulls with this `Job` then raise NotFound.
+            re-created, it has another one. Pushes and pulls with this `Job` then raise NotFound.
     """
 
     part: Part

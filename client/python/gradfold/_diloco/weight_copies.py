@@ -81,7 +81,7 @@ class WeightCopies:
     """The copies in all optimizers of this process.
 
     Attributes:
-        is_copy: The verdict for each name of a state. It is part of a checkpoint, because a copy
+        is_copy: The result for each name of a state. It is part of a checkpoint, because a copy
             can be far from the weights later in the training.
     """
 

@@ -203,7 +203,10 @@ def _start(run: Record, request: Request) -> dict[str, RemoteClient]:
 
 
 def _check_named_paths(run: Record, agent: RemoteClient) -> None:
-    """A directory may be one that the script makes itself."""
+    """Raises HostError if the host lacks a file that an argument names.
+
+    A directory may be one that the script makes itself.
+    """
     lacking = agent.call("lacking", paths=project.named_paths(run.command))
     lacking = [path for path in lacking if project.is_outside(path) or path in run.files]
     remedy = "Only the working directory is sent: copy it there, or name it by a relative path"
@@ -301,7 +304,7 @@ def _attach(run: Record, agrees: bool, agents: dict[str, RemoteClient] | None) -
 
 def _ask_all(
     run: Record,
-    question: Callable[[RemoteClient], T],
+    request: Callable[[RemoteClient], T],
     is_quiet: bool = False,
     names: Sequence[str] = (),
 ) -> dict[str, T]:
@@ -310,7 +313,7 @@ def _ask_all(
 
     def ask(name: str) -> T:
         with contextlib.closing(Setup(run, name).connect()) as agent:
-            return question(agent)
+            return request(agent)
 
     answers = {}
     for name, future in zip(names, in_threads(ask, names)):

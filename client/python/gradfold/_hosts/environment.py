@@ -36,11 +36,13 @@ _LOCAL_SOURCE = re.compile(
 
 @dataclass
 class Environment:
-    """Attributes:
-    python: The path of --python, or the version that uv uses, such as "3.11".
-    files: What uv reads, by the names of the files.
-    options: Further ones of `uv pip install`.
-    roots: For PYTHONPATH, relative to the working directory: its own editable packages.
+    """A description of the Python environment that uv installs on each host.
+
+    Attributes:
+        python: The path of --python, or the version that uv uses, such as "3.11".
+        files: What uv reads, by the names of the files.
+        options: Further ones of `uv pip install`.
+        roots: For PYTHONPATH, relative to the working directory: its own editable packages.
     """
 
     python: str

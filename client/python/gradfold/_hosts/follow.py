@@ -33,8 +33,10 @@ _BAR = re.compile(r"\d+%\|.*\|")
 
 
 class End(NamedTuple):
-    """Attributes:
-    first_time: When the host has last started its workers as machine 0, or 0.
+    """How the run has ended on one host.
+
+    Attributes:
+        first_time: When the host has last started its workers as machine 0, or 0.
     """
 
     status: int
@@ -147,9 +149,10 @@ class Follower:
                 self._dashboard.offer(setup.host, news["dashboard"])
             for line in news["text"].split("\n")[:-1]:
                 is_bar = _BAR.search(line) and "100%|" not in line
-                if (is_bar and time.monotonic() < bar_time + _BAR_SECONDS) or (
-                    news["dashboard"] and news["dashboard"] in line  # which opens only on the host
-                ):
+                is_too_soon = is_bar and time.monotonic() < bar_time + _BAR_SECONDS
+                # The address of the host's dashboard opens only on that host.
+                names_dashboard = news["dashboard"] and news["dashboard"] in line
+                if is_too_soon or names_dashboard:
                     continue
                 bar_time = time.monotonic() if is_bar else bar_time
                 show(f"{name:{self._width}} | {_TIME.sub('', line)}")
@@ -202,14 +205,17 @@ class Follower:
 
 
 def show(line: str) -> None:
-    """A closed pipe must not end the watch, which still has to fetch the results."""
+    """Prints a line. A closed pipe must not end the watch, which still has to fetch the results."""
     with contextlib.suppress(OSError):
         sys.stdout.write(f"{line}\n")
         sys.stdout.flush()
 
 
 def status_of(ends: dict[str, End]) -> int:
-    """A machine that has given up alone does not make a finished job a failure."""
+    """Returns the exit status of the whole job.
+
+    A machine that has given up alone does not make a finished job a failure.
+    """
     statuses = {end.status for end in ends.values()}
     return 0 if 0 in statuses else min(statuses, key=lambda s: s == ExitStatus.INTERRUPTED)
 
@@ -239,7 +245,10 @@ def fetch_results(record: Record, agent: RemoteClient, asks: Callable[[str], boo
 
 
 def _target_of(record: Record, path: str, host: str) -> Path:
-    """A file that the user has changed during the run stays."""
+    """Returns the local path for a result.
+
+    A file that the user has changed during the run stays.
+    """
     target = own = Path(record.directory, path)
     count = 0
     while os.path.lexists(target):

@@ -33,7 +33,7 @@ def _git_files(directory: Path, *options: str) -> list[str] | None:
 
 
 def _not_ignored(directory: Path) -> Iterator[str]:
-    """A .gitignore counts without a repository, too."""
+    """Yields the paths that git does not ignore. A .gitignore counts without a repository, too."""
     try:
         paths = _git_files(directory)
         if not paths or paths == ["./"]:  # a repository may ignore the whole directory

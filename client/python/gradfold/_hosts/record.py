@@ -48,14 +48,16 @@ class Job:
 
 @dataclass
 class Record(Job):
-    """Attributes:
-    start_id: Differs for each start of the job.
-    begun_ns: A local file that has changed since then is not overwritten by a result.
-    ports: Of the hosts' servers. Is empty if the hosts need not reach each other.
-    secrets: The variables with which the launchers meet, and show their dashboard.
-    is_open: The hosts may be training, or may have results that were not fetched.
-    has_fetched: The hosts have no results that this machine lacks.
-    reports: Of `gradfold status` on a host, at the end.
+    """What the starting machine saves about one run on hosts.
+
+    Attributes:
+        start_id: Differs for each start of the job.
+        begun_ns: A local file that has changed since then is not overwritten by a result.
+        ports: Of the hosts' servers. Is empty if the hosts need not reach each other.
+        secrets: The variables with which the launchers meet, and show their dashboard.
+        is_open: The hosts may be training, or may have results that were not fetched.
+        has_fetched: The hosts have no results that this machine lacks.
+        reports: Of `gradfold status` on a host, at the end.
     """
 
     directory: str

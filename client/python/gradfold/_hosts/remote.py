@@ -34,7 +34,10 @@ _DEFAULT_PORT = 7433
 
 
 class RemoteServer:
-    """Each public method is a request, and gets that request's fields."""
+    """Serves the starting machine's requests on a host.
+
+    Each public method is a request, and gets that request's fields.
+    """
 
     def __init__(self, channel: Channel, name: str) -> None:
         self._channel, self._run = channel, RunDirectory.of(name)
@@ -173,7 +176,10 @@ class RemoteServer:
 
     @contextlib.contextmanager
     def _taking_turns(self) -> Iterator[None]:
-        """A run that another agent is starting is not alive yet, and a stop would miss it."""
+        """Holds the run's lock.
+
+        A run that another agent is starting is not alive yet, and a stop would miss it.
+        """
         self._directory.parent.mkdir(parents=True, exist_ok=True)
         with open(self._state_file.with_suffix(".lock"), "a") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)

@@ -74,7 +74,7 @@ echo "$driver" >"$packages/gpu-$(uname -n)"
 
 
 class RemoteClient:
-    """The other end of remote.py. Call close() in any case."""
+    """Sends requests to a host's RemoteServer. Call close() in any case."""
 
     def __init__(self, host: Host, session: Session) -> None:
         self.host, self._session = host, session
@@ -99,7 +99,7 @@ class RemoteClient:
         return message["result"]
 
     def report_progress(self, verb: str, total_bytes: int) -> None:
-        """Of the next copy of files."""
+        """Logs the progress of the next copy of files."""
         done, report_time = 0, time.monotonic()
 
         def on_bytes(count: int) -> None:
@@ -159,7 +159,7 @@ class Setup:
             )
 
     def check_space(self) -> None:
-        """For install() and send_files(). Call check() first."""
+        """Raises HostError if install() and send_files() would lack room. Call check() first."""
         needed = _SPARE_BYTES
         needed += self.record.new_bytes() if self._has_runs else size_of(self.record.files)
         if not (self._has_cache or self.record.environment.is_given):
@@ -172,11 +172,11 @@ class Setup:
 
     @property
     def is_bare(self) -> bool:
-        """As of the last check()."""
+        """True if the host lacked gradfold or the packages at the last check()."""
         return not (self._has_bundle and self._has_packages)
 
     def install(self) -> None:
-        """Call check() first."""
+        """Installs gradfold and the packages, if the host lacks them. Call check() first."""
         if not self._has_bundle:
             with open(self.record.bundle_path, "rb") as tar:
                 self.host.run(self._script(_UNPACK), iter(lambda: tar.read(1 << 20), b""))
@@ -211,7 +211,7 @@ class Setup:
         return _BUILD.format(write_files="\n".join(files), commands=" && ".join(commands))
 
     def connect(self, checks_gpu: bool = False) -> RemoteClient:
-        """Call install() first."""
+        """Starts a RemoteServer on the host. Call install() first."""
         work = f'"$HOME"/gradfold-runs/{self.record.name}'
         roots = "".join(f":{work}/{shlex.quote(root)}" for root in self.record.environment.roots)
         lines = [

@@ -109,10 +109,12 @@ class Session:
 
 
 class Host:
-    """Attributes:
-    name: As for ssh, such as "gpu1" or "me@10.0.0.7".
-    address: Where ssh connects. Other hosts may need another address.
-    is_local: The host is this machine and this user, and so needs no ssh server.
+    """A machine of --hosts.
+
+    Attributes:
+        name: As for ssh, such as "gpu1" or "me@10.0.0.7".
+        address: Where ssh connects. Other hosts may need another address.
+        is_local: The host is this machine and this user, and so needs no ssh server.
     """
 
     def __init__(self, name: str) -> None:
@@ -162,7 +164,10 @@ def _settings_of(name: str) -> dict[str, str]:
 
 
 def in_threads(function: Callable[[Item], T], items: Iterable[Item]) -> "list[Future[T]]":
-    """Unlike those of an executor, these threads do not delay the end after Ctrl-C."""
+    """Calls the function for each item in a thread of its own.
+
+    Unlike those of an executor, these threads do not delay the end after Ctrl-C.
+    """
 
     def run(item: Item, future: "Future[T]") -> None:
         try:

@@ -89,7 +89,7 @@ def _missing_name(trainer: Any) -> str | None:
 
 @functools.cache
 def _callback_class(package: str) -> type:
-    """Each package accepts only its own callbacks."""
+    """Returns the class of gradfold's callback. Each package accepts only its own callbacks."""
     return type("Resume", (Hooks, importlib.import_module(package).Callback), {})
 
 
@@ -474,7 +474,10 @@ class _Loop:
 
 
 def _remaining(iterator: Any) -> Iterator[Any]:
-    """Lightning's iterators begin again when a `for` loop calls iter() on them."""
+    """Returns an iterator over the remaining items.
+
+    Lightning's iterators begin again when a `for` loop calls iter() on them.
+    """
     return iter(functools.partial(next, iterator), _END)
 
 

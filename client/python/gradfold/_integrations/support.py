@@ -139,7 +139,7 @@ def _tell_of_results(directory: str) -> None:
 
 
 def refuse(unsupported_reason: str, is_explicit: bool) -> None:
-    """Logs the obstacle, or raises TypeError if the script itself has asked for checkpoints."""
+    """Logs why a loop is unsupported, or raises TypeError if the script asks for checkpoints."""
     message = f"cannot resume this Trainer after a failure: {unsupported_reason}"
     if is_explicit:
         raise TypeError(message)
@@ -204,7 +204,10 @@ def replaces(own_checkpoint: object) -> bool:
 
 
 def warn_of_one_sided(own_checkpoint: object) -> None:
-    """All ranks must make this call."""
+    """Warns if only some ranks resume from the script's own checkpoint.
+
+    All ranks must make this call.
+    """
     _warn_unless_all(Ranks().gather(bool(own_checkpoint), bool))
 
 

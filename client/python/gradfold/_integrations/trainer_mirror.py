@@ -1,7 +1,7 @@
 """Resumes a Trainer with DeepSpeed or FSDP1 from the checkpoints that the Trainer saves itself.
 
 gradfold cannot read the state of these engines. So the launchers mirror the `checkpoint-*`
-directories of this run, and a restart passes the newest whole one to train().
+directories of this run, and a restart passes the newest complete one to train().
 """
 
 import contextlib
@@ -73,7 +73,7 @@ class Mirrored(_Callback):  # type: ignore[misc]
             RuntimeError: The machines no longer have the checkpoint.
         """
         progress.on_loop()
-        existed = isinstance(own_checkpoint, str | os.PathLike) and _is_whole(own_checkpoint)
+        existed = isinstance(own_checkpoint, str | os.PathLike) and _is_complete(own_checkpoint)
         answer = messages.ask(messages.OpenMirror(self._loop, list(self._directory.parts)))
         if answer == messages.PARTLY_SHARED:
             support.refuse(f"only some machines share '{self._directory}'", is_explicit=False)
@@ -91,18 +91,21 @@ class Mirrored(_Callback):  # type: ignore[misc]
             checkpoint = self._checkpoint_of(answer)
             self._continue_loggers(checkpoint, cleanup)
             return str(checkpoint)
-        if isinstance(own_checkpoint, str | os.PathLike) and not _is_whole(own_checkpoint):
+        if isinstance(own_checkpoint, str | os.PathLike) and not _is_complete(own_checkpoint):
             is_ours = Path(own_checkpoint).resolve().parent == self._directory
             if is_ours and (existed or os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"):
-                # The script has chosen a checkpoint of this run that was never whole.
+                # The script has chosen a checkpoint of this run that was never complete.
                 own_checkpoint = _newest(self._directory)
         support.warn_of_one_sided(own_checkpoint)
         return own_checkpoint
 
     def _checkpoint_of(self, step: int) -> Path:
-        """In a shared directory, the Trainer may have replaced it just before the failure."""
+        """Returns the directory of the step's checkpoint, or of a newer one.
+
+        In a shared directory, the Trainer may have replaced it just before the failure.
+        """
         path = self._directory / f"checkpoint-{step}"
-        if not _is_whole(path):
+        if not _is_complete(path):
             newest, run_time = _newest(self._directory), int(os.environ[seeds.VARIABLE]) / 1e6
             if not newest or _step_of(newest) < step or _time_of(newest) < run_time:
                 raise _refusal(f"cannot resume from '{path}': it is no longer there")
@@ -127,7 +130,10 @@ class Mirrored(_Callback):  # type: ignore[misc]
         meter.begin_loop(self._loop, state.global_step, is_resuming=state.global_step > 0)
 
     def _run_epoch(self, **kwargs: Any) -> None:
-        """After its last checkpoint, the Trainer would make one step too many."""
+        """Runs an epoch, unless the training has made all its steps.
+
+        After its last checkpoint, the Trainer would make one step too many.
+        """
         trainer = self._trainer
         if trainer.state.global_step >= trainer.state.max_steps:
             trainer.control.should_training_stop = True
@@ -175,7 +181,7 @@ class Mirrored(_Callback):  # type: ignore[misc]
         with meter.saving():
             self._originals["_save_checkpoint"](*args, **kwargs)
             Ranks().gather(True, bool)
-        if mirrored_step := messages.ask(messages.Cut(self._loop, step)):
+        if mirrored_step := messages.ask(messages.ScanPoint(self._loop, step)):
             meter.on_checkpoint(mirrored_step)
 
     def _finalize_training(self, *args: object, **kwargs: object) -> object:
@@ -190,14 +196,17 @@ class Mirrored(_Callback):  # type: ignore[misc]
 
 
 def _remove_hard_links(checkpoint: Path) -> None:
-    """A second save under one name would change the mirror's copies in place."""
+    """Deletes the files of a checkpoint that have further hard links.
+
+    A second save under one name would change the mirror's copies in place.
+    """
     for path in checkpoint.rglob("*"):
         with contextlib.suppress(OSError):
             if path.is_file() and path.lstat().st_nlink > 1:
                 path.unlink()
 
 
-def _is_whole(checkpoint: "str | os.PathLike[str]") -> bool:
+def _is_complete(checkpoint: "str | os.PathLike[str]") -> bool:
     return Path(checkpoint, _STATE_FILE).is_file()
 
 
@@ -213,7 +222,7 @@ def _newest(directory: Path) -> str | None:
     paths = [
         str(path)
         for path in directory.glob("checkpoint-*")
-        if path.name.rpartition("-")[2].isdecimal() and _is_whole(path)
+        if path.name.rpartition("-")[2].isdecimal() and _is_complete(path)
     ]
     return max(paths, key=_time_of, default=None)
 

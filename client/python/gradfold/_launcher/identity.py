@@ -82,7 +82,10 @@ class Identity:
 
 
 def different_files(ours: Mapping[str, str], theirs: Mapping[str, str]) -> list[str]:
-    """A file that one side lacks is no difference: machine 0 may be the only one that needs it."""
+    """Returns the names of the files whose contents differ.
+
+    A file that one side lacks is no difference: machine 0 may be the only one that needs it.
+    """
     return [
         name
         for name in sorted(ours)

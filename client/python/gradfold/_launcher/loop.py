@@ -29,6 +29,7 @@ from gradfold._launcher.storage.checkpoint_directory import MachineDirectory
 from gradfold._launcher.storage.disk import Disk
 from gradfold._launcher.workers.processes import WorkerProcesses
 from gradfold._launcher.workers.worker_socket import Inbox
+from gradfold._runs.run_directory import RunDirectory
 
 if TYPE_CHECKING:
     from gradfold._launcher.workers.elastic_agent import ElasticAgent  # which imports PyTorch
@@ -45,6 +46,7 @@ class Loop:
     Args:
         events_queue: To which all threads post.
         connect: Returns a client for the keys of the job at an address, or raises errors.Error.
+        detached: The files of the run, if the daemon has started this launcher.
     """
 
     def __init__(
@@ -60,6 +62,7 @@ class Loop:
         directory: MachineDirectory,
         publisher: Publisher,
         run_log: RunLog,
+        detached: RunDirectory | None,
     ) -> None:
         self._state, self._queue, self._job, self._connect = state, events_queue, job, connect
         self._peers, self._agent, self._inbox = peers, agent, inbox
@@ -72,6 +75,7 @@ class Loop:
         self._process_thread = threads.TaskThread(events_queue.put, "processes")
         self._notify_thread = threads.TaskThread(events_queue.put, "notify")
         self._run_log, self._processes = run_log, WorkerProcesses()
+        self._detached = detached
         self._session: Session | None = None
         self._epoch = time.time() - time.monotonic()
         self._tick_time = 0.0
@@ -124,9 +128,11 @@ class Loop:
             case events.Notify():
                 self._notify_thread.submit(functools.partial(self._run_log.notify, action))
             case events.MarkReady():
-                self._file_thread.submit(self._run_log.mark_ready)
+                if self._detached:
+                    self._file_thread.submit(self._detached.mark_ready)
             case events.MarkEnd():
-                self._file_thread.submit(self._run_log.mark_end)
+                if self._detached:
+                    self._file_thread.submit(self._detached.end)
 
             case events.Connect(number, server):
                 connect = functools.partial(self._connect, server.address)
@@ -177,7 +183,8 @@ class Loop:
     def _save_record(self, record: MachineRecord) -> None:
         """The first record is that of an attempt or of a spare. No later start is the first."""
         self._directory.save(record)
-        self._run_log.mark_started()
+        if self._detached:
+            self._detached.mark_started()
 
     def _prepare_disk(self, action: events.PrepareDisk) -> events.DiskPrepared:
         if action.set_aside:

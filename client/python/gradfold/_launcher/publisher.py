@@ -71,7 +71,10 @@ class Publisher:
         self._shown: Status
 
     def follow(self, state: State, must_show: bool = False) -> None:
-        """Is called in the supervisor's thread after each step."""
+        """Publishes the status if that is due.
+
+        Is called in the supervisor's thread after each step.
+        """
         if view := state.view:
             self._is_first_machine = bool(view.present) and view.present[0].id == state.me.id
         if not (must_show or time.monotonic() >= self._due):
@@ -83,11 +86,12 @@ class Publisher:
                 address, report = state.connection.server.address, run_status.own_report(state)
                 task = functools.partial(self._exchange, address, state.attempt.id, report)
                 self._thread.submit(task, topic="reports")
-            is_shared = (self._is_first_machine and (view or state.end)) or has_job_ended
+            speaks_for_job = self._is_first_machine and (view or state.end)
+            is_shared = speaks_for_job or has_job_ended
             self.show(run_status.status(state), bool(is_shared))
 
     def show(self, status: Status, is_shared: bool = False) -> None:
-        """is_shared: a dedicated server gets the status, too"""
+        """Publishes a status. With `is_shared`, a dedicated server gets the status, too."""
         self._shown = status = dataclasses.replace(status, time=time.time())
         summary, report = status.summary(), json.dumps(status.to_fields()).encode()
 

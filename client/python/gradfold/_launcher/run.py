@@ -66,7 +66,7 @@ _BACKENDS = {
 
 
 class Launcher:
-    """All that outlives an attempt. The stack closes it.
+    """The parts of a launcher that outlive an attempt. The stack closes them.
 
     Args:
         detached: The files of the run, if the daemon has started this launcher.
@@ -94,6 +94,7 @@ class Launcher:
             )
         identity = identity_of(options)
         self._name = detached.name if detached else choose_name(options, self._root, identity)
+        self._detached = detached
         self._is_detached, self._is_restart = detached is not None, is_restart
         self._run_log = run_log.RunLog(
             detached or RunDirectory.of(self._name), self._is_detached, options.notify
@@ -130,7 +131,8 @@ class Launcher:
     def run(self) -> None:
         """Raises LaunchError after a failure, and KeyboardInterrupt after a signal."""
         if self._is_restart and self._directory.record.finished_at:
-            self._run_log.mark_end()  # the launcher before this one did not get that far
+            if self._detached:
+                self._detached.end()  # the launcher before this one did not get that far
             return
         self._start_network()
         event_queue = queue.SimpleQueue[events.Event]()
@@ -200,7 +202,9 @@ class Launcher:
         if not self._peers:
             state.servers = [events.Server(options.server or state.settings.own_address or "")]
         performers = self._peers, agent, inbox, disk, self._directory, publisher, self._run_log
-        agent.serve(Loop(state, event_queue, self._job, self._connect, *performers).run)
+        agent.serve(
+            Loop(state, event_queue, self._job, self._connect, *performers, self._detached).run
+        )
         return state
 
     def _connect(self, address: str) -> Client:
@@ -210,7 +214,10 @@ class Launcher:
 
     @property
     def _summing_server(self) -> MachineServer | None:
-        """Beside a dedicated server, that of a machine may only show the dashboard."""
+        """This machine's server, if it may sum gradients.
+
+        Beside a dedicated server, that of a machine may only show the dashboard.
+        """
         options = self._options
         is_hidden = options.nnodes.max == 1 or options.listen == "off"
         return None if options.server and is_hidden else self._server
@@ -270,7 +277,10 @@ class Launcher:
         )
 
     def _prepare_default_root(self) -> Path:
-        """A container may have no home directory. torchrun needs none."""
+        """Returns the default root of checkpoints, or a temporary one if that is not writable.
+
+        A container may have no home directory. torchrun needs none.
+        """
         root = checkpoint_directory.default_root()
         with contextlib.suppress(OSError):
             root.mkdir(0o700, parents=True, exist_ok=True)
@@ -378,7 +388,7 @@ def check_script(options: RunOptions) -> None:
 
 
 def _await_server(address: str, job: str, seconds: float) -> None:
-    """Only the first wait for a dedicated server has a limit."""
+    """Waits for a dedicated server. Only this first wait has a limit."""
     try:
         try:
             links.connect_to_coordinator(address, job, min(seconds, 2)).close()

@@ -25,7 +25,9 @@ def files_of_daemon() -> RunDirectory | None:
 
 
 class RunLog:
-    """A launcher without a home directory works, too, but keeps no log.
+    """Writes the launcher's log and the files of a detached run, and runs --notify.
+
+    A launcher without a home directory works, too, but keeps no log.
 
     Args:
         is_detached: The daemon has started this launcher.
@@ -56,7 +58,7 @@ class RunLog:
         self._listener.stop()
 
     def write_last_line(self, text: str) -> None:
-        """For a text that the terminal gets only after close()."""
+        """Logs a text that the terminal gets only after close()."""
         self._handler.handle(logging.makeLogRecord({"msg": text}))
 
     # -- The daemon -------------------------------------------------------------------------------
@@ -74,19 +76,14 @@ class RunLog:
         if self._is_detached and secret != self.saved_secret():
             self._files.write(self._files.secret, secret)
 
-    def mark_ready(self) -> None:
-        if self._is_detached and not self._files.ready.exists():
-            self._files.write(self._files.ready, "")
-
-    def mark_started(self) -> None:
-        if self._is_detached and not self._files.started.exists():
-            self._files.write(self._files.started, "")
-
     def note_dashboard(self, url: str) -> None:
         self._note(self._files.dashboard, url)
 
     def note_rank(self, rank: int) -> None:
-        """`gradfold run --hosts` fetches the results from the last machine 0."""
+        """Saves the machine's rank.
+
+        `gradfold run --hosts` fetches the results from the last machine 0.
+        """
         self._note(self._files.rank, str(rank))
 
     def _note(self, path: Path, text: str) -> None:
@@ -94,14 +91,13 @@ class RunLog:
             with contextlib.suppress(OSError):  # the checkpoints report a full disk
                 self._files.write(path, text)
 
-    def mark_end(self) -> None:
-        if self._is_detached:
-            self._files.end()
-
     # -- The user ---------------------------------------------------------------------------------
 
     def replace_closed_output(self) -> events.OutputLost | None:
-        """Any thread may call this. Each print() to such a descriptor would raise an error."""
+        """Redirects a closed stdout or stderr to the run's output file.
+
+        Any thread may call this. Each print() to such a descriptor would raise an error.
+        """
         poll = select.poll()
         for descriptor in (1, 2):
             poll.register(descriptor, 0)

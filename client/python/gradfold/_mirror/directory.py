@@ -67,9 +67,11 @@ def read_edges(descriptor: int, size: int) -> bytes:
 
 
 class Directory:
-    """Args:
-    pattern: Only entries of `path` with such a name are mirrored.
-    refuge: Gets the files that are set aside, if the parent of `path` is not writable.
+    """The directory into which the tool writes its checkpoints.
+
+    Args:
+        pattern: Only entries of `path` with such a name are mirrored.
+        refuge: Gets the files that are set aside, if the parent of `path` is not writable.
     """
 
     def __init__(self, path: Path, pattern: str, refuge: Path) -> None:
@@ -79,7 +81,10 @@ class Directory:
         self._has_named_link = False
 
     def scan(self, before: Scan | None = None) -> Scan:
-        """before: an earlier scan. The edges of all files that have changed since then are read"""
+        """Lists the files and directories.
+
+        before: an earlier scan. The edges of all files that have changed since then are read
+        """
         time_ns, files, directories, queue = time.time_ns(), {}, set(), [""]
         while queue:
             prefix = queue.pop()
@@ -112,8 +117,10 @@ class Directory:
             return version
         known = before.files.get(path)
         is_settled = abs(before.time_ns - version.modified_ns) > _TICK_NS
-        if known and version.is_same(known) and (is_settled or known.edges is None):
-            return known
+        if known and version.is_same(known):
+            needs_new_edges = known.edges is not None and not is_settled
+            if not needs_new_edges:
+                return known
         descriptor = self.open(path)
         try:
             return version._replace(edges=read_edges(descriptor, version.size))
@@ -172,7 +179,7 @@ class Directory:
     def report_set_aside(self) -> None:
         if self._aside:
             logger.info(
-                "files that are not in the mirrored state of '%s' are now in '%s' (%.1f MB)",
+                "files that are not in the manifest of '%s' are now in '%s' (%.1f MB)",
                 self.path,
                 self._aside,
                 self._aside_bytes / 1e6,

@@ -38,7 +38,7 @@ class Manifest:
     """The directory at one scan point.
 
     Attributes:
-        number: Grows with each state of a run.
+        number: Grows with each manifest of a run.
         step: Of the Trainer's newest checkpoint. It is 0 for the directory of --mirror.
     """
 
@@ -58,7 +58,7 @@ class Manifest:
 
 @dataclass(frozen=True)
 class Changes:
-    """What the workers of one machine have done since the last state."""
+    """What the workers of one machine have done since the last manifest."""
 
     written: list[File] = field(default_factory=list)
     deleted_blobs: list[str] = field(default_factory=list)
@@ -77,7 +77,7 @@ def parents_of(path: str) -> list[str]:
     return ["/".join(names[:count]) for count in range(1, len(names))]
 
 
-def next_state(state: Manifest, step: int, changes: Sequence[Changes]) -> Manifest:
+def next_manifest(manifest: Manifest, step: int, changes: Sequence[Changes]) -> Manifest:
     """Takes the changes of each machine. If several have written one file, the first one counts.
 
     Often only rank 0 deletes an old checkpoint. So a directory that one machine has deleted loses
@@ -91,13 +91,13 @@ def next_state(state: Manifest, step: int, changes: Sequence[Changes]) -> Manife
 
     files = {
         file.path: file
-        for file in state.files
+        for file in manifest.files
         if file.blob not in deleted_blobs and not is_deleted(file.path)
     }
-    directories = {path for path in state.directories if not is_deleted(path)}
+    directories = {path for path in manifest.directories if not is_deleted(path)}
     for machine in reversed(changes):
         files.update((file.path, file) for file in machine.written)
         directories.update(machine.new_directories)
     directories.update(parent for path in [*files, *directories] for parent in parents_of(path))
     kept = [files[path] for path in sorted(files) if path not in directories]
-    return Manifest(state.number + 1, step, kept, sorted(directories))
+    return Manifest(manifest.number + 1, step, kept, sorted(directories))

@@ -9,7 +9,7 @@ import secrets
 from dataclasses import dataclass, field, replace
 
 from gradfold._mirror.directory import PROBE_PREFIX, Directory, Scan, Version
-from gradfold._mirror.manifest import Changes, File, Manifest, next_state, parents_of
+from gradfold._mirror.manifest import Changes, File, Manifest, next_manifest, parents_of
 from gradfold._mirror.store import Store
 from gradfold._mirror.transfer import MirrorError, Pair, Transfer
 
@@ -26,8 +26,8 @@ class _Names:
 
 
 @dataclass(frozen=True)
-class _States:
-    states: list[Manifest] = field(default_factory=list)
+class _Manifests:
+    states: list[Manifest] = field(default_factory=list)  # the name is a key of the JSON
 
 
 @dataclass(frozen=True)
@@ -37,26 +37,29 @@ class _Holdings:
 
 
 class Mirror:
-    """Methods raise MirrorError, and what those of Machines raise.
+    """Restores one directory before the workers start, and replicates its changes while they run.
+
+    Methods raise MirrorError, and what those of Transfer raise.
 
     Args:
-        is_whole: The tool resumes from whatever the directory has. So the files that are there
-            before the run belong to the first state, and no other file may stay at a restart.
+        covers_all_files: The tool resumes from whatever the directory has. So the files that are
+            there before the run belong to the first manifest, and no other file may stay at a
+            restart.
 
     Attributes:
-        is_shared: The directory is left alone, and states have only their steps.
+        is_shared: The directory is left alone, and manifests have only their steps.
     """
 
     def __init__(
-        self, directory: Directory, store: Store, machines: Transfer, is_whole: bool
+        self, directory: Directory, store: Store, machines: Transfer, covers_all_files: bool
     ) -> None:
         self.directory, self._store, self._machines = directory, store, machines
-        self._is_whole = is_whole
+        self._covers_all_files = covers_all_files
         self.is_shared = False
-        self.state = Manifest()
+        self.manifest = Manifest()
         self._begun_ns = 0
         self._newest = Scan()
-        self._base = Scan()  # the directory of this machine at the scan point of `state`
+        self._base = Scan()  # the directory of this machine at the scan point of `manifest`
         self._base_files: dict[str, File] = {}  # what the files of `_base` were in a manifest
         self._removed_directories: set[str] = set()  # by the mirror, and still in `_base`
 
@@ -66,8 +69,8 @@ class Mirror:
         """Makes the directory equal to the newest complete manifest. Raises PartlyShared, too."""
         machines, store = self._machines, self._store
         was_deleted = not self.directory.path.exists() and store.is_resumable
-        self.is_shared = self._find_sharing() if machines.count > 1 else not self._is_whole
-        if self.is_shared and self._is_whole:
+        self.is_shared = self._find_sharing() if machines.count > 1 else not self._covers_all_files
+        if self.is_shared and self._covers_all_files:
             store.keep_only([], [])  # of an attempt on one machine, and outdated from now on
             return
         if was_deleted:
@@ -76,31 +79,38 @@ class Mirror:
                 self.directory.path,
             )
         machines.together(self._begin)
-        own_states = store.states()
-        states = [state for offer in machines.gather(_States(own_states)) for state in offer.states]
-        if not states:
-            self._commit_first_state()
-            own_states = states = [self.state]
-        number = max(state.number for state in states) + 1
-        for state in sorted(states, key=lambda state: -state.number):
-            if self.is_shared or self._fetch(state):
+        own_manifests = store.manifests()
+        manifests = [
+            manifest
+            for offer in machines.gather(_Manifests(own_manifests))
+            for manifest in offer.states
+        ]
+        if not manifests:
+            self._commit_first_manifest()
+            own_manifests = manifests = [self.manifest]
+        number = max(manifest.number for manifest in manifests) + 1
+        for manifest in sorted(manifests, key=lambda manifest: -manifest.number):
+            if self.is_shared or self._fetch(manifest):
                 break
         else:
             raise MirrorError(
                 "some of its files are on none of these machines. Bring back the machines that "
                 f"had them. This machine has '{store.path}'"
             )
-        self.state = replace(state, number=number)
+        self.manifest = replace(manifest, number=number)
         if not self.is_shared:
-            machines.together(lambda: self._replace_files(own_states))
+            machines.together(lambda: self._replace_files(own_manifests))
         with contextlib.suppress(MirrorError):  # the next manifest reports a full disk
-            self._commit_state(self.state)
+            self._commit_manifest(self.manifest)
 
     def _begin(self) -> None:
         self._begun_ns = self._store.begin()
 
     def _find_sharing(self) -> bool:
-        """Each machine writes a file, and looks for those of the others."""
+        """True if the machines share the directory.
+
+        Each machine writes a file, and looks for those of the others.
+        """
         path, name = self.directory.path, PROBE_PREFIX + secrets.token_hex(8)
         existed = path.exists()
 
@@ -116,36 +126,38 @@ class Mirror:
         finally:
             with contextlib.suppress(OSError):
                 (path / name).unlink()
-        if counts == {1} and not existed and self._is_whole:  # some tools refuse one that exists
+        if (
+            counts == {1} and not existed and self._covers_all_files
+        ):  # some tools refuse one that exists
             with contextlib.suppress(OSError):
                 path.rmdir()
         if counts not in ({1}, {len(names)}):
             raise PartlyShared("only some machines share it. Give each its own, or all the same")
         return counts != {1}
 
-    def _commit_first_state(self) -> None:
+    def _commit_first_manifest(self) -> None:
         scans: list[Scan] = []
-        is_adopting = self._is_whole
+        is_adopting = self._covers_all_files
         self._machines.together(lambda: scans.append(self.scan() if is_adopting else Scan()))
         changes = self._changes(scans[0])
         adopted = [replace(file, is_adopted=True) for file in changes.written]
         offers = self._machines.gather(replace(changes, written=adopted))
-        self.commit(next_state(self.state, 0, offers), scans[0])
+        self.commit(next_manifest(self.manifest, 0, offers), scans[0])
 
-    def _fetch(self, state: Manifest, reserved_bytes: int = 0) -> bool:
+    def _fetch(self, manifest: Manifest, reserved_bytes: int = 0) -> bool:
         """Brings each file into the store or the directory of each machine, if that is possible.
 
         reserved_bytes: must stay free on the disk"""
         machines, store, directory = self._machines, self._store, self.directory
-        intact = {file.blob for file in state.files if store.has(file)}
-        versions = {file.blob: self._copy_in_directory(file) for file in state.files}
+        intact = {file.blob for file in manifest.files if store.has(file)}
+        versions = {file.blob: self._copy_in_directory(file) for file in manifest.files}
         present = intact | {blob for blob, version in versions.items() if version}
         offers = machines.gather(_Holdings(sorted(present), sorted(intact)))
         presents = [set(offer.present) for offer in offers]
         intacts = [set(offer.intact) for offer in offers]
         transfers: dict[Pair, list[File]] = collections.defaultdict(list)
         taken, sent_bytes = [], [0] * machines.count
-        for file in state.files:
+        for file in manifest.files:
             holders = [rank for rank in range(machines.count) if file.blob in presents[rank]]
             if not holders:
                 return False
@@ -159,8 +171,8 @@ class Mirror:
                 taken.append(file)
 
         def take() -> None:
-            incoming = [file for file in state.files if file.blob not in present]
-            missing = [file for file in state.files if directory.version_of(file.path) is None]
+            incoming = [file for file in manifest.files if file.blob not in present]
+            missing = [file for file in manifest.files if directory.version_of(file.path) is None]
             is_one_disk = store.is_on_disk_of(directory.path)
             store.check_room(
                 taken + (missing if is_one_disk else []), incoming, directory.path, reserved_bytes
@@ -181,11 +193,13 @@ class Mirror:
                 return version
         return None
 
-    def _replace_files(self, own_states: list[Manifest]) -> None:
+    def _replace_files(self, own_manifests: list[Manifest]) -> None:
         directory, scan = self.directory, self.directory.scan()
-        wanted = {file.path: file for file in self.state.files}
+        wanted = {file.path: file for file in self.manifest.files}
         written = collections.defaultdict(list)
-        for file in itertools.chain(self._store.local_files(), *(one.files for one in own_states)):
+        for file in itertools.chain(
+            self._store.local_files(), *(one.files for one in own_manifests)
+        ):
             if not file.is_adopted:
                 written[file.path].append(file)
         for path, version in scan.files.items():
@@ -193,9 +207,9 @@ class Mirror:
                 continue
             if any(map(version.is_copy_of, written[path])):
                 (directory.path / path).unlink()
-            elif self._is_whole or path in wanted or version.modified_ns >= self._begun_ns:
+            elif self._covers_all_files or path in wanted or version.modified_ns >= self._begun_ns:
                 directory.set_aside(path)
-        for path in sorted(scan.directories.difference(self.state.directories), reverse=True):
+        for path in sorted(scan.directories.difference(self.manifest.directories), reverse=True):
             directory.remove_if_empty(path)
         self._add_missing_files()
         self._base = self._newest = directory.scan()
@@ -206,10 +220,10 @@ class Mirror:
     def _add_missing_files(self) -> None:
         directory = self.directory
         directory.path.mkdir(parents=True, exist_ok=True)
-        for path in filter(directory.covers, self.state.directories):
+        for path in filter(directory.covers, self.manifest.directories):
             directory.make_directory(path)
         times: dict[str, int] = {}
-        for file in self.state.files:
+        for file in self.manifest.files:
             if directory.covers(file.path) and directory.version_of(file.path) is None:
                 for parent in parents_of(file.path)[-1:]:
                     directory.make_directory(parent)
@@ -226,15 +240,15 @@ class Mirror:
     # -- While the workers run --------------------------------------------------------------------
 
     def scan(self) -> Scan:
-        """Is called at a scan point, by another thread. Raises OSError."""
+        """Lists the directory. Is called at a scan point, by another thread. Raises OSError."""
         if not self.is_shared:
             self._newest = self.directory.scan(self._newest)
         return self._newest
 
     def propose(self, step: int, scan: Scan) -> Manifest | None:
-        """Takes this machine's scan at a common cut. Returns None if nothing has changed."""
-        state = next_state(self.state, step, self._machines.gather(self._changes(scan)))
-        return None if replace(state, number=self.state.number) == self.state else state
+        """Returns the next manifest for a common scan point, or None if nothing has changed."""
+        manifest = next_manifest(self.manifest, step, self._machines.gather(self._changes(scan)))
+        return None if replace(manifest, number=self.manifest.number) == self.manifest else manifest
 
     def _changes(self, scan: Scan) -> Changes:
         base, rank = self._base, self._machines.rank
@@ -251,10 +265,10 @@ class Mirror:
             sorted(base.directories - scan.directories - self._removed_directories),
         )
 
-    def commit(self, state: Manifest, scan: Scan) -> None:
+    def commit(self, manifest: Manifest, scan: Scan) -> None:
         """Takes a result of propose(), and its scan. After an error, the manifest before counts."""
-        machines, store, before = self._machines, self._store, self.state
-        new = sorted(set(state.files) - set(before.files), key=lambda file: file.path)
+        machines, store, before = self._machines, self._store, self.manifest
+        new = sorted(set(manifest.files) - set(before.files), key=lambda file: file.path)
         own = [file for file in new if file.machine == machines.rank]
         transfers: dict[Pair, list[File]] = collections.defaultdict(list)
         for file in new:
@@ -270,11 +284,11 @@ class Mirror:
         try:
             machines.together(take)
             machines.transfer(transfers, store)
-            self._commit_state(state)
+            self._commit_manifest(manifest)
         except MirrorError:
             store.keep_only([before], before.files)
             raise
-        self.state, self._base = state, scan
+        self.manifest, self._base = manifest, scan
         self._base_files = {p: file for p, file in self._base_files.items() if p in scan.files}
         self._base_files.update((file.path, file) for file in own)
         self._removed_directories &= scan.directories
@@ -286,17 +300,17 @@ class Mirror:
         machines = self._machines
         return [file for file in files if machines.rank in file.replicas(machines.count)]
 
-    def _commit_state(self, state: Manifest) -> None:
-        self._machines.together(lambda: self._store.write(state))
-        self._store.keep_only([state], self._kept(state.files))
+    def _commit_manifest(self, manifest: Manifest) -> None:
+        self._machines.together(lambda: self._store.write(manifest))
+        self._store.keep_only([manifest], self._kept(manifest.files))
 
     def _pass_deletions_on(self, before: Manifest) -> None:
         """Removes what the workers of another machine have deleted, unless it has changed here."""
-        directory, paths = self.directory, {file.path for file in self.state.files}
+        directory, paths = self.directory, {file.path for file in self.manifest.files}
         for file in self._base_files.values():
             if file.path not in paths:
                 self._remove(file)
-        for path in sorted(set(before.directories) - set(self.state.directories), reverse=True):
+        for path in sorted(set(before.directories) - set(self.manifest.directories), reverse=True):
             if directory.remove_if_empty(path):
                 self._removed_directories.add(path)
         directory.report_set_aside()
@@ -310,21 +324,21 @@ class Mirror:
         else:
             (self.directory.path / file.path).unlink()
 
-    # -- After the last cut -----------------------------------------------------------------------
+    # -- After the last scan point ----------------------------------------------------------------
 
     def complete_directories(self) -> None:
         """Gives each machine the files of the others, such as the final model."""
 
         def complete() -> None:
-            for outdated in set(self._base_files.values()) - set(self.state.files):
+            for outdated in set(self._base_files.values()) - set(self.manifest.files):
                 self._remove(outdated)
             self._add_missing_files()
 
         sizes = collections.Counter[str]()  # the script may have yet to save its model
-        for file in self.state.files if not self._is_whole else []:
+        for file in self.manifest.files if not self._covers_all_files else []:
             sizes[file.path.partition("/")[0]] += file.size
         try:
-            if not self.is_shared and self._fetch(self.state, max(sizes.values(), default=0)):
+            if not self.is_shared and self._fetch(self.manifest, max(sizes.values(), default=0)):
                 self._machines.together(complete)
         finally:
-            self._store.keep_only([self.state], self._kept(self.state.files))
+            self._store.keep_only([self.manifest], self._kept(self.manifest.files))

@@ -16,9 +16,11 @@ _KEPT = 3  # scans for each power of two
 
 
 class ScanPoints(Generic[Scan]):
-    """Attributes:
-    next_step: Before which the workers must pause again.
-    scans: The newest ones, by their steps.
+    """The recent scans of one machine, and the step of its next scan.
+
+    Attributes:
+        next_step: Before which the workers must pause again.
+        scans: The newest ones, by their steps.
     """
 
     def __init__(self) -> None:
@@ -29,7 +31,7 @@ class ScanPoints(Generic[Scan]):
         self._time: float | None = None
 
     def add(self, step: int, scan: Scan, now: float, seconds: float) -> None:
-        """seconds: for which the scan has held the workers"""
+        """Records a scan that has paused the workers for `seconds`, and plans the next one."""
         self.scans[step] = scan
         alike = [other for other in self.scans if other & -other == step & -step]
         for old in sorted(alike)[:-_KEPT]:
@@ -44,7 +46,7 @@ class ScanPoints(Generic[Scan]):
         self._plan(step)
 
     def skip(self, step: int) -> None:
-        """A local rank has not come to the step in time, or the scan has failed."""
+        """Doubles the stride, because a local rank was late or the scan has failed."""
         self._stride *= 2
         self._plan(step)
 

@@ -33,9 +33,11 @@ class FileChanged(OSError):
 
 
 class Store:
-    """Args:
-    may_link: The tool never changes a file in place, so a hard link can stand for a copy.
-    on_progress: Is called often during a copy, and may raise an exception to end it.
+    """The manifests and the copies of files that one machine keeps.
+
+    Args:
+        may_link: The tool never changes a file in place, so a hard link can stand for a copy.
+        on_progress: Is called often during a copy, and may raise an exception to end it.
     """
 
     def __init__(self, path: Path, may_link: bool, on_progress: Callable[[], None]) -> None:
@@ -49,43 +51,44 @@ class Store:
             (self.path / "begun").touch(exist_ok=False)
         return (self.path / "begun").stat().st_mtime_ns
 
-    # -- States -----------------------------------------------------------------------------------
+    # -- Manifests --------------------------------------------------------------------------------
 
     @property
     def is_resumable(self) -> bool:
         return (self.path / RESUMABLE).exists()
 
-    def states(self) -> list[Manifest]:
+    def manifests(self) -> list[Manifest]:
         return self._read("state-*.json")
 
     def local_files(self) -> list[File]:
-        return [file for state in self._read("local.json") for file in state.files]
+        return [file for manifest in self._read("local.json") for file in manifest.files]
 
     def write_local_files(self, files: Iterable[File]) -> None:
         self._write_file("local.json", records.encode(Manifest(files=list(files))))
 
     def _read(self, pattern: str) -> list[Manifest]:
-        states = []
+        manifests = []
         for path in self.path.glob(pattern):
             try:
-                states.append(records.decode(Manifest, path.read_bytes()))
+                manifests.append(records.decode(Manifest, path.read_bytes()))
             except (OSError, ValueError) as error:
                 logger.warning("cannot read '%s': %s", path, error)
-        return states
+        return manifests
 
-    def write(self, state: Manifest) -> None:
+    def write(self, manifest: Manifest) -> None:
         fsync_path(self._blobs)
-        self._write_file(f"state-{state.number}.json", records.encode(state))
-        if state.files or state.step:
-            self._write_file(RESUMABLE, str(state.step).encode())
+        self._write_file(f"state-{manifest.number}.json", records.encode(manifest))
+        if manifest.files or manifest.step:
+            self._write_file(RESUMABLE, str(manifest.step).encode())
         for directory in (self.path, *self.path.parents[:4]):  # the directories may be new, too
             fsync_path(directory)
 
     def _write_file(self, name: str, content: bytes) -> None:
         write_atomically(self.path / name, content, self.path / "partial", mode=0o666)
 
-    def keep_only(self, states: Iterable[Manifest], files: Iterable[File]) -> None:
-        names = {f"state-{state.number}.json" for state in states} | {file.blob for file in files}
+    def keep_only(self, manifests: Iterable[Manifest], files: Iterable[File]) -> None:
+        names = {f"state-{manifest.number}.json" for manifest in manifests}
+        names |= {file.blob for file in files}
         for path in (*self.path.glob("state-*.json"), *self._blobs.glob("*")):
             if path.name not in names:
                 with contextlib.suppress(OSError):  # NFS keeps a file that is still open
@@ -143,7 +146,8 @@ class Store:
             now = Version.of(blob.lstat() if is_linked else os.fstat(source))
             is_log = not is_linked and 0 < now.size - version.size <= _MAX_GROWTH_BYTES
             has_edges = version.edges == read_edges(source, version.size)
-            if not (now.is_same(version) or (is_log and has_edges and now.inode == version.inode)):
+            has_only_grown = is_log and has_edges and now.inode == version.inode
+            if not (now.is_same(version) or has_only_grown):
                 raise FileChanged(directory.path / file.path)
         finally:
             os.close(source)

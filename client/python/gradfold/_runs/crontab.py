@@ -29,7 +29,7 @@ def install(script: Path) -> None:
 
 
 def remove(script: Path) -> None:
-    """A line that stays does no harm without its script."""
+    """Removes the script's line, if possible. A line that stays does no harm without its script."""
     with contextlib.suppress(CronError), _editing(script):
         pass
 

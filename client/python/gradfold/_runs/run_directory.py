@@ -110,7 +110,7 @@ class RunDirectory:
         self.log.touch(0o600)
 
     def write(self, path: Path, text: str) -> None:
-        """The file survives a power cut, whole or not at all."""
+        """Writes a file atomically, so that it survives a power cut."""
         write_atomically(path, os.fsencode(text), path.with_suffix(".partial"))
         fsync_directory(self.directory)
 
@@ -134,11 +134,21 @@ class RunDirectory:
 
     @property
     def is_alive(self) -> bool:
-        """It runs, or the next reboot would start it."""
+        """True if the run is running, or if the next reboot would start it."""
         return self.is_running or self.start.exists()
 
+    def mark_ready(self) -> None:
+        """Records that the launcher has come up."""
+        if not self.ready.exists():
+            self.write(self.ready, "")
+
+    def mark_started(self) -> None:
+        """Records that --fresh has had its effect, so that no restart repeats it."""
+        if not self.started.exists():
+            self.write(self.started, "")
+
     def end(self) -> None:
-        """From now on, nothing starts the run by itself."""
+        """Removes the files and the crontab line that would start the run again."""
         self.start.unlink(missing_ok=True)
         fsync_directory(self.directory)
         if self.script.exists():
@@ -175,7 +185,7 @@ class LogFile(logging.handlers.RotatingFileHandler):
         return self._redact(super().format(record))
 
     def handleError(self, record: logging.LogRecord) -> None:
-        """A full disk must not end the training."""
+        """Ignores the error. A full disk must not end the training."""
 
     def write_line(self, text: str) -> None:
         self.handle(logging.makeLogRecord({"msg": text}))

@@ -16,7 +16,7 @@ _PROCESS_STEPS = 1 << 40  # a later process of a shell script counts from the ne
 class _Steps:
     def __init__(self) -> None:
         self._count: int | None = None
-        self._next_cut = 0
+        self._next_scan_step = 0
 
     def before_step(self, *_: object) -> None:
         if torch.compiler.is_compiling():
@@ -24,9 +24,10 @@ class _Steps:
         if self._count is None:
             self._count = _PROCESS_STEPS * messages.count(messages.CountStarts(env.MIRROR))
         self._count += 1
-        if self._count >= self._next_cut:
+        if self._count >= self._next_scan_step:
             with contextlib.suppress(OSError):  # this process ends with its launcher
-                self._next_cut = messages.ask(messages.Cut(messages.MIRROR_OPTION, self._count))
+                request = messages.ScanPoint(messages.MIRROR_OPTION, self._count)
+                self._next_scan_step = messages.ask(request)
 
 
 @functools.cache  # once in a process

@@ -7,7 +7,7 @@ join(), and if one rank validates alone.
 1. A meeting is one all-gather of votes. So all ranks get the same result.
 2. A rank that has waited for a while writes a key, with the number of collectives that it has begun
    in the script's groups.
-3. A thread in each rank reads these keys while its own numbers stand still. If its rank has begun
+3. A thread in each rank reads these keys while its own numbers are stalled. If its rank has begun
    more collectives, the rank cannot come, and the thread votes "absent" for it. A rank that is only
    slow has not begun more, so the others wait for it.
 4. A rank that validates alone waits in DDP's broadcast of the buffers. The others would join that

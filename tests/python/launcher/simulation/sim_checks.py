@@ -16,7 +16,7 @@ class Checks:
         failures: The attempt and the host of each worker that has failed by itself.
         idlers: The same for each worker that has been idle.
         absences: When each launcher has last ended, left its server, or failed to reach it.
-        cuts: The pairs of hosts whose cable has been cut, and when that has last been mended.
+        cuts: The pairs of hosts whose cable has been cut, and when that has last been fixed.
         faults: The kind of each other fault so far, with its host or with None.
         witnesses: The launchers that had a lease when the end of the job was written.
         finished: The ids of the attempts that are marked as finished.

@@ -149,7 +149,7 @@ class Storm:
         self.world.checks.on_files_changed(is_disk_lost=True)
 
     def slow_disk(self, launcher):
-        self.world.note(launcher.host.name, "* the disk stands still")
+        self.world.note(launcher.host.name, "* the disk stalls")
         launcher.host.slow_until = self.world.now + self._seconds()
 
     def fill_disk(self, launcher):

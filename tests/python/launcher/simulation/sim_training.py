@@ -48,10 +48,10 @@ class Workers:
         rank = str(self.order.rank)
         self.launcher.post(events.MessageReceived(self.order.attempt.id, rank, message, reply_to))
 
-    def ask(self, question, on_answer):
+    def ask(self, request, on_answer):
         reply_to = events.ReplyAddress(self._world.rng.randbytes(8))
         self._on_answer[reply_to] = on_answer
-        self.tell(question, reply_to)
+        self.tell(request, reply_to)
 
     def on_answer(self, action):
         if on_answer := self._on_answer.pop(action.reply_to, None):

@@ -88,12 +88,12 @@ class World:
         self.cut_cables |= cables
         self.checks.cuts |= dict.fromkeys(cables, float("inf"))
 
-        def mend():
+        def reconnect():
             self.note(name, "* has its cables again")
             self.cut_cables -= cables
             self.checks.cuts |= dict.fromkeys(cables, self.now)
 
-        return mend
+        return reconnect
 
     def stop_server(self, address, comes_back_empty):
         """Returns the function that starts it again."""

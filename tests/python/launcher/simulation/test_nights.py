@@ -160,10 +160,10 @@ def test_a_collective_that_moves_data_is_work(world):
 def test_a_wait_for_a_machine_or_for_the_launchers_disk_is_no_hang():
     world = World(script=Script(is_sharded=True))
     a, b = training(world)
-    mend = world.cut("b", [DEDICATED])
+    reconnect = world.cut("b", [DEDICATED])
     b.workers.stay_away(200, is_working=False)
     world.run(200)
-    mend()
+    reconnect()
     assert trains(a, b)
     a.host.slow_until = world.now + 500
     world.run(3)
@@ -216,9 +216,9 @@ def test_hang_timeout_does_not_count_the_wait_for_a_machine():
     world = World()
     a, b = training(world, hang_timeout=100)
     b.workers.stay_away(210, is_working=True)
-    mend = world.cut("b")
+    reconnect = world.cut("b")
     world.run(200)
-    mend()
+    reconnect()
     world.run(20)
     assert trains(a, b) and len(a.starts) == 1
 

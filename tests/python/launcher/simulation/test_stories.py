@@ -60,9 +60,9 @@ def test_node_ranks_go_before_host_names_and_must_differ(world):
 def test_a_pulled_cable_causes_no_restart(world):
     a, b = world.launch("a", 2), world.launch("b", 2)
     ranks_in_attempt(1, a, b)
-    mend = world.cut("b")
+    reconnect = world.cut("b")
     wait_for(a, "machine 1 was lost: waiting for b."), wait_for(b, "waiting for the server")
-    mend()
+    reconnect()
     wait_for(a, "all machines answer again"), wait_for(b, "all machines answer again")
     world.run(3)
     assert [one.outcome for one in a.interruptions] == ["the run went on without a restart"]
@@ -73,9 +73,9 @@ def test_a_pulled_cable_causes_no_restart(world):
 def test_a_machine_that_comes_back_after_its_replacement_becomes_a_spare(world):
     a, b = world.launch("a", 2), world.launch("b", 2)
     ranks_in_attempt(1, a, b)
-    mend = world.cut("b")
+    reconnect = world.cut("b")
     assert ranks_in_attempt(2, a, world.launch("c", 2)) == [0, 1]
-    mend()
+    reconnect()
     wait_for(b, "this machine is a spare for a, c")
     assert len(a.starts) == 2
 
@@ -177,7 +177,7 @@ def test_the_options_of_a_killed_launcher_do_not_count(world):
     assert ranks_in_attempt(1, world.launch("a", 1)) == [0]
 
 
-def test_a_newcomer_that_differs_or_cannot_start_is_turned_away(world):
+def test_a_newcomer_that_differs_or_cannot_start_is_rejected(world):
     def join(**options):
         return world.launch("b", (1, 2), **same | options)
 
@@ -409,9 +409,9 @@ def test_a_machine_that_has_returned_is_not_blamed_for_a_crash(world):
     a, b = world.launch("a", 2), world.launch("b", 2)
     ranks_in_attempt(1, a, b, seconds=5)
     a.workers.training.hang()
-    mend = world.cut("b")
+    reconnect = world.cut("b")
     wait(world, lambda: run_status.status(a.state).state == "waiting")
-    mend()
+    reconnect()
     wait(world, lambda: run_status.status(a.state).state == "running")
     a.workers.fail(Raised("out of memory"))
     wait(world, lambda: run_status.status(a.state).reason.endswith("out of memory"))

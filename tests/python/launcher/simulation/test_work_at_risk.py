@@ -64,14 +64,14 @@ def test_each_loop_keeps_its_own_checkpoints(world):
 @pytest.mark.parametrize("seed", range(3))
 def test_of_two_runs_that_meet_the_one_with_more_steps_goes_on(seed):
     world = World(seed, has_peers=True)
-    mend = world.cut("a", ["b"])
+    reconnect = world.cut("a", ["b"])
     a = world.launch("a", (1, 2), grace=3)
     world.run(60)
     b = world.launch("b", (1, 2), grace=3)
     world.run(20)
     generation = a.state.attempt.generation
     assert b.state.attempt.generation not in (0, generation)
-    mend()
+    reconnect()
     wait(world, lambda: len(b.state.attempt.members) == 2)
     assert b.state.attempt.generation == generation
 

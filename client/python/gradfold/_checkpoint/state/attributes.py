@@ -151,16 +151,17 @@ def _is_private(part: torch.nn.Module, key: str) -> bool:
 
 
 def _may_load(part: torch.nn.Module, key: str) -> bool:
-    """Another process may set only data of the script: no method, module, weight or buffer."""
+    """True if a checkpoint may set the attribute: it is no method, module, weight or buffer."""
+    if key in unsaved_buffers(part):
+        return True
+    if _is_private(part, key):
+        return False
     old = inspect.getattr_static(part, key, None)
-    return key in unsaved_buffers(part) or not (
-        _is_private(part, key)
-        or key in own_modules(part)
-        or key in own_parameters(part)
-        or key in own_buffers(part)
-        or inspect.isfunction(old)
-        or inspect.isdatadescriptor(old)
+    is_code = inspect.isfunction(old) or inspect.isdatadescriptor(old)
+    is_registered = (
+        key in own_modules(part) or key in own_parameters(part) or key in own_buffers(part)
     )
+    return not (is_code or is_registered)
 
 
 def _places_of(name: str, part: torch.nn.Module) -> list[AttributeLocation]:

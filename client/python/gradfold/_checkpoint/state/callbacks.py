@@ -126,7 +126,9 @@ class _Callback:
 
 
 class CallbackAttributes:
-    """Make this object after the hooks that start a training.
+    """The attributes of a trainer's callbacks, as a stateful object.
+
+    Make this object after the hooks that start a training.
 
     Args:
         with_state: The callbacks of which the library saves a state. They get no warning.
@@ -169,7 +171,8 @@ class CallbackAttributes:
                 continue
             if missing and saved[name]["values"]:
                 logger.warning(
-                    "the callback %s begins anew, because no checkpoint can have its attribute %s",
+                    "the callback %s starts from scratch, because no checkpoint can have its "
+                    "attribute %s",
                     name,
                     missing[0],
                 )

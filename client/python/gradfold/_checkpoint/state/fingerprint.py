@@ -11,7 +11,7 @@ from gradfold._checkpoint.state.state_dict import TrainingState, short_name
 
 @dataclass(frozen=True)
 class Fingerprint:
-    """Each rank saves its own with each checkpoint."""
+    """The types and shapes of a training state. Each rank saves its own with each checkpoint."""
 
     object_types: list[str]
     parameters: dict[str, str]  # dtype and shape, by name

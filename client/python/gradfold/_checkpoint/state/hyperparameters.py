@@ -171,14 +171,17 @@ def _schedulers(state: TrainingState) -> list[Any]:
 
 
 def _steps_of(state: StateDict) -> int:
-    """A ChainedScheduler has no counter of its own."""
+    """Returns the steps of a scheduler. A ChainedScheduler has no counter of its own."""
     if "last_epoch" not in state and state.get("_schedulers"):
         return _steps_of(state["_schedulers"][0])
     return int(state.get("last_epoch", 0))
 
 
 def _has_stepped(optimizer: Optimizer) -> bool:
-    """An empty state is not the only sign: Adagrad has a state before its first step."""
+    """True if the optimizer has made a step.
+
+    An empty state is not the only sign: Adagrad has a state before its first step.
+    """
     return any(
         not isinstance(state, dict) or (state and torch.as_tensor(state.get("step", 1)).any())
         for state in optimizer.state.values()

@@ -27,13 +27,12 @@ def _is_expanded(tensor: torch.Tensor) -> bool:
 
 def fits(old: object, new: object) -> bool:
     """True if the tensor `old` can take the values of `new`."""
-    return (
-        isinstance(old, torch.Tensor)
-        and isinstance(new, torch.Tensor)
-        and not (old.is_inference() or _is_expanded(old))
-        and is_sharded(old) == is_sharded(new)
-        and (old.shape, old.dtype, old.layout) == (new.shape, new.dtype, new.layout)
-    )
+    if not (isinstance(old, torch.Tensor) and isinstance(new, torch.Tensor)):
+        return False
+    is_read_only = old.is_inference() or _is_expanded(old)
+    if is_read_only or is_sharded(old) != is_sharded(new):
+        return False
+    return (old.shape, old.dtype, old.layout) == (new.shape, new.dtype, new.layout)
 
 
 def _objects_in(value: object) -> Iterator[object]:

@@ -178,7 +178,7 @@ class CheckpointStorage:
         )
 
     def _fits_in_memory(self, plan: placement.SavePlan, offers: list[_RankSummary]) -> bool:
-        """All ranks of a machine get the same result."""
+        """True if the snapshots fit into memory. All ranks of a machine get the same result."""
         growth = 0
         for rank in self._local_ranks:
             allocated = offers[rank].snapshot_bytes
@@ -288,7 +288,7 @@ class CheckpointStorage:
         self._store.scan(self._loop, self._archives)
 
     def _persist_other_loop(self) -> None:
-        """This loop will overwrite the snapshot."""
+        """Has the launcher write another loop's snapshot to a file, before this loop reuses it."""
         if error := _request(messages.KeepSnapshot()):
             logger.warning("%s. A restart may repeat steps of another loop", error)
 

@@ -213,7 +213,7 @@ def _handle_message(state: State, event: events.MessageReceived) -> None:
             state.actions += checkpoints.complete(checkpoint, reply_to)
         case messages.KeepSnapshot() if reply_to:
             checkpoints.keep_snapshot(reply_to)
-        case messages.OpenMirror() | messages.Cut() | messages.CloseMirror() if reply_to:
+        case messages.OpenMirror() | messages.ScanPoint() | messages.CloseMirror() if reply_to:
             state.actions.append(events.AskMirror(message, reply_to))
         case messages.FileRead() | messages.FileWritten():
             state.sources.handle(message)

@@ -6,7 +6,7 @@ The docstring of an action names the events that follow it.
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from _gradfold_startup.messages import Checkpoint, MirrorQuestion, Notice, Question
+from _gradfold_startup.messages import Checkpoint, MirrorRequest, Notice, Request
 from gradfold._launcher.core.machine_record import MachineRecord
 from gradfold._launcher.core.records import Attempt, Machine, View
 from gradfold._monitoring.history import History
@@ -142,7 +142,7 @@ class WorkersEnded:
 class MessageReceived:
     attempt: str
     rank: str
-    message: Notice | Question
+    message: Notice | Request
     reply_to: ReplyAddress | None = None
 
 
@@ -321,7 +321,7 @@ class TakeStacks:
 class AskMirror:
     """Passes a worker's request to the mirror, which sends the reply itself."""
 
-    request: MirrorQuestion
+    request: MirrorRequest
     reply_to: ReplyAddress
 
 

@@ -215,7 +215,10 @@ def _why_unusable(address: str) -> str | None:
 
 
 def _free_port() -> int:
-    """With port 0, gradfoldd would choose different ports for IPv4 and IPv6."""
+    """Returns an unused TCP port.
+
+    With port 0, gradfoldd would choose different ports for IPv4 and IPv6.
+    """
     with socket.socket() as probe:
         probe.bind(("", 0))
         return int(probe.getsockname()[1])

@@ -19,7 +19,9 @@ _POLL_SECONDS = 0.5
 
 @dataclass(frozen=True)
 class Rendezvous:
-    """A wait has no timeout. The supervisor ends it by `stop` if the attempt cannot go on.
+    """The exchange of records between the launchers of one attempt.
+
+    A wait has no timeout. The supervisor ends it by `stop` if the attempt cannot go on.
 
     Attributes:
         rank: Of this machine.

@@ -36,15 +36,15 @@ logger = logging.getLogger(__name__)
 
 Reply = Callable[[events.Reply], None]
 
-_LAST_CUT = 1 << 62
+_LAST_SCAN_POINT = 1 << 62
 _POLL_SECONDS = 0.1
 _HOLD_SECONDS = 2.0  # for which ranks wait at an optimizer step for the other local ranks
 _MANY_TIMEOUTS = 5  # of that wait, in a row
-_QUESTION_SECONDS = 0.001  # that a worker needs to ask its launcher
+_REQUEST_SECONDS = 0.001  # that a worker needs to ask its launcher
 _RETRY_SECONDS = 10.0  # the least time from a second failed copy to the next try
 _REPORT_SECONDS = 15.0  # between two lines about a long copy
-_LOG_SECONDS = 60.0  # between two lines about states of --mirror
-_SUSPICIOUS_SECONDS = 1800.0  # without any cut
+_LOG_SECONDS = 60.0  # between two lines about manifests of --mirror
+_SUSPICIOUS_SECONDS = 1800.0  # without any scan point
 _LOSS_SECONDS = 30.0  # in which the supervisor ends an attempt that has lost a machine
 
 
@@ -56,10 +56,12 @@ class _Offer:
 
 
 class Mirrors:
-    """Args:
-    store: Has the generation of the attempt.
-    shard_servers: The value of GRADFOLD_SHARD_SERVERS.
-    workers: The number of local ranks.
+    """The mirrors of one attempt. Passes each request of a worker to the mirror of its loop.
+
+    Args:
+        store: Has the generation of the attempt.
+        shard_servers: The value of GRADFOLD_SHARD_SERVERS.
+        workers: The number of local ranks.
     """
 
     def __init__(
@@ -86,7 +88,7 @@ class Mirrors:
             raise LaunchError(runner.refusal)
 
     def ask(self, action: events.AskMirror) -> None:
-        """Is called in the supervisor's thread."""
+        """Queues a worker's request. Is called in the supervisor's thread."""
         request = action.request
         with self._lock:
             is_new = request.loop not in self._runners and not self.stop.is_set()
@@ -96,10 +98,13 @@ class Mirrors:
             if runner := self._runners.get(request.loop):
                 runner.requests.put(action)
             else:
-                self.answer(events.Reply(action.reply_to, _LAST_CUT))
+                self.answer(events.Reply(action.reply_to, _LAST_SCAN_POINT))
 
     def finish(self) -> None:
-        """Is called when the workers have succeeded. Raises AttemptAborted."""
+        """Waits for the last copies.
+
+        Is called when the workers have succeeded. Raises AttemptAborted.
+        """
         for runner in list(self._runners.values()):
             runner.requests.put(None)
             self._wait_for(runner.ended)
@@ -136,9 +141,11 @@ class Mirrors:
 
 
 class _Runner:
-    """Attributes:
-    requests: Of the workers. None stands for their end.
-    refusal: Why the directory could not be restored.
+    """The two threads of one mirror.
+
+    Attributes:
+        requests: Of the workers. None stands for their end.
+        refusal: Why the directory could not be restored.
     """
 
     def __init__(self, mirrors: Mirrors, loop: int, path: Path) -> None:
@@ -149,17 +156,17 @@ class _Runner:
         self.refusal = ""
         self._is_partly_shared = False
         self._mirror: Mirror
-        self._cuts = ScanPoints[Scan]()
-        self._has_last_cut = False
+        self._scan_points = ScanPoints[Scan]()
+        self._has_last_scan_point = False
         self._changed = threading.Condition()  # guards the two attributes above
         self._work_time = self._report_time = self._start_time = time.monotonic()
         self._log_time = -math.inf
         self._failures = 0  # of copies, in a row
-        self._rest_time = 0.0  # before which the files in `_frequently_changed` cause no state
+        self._rest_time = 0.0  # before which the files in `_frequently_changed` are not copied
         self._frequently_changed: set[str] = set()
         self._frequent_changes = 0
         self.copier = threads.start(mirrors.post, "mirror", self._run_copier)
-        threads.start(mirrors.post, "cuts", self._serve_workers)
+        threads.start(mirrors.post, "scan points", self._serve_workers)
 
     # -- The thread that answers the workers ------------------------------------------------------
 
@@ -170,7 +177,7 @@ class _Runner:
             with contextlib.suppress(queue.Empty):
                 action = self.requests.get(timeout=_POLL_SECONDS)
                 if action is None:
-                    self._cut(_LAST_CUT)
+                    self._scan(_LAST_SCAN_POINT)
                 elif self._is_past(action.request):
                     self._answer([action], self._next_step)
                 else:
@@ -183,62 +190,64 @@ class _Runner:
                 self._answer(held, self._perform(request))
                 held, timeouts = [], 0
             elif not self._is_trainer and time.monotonic() > hold_time + _HOLD_SECONDS:
-                assert isinstance(request, messages.Cut)
-                self._cuts.skip(request.step)
+                assert isinstance(request, messages.ScanPoint)
+                self._scan_points.skip(request.step)
                 self._answer(held, self._next_step)
                 held, timeouts = [], timeouts + 1
                 if timeouts == _MANY_TIMEOUTS:
                     logger.warning(
                         "--mirror copies nothing, because the ranks of this machine do not make "
-                        "the same optimizer steps. A restart would go back to the last state"
+                        "the same optimizer steps. A restart would go back to the last manifest"
                     )
 
-    def _is_past(self, request: messages.MirrorQuestion) -> bool:
-        is_step = isinstance(request, messages.Cut) and not self._is_trainer
+    def _is_past(self, request: messages.MirrorRequest) -> bool:
+        is_step = isinstance(request, messages.ScanPoint) and not self._is_trainer
         return is_step and request.step < self._next_step  # type: ignore[union-attr]
 
     @property
     def _next_step(self) -> int:
-        return _LAST_CUT if self.ended.is_set() else self._cuts.next_step
+        return _LAST_SCAN_POINT if self.ended.is_set() else self._scan_points.next_step
 
     def _answer(self, actions: list[events.AskMirror], value: int | str) -> None:
         for action in actions:
             self._mirrors.answer(events.Reply(action.reply_to, value))
 
-    def _perform(self, request: messages.MirrorQuestion) -> int | str:
-        """Is called when all local ranks have asked."""
+    def _perform(self, request: messages.MirrorRequest) -> int | str:
+        """Returns the reply to a request. Is called when all local ranks have asked."""
         match request:
             case messages.OpenMirror():
                 self._await(self.opened)
                 if self.refusal:
                     return messages.PARTLY_SHARED if self._is_partly_shared else self.refusal
-                return self._mirror.state.step if self.opened.is_set() else "the attempt has ended"
-            case messages.Cut(_, step):
-                self._cut(step)
-                return self._mirror.state.step if self._is_trainer else self._next_step
+                return (
+                    self._mirror.manifest.step if self.opened.is_set() else "the attempt has ended"
+                )
+            case messages.ScanPoint(_, step):
+                self._scan(step)
+                return self._mirror.manifest.step if self._is_trainer else self._next_step
             case messages.CloseMirror():
-                self._cut(_LAST_CUT)
+                self._scan(_LAST_SCAN_POINT)
                 self._await(self.ended)
-                return self._mirror.state.step
+                return self._mirror.manifest.step
 
     def _await(self, event: threading.Event) -> None:
         while not (event.wait(_POLL_SECONDS) or self._mirrors.stop.is_set()):
             pass
 
-    def _cut(self, step: int) -> None:
+    def _scan(self, step: int) -> None:
         start_time, scan = time.monotonic(), None
-        if not (self.ended.is_set() or (self._is_trainer and step == _LAST_CUT)):
+        if not (self.ended.is_set() or (self._is_trainer and step == _LAST_SCAN_POINT)):
             try:
                 scan = self._mirror.scan()
             except OSError as error:
                 logger.warning("cannot read the mirrored directory '%s': %s", self._path, error)
         with self._changed:
             if scan is None:
-                self._cuts.skip(step)
+                self._scan_points.skip(step)
             else:
                 now = time.monotonic()
-                self._cuts.add(step, scan, now, now - start_time + _QUESTION_SECONDS)
-            self._has_last_cut |= step == _LAST_CUT
+                self._scan_points.add(step, scan, now, now - start_time + _REQUEST_SECONDS)
+            self._has_last_scan_point |= step == _LAST_SCAN_POINT
             self._changed.notify()
 
     # -- The thread that copies -------------------------------------------------------------------
@@ -260,7 +269,7 @@ class _Runner:
             if not mirrors.stop.wait(_LOSS_SECONDS):
                 self.refusal = f"cannot mirror '{self._path}': {error}"
                 if self.opened.is_set():
-                    logger.warning("%s. A restart would go back to the last state", self.refusal)
+                    logger.warning("%s. A restart would go back to the last manifest", self.refusal)
                 self.opened.set()
         finally:
             if communicator:
@@ -274,7 +283,9 @@ class _Runner:
         path = self._mirrors.store.mirror_directory(self._loop)
         store = Store(path, self._is_trainer, self._on_work)
         directory = Directory(self._path, "checkpoint-*" if self._is_trainer else "*", path)
-        self._mirror = mirror = Mirror(directory, store, machines, is_whole=not self._is_trainer)
+        self._mirror = mirror = Mirror(
+            directory, store, machines, covers_all_files=not self._is_trainer
+        )
         try:
             mirror.restore()
         except MirrorError as error:
@@ -286,14 +297,16 @@ class _Runner:
         if is_off:
             logger.info("the machines share '%s', so --mirror leaves it alone", self._path)
             self.ended.set()
-        elif mirror.state.files:
-            logger.info("'%s' has the newest whole state %s", self._path, self._cost(mirror.state))
+        elif mirror.manifest.files:
+            logger.info(
+                "'%s' has the newest complete manifest %s", self._path, self._cost(mirror.manifest)
+            )
         self._tell_supervisor()
         self.opened.set()
         return not is_off
 
     def _copy_until_the_end(self, machines: Transfer) -> None:
-        done = 0  # the step of the last cut that needs no further try
+        done = 0  # the step of the last scan point that needs no further try
         while True:
             scans, is_last = self._wait_for_scans(after=done)
             offer = _Offer(sorted(scans), time.monotonic() >= self._rest_time, is_last)
@@ -324,9 +337,11 @@ class _Runner:
         warning_time = time.monotonic() + _SUSPICIOUS_SECONDS
         with self._changed:
             while not self._mirrors.stop.is_set():
-                scans = {step: scan for step, scan in self._cuts.scans.items() if step > after}
-                if scans or self._has_last_cut:
-                    return scans, self._has_last_cut
+                scans = {
+                    step: scan for step, scan in self._scan_points.scans.items() if step > after
+                }
+                if scans or self._has_last_scan_point:
+                    return scans, self._has_last_scan_point
                 if not (after or self._is_trainer) and time.monotonic() > warning_time:
                     warning_time = math.inf
                     logger.warning(
@@ -338,21 +353,21 @@ class _Runner:
 
     def _copy(self, step: int, scan: Scan, is_rested: bool) -> bool:
         """Returns False if the scan point is to be tried again."""
-        mirror, before = self._mirror, self._mirror.state
+        mirror, before = self._mirror, self._mirror.manifest
         self._start_time = self._report_time = time.monotonic()
-        state = mirror.propose(step if self._is_trainer else 0, scan)
-        if state is None:
+        manifest = mirror.propose(step if self._is_trainer else 0, scan)
+        if manifest is None:
             self._failures = 0
             return True
-        new = set(state.files) - set(before.files)
+        new = set(manifest.files) - set(before.files)
         paths = {file.path for file in new}
         changes_frequently = bool(paths) and paths <= self._frequently_changed
         if not is_rested and (changes_frequently or self._failures > 1):
             return False
         try:
-            mirror.commit(state, scan)
+            mirror.commit(manifest, scan)
         except MirrorError as error:
-            self._on_failure(error, is_last=step == _LAST_CUT)
+            self._on_failure(error, is_last=step == _LAST_SCAN_POINT)
             return True
         now = time.monotonic()
         self._frequent_changes = self._frequent_changes + 1 if changes_frequently else 0
@@ -362,7 +377,8 @@ class _Runner:
             3 * (now - self._start_time), min(self._frequent_changes / 10, 10)
         )
         is_news = self._is_trainer or self._failures > 1 or now > self._log_time + _LOG_SECONDS
-        if new and is_news and not (changes_frequently and self._frequent_changes > 3):
+        is_repetitive = changes_frequently and self._frequent_changes > 3
+        if new and is_news and not is_repetitive:
             self._log_time = now
             what = self._path / f"checkpoint-{step}" if self._is_trainer else self._path
             logger.info("mirrored '%s' %s", what, self._cost(Manifest(files=list(new))))
@@ -371,7 +387,10 @@ class _Runner:
         return True
 
     def _on_failure(self, error: MirrorError, is_last: bool) -> None:
-        """A file that changes once during its copy is no reason for a warning."""
+        """Delays the next try, and warns.
+
+        A file that changes once during its copy is no reason for a warning.
+        """
         now = time.monotonic()
         self._failures += 1
         self._rest_time = now + max(3 * (now - self._start_time), _RETRY_SECONDS)
@@ -380,20 +399,20 @@ class _Runner:
         elif self._failures == 2 or self._is_trainer:
             logger.warning(
                 "cannot mirror '%s': %s. Training continues, but a restart would go back to the "
-                "last mirrored state",
+                "last manifest",
                 self._path,
                 error,
             )
 
-    def _cost(self, state: Manifest) -> str:
+    def _cost(self, manifest: Manifest) -> str:
         files, seconds = (
-            formatting.counted(len(state.files), "file"),
+            formatting.counted(len(manifest.files), "file"),
             time.monotonic() - self._start_time,
         )
-        return f"({files}, {formatting.size(state.size)}, {formatting.duration(seconds)})"
+        return f"({files}, {formatting.size(manifest.size)}, {formatting.duration(seconds)})"
 
     def _tell_supervisor(self) -> None:
-        if step := self._mirror.state.step:
+        if step := self._mirror.manifest.step:
             store = self._mirrors.store
             path = store.mirror_directory(self._loop)
             checkpoint = messages.Checkpoint(
@@ -404,7 +423,7 @@ class _Runner:
     def _on_transfer(self, moved_bytes: int, total_bytes: int) -> None:
         self._on_work()
         if moved_bytes < total_bytes and time.monotonic() > self._report_time + _REPORT_SECONDS:
-            is_awaited = self._has_last_cut or not self.opened.is_set()
+            is_awaited = self._has_last_scan_point or not self.opened.is_set()
             self._report_time = time.monotonic()
             logger.log(
                 logging.INFO if is_awaited else logging.DEBUG,

@@ -87,7 +87,7 @@ def stack_of(process_id: int, is_last: bool = False) -> Stack | None:
     """Returns None for a process that has ended.
 
     Python 3.11 can crash if it is asked for the stack of a thread while that thread runs. So a
-    thread gets the question only while it sleeps, unless its process is about to be stopped anyway.
+    thread gets the request only while it sleeps, unless its process is about to be stopped anyway.
     """
     with contextlib.suppress(OSError, IndexError):
         process, file = _Process.read(process_id), _stack_file(process_id)
@@ -96,7 +96,8 @@ def stack_of(process_id: int, is_last: bool = False) -> Stack | None:
         if process.state in "Tt":
             return Stack(process.name, remark="stopped by a signal or by a debugger")
         if file is None:
-            return Stack(process.name, remark="no Python, or it takes no question")
+            remark = "no stack: the process is not Python, or has replaced the signal handler"
+            return Stack(process.name, remark=remark)
         offset = file.stat().st_size
         if not is_last and _Process.read(process_id).state == "R":
             return Stack(process.name, remark="it runs, so it is not disturbed for a stack")
@@ -108,7 +109,10 @@ def stack_of(process_id: int, is_last: bool = False) -> Stack | None:
 
 
 def _stack_file(process_id: int) -> Path | None:
-    """Without the handler, the signal would end the process. A library may have removed it."""
+    """Returns the file to which a process dumps its stacks, or None if it has no signal handler.
+
+    Without the handler, the signal would end the process. A library may have removed it.
+    """
     caught = re.search(r"^SigCgt:\s*(\w+)", _read(process_id, "status"), re.MULTILINE)
     if caught and int(caught[1], 16) >> (stacks.SIGNAL - 1) & 1:
         for path in Path(f"/proc/{process_id}/fd").iterdir():
