@@ -176,9 +176,10 @@ _DDP_HOOK = (
 )
 
 LAUNCHER = Feature(
-    title="`gradfold run`",
+    title="gradfold's way to stop workers",
     why="torchrun starts the workers. But its signal handler raises an exception at any moment, it "
     "waits 30 s for stopped workers, and it waits for the other machines at the end.",
+    loss="Workers stop as under torchrun, so a restart takes longer and may repeat more steps",
     replaces=(
         *_in(f"{_ELASTIC}.multiprocessing:PContext", "close"),
         *_in(f"{_ELASTIC}.multiprocessing.api", "_terminate_process_handler"),

@@ -239,6 +239,29 @@ def test_a_stopped_or_mistaken_run_is_never_started_again(held):
     assert home.text("output").count("attempt ") == 1
 
 
+WITHOUT_A_NAME_OF_TORCHRUN = """
+import sys
+from _gradfold_startup import patches
+from gradfold import _cli
+patches.LAUNCHER = patches.LAUNCHER._replace(reads=(patches.Name("torch", "", "_renamed"),))
+sys.exit(_cli.main())
+"""
+
+
+@pytest.mark.slow
+def test_a_launcher_that_cannot_patch_torchrun_still_stops_and_resumes(held):
+    home = held
+    words = [sys.executable, "-c", WITHOUT_A_NAME_OF_TORCHRUN, "run", "train.py"]
+    options = {"cwd": home.folder, "env": home.variables, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen(words, **options) as launcher:
+        next(line for line in launcher.stdout if line.startswith("step 3"))
+        launcher.terminate()
+        assert launcher.wait(SECONDS) == 130
+    (home.folder / "hold").unlink()
+    assert subprocess.run(words, check=True, **options).stdout.startswith("step 3")
+    assert home.text("log").count("has no torch._renamed. Workers stop as under torchrun") == 2
+
+
 PLAIN = """
 import time, torch
 torch.optim.SGD([torch.zeros(1, requires_grad=True)], 0.1).step()

@@ -12,6 +12,7 @@ from ranks import dist, torch
 from torch.nn.parallel import DistributedDataParallel
 
 import gradfold.distributed
+from _gradfold_startup import patches
 from gradfold._torch_utils import internals
 
 
@@ -78,8 +79,10 @@ def test_the_handler_of_an_address_can_be_wrapped(monkeypatch):
 
 def test_the_wait_for_stopped_workers_can_be_limited(monkeypatch):
     context = importlib.import_module("torch.distributed.elastic.multiprocessing").PContext
-    monkeypatch.setattr(context, "close", context.close)
-    internals.control_stop_of_workers(7, contextlib.nullcontext)
+    for name in patches.LAUNCHER.replaces:  # so that the patches end with this test
+        owner = name.find_owner()
+        monkeypatch.setattr(owner, name.attribute, getattr(owner, name.attribute))
+    internals.take_over_from_torchrun(print, 7, contextlib.nullcontext)
     closed = {}
 
     class Workers:

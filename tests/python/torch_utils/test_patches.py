@@ -88,12 +88,11 @@ def as_worker():
 
 
 def launcher(feature):
-    from gradfold._launcher.errors import LaunchError
-    from gradfold._launcher.workers import elastic_agent
+    from gradfold._torch_utils import internals
 
     for name in each_removed(feature):
-        with fails(name, LaunchError):
-            elastic_agent.check_torchrun()
+        with turns_off(name):
+            internals.take_over_from_torchrun(print, 0, contextlib.nullcontext)
 
 
 def exit_report(feature):
@@ -118,7 +117,7 @@ def backend(feature):
             _worker.prepare()
         with fails(name):
             distributed.register()
-        for option in ({env.SYNC_EVERY: "5"}, {env.COMPRESSION: "int8"}):
+        for option in ({env.SYNC_EVERY: "5"}, {env.COMPRESSION: "int8"}, {env.BACKEND: "gradfold"}):
             with fails(name), mock.patch.dict(os.environ, option):
                 _worker.prepare()
     store.loop_directory(0).mkdir(parents=True)

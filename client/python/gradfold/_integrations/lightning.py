@@ -279,7 +279,7 @@ class Hooks:
             )
             support.refuse(unsupported_reason, self._is_explicit and not is_tuning)
             return
-        if reason := _missing_name(trainer):
+        if reason := support.missing_name_of_any_rank(LIGHTNING[_package_of(trainer)]):
             support.refuse_for_missing_name(reason, self._is_explicit)
             return
         self._is_pending, self._start = True, _Start(trainer)

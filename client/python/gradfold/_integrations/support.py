@@ -155,6 +155,12 @@ def missing_name(integration: patches.Feature) -> str | None:
     )
 
 
+def missing_name_of_any_rank(integration: patches.Feature) -> str | None:
+    """Like missing_name(), but all ranks must make this call, and get the same result."""
+    reasons = Ranks().gather(missing_name(integration) or "", str)
+    return next(filter(None, reasons), None)
+
+
 def refuse_for_missing_name(reason: str, is_explicit: bool) -> None:
     """Like refuse(), for a loop that may have saved checkpoints before a library was upgraded.
 

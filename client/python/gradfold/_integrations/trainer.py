@@ -77,7 +77,7 @@ def train(
                 trainer
             ) or _unsupported_setup_reason(trainer):
                 support.refuse(unsupported_reason, is_explicit)
-            elif reason := support.missing_name(TRAINER):
+            elif reason := support.missing_name_of_any_rank(TRAINER):
                 support.refuse_for_missing_name(reason, is_explicit)
             elif trainer_mirror.is_needed(trainer):
                 support.compare_samples(trainer.train_dataset)

@@ -23,7 +23,7 @@ import tempfile
 from pathlib import Path
 
 import _gradfold_startup
-from _gradfold_startup import seeds
+from _gradfold_startup import patches, seeds
 from gradfold import errors
 from gradfold._checkpoint.storage.local_store import LocalStore
 from gradfold._client.client import Client
@@ -251,7 +251,7 @@ class Launcher:
             last_size=self._directory.record.size,
             can_notify=options.notify is not None,
             objection=self._objection,
-            shared_options=options.shared(),
+            shared_options=options.shared() | {"PyTorch": _describe_pytorch()},
             script=self._identity.script_name,
             arguments=self._identity.arguments,
         )
@@ -404,6 +404,7 @@ def _export(options: RunOptions, job: str, is_native: bool) -> None:
     fewest, most = options.nnodes
     values = {
         env.JOB: job,
+        env.BACKEND: options.backend,
         env.MACHINE_RANGE: f"{fewest}:{most}" if fewest < most else "",
         env.IS_NATIVE: "1" if is_native else "",
         env.COMPRESSION: options.compression,
@@ -414,6 +415,13 @@ def _export(options: RunOptions, job: str, is_native: bool) -> None:
     os.environ.update({name: str(value) for name, value in values.items() if value is not None})
     site = os.path.join(os.path.dirname(_gradfold_startup.__file__), "site")
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [site, os.environ.get("PYTHONPATH")]))
+
+
+def _describe_pytorch() -> str:
+    """Ranks with gradfold's process groups would wait in vain for ranks with PyTorch's own."""
+    if patches.BACKEND.unsupported_reason():
+        return "a PyTorch that gradfold's backend cannot use (see `gradfold check`)"
+    return "a PyTorch that gradfold's backend can use"
 
 
 def _hash(*words: str) -> str:

@@ -227,27 +227,29 @@ def wrap_rendezvous_handler(scheme: str, handler: Callable[..., object]) -> None
     patches.wrap(handlers, scheme, functools.partial(handler, handlers[scheme]))
 
 
-def control_stop_of_workers(
-    seconds: int, guard: Callable[[], contextlib.AbstractContextManager[object]]
+def take_over_from_torchrun(
+    on_signal: Callable[[int, FrameType | None], None],
+    stop_seconds: int,
+    guard: Callable[[], contextlib.AbstractContextManager[object]],
 ) -> None:
-    """Makes torchrun stop workers within guard(), with so many seconds from SIGTERM to SIGKILL.
+    """Changes how torchrun stops workers. It also no longer waits for other machines at the end.
 
-    After the failure of a worker, torchrun ignores its own option for this time, and waits 30 s.
+    Args:
+        on_signal: Replaces torchrun's signal handler, which raises an exception at any moment.
+        stop_seconds: From SIGTERM to SIGKILL. After the failure of a worker, torchrun ignores its
+            own option for this time, and waits 30 s.
+        guard: The workers are stopped within this context.
     """
-    context = importlib.import_module("torch.distributed.elastic.multiprocessing").PContext
+    if not patches.LAUNCHER.is_available():
+        return
+    elastic = "torch.distributed.elastic"
+    processes: Any = importlib.import_module(f"{elastic}.multiprocessing.api")
 
     def close(self: object, death_sig: int | None = None, timeout: int | None = None) -> None:
         with guard():
-            original(self, death_sig, seconds)
+            original(self, death_sig, stop_seconds)
 
-    original = patches.wrap(context, "close", close)
-
-
-def take_over_from_torchrun(on_signal: Callable[[int, FrameType | None], None]) -> None:
-    """torchrun installs this signal handler in the place of its own, which raises an exception at
-    any moment. And when its workers have succeeded, it does not wait for other machines."""
-    elastic = "torch.distributed.elastic"
-    processes: Any = importlib.import_module(f"{elastic}.multiprocessing.api")
+    original = patches.wrap(processes.PContext, "close", close)
     patches.wrap(processes, "_terminate_process_handler", on_signal)
     agent = importlib.import_module(f"{elastic}.agent.server.api").SimpleElasticAgent
     patches.wrap(agent, "_exit_barrier", lambda self: None)

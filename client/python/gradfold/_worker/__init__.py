@@ -48,6 +48,8 @@ def _has_names_of_backend() -> bool:
     reason = patches.BACKEND.unsupported_reason()
     if reason is None:
         return True
+    if os.environ.get(env.BACKEND) == "gradfold":
+        raise patches.refusal(f"cannot use --backend gradfold: {reason}")
     if os.environ.get(env.SYNC_EVERY):
         raise patches.refusal(f"cannot use --sync-every: {reason}")
     if os.environ.get(env.COMPRESSION, "none") != "none":

@@ -77,7 +77,7 @@ def _conflict(view: View, machine: Machine, other: Machine) -> str | None:
         if theirs.get(name) != mine:
             return (
                 f"{other.host} has {theirs.get(name)}, and this machine has {mine}. Use the same "
-                "options on all machines"
+                f"{'options' if name.startswith('-') else name} on all machines"
             )
     command = machine.command
     if command.node_rank is not None and command.node_rank == other.command.node_rank:

@@ -27,7 +27,7 @@ from torch.distributed.elastic.multiprocessing import LogsDest, LogsSpecs, Signa
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
-from _gradfold_startup import messages, patches, seeds, world
+from _gradfold_startup import messages, seeds, world
 from _gradfold_startup.lifeline import Lifeline
 from gradfold import errors
 from gradfold._checkpoint.storage.local_store import LocalStore, locked
@@ -75,6 +75,10 @@ class _Past:
     has_gap: bool
 
 
+class _Stopped(SignalException):
+    """Makes torchrun stop its workers on the supervisor's order."""
+
+
 class ElasticAgent:
     """The workers of this machine. Raises LaunchError if torchrun rejects an option.
 
@@ -104,9 +108,7 @@ class ElasticAgent:
         elastic.rendezvous_handler_registry.register("gradfold", lambda _: self._handler)
         self._lifeline = Lifeline(lifeline)
         world.begin()
-        check_torchrun()
-        internals.control_stop_of_workers(options.shutdown_timeout, self._stopping)
-        internals.take_over_from_torchrun(self._on_signal)
+        internals.take_over_from_torchrun(self._on_signal, options.shutdown_timeout, self._stopping)
         os.environ.pop("TORCH_ELASTIC_WORKER_IDENTICAL", None)  # machines may have other sizes
         try:
             self._config, self._command = _configure_torchrun(options, job)
@@ -136,9 +138,7 @@ class ElasticAgent:
 
     def serve(self, supervise: Callable[[], None]) -> None:
         """Runs the supervisor in another thread, and performs its orders until that ends."""
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, STOP_SIGNAL):
-            if signal.getsignal(number) is not signal.SIG_IGN:
-                signal.signal(number, self._on_signal)
+        self._handle_signals()
         supervisor = threading.Thread(target=supervise, name="supervisor", daemon=True)
         supervisor.start()
         while supervisor.is_alive():
@@ -150,6 +150,11 @@ class ElasticAgent:
             if lost := self._run_log.replace_closed_output():  # which may explain a failure
                 self._post(lost)
             self._inbox.post_after_messages(ended)
+
+    def _handle_signals(self) -> None:
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, STOP_SIGNAL):
+            if signal.getsignal(number) is not signal.SIG_IGN:
+                signal.signal(number, self._on_signal)
 
     def _on_signal(self, number: int, _: FrameType | None) -> None:
         """Only the third Ctrl-C abandons the checkpoint. A wrapper may pass each one on again."""
@@ -180,7 +185,10 @@ class ElasticAgent:
         except ChildFailedError as error:  # torchrun has ended the other workers with a signal
             rank, failure = next(iter(error.failures.items()))
             return events.WorkersEnded(failed_rank=str(rank), exit_code=failure.exitcode)
-        except (AttemptAborted, SignalException):
+        except (AttemptAborted, _Stopped):
+            return events.WorkersEnded()
+        except SignalException as error:  # from torchrun's own handler, see patches.LAUNCHER
+            self._on_signal(error.sigval, None)
             return events.WorkersEnded()
         except Exception as error:
             if launch.stop.is_set():  # and so the client is closed
@@ -192,6 +200,9 @@ class ElasticAgent:
             self._post(threads.crash_of(error))
             return events.WorkersEnded()
         finally:
+            self._handle_signals()
+            with self._lifeline.stopping(0):  # if torchrun has stopped the workers in its own way
+                pass
             if launch.mirrors:
                 launch.mirrors.close()
             self._servers.stop_probing()
@@ -239,7 +250,7 @@ class ElasticAgent:
         def watch() -> None:
             nonlocal last_faults
             if launch.stop.is_set() or not supervisor.is_alive():
-                raise SignalException("the attempt has ended", signal.Signals(launch.stop_signal))
+                raise _Stopped("the attempt has ended", signal.Signals(launch.stop_signal))
             if (faults := self._servers.faults()) != last_faults:
                 self._post(last_faults := faults)
 
@@ -328,12 +339,6 @@ class _WorkerVariables(LogsSpecs):
             variables.update(self._variables)
             world.remember_place(variables)
         return destinations
-
-
-def check_torchrun() -> None:
-    """Raises LaunchError if torchrun lacks a name that the launcher must replace."""
-    if reason := patches.LAUNCHER.unsupported_reason():
-        raise LaunchError(f"cannot start workers: {reason}. {patches.REMEDY}")
 
 
 def _configure_torchrun(options: RunOptions, job: str) -> tuple[LaunchConfig, list[str]]:
