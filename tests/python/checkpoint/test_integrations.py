@@ -381,3 +381,21 @@ def test_a_trainer_with_fewer_ranks_still_makes_max_steps(address, name, tmp_pat
     start(address, name, 2, until_sample, stops=120, **options)
     assert start(address, name, 1, until_sample, stops=None, **options).results == [40]
     assert len(recorded.samples_in(options["record"])) == 120 + 10 * 2
+
+
+# -- A private name that only one rank lacks ------------------------------------------------------
+
+
+def without_a_name_on_rank_1(again, script):
+    from gradfold._integrations import support
+
+    if os.environ["RANK"] == "1":
+        support.missing_name = lambda feature: f"rank 1 has no {feature.needs[-1]}"
+    return script(Model())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("script", [with_trainer, with_lightning])
+def test_all_ranks_train_without_checkpoints_if_one_lacks_a_name(address, name, script):
+    run = start(address, name, 2, without_a_name_on_rank_1, script=script)
+    assert "rank 1 has no" in run.said and AUTOMATIC not in run.said

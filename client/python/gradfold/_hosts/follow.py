@@ -1,4 +1,4 @@
-"""Follows a run on all its hosts, until it ends or the user leaves."""
+"""Follows a run on all its hosts until it ends or the user leaves, and fetches its results."""
 
 import contextlib
 import logging

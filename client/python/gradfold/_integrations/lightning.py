@@ -62,8 +62,9 @@ def _preparing(trainer: Any) -> contextlib.AbstractContextManager[None]:
     """Lightning has no hook between making the process group and starting the loggers."""
     if is_a(trainer.strategy.launcher, "_MultiProcessingLauncher"):  # it pickles the Trainer
         return contextlib.nullcontext()
-    if _missing_name(trainer):  # Hooks.setup() reports it
-        return contextlib.nullcontext()
+    # A rank that lacks another name keeps this hook, so that all ranks compare their names here.
+    if not hasattr(getattr(trainer, "_data_connector", None), "prepare_data"):
+        return contextlib.nullcontext()  # Hooks.setup() reports it
     original = trainer._data_connector.prepare_data
 
     def prepare_data() -> None:

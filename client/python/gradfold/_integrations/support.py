@@ -157,6 +157,7 @@ def missing_name(integration: patches.Feature) -> str | None:
 
 def missing_name_of_any_rank(integration: patches.Feature) -> str | None:
     """Like missing_name(), but all ranks must make this call, and get the same result."""
+    _own_group.meet("names")  # frees a rank that validates alone before the loop
     reasons = Ranks().gather(missing_name(integration) or "", str)
     return next(filter(None, reasons), None)
 
