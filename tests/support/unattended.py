@@ -65,11 +65,11 @@ class Home:
         return path.read_text().splitlines() if path.exists() else []
 
     def boot(self):
-        """Does what cron does after a reboot, with as few variables."""
+        """Does what cron does each minute, with as few variables."""
         for line in self.crontab():
-            if line.startswith("@reboot "):
+            if line.startswith("* * * * * "):
                 subprocess.run(
-                    [*self.enter, "setsid", "--fork", "sh", "-c", line.removeprefix("@reboot ")],
+                    [*self.enter, "setsid", "--fork", "sh", "-c", line.lstrip("* ")],
                     cwd=self.folder,
                     env={"HOME": str(self.folder), "PATH": "/usr/bin:/bin"},
                     check=True,

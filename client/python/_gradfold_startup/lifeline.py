@@ -2,17 +2,16 @@
 
 1. The launcher keeps a named pipe open for writing. Nothing is ever written.
 2. A rank opens the pipe for reading, and asks the kernel for SIGKILL when the writer closes it.
-3. To stop its workers, the launcher sends SIGTERM to their process groups. A wrapper ends at once.
-   The launcher waits until the pipe has no reader, or until the time is over. Then it closes it.
+3. When the workers of an attempt have been stopped, the launcher closes the pipe.
 4. If the launcher dies, the kernel closes the pipe.
+
+That also ends a rank which the launcher may not signal, such as one in a container.
 """
 
 import contextlib
 import fcntl
 import os
-import select
 import signal
-import time
 from collections.abc import Iterator
 
 VARIABLE = "GRADFOLD_LIFELINE"  # the path of the pipe
@@ -20,31 +19,19 @@ VARIABLE = "GRADFOLD_LIFELINE"  # the path of the pipe
 _held: list[int] = []  # the descriptor of this process
 
 
-class Lifeline:
-    """The launcher's end."""
-
-    def __init__(self, path: str) -> None:
+@contextlib.contextmanager
+def offered(path: str) -> Iterator[None]:
+    """The launcher's end, for one attempt. Leaving the block kills the ranks that still live."""
+    with contextlib.suppress(FileExistsError):
         os.mkfifo(path, 0o600)
-        self._path = os.environ[VARIABLE] = path
-        self._open()
-
-    def _open(self) -> None:
-        reader = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK)  # or the next call would wait
-        self._writer = os.open(self._path, os.O_WRONLY)
-        os.close(reader)
-
-    @contextlib.contextmanager
-    def stopping(self, seconds: float) -> Iterator[None]:
-        """After the block, waits for the ranks. Kills them so many seconds after its beginning."""
-        deadline = time.monotonic() + seconds
-        try:
-            yield
-            poll = select.poll()
-            poll.register(self._writer, select.POLLERR)
-            poll.poll(1000 * max(deadline - time.monotonic(), 0))
-        finally:
-            os.close(self._writer)
-            self._open()
+    os.environ[VARIABLE] = path
+    reader = os.open(path, os.O_RDONLY | os.O_NONBLOCK)  # or the next call would wait
+    writer = os.open(path, os.O_WRONLY)
+    os.close(reader)
+    try:
+        yield
+    finally:
+        os.close(writer)
 
 
 def hold() -> None:

@@ -51,6 +51,26 @@ class GroupCreated(NamedTuple):
 
 class LoopBegun(NamedTuple):
     number: int  # of the checkpointed loop
+    model_bytes: int = 0  # the room that the script needs to save its model
+
+
+class LoopEnded(NamedTuple):
+    """A restart from now on would repeat all that the script does after its loop."""
+
+
+class TimeoutRaised(NamedTuple):
+    """The script has given a process group more time than PyTorch's default."""
+
+    seconds: float
+
+
+class SaveFailed(NamedTuple):
+    """A checkpoint is neither in a file nor in the snapshot."""
+
+    text: str
+    loop: int
+    step: int
+    is_final: bool
 
 
 class TrainingBegun(NamedTuple):
@@ -163,6 +183,9 @@ Notice = (
     | FileWritten
     | GroupCreated
     | LoopBegun
+    | LoopEnded
+    | TimeoutRaised
+    | SaveFailed
     | TrainingBegun
     | Progressed
     | Waiting

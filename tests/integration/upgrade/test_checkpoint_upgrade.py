@@ -3,7 +3,6 @@
 What is loaded must have the recorded bits. New steps may round differently on this CPU."""
 
 import json
-import shutil
 from pathlib import Path
 
 import pytest
@@ -94,18 +93,3 @@ def test_a_newer_checkpoint_is_refused_and_stays_as_it_is(training, change):
         assert f"{newer.name}': gradfold" in done.stderr and "release that wrote it" in done.stderr
     assert "newer format" in build.gradfold(training, "checkpoints", "interrupted").stdout
     assert files_in(training / "checkpoints") == before
-
-
-def test_a_newer_checkpoint_does_not_expire(training, monkeypatch):
-    from gradfold._launcher.storage import checkpoint_directory
-
-    monkeypatch.setenv("XDG_STATE_HOME", str(training))
-    monkeypatch.setattr(checkpoint_directory, "EXPIRY_SECONDS", float("-inf"))
-    root = checkpoint_directory.default_root()
-    for job in ("known", "newer"):
-        shutil.copytree(training / "checkpoints/finished", root / job)
-    for path in root.glob("newer/*/*/*.ckpt"):
-        path.write_bytes(with_later_number(path.read_bytes()))
-    before = files_in(root / "newer")
-    checkpoint_directory.delete_expired()
-    assert files_in(root) == before

@@ -1,6 +1,5 @@
 """PyTorch still has the private names that the package uses, and they do what the package needs."""
 
-import contextlib
 import importlib
 import re
 import warnings
@@ -82,12 +81,13 @@ def test_the_wait_for_stopped_workers_can_be_limited(monkeypatch):
     for name in patches.LAUNCHER.replaces:  # so that the patches end with this test
         owner = name.find_owner()
         monkeypatch.setattr(owner, name.attribute, getattr(owner, name.attribute))
-    internals.take_over_from_torchrun(print, 7, contextlib.nullcontext)
+    internals.take_over_from_torchrun(print, lambda _: 7)
     closed = {}
 
     class Workers:
         filtered_stdout = filtered_stderr = _stdout_tail = _stderr_tail = None
         _tail_logs = ()
+        pids = dict
         _close = staticmethod(closed.update)
 
     context.close(Workers())

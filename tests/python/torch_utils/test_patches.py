@@ -92,7 +92,7 @@ def launcher(feature):
 
     for name in each_removed(feature):
         with turns_off(name):
-            internals.take_over_from_torchrun(print, 0, contextlib.nullcontext)
+            internals.take_over_from_torchrun(print, len)
 
 
 def exit_report(feature):

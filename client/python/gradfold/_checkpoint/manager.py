@@ -300,7 +300,10 @@ class CheckpointManager:
             )
             self._common_steps, self._last_step = 0, -1
         progress.on_loop()
-        messages.tell(messages.LoopBegun(number))
+        self._number = number
+        parameters = self._state.parameters().values()
+        model_bytes = sum(tensor.numel() * tensor.element_size() for tensor in parameters)
+        messages.tell(messages.LoopBegun(number, model_bytes))
         with contextlib.suppress(OSError):  # later attempts see that this loop has begun
             store.loop_directory(number).mkdir(exist_ok=True)
 
@@ -537,8 +540,15 @@ class CheckpointManager:
         self._input_check.compare()
         try:
             hashed = self._hash_and_compare(step)
-            saved = self._storage.save(step, is_final, hashed, to_file)
+            try:
+                saved = self._storage.save(step, is_final, hashed, to_file)
+            except RankError:
+                if not to_file:
+                    raise
+                # The launcher keeps a snapshot until its disk has room.
+                saved = self._storage.save(step, is_final, hashed)
         except RankError as error:
+            messages.tell(messages.SaveFailed(str(error), self._number, step, is_final))
             logger.log(
                 logging.DEBUG if self._last_save_failed else logging.WARNING,
                 "cannot save a checkpoint of job '%s' at step %d: %s. Training continues, but a "
@@ -602,6 +612,7 @@ class CheckpointManager:
         """Releases all resources. Needs no other rank, and may be called repeatedly."""
         if self in _open_managers:
             meter.end_loop()
+            messages.tell(messages.LoopEnded())
         _open_managers.discard(self)
         self._loaded = None
         self._variables = None

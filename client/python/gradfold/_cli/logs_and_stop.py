@@ -13,6 +13,7 @@ from gradfold._hosts import controller as hosts
 from gradfold._hosts.record import Record
 from gradfold._launcher.errors import LaunchError
 from gradfold._launcher.options import Parser
+from gradfold._runs.reports import runs_of_this_machine
 from gradfold._runs.run_directory import (
     AGENT_VARIABLE,
     STOP_SIGNAL,
@@ -20,10 +21,12 @@ from gradfold._runs.run_directory import (
     oldest_cursor,
     read_log,
 )
+from gradfold._util.exit_status import ExitStatus
 
 logger = logging.getLogger(__name__)
 
 _POLL_SECONDS = 0.2
+_EXPLAIN_SECONDS = 5.0  # after which `gradfold stop` says for what the launcher waits
 
 
 def logs(argv: Sequence[str]) -> int:
@@ -84,19 +87,49 @@ def stop(argv: Sequence[str]) -> int:
         logger.info("job '%s' does not run on this machine", run.name)
         return 0
     run.end()
-    asked: set[int] = set()
-    while run.is_running:
-        for launcher in set(run.launchers()) - asked:
-            logger.info("the workers of '%s' stop, and the checkpoint is written", run.name)
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(launcher, signal.SIGTERM if args.this_machine else STOP_SIGNAL)
-            asked.add(launcher)
-        time.sleep(_POLL_SECONDS)
-    others = ", and on all others that it was in contact with" if asked else ""
-    logger.info(
-        "job '%s' has stopped on this machine%s", run.name, others * (not args.this_machine)
-    )
+    has_asked = _await_stop(run, signal.SIGTERM if args.this_machine else STOP_SIGNAL)
+    if has_asked and run.unsaved.exists():
+        raise LaunchError(
+            f"job '{run.name}' has stopped, but its newest steps may be on no disk. See "
+            f"`gradfold logs {run.name}` and `gradfold checkpoints`",
+            ExitStatus.FILE,
+        )
+    reaches_others = has_asked and not args.this_machine
+    others = ", and on all others that it was in contact with" if reaches_others else ""
+    logger.info("job '%s' has stopped on this machine%s", run.name, others)
     return 0
+
+
+def _await_stop(run: RunDirectory, number: int) -> bool:
+    """Sends the signal to the run's launchers, and waits. Returns whether there was one.
+
+    A launcher stays while its memory has the only copy of a checkpoint. It gets each Ctrl-C.
+    """
+    asked: set[int] = set()
+    start_time, has_explained = time.monotonic(), False
+    while run.is_running:
+        try:
+            for launcher in set(run.launchers()) - asked:
+                logger.info("the workers of '%s' stop, and the checkpoint is written", run.name)
+                _send(launcher, number)
+                asked.add(launcher)
+            if not has_explained and time.monotonic() > start_time + _EXPLAIN_SECONDS:
+                for report in runs_of_this_machine():
+                    if (report.get("name"), report.get("state")) == (run.name, "waiting"):
+                        logger.warning("job '%s' waits %s", run.name, report.get("detail"))
+                        has_explained = True
+            time.sleep(_POLL_SECONDS)
+        except KeyboardInterrupt:
+            if not (has_explained and run.launchers()):
+                raise
+            for launcher in run.launchers():
+                _send(launcher, signal.SIGINT)
+    return bool(asked)
+
+
+def _send(launcher: int, number: int) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(launcher, number)
 
 
 def _find_on_hosts(name: str | None) -> Record | None:

@@ -25,10 +25,11 @@ from gradfold._launcher.network.peers import Peers
 from gradfold._launcher.network.session import Session
 from gradfold._launcher.publisher import Publisher
 from gradfold._launcher.run_log import RunLog
-from gradfold._launcher.storage.checkpoint_directory import MachineDirectory
+from gradfold._launcher.storage.checkpoint_directory import MachineDirectory, encode_record
 from gradfold._launcher.storage.disk import Disk
 from gradfold._launcher.workers.processes import WorkerProcesses
 from gradfold._launcher.workers.worker_socket import Inbox
+from gradfold._runs.daemon import SILENCE_SECONDS
 from gradfold._runs.run_directory import RunDirectory
 
 if TYPE_CHECKING:
@@ -89,11 +90,12 @@ class Loop:
             self._take_turns()
         finally:
             if not self._state.is_over:  # the last resort after a second exception
-                self._checkpoint_thread.submit(self._disk.write_snapshot)
-            self._checkpoint_thread.wait_until_idle()
+                self._perform(events.WriteSnapshot())
+                self._checkpoint_thread.wait_until_idle()
+            self._run_log.end_heartbeat()
         if self._session:
             self._session.wait()
-        self._file_thread.wait_until_idle()
+        self._file_thread.wait_until_idle(SILENCE_SECONDS)
         self._log_thread.wait_until_idle(_LOG_SECONDS)
         self._publisher.follow(self._state, must_show=True)
         self._notify_thread.wait_until_idle()
@@ -113,6 +115,9 @@ class Loop:
             with contextlib.suppress(queue.Empty):
                 return self._queue.get(timeout=seconds)
         self._tick_time = time.monotonic() + _TICK_SECONDS
+        self._run_log.send_heartbeat()
+        for thread in (self._hash_thread, self._process_thread):
+            thread.replace_if_silent()
         if lost := self._run_log.replace_closed_output():
             return lost
         if self._peers and (servers := self._peers.reachable()) != self._state.servers:
@@ -164,7 +169,7 @@ class Loop:
             case events.PrepareDisk():
                 on_disk(functools.partial(self._prepare_disk, action))
             case events.WriteSnapshot():
-                on_disk(disk.write_snapshot)
+                on_disk(functools.partial(disk.write_snapshot, action))
             case events.CommitFiles():
                 on_disk(functools.partial(disk.commit, action))
             case events.DeleteFiles():
@@ -183,6 +188,7 @@ class Loop:
     def _save_record(self, record: MachineRecord) -> None:
         """The first record is that of an attempt or of a spare. No later start is the first."""
         self._directory.save(record)
+        self._run_log.copy_record(encode_record(record))
         if self._detached:
             self._detached.mark_started()
 

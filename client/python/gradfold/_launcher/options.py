@@ -81,7 +81,7 @@ class RunOptions:
     standalone: bool
     module: bool
     no_python: bool
-    shutdown_timeout: int
+    shutdown_timeout: int | None
     torchrun_args: list[str]
     server: str | None
     join: Join | None
@@ -337,20 +337,18 @@ def _add_process_options(parser: Parser) -> None:
         type=integer_from(0),
         metavar="N",
         help="restarts after failed workers; a lost machine never counts "
-        "[default: 0; with automatic checkpoints, three attempts without progress, or an hour of "
-        "them if the script has worked before]",
+        "[default: 0; with automatic checkpoints, an hour without a new step, or three attempts "
+        "before the first one]",
     )
     parser.add("--standalone", action="store_true", help="train alone, and ignore GRADFOLD_SERVER")
     parser.add("-m --module", action="store_true", help="SCRIPT is a module, as for python -m")
     parser.add("--no-python", action="store_true", help="SCRIPT is an executable")
-    # The default is shorter than torchrun's: Lightning catches SIGTERM, and waits for dead ranks.
     parser.add(
         "--shutdown-timeout",
         "TORCH_ELASTIC_SHUTDOWN_TIMEOUT",
         type=integer_from(0),
-        default=5,
         metavar="SECONDS",
-        help="time from SIGTERM to SIGKILL for workers [default: 5]",
+        help="time from SIGTERM to SIGKILL for workers [default: 30; 5 before a restart]",
     )
 
 
@@ -490,8 +488,9 @@ def _add_unattended_options(parser: Parser) -> None:
     parser.add(
         "--notify",
         metavar="COMMAND",
-        help="shell command that runs once when the job has waited for 5 minutes, gives up or "
-        "ends. It gets one line on its standard input, and in GRADFOLD_MESSAGE",
+        help="shell command that runs once when the job makes no progress for 5 minutes, cannot "
+        "write a checkpoint, gives up or ends. It gets one line on its standard input, and "
+        "in GRADFOLD_MESSAGE",
     )
     parser.add(
         "--hang-timeout",

@@ -29,9 +29,11 @@ from gradfold._launcher.storage import checkpoint_directory
 from gradfold._monitoring.status import FINAL_STATES, MachineReport, Status
 from gradfold._monitoring.status import State as ShownState
 from gradfold._util import records
+from gradfold._util.files import is_locked
 
 logger = logging.getLogger(__name__)
 
+_REPORT_EXPIRY_SECONDS = 7 * 24 * 3600  # for which `gradfold status` shows a run that has ended
 CALL_SECONDS = 1.0
 _SUMMARY, _REPORT = "status/summary", "status/report"  # server/admin/run.c reads these keys
 _REPORTS = "run/reports/"
@@ -147,8 +149,10 @@ class StatusFile:
             self._descriptor = os.open(directory / name, os.O_RDWR | os.O_CREAT, 0o600)
             os.ftruncate(self._descriptor, 0)
             for path in directory.glob("*.json"):
-                if time.time() > path.stat().st_mtime + checkpoint_directory.EXPIRY_SECONDS:
-                    path.unlink()
+                with open(path, "rb") as file:
+                    is_old = time.time() > path.stat().st_mtime + _REPORT_EXPIRY_SECONDS
+                    if is_old and is_locked(file) is False:
+                        path.unlink()
         except OSError as error:
             logger.debug("cannot keep the status in '%s': %s", directory, error)
 

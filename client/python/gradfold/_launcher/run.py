@@ -7,6 +7,8 @@
 """
 
 import contextlib
+import dataclasses
+import fcntl
 import hashlib
 import importlib.metadata
 import importlib.util
@@ -84,6 +86,9 @@ class Launcher:
         self._stack = stack
         temporary = stack.enter_context(tempfile.TemporaryDirectory(prefix="gradfold-run-"))
         self._private = Path(temporary).absolute()
+        stack.callback(os.close, descriptor := os.open(temporary, os.O_RDONLY))
+        with contextlib.suppress(OSError):  # systemd-tmpfiles leaves a locked directory alone
+            fcntl.flock(descriptor, fcntl.LOCK_SH)
         self._default_root = self._prepare_default_root()
         self._root = (options.checkpoint_dir or self._default_root).absolute()
         if options.mirror and self._root.resolve().is_relative_to(options.mirror):
@@ -105,17 +110,27 @@ class Launcher:
         self._secret_file = self._default_root / self._name / SECRET_FILE
         self._directory = stack.enter_context(contextlib.closing(self._claim_directory()))
         self._store = LocalStore(self._directory.path, is_shared=options.checkpoint_dir is not None)
-        self._store.generation = self._store.saved_generation()
-        saved = self._directory.record.identity
+        if is_restart and not self._directory.record.identity.script:  # its disk is empty now
+            copy = checkpoint_directory.read_record(self._run_log.directory)
+            self._directory.record = dataclasses.replace(copy, host=socket.gethostname())
+        record = self._directory.record
+        self._store.generation = checkpoint_directory.choose_generation(self._store, record)
+        saved = record.identity
         has_run = self._store.generation != 0 and saved.script != "" and not options.fresh
-        if has_run:
+        if has_run or is_restart:
             identity = identity.with_files(saved.files)
         has_question = has_run and not is_restart
         self._changes = identity.changes_since(saved) if has_question else []
         self._objection = self._find_objection() if has_question and not options.resume else ""
         if self._objection and options.nnodes.max == 1:
             raise LaunchError(self._objection)
-        if is_restart and self._directory.record.is_last_attempt:
+        if is_restart and saved.script and not record.is_spare:
+            if edits := identity.changes_since(saved):
+                self._objection = (
+                    f"cannot start job '{self._name}' again by itself: {'; '.join(edits)}. Undo "
+                    "that and give the command again, or add --resume to go on with the change"
+                )
+        if is_restart and record.is_last_attempt:
             self._objection = f"the launcher has ended during the training, and {NO_RESTART}"
         self._identity = identity
         self._server: MachineServer | None = None
@@ -154,6 +169,8 @@ class Launcher:
         end = state.end
         if end is None or not state.is_over:
             raise LaunchError("the supervisor has ended with an exception")
+        if not state.last_copy.is_lost:
+            self._run_log.mark_saved()
         if end.phase is Phase.INTERRUPTED:
             raise KeyboardInterrupt(end.reason if end.is_of_job else "")
         if end.phase is Phase.FAILED:
@@ -179,8 +196,9 @@ class Launcher:
         inbox, servers = Inbox(post), ShardServers(options.listen, self._summing_server)
         lifeline = str(self._private / "lifeline")
         agent = ElasticAgent(
-            post, options, self._job, inbox, servers, store, self._run_log, lifeline
+            post, options, self._job, inbox, servers, store, self._run_log, lifeline, self._repair
         )
+        self._stack.callback(agent.close)
         if self._is_restart and agent.gpus < (gpus := self._directory.record.gpus):
             raise LaunchError(f"PyTorch finds {agent.gpus} of {gpus} GPUs. Check `nvidia-smi`")
         store.snapshots = create_snapshots(agent.workers)
@@ -207,7 +225,16 @@ class Launcher:
         )
         return state
 
+    def _repair(self) -> None:
+        """Makes the launcher's temporary files again, if somebody has deleted them."""
+        self._private.mkdir(0o700, exist_ok=True)
+        if self._private.lstat().st_uid != os.geteuid():
+            raise LaunchError(f"cannot use '{self._private}': it belongs to another user now")
+        if self._server:
+            self._server.repair()
+
     def _connect(self, address: str) -> Client:
+        self._repair()
         if self._peers:
             return links.connect(address, None, self._job)
         return links.connect_to_coordinator(address, self._job, _RECONNECT_SECONDS)
@@ -249,6 +276,7 @@ class Launcher:
             has_changes=bool(self._changes),
             is_restart=self._is_restart,
             last_size=self._directory.record.size,
+            recorded_steps=self._directory.record.saved_steps,
             can_notify=options.notify is not None,
             objection=self._objection,
             shared_options=options.shared() | {"PyTorch": _describe_pytorch()},
@@ -306,7 +334,7 @@ class Launcher:
                 f"cannot keep checkpoints in '{job}': {error.strerror}. Change --checkpoint-dir",
                 ExitStatus.FILE,
             ) from None
-        checkpoint_directory.delete_expired()
+        checkpoint_directory.report_finished_jobs(self._name)
         return directory
 
     def _start_network(self) -> None:

@@ -36,12 +36,17 @@ class RunLog:
 
     def __init__(self, files: RunDirectory, is_detached: bool, notify: str | None) -> None:
         self._files, self._is_detached, self._notify = files, is_detached, notify
+        self._heartbeat = int(os.environ.pop(run_directory.HEARTBEAT_VARIABLE, -1))
+        if self._heartbeat >= 0:
+            os.set_inheritable(self._heartbeat, False)
+            os.set_blocking(self._heartbeat, False)
         self._variables = dict(os.environ)  # before the launcher adds those for workers
         self._redact, self._lock = Redactor(os.environ), threading.Lock()
         signal.signal(run_directory.STOP_SIGNAL, signal.default_int_handler)
         try:
             files.create()
             files.register_launcher()
+            files.unsaved.touch()
             if not (is_detached or files.start.exists()):
                 files.ready.unlink(missing_ok=True)
         except OSError as error:
@@ -62,6 +67,28 @@ class RunLog:
         self._handler.handle(logging.makeLogRecord({"msg": text}))
 
     # -- The daemon -------------------------------------------------------------------------------
+
+    @property
+    def directory(self) -> Path:
+        return self._files.directory
+
+    def send_heartbeat(self) -> None:
+        with contextlib.suppress(OSError):  # there is no daemon, or no longer
+            os.write(self._heartbeat, b".")
+
+    def end_heartbeat(self) -> None:
+        if self._heartbeat >= 0:
+            os.close(self._heartbeat)
+            self._heartbeat = -1
+
+    def copy_record(self, text: str) -> None:
+        """With the copy, an automatic start notices that the disk of the checkpoints is empty."""
+        self._note(self._files.record, text)
+
+    def mark_saved(self) -> None:
+        """Tells `gradfold stop` that no checkpoint is lost. That needs no room on the disk."""
+        with contextlib.suppress(OSError):
+            self._files.unsaved.unlink()
 
     def saved_secret(self) -> str:
         """The secret outlives the checkpoints, so that the machine can come back without them."""

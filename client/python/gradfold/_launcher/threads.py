@@ -2,11 +2,13 @@
 
 import logging
 import threading
+import time
 from collections.abc import Callable
 
 from gradfold import errors
 from gradfold._launcher.core.events import Crashed, Event
 from gradfold._launcher.errors import LaunchError
+from gradfold._runs.daemon import SILENCE_SECONDS
 
 logger = logging.getLogger(__name__)
 
@@ -39,11 +41,13 @@ class TaskThread:
     """Performs tasks in their order, and posts the events that they return."""
 
     def __init__(self, post: Post, name: str) -> None:
-        self._post = post
+        self._post, self._name = post, name
         self._changed = threading.Condition()
         self._tasks: dict[object, Task] = {}
-        self._is_busy = False
-        start(post, name, self._run)
+        self._current: Task | None = None
+        self._start_time = 0.0  # of the current task
+        with self._changed:
+            self._thread = start(post, name, self._run)
 
     def submit(self, task: Task, topic: str | None = None) -> None:
         """topic: the task replaces one with this topic that has not begun"""
@@ -53,18 +57,32 @@ class TaskThread:
 
     def wait_until_idle(self, seconds: float | None = None) -> None:
         with self._changed:
-            self._changed.wait_for(lambda: not (self._tasks or self._is_busy), seconds)
+            self._changed.wait_for(lambda: not (self._tasks or self._current), seconds)
+
+    def replace_if_silent(self) -> None:
+        """Repeats a task that hangs in a new thread. The task must change nothing."""
+        with self._changed:
+            if self._current and time.monotonic() > self._start_time + SILENCE_SECONDS:
+                text = f"the launcher's thread for {self._name} does not answer, and is replaced"
+                self._tasks = {object(): self._current, **self._tasks}
+                self._current = None
+                start(self._post, "log", lambda: logger.warning("%s", text))
+                self._thread = start(self._post, self._name, self._run)
 
     def _run(self) -> None:
         while True:
             with self._changed:
-                self._is_busy = False
-                self._changed.notify_all()
                 self._changed.wait_for(lambda: self._tasks)
-                task, self._is_busy = self._tasks.pop(next(iter(self._tasks))), True
+                task = self._current = self._tasks.pop(next(iter(self._tasks)))
+                self._start_time = time.monotonic()
             try:
                 event = task()
             except Exception as error:
                 event = crash_of(error)
-            if event:
-                self._post(event)
+            with self._changed:
+                if self._thread is not threading.current_thread():
+                    return
+                if event:
+                    self._post(event)
+                self._current = None
+                self._changed.notify_all()

@@ -1,4 +1,7 @@
-"""One line in the user's crontab starts a script after each reboot. That needs no root."""
+"""One line in the user's crontab starts a script each minute. That needs no root.
+
+A line for reboots alone would bring a killed run back weeks later, on top of newer work.
+"""
 
 import contextlib
 import fcntl
@@ -17,7 +20,11 @@ class CronError(Exception):
 
 
 def line_for(script: Path) -> str:
-    return f"@reboot /bin/sh {shlex.quote(str(script))} >/dev/null 2>&1".replace("%", r"\%")
+    return f"* * * * * {_command(script)}"
+
+
+def _command(script: Path) -> str:
+    return f"/bin/sh {shlex.quote(str(script))} >/dev/null 2>&1".replace("%", r"\%")
 
 
 def install(script: Path) -> None:
@@ -54,7 +61,7 @@ def _editing(script: Path) -> Iterator[list[str]]:
         if listed.returncode and not is_empty:
             raise CronError(listed.stderr.strip())
         before = listed.stdout.split("\n")[:-1]
-        lines = [line for line in before if line != line_for(script)]
+        lines = [line for line in before if not line.endswith(_command(script))]
         yield lines
         if lines != before:
             stored = _crontab("-", "".join(f"{line}\n" for line in lines))

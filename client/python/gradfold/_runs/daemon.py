@@ -5,6 +5,8 @@
 2. The daemon starts the launcher again for as long as start.json exists. The launcher deletes that
    file when the job has finished or given up, and so does `gradfold stop`.
 3. A signal to the daemon or to the launcher ends nothing for good, because a shutdown sends these.
+   cron starts the daemon each minute, and a lock keeps all but one out.
+4. A launcher sends heartbeats through a pipe. The daemon replaces one that is silent for 90 s.
 """
 
 import contextlib
@@ -15,6 +17,7 @@ import resource
 import select
 import shlex
 import signal
+import stat
 import subprocess
 import sys
 import threading
@@ -27,6 +30,8 @@ from gradfold._runs.run_directory import LogFile, Redactor, RunDirectory
 from gradfold._util.exit_status import ExitStatus
 
 PAUSES = (2, 10, 30, 60)  # seconds after each short life of a launcher in a row; the last repeats
+SILENCE_SECONDS = 90.0  # after which a part of the launcher is replaced
+_FIRST_START_SECONDS = 10.0  # in which only detach() may start the daemon
 _LONG_LIFE_SECONDS = 120.0
 _POLL_SECONDS = 0.1
 _MAIN = "import sys; sys.path.append(sys.argv[1]); from gradfold._runs import daemon; daemon.main()"
@@ -57,6 +62,7 @@ def detach(
         raise DetachError(f"it runs already. `gradfold stop {files.name}` stops it")
     for mark in (files.ready, files.started, files.exit_status, files.rank, files.dashboard):
         mark.unlink(missing_ok=True)
+    files.record.unlink(missing_ok=True)
     command = [sys.executable, os.path.abspath(sys.argv[0]), "run", *arguments]
     mounts = sorted({_mount_point(path) for path in (Path.cwd(), checkpoints)})
     names = [name for name in dir(resource) if name.startswith("RLIMIT_")]
@@ -144,6 +150,10 @@ class _Daemon:
     def run(self) -> int:
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             signal.signal(number, self._on_signal)
+        while self._files.launchers() and not self._is_over:  # one may outlive a killed daemon
+            time.sleep(_POLL_SECONDS)
+        if self._is_over:
+            return ExitStatus.INTERRUPTED
         short_lives, has_notified, good_time = 0, False, time.monotonic()
         while True:
             start_time = time.monotonic()
@@ -179,6 +189,11 @@ class _Daemon:
     def _run_launcher(self) -> tuple[int, str]:
         """Returns the exit status, and a sentence about it."""
         start = self._start
+        heartbeats, writer = os.pipe()
+        variables = {
+            run_directory.VARIABLE: str(self._files.directory),
+            run_directory.HEARTBEAT_VARIABLE: str(writer),
+        }
         try:
             for mount in start.mounts:
                 if not os.path.ismount(mount):
@@ -188,16 +203,40 @@ class _Daemon:
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
                 cwd=start.directory,
-                env=start.variables | {run_directory.VARIABLE: str(self._files.directory)},
+                env=start.variables | variables,
+                pass_fds=[writer],
             )
         except OSError as error:
+            os.close(heartbeats)
             return ExitStatus.FAILED, f"cannot start the launcher: {error}"
+        finally:
+            os.close(writer)
         copier = threading.Thread(target=self._copy, args=(launcher,), daemon=True)
         copier.start()
+        self._watch(launcher, heartbeats)
         status = launcher.wait()
         copier.join(1.0)  # a process that has escaped may still have the pipe
         how = f"ended with exit status {status}" if status >= 0 else f"got signal {-status}"
         return status, f"the launcher has {how}"
+
+    def _watch(self, launcher: "subprocess.Popen[bytes]", heartbeats: int) -> None:
+        """Kills a launcher whose heartbeats stop. Returns when the launcher closes the pipe.
+
+        The seconds are counted one by one, because the whole machine may have been paused.
+        """
+        has_begun, silent_seconds = False, 0
+        with open(heartbeats, "rb", buffering=0) as pipe:
+            while launcher.poll() is None:
+                if select.select([pipe], [], [], 1.0)[0]:
+                    if not pipe.read(4096):
+                        return
+                    has_begun, silent_seconds = True, 0
+                elif has_begun:
+                    silent_seconds += 1
+                if silent_seconds >= SILENCE_SECONDS:
+                    self._say(f"the launcher is silent for {silent_seconds} s, and gets SIGKILL")
+                    launcher.kill()
+                    return
 
     def _copy(self, launcher: "subprocess.Popen[bytes]") -> None:
         assert launcher.stdout
@@ -231,8 +270,20 @@ def _restore_limits(start: Start) -> None:
             resource.setrlimit(getattr(resource, name), (soft if is_allowed else hard, hard))
 
 
+def _is_too_early(files: RunDirectory) -> bool:
+    """Returns whether cron has come before the daemon whose output detach() wants to show."""
+    is_from_detach = stat.S_ISFIFO(os.fstat(sys.stdout.fileno()).st_mode)
+    if is_from_detach or files.ready.exists():
+        return False
+    with contextlib.suppress(OSError):
+        return 0 <= time.time() - files.start.stat().st_mtime < _FIRST_START_SECONDS
+    return False
+
+
 def main() -> None:
     files = RunDirectory(Path(sys.argv[2]))
+    if _is_too_early(files):
+        return
     with open(files.daemon_lock, "a") as lock:
         time_limit = time.monotonic() + 1.0  # others lock the file for a moment, to look
         while True:

@@ -7,6 +7,8 @@
     start.json          how to start the launcher again. A run without it is never started
     keep, keeper.lock   the script that starts the daemon, and the lock that it holds
     ready, started      the launcher has come up; its --fresh has had its effect
+    machine.json        a copy of the record that lies beside the checkpoints
+    unsaved             the last launcher has not ended with its newest checkpoint on a disk
     exit-status         of the launcher that has ended the run
     rank, dashboard     of this machine, for `gradfold run --hosts`
     secret              a copy of the one that this machine has made for the job
@@ -18,10 +20,8 @@ import logging
 import logging.handlers
 import os
 import re
-import shutil
 import signal
 import socket
-import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
@@ -31,12 +31,12 @@ from gradfold._util.files import fsync_directory, is_locked, state_home, write_a
 
 VARIABLE = "GRADFOLD_KEPT_IN"  # the directory, in a launcher that the daemon has started
 AGENT_VARIABLE = "GRADFOLD_IN_AGENT"  # in commands that act for `gradfold run --hosts` on a host
+HEARTBEAT_VARIABLE = "GRADFOLD_HEARTBEAT"  # the descriptor of a pipe to the daemon
 STOP_SIGNAL = signal.SIGRTMAX - 4  # asks a launcher to stop the job on all machines
 MAX_LOG_BYTES = 5 << 20  # of each file
 _MAX_LINE_BYTES = 1 << 16
 Cursor = list[int]  # the inode of the output file, and an offset in it
 _BATCH_BYTES = 1 << 20
-_EXPIRY_SECONDS = 30 * 24 * 3600
 _TOKEN = re.compile(r"gf1\S{16,}")
 
 
@@ -85,7 +85,8 @@ class RunDirectory:
         self.ready, self.started = directory / "ready", directory / "started"
         self.daemon_lock, self.secret = directory / "keeper.lock", directory / "secret"
         self.exit_status, self.rank = directory / "exit-status", directory / "rank"
-        self.dashboard = directory / "dashboard"
+        self.dashboard, self.record = directory / "dashboard", directory / "machine.json"
+        self.unsaved = directory / "unsaved"
 
     @classmethod
     def of(cls, name: str) -> "RunDirectory":
@@ -100,10 +101,7 @@ class RunDirectory:
         return sorted(runs, key=lambda run: (not run.is_alive, -run.log.stat().st_mtime))
 
     def create(self) -> None:
-        """Raises OSError. Also deletes the files of runs that have ended long ago."""
-        for other in self.of_this_machine():
-            if time.time() > other.log.stat().st_mtime + _EXPIRY_SECONDS and not other.is_alive:
-                shutil.rmtree(other.directory, ignore_errors=True)
+        """Raises OSError."""
         root().parent.mkdir(parents=True, exist_ok=True)
         for directory in (root(), self.directory):
             directory.mkdir(0o700, exist_ok=True)
@@ -134,7 +132,7 @@ class RunDirectory:
 
     @property
     def is_alive(self) -> bool:
-        """True if the run is running, or if the next reboot would start it."""
+        """True if the run is running, or if cron would start it."""
         return self.is_running or self.start.exists()
 
     def mark_ready(self) -> None:

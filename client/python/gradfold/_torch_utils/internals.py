@@ -229,25 +229,22 @@ def wrap_rendezvous_handler(scheme: str, handler: Callable[..., object]) -> None
 
 def take_over_from_torchrun(
     on_signal: Callable[[int, FrameType | None], None],
-    stop_seconds: int,
-    guard: Callable[[], contextlib.AbstractContextManager[object]],
+    stop_workers: Callable[[list[int]], int],
 ) -> None:
     """Changes how torchrun stops workers. It also no longer waits for other machines at the end.
 
     Args:
         on_signal: Replaces torchrun's signal handler, which raises an exception at any moment.
-        stop_seconds: From SIGTERM to SIGKILL. After the failure of a worker, torchrun ignores its
-            own option for this time, and waits 30 s.
-        guard: The workers are stopped within this context.
+        stop_workers: Gets the ids of the workers before torchrun stops those that still live.
+            Returns the seconds for which torchrun may wait. It would wait 30 s in any case.
     """
     if not patches.LAUNCHER.is_available():
         return
     elastic = "torch.distributed.elastic"
     processes: Any = importlib.import_module(f"{elastic}.multiprocessing.api")
 
-    def close(self: object, death_sig: int | None = None, timeout: int | None = None) -> None:
-        with guard():
-            original(self, death_sig, stop_seconds)
+    def close(self: Any, death_sig: int | None = None, timeout: int | None = None) -> None:
+        original(self, death_sig, stop_workers(list(self.pids().values())))
 
     original = patches.wrap(processes.PContext, "close", close)
     patches.wrap(processes, "_terminate_process_handler", on_signal)

@@ -18,7 +18,7 @@ from collections.abc import Callable
 import torch
 import torch.distributed as dist
 
-from _gradfold_startup import lifeline, world
+from _gradfold_startup import lifeline, messages, world
 from gradfold._monitoring.meter import meter
 from gradfold._torch_utils import gpus, internals
 from gradfold._util import env
@@ -65,6 +65,8 @@ def _create_group(request: internals.GroupRequest, create: Callable[[str], objec
     is_default = not (request.ranks or dist.is_initialized())  # RL tools make further worlds
     if is_launched:
         lifeline.hold()
+        if request.timeout > dist.default_pg_timeout:
+            messages.tell(messages.TimeoutRaised(request.timeout.total_seconds()))
         if is_default:
             gpus.check_present(asks_for_nccl="nccl" in kinds)
 

@@ -8,6 +8,7 @@ from gradfold._monitoring.history import CauseKind
 
 DEFAULT_INTERVAL_SECONDS = 60.0  # between two files of the snapshot
 WRITE_SECONDS = 5.0  # the longest write on a healthy disk
+HOUR = 3600.0
 
 
 class Checks:
@@ -36,6 +37,11 @@ class Checks:
         self._forgetful = set()  # the ids of attempts that belong to no run of their members
         self._parents, self._parts = {}, {}  # by the id of a checkpoint
         self._newest = {}  # the newest complete checkpoint on the disks, by generation and loop
+        self._furthest = collections.Counter()  # the step, by the generation
+        self._final_steps = {}  # the step of each attempt's newest final checkpoint
+        self._ever_filed = set()  # the generation, loop and step of complete checkpoints on disks
+        self.advance_time = None  # when a run has last passed its furthest step
+        self.notification_time = 0.0  # of the last one
         self._causes = {}  # the last one checked, by the launcher
 
     # -- Ranks are unique -------------------------------------------------------------------------
@@ -43,6 +49,8 @@ class Checks:
     def on_attempt(self, attempt, before, address):
         self._attempts.setdefault(attempt.id, (attempt, self._world.now, address))
         members = [machine for machine in before.leases if machine.id in attempt.slots]
+        if "times without progress" in attempt.fatal_error and self._has_reported_steps(before):
+            assert self._world.now > self.advance_time + HOUR - 60, "the job gives up early"
         if attempt.is_finished:
             self.finished.add(attempt.id)
         if attempt.has_ended:
@@ -80,6 +88,40 @@ class Checks:
         assert attempt.launchers[order.rank] == name
         assert attempt.id not in self._forgetful, "a run is forgotten"
         self._ranks[attempt.id, order.rank] = name
+        record = launcher.record_at_start
+        if record.saved_steps and len(launcher.starts) == 0 and not attempt.fresh:
+            is_new_run = attempt.generation > max(record.generation, launcher.start_time * 1e6)
+            members = [one for one in self._world.launchers if one.is_in(attempt)]
+            is_first_of_all = all(len(one.starts) <= (one is not launcher) for one in members)
+            is_joining = attempt.number > 1 or not is_first_of_all
+            assert is_joining or not is_new_run, "a start passes over saved steps"
+
+    # -- One clock measures trouble, and a stop leaves the script its time -------------------------
+
+    def on_step(self, attempt, step):
+        if step > self._furthest[attempt.generation]:
+            self._furthest[attempt.generation], self.advance_time = step, self._world.now
+
+    def on_notification(self):
+        self.notification_time = self._world.now
+
+    def _has_reported_steps(self, view):
+        launchers = {machine.command.launcher for machine in view.members}
+        return any(
+            workers.launcher.state.command.launcher in launchers and training.has_made_step
+            for training in self._world.trainings.values()
+            for workers in training.workers
+            if workers.launcher.script.is_checkpointing
+        )
+
+    def on_stop(self, launcher, action):
+        end, reason = launcher.state.end, launcher.state.me.last.reason
+        if end and end.signal:
+            assert action.is_from_outside, "a signal from outside leaves the script no time"
+        elif not end and reason.kind is CauseKind.HANG:
+            training = launcher.workers.training
+            assert launcher.state.command.max_restarts != 0, "a restart that the user has forbidden"
+            assert training.has_checkpoint and not training.has_ended, "a costly restart of a wait"
 
     def on_keys_read(self, launcher, view):
         if (
@@ -104,7 +146,20 @@ class Checks:
 
     def on_orderly_exit(self, launcher):
         snapshot, host = launcher.snapshot, launcher.host
-        if snapshot is None or host.full_until > self._end_times[launcher]:
+        end, attempt = launcher.state.end, launcher.state.attempt
+        if launcher.ending == "finished" and attempt.id in self._final_steps:
+            loop, step = self._final_steps[attempt.id]
+            assert (attempt.generation, loop, step) in self._ever_filed, "success without a result"
+        if snapshot is None or launcher.state.last_copy.is_lost:
+            return
+        if host.full_until > self._end_times[launcher]:
+            is_last_copy = end.is_of_job or launcher.state.command.max_nodes == 1
+            is_filed = any(
+                generation == snapshot.generation and (loop, step) >= (snapshot.loop, snapshot.step)
+                for generation, loop, step in self._ever_filed
+            )
+            is_spare = launcher.state.me.last.is_spare
+            assert is_filed or is_spare or not is_last_copy, "the last copy is dropped silently"
             return
         is_written = any(
             (file.generation, file.loop) == (snapshot.generation, snapshot.loop)
@@ -117,6 +172,9 @@ class Checks:
 
     def on_checkpoint(self, checkpoint, parent, parts):
         self._parents[checkpoint.id], self._parts[checkpoint.id] = parent, parts
+        if checkpoint.is_final and checkpoint.step >= self._world.script.steps:
+            attempt_id = checkpoint.id.partition(".")[0]
+            self._final_steps[attempt_id] = checkpoint.loop, checkpoint.step
 
     def on_disk_action(self, launcher, action):
         if isinstance(action, events.CommitFiles):
@@ -132,6 +190,7 @@ class Checks:
         for checkpoint in sorted(holders, key=lambda one: one.step):
             if len(holders[checkpoint]) >= self._parts.get(checkpoint.id, 1):
                 self.completed.add(checkpoint.id)
+                self._ever_filed.add((checkpoint.generation, checkpoint.loop, checkpoint.step))
                 newest[checkpoint.generation, checkpoint.loop] = checkpoint
         for loop, before in self._newest.items():
             is_kept = loop in newest and newest[loop].step >= before.step

@@ -3,6 +3,7 @@
 import functools
 import math
 import random
+import re
 import sys
 
 from sim_training import Script
@@ -14,6 +15,7 @@ from gradfold._launcher.core.state import Phase
 
 STORM_SECONDS = 25.0  # in which faults begin
 LONGEST_FAULT_SECONDS = 25.0
+SILENT_SECONDS = 450.0  # five minutes beyond the longest evaluation, and some slack
 PATIENCE_SECONDS = 1000.0  # from the end of the last fault to the end of the run
 
 
@@ -52,7 +54,10 @@ class Storm:
             assert world.now < self.calm_time + PATIENCE_SECONDS, "the run does not end"
             world.run(1)
             self._look()
-        world.run(LONGEST_FAULT_SECONDS + 4 * LEASE_SECONDS, until=lambda: not world.living)
+            self._check_clock()
+        disks = [max(host.slow_until, host.full_until) for host in world.hosts.values()]
+        seconds = max(LONGEST_FAULT_SECONDS, max(disks) - world.now) + 4 * LEASE_SECONDS
+        world.run(seconds, until=lambda: not world.living)
         self._check_end()
 
     def _launch(self, name, fresh=False, is_restart=False):
@@ -74,6 +79,15 @@ class Storm:
                 launch = functools.partial(self._launch, launcher.host.name, fresh, is_restart)
                 self.world.after(self._seconds(), launch)
 
+    def _check_clock(self):
+        """The owner hears of a long time without a new step, if the launchers have seen it all."""
+        world, checks = self.world, self.world.checks
+        since = checks.advance_time
+        if since and world.now > since + SILENT_SECONDS and not self.end_time:
+            witnesses = [one for one in world.living if one.start_time < since and one.starts]
+            is_known = checks.notification_time > since
+            assert is_known or len(witnesses) < len(self.names), "nobody tells the owner"
+
     def _has_failed(self, launcher):
         """The workers of a new launcher must reach their loop, or else it gives up."""
         is_untried = not launcher.state.me.last.is_checkpointing
@@ -87,7 +101,7 @@ class Storm:
                 end
                 and end.is_of_job
                 and end.phase is Phase.FAILED
-                and "different runs" not in end.reason
+                and not re.search("different runs|its files are gone|is lost: disk", end.reason)
             ):
                 is_earned = len(world.checks.failures) >= 3 or self._has_failed(launcher)
                 assert is_earned, f"without a reason: {end.reason}"
@@ -100,9 +114,10 @@ class Storm:
                 training = launcher.workers.training
                 assert len(training.workers) == len(launcher.state.attempt.members)
                 assert all(workers.has_succeeded for workers in training.workers)
-        ends = [text for text in world.notifications if "has waited" not in text]
+        ends = [text for text in world.notifications if re.search("' has (fin|giv|sto)", text)]
         is_whole = not (world.checks.cuts or world.checks.faults)
-        assert len(ends) == 1 or not is_whole, f"the end is reported {len(ends)} times"
+        has_loss = any("is lost: " in text for text in ends)  # each machine tells of its own
+        assert len(ends) == 1 or has_loss or not is_whole, f"the end is reported {len(ends)} times"
         # Who was away at the end cannot tell that from a lost machine, and waits for it.
         for launcher in world.living:
             absence = world.checks.absences.get(launcher.state.command.launcher, 0)
@@ -155,6 +170,27 @@ class Storm:
     def fill_disk(self, launcher):
         launcher.host.full_until = self.world.now + self._seconds()
 
+    def fill_all_disks(self, _):
+        """Mostly beyond the end of the script."""
+        until = self.world.now + self._rng.choice([30, 100])
+        for host in self.world.hosts.values():
+            host.full_until = until
+
+    def silence_disk(self, launcher):
+        self.world.note(launcher.host.name, "* the disk does not answer")
+        launcher.host.slow_until = self.world.now + 400
+
+    def break_gpu(self, launcher):
+        self.world.note(launcher.host.name, "* the GPU breaks")
+        launcher.host.broken_until = self.world.now + self._rng.choice([20, 400])
+
+    def lose_checkpoints(self, launcher):
+        """The record stays, as that of the daemon does when a scratch disk is wiped."""
+        self.kill(launcher)
+        self.world.note(launcher.host.name, "* loses its checkpoint files")
+        launcher.host.files.clear()
+        self.world.checks.on_files_changed(is_disk_lost=True)
+
     def pull_cable(self, launcher):
         self.world.after(self._seconds(), self.world.cut(launcher.host.name))
 
@@ -176,7 +212,8 @@ class Storm:
     def hang(self, launcher):
         everybody = self.world.living if self._rng.random() < 0.3 else [launcher]
         for workers in (one.workers for one in everybody if one.workers):
-            if workers.launcher.state.me.last.is_checkpointing:  # nothing ends an earlier hang
+            training = workers.training
+            if training.has_checkpoint and not training.has_ended:  # nothing ends other hangs
                 workers.stay_away(math.inf, is_working=False)
 
     def evaluate(self, launcher):
@@ -198,6 +235,7 @@ class Storm:
     FAULTS = (fail_worker, kill, pull_cable, split, stop_server, slow_disk) * 3
     FAULTS += (interrupt, lose_disk, fill_disk) * 2
     FAULTS += (start_from_scratch, hang, evaluate, lose_data, close_terminal, stop_job)
+    FAULTS += (fill_all_disks, silence_disk, break_gpu, lose_checkpoints)
 
 
 def run_seed(seed):

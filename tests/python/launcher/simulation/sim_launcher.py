@@ -32,6 +32,7 @@ class Host:
     sources: dict = field(default_factory=dict)  # a hash for each name
     slow_until: float = 0.0  # the disk stalls
     full_until: float = 0.0
+    broken_until: float = 0.0  # the machine stays, but its workers fail at each step
 
 
 class Launcher:
@@ -66,13 +67,14 @@ class Launcher:
         self.exit_time = math.inf
         self.starts, self.said, self.has_final_end = [], [], False
         self.snapshot = self.workers = self.session = None
-        self.disk = Disk(self)
+        self.disk, self.record_at_start = Disk(self), host.record
         self._peers = Peers(self) if world.has_peers else None
 
         host.sources = sources or host.sources
         least, most = nodes if isinstance(nodes, tuple) else (nodes, nodes)
         command.setdefault("shared_options", {"--nnodes": f"--nnodes {least}:{most}"})
         command |= {"job_name": "job", "last_size": host.record.size, "script": file}
+        command["recorded_steps"] = host.record.saved_steps
         has_files = any(file.generation == host.generation for file in host.files.values())
         self.generation = host.generation if has_files else 0
         has_history = host.history and host.history.generation == self.generation
@@ -104,6 +106,9 @@ class Launcher:
     def interruptions(self):
         return self.state.history_recorder.history.interruptions
 
+    def is_in(self, attempt):
+        return self.state.command.launcher in attempt.launchers
+
     def kill(self):
         self.world.note(self.host.name, "* the launcher is killed")
         self.world.checks.faults.add((CauseKind.KILLED, self.host.name))
@@ -113,6 +118,10 @@ class Launcher:
         self.world.note(self.host.name, "* the launcher gets SIGTERM")
         self.world.checks.faults.add((CauseKind.SIGNAL, self.host.name))
         self.post(events.SignalReceived(signal.SIGTERM))
+
+    def press_ctrl_c(self):
+        self.world.checks.faults.add((CauseKind.SIGNAL, self.host.name))
+        self.post(events.SignalReceived(signal.SIGINT))
 
     def stop_job(self):
         self.world.note(self.host.name, "* gradfold stop")
@@ -179,6 +188,7 @@ class Launcher:
                 self.starts.append(action)
                 self.workers = Workers(self, action)
             case events.StopWorkers():
+                world.checks.on_stop(self, action)
                 self.workers.stop()
             case events.Reply():
                 self.workers.on_answer(action)
@@ -195,6 +205,7 @@ class Launcher:
                 world.after(world.latency(), self.post, self.workers.stacks(action))
             case events.Notify(text):
                 world.notifications.append(text)
+                world.checks.on_notification()
             case events.MarkEnd():
                 self.has_final_end = True
             case events.ExplainHowToJoin() | events.MarkReady():

@@ -23,6 +23,10 @@ class Script(NamedTuple):
     panic_chance: float = 0.0  # each second, that a worker fails while another one is gone
     file_interval: float | None = None  # --checkpoint-interval
     idle_wait: tuple[int, float] = (-1, 0.0)  # before this step, rank 0 always sleeps so long
+    bug_step: int = -1  # at which a worker always fails
+    save_every: int = 1  # steps
+    group_timeout: float = 0.0  # seconds, if the script raises it
+    has_snapshots: bool = True  # a checkpoint that no file takes fits into the memory
 
 
 class Absence(NamedTuple):
@@ -116,9 +120,20 @@ class Training:
         self._silent_since = {}  # by the pair of hosts
         self._is_sharding = False  # the machines' servers sum the gradients
         self._open_requests, self._has_failed_request = 0, False
-        self._has_waited = False
+        self._has_waited = self.has_ended = False
         self._next = self._meet
         world.after(world.latency(), self._tick)
+
+    @property
+    def has_made_step(self):
+        return self.step > self.resumed_step
+
+    @property
+    def has_checkpoint(self):
+        """The run has one, although this attempt may not have loaded it yet."""
+        launchers = [one.launcher for one in self.workers]
+        known = [c for one in launchers for c in (*one.host.files.values(), one.snapshot)]
+        return any(c and c.generation == self._attempt.generation for c in known)
 
     def _tick(self):
         world, running = self._world, [one for one in self.workers if one.is_running]
@@ -190,6 +205,8 @@ class Training:
         for one in self.workers:
             if one.launcher.script.is_checkpointing:
                 one.tell(messages.LoopBegun(self._loop_of(self.step + 1)))
+            if seconds := one.launcher.script.group_timeout:
+                one.tell(messages.TimeoutRaised(seconds))
             one.tell(messages.GroupCreated(len(self.workers), len(self.workers)))
             one.tell(messages.TrainingBegun())
         self._next = self._train
@@ -201,17 +218,33 @@ class Training:
         if self._world.now < self._world.outage_until:
             self._world.rng.choice(self.workers).fail(messages.Raised("no data"))
             return
+        for one in self.workers:
+            if self._world.now < one.launcher.host.broken_until:
+                one.fail(messages.Raised("uncorrectable ECC error"))
+                return
+        if self.step == script.bug_step:
+            self._world.rng.choice(self.workers).fail(messages.Raised("the loss is NaN"))
+            return
         if self.step == script.idle_wait[0] and not self._has_waited:
             self._has_waited = True
             self.workers[0].stay_away(script.idle_wait[1], is_working=False)
             return
         self.step += 1
+        self._world.checks.on_step(attempt, self.step)
         seconds = float(self.step - self.resumed_step)
-        progress = Progress(attempt.id, 0, self.step, self.resumed_step, 0, 1.0, seconds)
+        progress = Progress(
+            attempt.id,
+            0 if script.is_checkpointing else None,
+            self.step,
+            self.resumed_step,
+            0,
+            1.0,
+            seconds,
+        )
         progress.saved_step, progress.saved_seconds = self.step - 1, seconds - 1
         for one in self.workers:
             one.launcher.post(events.ProgressReceived(attempt.id, 0, progress))
-        if script.is_checkpointing:
+        if script.is_checkpointing and self.step % script.save_every == 0:
             self._save(is_final=self.step >= script.steps or self.step == script.first_loop_steps)
             if self.step == script.first_loop_steps:
                 self._next = self._begin_second_loop
@@ -236,8 +269,9 @@ class Training:
         self._next = None
 
     def finish(self):
-        self._next = None
+        self._next, self.has_ended = None, True
         for one in self.workers:
+            one.tell(messages.LoopEnded())
             self._world.after(2 * self._world.rng.random(), one.succeed)
 
     def _save(self, is_final):
@@ -254,6 +288,7 @@ class Training:
         self._has_failed_request = False
         for one in self.workers:
             is_short = world.rng.random() < world.script.file_chance
+            is_short |= not world.script.has_snapshots
             if is_final or is_sharded or is_short or one.launcher.disk.is_copying:
                 self._open_requests += 1
                 one.ask(messages.Commit(checkpoint, ["x"], not is_sharded), self._on_committed)
@@ -265,7 +300,17 @@ class Training:
     def _on_committed(self, error):
         self._open_requests -= 1
         self._has_failed_request |= bool(error)
-        if self._world.script.is_sharded and not (self._open_requests or self._has_failed_request):
+        checkpoint, script = self._checkpoint, self._world.script
+        if self._has_failed_request and not self._open_requests and checkpoint.is_final:
+            in_memory = checkpoint._replace(id=f"{checkpoint.id}m")
+            self._world.checks.on_checkpoint(in_memory, checkpoint, 1)
+            for one in self.workers:
+                if script.is_sharded or not script.has_snapshots:
+                    one.tell(messages.SaveFailed("disk full", checkpoint.loop, self.step, True))
+                elif one.is_running:
+                    one.launcher.snapshot = in_memory
+                    one.tell(messages.SnapshotSaved(in_memory))
+        if script.is_sharded and not (self._open_requests or self._has_failed_request):
             for one in self.workers:
                 if one.is_running:
                     one.ask(messages.Complete(self._checkpoint), lambda _: None)

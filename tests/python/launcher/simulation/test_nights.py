@@ -17,7 +17,7 @@ from sim_stories import (
 from sim_training import Script
 from sim_world import DEDICATED, World
 
-from _gradfold_startup.messages import Raised, Waiting
+from _gradfold_startup.messages import LoopEnded, Raised, Waiting
 from gradfold._launcher.core import run_status
 from gradfold._monitoring.history import CauseKind
 
@@ -51,14 +51,25 @@ def trains(*launchers):
 def test_a_script_that_has_worked_is_tried_for_an_hour(world):
     a, b = training(world, can_notify=True)
     world.outage_until = math.inf
-    assert 3600 < seconds_until(world, lambda: a.ending and b.ending) < 3800
+    assert 3600 < seconds_until(world, lambda: a.ending and b.ending) < 3950
     pauses = [start.attempt.pause_seconds for start in a.starts[1:]]
     assert pauses == [0, 10, 30, 60, 60, 60, 60, 60] + [300] * 11
     assert has_said(b, "The next try is in 30 s, and the last one in about 60 min")
     waited, given_up = world.notifications
-    assert "has waited for 5 min" in waited and "no data. The next try is in" in waited
+    assert "has failed 3 times in one place" in waited and "no data. The next try is in" in waited
     assert "has given up at step" in given_up and given_up.endswith("has failed: no data")
     assert a.has_final_end and b.has_final_end
+
+
+@pytest.mark.parametrize("steps_to_bug", [5, 1500])
+def test_repeated_steps_are_no_progress(world, steps_to_bug):
+    world.script = Script(bug_step=2000 + steps_to_bug, save_every=2000)
+    a, b = training(world, can_notify=True)
+    seconds_until(world, lambda: world.checks.failures)
+    assert seconds_until(world, lambda: world.notifications) < 310
+    seconds = seconds_until(world, lambda: a.ending, limit=6000)
+    assert 3290 < seconds < 3950 + steps_to_bug and "NaN" in ending(b)
+    assert len(world.notifications) == 2 and len(a.starts) >= 3
 
 
 def test_each_outage_has_its_own_hour(world):
@@ -122,7 +133,7 @@ def test_a_closed_terminal_uses_no_attempt(world):
 @pytest.mark.parametrize("victims", ["b", "ab"])
 def test_an_idle_hang_is_named_and_ended(world, victims):
     world.script = Script(panic_chance=1.0)
-    a, b = launchers = training(world, max_restarts=0)
+    a, b = launchers = training(world, max_restarts=1)
     for launcher in launchers[-len(victims) :]:
         launcher.workers.stay_away(math.inf, is_working=False)
     named = seconds_until(world, lambda: all(has_said(one, "away (train.py:1)") for one in (a, b)))
@@ -203,6 +214,36 @@ def test_some_hangs_are_only_named(world, file, script, limit):
     assert has_said(a, "rank 1 on b is idle") and len(a.starts) == 1 and a.workers.is_running
 
 
+@pytest.mark.parametrize("why", ["--max-restarts 0", "no checkpoint yet", "past the loop"])
+def test_a_wait_is_not_restarted_where_that_is_costly_or_forbidden(world, why):
+    world.script = Script(save_every=1000 if why == "no checkpoint yet" else 1)
+    a, b = training(world, max_restarts=0 if why == "--max-restarts 0" else None)
+    if why == "past the loop":
+        a.workers.tell(LoopEnded())
+    b.workers.stay_away(1000, is_working=False)
+    world.run(1010)
+    assert has_said(a, "rank 1 on b is idle") and len(a.starts) == 1 and trains(a, b)
+
+
+def test_a_script_that_has_raised_its_timeout_gets_that_time(world):
+    world.script = Script(group_timeout=2000)
+    a, b = training(world)
+    b.workers.stay_away(math.inf, is_working=False)
+    assert seconds_until(world, lambda: has_said(a, "rank 1 on b is idle")) < 45
+    assert 1950 < seconds_until(world, lambda: len(a.starts) == 2) < 2000
+
+
+def test_the_owner_hears_of_busy_ranks_five_minutes_beyond_the_usual(world):
+    a, b = training(world, can_notify=True)
+    b.workers.stay_away(250, is_working=True)
+    world.run(270)
+    b.workers.stay_away(math.inf, is_working=True)
+    assert 545 < seconds_until(world, lambda: world.notifications) < 560
+    world.run(1000)
+    assert len(world.notifications) == len(a.starts) == 1
+    assert "rank 1 on b works" in world.notifications[0]
+
+
 def test_hang_timeout_ends_a_busy_hang_after_its_stacks(world):
     a, b = training(world, hang_timeout=200)
     b.workers.stay_away(math.inf, is_working=True)
@@ -241,6 +282,20 @@ def test_a_spare_replaces_a_machine_after_the_grace_and_that_becomes_the_spare(w
     wait_for(back, "this machine is a spare for")
     finish(other, spare, back)
     assert back.has_final_end and not back.starts
+
+
+@pytest.mark.parametrize("victim", [0, 1])
+def test_a_spare_replaces_a_machine_that_fails_alone_three_times(world, victim):
+    members = training(world, grace=10, can_notify=True)
+    spare = world.launch("spare", 2, grace=10)
+    world.run(10)
+    broken, (other,) = members.pop(victim), members
+    broken.host.broken_until = math.inf
+    assert seconds_until(world, lambda: spare.starts) < 60
+    assert trains(other, spare) and len(broken.starts) == 3
+    (text,) = world.notifications
+    assert f"{broken.host.name} has failed alone 3 times, so the spare spare takes" in text
+    finish(other, spare, broken)
 
 
 def test_a_machine_that_is_back_within_the_grace_goes_before_the_spare(world):
@@ -339,6 +394,82 @@ def test_the_record_says_whether_the_script_may_start_again(world, is_checkpoint
     world.script = Script(is_checkpointing=is_checkpointing)
     a, _ = training(world)
     assert a.host.record.is_last_attempt != is_checkpointing
+
+
+@pytest.mark.parametrize("survivors", ["", "b"])
+def test_a_start_without_the_recorded_checkpoint_never_begins_a_new_run(world, survivors):
+    launchers = training(world)
+    for launcher in launchers:
+        launcher.kill()
+        if launcher.host.name not in survivors:
+            launcher.host.files.clear()
+    world.checks.on_files_changed(is_disk_lost=True)
+    a, b = (world.launch(host, 2, is_restart=True, can_notify=True) for host in "ab")
+    world.run(30)
+    if survivors:
+        assert trains(a, b) and a.workers.training.resumed_step > 0
+    else:
+        assert "its files are gone" in ending(a) and a.has_final_end and not a.starts
+        assert len(world.notifications) == 1
+
+
+# -- The last copy --------------------------------------------------------------------------------
+
+
+def with_full_disks(world, hosts, **script):
+    world.script = Script(steps=40, **script)
+    launchers = training(world, can_notify=True)
+    for name in hosts:
+        world.hosts[name].full_until = math.inf
+    return launchers
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+@pytest.mark.parametrize("way_out", ["room", "Ctrl-C", "an hour"])
+def test_a_launcher_stays_while_it_has_the_only_copy(world, is_stopped, way_out):
+    a, _ = with_full_disks(world, "ab")
+    if is_stopped:
+        world.run(3)
+        a.stop_job()
+    world.run(600)
+    assert a.is_alive and "only in the memory of a" in run_status.status(a.state).detail
+    assert sum("only in the memory of a" in text for text in world.notifications) == 1
+    assert not any("has finished" in text for text in world.notifications)
+    if way_out == "room":
+        a.host.full_until = 0
+        assert ending(a) == ("the job was stopped on a" if is_stopped else "finished")
+        assert max(file.step for file in a.host.files.values()) == a.snapshot.step >= 20
+        return
+    if way_out == "Ctrl-C":
+        a.press_ctrl_c()
+        world.run(10)
+        assert a.is_alive
+        a.press_ctrl_c()
+    else:
+        assert 2950 < seconds_until(world, lambda: a.ending) < 3050
+    assert "is lost: the disk is full" in ending(a) and not a.host.record.finished_at
+
+
+def test_the_result_on_the_disk_of_another_machine_is_enough(world):
+    a, b = with_full_disks(world, "b")
+    assert ending(a) == ending(b) == "finished"
+    full, finished = world.notifications
+    assert "cannot write its checkpoints: the disk is full" in full and "has finished" in finished
+
+
+@pytest.mark.parametrize("script", [{"is_sharded": True}, {"has_snapshots": False}])
+def test_a_final_checkpoint_that_is_nowhere_is_no_success(world, script):
+    for launcher in with_full_disks(world, "ab", **script):
+        assert "its last checkpoint is lost" in ending(launcher)
+
+
+def test_a_disk_that_never_answers_is_reported_and_given_up():
+    world = World()
+    (a,) = training(world, "a", can_notify=True)
+    a.host.slow_until = world.now + 1e6
+    assert seconds_until(world, lambda: "does not answer" in "".join(world.notifications)) < 370
+    a.stop_job()
+    assert 3590 < seconds_until(world, lambda: a.ending) < 3610 and "is lost" in a.ending
 
 
 # -- The owner ------------------------------------------------------------------------------------

@@ -6,7 +6,13 @@ import pytest
 from sim_faults import run_seed
 
 from _gradfold_startup import messages
-from gradfold._launcher.core import checkpoints, coordinator, history_recorder, membership
+from gradfold._launcher.core import (
+    checkpoints,
+    coordinator,
+    history_recorder,
+    last_copy,
+    membership,
+)
 from gradfold._launcher.core.checkpoints import Checkpoints
 from gradfold._launcher.core.workers import Workers
 
@@ -47,8 +53,8 @@ def an_older_snapshot_replaces_a_newer_file(monkeypatch):
 
 
 def a_shard_replaces_a_complete_checkpoint(monkeypatch):
-    def commit(original, self, attempt, request, reply_to):
-        return original(self, attempt, request._replace(is_complete=True), reply_to)
+    def commit(original, self, attempt, request, *others):
+        return original(self, attempt, request._replace(is_complete=True), *others)
 
     wrap(monkeypatch, Checkpoints, "commit", commit)
 
@@ -86,6 +92,10 @@ def nobody_leaves_a_dead_coordinator(monkeypatch):
     monkeypatch.setattr(coordinator, "reason_to_move", lambda *_: None)
 
 
+def a_full_disk_at_the_end_is_a_success(monkeypatch):
+    monkeypatch.setattr(last_copy, "_is_on_a_disk", lambda *_: True)
+
+
 @pytest.mark.parametrize(
     "plant, complaint",
     [
@@ -96,6 +106,7 @@ def nobody_leaves_a_dead_coordinator(monkeypatch):
         (a_worker_that_has_waited_in_vain_is_blamed, "a wrong cause: .*WORKER"),
         (the_observer_is_named_as_the_lost_machine, "a wrong cause: .*MACHINE"),
         (nobody_leaves_a_dead_coordinator, "the run does not end"),
+        (a_full_disk_at_the_end_is_a_success, "success without a result"),
     ],
 )
 def test_a_planted_bug_is_found(monkeypatch, plant, complaint):

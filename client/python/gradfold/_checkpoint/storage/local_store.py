@@ -256,12 +256,10 @@ class LocalStore:
     def had_complete_file(self, loop: int) -> bool:
         return bool(self._glob(f"{self.loop_directory(loop).name}/{_COMPLETE_MARK}"))
 
-    def saved_generation(self) -> int:
-        """Returns the generation that was last in use, or 0 if that has no file."""
-        directories = sorted(self._glob("generation*-loop*"), key=lambda path: path.stat().st_mtime)
-        numbers = re.findall(r"generation(\d+)", " ".join(path.name for path in directories))
-        has_files = numbers and saved_files(self._glob(f"generation{numbers[-1]}-*"))
-        return int(numbers[-1]) if has_files else 0
+    def saved_generations(self) -> set[int]:
+        """Returns the runs that have a file."""
+        directories = [path for path in self._glob("generation*-loop*") if saved_files([path])]
+        return {int(n) for path in directories for n in re.findall(r"generation(\d+)", path.name)}
 
     def _glob(self, pattern: str) -> list[Path]:
         machines = "*" if self.is_shared else self.directory.name

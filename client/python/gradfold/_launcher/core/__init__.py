@@ -10,6 +10,7 @@ out, and `state` all that is remembered. The other files are rules that the supe
     restart_policy    whether the job gets another attempt
     coordinator       at which server the launchers meet
     checkpoints       when files are written and deleted
+    last_copy         whether the launcher may exit while a checkpoint is only in its memory
     workers           what the workers of this machine have reported
     hangs             whether ranks work while no step is made, and when they restart
     sources           the hashes of the files that the script reads

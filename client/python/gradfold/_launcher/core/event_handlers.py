@@ -5,11 +5,11 @@ from logging import DEBUG, INFO, WARNING
 from signal import SIGINT
 
 from _gradfold_startup import messages
-from gradfold._launcher.core import coordinator, events, log_messages
+from gradfold._launcher.core import coordinator, events, log_messages, notifications
 from gradfold._launcher.core.coordinator import Connection
 from gradfold._launcher.core.events import DeleteUncommitted, Reply, SaveRecord
 from gradfold._launcher.core.history_recorder import lost_contact
-from gradfold._launcher.core.records import Lease, View
+from gradfold._launcher.core.records import Lease, Position, View
 from gradfold._launcher.core.state import End, Phase, State
 from gradfold._monitoring import progress
 from gradfold._monitoring.history import Cause, CauseKind
@@ -64,9 +64,16 @@ def handle(state: State, event: events.Event) -> None:
                 text = f"the server is lost: {event.server_error}"
                 state.connection.loss = state.connection.loss or Cause(CauseKind.SILENCE, text)
         case events.SignalReceived(number) if state.end and number == SIGINT:
-            text = "the workers stop, and the checkpoint is written. More Ctrl-C would abandon it"
-            state.log(WARNING, text, once="impatience")
+            state.interrupts += 1
+            if state.last_copy.warning and state.interrupts > 1:
+                state.last_copy.is_abandoned = True
+            elif state.last_copy.warning:
+                state.log(WARNING, "another Ctrl-C abandons the checkpoint")
+            else:
+                text = "the workers stop, and the checkpoint is written"
+                state.log(WARNING, f"{text}. More Ctrl-C would abandon it", once="impatience")
         case events.SignalReceived(number, is_for_job):
+            state.interrupts += number == SIGINT
             host = state.me.host
             reason = _stopped_on(host) if is_for_job else f"{host} has got a signal"
             state.end = state.end or End(Phase.INTERRUPTED, reason, None, is_for_job, number)
@@ -152,6 +159,9 @@ def _handle_view(state: State, connection: Connection, view: View) -> None:
             connection.owner = machine.host
         if me.is_new:  # the others compare this machine's copies of their files
             state.sources.add(machine.lease.files)
+        if machine.id != me.id and machine.last.generation == me.last.generation:
+            last_copy = state.last_copy
+            last_copy.filed_elsewhere = max(last_copy.filed_elsewhere, machine.last.filed)
     if view.attempt.id == state.attempt.id:
         state.start.succeeded |= {m.id for m in view.entered if m.last.has_succeeded}
     if state.end:
@@ -186,6 +196,20 @@ def _handle_progress(state: State) -> None:
         if own.trained_seconds != before:
             state.learn_idle_time(state.hang_detector.idle_time(state.now))
             state.reset_hang_detector(own.step_seconds)
+            _handle_step(state, own)
+
+
+def _handle_step(state: State, own: progress.Progress) -> None:
+    """A repeated step is no progress. Without a checkpointed loop, nobody can tell one."""
+    furthest = state.furthest
+    if own.loop is None:
+        if furthest == Position():
+            notifications.on_advance(state)
+    elif own.step > 0 and (position := Position(own.loop, own.step)) > furthest:
+        state.furthest = position
+        notifications.on_advance(state)
+        if not state.me.last.has_advanced:
+            state.change_last(furthest=position, has_advanced=True, failures=0, failing_seconds=0.0)
 
 
 def _handle_message(state: State, event: events.MessageReceived) -> None:
@@ -203,10 +227,14 @@ def _handle_message(state: State, event: events.MessageReceived) -> None:
     match message:
         case messages.SnapshotSaved(checkpoint):
             checkpoints.on_snapshot(checkpoint)
+        case messages.SaveFailed(text):
+            checkpoints.error = text
+        case messages.TimeoutRaised(seconds) if seconds > state.me.last.idle_limit.group_timeout:
+            state.change_last(idle_limit=state.me.last.idle_limit._replace(group_timeout=seconds))
         case messages.Waiting(is_moving) if event.rank.isdecimal():
             state.hang_detector.on_waiting(state.now, int(event.rank), is_moving)
         case messages.Commit() if reply_to:
-            state.actions += checkpoints.commit(event.attempt, message, reply_to)
+            state.actions += checkpoints.commit(event.attempt, message, reply_to, state.model_bytes)
             if not (message.is_complete or state.me.last.is_sharded):
                 state.change_last(is_sharded=True)
         case messages.Complete(checkpoint):

@@ -192,6 +192,7 @@ class SnapshotWritten:
 class FilesCommitted:
     files: dict[str, Checkpoint]  # by their paths; after an error, only some or none
     error: str = ""
+    is_short_of_room: bool = False  # the script's model fits only without the older files
 
 
 @dataclass(frozen=True)
@@ -300,6 +301,7 @@ class StartWorkers:
 @dataclass(frozen=True)
 class StopWorkers:
     signal: int
+    is_from_outside: bool = False  # the command ends, so the script gets time for its own save
 
 
 @dataclass(frozen=True)
@@ -354,6 +356,8 @@ class PrepareDisk:
 class WriteSnapshot:
     """Copies the snapshot to files, and commits them. SnapshotWritten follows."""
 
+    model_bytes: int = 0  # the room that the script may need on that disk
+
 
 @dataclass(frozen=True)
 class CommitFiles:
@@ -362,6 +366,7 @@ class CommitFiles:
     attempt: str
     checkpoint: Checkpoint
     archives: list[str]
+    model_bytes: int = 0  # see WriteSnapshot
 
 
 @dataclass(frozen=True)

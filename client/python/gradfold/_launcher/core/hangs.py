@@ -4,8 +4,9 @@
    a core or move 1 kB/s over 10 s, or if its collective moves data. One that waits for others in a
    collective does not work, whatever it uses.
 2. After 30 s without a step, each machine tells the others what its ranks do, with their stacks.
-3. In the *idle time*, no rank of the job has worked. After a third of the limit, the
-   log gets the stacks. At the limit of 90 s, a job with automatic checkpoints restarts.
+3. In the *idle time*, no rank of the job has worked. After a third of the limit, the log gets the
+   stacks. At the limit of 90 s, the job restarts if that is cheap: it has an automatic checkpoint,
+   and is not past its last loop. A script that has raised its group's timeout gets that time.
 4. The limit is four times as long until the job has passed the step of that restart. A wait that
    ends by itself raises it to three times its length. So a harmless wait passes in the end.
 5. --hang-timeout limits the time without a step, whatever the ranks do. That counts as a failure.
@@ -122,7 +123,7 @@ class HangDetector:
 
         is_saving: the launcher writes a checkpoint file, for which its workers may wait"""
         if not is_running:
-            return StallReport(is_silent=True, has_stacks=True)
+            return StallReport(is_silent=True, has_stacks=True, is_past_loop=True)
         is_silent = bool(self._activities) and Activity.WORKING not in self._activities.values()
         self._saving_since = (self._saving_since or now) if is_saving else None
         if self._saving_since and now > self._saving_since + WINDOW_SECONDS:
@@ -197,7 +198,9 @@ class HangDetector:
         return []
 
     def hang_cause(self, now: float, members: list[Machine], limit: float) -> Cause | None:
-        """Returns why the workers must restart, if they must. That is never before the stacks."""
+        """Returns why the workers must restart, if they must. That is never before the stacks.
+
+        limit: of the idle time, in seconds"""
         if not self.has_logged_stacks or self.hard_limit == 0:
             return None
         ranks = ranks_of(members)
@@ -207,10 +210,16 @@ class HangDetector:
         if now >= self._hard_deadline():
             text = f"no step within --hang-timeout {duration(self.hard_limit or 0)}"
             return Cause(CauseKind.TIMEOUT, f"{text}: {describe(ranks)}", hosts, now)
-        if self.idle_time(now) >= limit and any(m.last.is_checkpointing for m in members):
+        if self.idle_time(now) >= limit and _is_restart_cheap(members):
             text = f"no rank has worked for {duration(self.idle_time(now))}"
             return Cause(CauseKind.HANG, f"{text}: {describe(ranks)}", hosts, now)
         return None
+
+
+def _is_restart_cheap(members: list[Machine]) -> bool:
+    reports = [machine.last.quiet for machine in members if machine.last.quiet]
+    has_checkpoint = any(report.has_checkpoint for report in reports)
+    return has_checkpoint and not any(report.is_past_loop for report in reports)
 
 
 def ranks_of(members: list[Machine]) -> list[RankReport]:
@@ -231,7 +240,11 @@ def describe(ranks: list[RankReport], has_places: bool = True) -> str:
 
 
 def longest(limits: list[IdleLimit]) -> IdleLimit:
-    return IdleLimit(max(one.seconds for one in limits), max(one.position for one in limits))
+    return IdleLimit(
+        max(limit.seconds for limit in limits),
+        max(limit.position for limit in limits),
+        max(limit.group_timeout for limit in limits),
+    )
 
 
 def seconds_of(limit: IdleLimit, position: int) -> float:

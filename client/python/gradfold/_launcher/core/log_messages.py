@@ -25,7 +25,8 @@ def announce_attempt(state: State, view: View) -> None:
         f"{attempt.world_size} workers",
     )
     if attempt.pause_seconds:
-        pause, left = attempt.pause_seconds, sum(restart_policy.PAUSES[attempt.failures - 1 :])
+        pause = attempt.pause_seconds
+        left = max(restart_policy.GIVE_UP_SECONDS - attempt.failing_seconds, pause)
         state.log(
             WARNING,
             f"the script has failed {attempt.failures} times in a row, but it has worked before. "

@@ -7,9 +7,12 @@ from gradfold._launcher.identity import Identity
 
 @dataclasses.dataclass
 class MachineRecord:
-    """What the next launcher in a directory takes over. A job can resume without it."""
+    """What the next launcher in a directory takes over. It says which run to continue."""
 
     host: str = ""
+    generation: int = 0  # of the run that this directory continues
+    fresh_generation: int = 0  # with which --fresh has last begun. Earlier runs are never resumed
+    saved_steps: int = 0  # in the newest files of the run, summed over its loops
     slot: int | None = None  # which determines the machine's rank
     port: int = 0  # of its server
     peers: list[str] = dataclasses.field(default_factory=list)  # addresses of the other servers

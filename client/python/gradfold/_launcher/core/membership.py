@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from gradfold._launcher.core import admission, restart_policy
-from gradfold._launcher.core.records import Attempt, Command, LastAttempt, Machine, View
+from gradfold._launcher.core.records import Attempt, Command, LastAttempt, Machine, Position, View
 from gradfold._monitoring.history import Cause, CauseKind
 
 
@@ -62,6 +62,8 @@ def next_members(view: View, command: Command, is_grace_over: bool) -> list[Mach
         needed = max(needed, latest.command.last_size)
     if len(candidates) < needed or restart_policy.failed_newcomers(view, command):
         return []
+    if restart_policy.broken_member(view, command):
+        return []
     newest = max(machine.lease.arrival for machine in view.present + candidates)
     for machine in candidates:
         is_known_alive = machine.lease.acknowledged >= newest
@@ -87,6 +89,9 @@ def next_attempt(view: View, me: Machine, members: list[Machine], now: float) ->
     generation = _choose_generation(members, fresh, int(now * 1e6))
     if generation is None:
         counted = replace(counted, fatal_error=_describe_runs(members))
+    elif not (fresh or view.running) and (loss := _describe_lost_run(members)):
+        counted = replace(counted, fatal_error=loss)
+    reached = [m.last.furthest for m in members if m.last.generation == generation]
 
     slots = _assign_slots(last, members)
     hosts = dict(enumerate(last.hosts))
@@ -106,6 +111,7 @@ def next_attempt(view: View, me: Machine, members: list[Machine], now: float) ->
         resume=any(m.command.resume if m.is_new else m.last.resume for m in deciders),
         known_arguments=sorted(arguments),
         generation=generation or 0,
+        furthest=max(reached, default=Position()),
         unproven_steps=0 if fresh else _unproven_steps(view, members, newest),
         saved_steps=0 if fresh else restart_policy.saved_steps(members),
     )
@@ -130,6 +136,18 @@ def _choose_generation(members: list[Machine], fresh: bool, now_us: int) -> int 
     if fresh or not saved:
         return max(now_us, max(saved, default=0) + 1)
     return max(saved) if 2 * saved.count(max(saved)) > len(saved) else None
+
+
+def _describe_lost_run(members: list[Machine]) -> str:
+    """Returns an error if a record has saved steps, but no machine has a file. Otherwise ""."""
+    witness = max(members, key=lambda machine: machine.command.recorded_steps)
+    if not witness.command.recorded_steps or any(machine.last.generation for machine in members):
+        return ""
+    return (
+        f"{witness.host} had a checkpoint of step {witness.command.recorded_steps}, but its files "
+        "are gone. Bring back their disk and give the command again, or add --fresh to start from "
+        "scratch"
+    )
 
 
 def _describe_runs(members: list[Machine]) -> str:

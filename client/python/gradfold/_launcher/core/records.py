@@ -16,6 +16,13 @@ from gradfold._monitoring.ranks import RankReport
 LEASE_SECONDS = 5.0  # of silence, after which a machine counts as lost
 
 
+class Position(NamedTuple):
+    """A place in the script's checkpointed loops. A later place is greater."""
+
+    loop: int = -1  # -1 if no step is known
+    step: int = 0
+
+
 @dataclass(frozen=True)
 class Command:
     """The options and the identity of one `gradfold run`. They never change."""
@@ -34,6 +41,7 @@ class Command:
     has_changes: bool = False  # the script is not that of the checkpoint, and may never have worked
     is_restart: bool = False  # no person has given it, but the daemon of --detach
     last_size: int = 0  # the machines in the last attempt of an earlier launcher
+    recorded_steps: int = 0  # that an earlier launcher has had in files, by its record
     can_notify: bool = False  # --notify
     objection: str = ""  # why the checkpoint of this machine needs --resume or --fresh
     shared_options: dict[str, str] = field(default_factory=dict)  # see RunOptions.shared()
@@ -63,6 +71,8 @@ class StallReport:
     is_silent: bool = False  # none of them works
     has_stacks: bool = False  # these are as new as the activities
     ranks: list[RankReport] = field(default_factory=list)
+    has_checkpoint: bool = False  # an automatic one, so a restart would repeat few steps
+    is_past_loop: bool = False  # the script has left its last loop so far
 
 
 class IdleLimit(NamedTuple):
@@ -70,6 +80,7 @@ class IdleLimit(NamedTuple):
 
     seconds: float = 0.0
     position: int = -1  # of the last step before a restart because of a hang
+    group_timeout: float = 0.0  # seconds, if the script has raised that of a process group
 
 
 @dataclass(frozen=True)
@@ -84,12 +95,16 @@ class LastAttempt:
     first_number: int = 0  # of the launcher's first attempt
     slot: int | None = None
     generation: int = 0  # 0 if the machine has had no attempt, and has no checkpoint
-    restarts: int = 0  # like the next four fields, see Attempt
+    restarts: int = 0  # like the next six fields, see Attempt
     failures: int = 0
+    failing_seconds: float = 0.0
+    furthest: Position = Position()
     unproven_steps: int = 0
     resume: bool = False
     known_arguments: list[str] = field(default_factory=list)
 
+    has_advanced: bool = False  # this attempt has passed the furthest step of earlier ones
+    filed: Position = Position()  # of the newest complete checkpoint on the machine's disk
     idle_limit: IdleLimit = IdleLimit()
     is_spare: bool = False  # the machine has found the job full, and has had no attempt since
     has_notified: bool = False  # the user knows of the current wait
@@ -144,6 +159,10 @@ class Attempt:
     saved_steps: int = 0  # in the newest checkpoints before this attempt
     restarts: int = 0  # after failed workers, since the command was given
     failures: int = 0  # in a row before this attempt, without progress
+    failing_seconds: float = 0.0  # in attempts and pauses, from the first of these to the last
+    furthest: Position = Position()  # that the run has reached before this attempt
+    culprit: str = ""  # the launcher whose workers were the only ones to fail last time
+    culprit_failures: int = 0  # how often in a row that has happened
     failed_after_seconds: float = 0.0  # how long the workers ran before the last failure
     unproven_steps: int = 0  # those of `saved_steps` that an earlier version of the script has made
     pause_seconds: float = 0.0  # before the workers start

@@ -1,19 +1,25 @@
 """Whether a job gets another attempt.
 
-The job ends when the script has failed too often, or has rejected the checkpoint. A script that has
-made progress is probably right, and its data or its network may come back: it is tried for an hour,
-with longer and longer pauses. A lost machine, an idle hang or a closed terminal never counts as a
-failure. A script without automatic checkpoints is not restarted once it trains: from step 0, it
-might overwrite its own checkpoints.
+One clock counts: the time since the run has last passed its furthest step. The job gives up when it
+has failed at least three times, and for an hour, without passing that step. The pauses between the
+attempts get longer, because the script's data or its network may come back.
+
+A script that has reported no step gets three attempts without a new checkpoint, or an hour of them
+if it has a checkpoint from an earlier command. A rejected checkpoint ends the job at once.
+
+A lost machine, an idle hang or a closed terminal never counts as a failure. A script without
+automatic checkpoints is not restarted once it trains: from step 0, it might overwrite its own
+checkpoints.
 """
 
 from dataclasses import replace
 
-from gradfold._launcher.core.records import Attempt, Command, Machine, View
+from gradfold._launcher.core.records import Attempt, Command, Machine, Position, View
 from gradfold._monitoring.history import CauseKind
 
 MAX_FAILURES = 3  # in a row without progress, unless --max-restarts is given
 PAUSES = (0, 10, 30, *[60] * 5, *[300] * 11)  # seconds after each failure in a row; an hour in all
+GIVE_UP_SECONDS = 3600.0
 LONG_ATTEMPT_SECONDS = 600.0  # a script that runs so long may make progress without a checkpoint
 NO_RESTART = "the script has begun no automatic checkpoints, so a restart needs --max-restarts"
 _PLANNED = {CauseKind.NEWCOMER, CauseKind.MACHINE, CauseKind.LINK, CauseKind.HANG}  # stops
@@ -53,7 +59,11 @@ def judge(view: View, command: Command, members: list[Machine]) -> Attempt:
         counted = _count_failure(view, command, saved_steps(members))
     else:
         newest = max(members, key=lambda machine: machine.last.number).last
-        counted = Attempt(restarts=newest.restarts, failures=newest.failures)
+        counted = Attempt(
+            restarts=newest.restarts,
+            failures=newest.failures,
+            failing_seconds=newest.failing_seconds,
+        )
     if is_last_attempt(view, command) and not counted.fatal_error:
         return replace(counted, fatal_error=f"{NO_RESTART}. {_describe_interruption(view)}")
     return counted
@@ -71,9 +81,16 @@ def _describe_interruption(view: View) -> str:
 def _count_failure(view: View, command: Command, steps: int) -> Attempt:
     """Returns the attempt of the view with new counts, and with a fatal error if they are high."""
     attempt = replace(view.attempt, pause_seconds=0.0)
-    if steps > attempt.saved_steps + _EARLY_CHECKPOINTS:
-        attempt = replace(attempt, failures=0)
-    if not (view.failures and view.is_complete):  # a lost machine is the cause
+    reports_steps = any(machine.last.furthest != Position() for machine in view.members)
+    if reports_steps:
+        has_advanced = any(machine.last.has_advanced for machine in view.entered)
+    else:
+        has_advanced = steps > attempt.saved_steps + _EARLY_CHECKPOINTS
+    if has_advanced:
+        attempt = replace(attempt, failures=0, failing_seconds=0.0)
+    if not view.is_complete:  # a lost machine is the cause
+        return replace(attempt, culprit="", culprit_failures=0)
+    if not view.failures:
         return attempt
     for cause, _ in view.failures:
         if cause.kind is CauseKind.REFUSAL:
@@ -88,25 +105,74 @@ def _count_failure(view: View, command: Command, steps: int) -> Attempt:
     if limit is None and not may_restart(view, command):
         return replace(attempt, fatal_error=f"{NO_RESTART}. The cause: {cause.text}")
 
-    # A bug in a script that starts from scratch comes again after the same time.
     seconds = machine.last.runtime_seconds
-    is_repeated = abs(seconds - attempt.failed_after_seconds) <= seconds / 10
-    failures = attempt.failures + 1 if seconds < LONG_ATTEMPT_SECONDS or is_repeated else 1
-    has_worked = steps > attempt.unproven_steps + MAX_FAILURES * _EARLY_CHECKPOINTS
-    pauses = PAUSES if has_worked else (0,) * (MAX_FAILURES - 1)
-    if limit is None and failures > len(pauses):
+    failing_seconds = 0.0
+    if attempt.failures:
+        failing_seconds = attempt.failing_seconds + view.attempt.pause_seconds + seconds
+    if reports_steps:
+        failures, pauses = attempt.failures + 1, PAUSES
+        is_hopeless = failures >= MAX_FAILURES and failing_seconds >= GIVE_UP_SECONDS
+    else:
+        failures, pauses = _count_without_steps(attempt, seconds, steps)
+        is_hopeless = failures > len(pauses)
+    if limit is None and is_hopeless:
         message = f"the script has failed {failures} times without progress"
         return replace(attempt, fatal_error=f"{message}. The last time, {cause.text}")
     if limit is not None and attempt.restarts >= limit:
         message = f"--max-restarts {limit} allows no further restart"
         return replace(attempt, fatal_error=f"{message}. The cause: {cause.text}")
+    culprit, culprit_failures = _lone_culprit(view)
     return replace(
         attempt,
         restarts=attempt.restarts + 1,
         failures=failures,
+        failing_seconds=failing_seconds,
+        culprit=culprit.command.launcher if culprit else "",
+        culprit_failures=culprit_failures,
         failed_after_seconds=seconds,
-        pause_seconds=pauses[failures - 1] if limit is None else 0.0,
+        pause_seconds=pauses[min(failures, len(pauses)) - 1] if limit is None else 0.0,
     )
+
+
+def _count_without_steps(
+    attempt: Attempt, seconds: float, steps: int
+) -> tuple[int, tuple[int, ...]]:
+    """Returns the failures in a row of a script that has reported no step, and their pauses.
+
+    Args:
+        seconds: For which the workers have run.
+        steps: In the newest checkpoints.
+    """
+    # A bug in a script that starts from scratch comes again after the same time.
+    is_repeated = abs(seconds - attempt.failed_after_seconds) <= seconds / 10
+    failures = attempt.failures + 1 if seconds < LONG_ATTEMPT_SECONDS or is_repeated else 1
+    has_worked = steps > attempt.unproven_steps + MAX_FAILURES * _EARLY_CHECKPOINTS
+    return failures, PAUSES if has_worked else (0,) * (MAX_FAILURES - 1)
+
+
+def _lone_culprit(view: View) -> tuple[Machine | None, int]:
+    """Returns the only machine whose workers have failed, and how often in a row it was that."""
+    culprits = [(cause, machine) for cause, machine in view.failures if not cause.is_symptom]
+    if len(culprits) != 1 or culprits[0][0].kind is not CauseKind.WORKER:
+        return None, 0
+    machine = culprits[0][1]
+    is_same = machine.command.launcher == view.attempt.culprit
+    return machine, view.attempt.culprit_failures + 1 if is_same else 1
+
+
+def broken_member(view: View, command: Command) -> Machine | None:
+    """Returns the member that must give its place to a spare, because it fails alone.
+
+    A broken GPU looks like that. A bug of one rank does, too, and then fails on the spare.
+    """
+    have_all_stopped = view.is_complete and all(map(view.is_waiting, view.members))
+    has_restarts_left = command.max_restarts is None or view.attempt.restarts < command.max_restarts
+    can_be_replaced = bool(view.spares) and len(view.members) > 1 and may_restart(view, command)
+    if not (have_all_stopped and has_restarts_left and can_be_replaced):
+        return None
+    machine, count = _lone_culprit(view)
+    is_late = view.attempt.failing_seconds >= GIVE_UP_SECONDS
+    return machine if count >= MAX_FAILURES and not is_late else None
 
 
 def failed_newcomers(view: View, command: Command) -> list[Machine]:

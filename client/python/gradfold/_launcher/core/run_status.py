@@ -74,6 +74,8 @@ def describe_spare(state: State, view: View) -> str:
 
 def _describe(state: State) -> tuple[ShownState, str]:
     view, attempt, record = state.view, state.attempt, state.history_recorder
+    if state.last_copy.warning and not state.last_copy.is_settled:
+        return "waiting", state.last_copy.warning
     if state.end and state.phase in _FINAL_STATES:
         return _FINAL_STATES[state.phase], state.end.reason
     if state.me.last.is_spare and view:

@@ -10,7 +10,15 @@ from gradfold._launcher.core.events import Action, LinksProbed, Log, Server, Wor
 from gradfold._launcher.core.hangs import HangDetector
 from gradfold._launcher.core.history_recorder import HistoryRecorder
 from gradfold._launcher.core.machine_record import MachineRecord
-from gradfold._launcher.core.records import Attempt, Command, LastAttempt, Lease, Machine, View
+from gradfold._launcher.core.records import (
+    Attempt,
+    Command,
+    LastAttempt,
+    Lease,
+    Machine,
+    Position,
+    View,
+)
 from gradfold._launcher.core.sources import Sources
 from gradfold._launcher.core.workers import Workers
 from gradfold._launcher.identity import Identity
@@ -91,11 +99,27 @@ class Start:
 
 @dataclass
 class Wait:
-    """The time for which the job has stalled. See `notifications`."""
+    """The time for which the job has not passed its furthest step. See `notifications`."""
 
-    since: float | None = None
+    since: float | None = None  # when a fault has begun to hold the job up
+    advance_time: float | None = None  # of the furthest step; None if the script reports none
+    usual_seconds: float = 0.0  # the longest time between two steps without a fault
+    disk_time: float = 0.0  # when the disk has last had nothing to do
+    has_told_of_disk: bool = False  # the user knows that checkpoints cannot be written
     notifiers: list[Machine] = field(default_factory=list)  # in the newest view
     end_notifier: str = ""  # see Attempt
+
+
+@dataclass
+class LastCopy:
+    """The newest checkpoint at the end of the command. See `last_copy`."""
+
+    filed_elsewhere: Position = Position()  # the newest one on the disk of another machine
+    warning: str = ""  # what the user was told when it was only in memory
+    retry_time: float = 0.0
+    is_abandoned: bool = False  # by Ctrl-C
+    is_settled: bool = False  # it is on a disk, or it is lost
+    is_lost: bool = False
 
 
 @dataclass
@@ -116,8 +140,11 @@ class State:
     end: End | None = None  # once it is decided
     attempt: Attempt = field(default_factory=Attempt)  # the newest that this machine has entered
     start: Start = field(default_factory=Start)
+    furthest: Position = Position()  # of the run. `me` has it only when an attempt has ended
     hang_detector: HangDetector = field(default_factory=HangDetector)
     wait: Wait = field(default_factory=Wait)
+    last_copy: LastCopy = field(default_factory=LastCopy)
+    interrupts: int = 0  # how often the user has pressed Ctrl-C
     connection: Connection | None = None
     connection_count: int = 0
     connect_time: float = 0.0  # the earliest for the next Connect
@@ -184,6 +211,12 @@ class State:
         return self.attempt.launchers.index(self.command.launcher) if self.attempt.id else 0
 
     @property
+    def model_bytes(self) -> int:
+        """The room that checkpoint files leave on the disk while the script trains."""
+        is_training = self.start.is_running and bool(self.workers.progress)
+        return self.workers.model_bytes if is_training else 0
+
+    @property
     def is_grace_over(self) -> bool:
         assert self.connection
         return self.now > self.connection.stable_since + self.settings.grace
@@ -191,8 +224,7 @@ class State:
     @property
     def is_over(self) -> bool:
         """The process can exit."""
-        has_ended = self.end is not None and self.phase is self.end.phase
-        return has_ended and self.connection is None and not self.checkpoints.is_busy
+        return self.last_copy.is_settled and self.connection is None
 
     def log(self, level: int, text: str, once: str = "") -> None:
         """Adds a line to the log. once: a topic, on which only the first text is logged"""

@@ -22,12 +22,13 @@
 A phase of an attempt also ends when there is a reason to leave the attempt. The end of the command
 is one, so even a success passes through STOPPING and WAITING. That end is decided by a signal, by
 the attempt's key, by the refusal of this machine, or by a crashed thread. In FINISHED, FAILED and
-INTERRUPTED, the launcher writes its snapshot. If its server coordinates, it also waits until the
-others have heard the end.
+INTERRUPTED, the launcher writes its snapshot (`last_copy`). If its server coordinates, it also
+waits until the others have heard the end.
 
 Each step first applies the event (`event_handlers`). Then the function of the phase decides.
 """
 
+import math
 from collections.abc import Callable
 from dataclasses import replace
 from logging import DEBUG, INFO, WARNING
@@ -38,6 +39,7 @@ from gradfold._launcher.core import (
     coordinator,
     event_handlers,
     hangs,
+    last_copy,
     log_messages,
     membership,
     notifications,
@@ -61,9 +63,9 @@ from gradfold._launcher.core.events import (
 from gradfold._launcher.core.records import (
     LEASE_SECONDS,
     Attempt,
-    IdleLimit,
     LastAttempt,
     Machine,
+    Position,
     View,
 )
 from gradfold._launcher.core.state import End, Phase, Start, State
@@ -89,8 +91,10 @@ def step(state: State, event: TimedEvent) -> list[Action]:
 
     view = state.view
     is_safe = state.phase in (Phase.TRAINING, Phase.FINISHING) and view and view.is_complete
-    state.actions += state.checkpoints.decide(state.now, is_urgent=not is_safe)
+    state.actions += state.checkpoints.decide(state.now, not is_safe, state.model_bytes)
     state.actions += state.sources.decide()
+    _record_saved_steps(state)
+    last_copy.follow(state)
     notifications.follow(state)
     if not state.end:
         state.actions += state.history_recorder.decide()
@@ -138,15 +142,35 @@ def _waiting(state: State) -> Phase:
         state.end = End(Phase.FAILED, refusal, ExitStatus.FAILED, may_pass=may_pass)
         return _end(state, state.end)
     if not me.last.is_spare and admission.is_one_too_many(view, me):
-        state.change_last(is_spare=True)
-        state.record = replace(state.record, is_spare=True, finished_at=None)
-        state.actions.append(SaveRecord(state.record))
+        _become_spare(state)
+    broken = restart_policy.broken_member(view, me.command)
+    if broken and broken.id == me.id:
+        _give_way(state, connection, view)
+        return Phase.JOINING
     members = membership.next_members(view, me.command, state.is_grace_over)
     if any(machine.id == me.id for machine in members):
         _write_attempt(state, view, membership.next_attempt(view, me, members, state.now))
     elif not members or me.last.is_spare:
         log_messages.report_missing(state, view)
     return Phase.WAITING
+
+
+def _become_spare(state: State) -> None:
+    state.change_last(is_spare=True)
+    state.record = replace(state.record, is_spare=True, finished_at=None)
+    state.actions.append(SaveRecord(state.record))
+
+
+def _give_way(state: State, connection: Connection, view: View) -> None:
+    """Gives up this machine's rank. With a new lease, it is the last in the line of spares."""
+    text = (
+        f"{state.me.host} has failed alone {restart_policy.MAX_FAILURES} times, so the spare "
+        f"{view.spares[0].host} takes its place. The last time, {view.failures[0][0].text}"
+    )
+    state.log(WARNING, text)
+    notifications.tell(state, f"goes on: {text}")
+    connection.loss = Cause(CauseKind.CONSEQUENCE, text)
+    _become_spare(state)
 
 
 def _pausing(state: State) -> Phase:
@@ -211,6 +235,7 @@ def _stopping(state: State) -> Phase:
         state.change_last(
             has_stopped=True,
             saved_steps=saved_steps,
+            furthest=state.furthest,
             false_starts=last.false_starts + is_false_start,
             quiet=None,
         )
@@ -230,7 +255,6 @@ def _ended(state: State) -> Phase:
         if is_job_running and view.concerns(state.me):
             _write_attempt(state, view, replace(view.attempt, stopped_by=state.me.host))
             return state.phase
-    notifications.announce_end(state)
     if state.connection:
         is_owner = state.me.lease.owns_server
         has_end = view is not None and view.attempt.has_ended and view.concerns(state.me)
@@ -256,6 +280,20 @@ _DECISIONS: dict[Phase, Callable[[State], Phase]] = {
     Phase.FAILED: _ended,
     Phase.INTERRUPTED: _ended,
 }
+
+
+def _record_saved_steps(state: State) -> None:
+    """Tells the other machines and the next launcher which steps are in files."""
+    checkpoints, generation = state.checkpoints, state.attempt.generation
+    newest = checkpoints.newest_complete
+    if newest and newest.generation == generation:
+        filed = Position(newest.loop, newest.step)
+        if filed > state.me.last.filed:
+            state.change_last(filed=filed)
+    steps = checkpoints.saved_steps(generation, with_snapshot=False)
+    if generation and generation == state.record.generation and steps > state.record.saved_steps:
+        state.record = replace(state.record, saved_steps=steps)
+        state.actions.append(SaveRecord(state.record))
 
 
 def _record_last_attempt(state: State) -> None:
@@ -291,6 +329,10 @@ def _enter(state: State, connection: Connection, view: View) -> None:
     attempt, before = view.attempt, state.me.last
     log_messages.announce_attempt(state, view)
     connection.first_id = attempt.first_id
+    is_same_run = attempt.generation == state.attempt.generation
+    state.furthest = max(state.furthest, attempt.furthest) if is_same_run else attempt.furthest
+    if not is_same_run:
+        state.last_copy.filed_elsewhere = Position()
     state.attempt, state.start = attempt, Start(state.now)
     state.workers, state.reports = Workers(state.me.host), []
     state.history_recorder.begin_attempt(attempt)
@@ -302,6 +344,9 @@ def _enter(state: State, connection: Connection, view: View) -> None:
         generation=attempt.generation,
         restarts=attempt.restarts,
         failures=attempt.failures,
+        failing_seconds=attempt.failing_seconds,
+        furthest=state.furthest,
+        filed=before.filed if is_same_run else Position(),
         unproven_steps=attempt.unproven_steps,
         idle_limit=hangs.longest(
             [machine.last.idle_limit for machine in (state.me, *view.members)]
@@ -355,6 +400,10 @@ def _start_workers(state: State) -> None:
         record = replace(record, identity=identity, default_name=settings.default_name)
     elif changes := identity.changes_since(record.identity):
         state.log(WARNING, f"{changes[0]} since the command was given. The job goes on")
+    if record.generation != state.attempt.generation:
+        record = replace(record, generation=state.attempt.generation, saved_steps=0)
+    if state.attempt.fresh:
+        record = replace(record, fresh_generation=state.attempt.generation)
     if settings.has_peers:
         by_id = {server.id: server.address for server in reversed(state.servers)}
         record = replace(record, peers=sorted(set(by_id.values()) - {settings.own_address or ""}))
@@ -381,9 +430,12 @@ def _watch_ranks(state: State) -> None:
     if is_running:
         state.actions += detector.decide(state.now)
     is_saving = state.checkpoints.is_busy or state.now < state.mirror_time + hangs.WINDOW_SECONDS
-    if (
-        quiet := detector.own_stall_report(state.now, is_running, is_saving)
-    ) != state.me.last.quiet:
+    quiet = detector.own_stall_report(state.now, is_running, is_saving)
+    if quiet and is_running:
+        has_checkpoint = state.checkpoints.has_automatic(state.attempt.generation)
+        is_past_loop = state.workers.is_past_loop
+        quiet = replace(quiet, has_checkpoint=has_checkpoint, is_past_loop=is_past_loop)
+    if quiet != state.me.last.quiet:
         state.change_last(quiet=quiet)
     members = _watched_members(state)
     state.learn_idle_time(detector.follow(state.now, members))
@@ -411,7 +463,11 @@ def _hang(state: State) -> Cause | None:
     members = _watched_members(state)
     if not members:
         return None
-    cause = state.hang_detector.hang_cause(state.now, members, _idle_seconds(state, members))
+    group_timeout = max(machine.last.idle_limit.group_timeout for machine in members)
+    limit = group_timeout or _idle_seconds(state, members)
+    if state.command.max_restarts == 0:
+        limit = math.inf
+    cause = state.hang_detector.hang_cause(state.now, members, limit)
     if cause and cause.kind is CauseKind.TIMEOUT:  # only --hang-timeout counts as a failure
         return _record_failure(state, cause)
     return cause
@@ -438,11 +494,14 @@ def _must_leave(state: State) -> bool:
             _record_failure(state, own)
         if reason.kind is CauseKind.HANG:  # then each machine knows when the job is past that step
             position = state.history_recorder.history.position
-            state.change_last(idle_limit=IdleLimit(_idle_seconds(state, []), position))
+            seconds, limit = _idle_seconds(state, []), state.me.last.idle_limit
+            state.change_last(idle_limit=limit._replace(seconds=seconds, position=position))
         state.history_recorder.interrupt(reason)
         state.sources.reread()
     if state.start.is_running:
-        state.actions.append(StopWorkers((state.end and state.end.signal) or SIGTERM))
+        end = state.end
+        is_from_outside = end is not None and end.phase is Phase.INTERRUPTED
+        state.actions.append(StopWorkers((end and end.signal) or SIGTERM, is_from_outside))
     return True
 
 
@@ -530,8 +589,6 @@ def _end(state: State, end: End) -> Phase:
         state.actions.append(SaveRecord(replace(state.record, is_spare=False)))
     elif end.phase is Phase.FINISHED:
         log_messages.warn_if_alone(state)
-        state.record = replace(state.record, finished_at=state.now)
-        state.actions.append(SaveRecord(state.record))
     elif end.phase is Phase.INTERRUPTED:
         history_recorder.interrupt(Cause(CauseKind.SIGNAL, end.reason, [state.me.host], state.now))
         leaves_others_behind = view and not view.attempt.has_ended and not end.is_of_job

@@ -17,6 +17,9 @@ _MAX_ERRORS = 100
 class Workers:
     host: str
     last_loop: int = -1  # the number of the newest checkpointed loop
+    model_bytes: int = 0  # of that loop
+    is_past_loop: bool = False  # that loop has ended
+    failed_final_save: messages.SaveFailed | None = None  # of that loop
     progress: dict[int, Progress] = field(default_factory=dict)  # by the local rank
     _errors: list[tuple[str, Cause]] = field(default_factory=list)  # with their ranks
     _refusal: Cause | None = None
@@ -33,7 +36,13 @@ class Workers:
     def handle(self, rank: str, message: object, now: float) -> int | None:
         """Returns the reply if the message is a request about these workers."""
         match message:
-            case messages.LoopBegun(number):
+            case messages.LoopEnded():
+                self.is_past_loop = True
+            case messages.SaveFailed(is_final=True):
+                self.failed_final_save = message
+            case messages.LoopBegun(number, model_bytes):
+                self.model_bytes = model_bytes
+                self.is_past_loop, self.failed_final_save = False, None
                 self._loops[rank] += 1
                 self.last_loop = max(self.last_loop, number)
             case messages.Signalled(number):

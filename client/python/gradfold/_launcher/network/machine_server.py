@@ -1,6 +1,7 @@
 """The gradfoldd of a launcher. It sums a shard of the gradients, and may coordinate the job.
 
-The server has no state directory. If it ends, a thread starts an empty one at the same address.
+The server has no state directory. If it ends, or is silent for 90 s, a thread starts an empty one
+at the same address.
 """
 
 import base64
@@ -20,7 +21,8 @@ import urllib.request
 from collections.abc import Sequence
 from pathlib import Path
 
-from gradfold._client.client import narrow
+from gradfold import errors
+from gradfold._client.client import Client, narrow
 from gradfold._launcher.network import addresses
 from gradfold._launcher.network.join import ServerKeys
 from gradfold._util import env
@@ -29,6 +31,8 @@ logger = logging.getLogger(__name__)
 
 _START_SECONDS = 30.0
 _RETRY_SECONDS = 0.5
+PROBE_SECONDS = 5.0  # between two pings, and the timeout of each
+_SILENT_PROBES = 9
 _MAX_SOCKET_PATH = 107
 _ANY_LOCAL_PORT = f"{addresses.LOOPBACK}:0"
 
@@ -85,9 +89,8 @@ class MachineServer:
         self._error: OSError | None = None
         self._started, self._closed = threading.Event(), threading.Event()
 
-        token_key = base64.urlsafe_b64encode(keys.token_key).rstrip(b"=")
-        _write_secret(directory / "identity.seed", keys.tls_seed)
-        _write_secret(directory / "root.token", b"gf1,key=%s\n" % token_key)
+        self._keys, self.token = keys, ""
+        self._repair_lock = threading.Lock()
         self._thread = threading.Thread(target=self._supervise, args=(ports,), daemon=True)
         self._thread.start()
         self._started.wait()
@@ -95,8 +98,19 @@ class MachineServer:
             raise self._error
         root_token = (directory / "root.token").read_text()  # the server has added its pin
         self.token = narrow(root_token, job=job, role="worker")
-        tcp = addresses.joined(host if addresses.is_own(host) else addresses.LOOPBACK, self.port)
-        self.local_address = f"unix:{self._socket}" if self._socket else tcp
+        own_host = host if addresses.is_own(host) else addresses.LOOPBACK
+        self._tcp_address = addresses.joined(own_host, self.port)
+        self.local_address = f"unix:{self._socket}" if self._socket else self._tcp_address
+
+    def repair(self) -> None:
+        """Restarts the server if somebody has deleted its socket. Call it between two attempts."""
+        with self._repair_lock:
+            if self._socket and self._process and not os.path.exists(self._socket):
+                logger.warning("somebody has deleted the socket '%s'", self._socket)
+                self._process.kill()
+                deadline = time.monotonic() + _START_SECONDS
+                while not os.path.exists(self._socket) and time.monotonic() < deadline:
+                    time.sleep(_RETRY_SECONDS / 10)
 
     def close(self) -> None:
         self._closed.set()
@@ -128,7 +142,7 @@ class MachineServer:
                 break
         self._started.set()
         while self._process and self.port:
-            self._process.wait()
+            self._watch(self._process)
             if self._closed.wait(_RETRY_SECONDS):
                 return
             if not self._error:
@@ -137,6 +151,33 @@ class MachineServer:
             self._try_start(self.port)
             if self._error and not previous:
                 logger.warning("cannot start the server of this machine yet: %s", self._error)
+
+    def _watch(self, process: "subprocess.Popen[bytes]") -> None:
+        """Returns when the server has ended. Kills one that does not answer."""
+        silent_probes = 0
+        ended = threading.Thread(target=process.wait, daemon=True)
+        ended.start()
+        while True:
+            ended.join(PROBE_SECONDS)
+            if not ended.is_alive():
+                return
+            silent_probes = 0 if self._answers() else silent_probes + 1
+            if silent_probes == _SILENT_PROBES:
+                logger.warning("the server of this machine does not answer, and gets SIGKILL")
+                process.kill()
+
+    def _answers(self) -> bool:
+        try:
+            with Client(
+                self._tcp_address,
+                connect_timeout=PROBE_SECONDS,
+                token=self.token,
+                shared_memory=False,
+            ) as client:
+                client.ping(PROBE_SECONDS)
+        except errors.Error as error:
+            return not isinstance(error, (errors.Unreachable, errors.DeadlineExceeded))
+        return True
 
     def _try_start(self, port: int) -> None:
         try:
@@ -153,7 +194,13 @@ class MachineServer:
 
     def _start(self, port: int) -> None:
         port_file, log = self._directory / "ports", self._directory / "log"
+        self._directory.mkdir(0o700, exist_ok=True)
+        if self._directory.lstat().st_uid != os.geteuid():
+            raise PermissionError(f"'{self._directory}' belongs to another user now")
         port_file.unlink(missing_ok=True)
+        token_key = base64.urlsafe_b64encode(self._keys.token_key).rstrip(b"=")
+        _write_secret(self._directory / "identity.seed", self._keys.tls_seed)
+        _write_secret(self._directory / "root.token", b"gf1,key=%s\n" % token_key)
         command = dying_with_launcher(
             self._gradfoldd,
             *(f"--listen={addresses.joined(interface, port)}" for interface in self._interfaces),

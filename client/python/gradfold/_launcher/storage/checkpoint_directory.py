@@ -4,18 +4,19 @@ A launcher locks one machine directory for as long as it runs. So launchers that
 home directory or a volume never write to the same one.
 """
 
+import collections
 import contextlib
 import fcntl
+import itertools
 import json
 import logging
 import os
 import secrets
 import shutil
 import socket
-import time
 from pathlib import Path
 
-from gradfold._checkpoint.storage.archive import Archive, DamagedArchive, UnknownFormat
+from gradfold._checkpoint.storage.archive import Archive, DamagedArchive
 from gradfold._checkpoint.storage.local_store import LocalStore, NewFile, saved_files
 from gradfold._launcher.core.machine_record import MachineRecord
 from gradfold._launcher.identity import Identity
@@ -25,9 +26,9 @@ from gradfold._util.files import state_home
 
 logger = logging.getLogger(__name__)
 
-EXPIRY_SECONDS = 7 * 24 * 3600  # of finished jobs in the default root
 SECRET_FILE = "secret"  # in the directory of a job, in the default root only
 PREVIOUS = ".previous"  # after the name of a job, for the run that --fresh has set aside
+_NOTABLE_BYTES = 10**9
 _LOCK_FILE = "lock"
 _RECORD_FILE = "machine.json"
 _HISTORY_FILE = "history.json"  # in the directory of a run's first loop
@@ -37,7 +38,12 @@ def default_root() -> Path:
     return state_home() / "gradfold-checkpoints"
 
 
+def encode_record(record: MachineRecord) -> str:
+    return json.dumps(record, default=vars)
+
+
 def read_record(directory: Path) -> MachineRecord:
+    """Reads the record in a machine's directory, or the copy in that of a detached run."""
     try:
         fields = json.loads((directory / _RECORD_FILE).read_bytes())
         return MachineRecord(**fields | {"identity": Identity(**fields.get("identity", {}))})
@@ -67,7 +73,7 @@ class MachineDirectory:
 
     def save(self, record: MachineRecord) -> None:
         try:
-            _write(self.path / _RECORD_FILE, json.dumps(record, default=vars).encode(), self.path)
+            _write(self.path / _RECORD_FILE, encode_record(record).encode(), self.path)
         except OSError as error:
             logger.warning("cannot write to '%s': %s", self.path, error.strerror)
 
@@ -88,7 +94,7 @@ class MachineDirectory:
             logger.debug("cannot write the history to '%s': %s", self.path, error)
 
     def set_aside(self, generation: int, record: MachineRecord) -> None:
-        """Makes the checkpoints of other runs a job of their own, in place of an earlier one."""
+        """Makes the checkpoints of other runs a job of their own, under a name that is free."""
         runs = [
             path
             for path in self.path.glob("generation*")
@@ -96,16 +102,14 @@ class MachineDirectory:
         ]
         if not runs:
             return
-        # A repeated command with --fresh must not replace a finished run by its own few steps.
-        suffix = f"{PREVIOUS}-finished" if record.finished_at else PREVIOUS
-        job = self.path.parent.with_name(self.path.parent.name + suffix)
+        job = self.path.parent.with_name(self.path.parent.name + PREVIOUS)
+        numbers = itertools.count(2)
+        while any((job / self.path.name).glob("generation*")):
+            job = job.with_name(f"{self.path.parent.name}{PREVIOUS}-{next(numbers)}")
         target = job / self.path.name
         try:
             target.mkdir(parents=True, exist_ok=True)
             with contextlib.closing(MachineDirectory(target)) as previous:
-                for path in target.glob("generation*"):
-                    logger.info("deleting '%s', which an earlier --fresh has set aside", path)
-                    shutil.rmtree(path)
                 for path in runs:
                     path.rename(target / path.name)
                 previous.save(record)
@@ -113,8 +117,10 @@ class MachineDirectory:
             logger.warning("the previous checkpoint stays in '%s': %s", self.path, error)
         else:
             logger.info(
-                "the previous checkpoint is now in '%s'. `--job %s --resume` continues it",
+                "the previous checkpoint is now in '%s'. `--job %s --resume` continues it, and "
+                "`gradfold checkpoints --delete %s` frees its room",
                 target,
+                job.name,
                 job.name,
             )
 
@@ -136,6 +142,20 @@ def _write(path: Path, content: bytes, directory: Path) -> None:
 
 def machine_directories(job: Path) -> list[Path]:
     return sorted(path for path in job.glob("machine-*") if path.is_dir())
+
+
+def choose_generation(store: LocalStore, record: MachineRecord) -> int:
+    """Returns the run that a launcher continues, or 0 if no run has a file.
+
+    That is the run of its record, or else the last one that has begun. No time of a file counts,
+    because a copy may have lost the times.
+    """
+    records = [record]
+    if store.is_shared:
+        records += map(read_record, machine_directories(store.directory.parent))
+    first = max(other.fresh_generation for other in records)
+    runs = {generation for generation in store.saved_generations() if generation >= first}
+    return record.generation if record.generation in runs else max(runs, default=0)
 
 
 def _check_formats(job: Path) -> None:
@@ -194,15 +214,19 @@ def find_run(root: Path, default_name: str, resumed: Identity | None) -> str | N
     return max(runs)[-1] if runs else None
 
 
-def delete_expired() -> None:
-    for job in default_root().glob("*"):
-        for path in machine_directories(job):
-            finished_at = read_record(path).finished_at
-            if finished_at and time.time() > finished_at + EXPIRY_SECONDS:
-                try:
-                    _check_formats(job)
-                    with contextlib.closing(MachineDirectory(path)) as directory:
-                        directory.delete()
-                    logger.info("deleted the expired checkpoint of finished job '%s'", job.name)
-                except (OSError, UnknownFormat) as error:
-                    logger.debug("cannot delete '%s': %s", path, error)
+def report_finished_jobs(own_job: str) -> None:
+    """Says how much room finished jobs take. Only the user knows whether they are still needed."""
+    sizes: collections.Counter[str] = collections.Counter()
+    for path in default_root().glob("*/machine-*"):
+        is_done = PREVIOUS in path.parent.name or read_record(path).finished_at
+        if is_done and path.parent.name != own_job:
+            with contextlib.suppress(OSError):
+                files = path.glob("generation*/*.ckpt")
+                sizes[path.parent.name] += sum(file.stat().st_size for file in files)
+    if sizes.total() > _NOTABLE_BYTES:
+        logger.info(
+            "the checkpoints of %d earlier jobs take %.1f GB. `gradfold checkpoints` lists them, "
+            "and deletes them with --delete",
+            len(sizes),
+            sizes.total() / 1e9,
+        )

@@ -5,10 +5,12 @@ No other code commits or deletes such a file while a launcher runs. One thread c
 
 import contextlib
 import logging
+import math
 import os
 import re
 import shutil
 import time
+from collections.abc import Iterable
 from pathlib import Path
 
 from _gradfold_startup.messages import Checkpoint
@@ -42,15 +44,14 @@ class Disk:
         self._store = store
 
     def scan(self) -> dict[str, Checkpoint]:
-        """Returns the committed files by their paths. Any checkpoint replaces a damaged one."""
+        """Returns the committed files by their paths."""
         files = {}
         for path in self._store.directory.glob("generation*-loop*/*.ckpt"):
             try:
                 files[str(path)] = Archive(path).manifest.summary
-            except (DamagedArchive, OSError):  # the workers report these
-                if numbers := re.fullmatch(r"generation(\d+)-loop(\d+)", path.parent.name):
-                    generation, loop = map(int, numbers.groups())
-                    files[str(path)] = Checkpoint("", generation, loop, -1, -1, False)
+            except (DamagedArchive, OSError) as error:  # the workers report these
+                if checkpoint := _from_name(path, is_damaged=isinstance(error, DamagedArchive)):
+                    files[str(path)] = checkpoint
         for path in self._store.directory.glob(f"generation*-loop*/mirror*/{RESUMABLE}"):
             with contextlib.suppress(OSError, ValueError):
                 generation, loop = map(int, re.findall(r"\d+", path.parent.parent.name))
@@ -80,15 +81,14 @@ class Disk:
             store.generation = action.generation
             with contextlib.suppress(OSError):  # the first file reports a full disk
                 store.loop_directory(0).mkdir(exist_ok=True)
-                os.utime(store.loop_directory(0))  # see saved_generation()
         return events.DiskPrepared()
 
-    def write_snapshot(self) -> events.SnapshotWritten:
+    def write_snapshot(self, action: events.WriteSnapshot) -> events.SnapshotWritten:
         """The older files stay, whatever happens."""
         try:
             with locked(self._store.snapshots, LOCK_SECONDS, shared=True) as is_locked:
                 if is_locked:
-                    return self._copy_snapshots()
+                    return self._copy_snapshots(action.model_bytes)
             error = "cannot write the snapshot to a file: a worker hangs while it saves"
         except OSError as problem:
             error = str(WriteError(self._store.directory, problem))
@@ -97,12 +97,17 @@ class Disk:
             error = f"cannot write the snapshot to a file: {problem!r}"
         return events.SnapshotWritten({}, error=error)
 
-    def _copy_snapshots(self) -> events.SnapshotWritten:
+    def _copy_snapshots(self, model_bytes: int) -> events.SnapshotWritten:
         store, start_time = self._store, time.monotonic()
         snapshots = store.complete_snapshots()
         if not snapshots or not store.can_resume(snapshots[0].manifest):
             return events.SnapshotWritten({})
         checkpoint = snapshots[0].manifest.summary
+        size = sum(snapshot.size for snapshot in snapshots)
+        reserve = min(model_bytes, size)  # a script mostly leaves out frozen weights, too
+        is_written = store.path_of(checkpoint, snapshots[0].id).exists()
+        if reserve and not is_written and self._free_bytes() < size + reserve:
+            return events.SnapshotWritten({}, error=self._no_room(reserve))
         with contextlib.ExitStack() as stack:
             copies: dict[Path, NewFile] = {}
             size_bytes = 0
@@ -118,22 +123,36 @@ class Disk:
         files = {str(path): checkpoint for path in copies}
         return events.SnapshotWritten(files, size_bytes, time.monotonic() - start_time)
 
+    def _free_bytes(self) -> float:
+        usage = shutil.disk_usage(self._store.directory)
+        return usage.free if usage.total else math.inf  # some file systems do not tell
+
+    def _no_room(self, reserve: int) -> str:
+        problem = OSError(0, f"No space left beside {reserve / 1e6:.1f} MB for the script's model")
+        return str(WriteError(self._store.directory, problem))
+
     def commit(self, action: events.CommitFiles) -> events.FilesCommitted:
         store, checkpoint = self._store, action.checkpoint
         files: dict[str, Checkpoint] = {}
         try:
-            for archive_id in action.archives:
-                if not f"{checkpoint.id}{archive_id}".isalnum():
-                    return events.FilesCommitted(files, "cannot commit a file with such an id")
-                path = store.path_of(checkpoint, archive_id)
-                commit(store.uncommitted_directory(action.attempt) / archive_id, path)
+            if not all(f"{checkpoint.id}{archive_id}".isalnum() for archive_id in action.archives):
+                return events.FilesCommitted(files, "cannot commit a file with such an id")
+            sources = [store.uncommitted_directory(action.attempt) / id for id in action.archives]
+            reserve = min(action.model_bytes, _size_of(sources))
+            older = store.loop_directory(checkpoint.loop).glob("*.ckpt")
+            is_short_of_room = self._free_bytes() < reserve
+            if is_short_of_room and self._free_bytes() + _size_of(older) < reserve:
+                return events.FilesCommitted(files, self._no_room(reserve))
+            for source in sources:
+                path = store.path_of(checkpoint, source.name)
+                commit(source, path)
                 files[str(path)] = checkpoint
         except OSError as error:
             directory = store.loop_directory(checkpoint.loop)
             return events.FilesCommitted(files, str(WriteError(directory, error)))
         except Exception as error:  # the worker and the supervisor wait for an answer
             return events.FilesCommitted(files, f"cannot commit a file: {error!r}")
-        return events.FilesCommitted(files)
+        return events.FilesCommitted(files, is_short_of_room=is_short_of_room)
 
     def delete(self, action: events.DeleteFiles) -> events.FilesDeleted:
         for path, checkpoint in action.files.items():
@@ -146,6 +165,26 @@ class Disk:
 
     def delete_uncommitted(self, action: events.DeleteUncommitted) -> None:
         shutil.rmtree(self._store.uncommitted_directory(action.attempt), ignore_errors=True)
+
+
+def _from_name(path: Path, is_damaged: bool) -> Checkpoint | None:
+    """Describes a file that cannot be opened.
+
+    Any checkpoint replaces a damaged file. One that is only unreadable may come back, so it stays
+    until the run has passed its step.
+    """
+    name = f"{path.parent.name}/{path.name}"
+    if not (numbers := re.match(r"generation(\d+)-loop(\d+)/step(\d+)", name)):
+        return None
+    generation, loop, step = map(int, numbers.groups())
+    if is_damaged:
+        return Checkpoint("", generation, loop, -1, -1, False)
+    # A checkpoint that is marked as final yields only to a later step.
+    return Checkpoint("", generation, loop, step, step, True)
+
+
+def _size_of(paths: Iterable[Path]) -> int:
+    return sum(path.stat().st_size for path in paths)
 
 
 def _delete(path: Path) -> None:

@@ -5,6 +5,7 @@
    watches the workers.
 3. It returns when they have ended. To stop them before, the handler raises torchrun's exception for
    a signal, when torchrun asks whether machines wait.
+4. All processes of the attempt get the signal, and SIGKILL if they outlast their time.
 """
 
 import contextlib
@@ -14,10 +15,11 @@ import logging
 import os
 import queue
 import signal
+import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from types import FrameType
 
 import torch
@@ -27,8 +29,7 @@ from torch.distributed.elastic.multiprocessing import LogsDest, LogsSpecs, Signa
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
-from _gradfold_startup import messages, seeds, world
-from _gradfold_startup.lifeline import Lifeline
+from _gradfold_startup import lifeline, messages, seeds, world
 from gradfold import errors
 from gradfold._checkpoint.storage.local_store import LocalStore, locked
 from gradfold._client import job_keys
@@ -44,6 +45,7 @@ from gradfold._launcher.options import RunOptions
 from gradfold._launcher.run_log import RunLog
 from gradfold._launcher.storage import disk
 from gradfold._launcher.storage.mirror_threads import Mirrors
+from gradfold._launcher.workers import leftovers
 from gradfold._launcher.workers.worker_socket import Inbox
 from gradfold._monitoring.history import History
 from gradfold._runs.run_directory import STOP_SIGNAL
@@ -52,6 +54,10 @@ from gradfold._util import env
 from gradfold._util.exit_status import ExitStatus
 from gradfold.distributed._store import Store
 
+logger = logging.getLogger(__name__)
+
+_SAVE_SECONDS = 30  # from a signal from outside to SIGKILL, as under torchrun
+_RESTART_SECONDS = 5  # the same before a restart. Lightning catches SIGTERM, and awaits dead ranks
 _HAS_HASH_SEED = os.environ.get("PYTHONHASHSEED", "").isdecimal()  # the user's
 _CONNECT_SECONDS = 5.0  # of one try
 _POLL_SECONDS = 0.05  # a signal that another thread gets does not wake the main thread
@@ -65,6 +71,9 @@ class _Launch:
     order: events.StartWorkers
     stop: threading.Event = dataclasses.field(default_factory=threading.Event)
     stop_signal: int = signal.SIGTERM
+    is_stopped_from_outside: bool = False
+    workers: list[int] = dataclasses.field(default_factory=list)  # their ids, once they end
+    have_exited_with_0: bool = False  # all workers, after the order to stop
     client: Client | None = None
     mirrors: Mirrors | None = None
 
@@ -84,7 +93,8 @@ class ElasticAgent:
 
     Args:
         store: Its snapshots may be added later.
-        lifeline: A path for the pipe of _gradfold_startup/lifeline.py.
+        lifeline_path: For the pipe of _gradfold_startup/lifeline.py.
+        repair: Is called before each attempt, and makes the launcher's temporary files again.
     """
 
     def __init__(
@@ -96,7 +106,8 @@ class ElasticAgent:
         servers: ShardServers,
         store: LocalStore,
         run_log: RunLog,
-        lifeline: str,
+        lifeline_path: str,
+        repair: Callable[[], None],
     ) -> None:
         _silence_torchrun()
         self._post, self._options, self._job = post, options, job
@@ -106,15 +117,29 @@ class ElasticAgent:
         self._interrupt_times: list[float] = []
         self._handler: _RendezvousHandler
         elastic.rendezvous_handler_registry.register("gradfold", lambda _: self._handler)
-        self._lifeline = Lifeline(lifeline)
+        self._lifeline_path, self._repair = lifeline_path, repair
+        self._mark = f"{messages.VARIABLE}={inbox.variable}"  # of all processes of the workers
         world.begin()
-        internals.take_over_from_torchrun(self._on_signal, options.shutdown_timeout, self._stopping)
+        internals.take_over_from_torchrun(self._on_signal, self._stop_workers)
         os.environ.pop("TORCH_ELASTIC_WORKER_IDENTICAL", None)  # machines may have other sizes
         try:
             self._config, self._command = _configure_torchrun(options, job)
         except ValueError as error:
             raise LaunchError(f"torchrun rejects an option: {error}", ExitStatus.USAGE) from None
         self.workers, self.gpus = self._config.nproc_per_node, gpus.count()
+        self._reaper = subprocess.Popen(
+            [sys.executable, "-I", "-S", leftovers.__file__],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            bufsize=0,
+            start_new_session=True,  # Ctrl-C must not reach it
+        )
+        assert self._reaper.stdin
+        self._reaper.stdin.write(self._mark.encode())
+
+    def close(self) -> None:
+        self._reaper.communicate()
 
     # -- In the supervisor's thread ---------------------------------------------------------------
 
@@ -125,7 +150,7 @@ class ElasticAgent:
     def stop(self, action: events.StopWorkers) -> None:
         launch = self._launch
         assert launch
-        launch.stop_signal = action.signal
+        launch.stop_signal, launch.is_stopped_from_outside = action.signal, action.is_from_outside
         launch.stop.set()
         if launch.client:  # which ends a wait for a server that does not answer
             threads.start(self._post, "stop", launch.client.close)
@@ -168,15 +193,53 @@ class ElasticAgent:
         is_for_job = number == STOP_SIGNAL
         self._post(events.SignalReceived(signal.SIGTERM if is_for_job else number, is_for_job))
 
-    @contextlib.contextmanager
-    def _stopping(self) -> Iterator[None]:
-        """Waits for workers that are writing their snapshots, so that the stop tears none."""
+    def _stop_workers(self, workers: list[int]) -> int:
+        """Is called by torchrun at each end of its workers. Returns the time that they get."""
+        launch = self._launch
+        assert launch
+        launch.workers = workers
+        if any(_exit_code(worker) is None for worker in workers):
+            self._end_processes(launch)
+        launch.have_exited_with_0 = all(_exit_code(worker) == 0 for worker in workers)
+        return self._seconds_to_stop(launch)
+
+    def _seconds_to_stop(self, launch: _Launch) -> int:
+        if self._options.shutdown_timeout is not None:
+            return self._options.shutdown_timeout
+        return _SAVE_SECONDS if launch.is_stopped_from_outside else _RESTART_SECONDS
+
+    def _end_processes(self, launch: _Launch) -> None:
+        """Ends all processes of the attempt. No signal hits a worker that writes its snapshot."""
+        if not leftovers.find(self._mark, launch.workers):
+            return
         with locked(self._store.snapshots, disk.LOCK_SECONDS, shared=True):
-            with self._lifeline.stopping(self._options.shutdown_timeout):
-                yield
+            leftovers.send(leftovers.find(self._mark, launch.workers), launch.stop_signal)
+        seconds = self._seconds_to_stop(launch)
+        deadline = time.monotonic() + seconds
+        while processes := leftovers.find(self._mark, launch.workers):  # a handler may start more
+            if survivors := leftovers.wait(processes, deadline - time.monotonic()):
+                logger.warning(
+                    "SIGKILL for %s: still running %d s after %s. --shutdown-timeout allows more",
+                    leftovers.describe(survivors),
+                    seconds,
+                    signal.Signals(launch.stop_signal).name,
+                )
+                with locked(self._store.snapshots, disk.LOCK_SECONDS, shared=True):
+                    leftovers.kill(self._mark, launch.workers)
+                return
+
+    def _await_helpers(self, launch: _Launch) -> None:
+        """After a success, a process that the script has started may still write its results."""
+        if helpers := leftovers.wait(leftovers.find(self._mark, launch.workers), 1.0):
+            seconds = max(self._options.shutdown_timeout or 0, _SAVE_SECONDS)
+            names = leftovers.describe(helpers)
+            logger.info("the script has ended. Waiting up to %d s for %s", seconds, names)
+            if helpers := leftovers.wait(helpers, seconds, launch.stop.is_set):
+                logger.warning("ending %s, which the script has left", leftovers.describe(helpers))
 
     def _run(self, launch: _Launch, supervisor: threading.Thread) -> events.WorkersEnded:
         try:
+            self._repair()
             with self._connect(launch) as client:
                 order = launch.order
                 rendezvous = Rendezvous(client, self._job, order.attempt, order.rank, launch.stop)
@@ -201,8 +264,6 @@ class ElasticAgent:
             return events.WorkersEnded()
         finally:
             self._handle_signals()
-            with self._lifeline.stopping(0):  # if torchrun has stopped the workers in its own way
-                pass
             if launch.mirrors:
                 launch.mirrors.close()
             self._servers.stop_probing()
@@ -258,7 +319,13 @@ class ElasticAgent:
         assert self._config.logs_specs
         logs = _WorkerVariables(self._config.logs_specs, variables)
         config = dataclasses.replace(self._config, logs_specs=logs)
-        elastic_launch(config, sys.executable)(*dying_with_launcher(*self._command))
+        with lifeline.offered(self._lifeline_path):
+            try:
+                elastic_launch(config, sys.executable)(*dying_with_launcher(*self._command))
+                self._await_helpers(launch)
+            finally:
+                if not isinstance(sys.exc_info()[1], KeyboardInterrupt):  # the third Ctrl-C
+                    self._end_processes(launch)
         launch.mirrors.finish()
 
     def _variables(self, order: events.StartWorkers, store: LocalStore) -> dict[str, str]:
@@ -339,6 +406,15 @@ class _WorkerVariables(LogsSpecs):
             variables.update(self._variables)
             world.remember_place(variables)
         return destinations
+
+
+def _exit_code(worker: int) -> int | None:
+    """Returns None while the worker lives. It stays for torchrun to collect."""
+    try:
+        status = os.waitid(os.P_PID, worker, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:  # torchrun has collected it, and reports a failure itself
+        return 0
+    return status.si_status if status else None
 
 
 def _configure_torchrun(options: RunOptions, job: str) -> tuple[LaunchConfig, list[str]]:
