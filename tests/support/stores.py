@@ -40,7 +40,7 @@ class Launcher:
     def write_snapshot(self):
         """Returns SnapshotWritten."""
         checkpoints = self._checkpoints()
-        written = Disk(self._store).write_snapshot()
+        written = Disk(self._store).write_snapshot(events.WriteSnapshot())
         self._perform(checkpoints, checkpoints.on_written(written, now=0))
         return written
 
@@ -64,7 +64,7 @@ class Launcher:
             self._inbox.answer(events.Reply(reply_to, self.write_snapshot().error))
         elif isinstance(message, messages.Commit):
             checkpoints = self._checkpoints()
-            self._perform(checkpoints, checkpoints.commit(attempt, message, reply_to))
+            self._perform(checkpoints, checkpoints.commit(attempt, message, reply_to, 0))
         elif isinstance(message, messages.Complete):
             checkpoints = self._checkpoints()
             self._perform(checkpoints, checkpoints.complete(message.checkpoint, reply_to))

@@ -1,7 +1,7 @@
 """Three machines and a spare train with Trainer, and suffer random faults. Nobody gives a command.
 
 The weights of each step must be those of an undisturbed run, and the history must name each fault.
-A reboot kills all processes of a machine, and then runs the @reboot lines of its crontab. The waits
+A reboot kills all processes of a machine, and then runs the lines of its crontab. The waits
 are shorter than the default ones. GRADFOLD_TEST_SEED repeats the faults of a printed seed.
 """
 

@@ -2,8 +2,11 @@
 
 import contextlib
 import os
+import queue
+import shutil
+import signal
 import socket
-import time
+import threading
 import urllib.error
 import urllib.request
 from pathlib import Path
@@ -12,10 +15,13 @@ import pytest
 from server import wait_until
 
 import gradfold
+from gradfold._checkpoint.storage.local_store import LocalStore
+from gradfold._launcher import threads
 from gradfold._launcher.core.coordinator import best_server
 from gradfold._launcher.core.events import Server
+from gradfold._launcher.core.machine_record import MachineRecord
 from gradfold._launcher.errors import LaunchError
-from gradfold._launcher.network import addresses
+from gradfold._launcher.network import addresses, machine_server
 from gradfold._launcher.network.join import Join, ServerKeys
 from gradfold._launcher.network.machine_server import MachineServer
 from gradfold._launcher.network.peers import Peers
@@ -149,16 +155,62 @@ def test_launchers_with_one_home_get_their_own_directories_back(tmp_path, monkey
     assert [claim_on(host).path for host in ("b", "renamed")] == [b.path, a.path]
 
 
-def test_only_finished_jobs_in_the_default_directory_expire(tmp_path, monkeypatch):
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    root = checkpoint_directory.default_root()
-    days_since_end = {root / "old": 8, root / "new": 6, root / "stopped": None, tmp_path / "own": 8}
-    for job, days in days_since_end.items():
-        with contextlib.closing(claim(job, is_only_machine=True)) as directory:
-            directory.record.finished_at = days and time.time() - days * 24 * 3600
-            directory.save(directory.record)
-    checkpoint_directory.delete_expired()
-    assert [job.name for job in days_since_end if job.exists()] == ["new", "stopped", "own"]
+def with_run(directory, generation):
+    path = directory.path / f"generation{generation}-loop0/step1.ckpt"
+    path.parent.mkdir()
+    path.write_text(f"weights of run {generation}")
+
+
+@pytest.mark.parametrize(
+    "recorded, last_fresh, chosen", [(5, 0, 5), (9, 0, 7), (0, 0, 7), (9, 9, 0), (5, 7, 7)]
+)
+def test_the_record_chooses_the_run_and_no_time_of_a_file(tmp_path, recorded, last_fresh, chosen):
+    with contextlib.closing(claim(tmp_path / "job", is_only_machine=True)) as directory:
+        with_run(directory, 7), with_run(directory, 5)
+        (directory.path / "generation9-loop0").mkdir()
+        record = MachineRecord(generation=recorded, fresh_generation=last_fresh)
+        assert checkpoint_directory.choose_generation(LocalStore(directory.path), record) == chosen
+
+
+def test_fresh_never_deletes_what_an_earlier_fresh_has_set_aside(tmp_path):
+    with contextlib.closing(claim(tmp_path / "job", is_only_machine=True)) as directory:
+        for generation in (1, 2, 3):
+            with_run(directory, generation)
+            directory.set_aside(generation + 1, MachineRecord())
+    kept = {path.parts[-4]: path.read_text()[-1] for path in tmp_path.glob("*/*/*/*.ckpt")}
+    assert kept == {"job.previous": "1", "job.previous-2": "2", "job.previous-3": "3"}
+
+
+def test_a_server_that_is_silent_or_has_lost_its_socket_is_replaced(serve, monkeypatch):
+    monkeypatch.setattr(machine_server, "PROBE_SECONDS", 0.2)
+    server = serve()
+
+    def start_of_server():
+        with gradfold.Client(
+            server.local_address, token=server.token, connect_timeout=60
+        ) as client:
+            return client.ping().started_us
+
+    first, frozen = start_of_server(), server._process
+    frozen.send_signal(signal.SIGSTOP)
+    frozen.wait(60)
+    second = start_of_server()
+    shutil.rmtree(os.path.dirname(server.local_address.removeprefix("unix:")))
+    server.repair()
+    assert first < second < start_of_server()
+
+
+def test_a_task_that_hangs_is_repeated_in_another_thread(monkeypatch):
+    monkeypatch.setattr(threads, "SILENCE_SECONDS", 0)
+    posted, tries, release = queue.SimpleQueue(), queue.SimpleQueue(), threading.Event()
+    answers = iter([lambda: release.wait() and "late", lambda: "first"])
+    thread = threads.TaskThread(posted.put, "tests")
+    thread.submit(lambda: (answer := next(answers), tries.put(None)) and answer())
+    thread.submit(lambda: "second")
+    tries.get(timeout=60)
+    thread.replace_if_silent()
+    assert [posted.get(timeout=60), posted.get(timeout=60)] == ["first", "second"]
+    release.set()
 
 
 def test_a_busy_port_of_the_dashboard_stops_no_training(serve, caplog):

@@ -1,8 +1,11 @@
 """Hangs, --detach, logs and --notify with real processes. The simulation has their rules."""
 
+import concurrent.futures
+import contextlib
 import json
 import os
 import re
+import shutil
 import signal
 import stat
 import subprocess
@@ -12,11 +15,12 @@ import pytest
 from network import SECONDS, needs_launcher
 from pages import pasted
 from server import wait_until
+from small_disk import SmallDisk
 from unattended import Home
 
 from gradfold._launcher.core import events
 from gradfold._launcher.workers import processes
-from gradfold._runs import crontab, run_directory
+from gradfold._runs import crontab, daemon, run_directory
 
 
 @pytest.fixture
@@ -208,7 +212,6 @@ def test_a_detached_run_outlives_its_launcher_and_a_reboot_and_then_leaves_nothi
     os.kill(*home.launchers(), signal.SIGTERM)  # as at a shutdown
     wait_for(home, "stopped by a signal")
     home.power_off()
-    (home.folder / "train.py").write_text(f"{WAITS}# an edit must not end the night\n")
     (home.folder / "hold").unlink()
     home.boot()
     wait_for(home, "the job has finished", name="log")
@@ -237,6 +240,119 @@ def test_a_stopped_or_mistaken_run_is_never_started_again(held):
     home.boot()
     wait_until(lambda: not home.processes(), "the end of all processes")
     assert home.text("output").count("attempt ") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("message", ["train.py has changed", "its files are gone"])
+def test_an_automatic_start_of_another_run_stops_and_tells_the_owner(held, message):
+    home = held
+    assert home.gradfold("run", "--detach", "--notify", "cat > message", "train.py")[0] == 0
+    wait_until(
+        lambda: re.search('"saved_steps": [1-9]', home.text("machine.json")), "a file", SECONDS
+    )
+    home.power_off()
+    if "changed" in message:
+        (home.folder / "train.py").write_text(f"{WAITS}# the next experiment\n")
+    else:
+        shutil.rmtree(home.state / "gradfold-checkpoints")
+    home.boot()
+    wait_until(lambda: len(home.crontab()) == 1 and not home.processes(), "the end", SECONDS)
+    assert message in (home.folder / "message").read_text()
+    assert home.text("output").count("attempt ") == 1
+
+
+def test_the_daemon_replaces_a_launcher_whose_heartbeats_stop(tmp_path, monkeypatch):
+    monkeypatch.setattr(daemon, "SILENCE_SECONDS", 1)
+    program = (
+        "import os; os.write(int(os.environ['GRADFOLD_HEARTBEAT']), b'.'); os.kill(os.getpid(), 19)"
+    )
+    start = daemon.Start([sys.executable, "-c", program], str(tmp_path), {}, [], {}, 0, None)
+    status, _ = daemon._Daemon(run_directory.RunDirectory(tmp_path), start)._run_launcher()
+    assert status == -signal.SIGKILL and "is silent" in (tmp_path / "log").read_text()
+
+
+# -- The script's files and processes -------------------------------------------------------------
+
+SAVES_SLOWLY = """
+import os, signal, subprocess, time, torch, gradfold.torch
+signals = []
+signal.signal(signal.SIGTERM, lambda *_: signals.append(True))
+torch.distributed.init_process_group()
+for step in gradfold.torch.steps(10**6, torch.nn.Linear(1, 1), every=1):
+    if signals:
+        time.sleep(7)
+        open("saved", "w").close()
+        break
+    if step == 2 and not os.path.exists("has died"):
+        stubborn = "trap '' TERM; touch 'has died'; exec sleep 1000"
+        subprocess.Popen(["sh", "-c", stubborn], start_new_session=True)
+        while not os.path.exists("has died"):
+            time.sleep(0.01)
+        os.kill(os.getpid(), signal.SIGKILL)
+    print("step", step)
+    time.sleep(0.1)
+"""
+
+
+@pytest.mark.slow
+def test_an_orphan_is_killed_and_a_slow_save_is_not(held):
+    home = held
+    (home.folder / "train.py").write_text(SAVES_SLOWLY)
+    assert home.gradfold("run", "--detach", "train.py")[0] == 0
+    wait_for(home, "step 3")
+    assert len(home.processes("LOCAL_RANK=")) == 1
+    assert home.gradfold("stop")[0] == 0 and (home.folder / "saved").exists()
+    assert re.findall(r"SIGKILL for (\w+)", home.text("log")) == ["sleep"]
+
+
+@pytest.mark.slow
+def test_a_killed_launcher_leaves_no_process(held):
+    home = held
+    words = ["gradfold", "run", "--no-python", "sh", "-c", "setsid sleep 1000 & echo up; wait"]
+    options = {"cwd": home.folder, "env": home.variables, "stdout": subprocess.PIPE}
+    with subprocess.Popen(words, **options) as launcher:
+        assert launcher.stdout.readline() == b"up\n"
+        launcher.kill()
+    wait_until(lambda: not home.processes(), "the end of all processes", SECONDS)
+
+
+ON_A_SMALL_DISK = """
+import os, sys, torch, gradfold.torch
+torch.distributed.init_process_group()
+model = torch.nn.Linear(1024, 1024)
+optimizer = torch.optim.AdamW(model.parameters())
+disk, filler = sys.argv[1:]
+for step in gradfold.torch.steps(6, model, optimizer):
+    model(torch.ones(1024)).sum().backward()
+    optimizer.step()
+    if step == 3 and filler:
+        os.system(f"cat /dev/zero > {filler}")
+torch.save(model.state_dict(), "model.pt" if filler else f"{disk}/model.pt")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fills_up", [False, True])
+def test_success_means_the_model_and_the_final_checkpoint_on_a_small_disk(tmp_path, fills_up):
+    """The disk has room for two checkpoints, or for one and the script's model."""
+    needs_launcher()
+    if os.geteuid() != 0:
+        pytest.skip("needs root")
+    with contextlib.closing(SmallDisk("tmpfs", "26M")) as disk:
+        home = Home(tmp_path, ["nsenter", "--target", str(disk.holder.pid), "--mount", "--wd=."])
+        (tmp_path / "train.py").write_text(ON_A_SMALL_DISK)
+        root, filler = disk.folder.name, f"{disk.folder.name}/filler" if fills_up else ""
+        words = ["run", "--job", "big", "--checkpoint-dir", root, "train.py", root, filler]
+        with concurrent.futures.ThreadPoolExecutor() as pool, contextlib.ExitStack() as stack:
+            stack.callback(home.power_off)
+            run = pool.submit(home.gradfold, *words)
+            if fills_up:
+                wait_for(home, "is only in the memory of", name="log")
+                disk.free()
+            status, said = run.result()
+        assert status == 0 and "attempt 2" not in said, said
+        listed = home.gradfold("checkpoints", "--checkpoint-dir", root)[1]
+        assert re.search("big +6 +finished", listed), listed
 
 
 WITHOUT_A_NAME_OF_TORCHRUN = """

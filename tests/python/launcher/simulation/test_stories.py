@@ -241,15 +241,15 @@ def test_max_restarts_counts_failed_workers_but_no_lost_machine(world):
     assert ending(a).endswith("failure 3")
 
 
-def test_all_give_up_after_three_failures_without_a_newer_checkpoint(world):
+def test_all_give_up_after_three_failures_before_the_first_step(world):
+    world.script = Script(idle_wait=(0, 1000))
     a, b = world.launch("a", 2), world.launch("b", 2)
-    for number, step in enumerate([1, 4, 5, 6], 1):
-        ranks_in_attempt(number, a, b, seconds=0)
-        wait(world, lambda step=step: a.workers.training.step == step)
+    for number in (1, 2, 3):
+        ranks_in_attempt(number, a, b, seconds=5)
         (a if number % 2 else b).workers.fail(Raised(f"failure {number}"))
-    last_time = "The last time, rank 1 on b has failed: failure 4"
+    last_time = "The last time, rank 0 on a has failed: failure 3"
     assert ending(a) == ending(b) == f"the script has failed 3 times without progress. {last_time}"
-    assert ranks_in_attempt(6, world.launch("a", 2), world.launch("b", 2)) == [0, 1]
+    assert ranks_in_attempt(5, world.launch("a", 2), world.launch("b", 2)) == [0, 1]
 
 
 def test_all_give_up_at_once_if_the_script_rejects_the_checkpoint(world):
