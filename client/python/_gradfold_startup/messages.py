@@ -157,7 +157,7 @@ class ScanPoint(NamedTuple):
     """Lets the launcher scan the mirrored directory, because this rank is not inside of a save.
 
     For --mirror, the answer is the step at which to ask again. For a Trainer, it is the step of the
-    newest mirrored checkpoint.
+    newest mirrored checkpoint. Step 0 only tells --mirror that the worker has imported PyTorch.
     """
 
     loop: int

@@ -13,14 +13,16 @@ import time
 from pathlib import Path
 from typing import Any
 
-from _gradfold_startup import messages, seeds
+from _gradfold_startup import messages
 from _gradfold_startup.patches import replaced
 from gradfold._checkpoint.manager import take_loop_number
 from gradfold._checkpoint.ranks import Ranks
+from gradfold._checkpoint.storage.local_store import LocalStore
 from gradfold._integrations import loggers, support
 from gradfold._monitoring.meter import meter
 from gradfold._torch_utils import progress
 from gradfold._util import env, formatting
+from gradfold._util.files import write_atomically
 from gradfold._util.log import once_per_machine
 from gradfold.torch import log
 
@@ -63,6 +65,7 @@ class Mirrored(_Callback):  # type: ignore[misc]
         self._loop = take_loop_number()
         self._step_times: list[float] = []
         self._is_open = False
+        self._notes = LocalStore.from_json(os.environ[env.CHECKPOINTS]).mirror_directory(self._loop)
         names = ("_save_checkpoint", "_run_epoch", "_finalize_training")
         self._originals = {name: getattr(trainer, name) for name in names}
 
@@ -102,16 +105,29 @@ class Mirrored(_Callback):  # type: ignore[misc]
     def _checkpoint_of(self, step: int) -> Path:
         """Returns the directory of the step's checkpoint, or of a newer one.
 
-        In a shared directory, the Trainer may have replaced it just before the failure.
+        The mirror restores it in output_dir. But it leaves a shared directory alone, and that of a
+        single machine. There, the script may have chosen a new output_dir, and the Trainer may
+        have replaced the checkpoint just before the failure. So the noted saves count, too.
         """
-        path = self._directory / f"checkpoint-{step}"
-        if not _is_complete(path):
-            newest, run_time = _newest(self._directory), int(os.environ[seeds.VARIABLE]) / 1e6
-            if not newest or _step_of(newest) < step or _time_of(newest) < run_time:
-                raise _refusal(f"cannot resume from '{path}': it is no longer there")
-            path = Path(newest)
-        logger.info("the Trainer resumes from '%s'", path)
-        return path
+        own = json.dumps([note.read_text("utf-8") for note in self._notes.glob("save-*")])
+        noted = {path for paths in Ranks().gather(own, str) for path in json.loads(paths)}
+        paths = [str(self._directory / f"checkpoint-{step}"), *sorted(noted, key=_step_of)]
+        for path in paths:
+            if _step_of(path) >= step and _is_complete(path):
+                logger.info("the Trainer resumes from '%s'", path)
+                return Path(path)
+        raise _refusal(f"cannot resume from '{paths[-1]}': it is no longer there")
+
+    def _note_save(self, path: Path, step: int) -> None:
+        try:
+            write_atomically(self._notes / f"save-{step}", bytes(path), self._notes / "new-save")
+        except OSError as error:
+            logger.warning("cannot note the path of '%s': %s", path, error)
+
+    def _forget_saves_before(self, step: int) -> None:
+        for note in self._notes.glob("save-*"):
+            if _step_of(note.name) < step:
+                note.unlink(missing_ok=True)
 
     def _continue_loggers(self, checkpoint: Path, cleanup: contextlib.ExitStack) -> None:
         runs = {}
@@ -174,15 +190,24 @@ class Mirrored(_Callback):  # type: ignore[misc]
         path.mkdir(parents=True, exist_ok=True)  # so each machine finds it, if it is the best one
         if os.environ.get("LOCAL_RANK", "0") == "0":
             _remove_hard_links(path)
+            self._note_save(path, step)
         runs = loggers.of_trainer(self._trainer)
         if self._trainer.is_world_process_zero() and any(runs.values()):
             (path / _LOGGERS_FILE).write_text(json.dumps(runs), "utf-8")
         Ranks().gather(True, bool)
         with meter.saving():
             self._originals["_save_checkpoint"](*args, **kwargs)
-            Ranks().gather(True, bool)
-        if mirrored_step := messages.ask(messages.ScanPoint(self._loop, step)):
+            is_complete = any(Ranks().gather(_is_complete(path), bool))
+        if not is_complete:
+            logger.warning(
+                "cannot resume from the save of step %d after a failure: '%s' has no %s",
+                step,
+                path,
+                _STATE_FILE,
+            )
+        elif mirrored_step := messages.ask(messages.ScanPoint(self._loop, step)):
             meter.on_checkpoint(mirrored_step)
+            self._forget_saves_before(mirrored_step)
 
     def _finalize_training(self, *args: object, **kwargs: object) -> object:
         """Afterwards each machine has all shards, which load_best_model_at_end needs."""

@@ -45,8 +45,7 @@ class Version(NamedTuple):
             return False
         return self.edges is None or other.edges is None or self.edges == other.edges
 
-    def is_copy_of(self, file: File) -> bool:
-        """Like rsync, this compares the size and the time of change."""
+    def has_size_and_time_of(self, file: File) -> bool:
         is_coarse = self.modified_ns % 1000 == 0
         tolerance = _COARSE_NS if is_coarse else 0
         return self.size == file.size and abs(self.modified_ns - file.modified_ns) <= tolerance
@@ -54,9 +53,25 @@ class Version(NamedTuple):
 
 @dataclass(frozen=True)
 class Scan:
+    """The directory at one moment.
+
+    Attributes:
+        inode: Of the directory itself.
+        devices: The file system of each directory, also of "" if the directory itself exists.
+    """
+
     files: dict[str, Version] = field(default_factory=dict)
     directories: frozenset[str] = frozenset()
     time_ns: int = 0  # at its beginning
+    inode: int = 0
+    devices: dict[str, int] = field(default_factory=dict)
+
+    def has_disk_of(self, path: str, before: "Scan") -> bool:
+        """Returns False if a path of an earlier scan has vanished with its disk."""
+        names = ["", *parents_of(path), path]
+        then = [before.devices[name] for name in names if name in before.devices]
+        now = [self.devices[name] for name in names if name in self.devices]
+        return self.inode == before.inode and now[-1:] == then[-1:]
 
 
 def read_edges(descriptor: int, size: int) -> bytes:
@@ -86,6 +101,10 @@ class Directory:
         before: an earlier scan. The edges of all files that have changed since then are read
         """
         time_ns, files, directories, queue = time.time_ns(), {}, set(), [""]
+        inode, devices = 0, {}
+        with contextlib.suppress(FileNotFoundError):
+            status = self.path.stat()
+            inode, devices[""] = status.st_ino, status.st_dev
         while queue:
             prefix = queue.pop()
             for entry in self._entries(prefix):
@@ -94,12 +113,13 @@ class Directory:
                     status = entry.stat(follow_symlinks=False)
                     if stat.S_ISDIR(status.st_mode):
                         directories.add(path)
+                        devices[path] = status.st_dev
                         queue.append(f"{path}/")
                     elif stat.S_ISREG(status.st_mode):
                         files[path] = self._with_edges(path, Version.of(status), before)
                     elif stat.S_ISLNK(status.st_mode):
                         self._name_link(entry.path)
-        return Scan(files, frozenset(directories), time_ns)
+        return Scan(files, frozenset(directories), time_ns, inode, devices)
 
     def _entries(self, prefix: str) -> list[os.DirEntry[str]]:
         try:

@@ -14,6 +14,7 @@ class File:
         blob: A random name of this version, in the stores of all machines.
         machine: The rank of the machine that has written the version.
         is_adopted: The file was there before the run, so the mirror must never delete it.
+        digest: The hash of the content. Is empty until the file has been copied into a store.
     """
 
     path: str
@@ -23,6 +24,7 @@ class File:
     mode: int
     machine: int
     is_adopted: bool = False
+    digest: str = ""
 
     def __post_init__(self) -> None:
         check_path(self.path)
@@ -40,12 +42,15 @@ class Manifest:
     Attributes:
         number: Grows with each manifest of a run.
         step: Of the Trainer's newest checkpoint. It is 0 for the directory of --mirror.
+        is_followed: The workers have paused at a scan point. Otherwise the script may have saved
+            much since this manifest, and a restart must leave that in its place.
     """
 
     number: int = 0
     step: int = 0
     files: list[File] = field(default_factory=list)
     directories: list[str] = field(default_factory=list)
+    is_followed: bool = True
 
     def __post_init__(self) -> None:
         for path in self.directories:

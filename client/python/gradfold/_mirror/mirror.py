@@ -62,6 +62,8 @@ class Mirror:
         self._base = Scan()  # the directory of this machine at the scan point of `manifest`
         self._base_files: dict[str, File] = {}  # what the files of `_base` were in a manifest
         self._removed_directories: set[str] = set()  # by the mirror, and still in `_base`
+        self._foreign: dict[str, Version] = {}  # files that the workers have found at their start
+        self._has_named_loss = False
 
     # -- Before the workers read the directory ----------------------------------------------------
 
@@ -85,12 +87,14 @@ class Mirror:
             for offer in machines.gather(_Manifests(own_manifests))
             for manifest in offer.states
         ]
-        if not manifests:
+        is_first = not manifests
+        if is_first:
             self._commit_first_manifest()
             own_manifests = manifests = [self.manifest]
         number = max(manifest.number for manifest in manifests) + 1
         for manifest in sorted(manifests, key=lambda manifest: -manifest.number):
-            if self.is_shared or self._fetch(manifest):
+            copies = set() if self.is_shared else self._fetch(manifest)
+            if copies is not None:
                 break
         else:
             raise MirrorError(
@@ -99,7 +103,8 @@ class Mirror:
             )
         self.manifest = replace(manifest, number=number)
         if not self.is_shared:
-            machines.together(lambda: self._replace_files(own_manifests))
+            may_set_aside = is_first or manifest.is_followed
+            machines.together(lambda: self._replace_files(own_manifests, copies, may_set_aside))
         with contextlib.suppress(MirrorError):  # the next manifest reports a full disk
             self._commit_manifest(self.manifest)
 
@@ -139,17 +144,21 @@ class Mirror:
         scans: list[Scan] = []
         is_adopting = self._covers_all_files
         self._machines.together(lambda: scans.append(self.scan() if is_adopting else Scan()))
-        changes = self._changes(scans[0])
-        adopted = [replace(file, is_adopted=True) for file in changes.written]
-        offers = self._machines.gather(replace(changes, written=adopted))
-        self.commit(next_manifest(self.manifest, 0, offers), scans[0])
+        self._foreign = scans[0].files
+        manifest = next_manifest(self.manifest, 0, self._machines.gather(self._changes(scans[0])))
+        self.commit(replace(manifest, is_followed=not is_adopting), scans[0])
 
-    def _fetch(self, manifest: Manifest, reserved_bytes: int = 0) -> bool:
-        """Brings each file into the store or the directory of each machine, if that is possible.
+    def _fetch(self, manifest: Manifest, reserved_bytes: int = 0) -> set[str] | None:
+        """Brings each file into the store or the directory of each machine.
 
-        reserved_bytes: must stay free on the disk"""
+        Args:
+            reserved_bytes: Must stay free on the disk.
+
+        Returns:
+            The paths that are right in this machine's directory. None if no machine has a file.
+        """
         machines, store, directory = self._machines, self._store, self.directory
-        intact = {file.blob for file in manifest.files if store.has(file)}
+        intact = {file.blob for file in manifest.files if store.is_intact(file)}
         versions = {file.blob: self._copy_in_directory(file) for file in manifest.files}
         present = intact | {blob for blob, version in versions.items() if version}
         offers = machines.gather(_Holdings(sorted(present), sorted(intact)))
@@ -160,7 +169,7 @@ class Mirror:
         for file in manifest.files:
             holders = [rank for rank in range(machines.count) if file.blob in presents[rank]]
             if not holders:
-                return False
+                return None
             needed = file.replicas(machines.count).intersection(holders)
             for target in sorted(set(range(machines.count)).difference(holders)):
                 source = min(holders, key=lambda r: (file.blob not in intacts[r], sent_bytes[r]))
@@ -184,38 +193,51 @@ class Mirror:
 
         machines.together(take)
         machines.transfer(transfers, store)
-        return True
+        return {file.path for file in manifest.files if versions[file.blob]}
 
     def _copy_in_directory(self, file: File) -> Version | None:
+        """Returns None unless the directory has exactly this content under the file's path."""
         with contextlib.suppress(OSError):
             version = self.directory.version_of(file.path)
-            if version and version.is_copy_of(file):
-                return version
+            if version and version.size == file.size:
+                with open(self.directory.open(file.path), "rb") as content:
+                    is_equal = self._store.has_content(content.fileno(), file)
+                if is_equal and version.is_same(self.directory.version_of(file.path)):
+                    return version
         return None
 
-    def _replace_files(self, own_manifests: list[Manifest]) -> None:
+    def _replace_files(
+        self, own_manifests: list[Manifest], copies: set[str], may_set_aside: bool
+    ) -> None:
+        """copies: the paths that are right already"""
         directory, scan = self.directory, self.directory.scan()
         wanted = {file.path: file for file in self.manifest.files}
-        written = collections.defaultdict(list)
+        written = collections.defaultdict(set)
         for file in itertools.chain(
             self._store.local_files(), *(one.files for one in own_manifests)
         ):
             if not file.is_adopted:
-                written[file.path].append(file)
+                written[file.path].add(file)
+        self._foreign = {}
         for path, version in scan.files.items():
-            if path in wanted and version.is_copy_of(wanted[path]):
+            if path in copies:
                 continue
-            if any(map(version.is_copy_of, written[path])):
+            if any(map(self._copy_in_directory, written[path])):
                 (directory.path / path).unlink()
+            elif not may_set_aside:
+                self._foreign[path] = version
             elif self._covers_all_files or path in wanted or version.modified_ns >= self._begun_ns:
                 directory.set_aside(path)
-        for path in sorted(scan.directories.difference(self.manifest.directories), reverse=True):
-            directory.remove_if_empty(path)
+        if may_set_aside:
+            for path in sorted(scan.directories - set(self.manifest.directories), reverse=True):
+                directory.remove_if_empty(path)
         self._add_missing_files()
-        self._base = self._newest = directory.scan()
-        self._base_files = wanted
+        scan = directory.scan()
+        files = {path: version for path, version in scan.files.items() if path not in self._foreign}
+        self._base = self._newest = replace(scan, files=files)
+        self._base_files = {path: file for path, file in wanted.items() if path in files}
         with contextlib.suppress(OSError):  # outdated files are then set aside, and not deleted
-            self._store.write_local_files(wanted.values())
+            self._store.write_local_files(self._base_files.values())
 
     def _add_missing_files(self) -> None:
         directory = self.directory
@@ -245,52 +267,94 @@ class Mirror:
             self._newest = self.directory.scan(self._newest)
         return self._newest
 
-    def propose(self, step: int, scan: Scan) -> Manifest | None:
-        """Returns the next manifest for a common scan point, or None if nothing has changed."""
-        manifest = next_manifest(self.manifest, step, self._machines.gather(self._changes(scan)))
-        return None if replace(manifest, number=self.manifest.number) == self.manifest else manifest
+    def has_changed(self) -> bool:
+        """Returns True if the directory has a file that is not in the manifest. Raises OSError."""
+        files = self.directory.scan().files
+        return any(not files[path].is_same(self._base.files.get(path)) for path in files)
+
+    def propose(self, step: int, scan: Scan, is_pause: bool = True) -> Manifest | None:
+        """Returns the next manifest for a common scan point, or None if nothing has changed.
+
+        is_pause: False for the scan after the end of the workers
+        """
+        before = self.manifest
+        manifest = next_manifest(before, step, self._machines.gather(self._changes(scan)))
+        manifest = replace(manifest, is_followed=before.is_followed or is_pause)
+        return None if replace(manifest, number=before.number) == before else manifest
 
     def _changes(self, scan: Scan) -> Changes:
+        """A missing file counts as deleted only if its disk is there, and still has other files."""
         base, rank = self._base, self._machines.rank
         written = [
-            File(path, secrets.token_hex(8), version.size, version.modified_ns, version.mode, rank)
+            File(
+                path,
+                secrets.token_hex(8),
+                version.size,
+                version.modified_ns,
+                version.mode,
+                rank,
+                is_adopted=version.is_same(self._foreign.get(path)),
+            )
             for path, version in scan.files.items()
             if not version.is_same(base.files.get(path))
         ]
-        gone = base.files.keys() - scan.files.keys()
+        files = base.files.keys() - scan.files.keys()
+        directories = base.directories - scan.directories - self._removed_directories
+        deleted = {
+            path for path in files | directories if scan.files and scan.has_disk_of(path, base)
+        }
+        if files - deleted:
+            self._name_loss(files - deleted)
         return Changes(
             written,
-            [self._base_files[path].blob for path in gone if path in self._base_files],
+            [self._base_files[path].blob for path in files & deleted if path in self._base_files],
             sorted(scan.directories - base.directories),
-            sorted(base.directories - scan.directories - self._removed_directories),
+            sorted(directories & deleted),
         )
+
+    def _name_loss(self, paths: set[str]) -> None:
+        if not self._has_named_loss and any(file.path in paths for file in self.manifest.files):
+            self._has_named_loss = True
+            logger.warning(
+                "files of '%s' have vanished on this machine, perhaps with their disk. The mirror "
+                "keeps its copies, and brings them back at a restart and at the end",
+                self.directory.path,
+            )
 
     def commit(self, manifest: Manifest, scan: Scan) -> None:
         """Takes a result of propose(), and its scan. After an error, the manifest before counts."""
         machines, store, before = self._machines, self._store, self.manifest
         new = sorted(set(manifest.files) - set(before.files), key=lambda file: file.path)
         own = [file for file in new if file.machine == machines.rank]
-        transfers: dict[Pair, list[File]] = collections.defaultdict(list)
-        for file in new:
-            for replica in file.replicas(machines.count) - {file.machine}:
-                transfers[file.machine, replica].append(file)
+        taken: list[File] = []
 
         def take() -> None:
             foreign = [file for file in self._kept(new) if file.machine != machines.rank]
             store.check_room(own, foreign, self.directory.path, sum(file.size for file in own))
             for file in own:
-                store.take(file, scan.files[file.path], self.directory)
+                digest = store.take(file, scan.files[file.path], self.directory)
+                taken.append(replace(file, digest=digest))
 
         try:
             machines.together(take)
+            offers = machines.gather(Changes(taken))
+            hashed = {file.blob: file for offer in offers for file in offer.written}
+            files = [hashed.get(file.blob, file) for file in manifest.files]
+            manifest = replace(manifest, files=files)
+            transfers: dict[Pair, list[File]] = collections.defaultdict(list)
+            for file in hashed.values():
+                for replica in file.replicas(machines.count) - {file.machine}:
+                    transfers[file.machine, replica].append(file)
             machines.transfer(transfers, store)
             self._commit_manifest(manifest)
         except MirrorError:
             store.keep_only([before], before.files)
             raise
+        if not scan.files and self._base.files:  # a later scan shows whether they were deleted
+            scan = self._base
         self.manifest, self._base = manifest, scan
         self._base_files = {p: file for p, file in self._base_files.items() if p in scan.files}
-        self._base_files.update((file.path, file) for file in own)
+        self._base_files.update((file.path, file) for file in taken)
         self._removed_directories &= scan.directories
         with contextlib.suppress(OSError):  # the next restart removes what stays
             self._pass_deletions_on(before)
@@ -338,7 +402,8 @@ class Mirror:
         for file in self.manifest.files if not self._covers_all_files else []:
             sizes[file.path.partition("/")[0]] += file.size
         try:
-            if not self.is_shared and self._fetch(self.manifest, max(sizes.values(), default=0)):
+            reserved_bytes = max(sizes.values(), default=0)
+            if not self.is_shared and self._fetch(self.manifest, reserved_bytes) is not None:
                 self._machines.together(complete)
         finally:
             self._store.keep_only([self.manifest], self._kept(self.manifest.files))

@@ -5,6 +5,7 @@ STORE/blobs/NAME    a version of a file, with that file's time of change
 STORE/local.json    the versions that this machine's directory has, also outdated ones
 STORE/begun         has the time at which the run has first used the directory on this machine
 STORE/resumable     has the step of the newest manifest. Is missing while all manifests are empty
+STORE/save-STEP     has the path at which a Trainer has begun to save. Its worker writes this file
 """
 
 import contextlib
@@ -18,7 +19,7 @@ from pathlib import Path
 from gradfold._mirror.directory import SMALL_BYTES, Directory, Version, read_edges
 from gradfold._mirror.manifest import File, Manifest
 from gradfold._util import records
-from gradfold._util.files import fsync_path, write_atomically
+from gradfold._util.files import digest_of, fsync_path, write_atomically
 
 logger = logging.getLogger(__name__)
 
@@ -101,9 +102,24 @@ class Store:
 
     def has(self, file: File) -> bool:
         try:
-            return Version.of(self.blob_of(file).stat()).is_copy_of(file)
+            return Version.of(self.blob_of(file).stat()).has_size_and_time_of(file)
         except OSError:
             return False
+
+    def is_intact(self, file: File) -> bool:
+        """Like has(), but reads the blob."""
+        with contextlib.suppress(OSError), open(self.blob_of(file), "rb") as blob:
+            return self.has(file) and self.has_content(blob.fileno(), file)
+        return False
+
+    def has_content(self, descriptor: int, file: File) -> bool:
+        if not file.digest:  # in a manifest of release 0.11.0
+            return Version.of(os.fstat(descriptor)).has_size_and_time_of(file)
+        return digest_of(descriptor, self._on_progress) == file.digest
+
+    def _digest_of(self, blob: Path) -> str:
+        with open(blob, "rb") as content:
+            return digest_of(content.fileno(), self._on_progress)
 
     def is_on_disk_of(self, directory: Path) -> bool:
         existing = next(path for path in (directory, *directory.parents) if path.exists())
@@ -127,14 +143,17 @@ class Store:
             problem = f"the disk lacks room for {(needed + reserved_bytes) / 1e6:.1f} MB"
             raise OSError(errno.ENOSPC, problem, str(self.path))
 
-    def take(self, file: File, version: Version, directory: Directory) -> None:
-        """Makes a blob of a file as it was at a scan. Raises FileChanged if that is too late."""
+    def take(self, file: File, version: Version, directory: Directory) -> str:
+        """Makes a blob of a file as it was at a scan, and returns its hash.
+
+        Raises FileChanged if that is too late.
+        """
         blob = self.blob_of(file)
         blob.unlink(missing_ok=True)
         if version.edges is not None and len(version.edges) == version.size <= SMALL_BYTES:
             blob.write_bytes(version.edges)
             self.seal(file)
-            return
+            return self._digest_of(blob)
         try:
             source = directory.open(file.path)
         except FileNotFoundError:
@@ -143,6 +162,7 @@ class Store:
             is_linked = self._link(directory.path / file.path, blob, file.size)
             if not is_linked:
                 self._copy(source, blob, file.size)
+            digest = self._digest_of(blob)
             now = Version.of(blob.lstat() if is_linked else os.fstat(source))
             is_log = not is_linked and 0 < now.size - version.size <= _MAX_GROWTH_BYTES
             has_edges = version.edges == read_edges(source, version.size)
@@ -152,6 +172,7 @@ class Store:
         finally:
             os.close(source)
         self.seal(file)
+        return digest
 
     def seal(self, file: File) -> None:
         """Is called when a blob has all its bytes. Only then does has() find it."""

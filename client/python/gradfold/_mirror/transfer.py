@@ -122,6 +122,8 @@ class Transfer:
             for (_, target), queue in files.items():
                 for file in queue if target == self.rank else []:
                     store.seal(file)
+                    if not store.is_intact(file):
+                        raise OSError(f"the copy of '{file.path}' has a wrong checksum")
                     self._on_progress(total, total)
 
         self.together(raise_failure)  # a source that could not read has sent other bytes

@@ -4,8 +4,13 @@ import contextlib
 import errno
 import fcntl
 import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import IO
+
+import xxhash
+
+_HASHED_BYTES = 1 << 20  # at once
 
 
 def state_home() -> Path:
@@ -42,6 +47,16 @@ def write_atomically(path: Path, content: bytes, partial: Path, mode: int = 0o60
         file.flush()
         os.fsync(file.fileno())
     partial.replace(path)
+
+
+def digest_of(descriptor: int, on_progress: Callable[[], None] = lambda: None) -> str:
+    """Returns the hash of a file's content. Raises OSError."""
+    hasher, offset = xxhash.xxh3_128(), 0
+    while chunk := os.pread(descriptor, _HASHED_BYTES, offset):
+        hasher.update(chunk)
+        offset += len(chunk)
+        on_progress()
+    return hasher.hexdigest()
 
 
 def is_locked(file: IO[bytes]) -> bool | None:

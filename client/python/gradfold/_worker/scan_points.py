@@ -34,3 +34,5 @@ class _Steps:
 def install() -> None:
     if os.environ.get(env.MIRROR):
         register_optimizer_step_pre_hook(_Steps().before_step)
+        with contextlib.suppress(OSError):
+            messages.ask(messages.ScanPoint(messages.MIRROR_OPTION, 0))

@@ -37,6 +37,7 @@ logger = logging.getLogger(__name__)
 Reply = Callable[[events.Reply], None]
 
 _LAST_SCAN_POINT = 1 << 62
+_HAS_PYTORCH = messages.ScanPoint(messages.MIRROR_OPTION, 0)
 _POLL_SECONDS = 0.1
 _HOLD_SECONDS = 2.0  # for which ranks wait at an optimizer step for the other local ranks
 _MANY_TIMEOUTS = 5  # of that wait, in a row
@@ -44,7 +45,9 @@ _REQUEST_SECONDS = 0.001  # that a worker needs to ask its launcher
 _RETRY_SECONDS = 10.0  # the least time from a second failed copy to the next try
 _REPORT_SECONDS = 15.0  # between two lines about a long copy
 _LOG_SECONDS = 60.0  # between two lines about manifests of --mirror
-_SUSPICIOUS_SECONDS = 1800.0  # without any scan point
+_IMPORT_SECONDS = 10.0  # after which a script that saves without PyTorch gets a warning
+_FIRST_STEP_SECONDS = 300.0  # the same for a script with PyTorch that makes no optimizer step
+_LAST_SAVE_SECONDS = 40.0  # without a copy, after a stop. The workers of other machines get 30 s
 _LOSS_SECONDS = 30.0  # in which the supervisor ends an attempt that has lost a machine
 
 
@@ -53,6 +56,7 @@ class _Offer:
     steps: list[int] = field(default_factory=list)  # of the machine's scans
     is_rested: bool = True
     is_last: bool = False  # the machine will make no further scan
+    is_stopped: bool = False  # the workers have ended on an order, and the job goes on later
 
 
 class Mirrors:
@@ -76,6 +80,8 @@ class Mirrors:
         self.post, self.answer, self.rendezvous = post, answer, rendezvous
         self.store, self.workers = store, workers
         self.stop = threading.Event()
+        self.has_pytorch = False  # a worker has imported it
+        self.is_stopped = False
         self._shard_servers = shard_servers
         self._runners: dict[int, _Runner] = {}  # by the loop
         self._lock = threading.Lock()
@@ -95,7 +101,10 @@ class Mirrors:
             if is_new and isinstance(request, messages.OpenMirror):
                 path = Path(*request.directory)
                 self._runners[request.loop] = _Runner(self, request.loop, path)
-            if runner := self._runners.get(request.loop):
+            if request == _HAS_PYTORCH and isinstance(request, messages.ScanPoint):
+                self.has_pytorch = True
+                self.answer(events.Reply(action.reply_to, 0))
+            elif runner := self._runners.get(request.loop):
                 runner.requests.put(action)
             else:
                 self.answer(events.Reply(action.reply_to, _LAST_SCAN_POINT))
@@ -108,6 +117,26 @@ class Mirrors:
         for runner in list(self._runners.values()):
             runner.requests.put(None)
             self._wait_for(runner.ended)
+
+    def keep_last_save(self) -> None:
+        """Is called when all local workers have exited with 0 after an order to stop.
+
+        Such a script may have saved on the signal. The save counts only if the workers of all
+        machines have ended so. Another machine may be gone, so the wait has a limit.
+        """
+        self.is_stopped, start_time = True, time.monotonic()
+        runners = [runner for runner in list(self._runners.values()) if runner.opened.is_set()]
+        for runner in runners:
+            runner.requests.put(None)
+        for runner in runners:
+            while not runner.ended.wait(_POLL_SECONDS):
+                is_late = time.monotonic() > max(start_time, runner.work_time) + _LAST_SAVE_SECONDS
+                if is_late or runner.has_lost_machine:
+                    logger.warning(
+                        "cannot mirror what the script has saved last, because another machine "
+                        "has not ended in the same way. A restart sets these files aside"
+                    )
+                    return
 
     def _wait_for(self, event: threading.Event) -> None:
         while not event.wait(_POLL_SECONDS):
@@ -146,6 +175,7 @@ class _Runner:
     Attributes:
         requests: Of the workers. None stands for their end.
         refusal: Why the directory could not be restored.
+        work_time: When the mirror has last read or copied a file.
     """
 
     def __init__(self, mirrors: Mirrors, loop: int, path: Path) -> None:
@@ -154,12 +184,13 @@ class _Runner:
         self.requests = queue.SimpleQueue[events.AskMirror | None]()
         self.opened, self.ended = threading.Event(), threading.Event()
         self.refusal = ""
+        self.has_lost_machine = False
         self._is_partly_shared = False
         self._mirror: Mirror
         self._scan_points = ScanPoints[Scan]()
         self._has_last_scan_point = False
         self._changed = threading.Condition()  # guards the two attributes above
-        self._work_time = self._report_time = self._start_time = time.monotonic()
+        self.work_time = self._report_time = self._start_time = time.monotonic()
         self._log_time = -math.inf
         self._failures = 0  # of copies, in a row
         self._rest_time = 0.0  # before which the files in `_frequently_changed` are not copied
@@ -266,6 +297,7 @@ class _Runner:
         except (errors.Error, ValueError) as error:  # ValueError: a machine has sent nonsense
             if communicator:
                 communicator.abort()
+            self.has_lost_machine = True
             if not mirrors.stop.wait(_LOSS_SECONDS):
                 self.refusal = f"cannot mirror '{self._path}': {error}"
                 if self.opened.is_set():
@@ -309,7 +341,8 @@ class _Runner:
         done = 0  # the step of the last scan point that needs no further try
         while True:
             scans, is_last = self._wait_for_scans(after=done)
-            offer = _Offer(sorted(scans), time.monotonic() >= self._rest_time, is_last)
+            is_rested = time.monotonic() >= self._rest_time
+            offer = _Offer(sorted(scans), is_rested, is_last, self._mirrors.is_stopped)
             offers = machines.gather(offer)
             is_end = all(offer.is_last for offer in offers)
             step = max(set(scans).intersection(*(offer.steps for offer in offers)), default=0)
@@ -319,6 +352,8 @@ class _Runner:
                 break
             if self._mirrors.stop.wait(_POLL_SECONDS):
                 raise Stopped
+        if any(offer.is_stopped for offer in offers):  # the next start completes the directories
+            return
         self._start_time = self._report_time = time.monotonic()
         if self._failures:  # the other machines would get old files under the final names
             logger.warning(
@@ -334,28 +369,39 @@ class _Runner:
 
     def _wait_for_scans(self, after: int) -> tuple[dict[int, Scan], bool]:
         """Returns those of later steps, and whether no more will come."""
-        warning_time = time.monotonic() + _SUSPICIOUS_SECONDS
-        with self._changed:
-            while not self._mirrors.stop.is_set():
+        start_time = check_time = time.monotonic()
+        while not self._mirrors.stop.is_set():
+            with self._changed:
                 scans = {
                     step: scan for step, scan in self._scan_points.scans.items() if step > after
                 }
                 if scans or self._has_last_scan_point:
                     return scans, self._has_last_scan_point
-                if not (after or self._is_trainer) and time.monotonic() > warning_time:
-                    warning_time = math.inf
-                    logger.warning(
-                        "--mirror has copied nothing so far, because it waits for a step of a "
-                        "torch.optim.Optimizer that is not compiled"
-                    )
                 self._changed.wait(_POLL_SECONDS)
+            seconds = _FIRST_STEP_SECONDS if self._mirrors.has_pytorch else _IMPORT_SECONDS
+            is_due = time.monotonic() > max(start_time + seconds, check_time)
+            if is_due and not (after or self._is_trainer):
+                has_warned = self._warn_of_unmirrored_files()
+                check_time = math.inf if has_warned else time.monotonic() + _IMPORT_SECONDS / 2
         raise Stopped
+
+    def _warn_of_unmirrored_files(self) -> bool:
+        with contextlib.suppress(OSError):
+            if self._mirror.has_changed():
+                logger.warning(
+                    "cannot mirror the new files in '%s': the script has made no step of a "
+                    "torch.optim.Optimizer that is not compiled. Until it makes one or exits "
+                    "with 0, they are only on this machine",
+                    self._path,
+                )
+                return True
+        return False
 
     def _copy(self, step: int, scan: Scan, is_rested: bool) -> bool:
         """Returns False if the scan point is to be tried again."""
         mirror, before = self._mirror, self._mirror.manifest
         self._start_time = self._report_time = time.monotonic()
-        manifest = mirror.propose(step if self._is_trainer else 0, scan)
+        manifest = mirror.propose(step if self._is_trainer else 0, scan, step != _LAST_SCAN_POINT)
         if manifest is None:
             self._failures = 0
             return True
@@ -436,6 +482,6 @@ class _Runner:
     def _on_work(self) -> None:
         if self._mirrors.stop.is_set():
             raise Stopped
-        if time.monotonic() > self._work_time + 1:
-            self._work_time = time.monotonic()
+        if time.monotonic() > self.work_time + 1:
+            self.work_time = time.monotonic()
             self._mirrors.post(events.MirrorWorked())
