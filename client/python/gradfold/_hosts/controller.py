@@ -7,13 +7,12 @@ import os
 import secrets
 import signal
 import sys
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
-from gradfold._hosts import environment, follow, project, record
+from gradfold._hosts import environment, follow, project, record, results
 from gradfold._hosts.record import Job, Record
 from gradfold._hosts.setup import CONSENT_BYTES, RemoteClient, Setup
 from gradfold._hosts.ssh import HostError, in_threads
@@ -136,8 +135,10 @@ def _describe(request: Request, before: Record | None) -> Record:
         bundle=environment.make_bundle(record.root() / "bundles").stem,
         files=project.files_to_send(directory, request.command),
         start_id=secrets.token_hex(8),
-        begun_ns=before.begun_ns if before and not before.has_fetched else time.time_ns(),
     )
+    is_continued = before and not (before.is_complete or request.is_fresh)
+    if before and is_continued and before.directory == run.directory:
+        run.fetched, run.renamed = before.fetched, before.renamed
     if (size := run.new_bytes()) > CONSENT_BYTES:
         largest = max(run.files, key=lambda path: run.files[path].size)
         question = f"send {size / 1e9:.1f} GB to each host, such as '{largest}'"
@@ -273,8 +274,8 @@ def _attach(run: Record, agrees: bool, agents: dict[str, RemoteClient] | None) -
         run.save()
         logger.info("job '%s' was stopped. The same command resumes it", run.name)
         return status
-    first = max(ends, key=lambda name: ends[name].first_time)
-    if status == 0 and not ends[first].first_time:
+    first = follow.host_with_results(ends)
+    if status == 0 and first is None:
         raise HostError(
             "the job has finished, but its results are on machine 0, which does not answer. The "
             "same command fetches them when that host is back"
@@ -282,10 +283,11 @@ def _attach(run: Record, agrees: bool, agents: dict[str, RemoteClient] | None) -
     run.reports = reports(run)
     # From here on, Ctrl-C has nothing to stop, and the same command must still fetch the results.
     signal.signal(signal.SIGINT, _leave)
-    if ends[first].first_time:
+    has_fetched = False
+    if first:
         with contextlib.closing(Setup(run, first).connect()) as agent:
-            run.has_fetched = follow.fetch_results(run, agent, lambda what: _consent(agrees, what))
-        if not run.has_fetched:
+            has_fetched = results.fetch(run, agent, lambda what: _consent(agrees, what))
+        if not has_fetched:
             logger.warning(
                 "the results stay in '%s:gradfold-runs/%s', because they have more than 1 GB%s",
                 first,
@@ -294,9 +296,10 @@ def _attach(run: Record, agrees: bool, agents: dict[str, RemoteClient] | None) -
             )
     if others:  # one that has rebooted at the end would wait for the rest for ever
         _ask_all(run, lambda agent: agent.call("stop", is_for_job=False), names=others)
-    run.is_open = status == 0 and not run.has_fetched
+    run.is_open = status == 0 and not has_fetched
+    run.is_complete = status == 0 and has_fetched
     run.save()
-    return status
+    return ExitStatus.FAILED if run.is_open else status
 
 
 # -- The other commands ---------------------------------------------------------------------------
@@ -325,27 +328,31 @@ def _ask_all(
     return answers
 
 
-def _stop_hosts(run: Record) -> list[str]:
-    """Returns the hosts that were not reached."""
-    stopped = _ask_all(run, lambda agent: agent.call("stop"))
-    run.is_open = run.is_open and not stopped
+def _stop_hosts(run: Record) -> dict[str, str]:
+    """Returns the hosts that were reached, each with the reason why its stop has failed, or ""."""
+    problems: dict[str, str] = _ask_all(run, lambda agent: agent.call("stop"))
+    run.is_open = run.is_open and not problems
     run.save()
-    return [name for name in run.hosts if name not in stopped]
+    return problems
 
 
 def stop(run: Record) -> int:
     if run.is_open and 0 in _statuses(run):
         logger.info("job '%s' has finished already, so only its results are left", run.name)
         try:
-            _attach(run, False, None)
+            status = _attach(run, False, None)
         except (HostError, OSError, _Left) as error:
             logger.warning("its results stay in 'gradfold-runs/%s'. %s", run.name, error)
+            status = ExitStatus.FAILED
         run.is_open = False
         run.save()
-        return 0
+        return status
     logger.info("the workers of '%s' stop, and each host writes its checkpoint", run.name)
-    missed = _stop_hosts(run)
-    if missed:
+    problems = _stop_hosts(run)
+    for name, problem in problems.items():
+        if problem:
+            logger.error("%s: %s", name, problem)
+    if missed := [name for name in run.hosts if name not in problems]:
         logger.warning(
             "job '%s' was not stopped on %s. `gradfold stop %s` tries again",
             run.name,
@@ -353,6 +360,8 @@ def stop(run: Record) -> int:
             run.name,
         )
         return ExitStatus.UNREACHABLE
+    if any(problems.values()):
+        return ExitStatus.FILE
     logger.info("job '%s' has stopped on all hosts. The same command resumes it", run.name)
     return 0
 

@@ -1,8 +1,7 @@
-"""Follows a run on all its hosts until it ends or the user leaves, and fetches its results."""
+"""Follows a run on all its hosts until it ends or the user leaves."""
 
 import contextlib
 import logging
-import os
 import queue
 import re
 import socket
@@ -10,13 +9,10 @@ import sys
 import threading
 import time
 import urllib.parse
-from collections.abc import Callable
-from pathlib import Path
 from typing import Any, NamedTuple
 
-from gradfold._hosts.protocol import Entry, entries_from
 from gradfold._hosts.record import Record
-from gradfold._hosts.setup import CONSENT_BYTES, RemoteClient, Setup, size_of
+from gradfold._hosts.setup import RemoteClient, Setup
 from gradfold._hosts.ssh import Host, HostError, Session, Unreachable
 from gradfold._util.exit_status import ExitStatus
 
@@ -36,11 +32,15 @@ class End(NamedTuple):
     """How the run has ended on one host.
 
     Attributes:
-        first_time: When the host has last started its workers as machine 0, or 0.
+        attempt: The number of the last attempt in which the host has had workers.
+        rank: Of the host in that attempt. None if it has only been a spare.
+        has_succeeded: Its workers have reached their end in that attempt.
     """
 
     status: int
-    first_time: float
+    attempt: int = 0
+    rank: int | None = None
+    has_succeeded: bool = False
 
 
 class _Dashboard:
@@ -121,7 +121,7 @@ class Follower:
                 self._is_over.set()
             if success_time is None and any(end.status == 0 for end in ends.values()):
                 success_time = time.monotonic()
-            has_first = any(end.first_time for end in ends.values())
+            has_first = host_with_results(ends) is not None
             is_late = success_time is not None and time.monotonic() > success_time + _END_SECONDS
             if None in states or not ends:
                 heard_time = time.monotonic()
@@ -217,46 +217,20 @@ def status_of(ends: dict[str, End]) -> int:
     A machine that has given up alone does not make a finished job a failure.
     """
     statuses = {end.status for end in ends.values()}
-    return 0 if 0 in statuses else min(statuses, key=lambda s: s == ExitStatus.INTERRUPTED)
+    if 0 not in statuses:
+        return min(statuses, key=lambda status: status == ExitStatus.INTERRUPTED)
+    first = host_with_results(ends)
+    return ExitStatus.FILE if first and ends[first].status == ExitStatus.FILE else 0
 
 
-def fetch_results(record: Record, agent: RemoteClient, asks: Callable[[str], bool]) -> bool:
-    """Returns False if the user has not agreed. Raises HostError and OSError."""
-    directory, host = Path(record.directory), agent.host.name
-    found = entries_from(agent.call("results"))
-    results = {path: entry for path, entry in found.items() if not entry.link}
-    for path in sorted(found.keys() - results.keys())[:8]:
-        logger.warning("%s: the link '%s' and what lies behind it stay on the host", host, path)
-    wanted = {path: entry for path, entry in results.items() if Entry.of(directory / path) != entry}
-    size = size_of(wanted)
-    if size > CONSENT_BYTES and not asks(f"fetch {size / 1e9:.1f} GB of results from {host}"):
-        return False
-    agent.report_progress("fetched", size)
-    agent.call("send_results", files=wanted)
-    with agent.talking() as channel:
-        for path, entry in wanted.items():
-            channel.receive_file(_target_of(record, path, host), entry._replace(link=""))
-    agent.result()
-    agent.call("forget_results", files=results)
-    if wanted:
-        tops = ", ".join(sorted({path.partition("/")[0] for path in wanted})[:8])
-        logger.info("the results of %s are now here: %s (%.1f MB)", host, tops, size / 1e6)
-    return True
+def host_with_results(ends: dict[str, End]) -> str | None:
+    """Returns machine 0 of the attempt that has finished the job, or else the last machine 0.
 
-
-def _target_of(record: Record, path: str, host: str) -> Path:
-    """Returns the local path for a result.
-
-    A file that the user has changed during the run stays.
+    A host that was machine 0 in an earlier attempt of a finished job has only early files.
     """
-    target = own = Path(record.directory, path)
-    count = 0
-    while os.path.lexists(target):
-        if target == own and own.is_file() and own.stat().st_ctime_ns < record.begun_ns:
-            break
-        count += 1
-        suffix = f".from-{host}" + (f"-{count}" if count > 1 else "")
-        target = own.with_name(own.name + suffix.replace("/", "-"))
-    if target != own:
-        logger.warning("'%s' has changed here, so that of %s is in '%s'", path, host, target.name)
-    return target
+    if any(end.status == 0 for end in ends.values()):
+        ends = {name: end for name, end in ends.items() if end.has_succeeded}
+        last = max((end.attempt for end in ends.values()), default=0)
+        ends = {name: end for name, end in ends.items() if end.attempt == last}
+    firsts = [name for name, end in ends.items() if end.rank == 0]
+    return max(firsts, key=lambda name: ends[name].attempt, default=None)

@@ -1,12 +1,16 @@
 """What the starting machine and an agent send each other: lines of JSON, and the bytes of files."""
 
+import contextlib
+import itertools
 import json
 import os
 import secrets
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import IO, Any, NamedTuple
+
+from gradfold._util.files import digest_of
 
 _CHUNK_BYTES = 1 << 20
 
@@ -43,8 +47,31 @@ def entries_from(fields: dict[str, list[Any]]) -> Entries:
     return {path: Entry(*values) for path, values in fields.items()}
 
 
-def write_file(path: Path, entry: Entry, read: Callable[[int], bytes]) -> None:
-    """The file appears whole or not at all. read: returns up to so many of its next bytes"""
+def prefixes_of(path: str) -> list[str]:
+    """Returns "a", "a/b" and "a/b/c" for "a/b/c"."""
+    return list(itertools.accumulate(path.split("/"), lambda parent, name: f"{parent}/{name}"))
+
+
+def free_name(directory: Path, name: str, planned: Collection[str]) -> str:
+    """Returns the name, or else NAME-2 and so on: the first that neither exists nor is planned."""
+    names = itertools.chain([name], (f"{name}-{number}" for number in itertools.count(2)))
+    return next(n for n in names if n not in planned and not os.path.lexists(directory / n))
+
+
+def digest_at(path: Path) -> str:
+    """Returns the hash of a file, or "" for a link, a directory, or a file that cannot be read."""
+    if not path.is_symlink() and path.is_file():
+        with contextlib.suppress(OSError), open(path, "rb") as file:
+            return digest_of(file.fileno())
+    return ""
+
+
+@contextlib.contextmanager
+def _partial_file(path: Path, entry: Entry, read: Callable[[int], bytes]) -> Iterator[Path]:
+    """Yields the whole file under a temporary name beside `path`, which the caller renames.
+
+    read: returns up to so many of the next bytes
+    """
     path.parent.mkdir(parents=True, exist_ok=True)
     partial = path.with_name(f".gradfold-{secrets.token_hex(4)}")
     try:
@@ -57,14 +84,15 @@ def write_file(path: Path, entry: Entry, read: Callable[[int], bytes]) -> None:
                         raise EOFError(f"'{path}' has ended early")
             partial.chmod(entry.mode & 0o777)
             os.utime(partial, ns=(entry.modified_ns, entry.modified_ns))
-        partial.replace(path)
+        yield partial
     finally:
         partial.unlink(missing_ok=True)
 
 
 def copy_file(source: Path, path: Path, entry: Entry) -> None:
     with open(os.devnull if entry.link else source, "rb") as file:
-        write_file(path, entry, file.read)
+        with _partial_file(path, entry, file.read) as partial:
+            partial.replace(path)
 
 
 class Channel:
@@ -95,10 +123,12 @@ class Channel:
                     self.on_bytes(len(chunk))
         self._writer.flush()
 
-    def receive_file(self, path: Path, entry: Entry) -> None:
+    def receiving(self, path: Path, entry: Entry) -> contextlib.AbstractContextManager[Path]:
+        """Yields the next file under a temporary name beside `path`, which the caller renames."""
+
         def read(count: int) -> bytes:
             chunk = self._reader.read(count)
             self.on_bytes(len(chunk))
             return chunk
 
-        write_file(path, entry, read)
+        return _partial_file(path, entry, read)

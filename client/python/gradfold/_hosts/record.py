@@ -20,7 +20,7 @@ from gradfold._hosts.environment import Environment
 from gradfold._hosts.protocol import Entries, Entry, copy_file, entries_from
 from gradfold._runs import run_directory
 
-_EXPIRY_SECONDS = 30 * 24 * 3600  # of a run that has ended
+_EXPIRY_SECONDS = 30 * 24 * 3600  # of a run whose results are here
 
 
 def root() -> Path:
@@ -52,11 +52,13 @@ class Record(Job):
 
     Attributes:
         start_id: Differs for each start of the job.
-        begun_ns: A local file that has changed since then is not overwritten by a result.
         ports: Of the hosts' servers. Is empty if the hosts need not reach each other.
         secrets: The variables with which the launchers meet, and show their dashboard.
         is_open: The hosts may be training, or may have results that were not fetched.
-        has_fetched: The hosts have no results that this machine lacks.
+        is_complete: The job has finished, and its results are here. A further start of the job is
+            another run, which does not own these results.
+        fetched: The hash of each file that this run has fetched, by its local path.
+        renamed: The local path of each file or directory that could not keep its path of the host.
         reports: Of `gradfold status` on a host, at the end.
     """
 
@@ -65,11 +67,12 @@ class Record(Job):
     bundle: str
     files: Entries
     start_id: str
-    begun_ns: int
     ports: dict[str, int] = field(default_factory=dict)
     secrets: dict[str, str] = field(default_factory=dict)
     is_open: bool = False
-    has_fetched: bool = False
+    is_complete: bool = False
+    fetched: dict[str, str] = field(default_factory=dict)
+    renamed: dict[str, str] = field(default_factory=dict)
     reports: list[dict[str, Any]] = field(default_factory=list)
 
     @classmethod
@@ -77,6 +80,8 @@ class Record(Job):
         try:
             fields = json.loads((root() / "runs" / name / "run.json").read_bytes())
             fields["environment"] = Environment(**fields["environment"])
+            known = {field.name for field in dataclasses.fields(cls)}  # 0.11.0 has saved others
+            fields = {key: value for key, value in fields.items() if key in known}
             return cls(**fields | {"files": entries_from(fields["files"])})
         except (KeyError, OSError, TypeError, ValueError):
             return None
@@ -138,11 +143,11 @@ class Record(Job):
 
 
 def prepare_root() -> None:
-    """Also deletes the runs that have ended long ago, and bundles that no run needs."""
+    """Also deletes the runs that were complete long ago, and bundles that no run needs."""
     root().parent.mkdir(parents=True, exist_ok=True)
     root().mkdir(0o700, exist_ok=True)
     for record in Record.all():
-        if not record.is_open and time.time() > record.saved_time + _EXPIRY_SECONDS:
+        if record.is_complete and time.time() > record.saved_time + _EXPIRY_SECONDS:
             shutil.rmtree(record.frozen.parent, ignore_errors=True)
     needed = {record.bundle_path for record in Record.all()}
     for path in set(root().glob("bundles/*")) - needed:

@@ -20,7 +20,16 @@ from pathlib import Path
 from typing import Any
 
 from gradfold._hosts import project
-from gradfold._hosts.protocol import Channel, Entries, Entry, copy_file, entries_from
+from gradfold._hosts.protocol import (
+    Channel,
+    Entries,
+    Entry,
+    copy_file,
+    digest_at,
+    entries_from,
+    free_name,
+    prefixes_of,
+)
 from gradfold._hosts.ssh import in_threads
 from gradfold._runs import crontab, daemon
 from gradfold._runs.reports import runs_of_this_machine
@@ -48,6 +57,7 @@ class RemoteServer:
             with contextlib.suppress(OSError, ValueError):
                 self._state |= json.loads(self._state_file.read_bytes())
         self._known = entries_from(self._state["known"])  # as the starting machine has seen them
+        self._renamed: dict[str, str] = {}  # the new paths of what was in the way of a sent file
         self._listener: socket.socket | None = None
 
     def _save(self) -> None:
@@ -78,27 +88,51 @@ class RemoteServer:
     # -- Files ------------------------------------------------------------------------------------
 
     def receive_files(self, files: dict[str, list[Any]]) -> None:
-        """A file that the script has changed stays, unless the user has changed it, too."""
+        """A file that the script has changed stays.
+
+        If the user has changed it, too, and it was not fetched, it gets another name.
+        """
         directory, entries, missing = self._directory, entries_from(files), {}
         directory.mkdir(parents=True, exist_ok=True)
         for path in set(self._state["sent"]) - entries.keys():
-            if Entry.of(directory / path) == self._known.pop(path, None):
+            is_unchanged = Entry.of(directory / path) == self._known.pop(path, None)
+            if is_unchanged and not self._obstacle_above(path):
                 (directory / path).unlink(missing_ok=True)
         others = [path for path in directory.parent.iterdir() if path.is_dir()]
         for path, entry in entries.items():
             present = Entry.of(directory / path)
             if present == entry or (present and self._known.get(path) == entry):
                 continue
+            if obstacle := self._obstacle_above(path):
+                self._move_aside(obstacle, entries)
+            elif os.path.lexists(directory / path) and not (
+                present and present == self._known.get(path)
+            ):
+                self._move_aside(path, entries)
             if source := next((o / path for o in others if Entry.of(o / path) == entry), None):
                 copy_file(source, directory / path, entry)
             else:
                 missing[path] = entry
-        self._channel.send({"result": missing})
+        self._channel.send({"result": {"missing": missing, "renamed": self._renamed}})
         for path, entry in missing.items():
-            self._channel.receive_file(directory / path, entry)
+            with self._channel.receiving(directory / path, entry) as partial:
+                partial.replace(directory / path)
         self._known |= entries
         self._state["sent"] = list(entries)
         self._save()
+
+    def _obstacle_above(self, path: str) -> str | None:
+        """Returns a parent that is no directory, or a link that leaves the working directory."""
+        for parent in prefixes_of(path)[:-1]:
+            local = self._directory / parent
+            if os.path.lexists(local) and (not local.is_dir() or self._leads_outside(parent)):
+                return parent
+        return None
+
+    def _move_aside(self, path: str, sent: Entries) -> None:
+        planned = {prefix for other in sent for prefix in prefixes_of(other)}
+        self._renamed[path] = free_name(self._directory, f"{path}.earlier", planned)
+        (self._directory / path).rename(self._directory / self._renamed[path])
 
     def lacking(self, paths: list[str]) -> list[str]:
         return [path for path in paths if not (self._directory / path).exists()]
@@ -117,6 +151,9 @@ class RemoteServer:
     def _leads_outside(self, link: str) -> bool:
         target = (self._directory / link).resolve()
         return target.is_dir() and not target.is_relative_to(self._directory.resolve())
+
+    def digests(self, paths: list[str]) -> dict[str, str]:
+        return {path: digest_at(self._directory / path) for path in paths}
 
     def send_results(self, files: dict[str, list[Any]]) -> None:
         self._channel.send({"result": None})
@@ -169,10 +206,18 @@ class RemoteServer:
         covers_reboots = crontab.has_daemon() and bool(shutil.which("crontab"))
         return [done.returncode, done.stderr, covers_reboots]
 
-    def stop(self, is_for_job: bool = True) -> None:
+    def stop(self, is_for_job: bool = True) -> str:
+        """Returns why the stop has failed, or ""."""
         with self._taking_turns():
             if self._run.is_alive:
-                self._gradfold("stop", *([] if is_for_job else ["--this-machine"]), self._run.name)
+                words = [] if is_for_job else ["--this-machine"]
+                done = self._gradfold("stop", *words, self._run.name)
+                if done.returncode:
+                    last_line = done.stderr.strip().rpartition("\n")[2]
+                    return last_line or f"`gradfold stop` has exited with {done.returncode}"
+            if self._exit_status() == ExitStatus.FILE:  # the stop of another host has come first
+                return "the launcher could not write its files. `gradfold logs` tells why"
+        return ""
 
     @contextlib.contextmanager
     def _taking_turns(self) -> Iterator[None]:
@@ -211,11 +256,8 @@ class RemoteServer:
                 self._channel.send({"news": news})
                 send_time = time.monotonic()
             if not (text or is_alive):
-                is_first = _text_of(run.rank) == "0"
-                return {
-                    "status": self._exit_status(),
-                    "first_time": run.rank.stat().st_mtime if is_first else 0,
-                }
+                receipt = json.loads(_text_of(run.receipt) or "{}")
+                return {"status": self._exit_status(), **receipt}
             time.sleep(0 if text else _POLL_SECONDS)
 
     def _first_cursor(self, last_bytes: int) -> Cursor:

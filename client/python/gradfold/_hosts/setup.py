@@ -226,7 +226,15 @@ class Setup:
         return RemoteClient(self.host, self.host.start(self._script("\n".join(lines))))
 
     def send_files(self, agent: RemoteClient) -> None:
-        missing = entries_from(agent.call("receive_files", files=self.record.files))
+        answer = agent.call("receive_files", files=self.record.files)
+        for path, name in answer["renamed"].items():
+            logger.warning(
+                "%s: the script's '%s' is now '%s', because a file of this machine takes its place",
+                self.host.name,
+                path,
+                name,
+            )
+        missing = entries_from(answer["missing"])
         agent.report_progress("sent", size_of(missing))
         with agent.talking() as channel:
             channel.send_files(self.record.frozen, {p: self.record.files[p] for p in missing})
