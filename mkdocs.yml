@@ -72,6 +72,7 @@ nav:
       - reference/launcher.md
       - reference/recovery.md
       - reference/checkpoints.md
+      - reference/deletions.md
       - reference/frameworks.md
       - reference/compression.md
       - reference/backend.md

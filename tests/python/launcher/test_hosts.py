@@ -18,7 +18,7 @@ from pages import pasted
 from server import wait_until
 from ssh_hosts import Hosts
 
-from gradfold._hosts import controller, environment, project
+from gradfold._hosts import controller, environment, follow, project
 from gradfold._hosts.ssh import HostError, Session, Unreachable
 
 PROGRAM = """
@@ -191,6 +191,21 @@ def test_a_stop_that_reaches_no_host_neither_opens_nor_closes_a_run(monkeypatch,
     monkeypatch.setattr(controller, "_ask_all", lambda *_, **__: {})
     record = types.SimpleNamespace(name="job", hosts=["gpu1"], is_open=is_open, save=lambda: None)
     assert controller.stop(record) != 0 and record.is_open is is_open
+
+
+def test_a_stop_passes_on_the_failure_of_a_host(monkeypatch, caplog):
+    monkeypatch.setattr(controller, "_ask_all", lambda *_, **__: {"gpu1": "", "gpu2": "no disk"})
+    record = types.SimpleNamespace(name="a", hosts=["gpu1", "gpu2"], is_open=False, save=lambda: 0)
+    assert controller.stop(record) == 3 and "gpu2: no disk" in caplog.text
+
+
+def test_only_machine_0_of_the_attempt_that_has_finished_has_the_results():
+    ends = {"old": follow.End(0, 1, 0), "other": follow.End(0, 2, 1, has_succeeded=True)}
+    assert follow.host_with_results(ends) is None
+    ends["new"] = follow.End(0, 2, 0, has_succeeded=True)
+    assert follow.host_with_results(ends) == "new"
+    failed = {"old": follow.End(1, 1, 0), "new": follow.End(1, 2, 0), "spare": follow.End(1)}
+    assert follow.host_with_results(failed) == "new"
 
 
 @pytest.mark.parametrize("is_repository", [False, True])

@@ -144,6 +144,97 @@ def test_any_machine_may_lose_its_disk_at_any_moment(address, tmp_path, monkeypa
         generator.shuffle(folders)
 
 
+def change_in_place(path, data):
+    """Keeps the size and the time, as a damaged block does."""
+    status = path.stat()
+    with open(path, "r+b") as file:
+        file.write(data)
+    os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_no_content_that_the_run_has_not_written_is_lost(address, two, tmp_path, seed):
+    generator, is_trainer, foreign = random.Random(seed), seed % 2 == 1, set()
+    paths = [f"checkpoint-{number}/{name}" for number in range(2) for name in "ab"]
+
+    def is_foreign(path):
+        return path.is_file() and path.read_bytes() in foreign
+
+    def act_as_user():
+        path, data = (
+            generator.choice(two) / "out" / generator.choice(paths),
+            generator.randbytes(16),
+        )
+        if not is_foreign(path):
+            foreign.add(data)
+            (change_in_place if path.exists() else write)(path, data)
+
+    def act_as_script():
+        path = generator.choice(two) / "out" / generator.choice(paths)
+        if is_foreign(path):  # what the script itself destroys is not the mirror's fault
+            return
+        if generator.random() < 0.6:
+            write(path, generator.randbytes(16))
+        elif path.parent.exists() and not any(map(is_foreign, path.parent.iterdir())):
+            shutil.rmtree(path.parent)
+
+    for _ in range(4):
+        act_as_user()
+        act_as_user()
+        with Attempt(address, two, is_trainer) as attempt:
+            attempt.restore()
+            for _ in range(generator.randrange(4)):
+                act_as_script()
+                act_as_script()
+                attempt.commit()
+            if generator.random() < 0.3:
+                attempt.each(Mirror.complete_directories)
+        visible = [path for path in tmp_path.glob("*/out*/**/*") if path.is_file()]
+        assert foreign <= {path.read_bytes() for path in visible}
+
+
+@pytest.mark.parametrize("damaged", ["0/out/ckpt.pt", "0/store/blobs/*"])
+def test_a_damaged_file_is_replaced_by_a_good_copy(address, two, tmp_path, damaged):
+    with Attempt(address, two) as attempt:
+        attempt.restore()
+        write(two[0] / "out/ckpt.pt", b"1" * LARGE)
+        attempt.commit()
+    change_in_place(next(tmp_path.glob(damaged)), b"0")
+    shutil.rmtree(two[1])
+    with Attempt(address, two) as attempt:
+        attempt.restore()
+    assert [contents(folder / "out") for folder in two] == [{"ckpt.pt": b"1" * LARGE}] * 2
+
+
+@pytest.mark.parametrize("loss", ["vanished", "replaced", "emptied"])
+def test_a_lost_disk_is_no_deletion(address, two, caplog, loss):
+    with Attempt(address, two) as attempt:
+        attempt.restore()
+        for rank, folder in enumerate(two):
+            write(folder / f"out/step-1/{rank}", b"shard")
+        attempt.commit()
+        (two[1] / ("out/step-1" if loss == "emptied" else "out")).rename(two[1] / "lost")
+        if loss == "replaced":
+            write(two[1] / "out/log", b"on the disk below the mount point")
+        write(two[0] / "out/progress", b"")
+        attempt.commit()
+        attempt.commit()
+    assert "have vanished" in caplog.text
+    with Attempt(address, two) as attempt:
+        attempt.restore()
+    assert contents(two[1] / "out/step-1") == {"0": b"shard", "1": b"shard"}
+
+
+def test_nothing_is_set_aside_for_a_script_that_has_never_paused(address, two):
+    for _ in range(2):
+        with Attempt(address, two) as attempt:
+            attempt.restore()
+            for rank, folder in enumerate(two):
+                write(folder / "out/state", bytes([rank]))
+            assert all(attempt.each(Mirror.has_changed))
+        assert not any(map(set_aside, two))
+
+
 def test_a_file_that_changes_after_the_scan_voids_the_manifest_but_a_log_may_grow(address, two):
     with Attempt(address, two) as attempt:
         attempt.restore()
@@ -188,12 +279,13 @@ def test_files_that_the_run_has_not_written_are_set_aside(address, two):
         assert contents(two[1] / "out") == {"old": None, "old/a": b"first"}
         assert set_aside(two[1]) == {"a": b"second"}
         shutil.rmtree(two[1] / "out/old")
+        write(two[1] / "out/new", b"")
         attempt.commit()
         assert contents(two[0] / "out") == {} and set_aside(two[0]) == {"a": b"first"}
     write(two[0] / "out/notes", b"mine")
     with Attempt(address, two) as attempt:
         attempt.restore()
-    assert contents(two[0] / "out") == {} and set_aside(two[0])["notes"] == b"mine"
+    assert contents(two[0] / "out") == {"new": b""} and set_aside(two[0])["notes"] == b"mine"
 
 
 def test_the_checkpoints_of_an_earlier_run_stay_where_they_are(address, two):

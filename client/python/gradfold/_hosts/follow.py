@@ -165,7 +165,8 @@ class Follower:
                 with contextlib.closing(agent), agent.talking() as channel:
                     last_bytes = 1 << 40 if self._is_new else _EARLIER_BYTES
                     channel.send(["follow", {"cursor": cursor, "last_bytes": last_bytes}])
-                    end = End(**agent.result(on_news))
+                    answer = agent.result(on_news)
+                end = End(answer["status"], **answer.get("last", {}))
                 self._dashboard.withdraw(setup.host)
                 self._news.put((name, end))
                 return

@@ -215,8 +215,8 @@ class RemoteServer:
                 if done.returncode:
                     last_line = done.stderr.strip().rpartition("\n")[2]
                     return last_line or f"`gradfold stop` has exited with {done.returncode}"
-            if self._exit_status() == ExitStatus.FILE:  # the stop of another host has come first
-                return "the launcher could not write its files. `gradfold logs` tells why"
+            if self._run.unsaved.exists():  # the stop of another host has come first
+                return "the newest steps may be on no disk. `gradfold logs` tells why"
         return ""
 
     @contextlib.contextmanager
@@ -256,9 +256,14 @@ class RemoteServer:
                 self._channel.send({"news": news})
                 send_time = time.monotonic()
             if not (text or is_alive):
-                receipt = json.loads(_text_of(run.receipt) or "{}")
-                return {"status": self._exit_status(), **receipt}
+                return {"status": self._exit_status(), "last": self._last_attempt()}
             time.sleep(0 if text else _POLL_SECONDS)
+
+    def _last_attempt(self) -> dict[str, Any]:
+        unfinished = _text_of(self._run.attempt)
+        if not unfinished and (finished := _text_of(self._run.success)):
+            return {**json.loads(finished), "has_succeeded": True}
+        return dict(json.loads(unfinished or "{}"))
 
     def _first_cursor(self, last_bytes: int) -> Cursor:
         inode, offset = self._state["cursor"]

@@ -40,6 +40,7 @@ def fetch(record: Record, agent: RemoteClient, asks: Callable[[str], bool]) -> b
     size = size_of(wanted)
     if size > CONSENT_BYTES and not asks(f"fetch {size / 1e9:.1f} GB of results from {host}"):
         return False
+    planned = dict(record.renamed)
     agent.report_progress("fetched", size)
     agent.call("send_results", files=wanted)
     try:
@@ -51,6 +52,8 @@ def fetch(record: Record, agent: RemoteClient, asks: Callable[[str], bool]) -> b
         agent.result()
     finally:
         record.save()
+    if record.renamed != planned:  # a directory must be whole under its new name
+        return fetch(record, agent, lambda _: True)
     names = {name for path in results for name in ["", *prefixes_of(places.name_of(path))]}
     for name in names:
         fsync_path(places.directory / name)

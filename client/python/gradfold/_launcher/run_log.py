@@ -1,6 +1,7 @@
 """What a launcher does for a user who is away: the log file, --notify, and its side of --detach."""
 
 import contextlib
+import json
 import logging
 import logging.handlers
 import os
@@ -106,12 +107,15 @@ class RunLog:
     def note_dashboard(self, url: str) -> None:
         self._note(self._files.dashboard, url)
 
-    def note_rank(self, rank: int) -> None:
-        """Saves the machine's rank.
+    def note_attempt(self, number: int, rank: int) -> None:
+        """`gradfold run --hosts` fetches the results from machine 0 of the last attempt."""
+        self._note(self._files.attempt, json.dumps({"attempt": number, "rank": rank}))
 
-        `gradfold run --hosts` fetches the results from the last machine 0.
-        """
-        self._note(self._files.rank, str(rank))
+    def note_success(self) -> None:
+        """Is called when this machine's workers have succeeded. It needs no room on the disk."""
+        if self._is_detached:
+            with contextlib.suppress(OSError):
+                self._files.attempt.replace(self._files.success)
 
     def _note(self, path: Path, text: str) -> None:
         if self._is_detached:

@@ -42,15 +42,12 @@ class Manifest:
     Attributes:
         number: Grows with each manifest of a run.
         step: Of the Trainer's newest checkpoint. It is 0 for the directory of --mirror.
-        is_followed: The workers have paused at a scan point. Otherwise the script may have saved
-            much since this manifest, and a restart must leave that in its place.
     """
 
     number: int = 0
     step: int = 0
     files: list[File] = field(default_factory=list)
     directories: list[str] = field(default_factory=list)
-    is_followed: bool = True
 
     def __post_init__(self) -> None:
         for path in self.directories:

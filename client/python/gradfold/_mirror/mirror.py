@@ -28,6 +28,7 @@ class _Names:
 @dataclass(frozen=True)
 class _Manifests:
     states: list[Manifest] = field(default_factory=list)  # the name is a key of the JSON
+    is_followed: bool = False  # the machine's workers have paused at a scan point in this run
 
 
 @dataclass(frozen=True)
@@ -75,18 +76,20 @@ class Mirror:
         if self.is_shared and self._covers_all_files:
             store.keep_only([], [])  # of an attempt on one machine, and outdated from now on
             return
-        if was_deleted:
+        if was_deleted and not self.is_shared:
             logger.warning(
                 "'%s' is gone, so the mirror brings it back. To start from scratch, add --fresh",
                 self.directory.path,
             )
         machines.together(self._begin)
         own_manifests = store.manifests()
-        manifests = [
-            manifest
-            for offer in machines.gather(_Manifests(own_manifests))
-            for manifest in offer.states
-        ]
+        offers = machines.gather(
+            _Manifests(own_manifests, bool(own_manifests) and store.is_followed)
+        )
+        manifests = [manifest for offer in offers for manifest in offer.states]
+        # A script that has never paused may have saved much since the manifest, and needs that.
+        is_followed = not self._covers_all_files or any(offer.is_followed for offer in offers)
+        machines.together(lambda: store.note_followed(is_followed))
         is_first = not manifests
         if is_first:
             self._commit_first_manifest()
@@ -103,7 +106,7 @@ class Mirror:
             )
         self.manifest = replace(manifest, number=number)
         if not self.is_shared:
-            may_set_aside = is_first or manifest.is_followed
+            may_set_aside = is_first or is_followed
             machines.together(lambda: self._replace_files(own_manifests, copies, may_set_aside))
         with contextlib.suppress(MirrorError):  # the next manifest reports a full disk
             self._commit_manifest(self.manifest)
@@ -143,10 +146,10 @@ class Mirror:
     def _commit_first_manifest(self) -> None:
         scans: list[Scan] = []
         is_adopting = self._covers_all_files
-        self._machines.together(lambda: scans.append(self.scan() if is_adopting else Scan()))
+        self._machines.together(lambda: scans.append(self.scan(False) if is_adopting else Scan()))
         self._foreign = scans[0].files
         manifest = next_manifest(self.manifest, 0, self._machines.gather(self._changes(scans[0])))
-        self.commit(replace(manifest, is_followed=not is_adopting), scans[0])
+        self.commit(manifest, scans[0])
 
     def _fetch(self, manifest: Manifest, reserved_bytes: int = 0) -> set[str] | None:
         """Brings each file into the store or the directory of each machine.
@@ -261,9 +264,14 @@ class Mirror:
 
     # -- While the workers run --------------------------------------------------------------------
 
-    def scan(self) -> Scan:
-        """Lists the directory. Is called at a scan point, by another thread. Raises OSError."""
+    def scan(self, is_pause: bool = True) -> Scan:
+        """Lists the directory. Is called at a scan point, by another thread. Raises OSError.
+
+        is_pause: False before the start of the workers, and after their end
+        """
         if not self.is_shared:
+            if is_pause:
+                self._store.note_followed(True)
             self._newest = self.directory.scan(self._newest)
         return self._newest
 
@@ -272,15 +280,10 @@ class Mirror:
         files = self.directory.scan().files
         return any(not files[path].is_same(self._base.files.get(path)) for path in files)
 
-    def propose(self, step: int, scan: Scan, is_pause: bool = True) -> Manifest | None:
-        """Returns the next manifest for a common scan point, or None if nothing has changed.
-
-        is_pause: False for the scan after the end of the workers
-        """
-        before = self.manifest
-        manifest = next_manifest(before, step, self._machines.gather(self._changes(scan)))
-        manifest = replace(manifest, is_followed=before.is_followed or is_pause)
-        return None if replace(manifest, number=before.number) == before else manifest
+    def propose(self, step: int, scan: Scan) -> Manifest | None:
+        """Returns the next manifest for a common scan point, or None if nothing has changed."""
+        manifest = next_manifest(self.manifest, step, self._machines.gather(self._changes(scan)))
+        return None if replace(manifest, number=self.manifest.number) == self.manifest else manifest
 
     def _changes(self, scan: Scan) -> Changes:
         """A missing file counts as deleted only if its disk is there, and still has other files."""

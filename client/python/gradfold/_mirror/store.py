@@ -5,6 +5,7 @@ STORE/blobs/NAME    a version of a file, with that file's time of change
 STORE/local.json    the versions that this machine's directory has, also outdated ones
 STORE/begun         has the time at which the run has first used the directory on this machine
 STORE/resumable     has the step of the newest manifest. Is missing while all manifests are empty
+STORE/unfollowed    exists until the workers of --mirror have paused at a scan point
 STORE/save-STEP     has the path at which a Trainer has begun to save. Its worker writes this file
 """
 
@@ -57,6 +58,16 @@ class Store:
     @property
     def is_resumable(self) -> bool:
         return (self.path / RESUMABLE).exists()
+
+    @property
+    def is_followed(self) -> bool:
+        return not (self.path / "unfollowed").exists()
+
+    def note_followed(self, is_followed: bool) -> None:
+        if is_followed:
+            (self.path / "unfollowed").unlink(missing_ok=True)
+        else:
+            (self.path / "unfollowed").touch()
 
     def manifests(self) -> list[Manifest]:
         return self._read("state-*.json")

@@ -60,7 +60,8 @@ def detach(
     files.create()
     if files.is_running:
         raise DetachError(f"it runs already. `gradfold stop {files.name}` stops it")
-    for mark in (files.ready, files.started, files.exit_status, files.rank, files.dashboard):
+    for_hosts = files.attempt, files.success, files.dashboard
+    for mark in (files.ready, files.started, files.exit_status, *for_hosts):
         mark.unlink(missing_ok=True)
     files.record.unlink(missing_ok=True)
     command = [sys.executable, os.path.abspath(sys.argv[0]), "run", *arguments]

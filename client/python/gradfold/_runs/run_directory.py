@@ -10,7 +10,8 @@
     machine.json        a copy of the record that lies beside the checkpoints
     unsaved             the last launcher has not ended with its newest checkpoint on a disk
     exit-status         of the launcher that has ended the run
-    rank, dashboard     of this machine, for `gradfold run --hosts`
+    attempt, success    this machine's last attempt and rank. Is renamed when its workers succeed
+    dashboard           its address, for `gradfold run --hosts`
     secret              a copy of the one that this machine has made for the job
 """
 
@@ -84,7 +85,8 @@ class RunDirectory:
         self.start, self.script = directory / "start.json", directory / "keep"
         self.ready, self.started = directory / "ready", directory / "started"
         self.daemon_lock, self.secret = directory / "keeper.lock", directory / "secret"
-        self.exit_status, self.rank = directory / "exit-status", directory / "rank"
+        self.exit_status = directory / "exit-status"
+        self.attempt, self.success = directory / "attempt", directory / "success"
         self.dashboard, self.record = directory / "dashboard", directory / "machine.json"
         self.unsaved = directory / "unsaved"
 

@@ -269,7 +269,7 @@ class _Runner:
         start_time, scan = time.monotonic(), None
         if not (self.ended.is_set() or (self._is_trainer and step == _LAST_SCAN_POINT)):
             try:
-                scan = self._mirror.scan()
+                scan = self._mirror.scan(is_pause=step != _LAST_SCAN_POINT)
             except OSError as error:
                 logger.warning("cannot read the mirrored directory '%s': %s", self._path, error)
         with self._changed:
@@ -401,7 +401,7 @@ class _Runner:
         """Returns False if the scan point is to be tried again."""
         mirror, before = self._mirror, self._mirror.manifest
         self._start_time = self._report_time = time.monotonic()
-        manifest = mirror.propose(step if self._is_trainer else 0, scan, step != _LAST_SCAN_POINT)
+        manifest = mirror.propose(step if self._is_trainer else 0, scan)
         if manifest is None:
             self._failures = 0
             return True

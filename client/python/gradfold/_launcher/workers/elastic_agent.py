@@ -286,7 +286,7 @@ class ElasticAgent:
         self, launch: _Launch, rendezvous: Rendezvous, supervisor: threading.Thread
     ) -> None:
         order = launch.order
-        self._run_log.note_rank(order.rank)
+        self._run_log.note_attempt(order.attempt.number, order.rank)
         if order.rank == 0:
             rendezvous.delete_earlier_keys()
         pasts = []
@@ -319,6 +319,16 @@ class ElasticAgent:
         assert self._config.logs_specs
         logs = _WorkerVariables(self._config.logs_specs, variables)
         config = dataclasses.replace(self._config, logs_specs=logs)
+        try:
+            self._run_workers(launch, config)
+            launch.mirrors.finish()
+        except (AttemptAborted, _Stopped):
+            if launch.have_exited_with_0:
+                launch.mirrors.keep_last_save()
+            raise
+        self._run_log.note_success()
+
+    def _run_workers(self, launch: _Launch, config: LaunchConfig) -> None:
         with lifeline.offered(self._lifeline_path):
             try:
                 elastic_launch(config, sys.executable)(*dying_with_launcher(*self._command))
@@ -326,7 +336,6 @@ class ElasticAgent:
             finally:
                 if not isinstance(sys.exc_info()[1], KeyboardInterrupt):  # the third Ctrl-C
                     self._end_processes(launch)
-        launch.mirrors.finish()
 
     def _variables(self, order: events.StartWorkers, store: LocalStore) -> dict[str, str]:
         attempt, limit = order.attempt, self._options.max_restarts
