@@ -200,6 +200,10 @@ class ElasticAgent:
         launch.workers = workers
         if any(_exit_code(worker) is None for worker in workers):
             self._end_processes(launch)
+        # A process has left /proc's list of the living before its last thread has ended.
+        deadline = time.monotonic() + _RESTART_SECONDS
+        while None in map(_exit_code, workers) and time.monotonic() < deadline:
+            time.sleep(_POLL_SECONDS)
         launch.have_exited_with_0 = all(_exit_code(worker) == 0 for worker in workers)
         return self._seconds_to_stop(launch)
 
