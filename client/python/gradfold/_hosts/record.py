@@ -80,9 +80,9 @@ class Record(Job):
         try:
             fields = json.loads((root() / "runs" / name / "run.json").read_bytes())
             fields["environment"] = Environment(**fields["environment"])
+            fields["files"] = entries_from(fields["files"])
             known = {field.name for field in dataclasses.fields(cls)}  # 0.11.0 has saved others
-            fields = {key: value for key, value in fields.items() if key in known}
-            return cls(**fields | {"files": entries_from(fields["files"])})
+            return cls(**{key: value for key, value in fields.items() if key in known})
         except (KeyError, OSError, TypeError, ValueError):
             return None
 
