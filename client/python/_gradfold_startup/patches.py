@@ -357,6 +357,7 @@ ACCELERATE = Feature(
         "_schedulers",
         "_custom_objects",
     ),
+    may_read=_in("accelerate:Accelerator()", "_save_model_state_pre_hook"),
 )
 
 TRAINER = Feature(
@@ -377,7 +378,7 @@ TRAINER = Feature(
             "_load_best_model",
         ),
         *_in("transformers.trainer", "skip_first_batches"),
-        *_in("transformers.trainer_callback:CallbackHandler", "on_train_begin"),
+        *_in("transformers.trainer_callback:CallbackHandler", "on_train_begin", "on_train_end"),
         *_in("transformers.training_args:TrainingArguments", "eval_on_start", "ignore_data_skip"),
     ),
     reads=(

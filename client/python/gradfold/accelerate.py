@@ -1,19 +1,26 @@
 """gradfold for training loops with the package `accelerate`."""
 
 import contextlib
+import logging
 import math
+import sys
 from collections.abc import Iterator
 from typing import Any
 
 import torch
 
 from _gradfold_startup import patches
-from gradfold._checkpoint.manager import CheckpointManager, check_interval, is_launched
+from gradfold._checkpoint.manager import CheckpointManager, LoopKind, check_interval, is_launched
+from gradfold._checkpoint.resume_checks import LoopVariables
 from gradfold._checkpoint.state.data_position import is_stream
-from gradfold._checkpoint.state.rng import Epoch, batch_size_of
-from gradfold._checkpoint.state.state_dict import check_stateful
+from gradfold._checkpoint.state.rng import Epoch, batch_size_of, start_persistent_workers
+from gradfold._checkpoint.state.state_dict import check_stateful, lacks_scheduler
+from gradfold._util.log import once_per_machine
 
 __all__ = ["resume"]
+
+logger = logging.getLogger(__name__)
+logger.addFilter(once_per_machine)
 
 
 def resume(
@@ -44,7 +51,7 @@ def resume(
         max_steps: The number of optimizer steps. Replaces `epochs`.
         every: Steps between two checkpoints. By default, saving takes about 3 % of the time.
 
-    Yields:
+    Returns:
         The remaining batches.
 
     Raises:
@@ -59,6 +66,22 @@ def resume(
         raise ValueError(
             "cannot skip batches of this loader: pass the result of accelerator.prepare(loader)"
         )
+    variables = None
+    if is_launched():
+        saved_names = [name for obj in stateful if isinstance(obj, dict) for name in obj]
+        variables = LoopVariables(sys._getframe(1), saved_names)
+    return _loop(accelerator, loader, stateful, epochs, max_steps, every, variables)
+
+
+def _loop(
+    accelerator: Any,
+    loader: Any,
+    stateful: tuple[object, ...],
+    epochs: int,
+    max_steps: int | None,
+    every: int | None,
+    variables: LoopVariables | None,
+) -> Iterator[Any]:
     epoch, order = Epoch(), _Order(loader)
     counter = {"batches": 0}  # that of accumulate()
     epoch.number = loader.iteration
@@ -73,21 +96,17 @@ def resume(
         total = total or epochs * math.ceil(len(loader) / accumulation)
     manager = None
     if is_launched():
-        manager = CheckpointManager(
-            [
-                *accelerator._models,
-                *accelerator._optimizers,
-                *accelerator._schedulers,
-                accelerator.scaler,
-                *accelerator._custom_objects,
-                *stateful,
-                epoch,
-                order,
-                counter,
-            ],
-            total,
-            every,
-        )
+        objects = [
+            *accelerator._models,
+            *accelerator._optimizers,
+            *accelerator._schedulers,
+            accelerator.scaler,
+            *accelerator._custom_objects,
+            *stateful,
+        ]
+        own = [epoch, order, counter]
+        manager = CheckpointManager([*objects, *own], total, every, LoopKind.ACCELERATE, variables)
+        _warn_of_unsaved(accelerator, objects, stateful)
     step, is_own = (manager.step, manager.is_own) if manager else (0, True)
     has_same_ranks = manager is None or manager.has_same_ranks
     if step > 0:
@@ -102,6 +121,7 @@ def resume(
             if manager and total and max_steps is None:  # earlier steps may have had other sizes
                 remaining = int(end - number) * (total // epochs) - epoch.completed // accumulation
                 manager.replan(step + remaining)
+            is_resumed = epoch.completed > 0
             for batch in _rest_of_epoch(accelerator, loader, epoch):
                 if manager and begins_step:
                     counter["batches"] = accelerator.step
@@ -116,12 +136,30 @@ def resume(
             if epoch.completed == 0 and end == math.inf:
                 raise RuntimeError(f"cannot make {max_steps} steps: the loader has no batches")
             number += 1
+            if is_resumed and number < end and step < last:
+                start_persistent_workers(loader)
         loader.set_epoch(number)  # for a later loop over this loader
         if manager:
             manager.finish(step)
     finally:
         if manager:
             manager.close()
+
+
+def _warn_of_unsaved(accelerator: Any, objects: list[object], stateful: tuple[object, ...]) -> None:
+    """The hooks of save_state() write files, so gradfold does not run them."""
+    if lacks_scheduler(objects):
+        logger.warning(
+            "the optimizer has a scheduler. If this loop uses it, pass it to resume(), too: "
+            "otherwise the schedule starts from scratch after a failure"
+        )
+    has_hooks = getattr(accelerator, "_save_model_state_pre_hook", None)
+    if has_hooks and all(obj is None or isinstance(obj, dict) for obj in stateful):
+        logger.warning(
+            "gradfold does not run the hooks of register_save_state_pre_hook(). If they save more "
+            "than the prepared objects, such as an average of the weights, pass that to resume(): "
+            "otherwise it starts from scratch after a failure"
+        )
 
 
 def _rest_of_epoch(accelerator: Any, loader: Any, epoch: Epoch) -> Iterator[Any]:

@@ -5,7 +5,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import SupportsFloat
 
-from gradfold._checkpoint.manager import CheckpointManager, check_interval, is_launched
+from gradfold._checkpoint.manager import CheckpointManager, LoopKind, check_interval, is_launched
 from gradfold._checkpoint.resume_checks import LoopVariables
 from gradfold._checkpoint.state.state_dict import check_stateful, lacks_scheduler
 from gradfold._diloco.registry import registry
@@ -63,7 +63,7 @@ def steps(total: int, *stateful: object, every: int | None = None) -> Iterable[i
         return numbers
     saved_names = [name for obj in stateful if isinstance(obj, dict) for name in obj]
     variables = LoopVariables(sys._getframe(1), saved_names)
-    manager = CheckpointManager(stateful, len(numbers), every, variables)
+    manager = CheckpointManager(stateful, len(numbers), every, LoopKind.STEPS, variables)
     if lacks_scheduler(stateful):
         logger.warning(
             "the optimizer has a scheduler. If this loop uses it, pass it to steps(), too: "

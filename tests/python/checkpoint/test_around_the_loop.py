@@ -308,6 +308,26 @@ def test_lightning_keeps_its_best_checkpoint_and_its_table(address, name, best_s
     assert notices(run) == []
 
 
+def best_in_a_new_directory(model, every):
+    import pytorch_lightning as lightning
+
+    class Score(lightning.Callback):
+        def on_train_batch_end(self, trainer, module, *_):
+            module.log("score", abs(trainer.global_step - 4))
+
+    os.environ["GRADFOLD_IS_RESUME_GIVEN"] = "1"
+    best = lightning.callbacks.ModelCheckpoint(
+        f"{os.getpid()}", None, "score", every_n_train_steps=2
+    )
+    options = {"enable_checkpointing": True, "strategy": "auto"}
+    with_lightning(model, every, callbacks=[Score(), best], **options)
+    return best.best_model_score.item()
+
+
+def test_lightning_keeps_its_best_checkpoint_after_a_requeue(address, name):
+    assert start(address, name, 1, killed, script=best_in_a_new_directory).results[0][0] == 0
+
+
 def test_lightning_names_a_lost_best_checkpoint_and_chooses_one_that_exists(address, name):
     run = start(address, name, 2, killed, script=best_of_lightning, best_step=4, loses_files=True)
     best, files, _ = run.results[0][0]

@@ -83,6 +83,30 @@ def test_accelerate_makes_no_step_if_the_checkpoint_lies_beyond_its_last_one(add
     assert start(address, name, 2, with_a_limit, max_steps=3, stops=5).results == [0, 0]
 
 
+def forgetful_loop(again, stops):
+    import accelerate
+
+    import gradfold.accelerate
+
+    accelerator = accelerate.Accelerator(cpu=True)
+    accelerator.register_save_state_pre_hook(lambda *_: None)
+    optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters(), 0.1)
+    schedule = torch.optim.lr_scheduler.StepLR(optimizer, 9)
+    *_, loader = accelerator.prepare(optimizer, schedule, torch.utils.data.DataLoader(range(20)))
+    count = 0
+    for _ in gradfold.accelerate.resume(accelerator, loader, every=2):
+        optimizer.step()
+        count += 1
+        if count == stops:
+            break
+
+
+def test_accelerate_warns_of_what_its_checkpoint_lacks(address, name):
+    assert "does not run the hooks" in start(address, name, 2, forgetful_loop, stops=4).said
+    said = start(address, name, 1, forgetful_loop, stops=1).said
+    assert "one step for each rank" in said and "had changed: count = 2" in said
+
+
 def in_a_shared_folder(again):
     import transformers
 

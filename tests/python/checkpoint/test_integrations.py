@@ -1,6 +1,7 @@
 """Trainer and Lightning in scripts that do not mention gradfold, and their position in the data."""
 
 import collections
+import functools
 import importlib.util
 import os
 import re
@@ -18,6 +19,7 @@ from recorded import Model, with_accelerate, with_lightning, with_trainer  # noq
 from starts import assert_same, start  # noqa: E402
 
 from gradfold._checkpoint.storage.local_store import LocalStore  # noqa: E402
+from gradfold._cli.checkpoints import export  # noqa: E402
 
 pytestmark = pytest.mark.skipif(
     not all(map(importlib.util.find_spec, ("transformers", "pytorch_lightning"))),
@@ -177,7 +179,7 @@ def as_a_stage(again, launchers, epochs):
 
 @pytest.mark.slow
 def test_each_training_of_a_shell_script_has_its_own_checkpoint(address, name):
-    for resumed in ([], []), (["23"], ["11"]):  # two attempts
+    for resumed in ([], []), (["24"], ["11"]):  # two attempts
         directories = (stores.directory(name, machine) for machine in range(2))
         launchers = [
             stores.Launcher(LocalStore(path, snapshots=[path / "snapshot0"])).variables
@@ -197,6 +199,116 @@ def test_a_finished_script_continues_with_more_epochs(address, name, script, opt
     start(address, name, 2, killed, **options)
     run = start(address, name, 2, killed, **options, **{option: 3})
     assert "resumed from step 23" in run.said and run.results[0][0] == 36
+
+
+# -- Several trainings in one script ---------------------------------------------------------------
+
+
+def fold_of_trainer(model, data):
+    """Both folds have one directory, and the first checkpoint of each is its best."""
+    options = {"eval_strategy": "steps", "eval_steps": 4, "save_strategy": "steps", "save_steps": 4}
+    options |= {"load_best_model_at_end": True, "greater_is_better": True, "save_total_limit": 1}
+    trainer = recorded.make_trainer(model, data=data, **options)
+    return trainer.train().training_loss, len(trainer.state.log_history)
+
+
+def fold_of_lightning(model, data):
+    import pytorch_lightning as lightning
+
+    class StopEarly(lightning.Callback):
+        def on_train_batch_end(self, trainer, module, outputs, *_):
+            module.log("loss", outputs["loss"])
+            trainer.should_stop = trainer.global_step == 10
+
+    trainer, module = recorded.make_lightning(model, callbacks=[StopEarly()], strategy="auto")
+    trainer.fit(module, recorded.loader(data=data))
+    return trainer.callback_metrics["loss"].item(), trainer.global_step
+
+
+def folds(again, fold, dies=9, skips=False):
+    def before_batch(number, batch):
+        assert number == 1 or not again, "a finished training makes a step"
+        if (number, batch) == (1, dies) and not again:
+            die()
+
+    results = []
+    for number in range(again and skips, 2):
+        model = Model(before_batch=functools.partial(before_batch, number))
+        results.append((fold(model, recorded.samples()[number::2]), weights_of(model)))
+    return results
+
+
+@pytest.mark.parametrize("fold", [fold_of_trainer, fold_of_lightning])
+def test_a_finished_training_is_loaded_and_never_by_another_one(address, name, fold):
+    assert_same(
+        start(address, name, 1, folds, fold=fold),
+        start(address, None, 1, folds, fold=fold, dies=None),
+    )
+    with pytest.raises(Failure, match="cannot tell whether the checkpoint .* belongs to this loop"):
+        start(address, f"{name}-skips", 1, folds, fold=fold, skips=True)
+
+
+def changed_at_the_end(again):
+    import transformers
+
+    class Zero(transformers.TrainerCallback):
+        def on_train_end(self, *_, **__):
+            best.append(weights_of(model))
+            model.body.bias.data.zero_()
+
+    model, best = Model(), []
+    options = {"eval_strategy": "epoch", "save_strategy": "epoch", "greater_is_better": True}
+    with_trainer(model, callbacks=[Zero()], load_best_model_at_end=True, **options)
+    return best[0]
+
+
+def test_an_export_has_the_best_model_and_names_a_later_change(address, name, tmp_path, caplog):
+    [best] = start(address, name, 1, changed_at_the_end).results
+    export(["-o", str(tmp_path / "model.pt"), str(stores.directory(name))])
+    assert [t.item() for t in torch.load(tmp_path / "model.pt").values()] == best.tolist()
+    assert "lacks what a callback has done" in caplog.text
+
+
+def with_only_the_final_checkpoint(again, job, **options):
+    for path in stores.directory(job).glob("generation*/step*.ckpt"):
+        if "final" not in path.name:
+            path.unlink()
+    stores.directory(job).joinpath("snapshot0").write_bytes(b"")
+    return killed(again, dies=None, **options)
+
+
+def test_a_trainer_loads_its_final_checkpoint_if_no_other_is_left(address, name):
+    def run(**options):
+        work = functools.partial(with_only_the_final_checkpoint, job=name)
+        return start(address, name, 1, work, script=with_trainer, **options)
+
+    first, second = run(), run()
+    assert_same(first, second)
+    assert "makes no step" in second.said
+    with pytest.raises(Failure, match="only its final checkpoint is left"):
+        run(num_train_epochs=3)
+
+
+def with_tokens_and_persistent_workers(model):
+    import transformers
+
+    class Count(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            state.noise = getattr(state, "noise", 0) + torch.rand(())
+
+    torch.multiprocessing.set_start_method("fork", force=True)  # others import all again
+    options = {"dataloader_num_workers": 1, "dataloader_persistent_workers": True}
+    trainer = recorded.make_trainer(model, callbacks=[Count()], **options)
+    importlib.import_module("gradfold.transformers").resume(trainer, 7)
+    trainer.train()
+    return trainer.state.noise.item()
+
+
+@pytest.mark.slow
+def test_extra_attributes_of_the_state_and_random_numbers_go_on(address, name):
+    options = {"script": with_tokens_and_persistent_workers}
+    run = start(address, name, 1, killed, **options)
+    assert_same(run, start(address, None, 1, killed, dies=None, **options))
 
 
 # -- Where gradfold cannot resume -----------------------------------------------------------------
@@ -372,6 +484,26 @@ def test_another_step_size_trains_on_each_sample_once_in_each_epoch(
             address, name, size, until_sample, script=script, record=record, stops=stops, **options
         )
     counts = collections.Counter(recorded.samples_in(record))
+    assert counts == dict.fromkeys(range(recorded.SAMPLES), 2)
+
+
+def grouped_by_length(model, every):
+    data = [
+        sample | {"input_ids": [0] * (1 + sample["labels"] % 7)} for sample in recorded.samples()
+    ]
+    trainer = recorded.make_trainer(model, data=data, train_sampling_strategy="group_by_length")
+    trainer.args.remove_unused_columns = False
+    trainer.data_collator = lambda rows: {"labels": torch.tensor([row["labels"] for row in rows])}
+    importlib.import_module("gradfold.transformers").resume(trainer, every)
+    trainer.train()
+
+
+@pytest.mark.slow
+def test_a_new_rank_has_the_order_of_a_sampler_without_a_generator(address, name, tmp_path):
+    options = {"script": grouped_by_length, "record": tmp_path / "record"}
+    start(address, name, 1, until_sample, stops=64, **options)
+    start(address, name, 2, until_sample, stops=None, **options)
+    counts = collections.Counter(recorded.samples_in(options["record"]))
     assert counts == dict.fromkeys(range(recorded.SAMPLES), 2)
 
 

@@ -135,6 +135,22 @@ def killed_after_the_loop(again):
     return epoch, loss, weights_of(model)
 
 
+def counted(again):
+    return list(steps(4, {}, every=9))
+
+
+def test_an_unreadable_file_is_not_passed_over_but_a_deleted_one_is(address, name):
+    start(address, name, 1, counted)
+    [path] = stores.directory(name).glob("generation*/step3-*.ckpt")
+    path.unlink()
+    path.mkdir()  # which not even root can read as a file
+    with pytest.raises(Failure, match="UnreadableCheckpoint: cannot read .*step3"):
+        start(address, name, 1, counted)
+    path.rmdir()
+    run = start(address, name, 1, counted)
+    assert run.results == [[]] and "only its final checkpoint is left" in run.said
+
+
 def test_the_last_step_is_repeated_and_the_export_has_the_final_weights(address, name, tmp_path):
     run = start(address, name, 2, killed_after_the_loop)
     assert_same(run, start(address, None, 2, killed_after_the_loop))

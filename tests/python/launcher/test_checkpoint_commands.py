@@ -121,6 +121,8 @@ def test_the_name_of_the_output_chooses_the_format(far, name, tmp_path):
     for output, file in ("a.safetensors", "a.safetensors"), ("b.pt/", "b.pt/model.safetensors"):
         export(["-o", f"{tmp_path}/{output}", str(stores.directory(name))])
         torch.testing.assert_close(safetensors.load_file(tmp_path / file), expected, rtol=0, atol=0)
+    with pytest.raises(LaunchError, match="a.safetensors' exists"):
+        export(["-o", f"{tmp_path}/a.safetensors", str(stores.directory(name))])
     with pytest.raises(LaunchError, match=".gguf is not supported"):
         export(["-o", f"{tmp_path}/c.gguf", str(stores.directory(name))])
 

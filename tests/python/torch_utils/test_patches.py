@@ -177,7 +177,7 @@ def checkpoints(feature):
         state().parameters.return_value = {"weight": None}
         for name in each_removed(feature):
             with fails(name):
-                manager.CheckpointManager([], 1, None)
+                manager.CheckpointManager([], 1, None, manager.LoopKind.STEPS)
 
 
 def accelerate(feature):

@@ -43,13 +43,18 @@ class EarlyLoad:
         self._undo = contextlib.ExitStack()
         self._failure = ""
         with contextlib.suppress(IncompleteCheckpoint, RankError):
-            self._storage.restore()
+            self._storage.restore(loads_finished=True)
             if self._storage.manifest:
                 self._state = Ranks().run_long(lambda: with_replica(*self._storage.load()))
 
     @property
     def is_resuming(self) -> bool:
         return bool(self._state)
+
+    @property
+    def is_finished(self) -> bool:
+        """True if the training has ended in an earlier attempt, and will make no step."""
+        return bool(self._storage.manifest and self._storage.manifest.is_final)
 
     @contextlib.contextmanager
     def attempt(self) -> Iterator[None]:

@@ -7,7 +7,8 @@
 4. At a check, the ranks save a checkpoint if enough time has passed. A failed save is a warning:
    training continues, and the previous checkpoint stays. `storage` has the details.
 5. The ranks also save before the last step. So after a later failure, they repeat only that step,
-   which sets the script's variables again.
+   which sets the script's variables again. But once a later loop has begun, a library's train() or
+   fit() loads its final checkpoint and makes no step: the later loop may have changed its files.
 6. The end of the loop saves a final checkpoint, for `gradfold export` and for a longer run. A
    `break` saves none. The next attempt repeats the last steps, and comes to the same `break`.
 7. Each check begins with a meeting of the ranks. If they do not stand at the same place, the check
@@ -15,13 +16,14 @@
 """
 
 import contextlib
+import enum
 import functools
 import logging
 import math
 import os
 import time
 import weakref
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 
 import torch
 
@@ -34,19 +36,23 @@ from gradfold._checkpoint.resume_checks import (
     LoopVariables,
     ReplayCheck,
     warn_of_persistent_workers,
+    warn_of_prepared_scheduler,
 )
 from gradfold._checkpoint.serialization import StateDict, loading
 from gradfold._checkpoint.state.data_position import warn_of_shuffle_buffer
 from gradfold._checkpoint.state.fingerprint import Fingerprint
 from gradfold._checkpoint.state.hyperparameters import Hyperparameters, Overrides, learning_rates
 from gradfold._checkpoint.state.names import respell
+from gradfold._checkpoint.state.rng import Epoch
 from gradfold._checkpoint.state.state_dict import TrainingState, with_replica
+from gradfold._checkpoint.state.variables import hashes
 from gradfold._checkpoint.storage.distributed_store import (
     CheckpointStorage,
     HashedState,
     IncompleteCheckpoint,
+    UnreadableCheckpoint,
 )
-from gradfold._checkpoint.storage.local_store import LocalStore
+from gradfold._checkpoint.storage.local_store import CHANGED_MARK, LocalStore
 from gradfold._diloco import config
 from gradfold._diloco.registry import registry
 from gradfold._monitoring.meter import meter
@@ -76,6 +82,12 @@ _LOG_SECONDS = 60.0  # between two INFO lines about saves
 _loop_count = 0  # of this process
 _has_replanned_loop = False  # --resume has changed the number of steps of an earlier loop
 _open_managers: "weakref.WeakSet[CheckpointManager]" = weakref.WeakSet()
+
+
+class LoopKind(enum.Enum):
+    STEPS = enum.auto()  # only this loop can go on from its final checkpoint, with more steps
+    ACCELERATE = enum.auto()
+    LIBRARY = enum.auto()  # train() or fit(); the script has no variables in this loop
 
 
 def is_launched() -> bool:
@@ -123,7 +135,7 @@ def has_checkpoint() -> bool:
     """True if the next loop of an integration will resume. All ranks must make this call."""
     storage = storage_of_next_loop()
     try:
-        storage.restore()
+        storage.restore(loads_finished=True)
     except IncompleteCheckpoint:
         return True  # the manager will report that
     finally:
@@ -229,17 +241,19 @@ class CheckpointManager:
         stateful: The objects to checkpoint, as for gradfold.torch.steps().
         total: The number of steps that this rank plans, if it is known.
         every: Steps between two checkpoints, or None to adapt the interval.
-        variables: Those of a loop over steps(). Only such a loop ends exactly between two steps.
-            So only it resumes from its final checkpoint, if it now plans more steps.
+        variables: Those of the function that has the loop, unless that is a library's.
+        describe_data: For a library's loop. Tells its data from that of the script's other loops.
 
     Attributes:
         step: The step of the loaded checkpoint, or 0.
         is_resuming: A checkpoint was loaded, and the loop continues from it.
+        is_finished: That checkpoint is the final one of a library's loop, which makes no step.
         saved_world_size: The number of ranks that saved the checkpoint.
         is_own: This rank is one of those ranks. Otherwise it loads the state of the last one.
 
     Raises:
-        ValueError: The checkpoint cannot be read, or does not fit the objects.
+        ValueError: The checkpoint is damaged, or does not fit the objects.
+        OSError: The checkpoint cannot be read now.
     """
 
     @not_compiled
@@ -248,7 +262,9 @@ class CheckpointManager:
         stateful: Iterable[object],
         total: int | None,
         every: int | None,
+        kind: LoopKind,
         variables: LoopVariables | None = None,
+        describe_data: Callable[[], str | None] = lambda: None,
     ):
         if _open_managers:
             raise RuntimeError(
@@ -262,7 +278,8 @@ class CheckpointManager:
         self._job = store.job
         self._state = TrainingState(stateful)
         self._fingerprint = Fingerprint.of(self._state)
-        self._variables = variables
+        self._kind, self._variables, self._describe_data = kind, variables, describe_data
+        self._ending: StateDict = {}  # what only a final checkpoint has
         if self._state.is_sharded:
             has_shards = any(map(is_sharded, self._state.parameters().values()))
             if has_shards:
@@ -294,36 +311,47 @@ class CheckpointManager:
                 "disk space, use one loop for all epochs"
             )
 
-        if number > 0 and any(self.ranks.gather(messages.count(messages.WasTerminated()), int)):
+        if number > 0 and self._was_terminated():
             logger.warning(
                 "this loop saves no checkpoint: a signal may have cut the last one short"
             )
             self._common_steps, self._last_step = 0, -1
+        else:
+            with contextlib.suppress(OSError):  # the first file reports a full disk
+                store.mark_begun(number)
         progress.on_loop()
         self._number = number
         parameters = self._state.parameters().values()
         model_bytes = sum(tensor.numel() * tensor.element_size() for tensor in parameters)
         messages.tell(messages.LoopBegun(number, model_bytes))
-        with contextlib.suppress(OSError):  # later attempts see that this loop has begun
-            store.loop_directory(number).mkdir(exist_ok=True)
 
         start_time = time.monotonic()
         self._storage = CheckpointStorage(self.ranks, store, number)
         try:
-            self._storage.restore(final_before=min(totals) if variables else 0)
+            self._storage.restore(
+                final_before=min(totals) if kind is LoopKind.STEPS else 0,
+                loads_finished=kind is LoopKind.LIBRARY,
+            )
         except IncompleteCheckpoint as error:
             raise _fatal(f"cannot resume job '{self._job}': {error}") from None
         manifest = self._storage.manifest
         self.step = manifest.step if manifest else 0
         self.is_resuming = manifest is not None
+        self.is_finished = bool(manifest and manifest.is_final and kind is LoopKind.LIBRARY)
         self.saved_world_size = len(manifest.ranks) if manifest else self.ranks.size
         self.is_own = self.ranks.rank < self.saved_world_size
         self._hyperparameters = Hyperparameters.of(self._state, total, loop)
         self._overrides: Overrides | None = None
         self._loaded: StateDict | None = None  # kept until the first step
         self._replay_check = ReplayCheck(self._state.optimizers, self.ranks.rank)
+        self._shares_rng = self._is_rng_shared()
         if manifest:
             self._resume(start_time)
+            if manifest.is_final and not self.is_finished and self.step >= min(totals):
+                logger.warning(
+                    "this loop has ended, and only its final checkpoint is left. So it repeats no "
+                    "step, and does not set its variables again"
+                )
 
         self._replica_check = ReplicaCheck(self.ranks, self._state.wrapped_modules)
         self._input_check = InputCheck(self.ranks, self._state.wrapped_modules)
@@ -335,6 +363,24 @@ class CheckpointManager:
         self._accumulation = _Accumulation(self._state.optimizers)
         _open_managers.add(self)
         meter.begin_loop(number, self.step, self.is_resuming)
+
+    def _was_terminated(self) -> bool:
+        return any(self.ranks.gather(messages.count(messages.WasTerminated()), int))
+
+    def _is_rng_shared(self) -> bool:
+        """True if there are new ranks, and the script has seeded PyTorch alike on all ranks.
+
+        A sampler may rely on that, as that of group_by_length does. So the new ranks must go on
+        with the state of an old one.
+        """
+        epochs = [obj for obj in self._state.objects if isinstance(obj, Epoch)]
+        if not epochs or self.ranks.size <= self.saved_world_size:
+            return False
+        first, *others = self.ranks.gather(hashes(torch.get_rng_state()), list)
+        is_shared = all(other == first for other in others)
+        for epoch in epochs:
+            epoch.is_rng_shared = is_shared
+        return is_shared
 
     def _resume(self, start_time: float) -> None:
         is_same_size = self.ranks.size == self.saved_world_size
@@ -354,11 +400,14 @@ class CheckpointManager:
                     with loading():
                         respell(state, self._state.objects)
                 self._state.check_frozen(state)
-                self._choose_hyperparameters(hyperparameters, state)
+                if not self.is_finished:
+                    self._choose_hyperparameters(hyperparameters, state)
         except RankError as error:
             problem = f"cannot resume job '{self._job}' from step {self.step}: {error}"
             if error.is_of_other_rank:
                 raise ValueError(problem) from error
+            if read_error := self._storage.read_error:
+                raise UnreadableCheckpoint(read_error) from None
             raise _fatal(problem) from None
         if self.is_own:
             self._state.check_devices(state)
@@ -367,6 +416,9 @@ class CheckpointManager:
         size = sum(tensor.numel() * tensor.element_size() for tensor in tensors_in(state))
         cost = _size_and_time(size, start_time)
         logger.info("job '%s' resumed from step %d (%s)", self._job, self.step, cost)
+        if self.is_finished:
+            self._check_finished(state.get("ending", {}), hyperparameters)
+            return
         if not is_same_size:
             logger.warning(
                 "training continues with %d ranks instead of %d, so the weights will differ from "
@@ -374,6 +426,7 @@ class CheckpointManager:
                 self.ranks.size,
                 self.saved_world_size,
             )
+            warn_of_prepared_scheduler(self._state.objects)
         elif not self._overrides:
             self._watch_next_step()
         loaded_rates = set(self._hyperparameters.loaded_rates)
@@ -386,6 +439,28 @@ class CheckpointManager:
         warn_of_shuffle_buffer(self._state.objects)
         if self._variables:
             self._variables.warn_of_lost(state["variables"])
+
+    def _check_finished(self, ending: StateDict, saved: Hyperparameters) -> None:
+        """No step is repeated, so only the data can show that the checkpoint is another loop's."""
+        own, is_followed = self._hyperparameters, self._storage.is_followed()
+        is_replanned = self.has_same_ranks and own.total_steps != saved.total_steps
+        is_longer = is_replanned and self.step == saved.total_steps and self._total > self.step
+        is_unfinished = is_longer or bool(ending.get("is_cut_short"))
+        if not is_followed and any(self.ranks.gather(is_unfinished, bool)):
+            raise _fatal(
+                f"cannot continue job '{self._job}' from step {self.step}: only its final "
+                "checkpoint is left, from which a Trainer cannot go on",
+                "Take its weights with `gradfold export`, and begin a new run from them",
+            )
+        data = self._describe_data() if is_followed and ending.get("data") else None
+        if self.ranks.gather(data is not None and data != ending["data"], bool)[0]:
+            self._reject_other_loop()
+        logger.info("this training has finished in an earlier attempt, so it makes no step")
+        if is_replanned or (self.has_same_ranks and own.changes_since(saved)):
+            logger.warning(
+                "the new options of a finished training do not count. To train it again, use "
+                "`gradfold run --fresh`"
+            )
 
     @loading()
     def _read(self) -> tuple[Fingerprint, Hyperparameters, StateDict]:
@@ -464,6 +539,8 @@ class CheckpointManager:
     def _finish_loading(self) -> None:
         if self._loaded and self.is_own:  # a loader's new iterator has advanced the RNG
             self._state.load_rng_state(self._loaded)
+        elif self._loaded and self._shares_rng:
+            torch.set_rng_state(self._loaded["random"]["torch"])
         self._loaded = None
         self._storage.release()
 
@@ -499,7 +576,7 @@ class CheckpointManager:
             f"steps, but rank {totals.index(fewest)} plans {fewest}. Give all machines the same "
             "data and the same options"
         )
-        if not self._variables and fewest > 0:  # a framework's loop would wait for ever
+        if self._kind is not LoopKind.STEPS and fewest > 0:  # the loop would wait for ever
             raise ValueError(f"cannot train one model: {problem}")
         if self._ddp_models or self._state.is_sharded:
             logger.warning("%s, or use DDP's join()", problem)
@@ -596,17 +673,43 @@ class CheckpointManager:
             state["pretrained"] = self._layouts
             state["options"] = vars(self._hyperparameters)
             state["variables"] = self._variables.changed() if self._variables else {}
+            state["ending"] = self._ending
             return HashedState(state, replica)
 
     @not_compiled
-    def finish(self, step: int) -> None:
-        """Saves the final checkpoint, when the loop has ended on all ranks."""
+    def finish(self, step: int, is_averaged: bool = False) -> None:
+        """Saves the final checkpoint, when the loop has ended on all ranks.
+
+        is_averaged: the caller has called average_weights(), and may have loaded other weights"""
+        if self.is_finished:
+            self.load()  # undoes what the hooks at the start of a training have done
         self._finish_loading()
         meter.on_loop_step(step, self._total)
-        registry.finish()
-        if self._common_steps == math.inf and self._meet(step, is_final=True):
+        if not (is_averaged or self.is_finished):
+            registry.finish()
+        saves = self._common_steps == math.inf and not self.is_finished
+        if saves and self._meet(step, is_final=True):
+            if self._kind is LoopKind.LIBRARY:
+                data = self._describe_data() if self.ranks.rank == 0 else None
+                self._ending = {"is_cut_short": self._was_terminated(), "data": data}
             self.save(step, is_final=True, to_file=True)
         self.close()
+
+    @contextlib.contextmanager
+    def watching_weights(self) -> Iterator[None]:
+        """Notes for `gradfold export` if the block changes the weights. Call finish() before.
+
+        The final checkpoint cannot wait for a library's last hooks. They may take the model apart,
+        or change it on one rank only.
+        """
+        parameters = self._state.parameters()
+        trained = [name for name, parameter in parameters.items() if parameter.requires_grad]
+        before = [hashes(parameters[name]) for name in trained]
+        yield
+        parameters = self._state.parameters()
+        if before != [hashes(parameters[name]) for name in trained if name in parameters]:
+            with contextlib.suppress(OSError):
+                (self._store.loop_directory(self._number) / CHANGED_MARK).touch()
 
     def close(self) -> None:
         """Releases all resources. Needs no other rank, and may be called repeatedly."""

@@ -9,15 +9,19 @@ import logging
 import numbers
 import re
 import time
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
 from types import FrameType
 from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader
+import xxhash
+from torch.utils.data import DataLoader, IterableDataset
 
+from gradfold._checkpoint.state.data_position import is_a
+from gradfold._checkpoint.state.rng import process_state, set_process_state
+from gradfold._checkpoint.state.variables import hashes
 from gradfold._torch_utils.dtensor import is_opaque, local
 from gradfold._torch_utils.internals import not_compiled
 from gradfold._util.log import once_per_machine
@@ -27,6 +31,7 @@ logger.addFilter(once_per_machine)
 
 _NORM_TOLERANCE = 1e-3  # relative; some kernels of a GPU add in a random order
 _RATE_TOLERANCE = 1e-6
+_DESCRIBED_SAMPLES = 8
 
 
 class ReplayCheck:
@@ -122,9 +127,56 @@ def warn_of_persistent_workers() -> None:
         if type(obj) in classes and vars(obj).get("persistent_workers"):
             logger.warning(
                 "a DataLoader has persistent_workers=True. No checkpoint has the RNG state of its "
-                "workers, so random augmentations differ from those of an undisturbed run"
+                "workers, and new workers draw their seed again. So random augmentations differ "
+                "from those of an undisturbed run, and so may the order of a shuffled epoch"
             )
             return
+
+
+def warn_of_prepared_scheduler(objects: Iterable[Any]) -> None:
+    """Call this if the number of ranks has changed."""
+    for obj in objects:
+        if is_a(obj, "AcceleratedScheduler") and obj.step_with_optimizer and not obj.split_batches:
+            logger.warning(
+                "a scheduler that Accelerate has prepared makes one step for each rank. If the "
+                "script plans its schedule by the number of ranks, the learning rate now jumps, "
+                "and may fall to 0. Plan in steps, with step_scheduler_with_optimizer=False"
+            )
+            return
+
+
+def describe_samples(dataset: Any) -> str | None:
+    """Returns a hash of some samples of a dataset, or None if they cannot be read twice alike.
+
+    The samples are read with the present state of the global generators, which is then put back.
+    """
+    if isinstance(dataset, IterableDataset):
+        return None
+    state, descriptions = process_state(), set()
+    for _ in range(2):
+        try:
+            size = len(dataset)
+            indices = sorted({size * i // _DESCRIBED_SAMPLES for i in range(_DESCRIBED_SAMPLES)})
+            numbers = [_numbers_in(dataset[index]) for index in indices]
+            descriptions.add(xxhash.xxh3_64_hexdigest(repr([size, numbers]).encode()))
+        except Exception:  # of the script's dataset; the training does not depend on this
+            logger.debug("cannot read samples of the dataset", exc_info=True)
+            return None
+        finally:
+            set_process_state(state)
+    return descriptions.pop() if len(descriptions) == 1 else None
+
+
+def _numbers_in(sample: object) -> object:
+    """Leaves out strings, which may be temporary paths, and the last bits of floats."""
+    if isinstance(sample, Mapping):
+        return [_numbers_in(sample[key]) for key in sorted(sample, key=str)]
+    if isinstance(sample, (list, tuple)):
+        return [_numbers_in(item) for item in sample]
+    if isinstance(sample, (torch.Tensor, np.ndarray, np.number, float)):
+        tensor = sample if isinstance(sample, torch.Tensor) else torch.tensor(sample)
+        return hashes(tensor.bfloat16() if tensor.is_floating_point() else tensor)
+    return sample if isinstance(sample, int) else None
 
 
 class LoopVariables:
@@ -176,7 +228,7 @@ class LoopVariables:
         if lost:
             logger.warning(
                 "the restart has reset variables that the loop had changed: %s. To save them, "
-                "keep them in a dict, and pass that to steps()",
+                "keep them in a dict, and pass that to steps() or resume()",
                 ", ".join(lost),
             )
 

@@ -8,12 +8,18 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from gradfold._checkpoint.storage.archive import UnknownFormat
-from gradfold._checkpoint.storage.local_store import ArchiveSet
+from gradfold._checkpoint.storage.local_store import (
+    CHANGED_MARK,
+    ArchiveSet,
+    LocalStore,
+    position_of,
+)
 from gradfold._checkpoint.storage.manifest import Manifest
 from gradfold._launcher.errors import LaunchError
 from gradfold._launcher.options import Parser, integer_from
 from gradfold._launcher.storage.checkpoint_directory import (
     MachineDirectory,
+    choose_generation,
     default_root,
     machine_directories,
     read_record,
@@ -82,16 +88,24 @@ def export(argv: Sequence[str]) -> int:
     )
     parser.add_argument("sources", nargs="+", metavar="SOURCE")
     args = parser.parse_intermixed_args(argv)
-    archives = _open(
+    directories = [
         Path(name) if _files(Path(name)) else _job_directory(args.checkpoint_dir, name)
         for name in args.sources
-    )
+    ]
+    archives = _open(directories)
+    if not archives.archives and any(map(_mirrored_files, directories)):
+        raise LaunchError(
+            "cannot export this job: gradfold has only copies of the files that the script has "
+            "saved itself. Use these files, with DeepSpeed's zero_to_fp32.py if they are shards",
+            ExitStatus.FILE,
+        )
     if importlib.util.find_spec("torch") is None:
         raise LaunchError("cannot find PyTorch: activate the environment of your script")
     from gradfold._checkpoint.export import model_files
     from gradfold._checkpoint.export.model import MissingBlobs, read_model
 
     for manifest in _newest_first(archives):
+        _check_readable(archives, manifest)
         try:
             count = model_files.write(read_model(archives, manifest, args.model), args.output)
         except MissingBlobs as error:
@@ -105,12 +119,34 @@ def export(argv: Sequence[str]) -> int:
         logger.info("wrote %d tensors of step %d to %s", count, manifest.step, args.output)
         if not manifest.is_final:
             logger.info("these are not the final weights: the loop had not ended at that step")
+        elif any((path.parent / CHANGED_MARK).exists() for path in _paths_of(archives, manifest)):
+            logger.warning(
+                "the export lacks what a callback has done to the weights at the end of the "
+                "training, such as averaging them. Only the script's own save has that"
+            )
         return 0
+    _check_readable(archives, None)
     raise LaunchError(
         "cannot find a complete checkpoint: copy the job's directories from the other machines, "
         "and name them, too",
         ExitStatus.FILE,
     )
+
+
+def _paths_of(archives: ArchiveSet, manifest: Manifest) -> list[Path]:
+    return [path for path, archive in archives.archives.items() if archive.manifest == manifest]
+
+
+def _check_readable(archives: ArchiveSet, manifest: Manifest | None) -> None:
+    """Raises LaunchError if a file that cannot be read may be newer than this checkpoint."""
+    for path, problem in archives.unreadable.items():
+        is_older = (
+            manifest is not None
+            and path.parent.name in {own.parent.name for own in _paths_of(archives, manifest)}
+            and position_of(path) <= (manifest.step, manifest.is_final)
+        )
+        if not is_older:
+            raise LaunchError(problem, ExitStatus.FILE)
 
 
 def _job_directory(root: Path, name: str) -> Path:
@@ -128,6 +164,10 @@ def _files(directory: Path) -> list[Path]:
     return [path for pattern in patterns for path in sorted(directory.glob(pattern))]
 
 
+def _mirrored_files(job: Path) -> list[Path]:
+    return list(job.glob("machine-*/generation*/mirror*/blobs/*"))
+
+
 def _open(directories: Iterable[Path]) -> ArchiveSet:
     archives = ArchiveSet()
     for directory in directories:
@@ -137,16 +177,19 @@ def _open(directories: Iterable[Path]) -> ArchiveSet:
 
 
 def _newest_first(archives: ArchiveSet) -> list[Manifest]:
-    """Returns the checkpoints of the last loop, in the run that has written last."""
-    last = max(archives.archives.values(), key=lambda archive: archive.modified, default=None)
-    manifests = [m for m in archives.manifests if last and m.generation == last.manifest.generation]
+    """Returns the checkpoints of the last loop, in the run that `gradfold run` would continue."""
+    machines = {path.absolute().parent.parent for path in archives.archives}
+    recorded = {choose_generation(LocalStore(path), read_record(path)) for path in machines}
+    present = {manifest.generation for manifest in archives.manifests}
+    generation = max(recorded & present or present, default=0)
+    manifests = [m for m in archives.manifests if m.generation == generation]
     manifests = [m for m in manifests if m.loop == max(other.loop for other in manifests)]
     return sorted(manifests, key=lambda manifest: manifest.progress, reverse=True)
 
 
 def _row(job: Path) -> tuple[str, ...] | None:
     stats = []
-    for path in (*_files(job), *job.glob("machine-*/generation*/mirror*/blobs/*")):
+    for path in (*_files(job), *_mirrored_files(job)):
         with contextlib.suppress(FileNotFoundError):  # a running job has replaced it
             stats.append(path.stat())
     if not stats:
@@ -160,6 +203,8 @@ def _row(job: Path) -> tuple[str, ...] | None:
         state = "newer format"
     elif archives.damage:
         state = "damaged"
+    elif archives.unreadable:
+        state = "unreadable"
     elif any(read_record(path).finished_at for path in machine_directories(job)):
         state = "finished"
     else:

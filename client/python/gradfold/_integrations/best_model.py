@@ -2,9 +2,9 @@
 
 import contextlib
 import functools
+import json
 import logging
 import os
-import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -75,25 +75,74 @@ def _broadcast_differences(ranks: Ranks, model: torch.nn.Module) -> None:
 # -- Lightning ------------------------------------------------------------------------------------
 
 
+class OwnFiles:
+    """The record of the files that one fit() has saved on this machine. Only rank 0 has entries.
+
+    A file counts as this run's own while it has the recorded size and time.
+
+    Args:
+        directory: That of gradfold's checkpoints of this loop.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._record = directory / "own-files.jsonl"
+        self._earlier: dict[str, tuple[int, list[int]]] = {}  # of earlier attempts, by path
+        with contextlib.suppress(OSError):
+            for line in self._record.read_bytes().splitlines():
+                with contextlib.suppress(TypeError, ValueError):  # a kill has cut the line short
+                    path, step, version = json.loads(line)
+                    self._earlier[path] = step, version
+
+    def note(self, path: str, step: int) -> None:
+        with contextlib.suppress(OSError), open(self._record, "a", encoding="ascii") as record:
+            record.write(json.dumps([os.path.abspath(path), step, _version_of(path)]) + "\n")
+
+    def step_of(self, path: str) -> int | None:
+        """Returns at which step an earlier attempt has saved a file, or None for any other file."""
+        with contextlib.suppress(KeyError, OSError):
+            step, version = self._earlier[os.path.abspath(path)]
+            if version == _version_of(path):
+                return step
+        return None
+
+
+def _version_of(path: str) -> list[int]:
+    stat = os.stat(path)
+    return [stat.st_size, stat.st_mtime_ns]
+
+
 def continue_lightning(
-    trainer: Any, states: Mapping[str, Any], saved_time: float, cleanup: contextlib.ExitStack
+    trainer: Any, checkpoint: Mapping[str, Any], files: OwnFiles, cleanup: contextlib.ExitStack
 ) -> None:
     """Prepares each ModelCheckpoint for its saved state. All ranks must make this call.
 
     Args:
-        states: Those of the callbacks, by their keys.
-        saved_time: When gradfold's checkpoint was saved, in seconds since 1970.
+        checkpoint: Lightning's part of gradfold's checkpoint.
         cleanup: Is closed at the end of fit().
     """
-    if support.is_resume_given():  # another run may have used the directory in the meantime
-        return
     for callback in _model_checkpoints(trainer):
-        directory = states.get(callback.state_key, {}).get("dirpath")
+        state = checkpoint["callbacks"].get(callback.state_key, {})
         # The callback forgets its best files in another directory, such as one with a new date.
-        kept = directory if directory and os.path.isdir(directory) else None
-        callback.dirpath = Ranks().gather(kept, (str, type(None)))[0] or callback.dirpath
-        exists = functools.partial(_file_exists, callback.file_exists, saved_time, time.time())
+        kept = Ranks().gather(_own_directory(state, files), (str, type(None)))[0]
+        if kept and kept != callback.dirpath:
+            callback.dirpath = kept
+            if trainer.is_global_zero and support.is_resume_given():
+                logger.info("ModelCheckpoint goes on in '%s', which has this run's files", kept)
+        step = checkpoint["global_step"]
+        exists = functools.partial(_file_exists, callback.file_exists, files, step)
         cleanup.enter_context(replaced(callback, "file_exists", exists))
+
+
+def _own_directory(state: Mapping[str, Any], files: OwnFiles) -> str | None:
+    """Returns the directory of a saved ModelCheckpoint, if that may go on there."""
+    directory: str | None = state.get("dirpath")
+    if not (directory and os.path.isdir(directory)):
+        return None
+    if support.is_resume_given():  # another run may have used the directory in the meantime
+        best = filter(os.path.exists, state.get("best_k_models", {}))
+        if any(files.step_of(path) is None for path in best):
+            return None
+    return directory
 
 
 def forget_lost_files(trainer: Any) -> None:
@@ -122,10 +171,10 @@ def _model_checkpoints(trainer: Any) -> list[Any]:
 
 
 def _file_exists(
-    original: Callable[[str, Any], bool], start: float, end: float, path: str, trainer: Any
+    original: Callable[[str, Any], bool], files: OwnFiles, step: int, path: str, trainer: Any
 ) -> bool:
     """A repeated step replaces the file that it wrote in the last attempt, and adds no "-v1"."""
     if not original(path, trainer):
         return False
-    is_of_lost_step = os.path.isfile(path) and start < os.path.getmtime(path) < end
+    is_of_lost_step = (files.step_of(path) or 0) > step
     return not trainer.strategy.broadcast(is_of_lost_step)

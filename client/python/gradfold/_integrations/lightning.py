@@ -10,7 +10,6 @@ import math
 import os
 import signal
 import threading
-import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -18,7 +17,15 @@ import torch
 
 from _gradfold_startup.patches import LIGHTNING, LIGHTNING_LOGGERS, LIGHTNING_PACKAGES, replaced
 from gradfold._checkpoint.early_load import EarlyLoad
-from gradfold._checkpoint.manager import CheckpointManager, has_had_loop, is_launched, skip_loop
+from gradfold._checkpoint.manager import (
+    CheckpointManager,
+    LoopKind,
+    has_had_loop,
+    is_launched,
+    skip_loop,
+    storage_of_next_loop,
+)
+from gradfold._checkpoint.resume_checks import describe_samples
 from gradfold._checkpoint.state.callbacks import CallbackAttributes
 from gradfold._checkpoint.state.data_position import is_a, is_stream, skip
 from gradfold._checkpoint.state.rng import Epoch, batch_size_of
@@ -33,6 +40,7 @@ logger = logging.getLogger(__name__)
 logger.addFilter(once_per_machine)
 
 _END = object()  # no iterator yields it
+_METRICS = ("callback_metrics", "logged_metrics")  # of a Trainer; scripts read them after fit()
 
 
 def fit(original: Callable[..., object], trainer: Any, *args: object, **kwargs: object) -> object:
@@ -136,6 +144,7 @@ class _Checkpoint:
         attributes: The plain attributes of the callbacks.
         first_batch: The hashes of the first batch of this epoch, if the script may position the
             data itself.
+        metrics: The Trainer's last metrics, once the training has ended.
     """
 
     # Lightning copies these weights into models, so the device needs no further copy of them.
@@ -147,6 +156,7 @@ class _Checkpoint:
         module = trainer.lightning_module
         self.attributes = CallbackAttributes(trainer.callbacks, with_state, module)
         self.first_batch: list[list[int]] = []
+        self.metrics: dict[str, dict[str, torch.Tensor]] = {}
 
     def state_dict(self) -> dict[str, Any]:
         loggers.flush_lightning(self._trainer)
@@ -155,7 +165,7 @@ class _Checkpoint:
             "attributes": self.attributes.state(),
             "first_batch": self.first_batch,
             "loggers": loggers.of_lightning(self._trainer),
-            "time": time.time(),
+            "metrics": self.metrics,
         }
         return {
             key: value
@@ -169,6 +179,7 @@ class _Checkpoint:
         own = checkpoint.get("gradfold", {})
         self.attributes.load(own.get("attributes", {}))
         self.first_batch = own.get("first_batch", [])
+        self.metrics = own.get("metrics", {})
 
 
 def _saves_state(callback: object) -> bool:
@@ -196,11 +207,13 @@ class _Start:
 
     Attributes:
         schedulers: Those that the module has configured.
+        files: Those that this fit() has saved, in any attempt.
     """
 
     def __init__(self, trainer: Any):
         self.schedulers: list[object] = []
         self._trainer, self._early = trainer, EarlyLoad()
+        self.files = best_model.OwnFiles(storage_of_next_loop().directory)
         self._checkpoint: dict[str, Any] = {}
         self._cleanup = contextlib.ExitStack()
         connector = trainer._checkpoint_connector
@@ -225,8 +238,7 @@ class _Start:
         trainer, checkpoint = self._trainer, self._checkpoint
         if not checkpoint:
             return
-        saved_time = checkpoint.get("gradfold", {}).get("time", math.inf)
-        best_model.continue_lightning(trainer, checkpoint["callbacks"], saved_time, self._cleanup)
+        best_model.continue_lightning(trainer, checkpoint, self.files, self._cleanup)
         self._early.take_names(trainer.lightning_module)
         for part in ("model", "datamodule", "callbacks"):
             with self._early.attempt():
@@ -239,6 +251,8 @@ class _Start:
     def _load_loops(self) -> None:
         trainer = self._trainer
         self._early.load_optimizers(trainer.lightning_module, trainer.optimizers, self.schedulers)
+        if self._early.is_finished:  # Lightning would call no hook, so the manager loads the loops
+            return
         with self._early.attempt():
             _restore_loops(trainer, self._checkpoint)
 
@@ -289,7 +303,7 @@ class Hooks:
         if not (self._is_pending and self._start):
             return
         self._start.end_loading()
-        loop = _Loop(trainer, self._start.schedulers)
+        loop = _Loop(trainer, self._start.schedulers, self._start.files)
         if unsupported_reason := support.unsupported_state_reason(loop.stateful):
             support.refuse(unsupported_reason, self._is_explicit)
             return
@@ -329,7 +343,10 @@ class Hooks:
 class _Loop:
     """Serves one call of fit()."""
 
-    def __init__(self, trainer: Any, configured_schedulers: list[object]):
+    def __init__(
+        self, trainer: Any, configured_schedulers: list[object], files: best_model.OwnFiles
+    ):
+        self._files = files
         self._trainer, self._epoch, self._plan = trainer, Epoch(), {"should_stop": False}
         self._is_stopped = False
         self._cleanup = contextlib.ExitStack()
@@ -347,10 +364,16 @@ class _Loop:
 
     def open(self, every: int | None) -> None:
         trainer, fit_loop = self._trainer, self._trainer.fit_loop
-        self._manager = CheckpointManager(self.stateful, _planned_steps(trainer), every)
+        self._manager = CheckpointManager(
+            self.stateful,
+            _planned_steps(trainer),
+            every,
+            LoopKind.LIBRARY,
+            describe_data=self._describe_data,
+        )
         self._cleanup.callback(self._manager.close)
-        self._must_skip = self._manager.is_resuming
-        trainer.should_stop |= self._plan["should_stop"]
+        self._must_skip = self._manager.is_resuming and not self._manager.is_finished
+        trainer.should_stop |= self._plan["should_stop"] or self._manager.is_finished
         if self._must_skip:  # the epoch begins again, and _begin_epoch() then loads all counters
             for counters in (fit_loop.epoch_progress.total, fit_loop.epoch_progress.current):
                 counters.ready = counters.started = counters.completed
@@ -369,6 +392,14 @@ class _Loop:
             self._cleanup.enter_context(patch)
         if threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, self._on_sigterm)
+
+    def _describe_data(self) -> str | None:
+        loader = self._trainer.fit_loop._combined_loader.flattened[0]
+        samples = describe_samples(getattr(loader, "dataset", None))
+        sampler = getattr(loader, "sampler", None)
+        if samples and isinstance(sampler, torch.utils.data.SubsetRandomSampler):  # of a fold
+            return f"{samples}, indices {describe_samples(sampler.indices)}"
+        return samples
 
     def _on_sigterm(self, *arguments: object) -> None:
         self._is_stopped = True
@@ -458,20 +489,36 @@ class _Loop:
                 raise SystemExit(128 + signal.SIGTERM)
         self._original_advance(fetcher)
 
-    def _save_checkpoint(self, *args: object, **kwargs: object) -> None:
+    def _save_checkpoint(self, filepath: Any, *args: object, **kwargs: object) -> None:
         trainer = self._trainer
         if trainer.should_stop and trainer.fit_loop._can_stop_early:
             average_weights()
-        self._original_save(*args, **kwargs)
+        self._original_save(filepath, *args, **kwargs)
+        if trainer.is_global_zero:
+            self._files.note(str(filepath), trainer.global_step)
 
     def _end(self) -> None:
         """Saves the final checkpoint before other callbacks can replace the weights."""
-        self._manager.finish(self._trainer.global_step)
+        trainer, manager, checkpoint = self._trainer, self._manager, self._checkpoint
+        if not manager.is_finished:
+            checkpoint.metrics = {name: _tensors_of(getattr(trainer, name)) for name in _METRICS}
+        manager.finish(trainer.global_step)
+        if manager.is_finished:
+            checkpoint.attributes.apply()
+            trainer.fit_loop._combined_loader_states_to_load = []
+            for name in _METRICS:
+                saved = checkpoint.metrics.get(name, {})
+                getattr(trainer, name).update({key: saved[key].clone() for key in saved})
         self.close()
-        self._trainer.fit_loop.on_run_end()
+        with manager.watching_weights():
+            trainer.fit_loop.on_run_end()
 
     def close(self) -> None:
         self._cleanup.close()
+
+
+def _tensors_of(metrics: dict[str, Any]) -> dict[str, torch.Tensor]:
+    return {key: value for key, value in metrics.items() if type(value) is torch.Tensor}
 
 
 def _remaining(iterator: Any) -> Iterator[Any]:

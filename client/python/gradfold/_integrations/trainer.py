@@ -2,8 +2,10 @@
 
 import contextlib
 import copy
+import dataclasses
 import importlib
 import inspect
+import logging
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
@@ -13,16 +15,28 @@ import torch
 
 from _gradfold_startup.patches import TRAINER, replaced
 from gradfold._checkpoint.early_load import EarlyLoad
-from gradfold._checkpoint.manager import CheckpointManager, skip_loop
-from gradfold._checkpoint.state.callbacks import CallbackAttributes
+from gradfold._checkpoint.manager import CheckpointManager, LoopKind, skip_loop
+from gradfold._checkpoint.resume_checks import describe_samples
+from gradfold._checkpoint.state.callbacks import (
+    CallbackAttributes,
+    extra_attributes,
+    load_extra_attributes,
+)
 from gradfold._checkpoint.state.data_position import is_stream
-from gradfold._checkpoint.state.rng import Epoch
+from gradfold._checkpoint.state.rng import Epoch, start_persistent_workers
 from gradfold._checkpoint.state.state_dict import unwrapped
 from gradfold._integrations import best_model, loggers, support, trainer_mirror
+from gradfold._util.log import once_per_machine
 from gradfold.torch import average_weights, log
+
+logger = logging.getLogger(__name__)
+logger.addFilter(once_per_machine)
 
 # A type checker gives the same result with and without the package.
 _Callback: Any = importlib.import_module("transformers").TrainerCallback
+_STATE_FIELDS = {
+    field.name for field in dataclasses.fields(importlib.import_module("transformers").TrainerState)
+}
 _EVERY = "_gradfold_every"  # an attribute of a Trainer whose script has called resume()
 # Each of these methods calls the next one.
 _LOOP = ("train", "_inner_training_loop", "_run_epoch", "get_batch_samples")
@@ -134,6 +148,7 @@ class _Progress:
         self.extra_steps = 0
         self.attributes: CallbackAttributes | None = None
         self._trainer = trainer
+        self._at_end: dict[str, Any] = {}
         optional = [*support.NEWER_TRAINER_SUMS, *_TRL_SUMS]
         self._sums = [*_SUMS, *(name for name in optional if name in vars(trainer))]
         self._callbacks = [
@@ -150,10 +165,16 @@ class _Progress:
         callbacks = trainer.callback_handler.callbacks
         self.attributes = CallbackAttributes(callbacks, self._callbacks, models)
 
+    def freeze(self) -> None:
+        """Keeps the counters of the last step. The Trainer's summary changes them, and is made
+        again when the final checkpoint is loaded."""
+        self._at_end = copy.deepcopy(self.state_dict()) | {"is_at_end": True}
+
     def state_dict(self) -> dict[str, Any]:
         trainer = self._trainer
-        return {
+        return self._at_end or {
             "state": {name: getattr(trainer.state, name) for name in _PROGRESS},
+            "extra_state": extra_attributes(trainer.state, _STATE_FIELDS),  # as axolotl's tokens
             "sums": {name: getattr(trainer, name) for name in self._sums},
             "loss": trainer._tr_loss,
             "extra_steps": self.extra_steps,
@@ -173,10 +194,18 @@ class _Progress:
                 setattr(owner, name, values.get(name, getattr(owner, name, None)))
         trainer._tr_loss.copy_(saved["loss"])
         self.extra_steps = saved["extra_steps"]
+        extra = saved.get("extra_state", {})
+        lost = load_extra_attributes(trainer.state, extra, trainer.args.device)
         if self.attributes:
             self.attributes.load(saved.get("attributes", {}))
+            if lost:
+                logger.warning(
+                    "the checkpoint lacks the attribute %s of the Trainer's state, which is not "
+                    "plain data or larger than 1 MiB",
+                    lost[0],
+                )
         best = trainer.state.best_model_checkpoint
-        if best and not os.path.isdir(best):
+        if best and not saved.get("is_at_end") and not os.path.isdir(best):
             trainer.state.best_model_checkpoint = None
             if trainer.args.should_save and self.attributes:  # not in the EarlyLoad
                 best_model.warn_of_loss(best)
@@ -281,10 +310,17 @@ class _Resume(_Callback):  # type: ignore[misc]
             support.refuse(unsupported_reason, self._is_explicit)
             skip_loop()
             return
-        self._manager = CheckpointManager(stateful, state.max_steps, getattr(trainer, _EVERY, None))
+        every = getattr(trainer, _EVERY, None)
+        self._manager = CheckpointManager(
+            stateful, state.max_steps, every, LoopKind.LIBRARY, describe_data=self._describe_data
+        )
         self._must_skip = self._manager.is_resuming
         if self._must_skip:
             self._first_epoch, self._first_batch = self._epoch.number, 0
+
+    def _describe_data(self) -> str | None:
+        samples = describe_samples(self._trainer.train_dataset)
+        return samples and f"{samples}, seed {self._trainer.args.seed}"
 
     def _run_epoch(self, **kwargs: Any) -> None:
         self._until_first_epoch.close()
@@ -292,6 +328,9 @@ class _Resume(_Callback):  # type: ignore[misc]
             self._originals["_run_epoch"](**kwargs)
             return
         trainer, number = self._trainer, kwargs["epoch"]
+        if self._manager.is_finished:
+            trainer.control.should_training_stop = True
+            return
         if number >= self._first_epoch:
             self._run_rest_of_epoch(self._manager, kwargs)
         # If earlier steps had more samples, max_steps takes more epochs than the Trainer plans.
@@ -335,6 +374,8 @@ class _Resume(_Callback):  # type: ignore[misc]
         }
         with replaced(trainer, "_load_rng_state", lambda _: None):  # skip batches, but read no file
             self._run_original_epoch(kwargs | position)
+        if not trainer.control.should_training_stop:
+            start_persistent_workers(loaders[0])
 
     def _run_original_epoch(self, kwargs: dict[str, Any]) -> None:
         """The Trainer reads a stream again in silence, so gradfold skips its batches instead."""
@@ -392,11 +433,37 @@ class _Resume(_Callback):  # type: ignore[misc]
         self._originals["_save_checkpoint"](*args, **kwargs)
 
     def _finalize_training(self, *args: object, **kwargs: object) -> object:
-        if self._manager:
-            self._manager.finish(self._trainer.state.global_step)
+        """The final checkpoint is saved when the Trainer has loaded its best model."""
+        trainer, manager = self._trainer, self._manager
         self._until_first_epoch.close()
-        with best_model.on_all_ranks(self._trainer):
+        with contextlib.ExitStack() as cleanup:
+            if manager:
+                self._original_end = trainer.callback_handler.on_train_end
+                cleanup.enter_context(replaced(trainer.callback_handler, "on_train_end", self._end))
+            if manager and manager.is_finished:
+                best = trainer.state.best_model_checkpoint
+                manager.finish(manager.step)
+                if self._progress.attributes:
+                    self._progress.attributes.apply()
+                # Without this path, the Trainer neither loads nor deletes a later training's files.
+                self._best, trainer.state.best_model_checkpoint = best, None
+            else:
+                if manager:
+                    average_weights()
+                    self._progress.freeze()
+                cleanup.enter_context(best_model.on_all_ranks(trainer))
             return self._originals["_finalize_training"](*args, **kwargs)
+
+    def _end(self, args: object, state: Any, control: object, **kwargs: object) -> object:
+        """Runs in the place of the call of on_train_end() of all callbacks."""
+        manager = self._manager
+        assert manager
+        if manager.is_finished:
+            state.best_model_checkpoint = self._best
+        else:
+            manager.finish(state.global_step, is_averaged=True)
+        with manager.watching_weights():
+            return self._original_end(args, state, control, **kwargs)
 
     def _close(self) -> None:
         manager, self._manager = self._manager, None

@@ -42,7 +42,7 @@ def write(model: Model, output: str) -> int:
 
     Raises:
         ValueError: The model does not fit the format.
-        OSError: A file cannot be written.
+        OSError: A file cannot be written, or exists already.
     """
     path = Path(output)
     suffix = "" if output.endswith(os.sep) or path.is_dir() else path.suffix.lower()
@@ -87,6 +87,7 @@ def _write_pretrained(model: Model, layout: Layout, directory: Path) -> int:
     for name in (layout["weights_file"], *layout["texts"]):
         if name != os.path.basename(name) or not name.endswith((".json", ".safetensors")):
             raise ValueError(f"the checkpoint names the file {name!r}")  # it may be forged
+        _check_free(directory / name)
     tensors = {key: weights[name] for key, name in layout["keys"].items()}
     _write_safetensors(tensors, directory / layout["weights_file"])
     for name, text in layout["texts"].items():
@@ -99,7 +100,15 @@ def _write_pretrained(model: Model, layout: Layout, directory: Path) -> int:
             layout["prefix"].removesuffix("."),
             outside[0],
         )
-    logger.info("%s.from_pretrained() loads this directory", layout["loader"])
+    logger.info(
+        "%s.from_pretrained() loads this directory. It lacks the tokenizer, with any added tokens",
+        layout["loader"],
+    )
+    if layout["loader"] == "PeftModel":
+        logger.warning(
+            "the directory lacks the frozen base model. If the script has changed that, as by "
+            "resize_token_embeddings() or a merged adapter, use the script's own save_pretrained()"
+        )
     return len(tensors)
 
 
@@ -153,8 +162,14 @@ def _write_safetensors(tensors: Mapping[str, torch.Tensor], path: Path) -> None:
                 stream.write(elements.view(torch.uint8).numpy().data)
 
 
+def _check_free(path: Path) -> None:
+    if os.path.lexists(path):
+        raise FileExistsError(f"'{path}' exists. Delete it, or name another output")
+
+
 @contextlib.contextmanager
 def _new_file(path: Path) -> Iterator[BinaryIO]:
+    _check_free(path)
     with contextlib.closing(NewFile(path.parent)) as file:
         with open(file.descriptor, "wb", closefd=False) as stream:
             yield stream

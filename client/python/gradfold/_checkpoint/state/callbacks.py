@@ -12,7 +12,7 @@ import collections
 import logging
 import math
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 import torch
@@ -54,6 +54,26 @@ def _lacks_factory(old: object, new: object) -> bool:
         return isinstance(new, (list, tuple)) and any(_lacks_factory(None, item) for item in new)
     known = old if isinstance(old, dict) else {}
     return any(_lacks_factory(known.get(key), item) for key, item in new.items())
+
+
+def extra_attributes(obj: object, known: Collection[str]) -> dict[str, torch.Tensor | None]:
+    """Packs the attributes that are not among the known ones. None stands for other than data."""
+    packed = {key: _packed(value) for key, value in vars(obj).items() if key not in known}
+    return {
+        key: None if data is None else torch.frombuffer(bytearray(data), dtype=torch.uint8)
+        for key, data in packed.items()
+    }
+
+
+def load_extra_attributes(obj: object, saved: Mapping[str, Any], device: torch.device) -> list[str]:
+    """Takes a result of extra_attributes(). Returns the attributes that this process lacks."""
+    own = vars(obj)
+    for key, data in saved.items():
+        if data is not None and not callable(getattr(obj, key, None)):
+            value = placed(unpack(data.cpu().numpy()), own.get(key), device)
+            if not _lacks_factory(own.get(key), value):
+                own[key] = replace_content(own.get(key), value, overwrites_tensors=False)
+    return [key for key in saved if key not in own]
 
 
 class _Callback:

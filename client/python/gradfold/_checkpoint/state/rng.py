@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from gradfold._checkpoint.state.data_position import Stream, is_of_accelerate, skip
+from gradfold._checkpoint.state.data_position import Stream, is_of_accelerate, is_stream, skip
 
 Generator = torch.Generator | random.Random | np.random.Generator | np.random.RandomState
 GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
@@ -113,6 +113,21 @@ def generators_in(loaders: Iterable[object]) -> dict[str, Generator]:
     return generators
 
 
+def start_persistent_workers(loader: Any) -> None:
+    """Call this after an epoch that a copy of Accelerate's loader has resumed.
+
+    A loader with persistent workers draws their seed only in its first epoch. If the next epoch
+    were that one, all later random numbers would shift, such as those of dropout.
+    """
+    if getattr(loader, "persistent_workers", False) and not is_stream(loader):
+        process = process_state()
+        states = [(own, state_of(own)) for own in generators_in([loader]).values()]
+        iter(getattr(loader, "base_dataloader", loader))
+        set_process_state(process)
+        for generator, state in states:
+            set_state(generator, state)
+
+
 def batch_size_of(loader: object) -> int:
     """The samples in a batch of a loader, or 1 if the loader does not tell."""
     while loader is not None:
@@ -132,12 +147,13 @@ class Epoch:
         number: The index of the epoch.
         completed: The batches of this epoch that are done.
         is_resized: The epoch continues with batches or steps of another number of samples.
+        is_rng_shared: All ranks have the same state of PyTorch's global generator.
         stream: Has the states of the data, if that is a stream with state_dict().
     """
 
     def __init__(self) -> None:
         self.number = self.completed = 0
-        self.is_resized = False
+        self.is_resized = self.is_rng_shared = False
         self.stream = Stream()
         self._batch_samples = self._accumulation = 1
         self._initial_rng: dict[str, Any] = {}
@@ -169,6 +185,8 @@ class Epoch:
             set_process_state(self._initial_rng["process"])
             for path in generators.keys() & self._initial_rng["loaders"].keys():
                 set_state(generators[path], self._initial_rng["loaders"][path])
+        elif self._is_loaded and self.is_rng_shared:
+            torch.set_rng_state(self._initial_rng["process"]["torch"])
         is_same = (batch_samples, accumulation) == (self._batch_samples, self._accumulation)
         self.is_resized = self._is_loaded and not is_same
         if self.is_resized:  # repeats less than one step

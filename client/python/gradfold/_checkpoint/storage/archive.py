@@ -140,7 +140,6 @@ class Archive:
             magic, length, checksum = _HEADER.unpack(file.read(_HEADER.size).ljust(_HEADER.size))
             if not _ANY_MAGIC.fullmatch(magic):
                 raise DamagedArchive(path, "it has no header")
-            self.modified = os.fstat(file.fileno()).st_mtime
             self._mapping = mmap.mmap(file.fileno(), 0, mmap.MAP_PRIVATE | _MAP_NORESERVE)
         encoded = self._mapping[_HEADER.size : _HEADER.size + length]
         is_intact = _checksum(encoded) == checksum

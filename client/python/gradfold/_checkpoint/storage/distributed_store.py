@@ -9,7 +9,8 @@ To save:
    resume. Only then does the launcher delete the older files.
 
 To resume:
-4. The ranks choose the newest checkpoint of which each blob is intact on some machine.
+4. The ranks choose the newest checkpoint of which each blob is intact on some machine. They
+   never pass over a file that is only unreadable: the attempt fails, and the launcher tries again.
 5. Each machine fetches what it must keep. So every blob has two copies before the first step.
 """
 
@@ -18,6 +19,7 @@ import gc
 import itertools
 import json
 import logging
+import math
 import mmap
 import os
 import secrets
@@ -33,7 +35,13 @@ from gradfold._checkpoint.ranks import RankError, Ranks
 from gradfold._checkpoint.serialization import StateDict, from_blobs, to_blobs
 from gradfold._checkpoint.storage import host_memory, placement, replication
 from gradfold._checkpoint.storage.archive import ArchiveWriter
-from gradfold._checkpoint.storage.local_store import ArchiveSet, LocalStore, WriteError, locked
+from gradfold._checkpoint.storage.local_store import (
+    ArchiveSet,
+    LocalStore,
+    WriteError,
+    locked,
+    position_of,
+)
 from gradfold._checkpoint.storage.manifest import Manifest, RankBlobs, total_size
 from gradfold._checkpoint.storage.replication import Chunk
 from gradfold._torch_utils.memory import Bytes
@@ -50,6 +58,10 @@ Chunks = Iterator[tuple[Chunk[str], Bytes]]
 
 class IncompleteCheckpoint(Exception):
     """The loop had a checkpoint, but the machines no longer have all of it."""
+
+
+class UnreadableCheckpoint(OSError):
+    """The newest checkpoint cannot be read now. A later attempt may succeed."""
 
 
 class HashedState:
@@ -116,6 +128,10 @@ class CheckpointStorage:
         self._archives = ArchiveSet()
         self._mapping: mmap.mmap | None = None  # of the snapshot
         self._donor = 0
+
+    @property
+    def directory(self) -> Path:
+        return self._store.loop_directory(self._loop)
 
     @property
     def _is_leader(self) -> bool:
@@ -249,35 +265,67 @@ class CheckpointStorage:
 
     # -- Resuming ---------------------------------------------------------------------------------
 
-    def restore(self, final_before: int = 0) -> None:
+    @property
+    def read_error(self) -> str | None:
+        """Why this rank could not open one of the files, if that has happened."""
+        return next(iter(self._archives.unreadable.values()), None)
+
+    def restore(self, final_before: int = 0, loads_finished: bool = False) -> None:
         """Sets `manifest` to the newest complete checkpoint, and brings it to all machines.
 
+        A final checkpoint counts as the arguments say, or if the one before it is gone: the
+        launcher deletes that when the disk is short of room.
+
         Args:
-            final_before: A final checkpoint counts only if it is of an earlier step.
+            final_before: A final checkpoint of an earlier step counts.
+            loads_finished: A final checkpoint counts if a later loop has begun.
 
         Raises:
             IncompleteCheckpoint: There are only parts of checkpoints, or damaged files.
+            UnreadableCheckpoint: A file cannot be read, and no intact checkpoint is as new.
             RankError: A machine cannot store what it fetches.
         """
         self._ranks.run_long(self._open_archives)
         known = [manifest.to_json() for manifest in self._archives.manifests if self._is_leader]
         manifests = [Manifest.from_json(string) for string in set().union(*self._gather(known))]
-        for manifest in sorted(manifests, key=lambda manifest: manifest.progress, reverse=True):
-            if manifest.is_final and manifest.step >= final_before:
-                continue
+        is_finished = loads_finished and self.is_followed()
+        had_complete_file = any(self._ranks.gather(self._store.had_complete_file(self._loop), bool))
+
+        def priority(step: float, is_final: bool) -> tuple[bool, float, bool]:
+            return not is_final or is_finished or step < final_before, step, is_final
+
+        own = [json.dumps([str(path), text]) for path, text in self._archives.unreadable.items()]
+        unreadable = sorted(map(json.loads, set().union(*self._gather(own))))
+
+        def check_readable(chosen: tuple[bool, float, bool]) -> None:
+            for path, text in unreadable:
+                if priority(*position_of(Path(path))) > chosen:
+                    raise UnreadableCheckpoint(text)
+
+        manifests.sort(key=lambda m: (priority(m.step, m.is_final)[0], m.progress), reverse=True)
+        for manifest in manifests:
+            is_preferred, *_ = own_priority = priority(manifest.step, manifest.is_final)
+            if not (is_preferred or had_complete_file):  # such as a loop of one step
+                break
+            check_readable(own_priority)
             if fetch := self._plan_fetch(manifest):
                 self._fetch(manifest, fetch.transfers)
                 self.manifest, self._donor = manifest, fetch.donor
                 return
             logger.warning("skipping the checkpoint of step %d: it is incomplete", manifest.step)
+        check_readable((False, -math.inf, False))
         if damage := sorted(set().union(*self._gather(self._archives.damage.values()))):
             raise IncompleteCheckpoint("; ".join(damage[:3]))
         # A failure during the very first save leaves nothing older to go back to.
-        if any(self._ranks.gather(self._store.had_complete_file(self._loop), bool)):
+        if had_complete_file:
             raise IncompleteCheckpoint(
                 "parts of its checkpoint are on none of these machines. Bring back the machines "
                 f"or directories that had them. This machine has '{self._store.directory}'"
             )
+
+    def is_followed(self) -> bool:
+        """True if an earlier attempt has begun a later loop."""
+        return any(self._ranks.gather(self._store.has_begun_later_loop(self._loop), bool))
 
     def _open_archives(self) -> None:
         if self._is_leader:

@@ -32,6 +32,8 @@ logger = logging.getLogger(__name__)
 
 UNCOMMITTED = "uncommitted"
 _COMPLETE_MARK = "complete"  # a file that says: this loop must not start from scratch
+_BEGUN_MARK = "begun"  # a file that says: all earlier loops have finished
+CHANGED_MARK = "changed"  # a file that says: the weights have changed after the final checkpoint
 _LOCK_POLL_SECONDS = 0.01
 
 
@@ -76,6 +78,12 @@ def saved_files(loop_directories: Iterable[Path]) -> list[Path]:
     ]
 
 
+def position_of(path: Path) -> tuple[float, bool]:
+    """Returns the step of a file by its name, and whether it is final. A directory has any step."""
+    match = re.match(r"step(\d+)(-final)?-", path.name)
+    return (int(match[1]), bool(match[2])) if match else (math.inf, False)
+
+
 def commit(source: Path, path: Path) -> None:
     """Renames a file whose bytes are on the disk, so that a power cut does not undo that."""
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -108,16 +116,19 @@ class ArchiveSet:
 
     Attributes:
         damage: A message for each damaged file so far.
+        unreadable: Likewise for each path with an error that may pass, as of a file server.
     """
 
     def __init__(self) -> None:
         self.archives: dict[Path, Archive] = {}
         self.damage: dict[Path, str] = {}
+        self.unreadable: dict[Path, str] = {}
         self._verified: dict[tuple[str, str], Archive] = {}  # by checkpoint and blob
 
     def add(self, path: Path) -> None:
         if path in self.archives:
             return
+        self.unreadable.pop(path, None)
         try:
             self.archives[path] = Archive(path)
         except FileNotFoundError:
@@ -125,7 +136,10 @@ class ArchiveSet:
         except DamagedArchive as error:
             self._report(path, str(error))
         except OSError as error:
-            self._report(path, f"cannot read the checkpoint file '{path}': {error.strerror}")
+            self.note_unreadable(path, error)
+
+    def note_unreadable(self, path: Path, error: OSError) -> None:
+        self.unreadable[path] = f"cannot read '{path}' on {os.uname().nodename}: {error.strerror}"
 
     @property
     def manifests(self) -> list[Manifest]:
@@ -248,10 +262,26 @@ class LocalStore:
     def scan(self, loop: int, archives: ArchiveSet) -> None:
         """Adds all archives of a loop, those that are fastest to read first."""
         paths = [a.path for a in self.complete_snapshots() if a.manifest.loop == loop]
-        paths += self.loop_directory(loop).glob("*.ckpt")
+        directory = self.loop_directory(loop)
+        try:  # glob() would hide an error
+            paths += [path for path in directory.iterdir() if path.suffix == ".ckpt"]
+        except (FileNotFoundError, NotADirectoryError):
+            pass
+        except OSError as error:
+            archives.note_unreadable(directory, error)
         paths += self._glob(f"{self.loop_directory(loop).name}/*.ckpt")
         for path in paths:
             archives.add(path)
+
+    def mark_begun(self, loop: int) -> None:
+        """Tells later attempts that the script has come to this loop. Raises OSError."""
+        self.loop_directory(loop).mkdir(exist_ok=True)
+        if loop > 0:
+            (self.loop_directory(loop) / _BEGUN_MARK).touch()
+
+    def has_begun_later_loop(self, loop: int) -> bool:
+        marks = self._glob(f"generation{self.generation}-loop*/{_BEGUN_MARK}")
+        return any(int(mark.parent.name.rpartition("loop")[2]) > loop for mark in marks)
 
     def had_complete_file(self, loop: int) -> bool:
         return bool(self._glob(f"{self.loop_directory(loop).name}/{_COMPLETE_MARK}"))
