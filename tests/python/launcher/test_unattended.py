@@ -325,6 +325,7 @@ disk, filler = sys.argv[1:]
 for step in gradfold.torch.steps(6, model, optimizer):
     model(torch.ones(1024)).sum().backward()
     optimizer.step()
+    optimizer.zero_grad()
     if step == 3 and filler:
         os.system(f"cat /dev/zero > {filler}")
 torch.save(model.state_dict(), "model.pt" if filler else f"{disk}/model.pt")
@@ -349,7 +350,7 @@ def test_success_means_the_model_and_the_final_checkpoint_on_a_small_disk(tmp_pa
             if fills_up:
                 wait_for(home, "is only in the memory of", name="log")
                 disk.free()
-            status, said = run.result()
+            status, said = run.result(SECONDS)
         assert status == 0 and "attempt 2" not in said, said
         listed = home.gradfold("checkpoints", "--checkpoint-dir", root)[1]
         assert re.search("big +6 +finished", listed), listed
