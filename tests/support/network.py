@@ -118,9 +118,14 @@ class Command:
         return self.process.wait(SECONDS)
 
     def workers(self):
-        """The process ids of the children of the command."""
+        """The process ids of the children of the command, without its reaper."""
         children = Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children")
-        return [int(word) for word in children.read_text("ascii").split()]
+        workers = []
+        for child in children.read_text("ascii").split():
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                if b"leftovers.py" not in Path(f"/proc/{child}/cmdline").read_bytes():
+                    workers.append(int(child))
+        return workers
 
     def servers(self):
         """The process ids of the servers that threads of the command have started."""
