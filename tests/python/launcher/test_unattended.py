@@ -316,6 +316,28 @@ def test_a_killed_launcher_leaves_no_process(held):
     wait_until(lambda: not home.processes(), "the end of all processes", SECONDS)
 
 
+@pytest.mark.slow
+def test_success_waits_for_a_process_that_writes_and_ends_an_idle_one(held):
+    copy = "for i in $(seq 50); do head -c 100000 /dev/zero; sleep 0.1; done >model"
+    program = (
+        "from gradfold._launcher.workers import elastic_agent as agent; from gradfold import _cli"
+    )
+    program += "; agent._SAVE_SECONDS = 2; exit(_cli.main())"
+    words = [
+        sys.executable,
+        "-c",
+        program,
+        "run",
+        "--no-python",
+        "sh",
+        "-c",
+        f"{copy} & sleep 999 &",
+    ]
+    subprocess.run(words, cwd=held.folder, env=held.variables, check=True, timeout=SECONDS)
+    assert (held.folder / "model").stat().st_size == 5_000_000
+    assert "ending sleep (process" in held.text("log") and not held.processes()
+
+
 ON_A_SMALL_DISK = """
 import os, sys, torch, gradfold.torch
 torch.distributed.init_process_group()

@@ -65,13 +65,18 @@ def fails(name, kind=patches.MissingName):
 
 @contextlib.contextmanager
 def turns_off(name):
-    """Expects one warning, and that the block patches nothing."""
+    """Expects one warning, and that the block patches nothing, except where the ranks compare."""
+
+    def should_patch(_, attribute):
+        assert attribute == "prepare_data"
+        return True
+
     records, handler = [], logging.Handler(logging.WARNING)
     handler.emit = records.append
     patches._warn_once.cache_clear()
     with (
         mock.patch.object(logging.getLogger("gradfold"), "handlers", [handler]),
-        mock.patch.object(patches, "_should_patch", side_effect=AssertionError),
+        mock.patch.object(patches, "_should_patch", should_patch),
     ):
         yield
     assert [f"has no {name}" in record.getMessage() for record in records] == [True], records

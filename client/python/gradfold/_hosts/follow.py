@@ -99,7 +99,7 @@ class Follower:
         self._record, self._is_owner, self._is_new = record, is_owner, is_new
         self._dashboard = _Dashboard(record.name)
         self._width = max(map(len, record.hosts))
-        self._news = queue.SimpleQueue[tuple[str, End | HostError | None]]()
+        self._news = queue.Queue[tuple[str, End | HostError | None]]()
         self._states: dict[str, End | HostError | None] = dict.fromkeys(record.hosts)
         self._is_over = threading.Event()
 

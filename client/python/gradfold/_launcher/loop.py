@@ -7,7 +7,6 @@
 This thread does no input or output. So no disk and no full pipe can delay a decision.
 """
 
-import contextlib
 import functools
 import logging
 import queue
@@ -79,10 +78,10 @@ class Loop:
         self._detached = detached
         self._session: Session | None = None
         self._epoch = time.time() - time.monotonic()
-        self._tick_time = 0.0
 
     def run(self) -> None:
         """Returns when the command has ended."""
+        threads.start(self._queue.put, "ticks", self._post_ticks)
         try:
             self._take_turns()
         except Exception as error:  # the workers must still stop, and the snapshot be written
@@ -110,11 +109,15 @@ class Loop:
                 self._peers.choice = self._state.choice
             self._publisher.follow(self._state, must_show=self._state.phase is not phase)
 
+    def _post_ticks(self) -> None:
+        """SimpleQueue.get() with a timeout has hung for ever in Python 3.11, so none is used."""
+        while not self._state.is_over:
+            self._queue.put(events.Tick())
+            time.sleep(_TICK_SECONDS)
+
     def _next_event(self) -> events.Event:
-        if (seconds := self._tick_time - time.monotonic()) > 0:
-            with contextlib.suppress(queue.Empty):
-                return self._queue.get(timeout=seconds)
-        self._tick_time = time.monotonic() + _TICK_SECONDS
+        if not isinstance(event := self._queue.get(), events.Tick):
+            return event
         self._run_log.send_heartbeat()
         for thread in (self._hash_thread, self._process_thread):
             thread.replace_if_silent()
@@ -122,7 +125,7 @@ class Loop:
             return lost
         if self._peers and (servers := self._peers.reachable()) != self._state.servers:
             return events.ServersSeen(servers)
-        return events.Tick()
+        return event
 
     def _perform(self, action: events.Action) -> None:
         session, disk, directory = self._session, self._disk, self._directory

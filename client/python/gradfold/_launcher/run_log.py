@@ -37,6 +37,7 @@ class RunLog:
 
     def __init__(self, files: RunDirectory, is_detached: bool, notify: str | None) -> None:
         self._files, self._is_detached, self._notify = files, is_detached, notify
+        self._has_had_workers = False
         self._heartbeat = int(os.environ.pop(run_directory.HEARTBEAT_VARIABLE, -1))
         if self._heartbeat >= 0:
             os.set_inheritable(self._heartbeat, False)
@@ -60,6 +61,8 @@ class RunLog:
         logging.getLogger("gradfold").addHandler(self._handler)
 
     def close(self) -> None:
+        if not self._has_had_workers:
+            self.mark_saved()
         logging.getLogger("gradfold").removeHandler(self._handler)
         self._listener.stop()
 
@@ -109,6 +112,7 @@ class RunLog:
 
     def note_attempt(self, number: int, rank: int) -> None:
         """`gradfold run --hosts` fetches the results from machine 0 of the last attempt."""
+        self._has_had_workers = True
         self._note(self._files.attempt, json.dumps({"attempt": number, "rank": rank}))
 
     def note_success(self) -> None:

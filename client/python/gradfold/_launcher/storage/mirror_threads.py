@@ -181,7 +181,7 @@ class _Runner:
     def __init__(self, mirrors: Mirrors, loop: int, path: Path) -> None:
         self._mirrors, self._loop, self._path = mirrors, loop, path
         self._is_trainer = loop != messages.MIRROR_OPTION
-        self.requests = queue.SimpleQueue[events.AskMirror | None]()
+        self.requests = queue.Queue[events.AskMirror | None]()
         self.opened, self.ended = threading.Event(), threading.Event()
         self.refusal = ""
         self.has_lost_machine = False

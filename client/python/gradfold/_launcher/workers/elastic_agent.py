@@ -35,7 +35,7 @@ from gradfold._checkpoint.storage.local_store import LocalStore, locked
 from gradfold._client import job_keys
 from gradfold._client.client import Client
 from gradfold._launcher import threads
-from gradfold._launcher.core import events
+from gradfold._launcher.core import events, last_copy
 from gradfold._launcher.errors import AttemptAborted, LaunchError
 from gradfold._launcher.network import links, master_address, session
 from gradfold._launcher.network.machine_server import dying_with_launcher
@@ -58,6 +58,7 @@ logger = logging.getLogger(__name__)
 
 _SAVE_SECONDS = 30  # from a signal from outside to SIGKILL, as under torchrun
 _RESTART_SECONDS = 5  # the same before a restart. Lightning catches SIGTERM, and awaits dead ranks
+_IDLE_BYTES = 30_000  # that an idle process may write to its log in that time
 _HAS_HASH_SEED = os.environ.get("PYTHONHASHSEED", "").isdecimal()  # the user's
 _CONNECT_SECONDS = 5.0  # of one try
 _POLL_SECONDS = 0.05  # a signal that another thread gets does not wake the main thread
@@ -112,7 +113,7 @@ class ElasticAgent:
         _silence_torchrun()
         self._post, self._options, self._job = post, options, job
         self._inbox, self._servers, self._store, self._run_log = inbox, servers, store, run_log
-        self._launches = queue.SimpleQueue[_Launch]()
+        self._launches = queue.Queue[_Launch]()
         self._launch: _Launch | None = None
         self._interrupt_times: list[float] = []
         self._handler: _RendezvousHandler
@@ -197,6 +198,8 @@ class ElasticAgent:
         """Is called by torchrun at each end of its workers. Returns the time that they get."""
         launch = self._launch
         assert launch
+        if launch.workers:  # torchrun has collected them, so their exit codes are gone
+            return self._seconds_to_stop(launch)
         launch.workers = workers
         if any(_exit_code(worker) is None for worker in workers):
             self._end_processes(launch)
@@ -233,13 +236,36 @@ class ElasticAgent:
                 return
 
     def _await_helpers(self, launch: _Launch) -> None:
-        """After a success, a process that the script has started may still write its results."""
-        if helpers := leftovers.wait(leftovers.find(self._mark, launch.workers), 1.0):
-            seconds = max(self._options.shutdown_timeout or 0, _SAVE_SECONDS)
-            names = leftovers.describe(helpers)
-            logger.info("the script has ended. Waiting up to %d s for %s", seconds, names)
-            if helpers := leftovers.wait(helpers, seconds, launch.stop.is_set):
-                logger.warning("ending %s, which the script has left", leftovers.describe(helpers))
+        """After a success, a process that the script has started may still write its results.
+
+        Raises LaunchError if such a process still writes after an hour.
+        """
+        if not (helpers := leftovers.wait(leftovers.find(self._mark, launch.workers), 1.0)):
+            return
+        seconds = max(self._options.shutdown_timeout or 0, _SAVE_SECONDS)
+        deadline = time.monotonic() + last_copy.LIMIT_SECONDS
+        logger.info("the script has ended. Waiting for %s", leftovers.describe(helpers))
+        while helpers := leftovers.find(self._mark, launch.workers):
+            written = leftovers.written_bytes(helpers)
+            survivors = leftovers.wait(helpers, seconds, launch.stop.is_set)
+            names = leftovers.describe(survivors)
+            has_written = leftovers.written_bytes(helpers) > written + _IDLE_BYTES
+            if launch.stop.is_set():
+                return
+            if survivors == helpers and not has_written:
+                logger.warning(
+                    "ending %s, which the script has left: nothing was written for %d s. If that "
+                    "leaves a file incomplete, raise --shutdown-timeout",
+                    names,
+                    seconds,
+                )
+                return
+            if survivors and time.monotonic() > deadline:
+                raise LaunchError(
+                    f"the script has ended, but {names} still writes after an hour, and is "
+                    "stopped. Its files may be incomplete",
+                    ExitStatus.FILE,
+                )
 
     def _run(self, launch: _Launch, supervisor: threading.Thread) -> events.WorkersEnded:
         try:
