@@ -69,11 +69,12 @@ class Hosts:
 
     def _write_keys(self):
         folder = self.folder
-        for name in ("key", "host_key"):
+        for name in ("key", "host_key", "new_host_key"):
             subprocess.run(
                 ["ssh-keygen", "-qt", "ed25519", "-N", "", "-f", folder / name], check=True
             )
-        (folder / "known").write_text(f"* {(folder / 'host_key.pub').read_text()}")
+        keys = [path.read_text() for path in folder.glob("*host_key.pub")]
+        (folder / "known").write_text("".join(f"* {key}" for key in keys))
         aliases = [f"Host gpu{i}\nHostName {m.address}\n" for i, m in enumerate(self.machines)]
         (folder / "ssh_config").write_text(
             "".join(aliases) + f"Host stranger\nHostName {self.machines[0].address}\nUser nobody\n"
@@ -104,7 +105,7 @@ class Hosts:
         self.variables["PATH"] = f"{folder}/bin:{folder}/venv/bin:{self.variables['PATH']}"
         self.variables["PYTHONPATH"] += f":{LIBRARIES}"
 
-    def boot(self, machine):
+    def boot(self, machine, host_key="host_key"):
         folder, home = self.folder, machine.folder
         home.mkdir(exist_ok=True)
         os.chown(home, USER, USER)
@@ -118,7 +119,8 @@ class Hosts:
             "UV_PYTHON_DOWNLOADS=never"
         )
         (folder / "sshd_config").write_text(
-            f"Port 2222\nHostKey {folder}/host_key\nAuthorizedKeysFile {folder}/key.pub\n"
+            f"Port 2222\nHostKey {folder}/{host_key}\n"
+            f"AuthorizedKeysFile {folder}/key.pub .ssh/authorized_keys\n"
             f"StrictModes no\nUsePAM no\nPidFile none\nPasswordAuthentication no\n"
             f"SetEnv {variables}\n"
         )

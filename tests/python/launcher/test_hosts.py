@@ -16,9 +16,9 @@ import pytest
 from network import SECONDS
 from pages import pasted
 from server import wait_until
-from ssh_hosts import Hosts
+from ssh_hosts import USER, Hosts
 
-from gradfold._hosts import controller, environment, follow, project
+from gradfold._hosts import controller, environment, follow, project, ssh
 from gradfold._hosts.ssh import HostError, Session, Unreachable
 
 PROGRAM = """
@@ -70,7 +70,7 @@ def test_one_command_trains_on_bare_hosts_and_brings_the_results_home():
         hosts.start(*command, **variables)
         url = laptop.wait_for(r"the dashboard is at (\S+)#")[1]
         arguments, files, has_other_variable = json.loads(
-            laptop.wait_for(r"gpu1 \| seen (.*)\n")[1]
+            laptop.wait_for(r"gpu. \| seen (.*)\n")[1]
         )
         assert (arguments, has_other_variable) == (ARGUMENTS, False)
         assert files == [".gitignore", "ignored.csv", "notes.txt", "train.py"]
@@ -158,6 +158,77 @@ def test_a_spare_replaces_a_host_of_a_detached_run():
 
 
 @pytest.mark.slow
+def test_containers_with_only_ssh_and_one_lasting_directory_train_together():
+    with Hosts(2) as hosts:
+        laptop, (first, second) = hosts.laptop, hosts.machines
+        laptop.shell("ip rule add dport 7433 prohibit")
+        early = "if torch.distributed.get_rank() == 0: open('best', 'w').write('early')\n"
+        write(hosts.project, {"train.py": PROGRAM.replace("for step in", f"{early}for step in")})
+        for machine in hosts.machines:
+            write(machine.folder, {".ssh/authorized_keys": "# mine", "volume/.keep": ""})
+            subprocess.run(["chown", "-R", str(USER), machine.folder], check=True)
+        hosts.network.hold(3, 7)
+        words = ["--hosts", "gpu0,gpu1", "--host-dir", "~/volume", "--job", "big"]
+        hosts.start("run", *words, "--env", "PASSWORD=a value", "train.py")
+        laptop.wait_for("the gradients go through tunnels of ssh")
+        hosts.wait_until_held(3)
+        wait_until((hosts.project / "best").exists, "the early fetch", SECONDS)
+
+        (key,) = first.folder.glob("volume/.local/state/gradfold-runs/*/tunnels/key")
+        login = (
+            f"ssh -oStrictHostKeyChecking=no -oUserKnownHostsFile=/dev/null -F /dev/null -i {key}"
+        )
+        login += f" -oBatchMode=yes -p 2222 owner@{second.address}"
+        trial = f"{login} touch intruder || {login} -W 127.0.0.1:2222 </dev/null 2>&1 || true"
+        assert "administratively prohibited" in laptop.shell(trial)
+        assert not (second.folder / "intruder").exists()
+
+        for process in hosts.processes(first):
+            with contextlib.suppress(OSError):
+                if b"\0-L\0" in Path(f"/proc/{process}/cmdline").read_bytes():
+                    os.kill(process, signal.SIGKILL)
+        laptop.wait_for("the tunnel to gpu1 is closed")
+        hosts.network.release(3)
+        hosts.wait_until_held(7)
+        hosts.power_off(second)
+        shutil.rmtree(second.folder / ".ssh")
+        hosts.network.release(7)
+        hosts.boot(second, "new_host_key")
+        assert laptop.status() == 0, laptop.output()
+        assert (
+            "gpu1: has a new key" in laptop.output() and "has lost the run" not in laptop.output()
+        )
+        assert laptop.output().count("| seen ") < 4  # both hosts print it in both attempts
+        assert (hosts.project / "out/model").read_text() == "rank 0, step 8"
+        keys = [(machine.folder / ".ssh/authorized_keys").read_text() for machine in hosts.machines]
+        assert keys == ["# mine\n", ""] and not key.exists()
+        assert sorted(os.listdir(first.folder)) == [".ssh", "crontab", "volume"]
+        status, said = hosts.gradfold("export", "big", "-o", "weights.pt")
+        assert status == 0 and "of step 9" in said and (hosts.project / "weights.pt").exists(), said
+
+
+def test_a_line_that_several_hosts_print_is_shown_once():
+    repeats = follow.Repeats()
+    lines = [
+        ("a", "x", 0),
+        ("b", "x", 1),
+        ("b", "x", 2),
+        ("a", "x", 3),
+        ("b", "y", 4),
+        ("a", "y", 99),
+    ]
+    assert [repeats.is_new(*line) for line in lines] == [True, False, True, False, True, True]
+
+
+def test_an_error_of_a_script_keeps_its_lines():
+    session = Session(
+        "gpu", ["sh", "-c", ssh._READER], r"printf 'no solution\n  because\n' >&2; exit 1"
+    )
+    with pytest.raises(HostError, match="^no solution\n  because$"), contextlib.closing(session):
+        session.wait()
+
+
+@pytest.mark.slow
 def test_each_problem_is_named_with_its_host_before_anything_starts(tmp_path):
     with Hosts(2) as hosts:
         write(hosts.project, {"train.py": PROGRAM})
@@ -170,14 +241,17 @@ def test_each_problem_is_named_with_its_host_before_anything_starts(tmp_path):
         status, said = hosts.gradfold("run", "--hosts", "gpu0,gpu1", "train.py", "../data.csv")
         assert status == 1 and "gpu1: this host lacks '../data.csv'" in said, said
 
-        hosts.laptop.shell(f"ip rule add to {hosts.machines[1].address} dport 7433 prohibit")
+        hosts.laptop.shell("ip rule add dport 7433 prohibit")
+        for machine in hosts.machines:
+            hosts.laptop.shell(f"ip rule add from {machine.address} dport 2222 prohibit")
         status, said = hosts.gradfold("run", "--hosts", "gpu0,gpu1", "train.py")
-        assert status == 1 and "gpu1: gpu0 cannot reach port 7433 of this host" in said, said
+        assert status == 1 and "gpu0: cannot open a tunnel to gpu1: ssh: connect" in said, said
+        assert not any(path.read_text() for path in hosts.folder.glob("host*/.ssh/*"))
 
         os.truncate(hosts.project / "train.py", 2 * 10**9)
         status, said = hosts.gradfold("run", "--hosts", "gpu0,gpu1", "train.py")
         assert status == 1 and "cannot send 2.0 GB without your consent" in said, said
-        assert not list(hosts.folder.glob("host*/.local/state/gradfold-runs/*"))
+        assert not list(hosts.folder.glob("host*/.local/state/gradfold-runs/*/start.json"))
 
 
 def test_the_advice_after_a_refused_connection_does_not_blame_the_key():
@@ -188,13 +262,13 @@ def test_the_advice_after_a_refused_connection_does_not_blame_the_key():
 
 @pytest.mark.parametrize("is_open", [False, True])
 def test_a_stop_that_reaches_no_host_neither_opens_nor_closes_a_run(monkeypatch, is_open):
-    monkeypatch.setattr(controller, "_ask_all", lambda *_, **__: {})
+    monkeypatch.setattr(controller, "ask_all", lambda *_, **__: {})
     record = types.SimpleNamespace(name="job", hosts=["gpu1"], is_open=is_open, save=lambda: None)
     assert controller.stop(record) != 0 and record.is_open is is_open
 
 
 def test_a_stop_passes_on_the_failure_of_a_host(monkeypatch, caplog):
-    monkeypatch.setattr(controller, "_ask_all", lambda *_, **__: {"gpu1": "", "gpu2": "no disk"})
+    monkeypatch.setattr(controller, "ask_all", lambda *_, **__: {"gpu1": "", "gpu2": "no disk"})
     record = types.SimpleNamespace(name="a", hosts=["gpu1", "gpu2"], is_open=False, save=lambda: 0)
     assert controller.stop(record) == 3 and "gpu2: no disk" in caplog.text
 

@@ -3,13 +3,16 @@
 import contextlib
 import os
 import random
+import shutil
 import socket
 import threading
 import types
+from pathlib import Path
 
 import pytest
 
 from gradfold._hosts import controller, environment, record, results
+from gradfold._hosts import paths as absolute_paths
 from gradfold._hosts.protocol import Channel
 from gradfold._hosts.remote import RemoteServer
 from gradfold._hosts.setup import RemoteClient, Setup
@@ -29,7 +32,9 @@ def contents(directory):
 def connected(job):
     def serve():
         with far, far.makefile("rb") as reader, far.makefile("wb") as writer:
-            server = RemoteServer(channel := Channel(reader, writer), job)
+            server = RemoteServer(
+                channel := Channel(reader, writer), Path.home() / "gradfold-runs" / job
+            )
             with contextlib.suppress(EOFError):
                 while True:
                     name, fields = channel.receive()
@@ -72,7 +77,7 @@ class Laptop:
     def fetch(self, has_finished=True, on_bytes=lambda _: None):
         with connected(self.run.name) as agent:
             agent.report_progress, agent.channel.on_bytes = lambda *_: None, on_bytes
-            assert results.fetch(self.run, agent, lambda _: True)
+            results.fetch(self.run, agent)
         self.run.is_complete = has_finished
         self.run.save()
 
@@ -146,6 +151,74 @@ def test_a_start_keeps_a_result_on_the_host_that_was_not_fetched(laptop):
         "model": b"mine",
         "model.earlier": b"result",
     }
+
+
+def save_checkpoint(directory, step, names=("model", "optimizer")):
+    for name in names:
+        write(path := directory / f"out/checkpoint-{step}/{name}", b"%d" % step)
+        os.utime(path, (step, step))
+
+
+@pytest.mark.parametrize(
+    "doubt",
+    ["", "changed here", "other disk", "half written", "older", "other name", "not dropped"],
+)
+def test_a_fetched_checkpoint_is_deleted_only_without_a_doubt(laptop, doubt):
+    directory = laptop.start("job")
+    save_checkpoint(directory, 10)
+    laptop.fetch(has_finished=False)
+    write(laptop.project / "out/checkpoint-10/notes", b"mine")
+    if doubt == "changed here":
+        write(laptop.project / "out/checkpoint-10/model", b"pruned")
+    if doubt == "other disk":
+        shutil.rmtree(directory.parent)
+        directory = laptop.start("job")
+    elif doubt != "not dropped":
+        shutil.rmtree(directory / "out/checkpoint-10")
+    names = ["model"] if doubt == "half written" else ["model", "optimizer"]
+    save_checkpoint(directory, 5 if doubt == "older" else 20, names)
+    if doubt == "other name":
+        (directory / "out/checkpoint-20").rename(directory / "out/final-20")
+    laptop.fetch()
+    left = sorted(os.listdir(laptop.project / "out/checkpoint-10"))
+    assert left == (["model", "notes", "optimizer"] if doubt else ["notes"])
+
+
+def test_a_link_comes_only_if_it_stays_within_the_project(laptop, tmp_path):
+    for step in (10, 20):
+        save_checkpoint(directory := laptop.start("job"), step)
+        for name, target in (("last", f"checkpoint-{step}"), ("data", "../.."), ("tmp", tmp_path)):
+            (directory / "out" / name).unlink(missing_ok=True)
+            (directory / "out" / name).symlink_to(target)
+        laptop.fetch(has_finished=False)
+    assert sorted(os.listdir(laptop.project / "out")) == ["checkpoint-10", "checkpoint-20", "last"]
+    assert (laptop.project / "out/last/model").read_bytes() == b"20"
+
+
+def test_results_that_do_not_fit_stay_on_the_host(laptop, monkeypatch):
+    write(laptop.start("job") / "model", bytes(1000))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: types.SimpleNamespace(total=9999, free=999))
+    with pytest.raises(results.NoRoom, match="They stay in gpu:gradfold-runs/job"):
+        laptop.fetch()
+    monkeypatch.setattr(
+        shutil, "disk_usage", lambda _: types.SimpleNamespace(total=9999, free=9000)
+    )
+    laptop.fetch()
+    assert contents(laptop.project) == {"model": bytes(1000)}
+
+
+def test_a_configuration_is_relocated_and_an_output_outside_is_named(laptop, tmp_path):
+    text = "output: {}/out\nother: '{}-old/x'\nlogs: [{}/logs]\nurl: https://host/a\n"
+    write(laptop.project / "a.yaml", text.format(laptop.project, laptop.project, tmp_path).encode())
+    directory = laptop.start("job", ["a.yaml"])
+    assert (directory / "a.yaml").read_text() == text.format(".", laptop.project, tmp_path)
+    assert absolute_paths.relocated(f"--out={laptop.project}", str(laptop.project)) == "--out=."
+    for name, seconds in (("new", 2**32), ("old", 0)):
+        write(tmp_path / "logs" / name, bytes(300_000))
+        os.utime(tmp_path / "logs" / name, (seconds, seconds))
+    with connected("job") as agent:
+        (line,) = results.describe_rest(laptop.run, agent, is_fetched=False)
+    assert line.startswith(f"0.3 MB of new files stay in gpu:{tmp_path}/logs,")
 
 
 def test_only_the_record_of_a_complete_run_expires(laptop):

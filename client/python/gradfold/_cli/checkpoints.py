@@ -3,6 +3,7 @@
 import contextlib
 import importlib.util
 import logging
+import os
 import time
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -15,6 +16,8 @@ from gradfold._checkpoint.storage.local_store import (
     position_of,
 )
 from gradfold._checkpoint.storage.manifest import Manifest
+from gradfold._hosts import export as hosts
+from gradfold._hosts.record import Record
 from gradfold._launcher.errors import LaunchError
 from gradfold._launcher.options import Parser, integer_from
 from gradfold._launcher.storage.checkpoint_directory import (
@@ -24,6 +27,7 @@ from gradfold._launcher.storage.checkpoint_directory import (
     machine_directories,
     read_record,
 )
+from gradfold._runs.run_directory import AGENT_VARIABLE
 from gradfold._util import env
 from gradfold._util.exit_status import ExitStatus
 
@@ -88,6 +92,11 @@ def export(argv: Sequence[str]) -> int:
     )
     parser.add_argument("sources", nargs="+", metavar="SOURCE")
     args = parser.parse_intermixed_args(argv)
+    name = args.sources[0]
+    is_here = _files(Path(name)) or _files(args.checkpoint_dir / name)
+    if len(args.sources) == 1 and not (is_here or os.environ.get(AGENT_VARIABLE)):
+        if run := Record.find(name):
+            return hosts.export(run, Path(args.output), ["--model", str(args.model)])
     directories = [
         Path(name) if _files(Path(name)) else _job_directory(args.checkpoint_dir, name)
         for name in args.sources

@@ -25,6 +25,7 @@ def main(options: RunOptions, default_name: str) -> int:
         nnodes=str(most) if least == most else f"{least}:{most}",
         machines=most,
         variables=dict(options.env),
+        host_directory=options.host_dir or "",
         python=options.python,
         port=addresses.split(options.listen)[1] if has_servers else None,
         is_fresh=options.fresh,

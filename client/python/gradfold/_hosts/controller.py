@@ -12,10 +12,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
-from gradfold._hosts import environment, follow, project, record, results
+from gradfold._hosts import environment, follow, network, paths, project, record, results
+from gradfold._hosts.protocol import prefixes_of
 from gradfold._hosts.record import Job, Record
 from gradfold._hosts.setup import CONSENT_BYTES, RemoteClient, Setup
-from gradfold._hosts.ssh import HostError, in_threads
+from gradfold._hosts.ssh import HostError, in_threads, log_problem, on_all
 from gradfold._util.exit_status import ExitStatus
 
 logger = logging.getLogger("gradfold.hosts")
@@ -66,7 +67,7 @@ def main(request: Request) -> int:
         if request.detaches:
             _explain_leaving(run)
             return 0
-        return _attach(run, request.agrees, agents)
+        return _attach(run, agents)
     except _Left:
         if run and run.is_open:
             _explain_leaving(run)
@@ -79,7 +80,8 @@ def main(request: Request) -> int:
 
 def _explain_attaching(run: Record, request: Request) -> None:
     given = os.getcwd(), request.hosts, request.options, request.command, request.nnodes
-    if given != (run.directory, run.hosts, run.options, run.command, run.nnodes):
+    saved = run.directory, run.hosts, run.options, run.command, run.nnodes
+    if given != saved or request.host_directory != run.host_directory:
         raise HostError(
             f"cannot start job '{run.name}': it runs with other hosts or options, or from another "
             f"directory. Give the same command in '{run.directory}' to attach to it, or end it "
@@ -99,7 +101,7 @@ def _explain_leaving(run: Record) -> None:
 
 def _statuses(run: Record) -> set[int | None]:
     """The exit statuses of the hosts that answer. None stands for one that is running."""
-    answers = _ask_all(run, lambda agent: agent.call("hello"), is_quiet=True).values()
+    answers = ask_all(run, lambda agent: agent.call("hello"), is_quiet=True).values()
     return {answer["status"] for answer in answers if answer["start_id"] == run.start_id}
 
 
@@ -135,10 +137,16 @@ def _describe(request: Request, before: Record | None) -> Record:
         bundle=environment.make_bundle(record.root() / "bundles").stem,
         files=project.files_to_send(directory, request.command),
         start_id=secrets.token_hex(8),
+        host_directory=request.host_directory,
     )
     is_continued = before and not (before.is_complete or request.is_fresh)
     if before and is_continued and before.directory == run.directory:
-        run.fetched, run.renamed = before.fetched, before.renamed
+        run.fetched, run.origins, run.renamed = before.fetched, before.origins, before.renamed
+        named = {os.path.normpath(word.partition("=")[2] or word) for word in run.command}
+        for path in before.fetched.keys() - before.files.keys():  # results do not travel back
+            if named.isdisjoint(prefixes_of(path)):
+                run.files.pop(path, None)
+    _relocate(run)
     if (size := run.new_bytes()) > CONSENT_BYTES:
         largest = max(run.files, key=lambda path: run.files[path].size)
         question = f"send {size / 1e9:.1f} GB to each host, such as '{largest}'"
@@ -150,24 +158,24 @@ def _describe(request: Request, before: Record | None) -> Record:
     return run
 
 
-def _on_all(names: Sequence[str], function: Callable[[str], T]) -> dict[str, T]:
-    """Calls the function for all hosts at once. Names each problem, and then raises HostError."""
-    results, failed = {}, []
-    for name, future in zip(names, in_threads(function, names)):
-        try:
-            results[name] = future.result()
-        except (HostError, OSError) as error:
-            logger.error("%s: %s", name, error)
-            failed.append(name)
-    if failed:
-        raise HostError(f"cannot start, because of {', '.join(failed)}")
-    return results
+def _relocate(run: Record) -> None:
+    """Notes the absolute paths of the command, and of the configuration files that it names."""
+    texts = [paths.relocated(word, run.directory) for word in run.command]
+    changed = ["the arguments"] if texts != run.command else []
+    for path, text in paths.configurations(run.command, run.directory):
+        texts.append(paths.relocated(text, run.directory))
+        if texts[-1] != text and path in run.files:
+            run.relocated[path] = texts[-1]
+            changed.append(path)
+    run.outside = paths.outside(texts)
+    if changed:
+        logger.info("the hosts get '.' in place of '%s' in %s", run.directory, ", ".join(changed))
 
 
 def _start(run: Record, request: Request) -> dict[str, RemoteClient]:
-    setups = _on_all(run.hosts, lambda name: Setup(run, name))
-    _on_all(run.hosts, lambda name: setups[name].check())
-    _on_all(run.hosts, lambda name: setups[name].check_space())
+    setups = on_all(run.hosts, lambda name: Setup(run, name))
+    on_all(run.hosts, lambda name: setups[name].check())
+    on_all(run.hosts, lambda name: setups[name].check_space())
     run.freeze()
     run.save()
 
@@ -179,12 +187,12 @@ def _start(run: Record, request: Request) -> dict[str, RemoteClient]:
         _check_named_paths(run, agent)
         return agent
 
-    agents = _on_all(run.hosts, prepare)
+    agents = on_all(run.hosts, prepare)
     run.secrets = {"GRADFOLD_DASHBOARD_KEY": secrets.token_hex(16)} | {
         name: value for name, value in run.variables.items() if name == "GRADFOLD_DASHBOARD_KEY"
     }
     if request.port is not None:
-        servers = _find_addresses(run, agents, request.port)
+        servers = network.connect_hosts(run, agents, request.port)
         run.secrets["GRADFOLD_JOIN"] = f"{secrets.token_hex(16)}@{','.join(servers)}"
     run.is_open = True
     run.save()
@@ -195,8 +203,8 @@ def _start(run: Record, request: Request) -> dict[str, RemoteClient]:
             raise HostError(" ".join(output.strip().split("gradfold run: ")[-1].split()))
 
     try:  # a machine becomes a spare if the job is full when it comes
-        _on_all(run.hosts[: run.machines], start)
-        _on_all(run.hosts[run.machines :], start)
+        on_all(run.hosts[: run.machines], start)
+        on_all(run.hosts[run.machines :], start)
     except HostError:
         _stop_hosts(run)
         raise
@@ -217,50 +225,14 @@ def _check_named_paths(run: Record, agent: RemoteClient) -> None:
         logger.warning("%s: lacks '%s', which an argument names. %s", agent.host.name, path, remedy)
 
 
-def _find_addresses(run: Record, agents: dict[str, RemoteClient], port: int) -> list[str]:
-    """Sets the ports. Returns the addresses at which the hosts reach each other's servers."""
-    greetings = {name: secrets.token_hex(8) for name in run.hosts}
-    offers = _on_all(
-        run.hosts, lambda n: agents[n].call("listen", port=port, greeting=greetings[n])
-    )
-    run.ports = {name: offer["port"] for name, offer in offers.items()}
-    targets = {
-        name: [[*dict.fromkeys([agents[name].host.address, *offer["addresses"]])], offer["port"]]
-        for name, offer in offers.items()
-    }
-
-    def probe(name: str) -> dict[str, str | None]:
-        others = [other for other in run.hosts if other != name]
-        rows = [[*targets[other], greetings[other]] for other in others]
-        return dict(zip(others, agents[name].call("probe", targets=rows)))
-
-    reached = _on_all(run.hosts, probe)
-    _on_all(run.hosts, lambda name: agents[name].call("stop_listening"))  # before launchers call
-
-    def addresses_of(name: str) -> set[str]:
-        found = {other: reached[other][name] for other in run.hosts if other != name}
-        if failed := [other for other, address in found.items() if address is None]:
-            raise HostError(
-                f"{', '.join(failed)} cannot reach port {run.ports[name]} of this host at "
-                f"{' or '.join(targets[name][0])}. Open that TCP port in its firewall, or name "
-                "an open one with --listen :PORT"
-            )
-        hosts = [
-            f"[{address}]" if ":" in address else address
-            for address in filter(None, found.values())
-        ]
-        return {f"{host}:{run.ports[name]}" for host in hosts}
-
-    return sorted(set().union(*_on_all(run.hosts, addresses_of).values()))
-
-
 # -- Watching -------------------------------------------------------------------------------------
 
 
-def _attach(run: Record, agrees: bool, agents: dict[str, RemoteClient] | None) -> int:
+def _attach(run: Record, agents: dict[str, RemoteClient] | None) -> int:
     watching = follow.Follower(run, is_owner=True, is_new=agents is not None)
     watching.start(agents or {})
-    ends = watching.wait()
+    with results.fetching_early(run, lambda: watching.first_host):
+        ends = watching.wait()
     status = follow.status_of(ends)
     others = [name for name in run.hosts if name not in ends]
     if status and others and (saved := Record.find(run.name)) and saved.is_open:
@@ -283,29 +255,37 @@ def _attach(run: Record, agrees: bool, agents: dict[str, RemoteClient] | None) -
     run.reports = reports(run)
     # From here on, Ctrl-C has nothing to stop, and the same command must still fetch the results.
     signal.signal(signal.SIGINT, _leave)
-    has_fetched = False
+    if others:  # one that has rebooted at the end would wait for the rest for ever
+        ask_all(run, lambda agent: agent.call("stop", is_for_job=False), names=others)
     if first:
         with contextlib.closing(Setup(run, first).connect()) as agent:
-            has_fetched = results.fetch(run, agent, lambda what: _consent(agrees, what))
-        if not has_fetched:
-            logger.warning(
-                "the results stay in '%s:gradfold-runs/%s', because they have more than 1 GB%s",
-                first,
-                run.name,
-                "" if status else ". The same command with --yes fetches them",
-            )
-    if others:  # one that has rebooted at the end would wait for the rest for ever
-        _ask_all(run, lambda agent: agent.call("stop", is_for_job=False), names=others)
-    run.is_open = status == 0 and not has_fetched
-    run.is_complete = status == 0 and has_fetched
+            results.fetch(run, agent)
+    _explain_rest(run, list(ends), first)
+    run.is_open, run.is_complete = False, status == 0
     run.save()
-    return ExitStatus.FAILED if run.is_open else status
+    return status
+
+
+def _explain_rest(run: Record, hosts: list[str], first: str | None) -> None:
+    """Says what has stayed on the hosts."""
+
+    def describe(agent: RemoteClient) -> list[str]:
+        return results.describe_rest(run, agent, is_fetched=agent.host.name == first)
+
+    for lines in ask_all(run, describe, names=hosts).values():
+        for line in lines:
+            logger.warning("%s", line)
+    logger.info(
+        "gradfold's own checkpoints, if there are any, stay on the hosts. `gradfold export %s -o "
+        "PATH` fetches their weights",
+        run.name,
+    )
 
 
 # -- The other commands ---------------------------------------------------------------------------
 
 
-def _ask_all(
+def ask_all(
     run: Record,
     request: Callable[[RemoteClient], T],
     is_quiet: bool = False,
@@ -324,13 +304,13 @@ def _ask_all(
             answers[name] = future.result()
         except HostError as error:
             if not is_quiet:
-                logger.warning("%s: %s", name, error)
+                log_problem(logging.WARNING, name, error)
     return answers
 
 
 def _stop_hosts(run: Record) -> dict[str, str]:
     """Returns the hosts that were reached, each with the reason why its stop has failed, or ""."""
-    problems: dict[str, str] = _ask_all(run, lambda agent: agent.call("stop"))
+    problems: dict[str, str] = ask_all(run, lambda agent: agent.call("stop"))
     run.is_open = run.is_open and not problems
     run.save()
     return problems
@@ -340,9 +320,9 @@ def stop(run: Record) -> int:
     if run.is_open and 0 in _statuses(run):
         logger.info("job '%s' has finished already, so only its results are left", run.name)
         try:
-            status = _attach(run, False, None)
+            status = _attach(run, None)
         except (HostError, OSError, _Left) as error:
-            logger.warning("its results stay in 'gradfold-runs/%s'. %s", run.name, error)
+            logger.warning("its results stay in %s of machine 0. %s", run.place_on("HOST"), error)
             status = ExitStatus.FAILED
         run.is_open = False
         run.save()
@@ -368,7 +348,7 @@ def stop(run: Record) -> int:
 
 def reports(run: Record) -> list[dict[str, Any]]:
     """Returns that of one host for `gradfold status`. Each launcher reports on the whole run."""
-    answers = _ask_all(run, lambda agent: agent.call("reports"), is_quiet=True)
+    answers = ask_all(run, lambda agent: agent.call("reports"), is_quiet=True)
     found = [report for answer in answers.values() for report in answer]
     if not found:
         detail = f"(none of its hosts answers: {', '.join(run.hosts)})"
@@ -382,7 +362,7 @@ def print_logs(run: Record, has_only_events: bool, follows: bool) -> int:
         watching.start({})
         watching.wait()
         return 0
-    texts = _ask_all(run, lambda agent: agent.call("log", has_only_events=has_only_events))
+    texts = ask_all(run, lambda agent: agent.call("log", has_only_events=has_only_events))
     width = max(map(len, run.hosts))
     logs = [[(line, name) for line in text.split("\n")[:-1]] for name, text in texts.items()]
     for line, name in heapq.merge(*logs, key=lambda pair: pair[0][: len("2000-01-01 00:00:00")]):

@@ -1,5 +1,6 @@
 """Follows a run on all its hosts until it ends or the user leaves."""
 
+import collections
 import contextlib
 import logging
 import queue
@@ -11,9 +12,10 @@ import time
 import urllib.parse
 from typing import Any, NamedTuple
 
+from gradfold._hosts import network
 from gradfold._hosts.record import Record
 from gradfold._hosts.setup import RemoteClient, Setup
-from gradfold._hosts.ssh import Host, HostError, Session, Unreachable
+from gradfold._hosts.ssh import Host, HostError, Session, Unreachable, log_problem
 from gradfold._util.exit_status import ExitStatus
 
 logger = logging.getLogger("gradfold.hosts")
@@ -23,6 +25,7 @@ _SETUP_RETRY_SECONDS = 60.0
 _END_SECONDS = 60.0  # for which the other hosts may follow one that has finished
 _SILENCE_SECONDS = 600.0  # after a host has given up, the silent ones may still be training
 _BAR_SECONDS = 5.0  # between two states of a progress bar
+_REPEAT_SECONDS = 60.0  # within which another host's equal line is left out
 _EARLIER_BYTES = 4000  # of the output before a command attaches
 _TIME = re.compile(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d ")
 _BAR = re.compile(r"\d+%\|.*\|")
@@ -87,12 +90,39 @@ class _Dashboard:
         self._forward = self._source = None
 
 
+class Repeats:
+    """Tells which lines are new. A line that several hosts print is shown once.
+
+    A host's own repetitions stay, because they may be the steps of a loop.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        # When each line was last shown, and how often each host has printed it. The oldest first
+        self._lines = collections.OrderedDict[str, tuple[float, collections.Counter[str]]]()
+
+    def is_new(self, host: str, line: str, now: float) -> bool:
+        with self._lock:
+            while self._lines and next(iter(self._lines.values()))[0] < now - _REPEAT_SECONDS:
+                self._lines.popitem(last=False)
+            _, counts = self._lines.get(line, (now, collections.Counter()))
+            is_new = counts[host] == max(counts.values(), default=0)
+            counts[host] += 1
+            if is_new:
+                self._lines[line] = now, counts
+                self._lines.move_to_end(line)
+            return is_new
+
+
 class Follower:
     """Has a thread for each host.
 
     Args:
         is_owner: Sets up hosts that have come back empty, and shows the dashboard.
         is_new: Shows the output from the start of the run on, and not only its last lines.
+
+    Attributes:
+        first_host: The host that has last said that it is machine 0.
     """
 
     def __init__(self, record: Record, is_owner: bool, is_new: bool) -> None:
@@ -102,6 +132,8 @@ class Follower:
         self._news = queue.Queue[tuple[str, End | HostError | None]]()
         self._states: dict[str, End | HostError | None] = dict.fromkeys(record.hosts)
         self._is_over = threading.Event()
+        self._repeats = Repeats()
+        self.first_host: str | None = None
 
     def start(self, agents: dict[str, RemoteClient]) -> None:
         """agents: those that are connected already"""
@@ -147,6 +179,8 @@ class Follower:
             cursor, problem = news["cursor"], ""
             if news["dashboard"] and self._is_owner:
                 self._dashboard.offer(setup.host, news["dashboard"])
+            if news["rank"] == 0:
+                self.first_host = name
             for line in news["text"].split("\n")[:-1]:
                 is_bar = _BAR.search(line) and "100%|" not in line
                 is_too_soon = is_bar and time.monotonic() < bar_time + _BAR_SECONDS
@@ -155,13 +189,16 @@ class Follower:
                 if is_too_soon or names_dashboard:
                     continue
                 bar_time = time.monotonic() if is_bar else bar_time
-                show(f"{name:{self._width}} | {_TIME.sub('', line)}")
+                if self._repeats.is_new(name, line := _TIME.sub("", line), time.monotonic()):
+                    show(f"{name:{self._width}} | {line}")
 
         while True:
             try:
                 if agent is None:
                     agent, is_set_up = self._connect(setup)
                     cursor = None if is_set_up else cursor
+                    if self._is_owner and self._record.tunnels:
+                        network.tell_others_of(self._record, agent)
                 with contextlib.closing(agent), agent.talking() as channel:
                     last_bytes = 1 << 40 if self._is_new else _EARLIER_BYTES
                     channel.send(["follow", {"cursor": cursor, "last_bytes": last_bytes}])
@@ -172,7 +209,7 @@ class Follower:
                 return
             except (HostError, OSError, ValueError) as error:
                 if not problem or not isinstance(error, Unreachable) and problem != str(error):
-                    logger.warning("%s: %s. This command keeps trying", name, error)
+                    log_problem(logging.WARNING, name, f"{error}. This command keeps trying")
                 agent, problem = None, str(error)
                 self._dashboard.withdraw(setup.host)
                 self._news.put((name, HostError(problem)))
@@ -189,7 +226,11 @@ class Follower:
             agent.close()
         if not self._is_owner or self._is_over.wait(RETRY_SECONDS):
             raise HostError("this host does not have the run")
-        logger.info("%s: has lost the run, and is set up again", setup.host.name)
+        logger.warning(
+            "%s: has lost the run, and is set up again. Files that the script had written there "
+            "are lost, unless they have been fetched",
+            setup.host.name,
+        )
         setup.check_space()
         setup.install()
         agent = setup.connect(checks_gpu=True)

@@ -1,6 +1,7 @@
 """What the starting machine and an agent send each other: lines of JSON, and the bytes of files."""
 
 import contextlib
+import io
 import itertools
 import json
 import os
@@ -93,6 +94,11 @@ def copy_file(source: Path, path: Path, entry: Entry) -> None:
     with open(os.devnull if entry.link else source, "rb") as file:
         with _partial_file(path, entry, file.read) as partial:
             partial.replace(path)
+
+
+def write_file(content: bytes, path: Path, entry: Entry) -> None:
+    with _partial_file(path, entry, io.BytesIO(content).read) as partial:
+        partial.replace(path)
 
 
 class Channel:

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from gradfold._hosts.environment import Environment
-from gradfold._hosts.protocol import Entries, Entry, copy_file, entries_from
+from gradfold._hosts.protocol import Entries, Entry, copy_file, entries_from, write_file
 from gradfold._runs import run_directory
 
 _EXPIRY_SECONDS = 30 * 24 * 3600  # of a run whose results are here
@@ -35,6 +35,7 @@ class Job:
         options: Of `gradfold run` on each host, without --job, --nnodes and --fresh.
         machines: That train at once. Further hosts are spares.
         variables: Those of --env.
+        host_directory: Of --host-dir, or "".
     """
 
     name: str
@@ -44,6 +45,7 @@ class Job:
     nnodes: str
     machines: int
     variables: dict[str, str]
+    host_directory: str = field(default="", kw_only=True)
 
 
 @dataclass
@@ -53,11 +55,17 @@ class Record(Job):
     Attributes:
         start_id: Differs for each start of the job.
         ports: Of the hosts' servers. Is empty if the hosts need not reach each other.
+        tunnels: The key and the ports of the tunnels between the hosts, if they need these.
+        peers: For each host, how it logs in to the others for its tunnels.
+        relocated: The texts that the hosts get in place of configuration files with absolute
+            paths of the project.
+        outside: What looks like a path outside of the project, in the command and in those files.
         secrets: The variables with which the launchers meet, and show their dashboard.
         is_open: The hosts may be training, or may have results that were not fetched.
         is_complete: The job has finished, and its results are here. A further start of the job is
             another run, which does not own these results.
         fetched: The hash of each file that this run has fetched, by its local path.
+        origins: For each fetched file, its path on the host and the id of that host's disk.
         renamed: The local path of each file or directory that could not keep its path of the host.
         reports: Of `gradfold status` on a host, at the end.
     """
@@ -68,10 +76,15 @@ class Record(Job):
     files: Entries
     start_id: str
     ports: dict[str, int] = field(default_factory=dict)
+    tunnels: dict[str, Any] = field(default_factory=dict)
+    peers: dict[str, dict[str, Any]] = field(default_factory=dict)
+    relocated: dict[str, str] = field(default_factory=dict)
+    outside: list[str] = field(default_factory=list)
     secrets: dict[str, str] = field(default_factory=dict)
     is_open: bool = False
     is_complete: bool = False
     fetched: dict[str, str] = field(default_factory=dict)
+    origins: dict[str, list[str]] = field(default_factory=dict)
     renamed: dict[str, str] = field(default_factory=dict)
     reports: list[dict[str, Any]] = field(default_factory=list)
 
@@ -114,6 +127,21 @@ class Record(Job):
             self._path, json.dumps(dataclasses.asdict(self))
         )
 
+    def save_fetches(self) -> None:
+        """Like save(), but `gradfold stop` in another terminal may have closed the run."""
+        saved = Record.find(self.name)
+        dataclasses.replace(self, is_open=saved.is_open if saved else self.is_open).save()
+
+    @property
+    def sent_files(self) -> Entries:
+        """The entries of the frozen copy."""
+        sizes = {path: len(os.fsencode(text)) for path, text in self.relocated.items()}
+        return self.files | {path: self.files[path]._replace(size=sizes[path]) for path in sizes}
+
+    def place_on(self, host: str) -> str:
+        """Returns the working directory on a host, as scp would name it."""
+        return f"{host}:{os.path.join(self.host_directory, 'gradfold-runs', self.name)}"
+
     def new_bytes(self) -> int:
         """The size of the files that no earlier run of this directory has sent."""
         known = {pair for record in self._relatives() for pair in record.files.items()}
@@ -131,6 +159,9 @@ class Record(Job):
             pair: record.frozen for record in self._relatives() for pair in record.files.items()
         }
         for path, entry in self.files.items():
+            if path in self.relocated:
+                write_file(os.fsencode(self.relocated[path]), new / path, self.sent_files[path])
+                continue
             copy = copies.get((path, entry))
             if copy and not entry.link and Entry.of(copy / path) == entry:
                 (new / path).parent.mkdir(parents=True, exist_ok=True)

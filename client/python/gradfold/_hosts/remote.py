@@ -2,17 +2,24 @@
 
 ~/gradfold-runs/NAME/            the working directory of a run
 ~/gradfold-runs/.NAME@HOST.json  the files that were sent or fetched, and the current start
+
+With --host-dir, that directory takes the place of `~`.
 """
 
+import argparse
 import contextlib
 import fcntl
 import functools
+import itertools
 import json
 import os
+import pwd
+import secrets
 import shutil
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Iterator
@@ -34,12 +41,16 @@ from gradfold._hosts.ssh import in_threads
 from gradfold._runs import crontab, daemon
 from gradfold._runs.reports import runs_of_this_machine
 from gradfold._runs.run_directory import AGENT_VARIABLE, Cursor, RunDirectory, read_log
+from gradfold._runs.tunnels import LOOPBACK, Peer, Plan, Tunnels
+from gradfold._util import env
 from gradfold._util.exit_status import ExitStatus
 
 _POLL_SECONDS = 0.1
 _HEARTBEAT_SECONDS = 2.0  # a write shows that the starting machine has gone
 _CONNECT_SECONDS = 3.0
 _DEFAULT_PORT = 7433
+_LOGIN_SECONDS = 15.0
+_MAX_OUTSIDE_FILES = 50_000  # that are looked at below one path
 
 
 class RemoteServer:
@@ -48,14 +59,18 @@ class RemoteServer:
     Each public method is a request, and gets that request's fields.
     """
 
-    def __init__(self, channel: Channel, name: str) -> None:
-        self._channel, self._run = channel, RunDirectory.of(name)
-        self._directory = Path.home() / "gradfold-runs" / name
+    def __init__(self, channel: Channel, directory: Path) -> None:
+        self._channel, self._run = channel, RunDirectory.of(directory.name)
+        self._directory, self._tunnels = directory, Tunnels(self._run.directory)
         self._state_file = self._directory.with_name(f".{self._run.directory.name}.json")
         self._state: dict[str, Any] = {"start_id": "", "cursor": [0, 0], "known": {}, "sent": []}
         if self._directory.exists():
             with contextlib.suppress(OSError, ValueError):
                 self._state |= json.loads(self._state_file.read_bytes())
+        self._state.setdefault("disk", secrets.token_hex(8))  # a lost disk takes this id along
+        self._state.setdefault("begun_ns", time.time_ns())
+        self._output_list = self._state_file.with_suffix(".outputs")
+        self._export: tempfile.TemporaryDirectory[str] | None = None
         self._known = entries_from(self._state["known"])  # as the starting machine has seen them
         self._renamed: dict[str, str] = {}  # the new paths of what was in the way of a sent file
         self._listener: socket.socket | None = None
@@ -152,6 +167,55 @@ class RemoteServer:
         target = (self._directory / link).resolve()
         return target.is_dir() and not target.is_relative_to(self._directory.resolve())
 
+    def finished_results(self, seconds: float) -> Entries:
+        """Returns the results that have not changed for so long."""
+        limit_ns = time.time_ns() - int(seconds * 1e9)
+        return {
+            path: entry for path, entry in self.results().items() if entry.modified_ns < limit_ns
+        }
+
+    def disk(self) -> str:
+        return str(self._state["disk"])
+
+    def written_outside(self, paths: list[str]) -> dict[str, int]:
+        """Returns how many bytes are newer than the run, below each path outside of the project.
+
+        The paths of a Trainer or of Lightning count, too.
+        """
+        sizes: dict[str, int] = {}
+        for name in {*paths, *_text_of(self._output_list).splitlines()}:
+            top = (self._directory / os.path.expanduser(name)).resolve()
+            is_virtual = top.parts[1:2] in (("dev",), ("proc",), ("sys",))
+            is_around = self._directory.resolve().is_relative_to(top)
+            if is_virtual or is_around or top.is_relative_to(self._directory.resolve()):
+                continue
+            below = (Path(parent, file) for parent, _, files in os.walk(top) for file in files)
+            for path in (top, *itertools.islice(below, _MAX_OUTSIDE_FILES)):
+                with contextlib.suppress(OSError):
+                    entry = Entry.of(path)
+                    if entry and entry.modified_ns > self._state["begun_ns"]:
+                        sizes[str(top)] = sizes.get(str(top), 0) + entry.size
+        return sizes
+
+    def export(self, name: str, options: list[str], run_options: list[str]) -> dict[str, Any]:
+        """Runs `gradfold export` into a temporary directory, for send_export()."""
+        self._export = tempfile.TemporaryDirectory(prefix=".export-", dir=self._directory.parent)
+        folder = Path(self._export.name)
+        parser = argparse.ArgumentParser(allow_abbrev=False)
+        parser.add_argument("--checkpoint-dir", "--checkpoint_dir")
+        if root := parser.parse_known_args(run_options)[0].checkpoint_dir:
+            options = [*options, "--checkpoint-dir", root]
+        done = self._gradfold("export", self._run.name, "-o", str(folder / name), *options)
+        files = {path: Entry.of(folder / path) for path in project.walk(folder)}
+        output = done.stderr.replace(f"{folder}/", "")
+        return {"status": done.returncode, "output": output, "files": files}
+
+    def send_export(self, files: dict[str, list[Any]]) -> None:
+        assert self._export
+        self._channel.send({"result": None})
+        with self._export as folder:
+            self._channel.send_files(Path(folder), entries_from(files))
+
     def digests(self, paths: list[str]) -> dict[str, str]:
         return {path: digest_at(self._directory / path) for path in paths}
 
@@ -190,6 +254,65 @@ class RemoteServer:
             for futures, (_, _, greeting) in zip(tries, targets)
         ]
 
+    # -- Tunnels ----------------------------------------------------------------------------------
+
+    def are_free(self, ports: list[int]) -> bool:
+        try:
+            for port in ports:
+                _listening(port).close()
+        except OSError:
+            return False
+        return True
+
+    def describe_sshd(self) -> dict[str, Any]:
+        """Returns no host key if the starting machine is this host, and has not used ssh."""
+        if not shutil.which("ssh"):
+            raise OSError("cannot find ssh for the tunnels. Install OpenSSH's client on this host")
+        address, port = os.environ.get("SSH_CONNECTION", "- - localhost 22").split()[2:4]
+        scan = subprocess.run(["ssh-keyscan", "-p", port, address], capture_output=True, text=True)
+        keys = [line.partition(" ")[2] for line in scan.stdout.splitlines() if line[:1] != "#"]
+        user = pwd.getpwuid(os.geteuid()).pw_name
+        return {
+            "user": user,
+            "port": int(port),
+            "addresses": _own_addresses(),
+            "host_keys": sorted(keys),
+        }
+
+    def install_tunnels(self, plan: Plan) -> None:
+        self._run.create()
+        self._tunnels.install(plan)
+
+    def update_tunnels(self, peers: dict[str, Peer]) -> None:
+        if self._run.start.exists() and (plan := self._tunnels.read()):
+            self._tunnels.install(plan | {"peers": peers})
+
+    def remove_tunnels(self) -> None:
+        self._tunnels.remove()
+
+    def probe_tunnels(self, targets: dict[str, list[Any]]) -> dict[str, Peer | str]:
+        """Takes ways to log in and a greeting for each host. Returns the first way that works, or
+        the error of the first one."""
+        tries = {
+            name: in_threads(self._greeting_over_ssh, ways) for name, (ways, _) in targets.items()
+        }
+        answers: dict[str, Peer | str] = {}
+        for name, (ways, greeting) in targets.items():
+            good = (way for way, future in zip(ways, tries[name]) if future.result() == greeting)
+            answers[name] = next(good, None) or tries[name][0].result()
+        return answers
+
+    def _greeting_over_ssh(self, peer: Peer) -> str:
+        """Returns the last words of ssh if no greeting comes."""
+        command = self._tunnels.ssh_command(peer, "-W", f"{LOOPBACK}:{peer['port']}")
+        try:
+            done = subprocess.run(
+                command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_LOGIN_SECONDS
+            )
+        except subprocess.TimeoutExpired:
+            return "ssh does not answer"
+        return " ".join((done.stdout or done.stderr).decode(errors="replace").split()[-30:])
+
     # -- The launcher -----------------------------------------------------------------------------
 
     def start(self, start_id: str, arguments: list[str], variables: dict[str, str]) -> list[Any]:
@@ -199,7 +322,10 @@ class RemoteServer:
             self._state["cursor"] = [status.st_ino, status.st_size]
         self._state["start_id"] = start_id
         self._save()
-        variables = variables | {"PWD": str(self._directory)}
+        variables = variables | {
+            "PWD": str(self._directory),
+            env.OUTPUT_LIST: str(self._output_list),
+        }
         threading.Thread(target=os.sync, daemon=True).start()  # the files must survive a power cut
         with self._taking_turns():
             done = self._gradfold("run", "--detach", *arguments, variables=variables)
@@ -215,6 +341,7 @@ class RemoteServer:
                 if done.returncode:
                     last_line = done.stderr.strip().rpartition("\n")[2]
                     return last_line or f"`gradfold stop` has exited with {done.returncode}"
+            self._tunnels.remove()
             if self._run.unsaved.exists():  # the stop of another host has come first
                 return "the newest steps may be on no disk. `gradfold logs` tells why"
         return ""
@@ -252,14 +379,19 @@ class RemoteServer:
                 time.sleep(1)
             text, cursor = self._read_output(cursor)
             if text or time.monotonic() > send_time + _HEARTBEAT_SECONDS:
-                news = {"text": text, "cursor": cursor, "dashboard": _text_of(run.dashboard)}
+                news: dict[str, Any] = {
+                    "text": text,
+                    "cursor": cursor,
+                    "dashboard": _text_of(run.dashboard),
+                }
+                news["rank"] = self.last_attempt().get("rank")
                 self._channel.send({"news": news})
                 send_time = time.monotonic()
             if not (text or is_alive):
-                return {"status": self._exit_status(), "last": self._last_attempt()}
+                return {"status": self._exit_status(), "last": self.last_attempt()}
             time.sleep(0 if text else _POLL_SECONDS)
 
-    def _last_attempt(self) -> dict[str, Any]:
+    def last_attempt(self) -> dict[str, Any]:
         unfinished = _text_of(self._run.attempt)
         if not unfinished and (finished := _text_of(self._run.success)):
             return {**json.loads(finished), "has_succeeded": True}
@@ -320,7 +452,7 @@ def _own_addresses() -> list[str]:
 
 def main() -> None:
     channel = Channel(sys.stdin.buffer, sys.stdout.buffer)
-    agent = RemoteServer(channel, sys.argv[1])
+    agent = RemoteServer(channel, Path(sys.argv[1]))
     with contextlib.suppress(BrokenPipeError, EOFError):
         while True:
             name, fields = channel.receive()

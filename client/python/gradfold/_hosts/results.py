@@ -8,40 +8,95 @@
 3. Each file is written under a temporary name, compared with its hash, and synced. The user may
    have written to its name meanwhile, so step 2 is repeated for it before the rename.
 4. The record gets the names and the hashes. Only then does the host count the files as fetched.
+5. A script may keep only its newest checkpoints. So does this machine: see _delete_superseded().
+
+While the command is attached, files that have stopped changing come early, from machine 0.
 """
 
+import contextlib
 import itertools
 import logging
 import os
-from collections.abc import Callable, Collection
+import re
+import shutil
+import threading
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
-from gradfold._hosts.protocol import Entry, digest_at, entries_from, free_name, prefixes_of
+from gradfold._hosts.protocol import Entries, Entry, digest_at, entries_from, free_name, prefixes_of
 from gradfold._hosts.record import Record
-from gradfold._hosts.setup import CONSENT_BYTES, RemoteClient, size_of
+from gradfold._hosts.setup import RemoteClient, Setup, size_of
 from gradfold._hosts.ssh import HostError
 from gradfold._util.files import fsync_path
 
 logger = logging.getLogger("gradfold.hosts")
 
+EARLY_SECONDS = 5.0  # between two early fetches, and for which a file must not have changed
 _MAX_NAMES = 8  # in a line of the log
+_SPARE_BYTES = 500 * 10**6  # that a large fetch leaves on the disk
+_CANCEL_SECONDS = 30.0  # ssh gives a silent connection up before that
 
 
-def fetch(record: Record, agent: RemoteClient, asks: Callable[[str], bool]) -> bool:
-    """Returns False if the user has not agreed. Raises HostError and OSError."""
-    host = agent.host.name
-    listed = entries_from(agent.call("results"))
-    results = {path: entry for path, entry in listed.items() if not entry.link}
-    for path in sorted(listed.keys() - results.keys())[:_MAX_NAMES]:
-        logger.warning("%s: the link '%s' and what lies behind it stay on the host", host, path)
-    places = _Places(record, host, agent.call("digests", paths=list(results)))
-    places.choose(results)
-    wanted = {path: entry for path, entry in results.items() if not places.has(path)}
-    size = size_of(wanted)
-    if size > CONSENT_BYTES and not asks(f"fetch {size / 1e9:.1f} GB of results from {host}"):
-        return False
-    planned = dict(record.renamed)
-    agent.report_progress("fetched", size)
+class NoRoom(HostError):
+    pass
+
+
+class _Cancelled(Exception):
+    pass
+
+
+def fetch(record: Record, agent: RemoteClient) -> None:
+    """Fetches all results of a host, and says so. Raises HostError and OSError."""
+    host, listed = agent.host.name, entries_from(agent.call("results"))
+    files = {path: entry for path, entry in listed.items() if not entry.link}
+    agent.report_progress("fetched", size_of(files))
+    places = _fetch_files(record, agent, files)
+    for path in sorted(listed.keys() - files.keys()):
+        if not places.link(path, listed[path].link):
+            logger.warning("%s: the link '%s' and what lies behind it stay on the host", host, path)
+    _delete_superseded(record, agent, files)
+    agent.call("forget_results", files=files)
+    if files:
+        tops = _list_tops(map(places.name_of, files))
+        logger.info(
+            "the results of %s are now here: %s (%.1f MB)", host, tops, size_of(files) / 1e6
+        )
+
+
+def _list_tops(names: Iterator[str]) -> str:
+    tops = sorted({name.partition("/")[0] for name in names})
+    more = f" and {len(tops) - _MAX_NAMES} more" if len(tops) > _MAX_NAMES else ""
+    return ", ".join(tops[:_MAX_NAMES]) + more
+
+
+def describe_rest(record: Record, agent: RemoteClient, is_fetched: bool) -> list[str]:
+    """Returns a sentence for each place on a host in which files of the script stay."""
+    host, lines = agent.host.name, []
+    if not is_fetched and (files := entries_from(agent.call("results"))):
+        lines.append(
+            f"{_list_tops(iter(files))} ({size_of(files) / 1e6:.1f} MB) of a host that is not "
+            f"machine 0 stay in {record.place_on(host)}"
+        )
+    for path, size in sorted(agent.call("written_outside", paths=record.outside).items()):
+        lines.append(
+            f"{size / 1e6:.1f} MB of new files stay in {host}:{path}, which is outside of the "
+            f"project. Copy them before you give the host up: scp -r {host}:{path} ."
+        )
+    return lines
+
+
+def _fetch_files(record: Record, agent: RemoteClient, files: Entries) -> "_Places":
+    places = _Places(record, agent.host.name, agent.call("digests", paths=list(files)))
+    places.choose(files)
+    wanted = {path: entry for path, entry in files.items() if not places.has(path)}
+    size, usage = size_of(wanted), shutil.disk_usage(places.directory)
+    if usage.total and size + min(size, _SPARE_BYTES) > usage.free:
+        raise NoRoom(
+            f"cannot fetch {size / 1e9:.1f} GB of results: '{places.directory}' has only "
+            f"{usage.free / 1e9:.1f} GB free. They stay in {record.place_on(agent.host.name)}. "
+            "Make room, and give the same command again"
+        )
+    planned, disk = dict(record.renamed), agent.call("disk")
     agent.call("send_results", files=wanted)
     try:
         with agent.talking() as channel:
@@ -49,21 +104,126 @@ def fetch(record: Record, agent: RemoteClient, asks: Callable[[str], bool]) -> b
                 places.choose([path])
                 with channel.receiving(places.directory / places.name_of(path), entry) as partial:
                     places.publish(path, partial)
+                record.origins[places.name_of(path)] = [path, disk]
         agent.result()
     finally:
-        record.save()
+        record.save_fetches()
     if record.renamed != planned:  # a directory must be whole under its new name
-        return fetch(record, agent, lambda _: True)
-    names = {name for path in results for name in ["", *prefixes_of(places.name_of(path))]}
-    for name in names:
+        return _fetch_files(record, agent, files)
+    for name in {name for path in files for name in ["", *prefixes_of(places.name_of(path))]}:
         fsync_path(places.directory / name)
-    agent.call("forget_results", files=results)
-    if wanted:
-        tops = sorted({places.name_of(path).partition("/")[0] for path in wanted})[:_MAX_NAMES]
-        logger.info(
-            "the results of %s are now here: %s (%.1f MB)", host, ", ".join(tops), size / 1e6
-        )
-    return True
+    return places
+
+
+def _without_numbers(path: str) -> tuple[str, str]:
+    parent, _, name = path.rpartition("/")
+    return parent, re.sub(r"\d[\d.]*", "#", name)
+
+
+def _delete_superseded(record: Record, agent: RemoteClient, delivered: Entries) -> None:
+    """Deletes the fetched checkpoints that the script has dropped for newer ones.
+
+    A checkpoint is a file or a directory, such as `out/checkpoint-100`. All of this must hold:
+
+    - It has come from this host, which still has the same disk, and no longer has it.
+    - A newer one, whose name differs only in numbers, has come from there with all the same files.
+    - None of its files has changed here.
+
+    Args:
+        delivered: Results that the host has now, and that are here.
+    """
+    disk, directory = agent.call("disk"), Path(record.directory).resolve()
+    names = {path: name for name, (path, origin) in record.origins.items() if origin == disk}
+    names = {path: name for path, name in names.items() if path not in record.files}
+    prefixes = sorted({prefix for path in names for prefix in prefixes_of(path)})
+    lacking = set(agent.call("lacking", paths=prefixes))
+    dropped: dict[str, list[str]] = {}  # the paths of the files, by the topmost missing path
+    for path in names.keys() & lacking:
+        dropped.setdefault(next(p for p in prefixes_of(path) if p in lacking), []).append(path)
+
+    def is_intact(path: str) -> bool:
+        local = directory / names[path]
+        is_inside = local.parent.resolve().is_relative_to(directory)
+        return is_inside and digest_at(local) == record.fetched.get(names[path])
+
+    def supersedes(new: str, old: str) -> bool:
+        successors = [new + path.removeprefix(old) for path in dropped[old]]
+        if not all(path in delivered and path in names for path in successors):
+            return False
+        entries = [Entry.of(directory / names[path]) for path in dropped[old]]
+        old_time = max((entry.modified_ns for entry in entries if entry), default=0)
+        is_newer = all(delivered[path].modified_ns > old_time for path in successors)
+        return is_newer and all(map(is_intact, dropped[old] + successors))
+
+    for old, paths in dropped.items():
+        siblings = [
+            p for p in prefixes if p not in lacking and _without_numbers(p) == _without_numbers(old)
+        ]
+        if any(supersedes(new, old) for new in siblings):
+            for path in paths:
+                local = directory / names[path]
+                local.unlink()
+                del record.fetched[names[path]], record.origins[names[path]]
+                with contextlib.suppress(OSError):  # only empty directories go
+                    for parent in local.parents[: path.removeprefix(old).count("/")]:
+                        parent.rmdir()
+            logger.info("deleted '%s', which the script has replaced on %s", old, agent.host.name)
+            record.save_fetches()
+
+
+@contextlib.contextmanager
+def fetching_early(record: Record, first_host: Callable[[], str | None]) -> Iterator[None]:
+    """Within the block, a thread fetches the finished files of machine 0.
+
+    A failure only postpones a file: the fetch at the end takes all that is missing.
+    """
+    is_over, arrived = threading.Event(), dict[str, Entries]()  # by the id of a host's disk
+
+    def on_bytes(_: int) -> None:
+        if is_over.is_set():
+            raise _Cancelled
+
+    def follow(agent: RemoteClient) -> None:
+        here = arrived.setdefault(agent.call("disk"), {})
+        agent.channel.on_bytes = on_bytes
+        while first_host() == agent.host.name and not is_over.is_set():
+            listed = entries_from(agent.call("finished_results", seconds=EARLY_SECONDS))
+            files = {path: entry for path, entry in listed.items() if not entry.link}
+            if new := {path: entry for path, entry in files.items() if here.get(path) != entry}:
+                places = _fetch_files(record, agent, new)
+                if first_time := [path for path in new if path not in here]:
+                    tops = _list_tops(map(places.name_of, first_time))
+                    logger.info(
+                        "fetched %d new files of %s: %s", len(first_time), agent.host.name, tops
+                    )
+                here.update(new)
+            if new or here.keys() - files.keys():
+                _delete_superseded(record, agent, files)
+                for path in here.keys() - files.keys():
+                    del here[path]
+            is_over.wait(EARLY_SECONDS)
+
+    def run() -> None:
+        has_warned = False
+        while not is_over.wait(EARLY_SECONDS):
+            try:
+                if host := first_host():
+                    with contextlib.closing(Setup(record, host).connect()) as agent:
+                        follow(agent)
+            except NoRoom as error:
+                logger.log(logging.DEBUG if has_warned else logging.WARNING, "%s", error)
+                has_warned = True
+                is_over.wait(12 * EARLY_SECONDS)  # each try hashes all files again
+            except (HostError, OSError, ValueError, _Cancelled) as error:
+                logger.debug("cannot fetch early: %r", error)
+
+    thread = threading.Thread(target=run, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        is_over.set()
+        thread.join(_CANCEL_SECONDS)
 
 
 class _Places:
@@ -138,6 +298,27 @@ class _Places:
             itertools.chain(map(self.name_of, self._paths), self._record.renamed.values())
         )
         return free_name(self.directory, f"{name}.{word}-{self._host.replace('/', '-')}", planned)
+
+    def link(self, path: str, target: str) -> bool:
+        """Makes a link that stays within the project. Returns False if that is not possible."""
+        name = self.name_of(path)
+        local = self.directory / name
+        source = os.path.normpath(os.path.join(os.path.dirname(path), target))
+        destination = (local.parent / target).resolve()
+        is_inside = all(
+            p.is_relative_to(self.directory) for p in (local.parent.resolve(), destination)
+        )
+        means_same = destination == (self.directory / self.name_of(source)).resolve()
+        if os.path.isabs(target) or not (is_inside and means_same and destination.exists()):
+            return False
+        if local.is_symlink() and self._record.fetched.get(name) == f"link to {os.readlink(local)}":
+            local.unlink()
+        if os.path.lexists(local):
+            return local.is_symlink() and os.readlink(local) == target
+        local.parent.mkdir(parents=True, exist_ok=True)
+        local.symlink_to(target)
+        self._record.fetched[name] = f"link to {target}"
+        return True
 
     def publish(self, path: str, partial: Path) -> None:
         """Gives a received file its name."""

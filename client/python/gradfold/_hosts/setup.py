@@ -8,10 +8,11 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from gradfold._hosts import environment
+from gradfold._hosts import environment, paths
 from gradfold._hosts.protocol import Channel, Entries, entries_from
 from gradfold._hosts.record import Record
 from gradfold._hosts.ssh import Host, HostError, Session
+from gradfold._runs.tunnels import LOOPBACK
 
 logger = logging.getLogger("gradfold.hosts")
 
@@ -21,10 +22,19 @@ _PROGRESS_SECONDS = 5.0
 
 _CHECK = """
 echo "$(uname -sm)"
-df -Pk . | awk 'NR == 2 {print $4}'
-for mark in "$bundle/ready" "$packages/ready" "$cache/environments" "$HOME/gradfold-runs"; do
+[ -d "$base" ] || { echo "the directory '$base' of --host-dir does not exist" >&2; exit 1; }
+df -Pk "$base" | awk 'NR == 2 {print $4}'
+for mark in "$bundle/ready" "$packages/ready" "$cache/environments" "$base/gradfold-runs"; do
     if [ -e "$mark" ]; then echo yes; else echo no; fi
 done
+"""
+
+_IN_HOST_DIRECTORY = """
+base={}
+case $base in /*) ;; *) base="$HOME/$base" ;; esac
+cache="$base/.cache/gradfold"
+export XDG_STATE_HOME="$base/.local/state"
+export UV_CACHE_DIR="$base/.cache/uv" UV_PYTHON_INSTALL_DIR="$base/.local/share/uv/python"
 """
 
 _UNPACK = """
@@ -87,7 +97,7 @@ class RemoteClient:
         except (BrokenPipeError, EOFError):
             raise self._session.failure() from None
 
-    def call(self, name: str, **fields: object) -> Any:
+    def call(self, name: str, /, **fields: object) -> Any:
         with self.talking() as channel:
             channel.send([name, fields])
         return self.result()
@@ -120,6 +130,10 @@ def size_of(entries: Entries) -> int:
     return sum(entry.size for entry in entries.values())
 
 
+def _quote_path(path: str) -> str:
+    return f"~/{shlex.quote(path[2:])}" if path.startswith("~/") else shlex.quote(path)
+
+
 class Setup:
     def __init__(self, record: Record, name: str) -> None:
         self.record, self.host = record, Host(name)
@@ -131,10 +145,13 @@ class Setup:
         record, described = self.record, self.record.environment
         python = '"$packages/venv/bin/python"'
         if described.is_given:
-            path = described.python
-            python = f"~/{shlex.quote(path[2:])}" if path.startswith("~/") else shlex.quote(path)
+            python = _quote_path(described.python)
         lines = [
-            'cache="${XDG_CACHE_HOME:-$HOME/.cache}/gradfold"',
+            'base="$HOME"; cache="${XDG_CACHE_HOME:-$HOME/.cache}/gradfold"',
+            _IN_HOST_DIRECTORY.format(_quote_path(record.host_directory))
+            if record.host_directory
+            else "",
+            f'work="$base"/gradfold-runs/{record.name}',
             f'bundle="$cache/bundles/{record.bundle}"',
             f'packages="$cache/environments/{described.name}"',
             f"python={python}",
@@ -166,8 +183,8 @@ class Setup:
             needed += environment.installed_bytes()
         if (free := self._free_bytes) < needed:
             raise HostError(
-                f"the disk of the home directory has {free / 1e9:.1f} GB free, but the run needs "
-                f"{needed / 1e9:.1f} GB. Make room there"
+                f"the disk of '{self.record.host_directory or '~'}' has {free / 1e9:.1f} GB free, "
+                f"but the run needs {needed / 1e9:.1f} GB. Make room there, or use --host-dir"
             )
 
     @property
@@ -212,7 +229,7 @@ class Setup:
 
     def connect(self, checks_gpu: bool = False) -> RemoteClient:
         """Starts a RemoteServer on the host. Call install() first."""
-        work = f'"$HOME"/gradfold-runs/{self.record.name}'
+        work = '"$work"'
         roots = "".join(f":{work}/{shlex.quote(root)}" for root in self.record.environment.roots)
         lines = [
             'python=$(command -v "$python")',
@@ -221,12 +238,13 @@ class Setup:
             f'export PYTHONPATH="$bundle/lib:$packages/extra"{roots}"$earlier"',
             "unset GRADFOLD_LIBRARY",
             f"check_gpu() {{ {_CHECK_GPU} }}; check_gpu" if checks_gpu else "",
-            f'cd /; exec "$python" -m gradfold._hosts.remote {self.record.name}',
+            'cd /; exec "$python" -m gradfold._hosts.remote "$work"',
         ]
         return RemoteClient(self.host, self.host.start(self._script("\n".join(lines))))
 
     def send_files(self, agent: RemoteClient) -> None:
-        answer = agent.call("receive_files", files=self.record.files)
+        files = self.record.sent_files
+        answer = agent.call("receive_files", files=files)
         for path, name in answer["renamed"].items():
             logger.warning(
                 "%s: the script's '%s' is now '%s', because a file of this machine takes its place",
@@ -237,7 +255,7 @@ class Setup:
         missing = entries_from(answer["missing"])
         agent.report_progress("sent", size_of(missing))
         with agent.talking() as channel:
-            channel.send_files(self.record.frozen, {p: self.record.files[p] for p in missing})
+            channel.send_files(self.record.frozen, {path: files[path] for path in missing})
         agent.result()
 
     def start(self, agent: RemoteClient, is_fresh: bool = False) -> tuple[int, str]:
@@ -246,14 +264,19 @@ class Setup:
         arguments = ["--job", record.name, "--nnodes", record.nnodes, *record.options]
         if is_fresh:
             arguments.append("--fresh")
-        if name in record.ports:
+        if record.tunnels:
+            agent.call("install_tunnels", plan=record.tunnels | {"peers": record.peers[name]})
+            arguments += ["--listen", f"{LOOPBACK}:{record.ports[name]}"]
+        elif name in record.ports:
             arguments += ["--listen", f":{record.ports[name]}"]
         if (rank := record.hosts.index(name)) < record.machines:
             arguments += ["--node-rank", str(rank)]
         status, output, covers_reboots = agent.call(
             "start",
             start_id=record.start_id,
-            arguments=[*arguments, "--", *record.command],
+            arguments=[
+                paths.relocated(w, record.directory) for w in (*arguments, "--", *record.command)
+            ],
             variables=record.secrets,
         )
         if status == 0 and not covers_reboots:

@@ -6,13 +6,16 @@ on either machine shows its secrets.
 
 import contextlib
 import getpass
+import logging
 import socket
 import subprocess
 import tempfile
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from typing import IO, TypeVar
+
+logger = logging.getLogger("gradfold.hosts")
 
 T = TypeVar("T")
 Item = TypeVar("Item")
@@ -30,6 +33,7 @@ _READER = 'IFS= read -r script; eval "$(printf %b "$script")"'
 _MARK = b"-- gradfold --\n"  # what comes before it is the greeting of a login script
 _NO_CONNECTION = 255  # the exit status of ssh itself
 _END_SECONDS = 5.0
+_ERROR_LINES = 30  # the last ones of a script that has failed
 
 
 class HostError(Exception):
@@ -87,6 +91,7 @@ class Session:
             )
         if status == _NO_CONNECTION or status < 0:
             return Unreachable(f"the connection is lost: {text or 'ssh has ended'}")
+        text = "\n".join(lines[-_ERROR_LINES:]).rstrip(".")
         return HostError(text or f"a command has ended with exit status {status}")
 
     def _end(self) -> int:
@@ -113,7 +118,7 @@ class Host:
 
     Attributes:
         name: As for ssh, such as "gpu1" or "me@10.0.0.7".
-        address: Where ssh connects. Other hosts may need another address.
+        address, port: Where ssh connects. Other hosts may need another address.
         is_local: The host is this machine and this user, and so needs no ssh server.
     """
 
@@ -121,9 +126,8 @@ class Host:
         self.name = name
         settings = _settings_of(name)
         self.address = settings.get("hostname", name.rpartition("@")[2])
-        is_direct = settings.get("port", "22") == "22" and not (
-            {"proxyjump", "proxycommand"} & settings.keys()
-        )
+        self.port = int(settings.get("port", "22"))
+        is_direct = self.port == 22 and not ({"proxyjump", "proxycommand"} & settings.keys())
         is_own_name = self.address in ("localhost", socket.gethostname().lower())
         self.is_local = is_direct and is_own_name and settings.get("user", _user()) == _user()
 
@@ -161,6 +165,28 @@ def _settings_of(name: str) -> dict[str, str]:
         return {}
     pairs = (line.partition(" ") for line in done.stdout.splitlines())
     return {key: value for key, _, value in pairs}
+
+
+def log_problem(level: int, host: str, text: object) -> None:
+    """Logs each line by itself. The errors of uv have many."""
+    for line in str(text).splitlines():
+        logger.log(level, "%s: %s", host, line)
+
+
+def on_all(names: Sequence[str], function: Callable[[str], T]) -> dict[str, T]:
+    """Calls the function for all hosts at once. Names each problem, and then raises HostError."""
+    results, failures = {}, {}
+    for name, future in zip(names, in_threads(function, names)):
+        try:
+            results[name] = future.result()
+        except (HostError, OSError) as error:
+            first = next((host for host, text in failures.items() if text == str(error)), None)
+            is_repeated = first is not None and "\n" in str(error)
+            log_problem(logging.ERROR, name, f"the same as {first}" if is_repeated else error)
+            failures[name] = str(error)
+    if failures:
+        raise HostError(f"cannot start, because of {', '.join(failures)}")
+    return results
 
 
 def in_threads(function: Callable[[Item], T], items: Iterable[Item]) -> "list[Future[T]]":

@@ -98,6 +98,7 @@ class RunOptions:
     is_on_host: bool  # `gradfold run --hosts` has started this launcher
     env: list[tuple[str, str]]  # names and values
     python: str | None
+    host_dir: str | None
     yes: bool
     detach: bool
     notify: str | None
@@ -122,7 +123,7 @@ class RunOptions:
     def for_hosts(self) -> list[str]:
         """Returns the options without those that `--hosts` uses up, or sets for each host."""
         parser = Parser("run", "", "")
-        for names in ("--hosts", "--env", "--python", "--nnodes", "-j --job"):
+        for names in ("--hosts", "--host-dir", "--env", "--python", "--nnodes", "-j --job"):
             parser.add(names)
         for names in ("--yes", "--fresh", "--detach"):
             parser.add(names, action="store_true")
@@ -459,7 +460,13 @@ def _add_host_options(parser: Parser) -> None:
         metavar="PATH",
         help="an interpreter that the hosts have, in place of a new environment",
     )
-    parser.add("--yes", action="store_true", help="agree to copies of over 1 GB")
+    parser.add(
+        "--host-dir",
+        metavar="DIR",
+        help="where the hosts keep the project, the environment and the checkpoints, such as the "
+        "volume of a rented container [default: the home directory]",
+    )
+    parser.add("--yes", action="store_true", help="agree to send over 1 GB")
 
 
 def _check_host_options(parser: Parser, args: argparse.Namespace) -> None:
@@ -468,6 +475,8 @@ def _check_host_options(parser: Parser, args: argparse.Namespace) -> None:
     if not count:
         if args.env or args.python or args.yes:
             parser.error("--env, --python and --yes need --hosts")
+        if args.host_dir:
+            parser.error("--host-dir needs --hosts")
     elif args.nnodes.max > count:
         parser.error(f"--nnodes asks for {args.nnodes.max} machines, but --hosts names {count}")
     elif args.nnodes.max == 1 < count:

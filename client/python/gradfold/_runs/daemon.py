@@ -27,6 +27,7 @@ from typing import NamedTuple
 
 from gradfold._runs import crontab, notify, run_directory
 from gradfold._runs.run_directory import LogFile, Redactor, RunDirectory
+from gradfold._runs.tunnels import Tunnels
 from gradfold._util.exit_status import ExitStatus
 
 PAUSES = (2, 10, 30, 60)  # seconds after each short life of a launcher in a row; the last repeats
@@ -151,6 +152,10 @@ class _Daemon:
     def run(self) -> int:
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             signal.signal(number, self._on_signal)
+        try:
+            Tunnels(self._files.directory).keep_open(self._say)
+        except OSError as error:
+            self._say(f"cannot open the tunnels to the other hosts: {error}")
         while self._files.launchers() and not self._is_over:  # one may outlive a killed daemon
             time.sleep(_POLL_SECONDS)
         if self._is_over:
@@ -204,7 +209,7 @@ class _Daemon:
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
                 cwd=start.directory,
-                env=start.variables | variables,
+                env={"PYTHONUNBUFFERED": "1"} | start.variables | variables,  # as at a terminal
                 pass_fds=[writer],
             )
         except OSError as error:

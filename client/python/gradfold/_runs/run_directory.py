@@ -12,6 +12,7 @@
     exit-status         of the launcher that has ended the run
     attempt, success    this machine's last attempt and rank. Is renamed when its workers succeed
     dashboard           its address, for `gradfold run --hosts`
+    tunnels/            the key and the peers of tunnels to other hosts
     secret              a copy of the one that this machine has made for the job
 """
 
@@ -28,6 +29,7 @@ from pathlib import Path
 from typing import Any
 
 from gradfold._runs import crontab
+from gradfold._runs.tunnels import Tunnels
 from gradfold._util.files import fsync_directory, is_locked, state_home, write_atomically
 
 VARIABLE = "GRADFOLD_KEPT_IN"  # the directory, in a launcher that the daemon has started
@@ -155,6 +157,8 @@ class RunDirectory:
             crontab.remove(self.script)
         for path in (self.script, self.secret):
             path.unlink(missing_ok=True)
+        with contextlib.suppress(OSError):  # the next stop from the starting machine tries again
+            Tunnels(self.directory).remove()
 
 
 # -- Logs -----------------------------------------------------------------------------------------

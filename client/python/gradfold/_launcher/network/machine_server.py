@@ -13,7 +13,6 @@ import secrets
 import shutil
 import socket
 import subprocess
-import sys
 import sysconfig
 import threading
 import time
@@ -26,6 +25,7 @@ from gradfold._client.client import Client, narrow
 from gradfold._launcher.network import addresses
 from gradfold._launcher.network.join import ServerKeys
 from gradfold._util import env
+from gradfold._util.processes import dying_with_parent
 
 logger = logging.getLogger(__name__)
 
@@ -35,18 +35,6 @@ PROBE_SECONDS = 5.0  # between two pings, and the timeout of each
 _SILENT_PROBES = 9
 _MAX_SOCKET_PATH = 107
 _ANY_LOCAL_PORT = f"{addresses.LOOPBACK}:0"
-
-_DIE_WITH_LAUNCHER = """import ctypes, os, sys
-ctypes.CDLL(None).prctl(1, 9)
-if os.getppid() == int(sys.argv[1]): os.execvp(sys.argv[2], sys.argv[2:])"""
-
-
-def dying_with_launcher(*command: str) -> list[str]:
-    """Returns arguments with which Python becomes the command.
-
-    The kernel kills the command when the thread that has started it ends, also after SIGKILL.
-    """
-    return ["-I", "-S", "-c", _DIE_WITH_LAUNCHER, str(os.getpid()), *command]
 
 
 class MachineServer:
@@ -201,7 +189,7 @@ class MachineServer:
         token_key = base64.urlsafe_b64encode(self._keys.token_key).rstrip(b"=")
         _write_secret(self._directory / "identity.seed", self._keys.tls_seed)
         _write_secret(self._directory / "root.token", b"gf1,key=%s\n" % token_key)
-        command = dying_with_launcher(
+        command = dying_with_parent(
             self._gradfoldd,
             *(f"--listen={addresses.joined(interface, port)}" for interface in self._interfaces),
             f"--unix={self._socket or 'off'}",
@@ -222,7 +210,7 @@ class MachineServer:
             variables["GRADFOLDD_IO_THREADS"] = threads
         with open(log, "wb") as file:
             self._process = process = subprocess.Popen(
-                [sys.executable, *command],
+                command,
                 env=variables | {"GRADFOLDD_ADMIN_KEY": self._dashboard_key},
                 stdin=subprocess.DEVNULL,
                 stdout=file,

@@ -38,7 +38,6 @@ from gradfold._launcher import threads
 from gradfold._launcher.core import events, last_copy
 from gradfold._launcher.errors import AttemptAborted, LaunchError
 from gradfold._launcher.network import links, master_address, session
-from gradfold._launcher.network.machine_server import dying_with_launcher
 from gradfold._launcher.network.rendezvous import Rendezvous
 from gradfold._launcher.network.shard_servers import ShardServers
 from gradfold._launcher.options import RunOptions
@@ -52,6 +51,7 @@ from gradfold._runs.run_directory import STOP_SIGNAL
 from gradfold._torch_utils import compat, gpus, internals
 from gradfold._util import env
 from gradfold._util.exit_status import ExitStatus
+from gradfold._util.processes import dying_with_parent
 from gradfold.distributed._store import Store
 
 logger = logging.getLogger(__name__)
@@ -361,7 +361,8 @@ class ElasticAgent:
     def _run_workers(self, launch: _Launch, config: LaunchConfig) -> None:
         with lifeline.offered(self._lifeline_path):
             try:
-                elastic_launch(config, sys.executable)(*dying_with_launcher(*self._command))
+                python, *arguments = dying_with_parent(*self._command)
+                elastic_launch(config, python)(*arguments)
                 self._await_helpers(launch)
             finally:
                 if not isinstance(sys.exc_info()[1], KeyboardInterrupt):  # the third Ctrl-C
