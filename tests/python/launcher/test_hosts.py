@@ -18,7 +18,7 @@ from pages import pasted
 from server import wait_until
 from ssh_hosts import USER, Hosts
 
-from gradfold._hosts import controller, environment, follow, project, ssh
+from gradfold._hosts import controller, follow, project, ssh
 from gradfold._hosts.ssh import HostError, Session, Unreachable
 
 PROGRAM = """
@@ -293,31 +293,3 @@ def test_which_files_travel(tmp_path, monkeypatch, is_repository):
     monkeypatch.chdir(tmp_path)
     arguments = ["train.py", "--data=data/named", "./named.bin", ".", "", sys.executable]
     assert sorted(project.files_to_send(tmp_path, arguments)) == sorted([*sent, "link"])
-
-
-def test_packages_that_no_index_has_are_named(tmp_path, monkeypatch):
-    def editable(path):
-        return json.dumps({"url": f"file://{path}", "dir_info": {"editable": True}})
-
-    site, work = tmp_path / "site", tmp_path / "work"
-    write(work, {"src/own/__init__.py": ""})
-    write(
-        site,
-        {
-            "torch-2.9.1+cu126.dist-info/INSTALLER": "pip",
-            "own-1.dist-info/direct_url.json": editable(work),
-            "gradfold-1.dist-info/direct_url.json": editable("/elsewhere"),
-        },
-    )
-    monkeypatch.setattr(environment, "_metadata_directories", lambda: sorted(site.iterdir()))
-    described = environment.describe(work, None)
-    assert described.files == {"requirements.txt": "torch==2.9.1+cu126\n"}
-    assert described.roots == ["src"] and "--torch-backend=cu126" in described.options
-
-    foreign = {
-        "mkl-1.dist-info/INSTALLER": "conda",
-        "lib-1.dist-info/direct_url.json": editable("/a"),
-    }
-    write(site, foreign)
-    with pytest.raises(HostError, match=r"lib \(editable, in /a\), mkl \(conda\).*--python PATH"):
-        environment.describe(work, None)

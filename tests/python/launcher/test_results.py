@@ -57,10 +57,10 @@ class Laptop:
         monkeypatch.chdir(self.project)
         monkeypatch.setenv("HOME", str(folder / "host"))
         monkeypatch.setenv("XDG_STATE_HOME", str(folder / "state"))
-        described = environment.describe(self.project, "python")
+        described = environment.describe(self.project, "python", self.project)
         monkeypatch.setattr(environment, "describe", lambda *_: described)
         monkeypatch.setattr(environment, "make_bundle", lambda path: path)
-        monkeypatch.setattr(controller.project, "_not_ignored", lambda _: [])
+        monkeypatch.setattr(controller.project, "not_ignored", lambda _: [])
 
     def start(self, job, sent=()):
         """Returns the working directory on the host."""

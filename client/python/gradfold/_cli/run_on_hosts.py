@@ -27,6 +27,7 @@ def main(options: RunOptions, default_name: str) -> int:
         variables=dict(options.env),
         host_directory=options.host_dir or "",
         python=options.python,
+        sends=options.send,
         port=addresses.split(options.listen)[1] if has_servers else None,
         is_fresh=options.fresh,
         detaches=options.detach,

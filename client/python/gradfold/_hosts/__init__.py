@@ -1,7 +1,7 @@
 """`gradfold run --hosts`: one command sets all machines up over ssh, and watches their training.
 
 1. The starting machine freezes a copy of the project's files (`project`), and describes its Python
-   environment (`environment`). Both go into the record of the run (`record`).
+   environment (`environment`, `packages`, `indexes`). Both go into the run's record (`record`).
 2. A shell script checks each host, unpacks gradfold and uv, and builds the environment (`ssh`,
    `setup`). From then on, a small Python program answers on each host (`remote`).
 3. The hosts get the files, find out how they reach each other (`network`), and call `gradfold run

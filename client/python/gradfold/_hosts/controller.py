@@ -30,6 +30,7 @@ class Request(Job):
 
     Attributes:
         python: Of --python.
+        sends: The paths of --send.
         port: Of --listen, or 0. None if the hosts need not reach each other.
         agrees: To copies of any size.
     """
@@ -39,6 +40,7 @@ class Request(Job):
     is_fresh: bool
     detaches: bool
     agrees: bool
+    sends: Sequence[str] = ()
 
 
 class _Left(BaseException):
@@ -124,6 +126,8 @@ def _consent(agrees: bool, what: str) -> bool:
 
 def _describe(request: Request, before: Record | None) -> Record:
     directory = Path.cwd()
+    project.check_directory(directory, request.sends)
+    described = environment.describe(directory, request.python, record.wheels_directory())
     run = Record(
         name=request.name,
         directory=str(directory),
@@ -133,12 +137,14 @@ def _describe(request: Request, before: Record | None) -> Record:
         nnodes=request.nnodes,
         machines=request.machines,
         variables=request.variables,
-        environment=environment.describe(directory, request.python),
+        environment=described,
         bundle=environment.make_bundle(record.root() / "bundles").stem,
-        files=project.files_to_send(directory, request.command),
+        files=project.files_to_send(directory, request.command, request.sends, described.sources),
         start_id=secrets.token_hex(8),
         host_directory=request.host_directory,
     )
+    project.report(directory, run.command, run.files)
+    environment.report_variables(run.variables)
     is_continued = before and not (before.is_complete or request.is_fresh)
     if before and is_continued and before.directory == run.directory:
         run.fetched, run.origins, run.renamed = before.fetched, before.origins, before.renamed
@@ -223,6 +229,12 @@ def _check_named_paths(run: Record, agent: RemoteClient) -> None:
         if os.path.isfile(path):
             raise HostError(f"this host lacks '{path}', which an argument names. {remedy}")
         logger.warning("%s: lacks '%s', which an argument names. %s", agent.host.name, path, remedy)
+    # A word of a configuration may be a path by accident, so these get only a warning.
+    named_by = project.configured_paths(run.command)
+    outside = [path for path in named_by if not Path(path).resolve().is_relative_to(run.directory)]
+    if lacking := agent.call("lacking", paths=outside):
+        names, config = project.listed(lacking), named_by[lacking[0]]
+        logger.warning("%s: lacks %s, which '%s' names. %s", agent.host.name, names, config, remedy)
 
 
 # -- Watching -------------------------------------------------------------------------------------

@@ -1,36 +1,47 @@
 """The software that the hosts get: a description of the Python environment, and gradfold itself.
 
-uv builds the environment. gradfold is not installed in it, but copied with uv as a *bundle*, and
-found through PYTHONPATH. So it also works with an interpreter that a host has already.
+uv builds the environment. Each package that is installed here takes one of three ways:
+
+1. The index gives the same version, if pip or uv has installed the package from an index.
+2. What an index cannot give travels as it is installed, packed as a wheel again. The code of an
+   editable package within the working directory travels with that directory instead.
+3. A build that works only on this machine gets a *substitute*: the index's build of that version,
+   with its dependencies. Examples are conda's compiled packages, and PyTorch for the CPU.
+
+gradfold is not installed in the environment, but copied with uv as a *bundle*, and found through
+PYTHONPATH. So it also works with an interpreter that a host has already.
 """
 
-import csv
-import hashlib
 import importlib.metadata
 import importlib.util
 import io
-import json
+import logging
 import os
 import re
 import shutil
-import site
 import sys
 import sysconfig
 import tarfile
-import urllib.parse
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from gradfold._hosts import indexes, packages, project
+from gradfold._hosts.packages import Package, digest
 from gradfold._hosts.ssh import HostError
 from gradfold._util import gradfoldctl
+
+logger = logging.getLogger("gradfold.hosts")
 
 NEEDED = ("cffi", "numpy", "xxhash")  # by gradfold
 _PACKAGES = ("gradfold", "_gradfold_startup")
 _OWN = ("gradfold", "uv")
-_INSTALLERS = ("pip", "setuptools", "wheel")  # conda brings them, but an index has them, too
 _SCRIPT = "#!/usr/bin/env python3\nimport sys\nfrom gradfold._cli import main\nsys.exit(main())\n"
-_LOCAL_SOURCE = re.compile(
-    r'name = "([^"]+)"\n(?:version = .*\n)?source = \{ (editable|directory|path) = "([^"]*)"'
+_TORCH_RELEASE = re.compile(r"[\d.]+(?:post\d+)?\+(cpu|xpu|cu\d+|rocm[\d.]+)")  # as 2.9.1+cu126
+_TORCH_PACKAGES = ("torch", "torchaudio", "torchcodec", "torchvision")
+_WELL_KNOWN_VARIABLES = re.compile(
+    r"(HF|HUGGING_FACE|TRANSFORMERS|WANDB|MLFLOW|MODELSCOPE|NCCL|PYTORCH|ACCELERATE)_\w+"
+    r"|\w+_VISIBLE_DEVICES|\w*(MAX|MIN)_PIXELS|TOKENIZERS_PARALLELISM|(?i:https?_proxy)"
 )
 
 
@@ -40,125 +51,177 @@ class Environment:
 
     Attributes:
         python: The path of --python, or the version that uv uses, such as "3.11".
-        files: What uv reads, by the names of the files.
+        files: What uv reads, by the names of the files. requirements.txt has the packages of the
+            index. The run cannot start without those of substitutes.txt, but can without those of
+            optional.txt, which are substitutes, too.
         options: Further ones of `uv pip install`.
+        wheels: The paths of the packed packages, below the directory of wheels.
         roots: For PYTHONPATH, relative to the working directory: its own editable packages.
+        sources: The files of those editable packages, of which git may ignore some.
+        index_variables: Make uv use the user's indexes. They may hold passwords.
     """
 
     python: str
     is_given: bool = False
     files: dict[str, str] = field(default_factory=dict)
     options: list[str] = field(default_factory=list)
+    wheels: list[str] = field(default_factory=list)
     roots: list[str] = field(default_factory=list)
+    sources: list[str] = field(default_factory=list)
+    index_variables: dict[str, str] = field(default_factory=dict)
 
     @property
     def name(self) -> str:
-        return _digest([self.python, self.files, self.options])
+        return digest([self.python, self.files, self.options, *self.wheels])
 
 
-def _digest(fields: object) -> str:
-    return hashlib.sha256(json.dumps(fields).encode()).hexdigest()[:16]
+def describe(directory: Path, python: str | None, store: Path) -> Environment:
+    """Packs the packages that no index has into `store`, and logs what travels in which way.
 
-
-def describe(directory: Path, python: str | None) -> Environment:
-    """Raises HostError if a package is not from a package index."""
+    Raises:
+        HostError: The script needs a package that cannot travel.
+    """
+    own = indexes.find(directory)
+    if own.hosts:
+        logger.info("the hosts use your package index at %s", project.listed(own.hosts))
     if python:
-        return Environment(python, is_given=True)
-    environment = Environment(f"{sys.version_info.major}.{sys.version_info.minor}")
-    if (directory / "uv.lock").exists():
-        foreign = _read_lock(directory, environment)
-    else:
-        foreign = _read_installed(directory, environment)
-    if foreign:
-        named = ", ".join(foreign[:8]) + (f" and {len(foreign) - 8} more" if foreign[8:] else "")
+        return Environment(python, is_given=True, index_variables=own.variables)
+    version = f"{sys.version_info.major}.{sys.version_info.minor}"
+    environment = Environment(version, index_variables=own.variables)
+    installed = [package for package in packages.installed() if package.name not in _OWN]
+    needed = _needed(installed, directory)
+    lines: dict[str, list[str]] = {
+        "requirements.txt": [],
+        "substitutes.txt": [],
+        "optional.txt": [],
+    }
+    to_pack: list[tuple[Package, dict[str, Path]]] = []
+    substituted, left_out, lost = [], [], []
+    for package in installed:
+        name, release = package.name, _TORCH_RELEASE.fullmatch(package.version)
+        build = release[1] if release and (name in _TORCH_PACKAGES or release[1] == "cpu") else ""
+        if package.source:
+            if modules := package.editable_modules():
+                code = _place_editable(modules, directory, environment)
+                to_pack.append((package, package.installed_files() | code))
+            elif name in needed and not package.source.is_dir():
+                lost.append(f"{name} (editable, in {package.source})")
+            else:
+                left_out.append(name)
+        elif _is_of_system(package) and name not in needed:
+            left_out.append(name)
+        elif build == "cpu" or _is_of_system(package) or _is_bound_to_conda(package):
+            file = "substitutes.txt" if name in needed else "optional.txt"
+            lines[file].append(f"{name}=={package.version.partition('+')[0]}")
+            substituted.append(name)
+        elif package.recorded and not build and _is_in_no_index(package, own):
+            to_pack.append((package, package.installed_files()))
+        else:
+            lines["requirements.txt"].append(f"{name}=={package.version}")
+            if name == "torch" and build:
+                environment.options = [f"--torch-backend={build}"]
+    if lost:
         raise HostError(
-            f"cannot build this environment on the hosts, because it has packages that are not "
-            f"from a package index: {named}. Install them on the hosts, and name that "
-            "interpreter with --python PATH"
+            f"cannot send {project.listed(lost)}: the source directory is gone. Install the "
+            "package again, or uninstall it"
         )
+    environment.files = {name: "".join(f"{x}\n" for x in texts) for name, texts in lines.items()}
+    environment.wheels = [package.pack(files, store) for package, files in to_pack]
+    for entry in filter(None, os.environ.get("PYTHONPATH", "").split(":")):
+        if not project.is_outside(root := os.path.relpath(os.path.realpath(entry), directory)):
+            environment.roots.append(root)
+    environment.roots = list(dict.fromkeys(environment.roots))
+
+    if to_pack:
+        names = project.listed([package.name for package, _ in to_pack])
+        size = sum((store / wheel).stat().st_size for wheel in environment.wheels)
+        logger.info("packages that travel as installed here (%.1f MB): %s", size / 1e6, names)
+    if substituted:
+        names = project.listed(substituted)
+        logger.info("packages that the hosts get in the index's build, not in yours: %s", names)
+    if left_out:
+        logger.info("packages that seem unused, and stay here: %s", project.listed(left_out))
     return environment
 
 
-def _add_root(directory: Path, source: Path, environment: Environment) -> bool:
-    """Returns False if a package's source is not within the working directory."""
-    if not (source.is_dir() and source.resolve().is_relative_to(directory)):
+def _is_of_system(package: Package) -> bool:
+    """True for a package of apt or dnf, or of `setup.py install`: its files are not listed."""
+    has_list = package.recorded or (package.info / "installed-files.txt").exists()
+    if package.installer in ("pip", "uv", "conda") or package.source:
         return False
-    root = source / "src" if (source / "src").is_dir() else source
-    environment.roots.append(os.path.relpath(root.resolve(), directory))
-    return True
+    if (Path(sys.base_prefix) / "conda-meta").exists() and package.info.suffix == ".egg-info":
+        return False
+    is_in_system = package.site.is_relative_to("/usr/lib")
+    return not has_list or is_in_system or package.installer in ("debian", "rpm")
 
 
-def _read_lock(directory: Path, environment: Environment) -> list[str]:
-    environment.files = {
-        name: (directory / name).read_text("utf-8") for name in ("uv.lock", "pyproject.toml")
-    }
-    return [
-        f"{name} ({path})"
-        for name, _, path in _LOCAL_SOURCE.findall(environment.files["uv.lock"])
-        if name not in _OWN and not _add_root(directory, directory / path, environment)
-    ]
+def _is_bound_to_conda(package: Package) -> bool:
+    """True if conda's package cannot be packed: it uses conda's libraries, or lists no files."""
+    if package.info.suffix == ".egg-info":
+        return not (package.info / "installed-files.txt").exists()
+    return package.installer == "conda" and (package.is_compiled or not package.recorded)
 
 
-def _metadata_directories() -> list[Path]:
-    """Of two packages with one name, Python takes the last one of this list."""
-    sites = dict.fromkeys(sysconfig.get_path(name) for name in ("purelib", "platlib"))
-    if site.ENABLE_USER_SITE:
-        sites[site.getusersitepackages()] = None
-    patterns = ("*.dist-info", "*.egg-info", "*.egg-link")
-    return [
-        path for top in sites for pattern in patterns for path in sorted(Path(top).glob(pattern))
-    ]
+def _is_in_no_index(package: Package, own: indexes.Indexes) -> bool:
+    is_built_here = any("-linux_" in tag for tag in package.tags)  # an index has manylinux_
+    return (
+        package.has_url
+        or package.installer == "conda"
+        or is_built_here
+        or (package.info / "uv_build.json").exists()
+        or "+" in package.version
+        or own.has_local(package.name, package.version)
+    )
 
 
-def _text_of(path: Path) -> str:
-    return path.read_text("utf-8").strip() if path.is_file() else ""
+def _needed(installed: list[Package], directory: Path) -> set[str]:
+    """Returns the packages that the project imports or that pip's packages require, and theirs."""
+    imported = {"torch", *NEEDED}
+    for path in project.not_ignored(directory):
+        if path.endswith(".py") and not project.is_private(directory, path):
+            text = packages.text_of(directory / path)
+            imported.update(re.findall(r"(?m)^[ \t]*(?:from|import) +(\w+)", text))
+    by_name = {package.name: package for package in installed}
+    pending = [package.name for package in installed if package.modules & imported]
+    for package in installed:
+        if package.installer in ("pip", "uv") or package.source:
+            pending += package.requirements
+    needed = set()
+    while pending:
+        if (name := pending.pop()) in by_name and name not in needed:
+            needed.add(name)
+            pending += by_name[name].requirements
+    return needed
 
 
-def _read_installed(directory: Path, environment: Environment) -> list[str]:
-    versions, foreign = {}, []
-    for path in _metadata_directories():
-        name, version, *_ = (*path.stem.split("-"), "")
-        origin = json.loads(_text_of(path / "direct_url.json") or "{}")
-        installer = _text_of(path / "INSTALLER")
-        if name.lower() in _OWN:
-            continue
-        if origin.get("dir_info", {}).get("editable") or path.suffix == ".egg-link":
-            source = urllib.parse.unquote(origin.get("url", "")).removeprefix("file://")
-            source = source or _text_of(path).splitlines()[0]
-            if not _add_root(directory, Path(source), environment):
-                foreign.append(f"{name} (editable, in {source})")
-        elif name in _INSTALLERS and (origin or installer not in ("pip", "uv")):
-            versions[name] = ""
-        elif installer == "conda":
-            foreign.append(f"{name} (conda)")
-        elif origin:
-            foreign.append(f"{name} (from a file or a URL)")
-        elif installer in ("debian", "rpm") or not (
-            path.suffix == ".dist-info" or (path / "installed-files.txt").exists()
-        ):
-            foreign.append(f"{name} (not installed by pip or uv)")
+def _place_editable(
+    modules: dict[str, Path], directory: Path, environment: Environment
+) -> dict[str, Path]:
+    """Returns the files for the package's wheel. Modules of the working directory stay out of it,
+    so that an edit does not build the environment again."""
+    packed = {}
+    for name, path in modules.items():
+        relative = os.path.relpath(path, directory)
+        files = packages.source_files({name: path})
+        is_sent = not (project.is_outside(relative) or project.is_private(directory, relative))
+        if is_sent and path.name == name:
+            environment.roots.append(os.path.dirname(relative) or ".")
+            environment.sources += [os.path.relpath(file, directory) for file in files.values()]
         else:
-            versions[name.lower()] = version
+            packed |= files
+    return packed
 
-    # PyTorch's own index has builds such as 2.9.1+cu126. A host with a GPU cannot use a CPU build,
-    # so it gets the usual one, with the further packages that this needs.
-    build = versions.get("torch", "").partition("+")[2]
-    if build == "cpu":
-        versions = {name: version.removesuffix("+cpu") for name, version in versions.items()}
-    else:
-        environment.options = ["--no-deps", *([f"--torch-backend={build}"] if build else [])]
-    lines = [f"{name}=={version}" if version else name for name, version in versions.items()]
-    environment.files = {"requirements.txt": "".join(f"{line}\n" for line in sorted(lines))}
-    return foreign
+
+def report_variables(sent: Collection[str]) -> None:
+    """Logs the names of well-known variables that are set here, and that the hosts do not get."""
+    names = sorted(filter(_WELL_KNOWN_VARIABLES.fullmatch, os.environ.keys() - set(sent)))
+    if names:
+        logger.info("variables that stay here: %s. --env NAME sends one", project.listed(names, 12))
 
 
 def installed_bytes() -> int:
     """The size of this machine's packages, as an estimate for the hosts."""
-    total = 0
-    for path in _metadata_directories():
-        for row in csv.reader(_text_of(path / "RECORD").splitlines()):
-            total += int(row[-1]) if row and row[-1].isdecimal() else 0
-    return total
+    return sum(package.size_bytes for package in packages.installed())
 
 
 # -- The bundle -----------------------------------------------------------------------------------
@@ -189,7 +252,7 @@ def make_bundle(directory: Path) -> Path:
     """Returns a tar file in the directory. The C library must be loaded. Raises HostError."""
     files = _bundle_files()
     stamps = [[name, path.stat().st_size, path.stat().st_mtime_ns] for name, path in files.items()]
-    bundle = directory / f"{_digest(stamps)}.tar"
+    bundle = directory / f"{digest(stamps)}.tar"
     if bundle.exists():
         return bundle
     distribution = importlib.metadata.distribution("gradfold")

@@ -2,6 +2,7 @@
 
 ~/.local/state/gradfold-hosts/
     bundles/HASH.tar      gradfold and uv
+    wheels/HASH/*.whl     the packages that no index has
     runs/NAME/run.json    the record, with the secret and the values of --env
     runs/NAME/files/      the project's files as they were at the start
 """
@@ -25,6 +26,10 @@ _EXPIRY_SECONDS = 30 * 24 * 3600  # of a run whose results are here
 
 def root() -> Path:
     return run_directory.root().with_name("gradfold-hosts")
+
+
+def wheels_directory() -> Path:
+    return root() / "wheels"
 
 
 @dataclass
@@ -174,13 +179,14 @@ class Record(Job):
 
 
 def prepare_root() -> None:
-    """Also deletes the runs that were complete long ago, and bundles that no run needs."""
+    """Also deletes the runs that were complete long ago, and unused bundles and wheels."""
     root().parent.mkdir(parents=True, exist_ok=True)
     root().mkdir(0o700, exist_ok=True)
     for record in Record.all():
         if record.is_complete and time.time() > record.saved_time + _EXPIRY_SECONDS:
             shutil.rmtree(record.frozen.parent, ignore_errors=True)
     needed = {record.bundle_path for record in Record.all()}
-    for path in set(root().glob("bundles/*")) - needed:
+    needed |= {wheels_directory() / w for record in Record.all() for w in record.environment.wheels}
+    for path in {*root().glob("bundles/*"), *wheels_directory().glob("*/*")} - needed:
         if time.time() > path.stat().st_mtime + _EXPIRY_SECONDS:
             path.unlink()

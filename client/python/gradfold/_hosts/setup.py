@@ -4,13 +4,14 @@ import contextlib
 import logging
 import platform
 import shlex
+import tarfile
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from gradfold._hosts import environment, paths
+from gradfold._hosts import environment, indexes, paths
 from gradfold._hosts.protocol import Channel, Entries, entries_from
-from gradfold._hosts.record import Record
+from gradfold._hosts.record import Record, wheels_directory
 from gradfold._hosts.ssh import Host, HostError, Session
 from gradfold._runs.tunnels import LOOPBACK
 
@@ -52,23 +53,78 @@ sync
 [ -e "$bundle/ready" ] || mv -T "$new" "$bundle" || [ -e "$bundle/ready" ]
 """
 
-# Hosts may share a home directory, so one builds, and the others wait.
+# A wheel appears under its name only when it is whole.
+_UNPACK_WHEELS = """
+mkdir -p "$cache/wheels"
+new=$(mktemp -d "$cache/wheels/new.XXXXXX")
+trap 'rm -rf "$new"' EXIT
+tar -x -o -C "$new"
+sync
+cd "$new"
+for wheel in */*.whl; do
+    mkdir -p "../${wheel%/*}"
+    mv "$wheel" "../$wheel"
+done
+"""
+
+# Hosts may share a home directory, so one builds, and the others wait. Each line of the standard
+# output is a warning for the user.
 _BUILD = """
 mkdir -p "$packages"
 cd "$packages"
 exec 9>lock
 flock 9
 [ ! -e ready ] || exit 0
-{write_files}
 uv="$bundle/bin/uv"
-{{
-    {commands}
-}} || {{
+fail() {
     echo "uv cannot build the environment. --python PATH uses one that the hosts have" >&2
     exit 1
-}}
-sync
-touch ready
+}
+install() { "$uv" -q pip install --compile-bytecode --python "$python" "$@"; }
+has_gpu() { [ -e /proc/driver/nvidia/version ] || nvidia-smi -L >/dev/null 2>&1; }
+has_headers() {
+    [ -e "$("$python" -c 'import sysconfig as s; print(s.get_config_var("INCLUDEPY"))')/Python.h" ]
+}
+"""
+
+# Triton needs Python.h, which uv's own Python has, and the system's often lacks.
+_MAKE_VENV = """
+make_venv() { "$uv" -q venv --clear --no-project --python "$version" "$@" venv; }
+make_venv || fail
+if has_gpu && ! has_headers; then make_venv --managed-python 2>/dev/null || make_venv || fail; fi
+"""
+
+# Finds the substitutes that the index lacks, before anything is installed.
+_CHOOSE_SUBSTITUTES = """
+cat substitutes.txt optional.txt >chosen.txt
+if [ -s chosen.txt ] && ! install --dry-run --no-build -r chosen.txt 2>/dev/null; then
+    cp substitutes.txt chosen.txt
+    if [ -s chosen.txt ] && ! install --dry-run -r chosen.txt; then
+        echo "The index has no substitute for a package of conda or of the system." \\
+            "On the starting machine, install that package with pip" >&2
+        fail
+    fi
+    lacking=
+    for package in $(cat optional.txt); do
+        if install --dry-run --no-build -r chosen.txt "$package" 2>/dev/null; then
+            echo "$package" >>chosen.txt
+        else
+            lacking="$lacking $package"
+        fi
+    done
+    [ -z "$lacking" ] || echo "does not get$lacking, for which the index has no wheel." \\
+        "If the script needs such a package, install it with pip on the starting machine"
+fi
+"""
+
+# Only a warning, because many scripts never use Triton.
+_CHECK_TRITON = """
+if has_gpu && "$python" -c 'import importlib.util as u; exit(not u.find_spec("triton"))'; then
+    why="which Triton and torch.compile need"
+    [ -n "$CC$(command -v gcc || command -v clang)" ] ||
+        echo "has no C compiler, $why. Install gcc there"
+    has_headers || echo "has no Python.h, $why. Install python3-dev there"
+fi
 """
 
 _CHECK_GPU = """
@@ -132,6 +188,18 @@ def size_of(entries: Entries) -> int:
 
 def _quote_path(path: str) -> str:
     return f"~/{shlex.quote(path[2:])}" if path.startswith("~/") else shlex.quote(path)
+
+
+def _tar_of_wheels(names: list[str]) -> Iterator[bytes]:
+    for name in names:
+        path, member = wheels_directory() / name, tarfile.TarInfo(name)
+        member.size = path.stat().st_size
+        yield member.tobuf()
+        with open(path, "rb") as file:
+            while chunk := file.read(1 << 20):
+                yield chunk
+        yield bytes(-member.size % tarfile.BLOCKSIZE)
+    yield bytes(2 * tarfile.BLOCKSIZE)
 
 
 class Setup:
@@ -199,33 +267,49 @@ class Setup:
                 self.host.run(self._script(_UNPACK), iter(lambda: tar.read(1 << 20), b""))
         if not self._has_packages:
             start_time = time.monotonic()
+            self._send_wheels()
             logger.info("%s: uv builds the environment, which may take minutes", self.host.name)
-            self.host.run(self._script(self._build_script()))
+            try:
+                warnings = self.host.run(self._script(self._build_script()))
+            except HostError as error:
+                raise type(error)(indexes.without_passwords(str(error))) from None
+            for line in warnings.splitlines():
+                logger.warning("%s: %s", self.host.name, line)
             seconds = time.monotonic() - start_time
             logger.info("%s: the environment is ready after %.0f s", self.host.name, seconds)
         self._has_bundle = self._has_packages = True
 
+    def _send_wheels(self) -> None:
+        """Sends the wheels that the host has not got for an earlier environment."""
+        if not (wheels := self.record.environment.wheels):
+            return
+        script = f'for w in {shlex.join(wheels)}; do [ -e "$cache/wheels/$w" ] || echo "$w"; done'
+        if missing := self.host.run(self._script(script)).splitlines():
+            self.host.run(self._script(_UNPACK_WHEELS), _tar_of_wheels(missing))
+
     def _build_script(self) -> str:
-        described, needed = self.record.environment, " ".join(environment.NEEDED)
-        install = '"$uv" -q pip install --compile-bytecode --python "$python"'
+        described = self.record.environment
+        lines = [_BUILD]
+        for name, value in described.index_variables.items():
+            if name not in self.record.variables:  # --env wins
+                lines.append(f"export {name}={shlex.quote(value)}")
         if described.is_given:  # the user's environment is not changed
-            commands = [
-                f'for name in {needed}; do "$python" -c "import $name" 2>/dev/null || '
-                f'{install} --target extra "$name" || exit; done'
-            ]
-        elif "uv.lock" in described.files:
-            commands = [
-                'UV_PROJECT_ENVIRONMENT=venv "$uv" -q sync --frozen --compile-bytecode '
-                f"--python {described.python} --no-install-local --no-install-package gradfold",
-                f"{install} {needed}",
+            lines += [
+                f'"$python" -c "import {name}" 2>/dev/null || install --target extra {name} || fail'
+                for name in environment.NEEDED
             ]
         else:
-            commands = [
-                f'"$uv" -q venv --clear --no-project --python {described.python} venv',
-                f"{install} {shlex.join(described.options)} -r requirements.txt",
+            files, options = described.files, shlex.join(described.options)
+            wheels = "".join(f' "$cache"/wheels/{shlex.quote(name)}' for name in described.wheels)
+            lines += [
+                *(f"printf %s {shlex.quote(text)} >{name}" for name, text in files.items()),
+                f"version={described.python}",
+                _MAKE_VENV,
+                _CHOOSE_SUBSTITUTES,
+                f"install {options} --no-deps -r requirements.txt{wheels} || fail",
+                f"[ ! -s chosen.txt ] || install {options} -r chosen.txt || fail",
             ]
-        files = [f"printf %s {shlex.quote(text)} >{name}" for name, text in described.files.items()]
-        return _BUILD.format(write_files="\n".join(files), commands=" && ".join(commands))
+        return "\n".join([*lines, _CHECK_TRITON, "sync", "touch ready"])
 
     def connect(self, checks_gpu: bool = False) -> RemoteClient:
         """Starts a RemoteServer on the host. Call install() first."""

@@ -97,6 +97,7 @@ class RunOptions:
     hosts: list[str]
     is_on_host: bool  # `gradfold run --hosts` has started this launcher
     env: list[tuple[str, str]]  # names and values
+    send: list[str]
     python: str | None
     host_dir: str | None
     yes: bool
@@ -125,6 +126,7 @@ class RunOptions:
         parser = Parser("run", "", "")
         for names in ("--hosts", "--host-dir", "--env", "--python", "--nnodes", "-j --job"):
             parser.add(names)
+        parser.add("--send")
         for names in ("--yes", "--fresh", "--detach"):
             parser.add(names, action="store_true")
         return parser.parse_known_args(self.given)[1]
@@ -456,6 +458,13 @@ def _add_host_options(parser: Parser) -> None:
         help="the hosts get this variable, or NAME=VALUE. May be repeated",
     )
     parser.add(
+        "--send",
+        action="append",
+        default=[],
+        metavar="PATH",
+        help="the hosts get this file or directory even if git ignores it. May be repeated",
+    )
+    parser.add(
         "--python",
         metavar="PATH",
         help="an interpreter that the hosts have, in place of a new environment",
@@ -473,8 +482,8 @@ def _check_host_options(parser: Parser, args: argparse.Namespace) -> None:
     count = len(args.hosts)
     args.nnodes = args.nnodes or NodeRange(count or 1, count or 1)
     if not count:
-        if args.env or args.python or args.yes:
-            parser.error("--env, --python and --yes need --hosts")
+        if args.env or args.send or args.python or args.yes:
+            parser.error("--env, --send, --python and --yes need --hosts")
         if args.host_dir:
             parser.error("--host-dir needs --hosts")
     elif args.nnodes.max > count:
