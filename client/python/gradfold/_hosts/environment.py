@@ -37,6 +37,7 @@ NEEDED = ("cffi", "numpy", "xxhash")  # by gradfold
 _PACKAGES = ("gradfold", "_gradfold_startup")
 _OWN = ("gradfold", "uv")
 _SCRIPT = "#!/usr/bin/env python3\nimport sys\nfrom gradfold._cli import main\nsys.exit(main())\n"
+_SCANNED_CHARACTERS_MAX = 200_000  # of a Python file, in the search for its imports
 _TORCH_RELEASE = re.compile(r"[\d.]+(?:post\d+)?\+(cpu|xpu|cu\d+|rocm[\d.]+)")  # as 2.9.1+cu126
 _TORCH_PACKAGES = ("torch", "torchaudio", "torchcodec", "torchvision")
 _WELL_KNOWN_VARIABLES = re.compile(
@@ -178,8 +179,10 @@ def _needed(installed: list[Package], directory: Path) -> set[str]:
     """Returns the packages that the project imports or that pip's packages require, and theirs."""
     imported = {"torch", *NEEDED}
     for path in project.not_ignored(directory):
-        if path.endswith(".py") and not project.is_private(directory, path):
-            text = packages.text_of(directory / path)
+        is_code = path.endswith(".py") and (directory / path).is_file()
+        if is_code and not project.is_private(directory, path):
+            with open(directory / path, encoding="utf-8", errors="replace") as file:
+                text = file.read(_SCANNED_CHARACTERS_MAX)
             imported.update(re.findall(r"(?m)^[ \t]*(?:from|import) +(\w+)", text))
     by_name = {package.name: package for package in installed}
     pending = [package.name for package in installed if package.modules & imported]
@@ -199,7 +202,7 @@ def _place_editable(
 ) -> dict[str, Path]:
     """Returns the files for the package's wheel. Modules of the working directory stay out of it,
     so that an edit does not build the environment again."""
-    packed = {}
+    packed: dict[str, Path] = {}
     for name, path in modules.items():
         relative = os.path.relpath(path, directory)
         files = packages.source_files({name: path})

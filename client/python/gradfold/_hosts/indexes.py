@@ -55,8 +55,8 @@ def _config_home() -> Path:
 
 def _of_pip() -> _Settings:
     parser = configparser.RawConfigParser(strict=False)
-    folders = ["/etc/xdg/pip", "/etc", Path.home() / ".pip", _config_home() / "pip", sys.prefix]
-    paths = [str(Path(folder, "pip.conf")) for folder in folders]
+    folders = ["/etc/xdg/pip", "/etc", f"{Path.home()}/.pip", f"{_config_home()}/pip", sys.prefix]
+    paths = [f"{folder}/pip.conf" for folder in folders]
     if (named := os.environ.get("PIP_CONFIG_FILE", "")) != os.devnull:
         with contextlib.suppress(configparser.Error):
             parser.read([*paths, named])
