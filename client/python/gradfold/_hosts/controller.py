@@ -143,8 +143,6 @@ def _describe(request: Request, before: Record | None) -> Record:
         start_id=secrets.token_hex(8),
         host_directory=request.host_directory,
     )
-    project.report(directory, run.command, run.files)
-    environment.report_variables(run.variables)
     is_continued = before and not (before.is_complete or request.is_fresh)
     if before and is_continued and before.directory == run.directory:
         run.fetched, run.origins, run.renamed = before.fetched, before.origins, before.renamed
@@ -152,6 +150,8 @@ def _describe(request: Request, before: Record | None) -> Record:
         for path in before.fetched.keys() - before.files.keys():  # results do not travel back
             if named.isdisjoint(prefixes_of(path)):
                 run.files.pop(path, None)
+    project.report(directory, run.command, run.files)
+    environment.report_variables(run.variables)
     _relocate(run)
     if (size := run.new_bytes()) > CONSENT_BYTES:
         largest = max(run.files, key=lambda path: run.files[path].size)
@@ -222,7 +222,8 @@ def _check_named_paths(run: Record, agent: RemoteClient) -> None:
 
     A directory may be one that the script makes itself.
     """
-    lacking = agent.call("lacking", paths=project.named_paths(run.command))
+    command = [paths.relocated(word, run.directory) for word in run.command]
+    lacking = agent.call("lacking", paths=project.named_paths(command))
     lacking = [path for path in lacking if project.is_outside(path) or path in run.files]
     remedy = "Only the working directory is sent: copy it there, or name it by a relative path"
     for path in lacking:
