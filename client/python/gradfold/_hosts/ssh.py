@@ -175,7 +175,8 @@ def log_problem(level: int, host: str, text: object) -> None:
 
 def on_all(names: Sequence[str], function: Callable[[str], T]) -> dict[str, T]:
     """Calls the function for all hosts at once. Names each problem, and then raises HostError."""
-    results, failures = {}, {}
+    results: dict[str, T] = {}
+    failures: dict[str, str] = {}
     for name, future in zip(names, in_threads(function, names)):
         try:
             results[name] = future.result()
