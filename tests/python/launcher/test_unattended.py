@@ -10,6 +10,7 @@ import signal
 import stat
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from network import SECONDS, needs_launcher
@@ -259,6 +260,13 @@ def test_an_automatic_start_of_another_run_stops_and_tells_the_owner(held, messa
     wait_until(lambda: len(home.crontab()) == 1 and not home.processes(), "the end", SECONDS)
     assert message in (home.folder / "message").read_text()
     assert home.text("output").count("attempt ") == 1
+
+
+def test_the_daemon_needs_only_the_standard_library():
+    program = "import sys; sys.path.append(sys.argv[1]); import gradfold._runs.daemon"
+    subprocess.run(
+        [sys.executable, "-I", "-S", "-c", program, Path(daemon.__file__).parents[2]], check=True
+    )
 
 
 def test_the_daemon_replaces_a_launcher_whose_heartbeats_stop(tmp_path, monkeypatch):

@@ -1,11 +1,12 @@
 """Absolute paths in a command. A host has the project in another place than this machine."""
 
+import os
 import re
 from collections.abc import Iterator
 from pathlib import Path
 
-_CONFIGURATIONS = (".yaml", ".yml", ".toml", ".json", ".ini", ".cfg")
-_MAX_CONFIGURATION_BYTES = 1 << 20
+from gradfold._hosts import project
+
 _BEFORE, _AFTER = r"""(?<![^\s=:,"'\[])""", r"""(?![^\s/,"'\]}])"""  # what surrounds a path
 
 
@@ -15,15 +16,14 @@ def relocated(text: str, directory: str) -> str:
 
 
 def configurations(command: list[str], directory: str) -> Iterator[tuple[str, str]]:
-    """Yields the relative path and the text of each configuration file that the command names."""
-    for word in command:
-        path = Path(directory, word.partition("=")[2] or word)
-        if path.suffix not in _CONFIGURATIONS or path.is_symlink() or not path.is_file():
-            continue
-        is_inside = path.is_relative_to(directory) and ".." not in path.parts
-        if is_inside and path.stat().st_size <= _MAX_CONFIGURATION_BYTES:
-            text = path.read_bytes().decode(errors="surrogateescape")
-            yield str(path.relative_to(directory)), text
+    """Yields the relative path and the text of each configuration file that the command names,
+    also through another one. The directory is the current one."""
+    for word in sorted({*project.named_paths(command), *project.configured_paths(command)}):
+        path = os.path.relpath(word, directory)
+        if project.is_configuration(path) and not (
+            project.is_outside(path) or os.path.islink(path)
+        ):
+            yield path, os.fsdecode(Path(path).read_bytes())
 
 
 def outside(texts: list[str]) -> list[str]:

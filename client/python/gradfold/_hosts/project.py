@@ -99,6 +99,11 @@ def _config_values(path: str) -> Iterator[str]:
             yield word
 
 
+def is_configuration(path: str) -> bool:
+    has_suffix = path.endswith(_CONFIG_SUFFIXES)
+    return has_suffix and os.path.isfile(path) and os.path.getsize(path) <= _CONFIG_BYTES_MAX
+
+
 def configured_paths(arguments: Sequence[str]) -> dict[str, str]:
     """Returns the existing paths that the arguments' configuration files name, each with its file.
 
@@ -109,8 +114,7 @@ def configured_paths(arguments: Sequence[str]) -> dict[str, str]:
     pending = named_paths(arguments)
     while pending:
         config = pending.pop()
-        is_config = config.endswith(_CONFIG_SUFFIXES) and os.path.isfile(config)
-        if not is_config or os.path.getsize(config) > _CONFIG_BYTES_MAX:
+        if not is_configuration(config):
             continue
         for word in dict.fromkeys(map(os.path.expanduser, _config_values(config))):
             beside = os.path.join(os.path.dirname(config), word)

@@ -8,8 +8,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import IO
 
-import xxhash
-
 _HASHED_BYTES = 1 << 20  # at once
 
 
@@ -51,6 +49,8 @@ def write_atomically(path: Path, content: bytes, partial: Path, mode: int = 0o60
 
 def digest_of(descriptor: int, on_progress: Callable[[], None] = lambda: None) -> str:
     """Returns the hash of a file's content. Raises OSError."""
+    import xxhash  # the daemon imports this module, and may have only the standard library
+
     hasher, offset = xxhash.xxh3_128(), 0
     while chunk := os.pread(descriptor, _HASHED_BYTES, offset):
         hasher.update(chunk)
