@@ -63,19 +63,21 @@ static X509 *sign_own(EVP_PKEY *key)
     X509 *certificate = X509_new();
     if (!certificate)
         return NULL;
-    X509_NAME *subject = X509_get_subject_name(certificate);
-    bool ok = X509_set_version(certificate, X509_VERSION_3) == 1 && set_serial(certificate) &&
-              ASN1_TIME_set_string(X509_getm_notBefore(certificate), "20200101000000Z") == 1 &&
-              ASN1_TIME_set_string(X509_getm_notAfter(certificate), "99991231235959Z") == 1 &&
-              X509_NAME_add_entry_by_txt(subject, "CN", MBSTRING_ASC, name, -1, -1, 0) == 1 &&
-              X509_set_issuer_name(certificate, subject) == 1 &&
-              X509_set_pubkey(certificate, key) == 1 &&
-              add_extension(certificate, NID_subject_key_identifier, "hash") &&
-              add_extension(certificate, NID_basic_constraints, "critical,CA:FALSE") &&
-              add_extension(certificate, NID_key_usage, "critical,digitalSignature") &&
-              add_extension(certificate, NID_ext_key_usage, "serverAuth") &&
-              add_extension(certificate, NID_subject_alt_name, "DNS:gradfoldd") &&
-              X509_sign(certificate, key, EVP_PKEY_is_a(key, "ED25519") ? NULL : EVP_sha256()) > 0;
+    X509_NAME *subject = X509_NAME_new();
+    bool ok =
+        subject && X509_set_version(certificate, X509_VERSION_3) == 1 && set_serial(certificate) &&
+        ASN1_TIME_set_string(X509_getm_notBefore(certificate), "20200101000000Z") == 1 &&
+        ASN1_TIME_set_string(X509_getm_notAfter(certificate), "99991231235959Z") == 1 &&
+        X509_NAME_add_entry_by_txt(subject, "CN", MBSTRING_ASC, name, -1, -1, 0) == 1 &&
+        X509_set_subject_name(certificate, subject) == 1 &&
+        X509_set_issuer_name(certificate, subject) == 1 && X509_set_pubkey(certificate, key) == 1 &&
+        add_extension(certificate, NID_subject_key_identifier, "hash") &&
+        add_extension(certificate, NID_basic_constraints, "critical,CA:FALSE") &&
+        add_extension(certificate, NID_key_usage, "critical,digitalSignature") &&
+        add_extension(certificate, NID_ext_key_usage, "serverAuth") &&
+        add_extension(certificate, NID_subject_alt_name, "DNS:gradfoldd") &&
+        X509_sign(certificate, key, EVP_PKEY_is_a(key, "ED25519") ? NULL : EVP_sha256()) > 0;
+    X509_NAME_free(subject);
     if (ok)
         return certificate;
     X509_free(certificate);

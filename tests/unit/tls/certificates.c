@@ -37,8 +37,11 @@ struct certificate certificate_make(const struct certificate_spec *spec)
     ASN1_INTEGER_set(X509_get_serialNumber(x), serial++);
     X509_gmtime_adj(X509_getm_notBefore(x), spec->begins_s);
     X509_gmtime_adj(X509_getm_notAfter(x), spec->ends_s ? spec->ends_s : 365 * DAY_S);
-    X509_NAME_add_entry_by_txt(X509_get_subject_name(x), "CN", MBSTRING_ASC,
-                               (const unsigned char *)spec->name, -1, -1, 0);
+    X509_NAME *subject = X509_NAME_new();
+    X509_NAME_add_entry_by_txt(subject, "CN", MBSTRING_ASC, (const unsigned char *)spec->name, -1,
+                               -1, 0);
+    X509_set_subject_name(x, subject);
+    X509_NAME_free(subject);
     X509_set_issuer_name(x, X509_get_subject_name(issuer->x509));
     X509_set_pubkey(x, made.key);
     extend(x, NID_basic_constraints, spec->authority ? "critical,CA:TRUE" : "critical,CA:FALSE");

@@ -99,8 +99,10 @@ static const char *served(struct credentials *c)
     assert_int_equal(socketpair(AF_UNIX, SOCK_STREAM, 0, fds), 0);
     struct stream s = stream_of(&transport_tcp, fds[0]);
     assert_int_equal(credentials_accept(c, &s), 0);
-    X509_NAME_get_text_by_NID(X509_get_subject_name(SSL_get_certificate(tls_of(&s))),
-                              NID_commonName, name, sizeof name);
+    const X509_NAME *subject = X509_get_subject_name(SSL_get_certificate(tls_of(&s)));
+    const ASN1_STRING *text = X509_NAME_ENTRY_get_data(X509_NAME_get_entry(subject, 0));
+    snprintf(name, sizeof name, "%.*s", ASN1_STRING_length(text),
+             (const char *)ASN1_STRING_get0_data(text));
     s.transport->close(&s);
     close(fds[1]);
     return name;

@@ -102,17 +102,17 @@ static void a_pinned_authority_signs_for_names(void **state)
     const struct certificate *ca = &f->authority;
     expect(f, SPEC(.issuer = ca, .hosts = "DNS:grad.example", .usage = "serverAuth"), true,
            PIN_OF_AUTHORITY, "grad.example", NULL);
-    expect(f, SPEC(.issuer = ca, .hosts = "DNS:a,IP:10.0.0.5"), true, PIN_OF_AUTHORITY, "10.0.0.5",
+    expect(f, SPEC(.issuer = ca, .hosts = "DNS:aa,IP:10.0.0.5"), true, PIN_OF_AUTHORITY, "10.0.0.5",
            NULL);
     expect(f, SPEC(.issuer = ca, .hosts = "DNS:grad.example,IP:10.0.0.5"), true, PIN_OF_AUTHORITY,
            "trainer-3", "the certificate is for grad.example, 10.0.0.5, not for trainer-3");
     expect(f, SPEC(.issuer = ca, .hosts = "DNS:grad.example"), true, PIN_OF_AUTHORITY, "10.0.0.6",
            "not for 10.0.0.6");
-    expect(f, SPEC(.issuer = ca, .hosts = "DNS:a", .begins_s = -2 * DAY_S, .ends_s = -DAY_S), true,
-           PIN_OF_AUTHORITY, "a", "the certificate is valid until 20");
-    expect(f, SPEC(.issuer = ca, .hosts = "DNS:a", .usage = "clientAuth"), true, PIN_OF_AUTHORITY,
-           "a", "not valid");
-    expect(f, SPEC(.issuer = ca, .hosts = "DNS:a"), false, PIN_OF_AUTHORITY, "a",
+    expect(f, SPEC(.issuer = ca, .hosts = "DNS:aa", .begins_s = -2 * DAY_S, .ends_s = -DAY_S), true,
+           PIN_OF_AUTHORITY, "aa", "the certificate is valid until 20");
+    expect(f, SPEC(.issuer = ca, .hosts = "DNS:aa", .usage = "clientAuth"), true, PIN_OF_AUTHORITY,
+           "aa", "not valid");
+    expect(f, SPEC(.issuer = ca, .hosts = "DNS:aa"), false, PIN_OF_AUTHORITY, "aa",
            "not the server that the token is for");
 }
 
@@ -120,16 +120,18 @@ static void a_known_authority_signs_for_names(void **state)
 {
     struct fixture *f = *state;
     const struct certificate *ca = &f->authority;
-    expect(f, SPEC(.issuer = ca, .hosts = "DNS:a"), false, CA_FILE, "a", NULL);
+    expect(f, SPEC(.issuer = ca, .hosts = "DNS:aa"), false, CA_FILE, "aa", NULL);
+    expect(f, SPEC(.issuer = ca, .hosts = "DNS:grad.example"), false, CA_FILE, "grad.example.",
+           NULL);
     expect(f, SPEC(.issuer = ca, .hosts = "IP:::1"), false, CA_FILE, "::1", NULL);
-    expect(f, SPEC(.issuer = ca, .hosts = "DNS:a"), false, CA_FILE, "b", "is for a, not for b");
-    expect(f, SPEC(.issuer = ca), false, CA_FILE, "b", "is for no host, not for b");
-    expect(f, SPEC(.issuer = ca, .hosts = "DNS:a", .begins_s = DAY_S), false, CA_FILE, "a",
+    expect(f, SPEC(.issuer = ca, .hosts = "DNS:aa"), false, CA_FILE, "bb", "is for aa, not for bb");
+    expect(f, SPEC(.issuer = ca), false, CA_FILE, "bb", "is for no host, not for bb");
+    expect(f, SPEC(.issuer = ca, .hosts = "DNS:aa", .begins_s = DAY_S), false, CA_FILE, "aa",
            "is valid from 20");
-    expect(f, SPEC(.issuer = &f->stranger, .hosts = "DNS:a"), false, CA_FILE, "a",
+    expect(f, SPEC(.issuer = &f->stranger, .hosts = "DNS:aa"), false, CA_FILE, "aa",
            "signed by 'Other CA', which is not known");
-    expect(f, SPEC(.hosts = "DNS:a"), false, CA_FILE, "a", "signed by 'server'");
-    expect(f, &(struct certificate_spec){.name = IDENTITY_NAME}, false, CA_FILE, "a",
+    expect(f, SPEC(.hosts = "DNS:aa"), false, CA_FILE, "aa", "signed by 'server'");
+    expect(f, &(struct certificate_spec){.name = IDENTITY_NAME}, false, CA_FILE, "aa",
            TOKEN_IS_MISSING);
 }
 
