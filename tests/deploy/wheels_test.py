@@ -175,8 +175,8 @@ class Files(unittest.TestCase):
             notice = files["NOTICE"].read_text()
             self.assertIn("LICENSE", files)
             for name, licence, where, package, *_ in LISTED:
-                root = WORK / f"root-{machine}" if where == "wheel" else pathlib.Path("/")
-                self.assertIn((root / f"usr/share/doc/{package}/copyright").read_text(), notice)
+                packaged = WORK / f"root-{machine}/usr/share/doc/{package}/copyright"
+                self.assertIn((packaged if where == "wheel" else TOP / package).read_text(), notice)
                 if "GPL" in licence:
                     version = re.search(rf"==== {name} .* (\S+) ====", notice)[1]
                     self.assertTrue((TOP / f"build/wheels/sources/{name}_{version}.dsc").exists())
