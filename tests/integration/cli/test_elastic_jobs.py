@@ -22,7 +22,8 @@ class ElasticJobs(Case):
         self.job = f"elastic-{next(numbers)}"
 
     def join(self, state):
-        client = self.enterContext(gradfold.connect("%s:%d" % self.server.address))
+        client = gradfold.connect("%s:%d" % self.server.address)
+        self.addCleanup(client.close)
         return gradfold.ElasticLoop(client, self.job, state, LIKE, 4, rehearse=False)
 
     def train(self, state, steps, has_loss=True):

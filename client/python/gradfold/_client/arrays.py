@@ -15,10 +15,10 @@ from gradfold._client.trees import Bfloat16, bfloat16_of
 Key = int | str  # the id or the name of a node
 
 Array = NDArray[Any] | Quantized
-DType = np.dtype[np.generic]
 
 NAMES = {code: name for name, code in CODES.items()}
-NUMPY: dict[str, DType] = {  # NumPy has no bfloat16: uint16 holds its bits
+# NumPy 1.21 cannot evaluate the subscript of np.dtype.
+NUMPY: dict[str, "np.dtype[np.generic]"] = {  # NumPy has no bfloat16: uint16 holds its bits
     "f32": np.dtype(np.float32),
     "f64": np.dtype(np.float64),
     "f16": np.dtype(np.float16),

@@ -174,7 +174,7 @@ class Bfloat16(NamedTuple):
         module: Otherwise the name of the library's module, such as "torch" or "mlx.core".
     """
 
-    dtype: np.dtype[Any] | None
+    dtype: "np.dtype[Any] | None"  # NumPy 1.21 cannot evaluate the subscript
     module: str = ""
 
     @property

@@ -244,8 +244,8 @@ def run_seed(seed):
     try:
         storm.run()
     except AssertionError as error:
-        error.add_note(f"seed {seed}, {storm.world.script}\n{storm.world.story()}")
-        raise
+        story = f"seed {seed}, {storm.world.script}\n{storm.world.story()}"
+        raise AssertionError(f"{error}\n{story}") from error
     return storm
 
 
