@@ -5,7 +5,7 @@ set(absent ${CMAKE_BINARY_DIR}/absent.c)
 execute_process(COMMAND ${CMAKE_CURRENT_LIST_DIR}/absent ${absent} ${pkgcfg_lib_CURL_curl}
     ${MICROHTTPD_LINK_LIBRARIES} ${OPENSSL_LINK_LIBRARIES} ${ZSTD_LINK_LIBRARIES}
     COMMAND_ERROR_IS_FATAL ANY)
-add_library(absent OBJECT ${absent})
+add_library(absent OBJECT ${absent} ${CMAKE_CURRENT_LIST_DIR}/old_glibc.c)
 if(CMAKE_CROSSCOMPILING AND CMAKE_SYSTEM_PROCESSOR STREQUAL "aarch64")
     target_sources(absent PRIVATE ${CMAKE_CURRENT_LIST_DIR}/atomics.c)
 endif()

@@ -14,7 +14,7 @@ from pages import PAGES, TOP, blocks, pasted
 # A block with one of these programs needs a cluster, or installs something on the machine.
 CANNOT_RUN = re.compile(
     r"(?m)^[^#\n]*?(?<![\w/.-])(docker|kubectl|srun|sbatch|sky|ray|systemctl|"
-    r"apt|apt-get|pip|deploy/install-deps)\s"
+    r"apt|apt-get|pip|deploy/install-deps|deploy/wheels)\s"
 )
 
 

@@ -44,8 +44,8 @@ new=$(mktemp -d "$bundle.XXXXXX")
 trap 'rm -rf "$new"' EXIT
 tar -x -o -C "$new"
 "$new/bin/gradfoldd" --version >/dev/null || {
-    echo "The programs of gradfold do not run here. On the starting machine, install gradfold" \\
-        "with pip, from a wheel of deploy/wheels if this host has an older Linux" >&2
+    echo "The programs of gradfold do not run here. To build them for glibc 2.28 and newer, run" \\
+        "this in the clone of gradfold on the starting machine: deploy/wheels --install" >&2
     exit 1
 }
 touch "$new/ready"
