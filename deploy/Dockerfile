@@ -10,7 +10,7 @@ COPY deploy/install-deps /source/deploy/install-deps
 RUN /source/deploy/install-deps --package && rm -rf /var/lib/apt/lists/* /var/cache/apt/*
 COPY . /source
 WORKDIR /source
-RUN cmake --workflow --preset deb
+RUN cmake --preset deb && cmake --build --preset deb
 
 # A machine that trains. It has gradfoldd, too, because each machine sums a share of the gradients.
 # torch.compile needs g++ and python3-dev.

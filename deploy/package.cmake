@@ -1,4 +1,5 @@
-# Debian packages: `cmake --workflow --preset deb` leaves them in build/deb/packages.
+# Debian packages: `cmake --preset deb && cmake --build --preset deb` leaves them in
+# build/deb/packages.
 #
 #   gradfoldd          the server, its systemd service and configuration
 #   gradfoldctl        the tool for servers

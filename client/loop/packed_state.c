@@ -24,7 +24,8 @@ static uint64_t padded(uint64_t bytes)
 
 bool array_bytes(const gf_array *array, uint64_t *bytes)
 {
-    const bool has_dtype = dtype_valid((int)array->dtype) && !dtype_has_scales((int)array->dtype);
+    const bool has_dtype =
+        dtype_valid((int)array->dtype) && !dtype_has_scales((enum dtype)array->dtype);
     const bool has_typestr =
         array->dtype == 0 && array->typestr != NULL && strlen(array->typestr) <= TYPESTR_MAX;
     if (array->name == NULL || !(has_dtype || has_typestr) || array->ndim > DIMENSIONS_MAX ||

@@ -49,7 +49,7 @@ int main(void)
 }
 END
     cat >"$work/program/CMakeLists.txt" <<'END'
-cmake_minimum_required(VERSION 3.25)
+cmake_minimum_required(VERSION 3.22)
 project(outside LANGUAGES C)
 find_package(gradfold ${WANTED} REQUIRED)
 add_executable(shared main.c)
