@@ -73,6 +73,7 @@ def test_sums_that_cannot_be_stored(disk, running, client):
     assert (client.pull("j", 0)["w"] == 1).all()
 
 
+@pytest.mark.skipif(not hasattr(resource, "prlimit"), reason="this Python has no prlimit()")
 def test_a_reply_that_waits_for_the_log(running, client):
     """The log has kept some space. A limit of file sizes takes that away, too."""
 

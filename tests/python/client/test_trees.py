@@ -118,7 +118,7 @@ def test_each_push_is_checked_though_its_structure_is_known(client, name):
         W[::-1],
         WithArrayMethod(W),
         memoryview(W),
-        WithDlpack(W.copy()),
+        WithDlpack(W.copy()) if hasattr(np, "from_dlpack") else W,  # since NumPy 1.23
         W,
     ]
     results = [client.push_pull(job, i, 0, 0, {"w": form})[1] for i, form in enumerate(forms)]
