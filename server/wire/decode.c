@@ -48,10 +48,11 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
         .rules = {.world_size = from->world_size,
                   .quorum = from->quorum,
                   .grace_ms = from->grace_ms,
-                  .reduction = (enum reduction)FIELD(from, reduction, REDUCTION_SUM),
-                  .accumulation = (enum accumulation)FIELD(from, accumulation, ACCUMULATION_EXACT),
-                  .non_finite = (enum non_finite)FIELD(from, non_finite, NON_FINITE_REJECT),
-                  .durability = (enum durability)FIELD(from, durability, DURABILITY_SERVER),
+                  .reduction = (enum reduction)FIELD(from, reduction, (int)REDUCTION_SUM),
+                  .accumulation =
+                      (enum accumulation)FIELD(from, accumulation, (int)ACCUMULATION_EXACT),
+                  .non_finite = (enum non_finite)FIELD(from, non_finite, (int)NON_FINITE_REJECT),
+                  .durability = (enum durability)FIELD(from, durability, (int)DURABILITY_SERVER),
                   .retain_rounds = from->retain_rounds,
                   .error_feedback = from->error_feedback},
     };
