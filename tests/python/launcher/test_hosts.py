@@ -168,8 +168,9 @@ def test_containers_with_only_ssh_and_one_lasting_directory_train_together():
             write(machine.folder, {".ssh/authorized_keys": "# mine", "volume/.keep": ""})
             subprocess.run(["chown", "-R", str(USER), machine.folder], check=True)
         hosts.network.hold(3, 7)
-        words = ["--hosts", "gpu0,gpu1", "--host-dir", "~/volume", "--job", "big"]
-        hosts.start("run", *words, "--env", "PASSWORD=a value", "train.py")
+        block = pasted("docs/hosts.md", "--host-dir").replace("pod1,pod2", "gpu0,gpu1")
+        words = block.replace("/workspace", "~/volume").split()[1:-1]
+        hosts.start(*words, "--job", "big", "--env", "PASSWORD=a value", "train.py")
         laptop.wait_for("the gradients go through tunnels of ssh")
         hosts.wait_until_held(3)
         wait_until((hosts.project / "best").exists, "the early fetch", SECONDS)
