@@ -15,7 +15,7 @@ FILE_NAME = "gradfold-stack"
 
 def offer() -> None:
     with contextlib.suppress(OSError):  # a sandbox may forbid such files
-        descriptor = os.memfd_create(FILE_NAME)
+        descriptor = memfd_create(FILE_NAME)
         faulthandler.register(SIGNAL, descriptor, all_threads=False)
         os.register_at_fork(after_in_child=lambda: _renew(descriptor))
 
@@ -23,6 +23,19 @@ def offer() -> None:
 def _renew(descriptor: int) -> None:
     with contextlib.suppress(OSError):
         if FILE_NAME in os.readlink(f"/proc/self/fd/{descriptor}"):  # the script may have closed it
-            own = os.memfd_create(FILE_NAME)
+            own = memfd_create(FILE_NAME)
             os.dup2(own, descriptor, inheritable=False)
             os.close(own)
+
+
+def memfd_create(name: str) -> int:
+    """conda's Python is built for an old glibc, and lacks os.memfd_create()."""
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create(name)
+    import ctypes
+
+    close_on_exec = 1
+    descriptor = int(ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), close_on_exec))
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor

@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from _gradfold_startup.messages import Checkpoint
+from _gradfold_startup.stacks import memfd_create
 from gradfold._checkpoint.storage.archive import Archive, DamagedArchive, make_blank, write_at
 from gradfold._checkpoint.storage.local_store import (
     UNCOMMITTED,
@@ -36,7 +37,7 @@ _OWN_FILES = "launcher"  # in the place of an attempt's id, for uncommitted copi
 def create_snapshots(count: int) -> list[Path]:
     """Returns memory that outlives the workers. /dev/shm would be too small in Docker."""
     process = Path("/proc/self").resolve()  # in a PID namespace, getpid() may name another
-    return [process / f"fd/{os.memfd_create('gradfold-snapshot')}" for _ in range(count)]
+    return [process / f"fd/{memfd_create('gradfold-snapshot')}" for _ in range(count)]
 
 
 class Disk:
