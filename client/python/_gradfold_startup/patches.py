@@ -178,14 +178,18 @@ _DDP_HOOK = (
 LAUNCHER = Feature(
     title="gradfold's way to stop workers",
     why="torchrun starts the workers. But its signal handler raises an exception at any moment, it "
-    "waits 30 s for stopped workers, and it waits for the other machines at the end.",
+    "waits 30 s for stopped workers, and it waits for the other machines at the end. It "
+    "also asks DNS for the machine's name before it reports a failed worker.",
     loss="Workers stop as under torchrun, so a restart takes longer and may repeat more steps",
     replaces=(
         *_in(f"{_ELASTIC}.multiprocessing:PContext", "close"),
         *_in(f"{_ELASTIC}.multiprocessing.api", "_terminate_process_handler"),
         *_in(f"{_ELASTIC}.agent.server.api:SimpleElasticAgent", "_exit_barrier"),
     ),
-    may_replace=_in(f"{_ELASTIC}.multiprocessing.api:SubprocessContext", "_start"),
+    may_replace=(
+        *_in(f"{_ELASTIC}.multiprocessing.api:SubprocessContext", "_start"),
+        *_in("socket", "getfqdn"),
+    ),
     may_read=_in("argparse:ArgumentParser()", "_option_string_actions"),
 )
 

@@ -221,6 +221,14 @@ def test_a_configuration_is_relocated_and_an_output_outside_is_named(laptop, tmp
     assert line.startswith(f"0.3 MB of new files stay in gpu:{tmp_path}/logs,")
 
 
+def test_the_project_is_found_behind_a_link_and_a_tilde(laptop, tmp_path, monkeypatch):
+    (tmp_path / "link").symlink_to(laptop.project)
+    monkeypatch.setenv("PWD", str(tmp_path / "link"))
+    monkeypatch.setenv("HOME", str(tmp_path))
+    text = f"{tmp_path}/link/out ~/project/out ~/projects"
+    assert absolute_paths.relocated(text, str(laptop.project)) == "./out ./out ~/projects"
+
+
 def test_only_the_record_of_a_complete_run_expires(laptop):
     for job, has_finished in (("stopped", False), ("complete", True)):
         laptop.start(job)

@@ -93,6 +93,14 @@ def test_taking_stacks_harms_no_busy_process_and_none_without_the_handler(python
     assert process.poll() is None
 
 
+def test_a_python_without_memfd_create_still_has_snapshots(monkeypatch):
+    """As that of conda-forge, 3.12."""
+    monkeypatch.delattr(os, "memfd_create")
+    (snapshot,) = disk.create_snapshots(1)
+    assert os.readlink(snapshot).startswith("/memfd:gradfold-snapshot")
+    assert not os.get_inheritable(int(snapshot.name))
+
+
 def test_a_read_and_a_sleep_go_on_after_a_stack(python):
     process, _ = python("""
 reader, writer = os.pipe()
@@ -369,17 +377,17 @@ def test_success_means_the_model_and_the_final_checkpoint_on_a_small_disk(tmp_pa
     needs_launcher()
     if os.geteuid() != 0:
         pytest.skip("needs root")
-    with contextlib.closing(SmallDisk("tmpfs", "26M")) as disk:
-        home = Home(tmp_path, ["nsenter", "--target", str(disk.holder.pid), "--mount", "--wd=."])
+    with contextlib.closing(SmallDisk("tmpfs", "26M")) as small:
+        home = Home(tmp_path, ["nsenter", "--target", str(small.holder.pid), "--mount", "--wd=."])
         (tmp_path / "train.py").write_text(ON_A_SMALL_DISK)
-        root, filler = disk.folder.name, f"{disk.folder.name}/filler" if fills_up else ""
+        root, filler = small.folder.name, f"{small.folder.name}/filler" if fills_up else ""
         words = ["run", "--job", "big", "--checkpoint-dir", root, "train.py", root, filler]
         with concurrent.futures.ThreadPoolExecutor() as pool, contextlib.ExitStack() as stack:
             stack.callback(home.power_off)
             run = pool.submit(home.gradfold, *words)
             if fills_up:
                 wait_for(home, "is only in the memory of", name="log")
-                disk.free()
+                small.free()
             status, said = run.result(SECONDS)
         assert status == 0 and "attempt 2" not in said, said
         listed = home.gradfold("checkpoints", "--checkpoint-dir", root)[1]

@@ -2,6 +2,7 @@
 
 import importlib
 import re
+import socket
 import warnings
 from pathlib import Path
 
@@ -81,6 +82,7 @@ def test_the_wait_for_stopped_workers_can_be_limited(monkeypatch):
     for name in patches.LAUNCHER.replaces:  # so that the patches end with this test
         owner = name.find_owner()
         monkeypatch.setattr(owner, name.attribute, getattr(owner, name.attribute))
+    monkeypatch.setattr(socket, "getfqdn", socket.getfqdn)
     internals.take_over_from_torchrun(print, lambda _: 7)
     closed = {}
 

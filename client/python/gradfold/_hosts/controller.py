@@ -173,6 +173,7 @@ def _relocate(run: Record) -> None:
         if texts[-1] != text and path in run.files:
             run.relocated[path] = texts[-1]
             changed.append(path)
+    texts += [paths.relocated(value, run.directory) for value in run.variables.values()]
     run.outside = paths.outside(texts)
     if changed:
         logger.info("the hosts get '.' in place of '%s' in %s", run.directory, ", ".join(changed))
@@ -206,7 +207,7 @@ def _start(run: Record, request: Request) -> dict[str, RemoteClient]:
     def start(name: str) -> None:
         status, output = setups[name].start(agents[name], request.is_fresh)
         if status:
-            raise HostError(" ".join(output.strip().split("gradfold run: ")[-1].split()))
+            raise HostError(output.strip().split("gradfold run: ")[-1])
 
     try:  # a machine becomes a spare if the job is full when it comes
         on_all(run.hosts[: run.machines], start)

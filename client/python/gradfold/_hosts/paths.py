@@ -7,12 +7,21 @@ from pathlib import Path
 
 from gradfold._hosts import project
 
-_BEFORE, _AFTER = r"""(?<![^\s=:,"'\[])""", r"""(?![^\s/,"'\]}])"""  # what surrounds a path
+_BEFORE, _AFTER = r"""(?<![^\s=:,"'\[])""", r"""(?![^\s/:,"'\]}])"""  # what surrounds a path
 
 
 def relocated(text: str, directory: str) -> str:
-    """Makes the absolute paths within the project relative, which is right on each host."""
-    return re.sub(_BEFORE + re.escape(directory) + _AFTER, ".", text)
+    """Makes the absolute paths within the project relative, which is right on each host.
+
+    The shell may have reached the project through a link, and a configuration may begin with `~`.
+    """
+    spellings = {directory}
+    if os.path.realpath(shell_directory := os.environ.get("PWD", directory)) == directory:
+        spellings.add(shell_directory)
+    for spelling in list(spellings):
+        if Path(spelling).is_relative_to(Path.home()):
+            spellings.add(f"~/{Path(spelling).relative_to(Path.home())}")
+    return re.sub(f"{_BEFORE}(?:{'|'.join(map(re.escape, spellings))}){_AFTER}", ".", text)
 
 
 def configurations(command: list[str], directory: str) -> Iterator[tuple[str, str]]:

@@ -224,6 +224,7 @@ def fetching_early(record: Record, first_host: Callable[[], str | None]) -> Iter
     finally:
         is_over.set()
         thread.join(_CANCEL_SECONDS)
+    thread.join()  # it may be hashing a large file, and the last fetch must not run beside it
 
 
 class _Places:

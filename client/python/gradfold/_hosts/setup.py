@@ -211,6 +211,10 @@ class Setup:
     def _script(self, text: str) -> str:
         """Adds the variables that all scripts use, and those of --env."""
         record, described = self.record, self.record.environment
+        variables = {
+            name: paths.relocated(value, record.directory)
+            for name, value in record.variables.items()
+        }
         python = '"$packages/venv/bin/python"'
         if described.is_given:
             python = _quote_path(described.python)
@@ -223,7 +227,7 @@ class Setup:
             f'bundle="$cache/bundles/{record.bundle}"',
             f'packages="$cache/environments/{described.name}"',
             f"python={python}",
-            *(f"export {name}={shlex.quote(value)}" for name, value in record.variables.items()),
+            *(f"export {name}={shlex.quote(value)}" for name, value in variables.items()),
         ]
         return "\n".join([*lines, text])
 
