@@ -9,6 +9,7 @@ import functools
 import importlib
 import inspect
 import operator
+import socket
 import sys
 import threading
 import traceback
@@ -250,6 +251,8 @@ def take_over_from_torchrun(
     patches.wrap(processes, "_terminate_process_handler", on_signal)
     agent = importlib.import_module(f"{elastic}.agent.server.api").SimpleElasticAgent
     patches.wrap(agent, "_exit_barrier", lambda self: None)
+    # Without an answer of DNS, a failed worker would go unreported for many seconds.
+    patches.wrap(socket, "getfqdn", lambda name="": name or socket.gethostname())
 
 
 # -- DDP and FSDP2, for DiLoCo --------------------------------------------------------------------
