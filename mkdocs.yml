@@ -42,30 +42,28 @@ plugins:
 nav:
   - index.md
   - quickstart.md
-  - Training:
-      - two-machines.md
-      - long-runs.md
+  - The service:
+      - elastic.md
+      - parameter-server.md
+      - c-client.md
+      - collectives.md
+      - operations.md
+      - security.md
+  - gradfold run:
       - launcher.md
       - fault-tolerance.md
       - hosts.md
       - unattended.md
       - checkpointing.md
-      - compression.md
-      - diloco.md
       - frameworks.md
       - mirror.md
+      - compression.md
+      - diloco.md
       - clusters.md
       - backend.md
       - dashboard.md
       - troubleshooting.md
-      - benchmarks.md
-  - Parameter server:
-      - parameter-server.md
-      - elastic.md
-      - c-client.md
-      - collectives.md
-      - operations.md
-      - security.md
+  - benchmarks.md
   - Reference:
       - reference/cli.md
       - reference/commands.md

@@ -1,4 +1,4 @@
-"""Part 1 of deploy/demo. It needs only the standard library and the programs of a build.
+"""The first part of deploy/demo. It needs only the standard library and a build's programs.
 
 usage: elastic.py BUILD/bin
 

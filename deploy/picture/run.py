@@ -1,4 +1,4 @@
-"""Part 2 of deploy/demo, which sets PATH and PYTHONPATH for this script.
+"""The training of `deploy/demo --pytorch`, which sets PATH and PYTHONPATH for this script.
 
 usage: run.py PICTURE
 

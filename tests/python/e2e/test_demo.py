@@ -28,8 +28,8 @@ def run_demo(*options, root=TOP, **variables):
 def test_killed_workers_in_c_end_with_the_weights_of_one_undisturbed_worker(tmp_path_factory):
     temporary = tmp_path_factory.mktemp("t")  # short, for Unix sockets
     # The demo must ignore the settings of the user.
-    demo = run_demo("--elastic-only", GRADFOLDD_LOCAL="token", TMPDIR=str(temporary))
-    assert demo.returncode == 0 and "Part 2" not in demo.stdout, demo.stdout
+    demo = run_demo(GRADFOLDD_LOCAL="token", TMPDIR=str(temporary))
+    assert demo.returncode == 0 and demo.stdout.endswith("deploy/demo --pytorch\n"), demo.stdout
     hashes = re.findall(r"weights (\w{16})", demo.stdout)
     assert hashes == 4 * hashes[:1] != []
     drawn = "".join(re.findall(r" ([A-Z*]{12})(?= |$)", demo.stdout, re.M))
@@ -43,7 +43,7 @@ def test_a_killed_machine_ends_with_the_weights_of_an_undisturbed_run(tmp_path, 
     picture = tmp_path / "training.svg"
     temporary = tmp_path_factory.mktemp("t")  # short, for Unix sockets
     directories = dict.fromkeys(("TMPDIR", "XDG_STATE_HOME"), str(temporary))
-    demo = run_demo("--out", picture, **directories, GRADFOLD_TEST_VENV=sys.prefix)
+    demo = run_demo("--pytorch", "--out", picture, **directories, GRADFOLD_TEST_VENV=sys.prefix)
     assert demo.returncode == 0, demo.stdout
     assert "download" not in demo.stdout and "machine 0 is killed" in demo.stdout
     assert int(re.search(r"checkpoint of step (\d+)", demo.stdout)[1]) >= 100
@@ -60,7 +60,7 @@ def test_an_old_pytorch_leads_to_an_announced_download(tmp_path):
     for directory in ("deploy", "client/python", "client/examples", "tests/support/data"):
         shutil.copytree(TOP / directory, tmp_path / directory)
     (tmp_path / "client/python/torch.py").write_text("__version__ = '1.13.0'")
-    demo = run_demo(root=tmp_path, PIP_NO_INDEX="1", PIP_FIND_LINKS=str(tmp_path))
+    demo = run_demo("--pytorch", root=tmp_path, PIP_NO_INDEX="1", PIP_FIND_LINKS=str(tmp_path))
     assert demo.returncode == 1, demo.stdout
     assert re.search(r"identical.*download of .* GB.*cannot install PyTorch", demo.stdout, re.S)
     assert (tmp_path / "build/venv/pyvenv.cfg").exists()

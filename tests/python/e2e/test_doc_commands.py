@@ -155,7 +155,7 @@ def test_two_machines_print_the_weights_of_one_machine_with_two_workers(tmp_path
     (tmp_path / "client").symlink_to(TOP / "client")
     shutil.copy(TOP / "client/examples/ddp.py", tmp_path)
     alone = pasted("README.md", "examples/ddp.py")
-    first = pasted("docs/two-machines.md", "gradfold run")
+    first = pasted("docs/fault-tolerance.md", "gradfold run --nnodes")
     script = f"""
         {alone}
         ip address add 10.9.0.1/32 dev lo

@@ -136,7 +136,7 @@ def test_ctrl_c_stops_all_hosts_and_the_same_command_resumes():
 def test_a_spare_replaces_a_host_of_a_detached_run():
     with Hosts(3) as hosts:
         write(hosts.project, {"train.py": PROGRAM})
-        block = pasted("docs/long-runs.md", "--detach").replace("\\\n", "")
+        block = pasted("docs/unattended.md", "--hosts").replace("\\\n", "")
         block = block.replace("gpu1,gpu2,gpu3", "gpu0,gpu1,gpu2 --grace 2s --env PASSWORD")
         command = shlex.split(block.replace("mail -s gradfold me@example.org", "cat >~/message"))[
             1:

@@ -20,6 +20,7 @@ from small_disk import SmallDisk
 from unattended import Home
 
 from gradfold._launcher.core import events
+from gradfold._launcher.storage import disk
 from gradfold._launcher.workers import processes
 from gradfold._runs import crontab, daemon, run_directory
 
@@ -447,7 +448,7 @@ def test_the_command_of_the_guide_sends_a_mail_at_the_end(home):
     (home.folder / "mail").write_text('#!/bin/sh\necho "$* $(cat)" > mailbox\n')
     (home.folder / "mail").chmod(0o755)
     home.variables["PATH"] = f"{home.folder}{os.pathsep}{home.variables['PATH']}"
-    command = pasted("docs/unattended.md", "--detach")
+    command = pasted("docs/unattended.md", "run --detach")
     subprocess.run(command, shell=True, cwd=home.folder, env=home.variables, check=True)
     wait_until(lambda: not home.processes(), "the end of all processes", SECONDS)
     assert re.search("me@example.org job .* has finished", (home.folder / "mailbox").read_text())
