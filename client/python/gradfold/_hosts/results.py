@@ -179,13 +179,13 @@ def fetching_early(record: Record, first_host: Callable[[], str | None]) -> Iter
     """
     is_over, arrived = threading.Event(), dict[str, Entries]()  # by the id of a host's disk
 
-    def on_bytes(_: int) -> None:
+    def cancel_if_over(_: int) -> None:
         if is_over.is_set():
             raise _Cancelled
 
     def follow(agent: RemoteClient) -> None:
         here = arrived.setdefault(agent.call("disk"), {})
-        agent.channel.on_bytes = on_bytes
+        agent.watch_copies(cancel_if_over)
         while first_host() == agent.host.name and not is_over.is_set():
             listed = entries_from(agent.call("finished_results", seconds=EARLY_SECONDS))
             files = {path: entry for path, entry in listed.items() if not entry.link}

@@ -164,6 +164,10 @@ class RemoteClient:
                 on_news(message["news"])
         return message["result"]
 
+    def watch_copies(self, on_bytes: Callable[[int], None]) -> None:
+        """The callback gets the size of each chunk of a file, and may raise to end the copy."""
+        self.channel.on_bytes = on_bytes
+
     def report_progress(self, verb: str, total_bytes: int) -> None:
         """Logs the progress of the next copy of files."""
         done, report_time = 0, time.monotonic()
