@@ -63,7 +63,7 @@ class Checkpoints:
     newest_complete: Checkpoint | None = None
     error: str = ""
     write_seconds: float = 0.0
-    _is_short_of_room: bool = False  # after the last commit
+    _is_short_of_room: bool = False  # FilesCommitted.is_short_of_room of the last commit
     _is_unwritten: bool = False  # the snapshot is newer than the last write
     _has_failed: bool = False  # the last write
     _is_writing: bool = False
@@ -170,7 +170,7 @@ class Checkpoints:
         The worker gets its reply after the deletion, so no disk needs room for three.
         """
         self.newest_complete = checkpoint
-        # Only a final checkpoint leaves the one before it on the disk.
+        # On a disk that is short of room, a final checkpoint also replaces the one before it.
         as_ordinary = checkpoint._replace(is_final=False) if self._is_short_of_room else checkpoint
 
         def is_replaced(old: Checkpoint) -> bool:

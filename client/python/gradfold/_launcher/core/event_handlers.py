@@ -200,7 +200,10 @@ def _handle_progress(state: State) -> None:
 
 
 def _handle_step(state: State, own: progress.Progress) -> None:
-    """A repeated step is no progress. Without a checkpointed loop, nobody can tell one."""
+    """Records progress if the step is beyond the run's furthest step.
+
+    A script without a checkpointed loop counts from 0 in each attempt, so each of its steps counts.
+    """
     furthest = state.furthest
     if own.loop is None:
         if furthest == Position():

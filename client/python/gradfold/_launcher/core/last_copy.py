@@ -1,6 +1,6 @@
 """Keeps the launcher alive while its memory has the only copy of the newest checkpoint.
 
-1. When the command ends, the launcher writes its snapshot. Mostly that succeeds, and it exits.
+1. When the command ends, the launcher writes its snapshot. If that succeeds, it exits.
 2. If the write fails or stalls, and no other machine is known to have that step on its disk, the
    launcher says so, notifies, and tries again.
 3. A second Ctrl-C ends that wait, and so does an hour. The command then fails.
@@ -43,7 +43,10 @@ def _is_on_a_disk(state: State, position: Position) -> bool:
 
 
 def _step_only_in_memory(state: State) -> int | None:
-    """A machine that leaves a running job has no last copy: the others have their snapshots."""
+    """Returns the step of the snapshot if no disk is known to have that step, or None.
+
+    The result is None for a machine that leaves a running job, because the others have snapshots.
+    """
     assert state.end
     snapshot = state.checkpoints.unsaved_snapshot
     is_last = state.end.is_of_job or state.command.max_nodes == 1

@@ -7,11 +7,11 @@ from gradfold._launcher.identity import Identity
 
 @dataclasses.dataclass
 class MachineRecord:
-    """What the next launcher in a directory takes over. It says which run to continue."""
+    """The record from which the next launcher in a directory learns which run to resume."""
 
     host: str = ""
     generation: int = 0  # of the run that this directory continues
-    fresh_generation: int = 0  # with which --fresh has last begun. Earlier runs are never resumed
+    fresh_generation: int = 0  # of the last run begun by --fresh; earlier runs are not resumed
     saved_steps: int = 0  # in the newest files of the run, summed over its loops
     slot: int | None = None  # which determines the machine's rank
     port: int = 0  # of its server

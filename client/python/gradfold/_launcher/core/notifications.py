@@ -26,7 +26,7 @@ def choose(view: View, attempt: Attempt) -> str:
 
 
 def tell(state: State, text: str) -> None:
-    """Runs the command of this machine. The text goes on after "job 'NAME'"."""
+    """Runs this machine's --notify command with the message "job 'NAME' TEXT"."""
     if state.command.can_notify:
         state.actions.append(Notify(f"job '{state.command.job_name}' {text}"))
 

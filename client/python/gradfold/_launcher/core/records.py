@@ -41,7 +41,7 @@ class Command:
     has_changes: bool = False  # the script is not that of the checkpoint, and may never have worked
     is_restart: bool = False  # no person has given it, but the daemon of --detach
     last_size: int = 0  # the machines in the last attempt of an earlier launcher
-    recorded_steps: int = 0  # that an earlier launcher has had in files, by its record
+    recorded_steps: int = 0  # MachineRecord.saved_steps at the start of this launcher
     can_notify: bool = False  # --notify
     objection: str = ""  # why the checkpoint of this machine needs --resume or --fresh
     shared_options: dict[str, str] = field(default_factory=dict)  # see RunOptions.shared()
@@ -159,10 +159,10 @@ class Attempt:
     saved_steps: int = 0  # in the newest checkpoints before this attempt
     restarts: int = 0  # after failed workers, since the command was given
     failures: int = 0  # in a row before this attempt, without progress
-    failing_seconds: float = 0.0  # in attempts and pauses, from the first of these to the last
-    furthest: Position = Position()  # that the run has reached before this attempt
+    failing_seconds: float = 0.0  # from the first of these failures to the last one
+    furthest: Position = Position()  # the furthest step of all earlier attempts
     culprit: str = ""  # the launcher whose workers were the only ones to fail last time
-    culprit_failures: int = 0  # how often in a row that has happened
+    culprit_failures: int = 0  # the attempts in a row in which only `culprit` has failed
     failed_after_seconds: float = 0.0  # how long the workers ran before the last failure
     unproven_steps: int = 0  # those of `saved_steps` that an earlier version of the script has made
     pause_seconds: float = 0.0  # before the workers start

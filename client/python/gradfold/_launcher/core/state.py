@@ -114,11 +114,11 @@ class Wait:
 class LastCopy:
     """The newest checkpoint at the end of the command. See `last_copy`."""
 
-    filed_elsewhere: Position = Position()  # the newest one on the disk of another machine
-    warning: str = ""  # what the user was told when it was only in memory
+    filed_elsewhere: Position = Position()  # the newest checkpoint on another machine's disk
+    warning: str = ""  # logged when the checkpoint was only in memory
     retry_time: float = 0.0
-    is_abandoned: bool = False  # by Ctrl-C
-    is_settled: bool = False  # it is on a disk, or it is lost
+    is_abandoned: bool = False  # the user has ended the wait with Ctrl-C
+    is_settled: bool = False  # the checkpoint is on a disk or lost, so the launcher may exit
     is_lost: bool = False
 
 
@@ -140,7 +140,7 @@ class State:
     end: End | None = None  # once it is decided
     attempt: Attempt = field(default_factory=Attempt)  # the newest that this machine has entered
     start: Start = field(default_factory=Start)
-    furthest: Position = Position()  # of the run. `me` has it only when an attempt has ended
+    furthest: Position = Position()  # the run's furthest step; `me.last.furthest` may lag behind
     hang_detector: HangDetector = field(default_factory=HangDetector)
     wait: Wait = field(default_factory=Wait)
     last_copy: LastCopy = field(default_factory=LastCopy)
