@@ -72,8 +72,9 @@ static const struct request_kind hello_kind = {
 /* Within one machine, compression saves no time. */
 static bool wants_lossless(const struct link *link)
 {
-    return !link->no_lossless && link->address.path[0] == '\0' && link->tcp.fd < 0 &&
-           !dial_is_local(link->stream.fd);
+    if (link->lossless == LINK_LOSSLESS_OFF || link->address.path[0] != '\0' || link->tcp.fd >= 0)
+        return false;
+    return link->lossless == LINK_LOSSLESS_TUNNEL || !dial_is_local(link->stream.fd);
 }
 
 static gf_code hello_make(struct link *link, uint32_t timeout_ms, bool offers_lossless,

@@ -23,11 +23,15 @@ enum {
     RETRY_MAX_MS = 2000,
 };
 
-static bool is_lossless_off(void)
+static enum link_lossless lossless_setting(void)
 {
     const char *text = getenv("GRADFOLD_LOSSLESS");
-    return text != NULL && (strcmp(text, "0") == 0 || strcmp(text, "off") == 0 ||
-                            strcmp(text, "false") == 0 || strcmp(text, "no") == 0);
+    if (text == NULL)
+        return LINK_LOSSLESS_REMOTE;
+    if (strcmp(text, "0") == 0 || strcmp(text, "off") == 0 || strcmp(text, "false") == 0 ||
+        strcmp(text, "no") == 0)
+        return LINK_LOSSLESS_OFF;
+    return strcmp(text, "tunnel") == 0 ? LINK_LOSSLESS_TUNNEL : LINK_LOSSLESS_REMOTE;
 }
 
 bool link_init(struct link *link, const struct address *address, const char *text,
@@ -42,7 +46,7 @@ bool link_init(struct link *link, const struct address *address, const char *tex
                           .epoch = 1,
                           .traced = options->traced,
                           .no_shared_memory = options->no_shared_memory,
-                          .no_lossless = is_lossless_off(),
+                          .lossless = lossless_setting(),
                           .dial.stream = stream_of(&transport_tcp, -1),
                           .stream = stream_of(&transport_tcp, -1),
                           .tcp = stream_of(&transport_tcp, -1),
@@ -107,7 +111,7 @@ static void link_stay_on_tcp(struct link *link)
     trace(link, "connected over TCP: the server's Unix socket does not answer as expected");
     stream_end(&link->stream);
     link->stream = link->tcp;
-    link->tcp.fd = -1;
+    link->tcp = stream_of(&transport_tcp, -1);
     link->shared = link->send_blocked = false;
     request_free(link->greeting);
     link->greeting = NULL;
@@ -219,7 +223,7 @@ static void link_greeting_ends(struct link *link, uint64_t now_ms)
     request_free(link->greeting);
     link->greeting = NULL;
     link->server = answer;
-    if (answer.lossless ? !link_begin_sections(link) : link_change_to_unix(link, now_ms))
+    if ((answer.lossless && !link_begin_sections(link)) || link_change_to_unix(link, now_ms))
         return;
     trace(link, "connected to gradfoldd %s, %s shared memory, %s TLS", answer.version,
           link->shared ? "with" : "without", link->stream.tls != NULL ? "with" : "without");

@@ -62,6 +62,13 @@ enum link_fate {
     LINK_DROPPED /* the client closes the connection, and connects again at once */
 };
 
+/* To which servers the client offers lossless compression. GRADFOLD_LOSSLESS chooses that. */
+enum link_lossless {
+    LINK_LOSSLESS_REMOTE, /* those at an address of another machine */
+    LINK_LOSSLESS_TUNNEL, /* also those at an address of this machine, which may be a tunnel */
+    LINK_LOSSLESS_OFF
+};
+
 struct link {
     /* The server's address, and what the greeting contains. */
     struct address address;
@@ -75,7 +82,7 @@ struct link {
     char *token_file;   /* is read again when the server refuses the token; NULL: none */
     bool traced;        /* GRADFOLD_TRACE is set */
     bool no_shared_memory;
-    bool no_lossless;    /* GRADFOLD_LOSSLESS turns compression off */
+    enum link_lossless lossless;
     bool insecure;       /* never use TLS, and never send the token */
     struct trust *trust; /* checks the server's certificate; NULL: no TLS so far */
 

@@ -5,11 +5,14 @@
 #include <sys/socket.h>
 #include <time.h>
 
+#include "proto/transport.h"
+
 enum {
     LOW_RATES_MIN = 2,             /* with fewer low rates, nothing is compressed */
     RATE_BYTES = 32 << 10,         /* acknowledged between two rates */
     BURST_BYTES = 256 << 10,       /* acknowledged before a high rate of a slow link */
     FAST_RATE = 200 * 1000 * 1000, /* bytes a second; a faster link is never worth it */
+    TUNNEL_RATE = 12500 * 1000,    /* bytes a second that a tunnel is assumed to carry */
     TRY_BYTES = 1 << 20,           /* between two trials with unsuitable data */
     SAMPLE_BYTES = 32 << 10,       /* encoded before the sums count */
     COST_FACTOR = 3,               /* encoding, decoding, and a margin for other work */
@@ -45,6 +48,15 @@ static uint64_t read_clock_ns(clockid_t clock)
 uint64_t heuristic_thread_ns(void)
 {
     return read_clock_ns(CLOCK_THREAD_CPUTIME_ID);
+}
+
+struct heuristic heuristic_of(int fd)
+{
+    struct sockaddr_storage peer;
+    const bool is_tunnel =
+        getpeername(fd, (struct sockaddr *)&peer, &(socklen_t){sizeof peer}) == 0 &&
+        address_is_loopback((const struct sockaddr *)&peer);
+    return (struct heuristic){.is_tunnel = is_tunnel};
 }
 
 static size_t known_rates(const struct heuristic *g)
@@ -89,7 +101,9 @@ static void measure_link(struct heuristic *g, int fd)
         info.tcpi_delivery_rate == 0)
         return;
     uint64_t rate = info.tcpi_delivery_rate;
-    if (rate < FAST_RATE && has_spare_capacity(g, &info))
+    if (g->is_tunnel)
+        rate = TUNNEL_RATE;
+    else if (rate < FAST_RATE && has_spare_capacity(g, &info))
         rate = FAST_RATE; /* is not slow, and not surely fast */
     const bool surprises = rate >= FAST_RATE && is_slower_than(g, FAST_RATE);
     if (info.tcpi_bytes_acked < g->acknowledged + (surprises ? BURST_BYTES : RATE_BYTES))

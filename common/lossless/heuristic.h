@@ -9,7 +9,10 @@
  *      is slow but the data is unsuitable, a section is tried now and then.
  *   4. Many connections can share one fast link, and then each has a low rate. So all connections
  *      of a thread have one allowance of processor time. Several threads can share the link, too.
- *      So on busy cores, the allowance shrinks as the thread waits longer for a core. */
+ *      So on busy cores, the allowance shrinks as the thread waits longer for a core.
+ *   5. A peer on the loopback interface is the near end of a tunnel, such as `ssh -L`. Its buffers
+ *      hide the rate of the link, so the link counts as slow. The allowance limits the cost if the
+ *      link is fast. */
 #pragma once
 
 #include <stdbool.h>
@@ -22,8 +25,8 @@ enum {
     HEURISTIC_RATES = 12
 };
 
-/* All zero: a new one. */
 struct heuristic {
+    bool is_tunnel;                  /* the peer is on the loopback interface */
     uint64_t rates[HEURISTIC_RATES]; /* bytes a second; a ring */
     uint64_t n_rates;                /* rates since the connection began */
     uint64_t acknowledged;           /* bytes that the peer had acknowledged at the last rate */
@@ -51,7 +54,10 @@ enum heuristic_advice {
     HEURISTIC_FAST_LINK /* send raw, and ask again after some megabytes */
 };
 
-/* fd: a TCP socket. */
+/* fd: a connected TCP socket. */
+struct heuristic heuristic_of(int fd);
+
+/* fd: the socket that heuristic_of() has got. */
 enum heuristic_advice heuristic_advise(struct heuristic *heuristic, struct allowance *allowance,
                                        int fd);
 

@@ -432,6 +432,7 @@ int sections_wrap(struct stream *s, struct compressor *compressor, size_t bare_b
     c->in.end = early.iov_len;
     c->below = s->transport;
     c->compressor = compressor;
+    c->heuristic = heuristic_of(s->fd);
     c->write_left = bare_bytes; /* like a raw section whose header is written */
     s->sections = c;
     s->transport = &transport_sections;

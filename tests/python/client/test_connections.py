@@ -3,6 +3,7 @@
 import contextlib
 import os
 import re
+import socket
 
 import numpy as np
 import pytest
@@ -51,6 +52,36 @@ def test_a_forgotten_connection_is_replaced(nervous):
 
 
 MB = 1 << 20
+
+
+@pytest.mark.parametrize(
+    ("setting", "unix_socket", "least", "most"),
+    [
+        ("", "absent", 1.0, 1.1),
+        ("tunnel", "absent", 0.0, 0.4),
+        ("tunnel", "silent", 0.0, 0.4),
+        ("tunnel", "working", 0.0, 0.001),
+    ],
+)
+def test_share_of_the_bytes_that_pass_a_tunnel(monkeypatch, setting, unix_socket, least, most):
+    monkeypatch.setenv("GRADFOLD_LOSSLESS", setting)
+    values = np.arange(MB // 16, dtype=np.float32) % 7
+    with (
+        server.Server(unix=True, preexec=die_with_the_tests) as started,
+        Proxy(started.address) as proxy,
+        socket.socket(socket.AF_UNIX) as other_program,
+    ):
+        if unix_socket != "working":
+            os.unlink(started.unix)
+        if unix_socket == "silent":
+            other_program.bind(started.unix)
+            other_program.listen()
+        with gradfold.connect(proxy.address) as client:
+            client.create_job("j", {"w": values}, world_size=1)
+            for number in range(8):
+                client.push("j", number, 0, 0, {"w": values}, final=True)
+                assert client.pull("j", number)["w"].tobytes() == values.tobytes()
+        assert least < proxy.bytes / (16 * values.nbytes) < most
 
 
 @pytest.mark.parametrize("checksum", [False, True])

@@ -163,6 +163,7 @@ def test_containers_with_only_ssh_and_one_lasting_directory_train_together():
         laptop, (first, second) = hosts.laptop, hosts.machines
         laptop.shell("ip rule add dport 7433 prohibit")
         early = "if torch.distributed.get_rank() == 0: open('best', 'w').write('early')\n"
+        early += "assert os.environ['GRADFOLD_LOSSLESS'] == 'tunnel'\n"
         write(hosts.project, {"train.py": PROGRAM.replace("for step in", f"{early}for step in")})
         for machine in hosts.machines:
             write(machine.folder, {".ssh/authorized_keys": "# mine", "volume/.keep": ""})

@@ -326,6 +326,8 @@ class RemoteServer:
             "PWD": str(self._directory),
             env.OUTPUT_LIST: str(self._output_list),
         }
+        if self._tunnels.read():  # the other hosts' servers then have addresses of this machine
+            variables[env.LOSSLESS] = os.environ.get(env.LOSSLESS, "tunnel")
         threading.Thread(target=os.sync, daemon=True).start()  # the files must survive a power cut
         with self._taking_turns():
             done = self._gradfold("run", "--detach", *arguments, variables=variables)
