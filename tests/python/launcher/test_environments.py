@@ -1,5 +1,7 @@
 """Which packages and files `--hosts` sends. The host is this machine, with another cache."""
 
+import base64
+import http.server
 import json
 import logging
 import os
@@ -7,6 +9,7 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+import threading
 from pathlib import Path
 
 import pytest
@@ -51,7 +54,7 @@ class Laptop:
     def describe(self):
         return environment.describe(self.work, None, record.wheels_directory())
 
-    def install(self):
+    def install(self, is_offline=True):
         """Returns the directory of the host's new environment."""
         described = self.describe()
         variables = {"UV_OFFLINE": "1", "UV_FIND_LINKS": str(self.index)}
@@ -62,7 +65,7 @@ class Laptop:
             command=[],
             nnodes="1",
             machines=1,
-            variables=variables,
+            variables=variables if is_offline else {},
             directory=str(self.work),
             environment=described,
             bundle="bundle",
@@ -184,6 +187,41 @@ def test_the_users_indexes_are_used_and_their_passwords_are_not_logged(laptop, m
     assert variables["UV_INDEX_FIRM_PASSWORD"] == "secret"
     assert "a.test" in caplog.text and "secret" not in caplog.text
     assert "secret" not in indexes.without_passwords(variables["UV_DEFAULT_INDEX"])
+
+
+@pytest.fixture
+def private_index(laptop):
+    """The URL of an index that has the package `firm`, and demands the password in that URL."""
+    (laptop.index / "firm").mkdir()
+    write_wheel(laptop.index / "firm", "firm", {"firm.py": "print('private')"})
+
+    class Handler(http.server.SimpleHTTPRequestHandler):
+        def __init__(self, *arguments):
+            super().__init__(*arguments, directory=laptop.index)
+
+        def send_head(self):
+            if self.headers["Authorization"] != f"Basic {base64.b64encode(b'me:secret').decode()}":
+                return self.send_error(401)
+            return super().send_head()
+
+    # gradfold sends no index at 127.0.0.1, which other machines cannot reach.
+    with http.server.ThreadingHTTPServer(("127.0.0.2", 0), Handler) as index:
+        threading.Thread(target=index.serve_forever).start()
+        yield f"http://me:secret@127.0.0.2:{index.server_port}"
+        index.shutdown()
+
+
+def test_a_package_of_a_private_index_is_named_until_pip_knows_that_index(
+    laptop, private_index, monkeypatch
+):
+    laptop.has("firm", {"firm.py": ""})
+    with pytest.raises(HostError, match=r"(?s)firm.*Set PIP_EXTRA_INDEX_URL"):
+        laptop.install()
+    monkeypatch.setenv("NO_PROXY", "127.0.0.2")
+    monkeypatch.setenv("PIP_INDEX_URL", f"{private_index}/empty")
+    monkeypatch.setenv("PIP_EXTRA_INDEX_URL", private_index)
+    venv = laptop.install(is_offline=False)
+    assert output_of(venv / "bin/python", "-c", "import firm") == "private"
 
 
 def test_data_that_a_configuration_names_travels_and_the_rest_is_named(laptop, monkeypatch, caplog):

@@ -80,6 +80,11 @@ fail() {
     echo "uv cannot build the environment. --python PATH uses one that the hosts have" >&2
     exit 1
 }
+name_index() {
+    echo "If you have installed a package with --index-url or --find-links, pip has not recorded" \\
+        "that place. Set PIP_EXTRA_INDEX_URL or PIP_FIND_LINKS on the starting machine" >&2
+    fail
+}
 install() { "$uv" -q pip install --compile-bytecode --python "$python" "$@"; }
 has_gpu() { [ -e /proc/driver/nvidia/version ] || nvidia-smi -L >/dev/null 2>&1; }
 has_headers() {
@@ -314,7 +319,7 @@ class Setup:
                 f"version={described.python}",
                 _MAKE_VENV,
                 _CHOOSE_SUBSTITUTES,
-                f"install {options} --no-deps -r requirements.txt{wheels} || fail",
+                f"install {options} --no-deps -r requirements.txt{wheels} || name_index",
                 f"[ ! -s chosen.txt ] || install {options} -r chosen.txt || fail",
             ]
         return "\n".join([*lines, _CHECK_TRITON, "sync", "touch ready"])
