@@ -138,8 +138,8 @@ def test_each_kind_of_package_runs_on_the_host(laptop, caplog):
 def test_a_needed_package_without_a_substitute_is_named_before_any_is_installed(laptop):
     laptop.has("pure", {"pure.py": ""}, "conda")
     laptop.has("faiss", {"faiss/index.so": ""}, "conda")
-    write(laptop.work, {"train.py": "import faiss"})
-    with pytest.raises(HostError, match=r"(?s)faiss.*install that package with pip"):
+    write(laptop.work, {"train.py": "import os.path as p, faiss"})
+    with pytest.raises(HostError, match=r"(?s)faiss.*pip install --ignore-installed"):
         laptop.install()
     assert not list(laptop.folder.glob(".cache/gradfold/environments/**/pure.py"))
 

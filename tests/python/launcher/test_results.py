@@ -1,6 +1,7 @@
 """The files of `gradfold run --hosts`, with the host's end in a thread and real directories."""
 
 import contextlib
+import dataclasses
 import os
 import random
 import shutil
@@ -212,7 +213,7 @@ def test_a_configuration_is_relocated_and_an_output_outside_is_named(laptop, tmp
     write(laptop.project / "a.yaml", text.format(laptop.project, laptop.project, tmp_path).encode())
     directory = laptop.start("job", ["a.yaml"])
     assert (directory / "a.yaml").read_text() == text.format(".", laptop.project, tmp_path)
-    assert absolute_paths.relocated(f"--out={laptop.project}", str(laptop.project)) == "--out=."
+    assert absolute_paths.relocated(f"--out={laptop.project}", laptop.run.spellings) == "--out=."
     for name, seconds in (("new", 2**32), ("old", 0)):
         write(tmp_path / "logs" / name, bytes(300_000))
         os.utime(tmp_path / "logs" / name, (seconds, seconds))
@@ -226,7 +227,13 @@ def test_the_project_is_found_behind_a_link_and_a_tilde(laptop, tmp_path, monkey
     monkeypatch.setenv("PWD", str(tmp_path / "link"))
     monkeypatch.setenv("HOME", str(tmp_path))
     text = f"{tmp_path}/link/out ~/project/out ~/projects"
-    assert absolute_paths.relocated(text, str(laptop.project)) == "./out ./out ~/projects"
+    laptop.start("job")
+    monkeypatch.setenv("PWD", "")  # another shell attaches
+    assert "" not in absolute_paths.spellings_of(str(laptop.project))
+    run = dataclasses.replace(record.Record.find("job"), variables={"OUT": text})
+    assert absolute_paths.relocated(text, run.spellings) == "./out ./out ~/projects"
+    setup, out = Setup(run, "localhost"), f"{tmp_path}/gradfold-runs/job/out"
+    assert setup.host.run(setup._script('echo "$OUT"')).strip() == f"{out} {out} ~/projects"
 
 
 def test_only_the_record_of_a_complete_run_expires(laptop):

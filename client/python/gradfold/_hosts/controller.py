@@ -166,14 +166,15 @@ def _describe(request: Request, before: Record | None) -> Record:
 
 def _relocate(run: Record) -> None:
     """Notes the absolute paths of the command, and of the configuration files that it names."""
-    texts = [paths.relocated(word, run.directory) for word in run.command]
+    run.spellings = paths.spellings_of(run.directory)
+    texts = [paths.relocated(word, run.spellings) for word in run.command]
     changed = ["the arguments"] if texts != run.command else []
     for path, text in paths.configurations(run.command, run.directory):
-        texts.append(paths.relocated(text, run.directory))
+        texts.append(paths.relocated(text, run.spellings))
         if texts[-1] != text and path in run.files:
             run.relocated[path] = texts[-1]
             changed.append(path)
-    texts += [paths.relocated(value, run.directory) for value in run.variables.values()]
+    texts += [paths.relocated(value, run.spellings) for value in run.variables.values()]
     run.outside = paths.outside(texts)
     if changed:
         logger.info("the hosts get '.' in place of '%s' in %s", run.directory, ", ".join(changed))
@@ -223,7 +224,7 @@ def _check_named_paths(run: Record, agent: RemoteClient) -> None:
 
     A directory may be one that the script makes itself.
     """
-    command = [paths.relocated(word, run.directory) for word in run.command]
+    command = [paths.relocated(word, run.spellings) for word in run.command]
     lacking = agent.call("lacking", paths=project.named_paths(command))
     lacking = [path for path in lacking if project.is_outside(path) or path in run.files]
     remedy = "Only the working directory is sent: copy it there, or name it by a relative path"

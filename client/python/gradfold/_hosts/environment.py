@@ -183,7 +183,9 @@ def _needed(installed: list[Package], directory: Path) -> set[str]:
         if is_code and not project.is_private(directory, path):
             with open(directory / path, encoding="utf-8", errors="replace") as file:
                 text = file.read(_SCANNED_CHARACTERS_MAX)
-            imported.update(re.findall(r"(?m)^[ \t]*(?:from|import) +(\w+)", text))
+            imported.update(re.findall(r"(?m)^[ \t]*from +(\w+)", text))
+            for names in re.findall(r"(?m)^[ \t]*import +([\w., ]+)", text):
+                imported.update(re.findall(r"(?:^|,) *(\w+)", names))
     by_name = {package.name: package for package in installed}
     pending = [package.name for package in installed if package.modules & imported]
     for package in installed:

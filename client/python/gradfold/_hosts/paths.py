@@ -10,18 +10,30 @@ from gradfold._hosts import project
 _BEFORE, _AFTER = r"""(?<![^\s=:,"'\[])""", r"""(?![^\s/:,"'\]}])"""  # what surrounds a path
 
 
-def relocated(text: str, directory: str) -> str:
-    """Makes the absolute paths within the project relative, which is right on each host.
+def spellings_of(directory: str) -> list[str]:
+    """Returns the absolute paths by which a command may name the project's directory.
 
     The shell may have reached the project through a link, and a configuration may begin with `~`.
     """
-    spellings = {directory}
-    if os.path.realpath(shell_directory := os.environ.get("PWD", directory)) == directory:
+    spellings, shell_directory = {directory}, os.environ.get("PWD", "")
+    if os.path.isabs(shell_directory) and os.path.realpath(shell_directory) == directory:
         spellings.add(shell_directory)
     for spelling in list(spellings):
         if Path(spelling).is_relative_to(Path.home()):
             spellings.add(f"~/{Path(spelling).relative_to(Path.home())}")
-    return re.sub(f"{_BEFORE}(?:{'|'.join(map(re.escape, spellings))}){_AFTER}", ".", text)
+    return sorted(spellings)
+
+
+def split_at_project(text: str, spellings: list[str]) -> list[str]:
+    """Returns the parts of the text around each mention of the project's directory."""
+    if not spellings:
+        return [text]
+    return re.split(f"{_BEFORE}(?:{'|'.join(map(re.escape, spellings))}){_AFTER}", text)
+
+
+def relocated(text: str, spellings: list[str]) -> str:
+    """Makes the absolute paths within the project relative, which is right on each host."""
+    return ".".join(split_at_project(text, spellings))
 
 
 def configurations(command: list[str], directory: str) -> Iterator[tuple[str, str]]:

@@ -62,6 +62,7 @@ class Record(Job):
         ports: Of the hosts' servers. Is empty if the hosts need not reach each other.
         tunnels: The key and the ports of the tunnels between the hosts, if they need these.
         peers: For each host, how it logs in to the others for its tunnels.
+        spellings: The absolute paths of `directory` in the shell that has started the run.
         relocated: The texts that the hosts get in place of configuration files with absolute
             paths of the project.
         outside: What looks like a path outside of the project, in the command and in those files.
@@ -83,6 +84,7 @@ class Record(Job):
     ports: dict[str, int] = field(default_factory=dict)
     tunnels: dict[str, Any] = field(default_factory=dict)
     peers: dict[str, dict[str, Any]] = field(default_factory=dict)
+    spellings: list[str] = field(default_factory=list)
     relocated: dict[str, str] = field(default_factory=dict)
     outside: list[str] = field(default_factory=list)
     secrets: dict[str, str] = field(default_factory=dict)

@@ -106,7 +106,7 @@ if [ -s chosen.txt ] && ! install --dry-run --no-build -r chosen.txt 2>/dev/null
     cp substitutes.txt chosen.txt
     if [ -s chosen.txt ] && ! install --dry-run -r chosen.txt; then
         echo "The index has no substitute for a package of conda or of the system." \\
-            "On the starting machine, install that package with pip" >&2
+            "On the starting machine, run: pip install --ignore-installed --no-deps NAME" >&2
         fail
     fi
     lacking=
@@ -118,7 +118,8 @@ if [ -s chosen.txt ] && ! install --dry-run --no-build -r chosen.txt 2>/dev/null
         fi
     done
     [ -z "$lacking" ] || echo "does not get$lacking, for which the index has no wheel." \\
-        "If the script needs such a package, install it with pip on the starting machine"
+        "If the script needs such a package, run this on the starting machine:" \\
+        "pip install --ignore-installed --no-deps NAME"
 fi
 """
 
@@ -220,8 +221,9 @@ class Setup:
     def _script(self, text: str) -> str:
         """Adds the variables that all scripts use, and those of --env."""
         record, described = self.record, self.record.environment
+        # Paths stay absolute in variables, because the setup runs outside of the project.
         variables = {
-            name: paths.relocated(value, record.directory)
+            name: '"$work"'.join(map(shlex.quote, paths.split_at_project(value, record.spellings)))
             for name, value in record.variables.items()
         }
         python = '"$packages/venv/bin/python"'
@@ -236,7 +238,7 @@ class Setup:
             f'bundle="$cache/bundles/{record.bundle}"',
             f'packages="$cache/environments/{described.name}"',
             f"python={python}",
-            *(f"export {name}={shlex.quote(value)}" for name, value in variables.items()),
+            *(f"export {name}={value}" for name, value in variables.items()),
         ]
         return "\n".join([*lines, text])
 
@@ -372,7 +374,7 @@ class Setup:
             "start",
             start_id=record.start_id,
             arguments=[
-                paths.relocated(w, record.directory) for w in (*arguments, "--", *record.command)
+                paths.relocated(w, record.spellings) for w in (*arguments, "--", *record.command)
             ],
             variables=record.secrets,
         )
