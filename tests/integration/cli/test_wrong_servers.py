@@ -7,6 +7,7 @@ import json
 import os
 import socketserver
 import subprocess
+import sys
 import threading
 
 import wire
@@ -15,6 +16,12 @@ from tool import DONE, TOP, Case, binary
 
 EVIL = "\x1b[2J\x9b1m"  # clears the screen, and makes the text bold
 MEMORY_MAX = (300 << 20) * wire.SCALE  # sanitizers need more
+
+# Prints a command's peak memory in KiB. A direct child of pytest would inherit pytest's peak.
+MEASURE = """import resource, subprocess, sys
+status = subprocess.call(sys.argv[1:], stdout=subprocess.DEVNULL)
+print(resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss)
+sys.exit(status)"""
 
 
 def field(number, data):
@@ -175,17 +182,12 @@ class WrongServers(Case):
         self.assertIn("the answer is too long", said)
 
     def test_a_long_answer_takes_little_memory(self):
-        process = subprocess.Popen(
-            [binary(), "describe", "job", "-s", self.serve(Worker)],
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.PIPE,
+        done = subprocess.run(
+            [sys.executable, "-c", MEASURE, binary(), "describe", "job", "-s", self.serve(Worker)],
+            capture_output=True,
             text=True,
             env=self.environment(GRADFOLD_TIMEOUT="5s"),
         )
-        said = process.stderr.read()
-        process.stderr.close()
-        _, status, usage = os.wait4(process.pid, 0)
-        process.returncode = os.waitstatus_to_exitcode(status)
-        self.assertNotEqual(process.returncode, DONE)
-        self.assertIn("memory", said)
-        self.assertLess(usage.ru_maxrss << 10, MEMORY_MAX)
+        self.assertNotEqual(done.returncode, DONE)
+        self.assertIn("memory", done.stderr)
+        self.assertLess(int(done.stdout) << 10, MEMORY_MAX)
