@@ -49,7 +49,8 @@ static const struct {
      "`gradfoldctl jobs` lists the jobs, `gradfoldctl describe JOB` its rounds"},
     {GF_RESOURCE_EXHAUSTED, NULL, "`gradfoldctl status` shows how much memory the server uses"},
     {GF_CLIENT_UNREACHABLE, NULL,
-     "start gradfoldd, or give its address with --server or GRADFOLD_SERVER"},
+     "start gradfoldd, or give its address with --server or GRADFOLD_SERVER. For clients on other "
+     "machines, gradfoldd needs --listen 0.0.0.0:7433"},
 };
 
 enum exit_status print_call(gf_code code, const gf_error *error, const char *job, const char *verb,

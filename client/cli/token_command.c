@@ -132,9 +132,9 @@ static enum exit_status find_folder(const struct command_line *line,
         print_hint("run the command with sudo");
     } else {
         print_failure(STATUS_FILE, "cannot find a server's secrets in '%s'", folder);
-        print_hint(
-            "start gradfoldd with an address such as --listen 0.0.0.0:7433, which makes them; "
-            "or set GRADFOLD_TOKEN");
+        print_hint("run this command as the user who runs gradfoldd, or set GRADFOLD_TOKEN. "
+                   "gradfoldd creates its secrets when it is started with an address such as "
+                   "--listen 0.0.0.0:7433");
     }
     return STATUS_FILE;
 }

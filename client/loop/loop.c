@@ -108,18 +108,20 @@ static bool check_fit(gf_loop *loop, const gf_state *own, const gf_state *saved)
         if (b != NULL && !shape_equal(a->shape, a->ndim, b->shape, b->ndim))
             return loop_fail(&loop->job, GF_SHAPE_MISMATCH,
                              "cannot load the state of job '%s': '%s' has the shape %s, and had %s "
-                             "when it was saved",
+                             "when it was saved. " LOOP_RESTART_ADVICE,
                              loop->job.name, a->name, shape_text(own_shape, a->shape, a->ndim),
                              shape_text(saved_shape, b->shape, b->ndim));
         if (is_fixed && (b == NULL || a->dtype != b->dtype || !array_bytes(a, &a_bytes) ||
                          !array_bytes(b, &b_bytes) || a_bytes != b_bytes))
             return loop_fail(&loop->job, GF_SHAPE_MISMATCH,
-                             "cannot load the state of job '%s': it has no array '%s' of this type",
+                             "cannot load the state of job '%s': it has no array '%s' of this "
+                             "type. " LOOP_RESTART_ADVICE,
                              loop->job.name, a->name);
     }
     if (is_fixed && own->n_arrays != saved->n_arrays)
         return loop_fail(&loop->job, GF_SHAPE_MISMATCH,
-                         "cannot load the state of job '%s': it has %zu arrays, not %zu",
+                         "cannot load the state of job '%s': it has %zu arrays, "
+                         "not %zu. " LOOP_RESTART_ADVICE,
                          loop->job.name, saved->n_arrays, own->n_arrays);
     return true;
 }
@@ -439,7 +441,7 @@ static bool check_update_has_effect(gf_loop *loop)
     if (loop->rehearsed.hash == loop->before.hash)
         return fail_in_order(
             loop, "the update has not changed the state, so the server would keep an untrained "
-                  "model. Usual cause: the program has put new arrays under its own names, as in "
+                  "model. Usual cause: the program has put new arrays in its own variables, as in "
                   "`state = update(state, mean)`. Write `state |= update(state, mean)`. If the "
                   "step is meant to change nothing, turn the rehearsal off");
     const char *name = unchanged_weights(loop);
@@ -447,7 +449,7 @@ static bool check_update_has_effect(gf_loop *loop)
         loop_say(&loop->job, true,
                  "the update of step %" PRIu64 " has not changed '%s' and the arrays beside it. If "
                  "these are the weights, the server keeps an untrained model. Usual cause: the "
-                 "program has the new weights under a name of its own, and not in the state",
+                 "program has the new weights in a variable of its own, and not in the state",
                  loop->step, name);
     return true;
 }
@@ -471,12 +473,13 @@ static bool check_repeated_update(gf_loop *loop)
     packed_state_free(&loop->rehearsed);
     loop->update_rehearsal = REHEARSAL_OVER;
     return !differs ||
-           loop_fail(&loop->job, GF_INVALID_ARGUMENT,
-                     "step %" PRIu64 ": the update was undone and repeated, and gave another "
-                     "result: %s. So a worker that joins would train another model. Usual causes: "
-                     "the state lacks the optimizer, a scheduler or a counter, or the program uses "
-                     "an old name for a tree that was replaced in the state",
-                     loop->step, text);
+           loop_fail(
+               &loop->job, GF_INVALID_ARGUMENT,
+               "step %" PRIu64 ": the update was undone and repeated, and gave another "
+               "result: %s. So a worker that joins would train another model. Usual causes: "
+               "the state lacks the optimizer, a scheduler or a counter, or the program reads "
+               "its weights from an old variable, and not from the state",
+               loop->step, text);
 }
 
 /* Leaves the loop between two steps, or in the same step for the rehearsal. */
@@ -509,6 +512,11 @@ bool gf_loop_next_step(gf_loop *loop, uint64_t steps, uint64_t *step)
         (loop->phase != PHASE_BETWEEN_STEPS && !end_step(loop, false)))
         return false;
     const uint64_t done = loop->has_begun ? loop->step : loop->steps_at_load;
+    if (!loop->has_begun && done == steps && steps > 0)
+        loop_say(&loop->job, false,
+                 "job '%s' has already done its %" PRIu64
+                 " steps, so this worker only loads the result. " LOOP_RESTART_ADVICE,
+                 loop->job.name, steps);
     loop->has_begun = true;
     if (done > steps)
         return loop_fail(&loop->job, GF_INVALID_ARGUMENT,

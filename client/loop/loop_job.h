@@ -5,6 +5,9 @@
 
 #include "gradfold/elastic.h"
 
+/* Ends an error that a corrected program would get again, because the job keeps the old state. */
+#define LOOP_RESTART_ADVICE "To start over, use a new job name, or run `gradfoldctl delete`"
+
 /* Lines that a loop says only once. */
 enum remark {
     REMARK_NO_SERVER = 1, /* once for each outage */

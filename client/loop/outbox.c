@@ -1,6 +1,7 @@
 #include "loop/outbox.h"
 
 #include <inttypes.h>
+#include <math.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -63,6 +64,13 @@ void outbox_free(struct outbox *outbox)
     free(outbox->tensors);
 }
 
+static bool has_non_finite_loss(const struct outbox_parcel *parcel)
+{
+    double loss;
+    memcpy(&loss, parcel->gradients.arrays[parcel->gradients.n - 1].data, sizeof loss);
+    return parcel->has_loss && !isfinite(loss);
+}
+
 static bool parcel_end(struct loop_job *job, struct outbox *outbox, struct outbox_parcel *parcel)
 {
     gf_error error;
@@ -82,8 +90,12 @@ static bool parcel_end(struct loop_job *job, struct outbox *outbox, struct outbo
         return true;
     if (code == GF_NOT_FOUND || code == GF_FUTURE_ROUND)
         return loop_fail_as_vanished(job);
-    return loop_fail(job, code, "cannot push micro-batch %" PRIu32 " of step %" PRIu64 ": %s",
-                     parcel->index, parcel->step, error.message);
+    const bool has_diverged = code == GF_NON_FINITE;
+    const char *reason =
+        has_diverged && has_non_finite_loss(parcel) ? "the loss is NaN or infinite" : error.message;
+    return loop_fail(job, code, "cannot push micro-batch %" PRIu32 " of step %" PRIu64 ": %s%s",
+                     parcel->index, parcel->step, reason,
+                     has_diverged ? ". " LOOP_RESTART_ADVICE : "");
 }
 
 bool outbox_collect(struct loop_job *job, struct outbox *outbox, bool waits)

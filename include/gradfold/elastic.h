@@ -39,7 +39,7 @@ extern "C" {
 /* A named array, row-major without padding. */
 typedef struct gf_array {
     const char *name;
-    gf_dtype dtype;        /* 0: `typestr` and `item_bytes` tell the type. No block dtype. */
+    gf_dtype dtype;        /* not GF_I*_BLOCK; 0: `typestr` and `item_bytes` give the type */
     const uint64_t *shape; /* ndim dimensions; NULL with ndim 0: a scalar */
     size_t ndim;
     void *data;
@@ -51,14 +51,15 @@ typedef struct gf_array {
 typedef struct gf_state {
     const gf_array *arrays; /* with different names */
     size_t n_arrays;
-    const char *outline; /* a text that is kept with the arrays; NULL: none */
+    const char *outline; /* text to save with the arrays, such as their nesting; NULL: none */
 } gf_state;
 
 typedef struct gf_loop_args {
     size_t size;           /* sizeof(gf_loop_args) */
     const char *job;       /* copied */
     uint32_t microbatches; /* in each step: 1 to 65,536 */
-    /* Steps from one checkpoint to the next: 1 to 127; 0: 4. The server keeps one mean more. */
+    /* Steps from one checkpoint to the next: 1 to 127; 0: 4. For replays, the server keeps the
+     * means of this many steps plus one. */
     uint32_t checkpoint_every;
     const gf_array *gradients; /* names, dtypes and shapes, copied; `data` is not used */
     size_t n_gradients;

@@ -1,9 +1,11 @@
 """What happens behind networks that cut or forget connections."""
 
 import contextlib
+import math
 import os
 import re
 import socket
+import threading
 
 import numpy as np
 import pytest
@@ -49,6 +51,20 @@ def test_a_forgotten_connection_is_replaced(nervous):
         server.wait_until(lambda: proxy.connections > 1, "a new connection")
         b.push("j", 0, 1, 1, {"w": ones}, final=True)
         assert waiting.wait()["w"].tolist() == [2] * 4
+
+
+def test_a_client_without_a_timeout_says_why_it_waits(tmp_path, caplog):
+    link, clients = tmp_path / "socket", []
+
+    def connect():
+        clients.append(gradfold.connect(f"unix:{link}", connect_timeout=math.inf))
+
+    threading.Thread(target=connect, daemon=True).start()
+    server.wait_until(lambda: re.search(f"waits for its server.*{link}", caplog.text), "a warning")
+    with server.Server(unix=True, preexec=die_with_the_tests) as started:
+        link.symlink_to(started.unix)
+        with server.wait_until(lambda: clients, "the connection")[0] as client:
+            client.ping()
 
 
 MB = 1 << 20

@@ -93,9 +93,10 @@ def test_the_first_state_counts_and_arrays_are_filled_in_place(client, name):
     assert weights.tolist() == [0, 1, 2, 3, 4]
 
 
-def test_after_the_end_a_worker_gets_the_final_state_or_goes_on(client, name):
+def test_after_the_end_a_worker_gets_the_final_state_or_goes_on(client, name, said):
     Worker(client, name).run(6)
     late = Worker(client, name).run(6)
+    assert said("has already done its 6 steps.*new job name") == 1
     assert (late.seen, bits(late.state)) == ([], expected(6))
     assert bits(late.run(11).state) == expected(11)
     with pytest.raises(gradfold.InvalidArgument, match="cannot run 10 steps.* has done 11"):
@@ -236,6 +237,14 @@ def test_a_wrong_push_is_an_error_and_the_job_goes_on(client, name, pushed, erro
                 if pushed is not None:
                     loop.push(index, pushed)
     assert bits(Worker(client, name).run(2).state) == expected(2)
+
+
+def test_an_infinite_loss_is_named_with_the_way_to_start_over(client, name):
+    loop = Worker(client, name).loop
+    with pytest.raises(gradfold.NonFinite, match="the loss is NaN or infinite. To start over"):
+        for _ in loop.steps(1):
+            for index in loop.microbatches():
+                loop.push(index, LIKE, loss=np.inf)
 
 
 # -- The state ------------------------------------------------------------------------------------

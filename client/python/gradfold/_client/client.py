@@ -4,6 +4,7 @@ import contextlib
 import dataclasses
 import functools
 import logging
+import math
 import os
 import threading
 import time
@@ -154,7 +155,7 @@ class Client:
             which server has it, so all clients need the same list. By default $GRADFOLD_SERVER, or
             127.0.0.1:7433.
         connect_timeout: Seconds until Unreachable is raised; by default 5, or 1 if the address
-            refuses connections.
+            refuses connections. With math.inf, a warning says why the client is waiting.
         call_timeout: Timeout in seconds of calls without a `timeout`; may be math.inf.
         name: Name of this client in the server's log.
         token: Says what this client may do. By default the token in $GRADFOLD_TOKEN, or in the file
@@ -189,22 +190,32 @@ class Client:
         self._bfloat16: dict[bytes, Bfloat16] = {}  # by job: what the program gets for uint16
         self._writer = threading.local()  # a writer of keys makes one put at a time
         strings = {"name": name, "token": token, "ca_file": ca, "cert_file": cert, "key_file": key}
-        options = Struct(
-            "gf_options",
-            size=ffi.sizeof("gf_options"),
-            connect_timeout_ms=milliseconds(connect_timeout),
-            call_timeout_ms=milliseconds(call_timeout),
-            no_shared_memory=not shared_memory,
-            insecure=bool(insecure),
-            **{field: os.fsencode(text) for field, text in strings.items() if text},
-        )
         slot = ffi.new("gf_client **")
+
+        def connect_within(seconds: float | None) -> CData:
+            options = Struct(
+                "gf_options",
+                size=ffi.sizeof("gf_options"),
+                connect_timeout_ms=milliseconds(seconds),
+                call_timeout_ms=milliseconds(call_timeout),
+                no_shared_memory=not shared_memory,
+                insecure=bool(insecure),
+                **{field: os.fsencode(text) for field, text in strings.items() if text},
+            )
+            return interrupt.call(lib.gf_connect, self.address.encode(), options, slot)
+
+        is_unlimited = connect_timeout == math.inf
         try:
-            status = interrupt.call(lib.gf_connect, self.address.encode(), options, slot)
+            status = connect_within(None if is_unlimited else connect_timeout)
         except errors.Unreachable as error:
-            raise errors.Unreachable(
-                f"{error}. Start gradfoldd there, or use its address"
-            ) from None
+            reason = (
+                f"{error}. Start gradfoldd there, or use its address. For clients on other "
+                "machines, gradfoldd needs --listen 0.0.0.0:7433"
+            )
+            if not is_unlimited:
+                raise errors.Unreachable(reason) from None
+            logger.warning("gradfold waits for its server: %s", printable(reason))
+            status = connect_within(math.inf)
         self._guard = Guard(slot[0])
         self._pushes = AsyncPushes(self._guard)
         if warning := to_str(status.message):
