@@ -53,6 +53,14 @@ COPY --chown=1000 tests/support/data/digits.csv /
 USER 1000:1000
 ENTRYPOINT ["worker"]
 
+# The base for your own worker in C: a compiler, the library and its headers.
+FROM debian:trixie-slim AS c-dev
+COPY --from=build /source/build/deb/packages/libgradfold*.deb /packages/
+RUN apt-get update && \
+    apt-get install -q -y --no-install-recommends gcc libc6-dev pkg-config \
+        /packages/libgradfold0_*.deb /packages/libgradfold-dev_*.deb && \
+    rm -rf /packages /var/lib/apt/lists/* /var/cache/apt/*
+
 # The server, with gradfoldctl for `docker exec`.
 FROM debian:trixie-slim
 # The user has a fixed number, as runAsNonRoot of Kubernetes requires.

@@ -3,8 +3,8 @@
 #   export COMPOSE_FILE=deploy/compose.c.yaml
 #   docker compose up --build --scale worker=5 worker && docker compose run --rm worker
 #
-# `up` succeeds however its workers end. The worker of `run` fetches the trained model, so its exit
-# status tells whether the training has failed. The model stays on the server until
+# `docker compose up` succeeds even if its workers fail. The second command starts one more worker,
+# which loads the result, and fails if the training has failed. The model stays on the server until
 # `docker compose down --volumes`. docs/elastic.md is the guide.
 name: gradfold-c
 
@@ -22,7 +22,7 @@ services:
     read_only: true
     cap_drop: [ALL]
 
-  # Over a network, a client needs a token. This one allows only the workers' job, for an hour.
+  # Over a network, a client needs a token. Each start makes one that is valid for 30 days.
   token:
     image: gradfoldd
     pull_policy: never
@@ -34,7 +34,7 @@ services:
     command:
       - |
         install -m 400 -o 1000 /dev/null /token/new
-        gradfoldctl token new --quiet --job c-digits --for 1h >/token/new
+        gradfoldctl token new --quiet --job '*' >/token/new
         mv /token/new /token/token
     network_mode: none
     volumes:

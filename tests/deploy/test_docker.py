@@ -157,6 +157,7 @@ def images(engine):
             copy = f"{docker} save {BASE_IMAGE} | {docker} exec -i {builder.name} docker load"
             run("bash", "-c", copy)
             builder.sh(f"{COMPOSE} build && docker compose -f deploy/compose.c.yaml build")
+            builder.sh("docker build -f deploy/Dockerfile --target c-dev -t gradfold-c-dev .")
             builder.sh("docker image prune --force")
         yield
 
@@ -254,6 +255,20 @@ def test_compose_with_workers_in_c_fails_for_an_error_but_not_for_a_killed_worke
     host.sh("sed s,/digits.csv,/missing.csv, deploy/compose.c.yaml >deploy/broken.yaml")
     broken = up.replace("deploy/compose.c.yaml", "deploy/broken.yaml").replace("--build", "")
     assert "status 2" in host.sh(f"set +e; {broken} echo status $?")
+
+
+def test_a_program_of_the_user_trains_in_containers_and_its_model_is_exported(new_host):
+    host = new_host()
+    compose = shlex.quote(pasted("docs/elastic.md", "dockerfile_inline", "yaml"))
+    edits = """s/c-digits/net/; s/argc < 2 || //; s,argv\\[1\\],"/src/digits.csv","""
+    log = host.sh(
+        f"""mkdir -p /mine/src && cd /mine && cp -a /gradfold . && echo {compose} >compose.yaml
+        cp gradfold/client/examples/digits.h gradfold/tests/support/data/digits.csv src
+        sed '{edits}' gradfold/client/examples/worker.c >src/net.c
+        {pasted("docs/elastic.md", "--scale net=3")}
+        grep -q weights.npy net.npz"""
+    )
+    assert weights_in(log) == 3 * weights_in(log)[:1] != [], log
 
 
 def test_a_training_on_two_hosts_survives_a_killed_container_and_a_restarted_host(new_host):

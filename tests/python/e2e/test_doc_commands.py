@@ -1,5 +1,6 @@
 """Each block of commands on the user's pages is run by a test, or checked here."""
 
+import importlib.util
 import json
 import os
 import re
@@ -46,9 +47,8 @@ def test_the_operator_makes_tokens_that_the_server_accepts(tmp_path):
     said = run_script(
         tmp_path,
         f"""
-        sudo() {{ GRADFOLDD_IDENTITY=identity "$@"; }}
         {{ {several} }} >first
-        {{ {token} }} >second
+        {{ GRADFOLDD_IDENTITY=identity {token} }} >second
         export GRADFOLD_SERVER=10.9.0.1:7433
         is_listening() {{ ss -ltn | grep -q :7433; }}
         await is_listening
@@ -116,6 +116,30 @@ def test_elastic_numpy_workers_fit_a_line_and_a_late_one_gets_it(tmp_path):
     commands = pasted("docs/elastic.md", "python3 line.py")
     said = run_script(tmp_path, f"serve line\n{commands}\nwait $!\npython3 line.py")
     assert said.count("weights [1. 2. 3.]") == 3, said
+
+
+def test_an_elastic_worker_joins_over_the_network_with_the_token_of_the_guide(tmp_path):
+    (tmp_path / "line.py").write_text(pasted("docs/elastic.md", "# line.py", "python"))
+    script = f"""
+        unset GRADFOLDD_LOCAL
+        {{ {pasted("docs/elastic.md", "token new --job line")} }} >said
+        ip address add 10.9.0.1/32 dev lo
+        eval "$(grep ^export said)"
+        GRADFOLD_SERVER=10.9.0.1:7433 python3 line.py"""
+    assert "weights [1. 2. 3.]" in run_script(tmp_path, script)
+
+
+@pytest.mark.skipif(not importlib.util.find_spec("optax"), reason="needs jax and optax")
+def test_the_elastic_loop_for_jax_fits_a_line_and_is_exported(tmp_path):
+    (tmp_path / "fit.py").write_text(pasted("docs/elastic.md", "# fit.py", "python"))
+    script = """serve fit
+        python3 fit.py & python3 fit.py
+        wait $!
+        gradfoldctl export fit fit.npz
+        python3 -m zipfile --list fit.npz"""
+    said = run_script(tmp_path, script)
+    assert said.count("weights [1. 2. 3.]") == 2 and "computed twice" not in said, said
+    assert "params.w.npy" in said and "moments.0.mu.w.npy" in said, said
 
 
 @pytest.mark.slow
