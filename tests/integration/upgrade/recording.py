@@ -157,6 +157,16 @@ def read_frame(file, kind):
     return None
 
 
+def job_ids(message):
+    """Yields each job_id in a message, and in the messages within it."""
+    for name in filter(message.has, SCHEMA.by_name[message._kind]):
+        value = getattr(message, name)
+        if name == "job_id":
+            yield value
+        elif isinstance(value, Message):
+            yield from job_ids(value)
+
+
 def encode(frame, **changes):
     return wire.frame(frame.message.copy(**changes).encode(), frame.body)
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from harness import BUILD
-from recording import HERE, Build, Recording, connect, listen, state_folder
+from recording import HERE, Build, Recording, connect, job_ids, listen, state_folder
 
 OTHER_TREE = os.environ.get("GRADFOLD_TEST_OTHER_TREE")
 FORMAT_AT = 8  # the byte of the file `log` at which the number of its format begins
@@ -26,10 +26,15 @@ def old(request):
 
 
 def replay(old, half, server):
+    """The ids of jobs are random. Like a client, the replay learns them from replies."""
+    ids = {}
     for case, pairs in old.halves[half].items():
         with connect(server.address) as ask:
             for request, recorded in pairs:
+                if job_id := request.message.job_id:
+                    request = request._replace(message=request.message.copy(job_id=ids[job_id]))
                 reply = ask(request)
+                ids.update(zip(job_ids(recorded.message), job_ids(reply.message)))
                 assert old.meaning(reply) == old.meaning(recorded), (
                     f"{case}, {half}: {request.message}\n was answered with {recorded.message}\n"
                     f" and is now answered with {reply.message}"
