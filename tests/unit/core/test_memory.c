@@ -354,6 +354,7 @@ static void a_restart_recalls_a_loan_before_a_later_job_fills_its_room(void **st
 static void a_restart_with_less_memory_carries_on_what_rounding_took_away(void **state)
 {
     enum {
+        WORKERS = 20, /* so many that the job reserves one push, and borrows for the others */
         ONE = 0x3f80,
         TWO = 0x4000,
         TWO_TO_THE_8 = 0x4380
@@ -362,16 +363,18 @@ static void a_restart_with_less_memory_carries_on_what_rounding_took_away(void *
         .node = W, .dtype = DTYPE_BF16, .shape = shape, .ndim = 1};
     static uint16_t body[ELEMENTS];
     struct fixture *f = *state;
-    f->nodes[W] = (struct node_spec){"w", DTYPE_BF16, shape, 1, true, 8, false};
-    f->spec.rules = rig_rules(8);
+    f->nodes[W] = (struct node_spec){"w", DTYPE_BF16, shape, 1, true, WORKERS, false};
+    f->spec.rules = rig_rules(WORKERS);
     f->spec.rules.error_feedback = true;
+    config.pile_bytes_min = MEMORY; /* no push waits for an early fold */
+    rig_restart(&f->rig, &config);
     create(f, 0, "job", 0);
     f->rig.hold_folds = true;
-    for (uint32_t i = 0; i < 16; i++) {
-        struct push_offer offer = offer_of("job", i % 8, 1, i < 8);
+    for (uint32_t i = 0; i < 2 * WORKERS; i++) {
+        struct push_offer offer = offer_of("job", i % WORKERS, 1, i < WORKERS);
         offer.contributions = &w;
         offer.body_bytes = sizeof body;
-        body[0] = i == 0 ? TWO_TO_THE_8 : i == 1 || i == 8 ? ONE : 0;
+        body[0] = i == 0 ? TWO_TO_THE_8 : i == 1 || i == WORKERS ? ONE : 0;
         rig_push(&f->rig, 0, &offer, body);
     }
     f->rig.hold_folds = false;
