@@ -6,7 +6,7 @@
 #include "gradfold/elastic.h"
 
 /* Ends an error that a corrected program would get again, because the job keeps the old state. */
-#define LOOP_RESTART_ADVICE "To start over, use a new job name, or run `gradfoldctl delete`"
+#define LOOP_RESTART_ADVICE "To start over, use a new job name"
 
 /* Lines that a loop says only once. */
 enum remark {
