@@ -164,8 +164,13 @@ class Files(unittest.TestCase):
             self.assertEqual([row for row in LISTED if row[4:] and not libraries & set(row)], [])
             commands = run("ninja", "-C", WORK / machine, "-t", "commands", *TARGETS)
             embedded = set(re.findall(r" (/usr/share/\S+)", commands))
+            vendored = {
+                str(licence.relative_to(TOP))
+                for licence in TOP.glob("common/**/LICENSE")
+                if f"{licence.parent.name}/" in commands
+            }
             self.assertEqual(
-                {run("dpkg-query", "-S", path).split(":")[0] for path in embedded},
+                {run("dpkg-query", "-S", path).split(":")[0] for path in embedded} | vendored,
                 {row[3] for row in LISTED if row[2] == "all"},
             )
 

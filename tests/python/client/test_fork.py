@@ -30,6 +30,7 @@ class Child:
 
     def _run(self, body):
         faulthandler.disable()
+        signal.signal(signal.SIGSEGV, signal.SIG_DFL)  # a sanitizer's handler would exit with 1
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         self._may_begin.wait(SECONDS)
         raise SystemExit(0 if body() else 1)
