@@ -21,6 +21,7 @@ class Checks:
         faults: The kind of each other fault so far, with its host or with None.
         witnesses: The launchers that had a lease when the end of the job was written.
         finished: The ids of the attempts that are marked as finished.
+        ended_runs: The generations whose end was written.
         completed: The ids of the checkpoints that have been on the disks with all their parts.
     """
 
@@ -28,7 +29,7 @@ class Checks:
         self._world = world
         self.failures, self.idlers, self.completed = set(), set(), set()
         self.absences, self.cuts, self.faults = {}, {}, set()
-        self.witnesses, self.finished = set(), set()
+        self.witnesses, self.finished, self.ended_runs = set(), set(), set()
         self._leases_at_end = set()  # the id of an attempt that has ended the job, and of a lease
         self._snapshots_at_risk = collections.Counter()  # since the last file, by the launcher
         self._end_times = {}  # when each launcher has decided to end
@@ -54,6 +55,7 @@ class Checks:
         if attempt.is_finished:
             self.finished.add(attempt.id)
         if attempt.has_ended:
+            self.ended_runs.add(attempt.generation)
             self.witnesses |= {machine.command.launcher for machine in before.leases}
             self._leases_at_end |= {(attempt.id, machine.id) for machine in before.leases}
         elif len(members) == len(attempt.members):
@@ -166,7 +168,14 @@ class Checks:
             and (file.rank_steps, file.step) >= (snapshot.rank_steps, snapshot.step)
             for file in host.files.values()
         )
-        assert is_written, f"{host.name} has ended without a file of its snapshot"
+        # After a split, the result is that of the attempt that has finished, even with fewer ranks.
+        is_superseded = snapshot.is_final and any(
+            (file.generation, file.loop, file.step, file.is_final)
+            == (snapshot.generation, snapshot.loop, snapshot.step, True)
+            and file.id.partition(".")[0] in self.finished
+            for file in host.files.values()
+        )
+        assert is_written or is_superseded, f"{host.name} has ended without a file of its snapshot"
 
     # -- The newest checkpoint stays --------------------------------------------------------------
 
@@ -242,10 +251,12 @@ class Checks:
         attempt, time, address = self._attempts[interruption.attempt]
         # A dead launcher can get a rank until the others have read that its lease has expired.
         lease_time = time - 2 * LEASE_SECONDS
+        # The write of an attempt can also wait for a stopped server, long after such a death.
+        living = {launcher.state.command.launcher for launcher in self._world.living}
         absent = {
             host
             for host, launcher in zip(attempt.member_hosts, attempt.launchers, strict=True)
-            if self.absences.get(launcher, 0) > lease_time
+            if self.absences.get(launcher, 0) > lease_time or launcher not in living
         }
         cuts = {cable for cable, mend_time in self.cuts.items() if mend_time > lease_time}
         if kind is CauseKind.LINK:

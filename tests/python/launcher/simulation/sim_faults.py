@@ -117,7 +117,9 @@ class Storm:
         ends = [text for text in world.notifications if re.search("' has (fin|giv|sto)", text)]
         is_whole = not (world.checks.cuts or world.checks.faults)
         has_loss = any("is lost: " in text for text in ends)  # each machine tells of its own
-        assert len(ends) == 1 or has_loss or not is_whole, f"the end is reported {len(ends)} times"
+        # With a range of machines, one that arrives just after the end can begin a second run.
+        is_once = 1 <= len(ends) <= max(1, len(world.checks.ended_runs))
+        assert is_once or has_loss or not is_whole, f"the end is reported {len(ends)} times"
         # Who was away at the end cannot tell that from a lost machine, and waits for it.
         for launcher in world.living:
             absence = world.checks.absences.get(launcher.state.command.launcher, 0)
@@ -165,7 +167,8 @@ class Storm:
 
     def slow_disk(self, launcher):
         self.world.note(launcher.host.name, "* the disk stalls")
-        launcher.host.slow_until = self.world.now + self._seconds()
+        # A write that waits for an earlier, longer stall cannot be made to end sooner.
+        launcher.host.slow_until = max(launcher.host.slow_until, self.world.now + self._seconds())
 
     def fill_disk(self, launcher):
         launcher.host.full_until = self.world.now + self._seconds()
