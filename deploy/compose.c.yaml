@@ -22,7 +22,7 @@ services:
     read_only: true
     cap_drop: [ALL]
 
-  # Over a network, a client needs a token. Each start makes one that is valid for 30 days.
+  # Over a network, a client needs a token. Each start makes one for all jobs, valid for 30 days.
   token:
     image: gradfoldd
     pull_policy: never
