@@ -162,7 +162,8 @@ def test_a_worker_waits_for_its_server_and_says_so_once(tmp_path, said):
             list(itertools.islice(steps, 7))
             first.stop()
             rest = pool.submit(list, steps)
-            wait_until(lambda: said("waiting for the server"), "the line")
+            wait_until(lambda: said("waiting for the server") or rest.done(), "the line")
+            assert not rest.done(), rest.exception()
             with server.Server("--state-dir", str(tmp_path), listen=[address]):
                 rest.result()
     assert bits(worker.state) == expected(9)
