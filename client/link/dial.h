@@ -21,7 +21,7 @@ struct dial {
     struct resolve *resolve;    /* the running look-up of the host's name; NULL: none */
     struct addrinfo *addresses; /* the result of the look-up; NULL: none yet */
     struct addrinfo *next;      /* the address to try next; NULL: none is left */
-    struct stream stream;       /* the socket of the current attempt */
+    struct stream stream;       /* the socket of the current attempt to connect */
     /* The last attempt has found no address for the name, or no host at the address. dial_end()
      * keeps this field. */
     bool host_is_missing;

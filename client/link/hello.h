@@ -15,13 +15,13 @@ struct hello_answer {
     bool shared;        /* the connection shares memory with the server */
     /* path of the server's Unix socket; "": there is none that this client can use */
     char unix_path[108];
-    char ticket[64]; /* the client shows it on the Unix socket; "": there is none */
-    char proof[64];  /* the server must show it on the Unix socket; "": there is none */
+    char ticket[64]; /* ticket that the client sends on the Unix socket; "": there is none */
+    char proof[64];  /* proof that the server must send on the Unix socket; "": there is none */
     int survives;    /* enum gf_survives */
     /* While a request has no answer, the server sends something at least this often. 0: it need
      * not. */
     uint32_t heartbeat_ms;
-    bool lossless; /* sections follow this answer */
+    bool lossless; /* compressed or raw sections follow this answer: see lossless/sections.h */
 };
 
 /* Makes a request that is not submitted yet. *request is set on success only. */

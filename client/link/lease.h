@@ -17,8 +17,9 @@
 #include "link/request.h"
 
 enum {
-    SEGMENTS_MAX = 4096, /* a limit for wrong servers; a normal one has a few segments */
-    ENDS_MAX = 4096,     /* a limit for wrong servers; a normal one lends 64 views at a time */
+    SEGMENTS_MAX = 4096, /* limit of mapped segments; a correct server has only a few */
+    /* Limit of unanswered EndView requests; a correct server lends 64 views at a time. */
+    ENDS_MAX = 4096,
     /* EndView leaves with the next request, unless the server would have to keep much meanwhile. */
     DELAYED_END_BYTES_MAX = 8 << 20,
     DELAYED_ENDS_MAX = 2
@@ -34,7 +35,7 @@ struct lease {
     struct request end; /* EndView; first, so that freeing the request frees the lease */
     uint64_t epoch;     /* link.epoch of the connection that got the lease */
     struct mapping *segment;
-    struct no_inherit region; /* of the segment, which may outlast the connection */
+    struct no_inherit region; /* the mapping of the segment, which may outlast the connection */
 };
 
 /* Handles an answer without an error. If its sums lie in a segment, sets link->lease.

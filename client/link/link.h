@@ -64,8 +64,8 @@ enum link_fate {
 
 /* To which servers the client offers lossless compression. GRADFOLD_LOSSLESS chooses that. */
 enum link_lossless {
-    LINK_LOSSLESS_REMOTE, /* those at an address of another machine */
-    LINK_LOSSLESS_TUNNEL, /* also those at an address of this machine, which may be a tunnel */
+    LINK_LOSSLESS_REMOTE, /* offer compression to servers at an address of another machine */
+    LINK_LOSSLESS_TUNNEL, /* offer it also at addresses of this machine, which may be tunnels */
     LINK_LOSSLESS_OFF
 };
 
@@ -76,10 +76,10 @@ struct link {
     /* The links to all servers of the handle, with this one. With several, errors name this one. */
     const struct link *siblings;
     size_t n_siblings;
-    uint64_t client_id; /* random; the server knows the connections of this link by it */
+    uint64_t client_id; /* random id by which the server recognizes the connections of this link */
     char *name;         /* the client's name for the server's log; NULL: none */
     char *token;        /* NULL: none */
-    char *token_file;   /* is read again when the server refuses the token; NULL: none */
+    char *token_file;   /* file that is read again when the server refuses the token; NULL: none */
     bool traced;        /* GRADFOLD_TRACE is set */
     bool no_shared_memory;
     enum link_lossless lossless;
@@ -88,11 +88,12 @@ struct link {
 
     /* The connection. */
     enum link_state state;
-    uint64_t epoch; /* counts connections; buffers and leases belong to one epoch */
+    uint64_t epoch; /* number of the connection; buffers and leases belong to one epoch */
     struct dial dial;
     struct stream stream;
     struct compressor compressor;
-    struct stream tcp;          /* kept open while the server's Unix socket is tried */
+    /* The TCP connection, kept open while the server's Unix socket is tried. */
+    struct stream tcp;
     bool shared;                /* the server and this process share memory */
     bool locked_out;            /* this user may not use the Unix socket of a server on this host */
     bool send_blocked;          /* the socket accepts no more bytes at the moment */
@@ -101,8 +102,8 @@ struct link {
     struct hello_answer server; /* the last answer to the greeting */
     uint64_t timer_ms;    /* when the attempt to connect or the pause ends; NEVER: none runs */
     uint32_t greeting_ms; /* how long the server may take to answer the greeting */
-    /* since when an answer is missing and the server has sent nothing; 0: no answer is missing, or
-     * bytes have just come */
+    /* Time since which the link waits for an answer and has received nothing. 0: no answer is
+     * missing, or bytes have just come. */
     uint64_t silent_ms;
     /* the server is stopping, and no new request is sent until this time; 0: it is not stopping */
     uint64_t hold_ms;
@@ -111,7 +112,7 @@ struct link {
     gf_error trouble;
     struct {           /* why the server makes requests wait: the end of the message of a timeout */
         gf_error said; /* GF_OK: the server has named no reason */
-        uint64_t epoch;    /* of the connection on which the server said it */
+        uint64_t epoch;    /* link.epoch of the connection on which the server named the reason */
         uint64_t until_ms; /* after this time, the reason is out of date */
     } stall_reason;
 
@@ -127,14 +128,14 @@ struct link {
     struct list awaiting; /* sent requests without an answer, in the order of sending */
     struct heap deadlines;
     _Atomic uint64_t last_id; /* id of the newest request; chosen without the lock */
-    bool cannot_map;          /* mapping has failed once, so memory is shared only on request */
+    bool cannot_map;          /* mmap() has failed once, so memory is shared only on request */
     bool has_urgent_request;  /* the driver must send once more, even if its own wait is over */
     uint64_t last_order;      /* request.order of the newest submitted request */
 
     /* Receiving. */
     struct frame_reader reader;
     struct arena arena; /* memory of the current answer */
-    uint8_t *in;        /* LINK_IN_BYTES: received headers, and bodies without a destination */
+    uint8_t *in;        /* buffer of LINK_IN_BYTES for headers, and bodies without a destination */
     size_t in_at;       /* the first byte of `in` that is not handled */
     size_t in_end;      /* bytes that `in` contains */
     struct {
@@ -148,11 +149,11 @@ struct link {
 };
 
 struct link_options {
-    uint32_t retry_min_ms;  /* 0: default */
-    uint32_t retry_max_ms;  /* 0: default */
-    const char *name;       /* copied; NULL: none */
-    const char *token;      /* copied; NULL: the one in token_file */
-    const char *token_file; /* copied; NULL: none */
+    uint32_t retry_min_ms;  /* shortest pause between attempts to connect; 0: default */
+    uint32_t retry_max_ms;  /* longest pause between attempts to connect; 0: default */
+    const char *name;       /* the client's name for the server's log, copied; NULL: none */
+    const char *token;      /* the access token, copied; NULL: the one in token_file */
+    const char *token_file; /* path of a file with the access token, copied; NULL: none */
     bool traced;            /* GRADFOLD_TRACE is set */
     /* gf_options explains the remaining fields. */
     bool no_shared_memory;

@@ -75,12 +75,12 @@ struct request {
     /* requests_settle() calls this function once, when the request is DONE and in no list. The
      * function may free the request, and may note other requests as done. */
     void (*ended)(struct request *request);
-    void *owner; /* what ended() needs, such as the operation */
+    void *owner; /* the argument for ended(), such as the request's operation */
 
-    struct list entry; /* in link.queue, link.awaiting or link.noted */
+    struct list entry; /* list entry in link.queue, link.awaiting or link.noted */
     enum request_state state;
     uint64_t id;    /* the id in the protocol */
-    uint64_t order; /* counts submissions: repeated requests keep their place in the queue */
+    uint64_t order; /* number of the submission: repeated requests keep their place in the queue */
     uint64_t begun_ms;
     uint64_t deadline_ms; /* NEVER: no deadline */
     struct heap_node deadline;
@@ -94,7 +94,7 @@ struct request {
     uint64_t body_bytes;
     struct iov_cursor sent;
     uint64_t sent_bytes;
-    unsigned sendings; /* attempts that the server may have handled */
+    unsigned sendings; /* how often the request was sent so that the server may have handled it */
     /* After a lost connection: bytes at the beginning of the body that the next attempt leaves out.
      * Push: the server may have them. Pull: they are in the caller's memory. */
     uint64_t skip;

@@ -9,7 +9,7 @@
 
 /* One node of the fold. */
 struct fold_item {
-    struct slot *slot; /* for the core only; tasks do not read it */
+    struct slot *slot; /* the node's slot; only the core reads it, not the fold tasks */
     uint32_t node_id;
     struct fold_rule rule;
     uint64_t elements;
@@ -35,14 +35,14 @@ struct fold_task {
 /* Where a tensor of an in-place fold comes from. */
 struct tensor_source {
     struct push *push; /* NULL: the tensor is staged */
-    uint32_t index;    /* of the tensor in its push */
+    uint32_t index;    /* index of the tensor in its push */
 };
 
 enum batch_purpose {
     BATCH_EARLY,    /* add staged pushes of an open round, to free staging */
-    BATCH_COMPLETE, /* read out nodes that have all expected contributions */
-    BATCH_CLOSE,    /* read out all other nodes */
-    BATCH_IN_PLACE, /* as BATCH_CLOSE, with the pushes of the in-place fold */
+    BATCH_COMPLETE, /* compute the sums of nodes that have all expected contributions */
+    BATCH_CLOSE,    /* compute the sums of all remaining nodes */
+    BATCH_IN_PLACE, /* like BATCH_CLOSE, with the pushes of the in-place fold */
 };
 
 struct batch {

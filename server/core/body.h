@@ -15,7 +15,7 @@ struct XXH3_state_s;
 /* A sample of tensors that arrive piece by piece. Begin with zeros. */
 struct sample {
     uint64_t at;   /* bytes that have arrived */
-    uint32_t term; /* the tensor of the next line */
+    uint32_t term; /* index of the tensor that the sample reads next */
     uint32_t line;
 };
 
@@ -30,7 +30,7 @@ struct body_check {
     uint32_t bad_node;
     uint64_t bad_index;
     uint64_t hashed;           /* bytes in `hash`: whole pieces, or the whole body */
-    uint64_t hash;             /* their body_hash() */
+    uint64_t hash;             /* body_hash() of the first `hashed` bytes */
     struct XXH3_state_s *xxh3; /* replaces `hash` for a checksum or a sample; else NULL */
     struct sample sample;      /* how far a repeated push is sampled, if its key has a sample */
     size_t source;             /* the source that body_copy() copies */

@@ -22,11 +22,13 @@
 #include "core/watch.h"
 
 struct core_config {
-    uint64_t memory_bytes;    /* what all jobs can reserve: see core/memory.h; 0: no limit */
-    uint64_t job_timeout_ms;  /* a job without workers is gone then; 0: DEFAULT_JOB_TIMEOUT_MS */
-    uint64_t hash_seed;       /* random: clients must not know it */
-    uint64_t uid_seed;        /* random: the uids of new parts begin above it */
-    uint64_t key_version;     /* versions of keys begin above it; no earlier core got so far */
+    uint64_t memory_bytes; /* bytes that all jobs can reserve: see core/memory.h; 0: no limit */
+    /* Time after which a job without workers is gone; 0: DEFAULT_JOB_TIMEOUT_MS. */
+    uint64_t job_timeout_ms;
+    uint64_t hash_seed; /* random seed of hash tables, which is secret from clients */
+    uint64_t uid_seed;  /* random: the uids of new parts begin above it */
+    /* Versions of keys begin above this number, which no earlier core has reached. */
+    uint64_t key_version;
     unsigned fold_tasks;      /* one fold is cut into at most so many tasks (1 …) */
     uint64_t share_bytes_min; /* smaller results are not shared; 0: DEFAULT_SHARE_BYTES_MIN */
     uint64_t segments_max;    /* limit of segments, which need descriptors; 0: LIMIT_SEGMENTS */
@@ -51,10 +53,11 @@ enum event_kind {
     /* Results of actions. */
     EVENT_BODY_COMPLETE, /* peer: the staging is full, and body_received() has seen all of it */
     EVENT_BODY_DROPPED,  /* peer: nobody writes to the staging any more */
-    EVENT_FOLDED,        /* task */
-    EVENT_STORED,        /* copy; if no record of the step names it, the store can drop it */
-    EVENT_SENT,          /* pull: nobody reads its results any more */
-    EVENT_VIEW_LOST,     /* pull: its client may read the segment for ever; never write it again */
+    EVENT_FOLDED,        /* a fold task has ended: see event.task */
+    /* The store has written event.copy, and can drop it if no record of the step names it. */
+    EVENT_STORED,
+    EVENT_SENT,      /* the reply to event.pull is sent: nobody reads its results any more */
+    EVENT_VIEW_LOST, /* pull: its client may read the segment for ever; never write it again */
     /* Everything else. */
     EVENT_PEER_LOST, /* peer: its connection is closed, and nobody writes to its staging */
     EVENT_TICK,      /* time has passed */
@@ -72,24 +75,25 @@ enum lack {
 
 /* The fields that name a kind of request are valid for this kind, and only without an error. */
 struct reply {
-    struct peer *peer; /* is still connected */
+    struct peer *peer; /* the peer that gets the reply; it is still connected */
     uint64_t request_id;
     enum event_kind request;
-    uint64_t uid;               /* event.uid of the request */
-    uint64_t now_ms;            /* time of the event, from which the ages of rounds are computed */
-    bool unrecorded;            /* the part has no records, so the reply waits for no store */
-    enum lack lack;             /* with an error; net/ then adds who holds the memory */
+    uint64_t uid;    /* event.uid of the request */
+    uint64_t now_ms; /* time of the event, from which the ages of rounds are computed */
+    bool unrecorded; /* the part has no records, so the reply waits for no store */
+    /* Which resource is exhausted; net/ then adds who holds the memory. */
+    enum lack lack;
     struct part *part;          /* the part that the request names; NULL: there is none */
     bool created;               /* CREATE_JOB: the part is new */
     const struct round *closed; /* CLOSE_ROUND: the round, which is closing or closed */
     enum verdict verdict;       /* PUSH; 0: the client must offer the push again */
     uint64_t received;          /* PUSH without a verdict: bytes of the body that the server has */
-    uint64_t round;             /* PUSH: the round in which the push counts */
+    uint64_t round;             /* PUSH: the round to which the push was added */
     uint32_t ignored;           /* PUSH: contributions to frozen nodes */
     struct pull *pull;          /* PULL: read it through core/pulls.h */
-    uint64_t version;           /* PUT: of the key; 0: the condition was not met */
+    uint64_t version;           /* PUT: the new version of the key; 0: the condition was not met */
     struct key_choice chosen;   /* READ: the answer has these keys of part.key_table */
-    bool without_values;        /* READ */
+    bool without_values;        /* READ: the answer has only the keys, not their values */
     char job_name[LIMIT_NAME + 1]; /* a copy, because the job can be gone; "": all jobs */
     struct error error;
 };
@@ -101,8 +105,8 @@ enum action_kind {
                            close this one */
     ACTION_FOLD,         /* call fold_task_run() on any thread, then send EVENT_FOLDED */
     ACTION_STORE,        /* copy sums to the store, then send EVENT_STORED */
-    ACTION_ROUND_CLOSED, /* write to the log */
-    ACTION_PART_TAKEN    /* write to the log: the part was deleted, because others need memory */
+    ACTION_ROUND_CLOSED, /* log that a round is closed */
+    ACTION_PART_TAKEN    /* log that a part was deleted, because other jobs need its memory */
 };
 
 struct action {
@@ -110,11 +114,11 @@ struct action {
     enum action_kind kind;
     union {
         const struct reply *reply;
-        struct peer *peer; /* GRANT, ABANDON */
+        struct peer *peer; /* the peer of ACTION_GRANT and ACTION_ABANDON */
         struct fold_task *task;
         struct sums_copy *copy;
         const struct round *round;
-        const struct part *part; /* PART_TAKEN */
+        const struct part *part; /* the deleted part of ACTION_PART_TAKEN */
     };
 };
 
@@ -147,8 +151,8 @@ struct intake {
     enum intake_state state;
     struct push *push;
     struct body_check check;
-    struct list link; /* part.intakes */
-    struct list wait; /* part.waiting or in_place.pushes, while INTAKE_WAITING */
+    struct list link; /* entry in part.intakes */
+    struct list wait; /* entry in part.waiting or in_place.pushes, while INTAKE_WAITING */
     struct action action;
     struct reply reply;
     struct record record;       /* RECORD_PUSH */
@@ -166,15 +170,16 @@ struct quota {
 /* Part of the connection's own structure. Call peer_init() first. */
 struct peer {
     struct intake intake;
-    struct job *jobs[LIMIT_USED_JOBS]; /* referenced: whose worker it is, the newest first */
-    struct quota quota;                /* of the client's token */
-    bool reads_only;                   /* the client's token does not allow pushes */
-    struct list pulls;                 /* struct pull.peer_link: the pulls that wait */
+    /* The jobs of which this peer is a worker, the newest first. Holds a reference to each. */
+    struct job *jobs[LIMIT_USED_JOBS];
+    struct quota quota; /* the memory quota of the client's token */
+    bool reads_only;    /* the client's token does not allow pushes */
+    struct list pulls;  /* struct pull.peer_link: the pulls that wait */
     unsigned n_pulls;
     struct list reads; /* struct waiting_read.peer_link */
     unsigned n_reads;
     uint64_t n_pull_nodes;     /* number of nodes in all waiting pulls */
-    uint64_t client_id;        /* the same for all connections of a client; 0: unknown */
+    uint64_t client_id;        /* id that all connections of a client share; 0: unknown */
     char host[LIMIT_HOST + 1]; /* the name that the client gives for its host */
 };
 
@@ -190,8 +195,8 @@ static inline bool peer_waits(const struct peer *peer)
 
 struct event {
     enum event_kind kind;
-    uint64_t now_ms;    /* monotonic */
-    bool store_is_full; /* the store has no room for core_room_needed() */
+    uint64_t now_ms;    /* time of the event, on a monotonic clock */
+    bool store_is_full; /* the store has less free space than core_room_needed() */
     struct peer *peer;
     uint64_t request_id;
     uint64_t uid; /* the request's job must have the part with this uid; 0: any job of its name */
@@ -203,7 +208,7 @@ struct event {
         struct {
             const char *job;  /* DESCRIBE_JOB, DELETE_JOB; LIST_JOBS, where "" asks for all jobs */
             const char *part; /* NULL: DESCRIBE_JOB the main part, DELETE_JOB all parts */
-            bool when_needed; /* DELETE_JOB: only when others need the job's memory */
+            bool when_needed; /* DELETE_JOB: delete only when other jobs need the job's memory */
         };
         const struct push_offer *offer;
         const struct pull_offer *ask;

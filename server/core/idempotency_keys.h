@@ -17,7 +17,8 @@ struct key_print {
     uint64_t body_bytes;
     uint64_t checksum; /* the client's checksum of the tensors, or else their body_hash() */
     bool has_checksum;
-    bool is_sampled; /* release 0.11 or older has accepted the push: `checksum` is of a sample */
+    /* Release 0.11 or older has accepted the push: `checksum` covers only a sample. */
+    bool is_sampled;
     bool final;
     uint32_t weight;
 };
@@ -31,16 +32,17 @@ struct idempotency_key {
 };
 
 enum {
-    KEYS_MIN = 16 /* the least room that a round reserves */
+    KEYS_MIN = 16 /* a round reserves memory for at least this many keys */
 };
 
 struct idempotency_keys {
-    struct idempotency_key *table; /* `count` keys; there is room for `n_buckets` */
-    int32_t *newest;               /* of each bucket: 1 + the index of its newest key, or 0 */
-    uint32_t n_buckets;            /* number of buckets, and of keys that fit the table */
+    struct idempotency_key *table; /* array of `count` keys, with a capacity of `n_buckets` */
+    /* For each bucket, newest[] has 1 + the index of its newest key, or 0. */
+    int32_t *newest;
+    uint32_t n_buckets; /* number of buckets, and of keys that fit the table */
     uint32_t count;
     uint64_t seed; /* seed of the hash: any fixed number that clients do not know */
-    uint32_t hint; /* the expected number of keys: the first allocation has room for them */
+    uint32_t hint; /* the expected number of keys, which is the first capacity of the table */
 };
 
 bool key_print_equal(const struct key_print *a, const struct key_print *b);

@@ -11,14 +11,15 @@ struct in_place {
     enum {
         IN_PLACE_WAITING, /* pushes wait until every worker has sent its final one */
         IN_PLACE_FOLDING, /* tasks read the tensors of the pushes */
-        IN_PLACE_OVER     /* a round gets one in-place fold */
+        IN_PLACE_OVER     /* the fold has ended; a round gets only one in-place fold */
     } state;
     struct list pushes; /* struct intake.wait */
     uint32_t n_waiting;
-    struct heap_node deadline; /* in core.in_place_waits while pushes wait */
-    struct list lost;          /* struct push.link: ended while tasks read their tensors */
-    uint64_t pushes_before;    /* pushes that the round had when the fold began */
-    uint64_t workers[];        /* one bit for each worker that has a push here */
+    struct heap_node deadline; /* entry in core.in_place_waits while pushes wait */
+    /* Struct push.link: pushes that ended while tasks read their tensors. */
+    struct list lost;
+    uint64_t pushes_before; /* pushes that the round had when the fold began */
+    uint64_t workers[];     /* one bit for each worker that has a push here */
 };
 
 /* Lets the push wait here instead of for staging. Returns false if it must be copied. */

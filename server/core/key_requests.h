@@ -5,11 +5,12 @@
 
 /* What the keys of all parts have in common. A step changes at most one table. */
 struct key_state {
-    uint64_t version;            /* the newest version of all parts, deleted ones included */
-    struct heap leases;          /* struct kept_value.lease */
-    uint64_t leases_wait_ms;     /* the store was full, so no lease ends before this time */
-    struct heap read_deadlines;  /* struct waiting_read.deadline */
-    struct list answered;        /* struct waiting_read.link; the next step frees them */
+    uint64_t version;           /* the newest version of all parts, deleted ones included */
+    struct heap leases;         /* struct kept_value.lease */
+    uint64_t leases_wait_ms;    /* the store was full, so no lease ends before this time */
+    struct heap read_deadlines; /* struct waiting_read.deadline */
+    /* Struct waiting_read.link: answered reads, which the next step frees. */
+    struct list answered;
     struct record record;        /* RECORD_KEYS of this step */
     char expired[LIMIT_KEY + 1]; /* the key whose lease has ended in this step */
 };

@@ -22,7 +22,7 @@ struct key_value {
     const char *key;
     const unsigned char *data;
     uint64_t bytes;    /* size of `data` */
-    uint64_t version;  /* of the put that gave the key this value */
+    uint64_t version;  /* version of the put that gave the key this value */
     uint64_t lease_ms; /* 0: the key has no lease */
 };
 
@@ -30,7 +30,7 @@ struct key_value {
 struct kept_value {
     struct key_value value;
     struct key_table *table;
-    struct heap_node lease; /* core.leases: when the key vanishes */
+    struct heap_node lease; /* entry in core.leases: when the key expires */
 };
 
 struct put_answer {
@@ -47,7 +47,7 @@ struct key_table {
     struct put_answer *answers; /* the writer that has put last is at the end */
     size_t n_answers, answers_room;
 
-    uint64_t version;         /* of the newest change; 0: there was none */
+    uint64_t version;         /* version of the newest change; 0: there was none */
     uint64_t deleted_version; /* no key has vanished after this version */
     struct list reads;        /* struct waiting_read.link */
 

@@ -21,30 +21,33 @@ enum {
     MAX_CONNECTIONS_MAX = 1000000,
     THREADS_MAX = 1024,
     IO_THREADS_MAX = 64,
-    DEFAULT_IO_THREADS_MAX = 4, /* one for each CPU, but no more than this */
+    DEFAULT_IO_THREADS_MAX = 4, /* the default is one I/O thread for each CPU, up to this number */
 };
 
 /* -- Frames -- */
 
 #define LIMIT_HEADER_BYTES          (UINT32_C(4) << 20)
 #define LIMIT_RESPONSE_HEADER_BYTES (UINT32_C(16) << 20)
-#define LIMIT_HEADER_ARENA_BYTES    (UINT64_C(96) << 20)  /* memory for one unpacked header */
-#define LIMIT_HELLO_ARENA_BYTES     (UINT64_C(256) << 10) /* for the header of an unknown client */
-#define LIMIT_ARENA_FACTOR          128 /* more for a known client, per byte of its header */
+#define LIMIT_HEADER_ARENA_BYTES    (UINT64_C(96) << 20) /* memory for one unpacked header */
+/* Memory for one unpacked header of a client that is not authenticated. */
+#define LIMIT_HELLO_ARENA_BYTES (UINT64_C(256) << 10)
+/* An authenticated client gets this many more bytes per byte of its header. */
+#define LIMIT_ARENA_FACTOR 128
 
 /* -- Jobs -- */
 
 enum {
     LIMIT_JOBS = 4096,
-    LIMIT_PARTS = 1024, /* of a job */
+    LIMIT_PARTS = 1024, /* most parts that a job can have */
     LIMIT_NAME = 255,   /* bytes in the name of a job, a part or a node */
     LIMIT_NODES = 1 << 16,
     LIMIT_DIMENSIONS = 64,
     LIMIT_WORLD_SIZE = 1 << 16,
     LIMIT_RETAIN_ROUNDS = 128,
-    LIMIT_CLOSING_ROUNDS = 256, /* of a part; further pushes must be repeated later */
-    LIMIT_RETAINED_WORKERS = 32 * LIMIT_WORLD_SIZE, /* retain_rounds × world_size */
-    TRACED_WORKERS = 256, /* a round has details only of the first workers */
+    /* Most closing rounds of a part; further pushes must be repeated later. */
+    LIMIT_CLOSING_ROUNDS = 256,
+    LIMIT_RETAINED_WORKERS = 32 * LIMIT_WORLD_SIZE, /* upper limit of retain_rounds × world_size */
+    TRACED_WORKERS = 256, /* a round keeps details of at most this many workers */
 };
 /* Nodes and their dimensions, in all waiting pulls of a job. To answer them takes a second. */
 #define LIMIT_WAITING_NUMBERS (UINT64_C(1) << 25)
@@ -54,14 +57,14 @@ enum {
 };
 
 #define ENDED_JOB_MS (UINT64_C(7) * 24 * 60 * 60 * 1000) /* a job that has ended stays this long */
-#define LIMIT_TIME_MS \
-    (UINT64_C(24) * 60 * 60 * 1000) /* longer wait_ms and grace_ms are cut to it */
+/* Larger values of wait_ms and grace_ms are reduced to this limit. */
+#define LIMIT_TIME_MS (UINT64_C(24) * 60 * 60 * 1000)
 
 /* -- Shared memory: Linux allows a process 65,530 mappings -- */
 
 enum {
-    LIMIT_ALL_BUFFERS = 16384,  /* of all connections together */
-    LIMIT_SEGMENTS = 8192,      /* further sums are sent, not shared */
+    LIMIT_ALL_BUFFERS = 16384,  /* most shared buffers of all connections together */
+    LIMIT_SEGMENTS = 8192,      /* most shared segments; further sums are sent, not shared */
     DESCRIPTORS_PER_SEGMENT = 8 /* segments get an eighth of the descriptors of the process */
 };
 
@@ -89,7 +92,7 @@ enum {
 
 /* -- One round -- */
 
-#define LIMIT_PUSHES_PER_ROUND       (UINT32_C(1) << 22) /* accepted pushes */
+#define LIMIT_PUSHES_PER_ROUND       (UINT32_C(1) << 22) /* most pushes that one round accepts */
 #define LIMIT_CONTRIBUTIONS_PER_NODE UINT32_MAX
 enum {
     IN_PLACE_WAIT_MS = 100 /* a push that could be folded in place waits this long for the others */
@@ -101,7 +104,8 @@ enum {
 
 /* -- Strangers: see net/handshake.c -- */
 
-#define LIMIT_ANSWERED 1024 /* strangers that are silent since an answer of TLS */
+/* Most unauthenticated clients that are silent after the server's TLS answer. */
+#define LIMIT_ANSWERED 1024
 
 /* -- The keys of a part, which clients put and read -- */
 
@@ -121,8 +125,9 @@ enum {
 enum {
     LIMIT_WAITING_PULLS = 1024,
     LIMIT_WAITING_READS = 64,
-    LIMIT_WAITING_PULL_NODES = 1 << 20, /* of all waiting pulls together */
-    LIMIT_USED_JOBS = 8, /* a connection is a worker of the last jobs that it has used */
+    LIMIT_WAITING_PULL_NODES = 1 << 20, /* most nodes in all waiting pulls together */
+    /* A connection is a worker of at most this many jobs, the last ones that it used. */
+    LIMIT_USED_JOBS = 8,
     LIMIT_BUFFERS = 256,
     LIMIT_VIEWS = 64,
 };

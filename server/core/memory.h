@@ -19,21 +19,23 @@
 /* How urgently memory is needed. */
 enum need {
     NEED_NONE,
-    NEED_OPTIONAL,  /* for a loan: only ended jobs are deleted */
-    NEED_ADMISSION, /* for a reservation */
+    NEED_OPTIONAL,  /* a part wants to borrow memory: only ended jobs are deleted for that */
+    NEED_ADMISSION, /* a part needs memory for its reservation */
 };
 
 /* All numbers are bytes. */
 struct memory {
     uint64_t max;
     uint64_t reserved; /* sum of job.reserved_bytes */
-    uint64_t pinned;   /* sums that views show */
-    uint64_t lent;     /* what parts use beyond their reservation */
-    uint64_t used;     /* tensors that exist, and the room for lists and accumulators */
-    uint64_t freed;    /* of small blocks, lists and accumulators: malloc() may still have it */
-    struct pool pool;  /* keeps free blocks, within what `used` leaves */
-    enum need need;    /* of new reservations that exceed `max`, until the next step */
-    uint64_t wanted;   /* the largest loan that was refused since the last step */
+    uint64_t pinned;   /* bytes of sums that open views keep in memory */
+    uint64_t lent;     /* bytes that parts use beyond their reservations */
+    /* Bytes of existing tensors, and bytes set aside for lists and accumulators. */
+    uint64_t used;
+    /* Freed bytes of small blocks, lists and accumulators, which malloc() may keep. */
+    uint64_t freed;
+    struct pool pool; /* keeps free blocks for reuse, in the memory that is not `used` */
+    enum need need;   /* why new reservations exceed `max`; valid until the next step */
+    uint64_t wanted;  /* bytes of the largest loan that was refused since the last step */
 };
 
 static inline uint64_t left_of(uint64_t bytes, uint64_t used)

@@ -20,20 +20,21 @@ struct retired_push {
 
 /* What a user starts and names. It exists as long as it has parts. */
 struct job {
-    struct list link;   /* core.jobs, oldest first */
-    struct list bucket; /* core.job_buckets, by name */
+    struct list link;   /* entry in core.jobs, oldest first */
+    struct list bucket; /* entry in core.job_buckets, the hash table of names */
     struct list parts;  /* struct part.of_job, oldest first; empty: the job was deleted */
     unsigned n_parts;
-    unsigned n_workers;       /* number of peers that have the job in their `jobs` */
-    unsigned refs;            /* number of its parts, deleted ones included, and of its workers */
-    uint64_t used_ms;         /* when a worker last made a request, or left */
-    uint64_t ended_ms;        /* when the job ended; 0: the job goes on */
-    struct record end;        /* RECORD_ENDED or RECORD_RESUMED */
-    uint64_t reserved_bytes;  /* see core/memory.h */
-    uint64_t pinned_bytes;    /* sums that views show */
-    struct list creditor;     /* core.creditors */
-    bool is_shrunk;           /* the workers are gone, and the parts keep only what they use */
-    uint64_t waiting_numbers; /* nodes and dimensions in all waiting pulls of the job */
+    unsigned n_workers; /* number of peers that have the job in their `jobs` */
+    /* References from the job's parts, deleted ones included, and its workers. */
+    unsigned refs;
+    uint64_t used_ms;             /* when a worker last made a request, or left */
+    uint64_t ended_ms;            /* when the job ended; 0: the job has not ended */
+    struct record end;            /* RECORD_ENDED or RECORD_RESUMED */
+    uint64_t reserved_bytes;      /* see core/memory.h */
+    uint64_t pinned_bytes;        /* bytes of sums that open views keep in memory */
+    struct list creditor;         /* entry in core.creditors */
+    bool is_shrunk;               /* the workers are gone, and the parts keep only what they use */
+    uint64_t waiting_numbers;     /* nodes and dimensions in all waiting pulls of the job */
     uint64_t refused[CODE_COUNT]; /* number of refused requests, by code */
     char name[LIMIT_NAME + 1];
 };
@@ -42,22 +43,22 @@ void job_unref(struct job *job);
 
 /* Nodes and rules, with rounds of their own. Most jobs have one part. */
 struct part {
-    struct list link;   /* core.parts or core.deleted_parts */
-    struct list of_job; /* job.parts */
+    struct list link;   /* entry in core.parts or core.deleted_parts */
+    struct list of_job; /* entry in job.parts */
     struct job *job;
     uint64_t id;  /* names the part in records; no other part gets it */
     uint64_t uid; /* names the part for clients, as `job_id`; differs also between servers */
     char *name;
     uint32_t number; /* decides which of several servers has the part */
-    bool internal;   /* the part has no sums that people care about */
+    bool internal;   /* the part is for coordination, and its sums are of no interest to users */
     bool elastic;    /* the part belongs to an elastic loop: its workers are micro-batches */
     struct part_rules rules;
     struct tape tape;     /* owned, with its names and shapes */
     uint64_t grads_bytes; /* size of the sums of one round */
     uint64_t
         residuals_bytes;     /* size of the rounding residuals of one round; 0: no error_feedback */
-    uint64_t elements;       /* of all nodes that have sums */
-    uint64_t round_bytes;    /* as in the spec */
+    uint64_t elements;       /* number of elements in all nodes that have sums */
+    uint64_t round_bytes;    /* size of all pushes of one round: a copy of part_spec.round_bytes */
     uint64_t created_ms;     /* when this server created or restored the part */
     bool restored;           /* an earlier server created the part */
     uint64_t restored_round; /* the round that was open when the part was restored */
@@ -65,9 +66,9 @@ struct part {
 
     struct list rounds;    /* struct round, ascending; the last one is open */
     struct list waiting;   /* struct intake.wait: pushes that wait for staging */
-    struct list queued;    /* core.staging_queue */
+    struct list queued;    /* entry in core.staging_queue */
     struct list intakes;   /* struct intake.link: pushes that wait, or whose body is arriving */
-    struct list spare;     /* struct results, for later rounds */
+    struct list spare;     /* struct results: unused memory for the sums of later rounds */
     unsigned n_closing;    /* number of rounds that are closing */
     struct record record;  /* RECORD_PART or RECORD_GONE */
     struct action taken;   /* ACTION_PART_TAKEN */

@@ -6,17 +6,18 @@
 #include "memory/segment.h"
 
 struct pull {
-    struct list link;          /* round.pulls while waiting, then core.ready_pulls */
-    struct list peer_link;     /* peer.pulls while waiting */
-    struct heap_node deadline; /* in core.pull_deadlines while waiting */
-    struct part *part;         /* referenced */
+    struct list link;          /* entry in round.pulls while waiting, then in core.ready_pulls */
+    struct list peer_link;     /* entry in peer.pulls while waiting */
+    struct heap_node deadline; /* entry in core.pull_deadlines while waiting */
+    struct part *part;         /* the pull holds a reference to its part */
     struct round *round;       /* the round that the pull waits for; NULL: none */
-    struct results *results;   /* referenced; NULL: not answered, or all sums are zero */
-    uint64_t number;           /* number of the round whose sums are the answer */
-    enum round_state state;    /* CLOSED; OPEN: the nodes were complete before the round closed */
-    bool all;                  /* the pull asks for all nodes, ascending */
-    bool view;                 /* the client can map a segment; once answered: it has a view */
-    bool as_list;              /* as in the offer */
+    /* The sums, with a reference; NULL: not answered, or all sums are zero. */
+    struct results *results;
+    uint64_t number;        /* number of the round whose sums are the answer */
+    enum round_state state; /* CLOSED; OPEN: the nodes were complete before the round closed */
+    bool all;               /* the pull asks for all nodes, ascending */
+    bool view;              /* the client can map a segment; once answered: it has a view */
+    bool as_list;           /* the client reads a TensorList: a copy of pull_offer.as_list */
     size_t n_nodes;
     size_t ready;     /* number of leading nodes that have a final sum */
     uint64_t skip;    /* bytes at the beginning of the sums that are not sent */

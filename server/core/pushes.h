@@ -9,21 +9,23 @@
 /* Where the tensors of a push lie in shared memory. */
 struct pinned_sources {
     size_t n;
-    struct mapping **mappings; /* for each tensor, a reference that keeps its memory mapped */
+    struct mapping **mappings; /* one reference per tensor, which keeps its memory mapped */
     struct iovec tensors[];
 };
 
 struct push {
-    struct list link;      /* round.held[worker] or round.staged */
-    struct part *part;     /* referenced */
-    uint64_t round_number; /* fixed when the push is offered, or when it counts if any_round */
+    struct list link;  /* entry in round.held[worker] or round.staged */
+    struct part *part; /* the push holds a reference to its part */
+    /* The push's round: fixed at the offer, or with any_round when it is added. */
+    uint64_t round_number;
     bool any_round;
     uint64_t request_id;
     uint64_t sequence;
     uint32_t worker;
     uint32_t ignored; /* contributions to frozen nodes */
     bool final;
-    bool repeats;   /* the key is used: the tensors are only compared with `print` */
+    /* The idempotency key was used before: tensors are only compared with `print`. */
+    bool repeats;
     bool is_hashed; /* print.checksum is complete */
     struct key_print print;
     struct in_place *in_place;      /* where the push waits or is being folded */
@@ -32,18 +34,19 @@ struct push {
     unsigned char *body;            /* the staging of the tensors */
     uint64_t body_bytes;
     uint64_t own_bytes;          /* size of this structure, the terms and a small body */
-    bool granted;                /* the push counts in part.staged_bytes */
+    bool granted;                /* the push has staging, which is included in part.staged_bytes */
     bool without_body;           /* the push was folded in place and has no staging */
-    struct kept_scalar *scalars; /* scalars of the offer, until the push counts; NULL: none */
+    struct kept_scalar *scalars; /* scalars of the offer, until the push is added; NULL: none */
     uint32_t n_scalars;
-    uint32_t place; /* index of the worker in the round's traces, once the push counts */
+    uint32_t place; /* index of the worker in the round's traces, once the push is added */
     uint32_t n_terms;
     uint32_t unfolded; /* terms that still need the body */
     struct term terms[];
 };
 
 enum {
-    REPEATED_BYTES = BODY_PIECE_BYTES /* staging of a repeated push, in no reservation */
+    /* Bytes of staging for a repeated push, outside of any reservation. */
+    REPEATED_BYTES = BODY_PIECE_BYTES
 };
 
 /* Makes a push like the other one, with room for terms and for a small body. NULL: no memory. */

@@ -33,10 +33,12 @@ struct part_spec;
 struct term;
 
 enum {
-    PUSH_INLINE_BYTES = 1024,       /* larger bodies have memory of their own */
-    RECORD_OWN_BYTES = 128,         /* a record needs no more, without its lists and tensors */
-    RECORD_TERM_BYTES = 16,         /* each tensor in the list of a push */
-    RECORD_TENSOR_BYTES = 64 * 1024 /* a store may copy smaller tensors, and needs room for them */
+    PUSH_INLINE_BYTES = 1024, /* larger bodies have memory of their own */
+    /* Upper bound of a record's size without its lists and tensors. */
+    RECORD_OWN_BYTES = 128,
+    RECORD_TERM_BYTES = 16, /* bytes that a record needs for each tensor of a push */
+    /* A store may copy tensors below this size, and needs space for the copies. */
+    RECORD_TENSOR_BYTES = 64 * 1024
 };
 
 #define RECORD_STORE_IS_FULL "the state directory of the server is full (--state-dir)"
@@ -64,22 +66,23 @@ struct node_sum {
     uint32_t contributions; /* 0: the sum is zero, and is not in the memory of the sums */
     uint32_t weight;        /* sum of the weights of the contributions */
     bool out_of_range;      /* the sum does not fit the node's integer dtype */
-    double squares;         /* estimate of the squared norm of the sum; is not recorded */
+    /* Estimate of the squared norm of the sum; the store does not keep it. */
+    double squares;
 };
 
 /* The bytes that a part has reserved: see core/memory.h. */
 struct reservation {
-    uint64_t sums;         /* for the sums of its rounds */
-    uint64_t staging;      /* for the bodies of its pushes */
-    uint64_t accumulators; /* for early folds; 0: the staging holds all pushes of a round */
-    uint64_t keys;         /* for the keys and the records of the pushes of its rounds */
-    uint64_t values;       /* for the keys that clients put, with their values */
+    uint64_t sums;         /* bytes reserved for the sums of the part's rounds */
+    uint64_t staging;      /* bytes reserved for the bodies of the part's pushes */
+    uint64_t accumulators; /* bytes reserved for early folds; 0: the staging holds a whole round */
+    uint64_t keys;         /* bytes reserved for the idempotency keys and records of pushes */
+    uint64_t values;       /* bytes reserved for the keys that clients put, with their values */
 };
 
 /* How the keys of a part have changed. Their records come in generations, whose number is
  * record.round. The first record of a generation has all values and all answers. */
 struct key_change {
-    uint64_t version;          /* of the change */
+    uint64_t version;          /* the version that this change has got */
     struct key_choice deleted; /* prefix NULL: no key was deleted */
     struct key_value *const *values;
     size_t n_values;
@@ -96,22 +99,22 @@ enum record_kind {
     RECORD_ENDED,       /* the job of the part has ended */
     RECORD_RESIDUALS,   /* the quantization error of the sums; follows RECORD_SUMS */
     RECORD_RESERVATION, /* the reservation of the part has changed; only the newest one is needed */
-    RECORD_RESUMED,     /* the job of the part goes on after RECORD_ENDED */
+    RECORD_RESUMED,     /* the job of the part has resumed after RECORD_ENDED */
     RECORD_KEYS,        /* keys of the part were put or deleted */
 };
 
 struct record {
-    struct list link; /* update.records */
+    struct list link; /* entry in update.records */
     enum record_kind kind;
     uint64_t part;  /* the id of the part; no other part gets it */
     uint64_t round; /* PART: the first round that is not retired */
     union {
-        struct { /* PART */
+        struct { /* the fields of RECORD_PART */
             const struct part_spec *spec;
             uint64_t uid;
         };
-        struct reservation reservation; /* RESERVATION */
-        struct key_change keys;         /* KEYS */
+        struct reservation reservation; /* the field of RECORD_RESERVATION */
+        struct key_change keys;         /* the field of RECORD_KEYS */
         struct {
             struct idempotency_key key; /* worker, sequence, ignored and print */
             const struct term *terms;   /* core/slots.h: offset, node and dtype */
@@ -128,7 +131,7 @@ struct record {
             bool needed;          /* the sums must be stored: the bodies cannot give them again */
             bool replace_pushes;  /* the store keeps the sums, and drops the round's bodies */
             const struct stored_body *stored; /* sums_copy.stored; NULL: none */
-            bool fold_again; /* for core_restore(): the pushes of the round have bodies */
+            bool fold_again; /* tells core_restore() that the pushes of the round have bodies */
         } sums;              /* RESIDUALS: only data, bytes and stored */
     };
 };

@@ -27,7 +27,7 @@ enum verdict {
 
 struct node_spec {
     const char *name;
-    int dtype; /* not checked yet, as are all integers here that stand for enums */
+    int dtype; /* not validated yet, like all integers here that stand for enums */
     const uint64_t *shape;
     size_t ndim;
     bool requires_grad;
@@ -39,7 +39,7 @@ struct node_spec {
  * value. */
 struct part_rules {
     uint32_t world_size;
-    uint32_t quorum; /* 0 in a request: world_size */
+    uint32_t quorum; /* final workers that a round needs; 0 in a request means world_size */
     uint64_t grace_ms;
     enum reduction reduction;
     enum accumulation accumulation;
@@ -51,9 +51,10 @@ struct part_rules {
 
 struct part_spec {
     const char *job;
-    const char *name;     /* of the part; "" for the only part of most jobs */
-    uint32_t number;      /* decides which of several servers has the part */
-    bool internal;        /* the part has no sums that people care about */
+    const char *name; /* name of the part; "" for the only part of most jobs */
+    uint32_t number;  /* decides which of several servers has the part */
+    /* The part is for coordination, and its sums are of no interest to users. */
+    bool internal;
     bool elastic;         /* the part belongs to an elastic loop: its workers are micro-batches */
     uint64_t round_bytes; /* size of all pushes of one round; 0: computed from the nodes */
     const struct node_spec *nodes;
@@ -79,7 +80,7 @@ struct push_offer {
     const char *part;
     bool has_round;
     uint64_t round;
-    bool any_round; /* the push counts in the round that is open when its body is complete */
+    bool any_round; /* the push is added to the round that is open when its body is complete */
     uint32_t worker;
     uint64_t sequence;
     bool final;
@@ -108,7 +109,7 @@ struct pull_offer {
     bool view;       /* the client can map a segment instead of receiving a body */
     bool as_list;    /* the client reads a TensorList; the core only passes this on */
     uint64_t skip;   /* bytes of the sums that the client has from a connection that was lost */
-    uint64_t origin; /* pull_origin() of these sums */
+    uint64_t origin; /* pull_origin() of the sums that the client has partly received */
 };
 
 struct close_offer {

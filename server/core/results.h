@@ -15,7 +15,7 @@
 #include "memory/segment.h"
 
 struct results {
-    struct list link; /* part.spare */
+    struct list link; /* entry in part.spare */
     struct part *part;
     struct segment *segment; /* where `data` lies; NULL: in a block of the pool */
     unsigned char *data;

@@ -16,7 +16,7 @@
 #include "core/slots.h"
 
 struct round {
-    struct list link; /* part.rounds */
+    struct list link; /* entry in part.rounds */
     struct part *part;
     uint64_t number;
     enum round_state state;
@@ -34,19 +34,21 @@ struct round {
     struct heap_node grace;       /* when the round starts to close */
     struct idempotency_keys keys; /* the keys of the accepted pushes */
 
-    struct slot *slots;    /* one for each node; NULL: the round is closed */
-    struct list staged;    /* struct push.link: accepted pushes that have staging */
-    struct list *held;     /* for each worker, pushes that count if it becomes final; zeroed
-                               until the first one. NULL: quorum == world_size, or closed */
+    struct slot *slots; /* one for each node; NULL: the round is closed */
+    struct list staged; /* struct push.link: accepted pushes that have staging */
+    /* One list per worker, of pushes that are added only if the worker becomes final. Zeroed until
+     * the first such push. NULL: quorum == world_size, or the round is closed. */
+    struct list *held;
     uint64_t staged_bytes; /* staging that the pushes in `staged` and `held` use */
     uint32_t *complete;    /* nodes that have all expected contributions, to be folded now */
     uint32_t n_complete;
 
-    struct list due;           /* core.due_rounds */
+    struct list due;           /* entry in core.due_rounds */
     struct batch *batch;       /* the fold that runs */
     struct in_place *in_place; /* NULL: no push could be folded in place */
-    bool stuck;              /* an early fold has freed nothing: its accumulators need more room */
-    struct results *results; /* NULL: no node has a sum yet */
+    /* An early fold has freed nothing: its accumulators need more memory. */
+    bool stuck;
+    struct results *results;   /* NULL: no node has a sum yet */
     struct results *residuals; /* the quantization error, until the next round closes; NULL: none */
     struct sums_copy copy;     /* the sums that the store copies */
     bool storing;              /* the store copies the sums, until EVENT_STORED */

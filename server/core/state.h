@@ -26,14 +26,14 @@ enum {
     JOB_BUCKETS = 1024,
     SEGMENT_BUCKETS = 64,
     REMEMBERED_LOSSES = 32,
-    RETRY_MS = 10 /* after memory was exhausted */
+    RETRY_MS = 10 /* pause before a new attempt after memory was exhausted */
 };
 
 /* A part that the server has deleted for its memory. Its workers may come back and ask. */
 struct lost_part {
     char job[LIMIT_NAME + 1];
     char name[LIMIT_NAME + 1];
-    const char *why; /* static storage; NULL: the entry is not in use */
+    const char *why; /* why the part was deleted, a static string; NULL: the entry is not in use */
 };
 
 struct core {
@@ -43,15 +43,17 @@ struct core {
 
     struct memory memory;
     struct list creditors; /* struct job.creditor: jobs whose reservation is still lent to others */
-    bool has_stuck_loan;   /* creditors would wait for ever */
+    bool has_stuck_loan;   /* jobs in `creditors` would wait for ever for their lent memory */
     bool has_too_many_jobs; /* the next step deletes an expendable job: see LIMIT_JOBS */
-    struct lost_part losses[REMEMBERED_LOSSES]; /* a ring */
+    /* Ring buffer of the parts that were deleted last. */
+    struct lost_part losses[REMEMBERED_LOSSES];
     unsigned n_losses;
     uint64_t gone_at_ms; /* when the next job may be gone: see job_is_gone() */
     uint64_t age_at_ms;  /* when the pool next frees its unused blocks: see POOL_AGE_MS */
-    uint64_t lost_bytes; /* sums whose views were lost: see LOST_VIEW_MS */
+    uint64_t lost_bytes; /* bytes of sums whose views were lost: see LOST_VIEW_MS */
     uint64_t lost_until_ms;
-    uint64_t kept_record_bytes;            /* room in a store for the end of parts and rounds */
+    /* Bytes kept free in a store for the records that end parts and rounds. */
+    uint64_t kept_record_bytes;
     struct list segments[SEGMENT_BUCKETS]; /* struct segment.link, by number */
     uint64_t n_segments;
     uint64_t segments_made;
@@ -67,7 +69,7 @@ struct core {
     struct list staging_queue; /* struct part.queued: parts with pushes that wait for staging */
     struct list interrupted;   /* struct interrupted.link */
     struct list due_rounds;    /* struct round.due: rounds that may have something to fold */
-    struct list ready_pulls;   /* struct pull.link: have their sums; ticks answer them */
+    struct list ready_pulls;   /* struct pull.link: pulls whose sums are ready; ticks answer them */
     struct heap pull_deadlines;
     struct heap graces;         /* struct round.grace: when the round starts to close */
     struct heap in_place_waits; /* struct in_place.deadline */
@@ -114,20 +116,20 @@ struct reply *reply_to_push(struct peer *peer, const struct push *push);
 void reply_send(struct core *core, struct update *update, struct action *action,
                 struct reply *reply);
 
-/* Answers a push that does not count. repeated: the key of the same push, sent earlier. NULL: the
+/* Answers a push that is not added. repeated: the key of the same push, sent earlier. NULL: the
  * push is refused with reply->error. */
 void reply_not_counted(struct core *core, struct update *update, struct reply *reply,
                        uint32_t worker, uint64_t round, const struct idempotency_key *repeated);
 
 /* -- record.c -- */
 
-/* The store has no room. Returns CODE_UNAVAILABLE. */
+/* The store has no space. Returns CODE_UNAVAILABLE. */
 enum code record_refuse(struct error *error);
 
-/* CODE_UNAVAILABLE: the part is recorded, and the store has no room for the event of this step. */
+/* CODE_UNAVAILABLE: the part is recorded, and the store has no space for the event of this step. */
 enum code record_check_room(const struct core *core, const struct part *part, struct error *error);
 
-/* The room for the records of a new part, and for the record of a push. */
+/* The space for the records of a new part, and for the record of a push. */
 uint64_t record_room_of_part(const struct part *part);
 uint64_t record_room_of_push(const struct push *push);
 
@@ -137,10 +139,10 @@ void record_reservation(struct core *core, struct part *part);
 /* The part whose records tell about the whole job. NULL: no store hears of the job. */
 struct part *record_part_of(const struct core *core, const struct job *job);
 
-/* The room for the records that end a round of the part: CLOSING, SUMS and RESIDUALS. */
+/* The space for the records that end a round of the part: CLOSING, SUMS and RESIDUALS. */
 uint64_t record_room_of_end(const struct part *part);
 
-/* The room that is kept for the end of the part and of its open round. */
+/* The space that is kept for the end of the part and of its open round. */
 uint64_t record_room_kept(const struct part *part);
 
 /* -- traces.c -- */
@@ -157,7 +159,7 @@ uint32_t traces_place(struct traces *traces, const struct part *part, uint32_t w
 /* The peer has offered a push as this worker: updates part.members. */
 void traces_heard(struct part *part, const struct peer *peer, uint32_t worker, uint64_t now_ms);
 
-/* The push counts from now on. Takes its scalars, unless there is no memory for them. */
+/* The push is added to its round. Takes its scalars, unless there is no memory for them. */
 void traces_push(struct traces *traces, struct push *push, uint64_t now_ms);
 
 /* The worker has repeated a push, which counts only once. */
@@ -224,7 +226,7 @@ MUST_USE enum code admission_check(const struct core *core, const struct job *jo
 void admission_set_reservation(struct core *core, struct part *part,
                                const struct reservation *reservation);
 
-/* The part has got more room. Notes what others have to give up or give back for that. */
+/* The part has got more memory. Notes what others have to give up or give back for that. */
 void admission_collect(struct core *core, struct part *part);
 
 /* The three functions above, for a part that exists. */
@@ -343,7 +345,7 @@ void job_leave(struct core *core, struct peer *peer, struct job *job);
 /* A client says that the job has ended. */
 void job_end(struct core *core, struct job *job);
 
-/* The job goes on after its end, because the part is used. An internal part does not count: a
+/* The job resumes after its end, because the part is used. An internal part is ignored: a
  * worker may leave after the others. */
 void job_resume(struct core *core, const struct part *used);
 

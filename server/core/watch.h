@@ -38,15 +38,15 @@ struct kept_scalar {
 
 /* What a round remembers of the first TRACED_WORKERS workers that pushed. */
 struct traces {
-    uint64_t pushed_ms; /* when the last push counted */
-    bool has_offers;    /* so `skips_norms` is decided */
+    uint64_t pushed_ms; /* when the worker's last push was added */
+    bool has_offers;    /* a push was offered, so `skips_norms` is decided */
     bool skips_norms;   /* the round has followed too soon on the last one with norms */
     uint32_t n_workers;
     struct worker_trace {
         uint32_t worker;
         uint32_t n_scalars;
         uint32_t repeats;            /* duplicates that the worker sent while the round was open */
-        uint64_t final_ms;           /* when its final push counted; 0: not yet */
+        uint64_t final_ms;           /* when the worker's final push was added; 0: not yet */
         _Atomic double squares;      /* estimate of the squared norm of the worker's gradient */
         struct kept_scalar *scalars; /* NULL: none */
     } workers[];
@@ -99,7 +99,7 @@ struct core_stats {
     uint64_t contributions_accepted, contributions_ignored;
     uint64_t accepted_bytes;
     uint64_t rounds_closed, pushes_discarded;
-    uint64_t pushes_continued; /* pushes that went on after a lost connection */
+    uint64_t pushes_continued; /* pushes that resumed after a lost connection */
     uint64_t folds, folds_early, folded_bytes;
     uint64_t folds_in_place, rounds_in_place; /* in-place folds that began, and that succeeded */
     uint64_t staging_used, results_used, accumulators_used; /* bytes of tensors that exist */
