@@ -20,7 +20,7 @@ struct frame_limits {
 };
 
 struct frame_prefix {
-    uint32_t header_bytes; /* at least 1 */
+    uint32_t header_bytes; /* size of the header, at least 1 */
     uint64_t body_bytes;
 };
 
@@ -40,9 +40,10 @@ enum frame_event {
 
 struct frame_reader {
     struct frame_limits limits;
-    struct frame_prefix prefix; /* of the current frame, when its 16 bytes are complete */
-    const uint8_t *header;      /* after FRAME_HEADER, until the next call; can point into input */
-    size_t partial_capacity;    /* bytes of `partial`, for a header that comes in pieces */
+    struct frame_prefix prefix; /* prefix of the current frame, when its 16 bytes are complete */
+    /* The header, valid from FRAME_HEADER until the next call; can point into the input. */
+    const uint8_t *header;
+    size_t partial_capacity; /* bytes of `partial`, for a header that comes in pieces */
     /* private */
     uint8_t prefix_bytes[FRAME_PREFIX_BYTES];
     uint8_t *partial;

@@ -12,7 +12,7 @@
 #include "gradfold.pb-c.h"
 
 enum {
-    PROTOCOL_VERSION = 1 /* of Hello; a server refuses other versions */
+    PROTOCOL_VERSION = 1 /* the version in Hello; a server refuses all different ones */
 };
 
 /* CODE_MALFORMED: the bytes are no such message. CODE_RESOURCE_EXHAUSTED: the message does not fit

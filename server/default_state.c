@@ -9,7 +9,9 @@
 #include "tls/identity.h"
 
 enum {
-    FOLDERS = 3 /* that default_state_choose() may make: ~/.local/state/gradfold/state/ADDRESS */
+    /* Levels of folders that default_state_choose() may make:
+     * ~/.local/state/gradfold/state/ADDRESS. */
+    FOLDERS = 3
 };
 
 /* Does another server use the address? Then this one cannot start, and must not wait for the state

@@ -12,7 +12,7 @@
 #include "root.h"
 
 enum {
-    FAREWELL_MS = 1000 /* for replies that are still being sent */
+    FAREWELL_MS = 1000 /* time that a stop allows for replies that are still being sent */
 };
 
 /* -- New -- */

@@ -35,7 +35,7 @@
 
 enum {
     EXIT_USAGE = 2,
-    SPARE_DESCRIPTORS = 416, /* for unknown and refused clients, HTTP and files */
+    SPARE_DESCRIPTORS = 416, /* descriptors kept for unknown and refused clients, HTTP and files */
 };
 
 struct process {

@@ -36,15 +36,17 @@ struct server {
     const struct server_options *options;
     const char *kernels;
     struct log *log;
-    struct ip_address listen[OPTIONS_LISTEN_MAX]; /* as in the options, with the chosen ports */
+    /* The addresses of the options, with the chosen ports. */
+    struct ip_address listen[OPTIONS_LISTEN_MAX];
     struct ip_address admin_address;
     char unix_path[PATH_MAX + OPTIONS_UNIX_PATH_MAX]; /* absolute; "": none */
     char identity[IDENTITY_PATH_MAX];                 /* path of the directory of the secrets */
-    char held_identity[IDENTITY_PATH_MAX];            /* the same folder, even after a rename */
+    /* A path that leads to the identity's folder even after a rename. */
+    char held_identity[IDENTITY_PATH_MAX];
     int guards[OPTIONS_LISTEN_MAX + 2]; /* descriptors of that folder and of reserved ports */
     unsigned n_guards;
 
-    uv_mutex_t mutex; /* for the fields up to `threads`, and for the mail between nets */
+    uv_mutex_t mutex; /* protects the fields up to `threads`, and the mail between nets */
     struct core *core;
     struct history *history;       /* NULL: no admin interface */
     struct store *store;           /* NULL: no state directory */
@@ -56,7 +58,7 @@ struct server {
     uint64_t started_us;                  /* microseconds since 1970 */
     uint32_t id;                          /* HelloResult.server_id */
     struct list held;                     /* connections with replies that wait for the disk */
-    uv_cond_t writes;                     /* there may be a task for the writers */
+    uv_cond_t writes;                     /* signals that there may be a task for the writers */
     bool writers_end;                     /* the writers end as soon as there is no task */
     bool disk_is_full;                    /* the last batch of records found no space */
     _Atomic uint64_t store_full_until_ms; /* see writers_note_full(); is read without the mutex */
@@ -75,14 +77,15 @@ struct server {
     struct io_loop *loops;
     unsigned n_loops;
     struct net **nets;                  /* the net of each loop */
-    struct net_counters **net_counters; /* of each loop */
+    struct net_counters **net_counters; /* the counters of each loop */
 
     /* For the first loop's thread only. */
     struct admin *admin; /* NULL: none, or closed */
-    uv_async_t wakeup;   /* from other loops: wake_at_ms has changed, or a stop can continue */
+    uv_async_t wakeup;   /* sent by other loops: wake_at_ms has changed, or a stop can continue */
     uv_timer_t tick;
     uv_timer_t stop_timer;
-    uv_timer_t second;             /* for changed certificates and tokens, and for the log */
+    /* Fires each second, for changed certificates and tokens, and for the log. */
+    uv_timer_t second;
     uint64_t connected_ms;         /* when a worker was connected the last time */
     atomic_bool tokens_are_broken; /* the last refresh could not read the files of tokens */
     bool identity_is_replaced;     /* `identity` names another folder now, and the log says so */

@@ -29,7 +29,8 @@
 enum {
     SECOND_MS = 1000,
     STOP_MS = 2000,
-    STATE_WAIT_MS = 10000 /* for the earlier server to stop */
+    /* How long to wait for the earlier server to release the state directory. */
+    STATE_WAIT_MS = 10000
 };
 
 /* -- New -- */
@@ -192,7 +193,8 @@ static enum code start_store(struct server *s, struct error *error)
     uint64_t start_ms = server_now_ms();
     if (!s->store)
         return CODE_OK;
-    /* It can take long: another server may still use the directory, or there is much to read. */
+    /* Opening can take long: a different server may still use the directory, or there is much to
+     * read. */
     log_info(s->log, LOG_GROUP_SERVER, "opening the state directory",
              LOG_TEXT("dir", o->state_dir));
     enum code code = store_open(s->store, o->state_dir, STATE_WAIT_MS, error);

@@ -21,7 +21,7 @@ enum {
     EXIT_DISK = 3,
     AWAIT_NS = 100 * 1000,
     SKIPPED_AWAITS = 16,
-    FULL_DISK_MS = 100,   /* until the next attempt */
+    FULL_DISK_MS = 100,   /* pause before the next attempt to write to a full disk */
     STAYS_FULL_MS = 5000, /* longer than the pauses of a client that repeats a push */
     SLOW_MS = 1000        /* a write that takes longer gets a line in the log */
 };

@@ -58,7 +58,8 @@ const struct command_option dashboard_options[] = {
 struct dashboard {
     char key[2 * KEY_BYTES + 2]; /* the secret start of all paths: "/" and hexadecimal digits */
     struct http_clients http;
-    double pause_ends_s[SERVERS_MAX]; /* until then, a server that did not answer is not asked */
+    /* Until this time, a server that did not answer is not asked again. */
+    double pause_ends_s[SERVERS_MAX];
 };
 
 /* -- Asking the servers -- */
@@ -138,7 +139,7 @@ static json_t *get_one_job(struct dashboard *dashboard, const char *url, const c
     return job != NULL ? json_incref(job) : explain_silence(dashboard);
 }
 
-/* after: an id for each server, with commas between them, or one for all. */
+/* `after` has an id for each server, with commas between them, or one id for all. */
 static json_t *get_history(struct dashboard *dashboard, const char *url, const char *after)
 {
     json_auto_t *rounds = json_array();

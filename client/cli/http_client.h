@@ -19,7 +19,7 @@
 
 struct http_client {
     CURL *curl;
-    const char *address; /* as the user wrote it; borrowed */
+    const char *address; /* the server's address as the user wrote it; borrowed */
     const char *key;     /* the admin key that begins each path, and is never shown; NULL: none */
     bool has_token;
     bool is_secure;      /* uses https, unless the address says http:// */

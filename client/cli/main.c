@@ -13,7 +13,7 @@
 struct command {
     const char *name;
     const char *summary;
-    const char *operands; /* for the usage line; "": none */
+    const char *operands; /* operands as the usage line shows them; "": none */
     const char *operand;  /* the name of the operand that is required; NULL: none */
     int operands_max;
     const char *about;

@@ -17,7 +17,7 @@ enum {
 #define SUFFIX ".npy"
 
 struct zip_entry {
-    const char *name; /* without SUFFIX */
+    const char *name; /* name of the entry, without SUFFIX */
     uint64_t name_bytes, offset, bytes;
     uint32_t crc;
 };

@@ -4,7 +4,7 @@
 #include "http_client.h"
 
 struct snapshot {
-    double at_s;     /* when it was taken: clock_seconds() */
+    double at_s;     /* time of the snapshot, by clock_seconds() */
     bool parts;      /* `jobs` lists all parts, not only the main ones */
     size_t all_jobs; /* jobs that the servers have; `jobs` lists at most jobs_max */
     /* A list of {"address", "version", "kernels", "metrics": {…}, "replies": {…}}, or of

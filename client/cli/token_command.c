@@ -15,11 +15,11 @@
 #include "tls/credentials.h"
 #include "tls/identity.h"
 
-#define SERVICE_FOLDER "/var/lib/gradfold" /* of the systemd service */
+#define SERVICE_FOLDER "/var/lib/gradfold" /* state folder of the systemd service */
 
 enum {
     MONTH_S = 30 * 86400,
-    SECRETS_WAIT_MS = 3000, /* for a server that was started a moment ago */
+    SECRETS_WAIT_MS = 3000, /* how long to wait for the secrets of a server that has just started */
     SECRETS_POLL_MS = 20
 };
 

@@ -8,8 +8,8 @@
 enum {
     BLOCK = 1024, /* elements that are added at a time, so that they stay in the cache */
     SHORT_BATCH = 2 * SCALE_ELEMENTS_MIN, /* elements of int4 in a batch of the outer step */
-    LINE_FLOATS = 16,                     /* of a cache line */
-    PREFETCH_FLOATS = 1024,               /* how far ahead the outer step loads */
+    LINE_FLOATS = 16,                     /* floats in one cache line */
+    PREFETCH_FLOATS = 1024,               /* how many floats ahead the outer step prefetches */
     F32_MAGNITUDE = 0x7fffffff,
     F32_INFINITY = 0x7f800000,
     F16_INFINITY = 0x7c00,

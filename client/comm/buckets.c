@@ -8,16 +8,17 @@
 #include "lib/op.h"
 #include "link/report.h"
 
-#define FADING 0.9 /* of the usual magnitude, in each step */
+#define FADING 0.9 /* factor by which a bucket's usual magnitude decays in each step */
 
 enum {
     SPIKE_FACTOR = 16, /* below this, residuals are no larger than a gradient */
-    IDLE_STEPS = 16 /* after these, and four for each bucket, a new bucket replaces an unused one */
+    /* A new bucket replaces one that was unused for this many steps, plus four per bucket. */
+    IDLE_STEPS = 16
 };
 
 struct bucket_shard {
     struct shard_part part;
-    uint64_t n_nodes; /* for chunks. One more node shows the end of a round */
+    uint64_t n_nodes; /* number of nodes for chunks; one more node shows the end of a round */
     struct trip closing;
     gf_op *deletion;
 };
@@ -38,10 +39,10 @@ struct bucket {
     struct chunk_place *places;
     float *residuals;
     double usual;    /* the magnitude of the last means */
-    float largest;   /* in the means of this step so far */
+    float largest;   /* largest magnitude in the means of this step so far */
     bool is_spoiled; /* the residuals are those of a spike */
     bool is_in_step;
-    uint64_t last_step; /* of buckets.steps; for a replaced bucket, the step that has replaced it */
+    uint64_t last_step; /* buckets.steps when the bucket was last used, or when it was replaced */
     size_t n_shards;
     struct bucket_shard shards[];
 };

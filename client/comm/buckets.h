@@ -19,8 +19,9 @@ struct bucket;
 
 struct buckets {
     struct list all;
-    struct list replaced; /* their parts are deleted when all workers have begun the next bucket */
-    uint64_t steps;       /* of all buckets */
+    /* Replaced buckets, whose parts are deleted when all workers have begun the next bucket. */
+    struct list replaced;
+    uint64_t steps; /* number of steps of all buckets together */
 };
 
 void buckets_init(struct buckets *buckets);

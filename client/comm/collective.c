@@ -11,7 +11,7 @@
 #include "link/clock.h"
 #include "link/report.h"
 
-#define COUNT_MAX (UINT64_C(1) << 44) /* of all segments together */
+#define COUNT_MAX (UINT64_C(1) << 44) /* most elements in all segments of a collective together */
 
 gf_collective *collective_new(size_t n_segments)
 {

@@ -9,13 +9,13 @@
 
 /* What the ranks compare. A follower writes it to shared memory. */
 struct signature {
-    int64_t hash; /* of all arguments; 40 bits, so that a sum of all workers cannot overflow */
+    int64_t hash; /* hash of all arguments; 40 bits, so that a sum of all workers cannot overflow */
     char description[DESCRIPTION_BYTES];
 };
 
 struct gf_collective {
-    struct list entry; /* in a queue of the communicator */
-    uint64_t number;   /* from 1, in the order of submission */
+    struct list entry; /* entry in a queue of the communicator */
+    uint64_t number;   /* number of the collective in the order of submission, from 1 */
     struct signature signature;
     gf_dtype dtype;         /* 0: bytes are moved */
     gf_reduction reduction; /* 0: bytes are moved */

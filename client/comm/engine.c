@@ -7,7 +7,7 @@
 #include "link/report.h"
 
 enum {
-    COPIES_OF_TURN = 4, /* after so many chunks, a follower wakes its leader */
+    COPIES_OF_TURN = 4, /* a follower wakes its leader after it has copied this many chunks */
     CONNECT_MS = 5      /* between two attempts of a follower to reach its leader */
 };
 

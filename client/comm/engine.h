@@ -56,7 +56,8 @@ struct gf_comm {
     struct list waiting; /* collectives without an issued chunk */
     struct list begun;   /* the other collectives that are not complete */
     struct plan plan;
-    struct bucket *bucket; /* of the plan, from its first chunk of data on */
+    /* The bucket of the current plan, set at the plan's first chunk of data. */
+    struct bucket *bucket;
     struct transfer transfers[WINDOW_CHUNKS];
     uint64_t issued, retired; /* chunks */
     uint64_t completed;       /* collectives */

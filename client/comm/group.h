@@ -19,7 +19,7 @@ struct comm_group {
     uint32_t rank;
     uint32_t size;
     uint32_t workers;
-    uint32_t worker;     /* of this rank */
+    uint32_t worker;     /* the worker to which this rank belongs */
     uint32_t leader;     /* the rank that leads this machine */
     uint32_t local_size; /* ranks on this machine */
     struct group_member *members;

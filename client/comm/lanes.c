@@ -7,7 +7,7 @@
 #include "link/report.h"
 
 enum {
-    BEGINS_OF_TURN = 4 /* after so many chunks, a lane sends what it has prepared */
+    BEGINS_OF_TURN = 4 /* a lane sends what it has prepared after it has begun this many chunks */
 };
 
 static bool lane_can_begin(const struct lane *lane)

@@ -30,11 +30,12 @@ struct mailbox {
 struct neighbour {
     uint32_t rank;
     struct sockaddr_un address;
-    int listener;             /* a leader's, until the follower has come; else -1 */
-    int memory;               /* likewise: the descriptor of the mailbox */
+    int listener; /* a leader's, until the follower has come; else -1 */
+    /* Descriptor of the leader's mailbox, until the follower has come; else -1. */
+    int memory;
     struct stream stream;     /* fd -1: not connected yet */
     struct mailbox *mailbox;  /* a follower has none until it is connected */
-    struct no_inherit region; /* of the mailbox */
+    struct no_inherit region; /* the memory mapping of the mailbox */
     bool has_ended;
 };
 

@@ -9,8 +9,10 @@
 /* On whose machine a chunk is best summed, if each machine has a server. */
 enum home {
     HOME_ANYWHERE,
-    HOME_AT_SOURCE, /* as in an all-gather: each chunk then leaves a machine once for each other */
-    HOME_AT_TARGET  /* as in a reduce-scatter */
+    /* Sum on the source's machine, as in an all-gather: a chunk then leaves it once for each other
+     * machine. */
+    HOME_AT_SOURCE,
+    HOME_AT_TARGET /* sum on the target's machine, as in a reduce-scatter */
 };
 
 struct chunk {
@@ -20,7 +22,7 @@ struct chunk {
     uint64_t offset;           /* bytes, in the segment */
     size_t count;              /* elements */
     size_t bytes;
-    bool is_last;  /* of the collective */
+    bool is_last;  /* this is the last chunk of the collective */
     bool is_small; /* the collective uses only the main server, and the first lane */
 };
 

@@ -16,7 +16,7 @@ struct roster {
     const struct shards *shards;
     char owner[COMM_NAME_MAX + 1]; /* the communicator whose roster this is */
     char part[PART_NAME_BYTES];
-    gf_op *read; /* in flight; NULL: none */
+    gf_op *read; /* the read of the roster that is in flight; NULL: none */
 };
 
 /* What the roster says about a collective that waits. */

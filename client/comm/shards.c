@@ -12,7 +12,7 @@
 
 enum {
     PING_MS = 1000,
-    DEFAULT_LANES_MAX = 4, /* these fill 10 Gbit/s */
+    DEFAULT_LANES_MAX = 4, /* default limit of lanes; this many fill a link of 10 Gbit/s */
     CORES_OF_LANE = 3,     /* one for the lane, one for a server, and one for loading data */
     NAMED_WORKERS_MAX = 8,
     /* After a lost packet, CUBIC needs many round trips to get back to its rate. With 0.1 % loss, a

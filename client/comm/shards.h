@@ -26,15 +26,15 @@ enum {
 
 struct shard_connection {
     gf_client *client;
-    size_t lane;  /* whose thread alone uses the client */
-    size_t trips; /* that are booked */
+    size_t lane;  /* the only lane whose thread uses this client */
+    size_t trips; /* number of trips that are booked on this connection */
 };
 
 /* The connections of one lane. */
 struct shard_lane {
     gf_client **clients;
     size_t n_clients;
-    gf_buffer *memory; /* for chunks; NULL for a follower */
+    gf_buffer *memory; /* buffer for the lane's chunks; NULL for a follower */
 };
 
 struct shard_part {
@@ -53,14 +53,15 @@ struct slot_ring {
 
 struct shard {
     char address[SERVER_TEXT_MAX];
-    uint32_t number; /* of its parts, so that clients with a list of servers find them */
+    /* Number of the shard's parts, so that clients with a list of servers find them. */
+    uint32_t number;
     uint32_t share;
-    uint32_t worker;     /* on whose machine the server runs, or GF_NO_MACHINE */
+    uint32_t worker;     /* the worker on whose machine the server runs, or GF_NO_MACHINE */
     uint64_t started_us; /* another value means that the server has restarted */
-    gf_client *control;  /* for blocking calls, by any thread */
+    gf_client *control;  /* client for blocking calls, which any thread may use */
     struct shard_connection connections[CONNECTIONS_MAX];
     size_t n_connections; /* 0 for a follower */
-    size_t next_lane;     /* which gets the next large chunk */
+    size_t next_lane;     /* the lane that gets the next large chunk */
     struct slot_ring large[SLOT_KINDS];
 };
 
@@ -73,10 +74,10 @@ struct shards {
     const struct comm_group *group;
     struct shard *list; /* the main server is the first */
     size_t n;
-    size_t n_summing; /* with a share */
+    size_t n_summing; /* number of servers that have a share of the sums */
     uint64_t all_shares;
-    uint32_t connections; /* as in gf_comm_options */
-    size_t divisor;       /* of the numbers of slots and connections */
+    uint32_t connections; /* connections to each summing server: see gf_comm_options */
+    size_t divisor;       /* the numbers of slots and connections are divided by this number */
     bool has_homes; /* each worker has a server, all with equal shares, and there are no others */
     struct shard_loads loads;
     struct slot_ring small[SLOT_KINDS];

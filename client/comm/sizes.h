@@ -7,19 +7,19 @@ enum {
     CHUNK_BYTES_MAX = 256 << 10, /* fits a CPU's cache, and makes the cost of a request small */
     SMALL_BYTES = 64 << 10,      /* a collective up to this size uses only the main server */
     SMALL_CHUNK_BYTES = 16 << 10,
-    WINDOW_CHUNKS = 64,  /* in flight at most */
-    LARGE_SLOTS = 32,    /* of one kind, on all servers together */
-    LARGE_SLOTS_MIN = 4, /* of one kind, on each server */
+    WINDOW_CHUNKS = 64,  /* most chunks in flight */
+    LARGE_SLOTS = 32,    /* slots for large chunks of one kind, on all servers together */
+    LARGE_SLOTS_MIN = 4, /* fewest slots for large chunks of one kind on each server */
     SMALL_SLOTS = 16,
-    CALLS_OF_ROUND = 16, /* that are compared at once */
+    CALLS_OF_ROUND = 16, /* most calls that the ranks compare in one round */
     SHARD_SERVERS_MAX = 128,
     CHILD_DIVISOR = 4, /* a rank can have many children, so each has fewer slots and connections */
-    CONNECTIONS_MAX = 16, /* to one server */
+    CONNECTIONS_MAX = 16, /* most connections to one server */
     LANES_MAX = CONNECTIONS_MAX,
     DESCRIPTION_BYTES = 201,
     COMM_NAME_MAX = 128,
     BUCKET_NAME_MAX = 64,
     PART_NAME_BYTES = 256,
-    TICK_MS = 200,    /* without progress, after which a rank reads the roster */
+    TICK_MS = 200,    /* a rank reads the roster after this time without progress */
     CONTROL_MS = 5000 /* the timeout of a request that no collective depends on */
 };

@@ -16,8 +16,8 @@ struct transfer {
     uint64_t number;       /* among all chunks of the communicator */
     struct trip trip;      /* part NULL: the chunk stays on this machine */
     struct bucket *bucket; /* NULL: the chunk is exact */
-    int64_t hash;          /* of a call */
-    bool calls_differ;     /* on this machine */
+    int64_t hash;          /* hash of a collective call, which the ranks compare */
+    bool calls_differ;     /* the ranks of this machine have made different calls */
 
     /* Set by the lane. */
     uint8_t *buffer;       /* CHUNK_BYTES_MAX of the lane's memory */

@@ -15,14 +15,14 @@
 
 struct gf_buffer {
     gf_client *client; /* NULL after gf_close() */
-    struct list entry; /* in client.buffers */
+    struct list entry; /* entry in client.buffers */
     uint64_t id;
     uint8_t *data;
     uint64_t bytes;
     bool shared;              /* the server has made the memory; else it is ordinary memory */
     uint64_t epoch;           /* the connection that asked the server for the memory; 0: none */
     struct request drop;      /* DropBuffer; made in advance, so that no memory is needed later */
-    struct no_inherit region; /* of the memory, if it is shared */
+    struct no_inherit region; /* the mapping of the buffer's memory, if it is shared */
 };
 
 /* -- AddBuffer, DropBuffer --------------------------------------------------------------------- */
@@ -213,7 +213,8 @@ gf_buffer *buffer_take_spare(gf_client *client, uint64_t bytes, uint32_t timeout
     }
     if (buffer->shared)
         return buffer;
-    buffer_keep_spare(client, buffer); /* it has no pages, and saves the next call the question */
+    /* The buffer has no pages; keeping it saves the next call a request. */
+    buffer_keep_spare(client, buffer);
     return NULL;
 }
 

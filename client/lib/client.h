@@ -23,8 +23,8 @@ struct gf_client {
     pthread_cond_t changed; /* signals the end of operations, of a read or write, or of driving */
     struct driver driver;
     uint32_t call_timeout_ms;
-    uint32_t connect_timeout_ms; /* as in gf_options */
-    size_t pushes_in_flight;     /* what gf_flush() waits for */
+    uint32_t connect_timeout_ms; /* a copy of gf_options.connect_timeout_ms */
+    size_t pushes_in_flight;     /* number of unfinished pushes, for which gf_flush() waits */
     /* An operation has begun during a push. It would have to wait behind a push that the server
      * folds in place, so the handle no longer uses its spare buffer. */
     bool overlaps_calls;
@@ -33,9 +33,10 @@ struct gf_client {
     struct list buffers; /* all gf_buffer that are not freed */
     atomic_uint n_buffers;
     _Atomic uint64_t last_buffer; /* the number of the newest buffer */
-    gf_buffer *_Atomic spare;     /* for the next gf_push_pull() of ordinary memory; NULL: none */
-    struct list views;            /* all gf_view that read memory of the server */
-    struct mapping *zeros;        /* what views show for sums without contributions */
+    /* Buffer kept for the next gf_push_pull() of ordinary memory; NULL: none. */
+    gf_buffer *_Atomic spare;
+    struct list views;     /* all gf_view that read memory of the server */
+    struct mapping *zeros; /* zeroed memory that views show for sums without contributions */
     struct known_jobs known_jobs;
 
     size_t n_links;

@@ -8,7 +8,7 @@
 #include "link/request_queue.h"
 
 enum {
-    NAMES_MAX = 16384 /* of one server; gradfoldd has at most 4,096 jobs */
+    NAMES_MAX = 16384 /* most job names from one server; gradfoldd has at most 4,096 jobs */
 };
 
 struct gf_job_names {

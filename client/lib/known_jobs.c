@@ -11,7 +11,7 @@
 enum {
     KNOWN_MAX = 16384,    /* beyond it, the part that was not used for longest is forgotten */
     ANSWER_WAIT_MS = 250, /* how long gf_job_create() waits for the other servers */
-    QUESTION_MS = 10000   /* how long their answers can still come */
+    QUESTION_MS = 10000   /* how long the answers of the other servers are still accepted */
 };
 
 struct known_job {
@@ -182,7 +182,7 @@ static gf_code question_submit(gf_client *client, struct link *link, struct job_
 
 struct awaited {
     const gf_client *client;
-    bool servers[SERVERS_MAX]; /* whose answers are worth the wait */
+    bool servers[SERVERS_MAX]; /* true for each server whose answer is worth waiting for */
 };
 
 static bool awaited_have_answered(const void *what)

@@ -23,7 +23,7 @@ struct known_jobs {
     unsigned questions[SERVERS_MAX]; /* for each server, questions of step 3 without an answer */
 };
 
-/* Which part of which job, on which server. The texts are borrowed. */
+/* Names a part of a job on one server. The strings are borrowed. */
 struct job_address {
     struct link *link;
     const char *job;

@@ -12,7 +12,7 @@ enum {
 
 struct gf_view {
     gf_client *client; /* NULL if the view has no lease, or after gf_close() */
-    struct list entry; /* in client.views */
+    struct list entry; /* entry in client.views */
     struct lease *lease;
     struct mapping *zeros;
     void *memory;

@@ -4,7 +4,7 @@
 #include <stdint.h>
 #include <sys/mman.h>
 
-/* These are global, because the handlers of fork() get no argument. */
+/* The list of regions and its lock are global, because the handlers of fork() get no argument. */
 static pthread_mutex_t regions_lock = PTHREAD_MUTEX_INITIALIZER;
 static struct list regions = {&regions, &regions};
 

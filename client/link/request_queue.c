@@ -174,7 +174,7 @@ static void request_return(struct request *request)
     gf_error lost;
     bool answered = request->answered;
     if (request->state == REQUEST_SENDING)
-        /* so that request_done() does not drop the next connection */
+        /* Leave the state SENDING, so that request_done() does not drop the next connection. */
         request->state = REQUEST_QUEUED;
     if (answered) { /* a refusal is final, however much of the body was sent */
         request_done(request, &request->outcome);

@@ -33,7 +33,7 @@ struct revoked {
 struct gate {
     char folder[PATH_ROOM - 40];
     char root_path[PATH_ROOM], revoked_path[PATH_ROOM];
-    pthread_mutex_t lock; /* for the fields up to `revoked` */
+    pthread_mutex_t lock; /* protects the fields up to `revoked` */
     bool has_pin;
     unsigned char pin[PIN_BYTES];
     unsigned char key[TOKEN_KEY_BYTES];

@@ -12,7 +12,7 @@
 #include "base/error.h"
 
 enum {
-    RIGHTS_JOB_MAX = 256, /* with the final NUL */
+    RIGHTS_JOB_MAX = 256, /* size of a job name, with the final NUL */
 };
 
 enum role { /* each role includes the ones before it */

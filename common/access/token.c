@@ -12,7 +12,7 @@
 #include "tls/pin.h"
 
 enum {
-    CODED_BYTES = PIN_TEXT - 1, /* of a key, too */
+    CODED_BYTES = PIN_TEXT - 1, /* characters of an encoded pin or key */
     MEMORY_DIGITS_MAX = 19      /* such a number has at most 64 bits */
 };
 

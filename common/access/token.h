@@ -18,11 +18,11 @@
 #include "tls/pin.h"
 
 enum {
-    TOKEN_TEXT_MAX = 4096, /* with the final NUL */
+    TOKEN_TEXT_MAX = 4096, /* size of a token's text, with the final NUL */
     TOKEN_RULES_MAX = 16,
     TOKEN_KEY_BYTES = 32,
-    TOKEN_NOTE_MAX = 64, /* with the final NUL */
-    TOKEN_ID_MAX = 9,    /* with the final NUL */
+    TOKEN_NOTE_MAX = 64, /* size of a token's note, with the final NUL */
+    TOKEN_ID_MAX = 9,    /* size of a token's id, with the final NUL */
 };
 
 struct token_rule {

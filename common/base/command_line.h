@@ -23,7 +23,7 @@ enum option_kind {
 
 /* A table ends with an option without a name. */
 struct command_option {
-    const char *name; /* without dashes */
+    const char *name; /* the option's name, without dashes */
     char letter;      /* the short form, such as 'h'; 0: none */
     enum option_kind kind;
     const char *value;        /* the name of the value in --help; NULL: the option has no value */

@@ -57,7 +57,7 @@ struct fused_arrays {
     const uint8_t *arrays[FUSED_TERMS_MAX];
     uint32_t weights[FUSED_TERMS_MAX];
     size_t n_arrays;
-    uint32_t divisor; /* at most 2^27 */
+    uint32_t divisor; /* the sums are divided by this number, which is at most 2^27 */
 };
 
 /* Like fold_read_with_feedback(). Returns false if it declines the batch.

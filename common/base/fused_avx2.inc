@@ -248,7 +248,7 @@ PART bool scale_choose(enum dtype format, integers8 magnitudes, float *scale)
 
 /* Memory that the next batch will probably read. It arrives while this batch is rounded. */
 struct lookahead {
-    const void *start; /* of this batch; NULL: none */
+    const void *start; /* first byte of this batch; NULL: none */
     size_t element_bytes;
 };
 

@@ -10,7 +10,8 @@
 
 enum {
     STAT_BYTES = 16 << 10, /* enough for 200 cores. Further ones count as busy */
-    IDLE_COLUMN = 4        /* of a core's line in /proc/stat, after its name */
+    /* Column of the idle time in a core's line of /proc/stat, after its name. */
+    IDLE_COLUMN = 4
 };
 
 /* Reads the beginning of a file. The text is empty after an error. */

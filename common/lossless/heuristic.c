@@ -8,7 +8,8 @@
 #include "proto/transport.h"
 
 enum {
-    LOW_RATES_MIN = 2,             /* with fewer low rates, nothing is compressed */
+    /* Compression begins only after this many measurements of a low rate. */
+    LOW_RATES_MIN = 2,
     RATE_BYTES = 32 << 10,         /* acknowledged between two rates */
     BURST_BYTES = 256 << 10,       /* acknowledged before a high rate of a slow link */
     FAST_RATE = 200 * 1000 * 1000, /* bytes a second; a faster link is never worth it */
@@ -18,7 +19,8 @@ enum {
     COST_FACTOR = 3,               /* encoding, decoding, and a margin for other work */
     OUTLIER_FACTOR = 3,
     LONG_ROUND_TRIP_US = 2000,
-    NO_THRESHOLD = INT32_MAX, /* of the slow start, until congestion control has found a limit */
+    /* TCP's slow-start threshold until congestion control has found a limit. */
+    NO_THRESHOLD = INT32_MAX,
     CORES_NS = 200 * 1000 * 1000, /* between two readings of the cores' times */
     ALLOWANCE_NS = 100 * 1000 * 1000
 };
@@ -36,7 +38,8 @@ static const double encoding_share_max = 1.0 / 3;
 static const double idle_cores_to_begin = 1.5;
 static const double idle_cores_to_go_on = 0.5;
 
-static const double delay_share_max = 3; /* as if four threads shared one allowance */
+/* Upper limit of the delay per running time, as with four threads on one core. */
+static const double delay_share_max = 3;
 
 static uint64_t read_clock_ns(clockid_t clock)
 {

@@ -34,7 +34,8 @@ struct heuristic {
     uint64_t window_us;              /* the part of `busy_us` in which a window was the limit */
     uint64_t tried_at;               /* `acknowledged` when the last section was encoded */
     bool is_warm;                    /* a section was encoded; the first one pays for page faults */
-    double plain_bytes;              /* these three are sums in which old sections fade */
+    /* This field and the next two are sums in which old sections decay. */
+    double plain_bytes;
     double saved_bytes;
     double encoder_ns;
 };

@@ -13,7 +13,7 @@ enum {
     HASH_LOG = 8,       /* zstd clears its hash table for each frame */
     HUFFMAN_ON = 1,     /* the names of these two values differ between versions of zstd */
     HUFFMAN_OFF = 2,
-    CHECKSUM_FLAG = 1 << 2 /* in the byte after the magic number of a frame (RFC 8878) */
+    CHECKSUM_FLAG = 1 << 2 /* flag in the byte after the magic number of a zstd frame (RFC 8878) */
 };
 
 void planes_free(struct planes *p)

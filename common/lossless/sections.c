@@ -24,15 +24,15 @@
 
 enum {
     LONG_BYTES = 4 << 10,        /* a shorter buffer is not encoded */
-    RAW_BYTES = 64 << 10,        /* of a raw section, unless the link is fast */
-    FAST_RAW_BYTES = 4 << 20,    /* of a raw section on a fast link */
+    RAW_BYTES = 64 << 10,        /* size of a raw section, unless the link is fast */
+    FAST_RAW_BYTES = 4 << 20,    /* size of a raw section on a fast link */
     OUT_ENOUGH_BYTES = 16 << 10, /* `out` is sent when it has this many bytes */
     SECTION_BYTES_MAX = SECTION_HEADER_BYTES + PLANES_ENCODED_BYTES_MAX,
     OUT_ROOM = OUT_ENOUGH_BYTES + SECTION_BYTES_MAX,
     AHEAD_BYTES = 8 << 10, /* read beyond the current section */
     ONE_READ_BYTES = 2 << 20,
     IN_ROOM = SECTION_BYTES_MAX + AHEAD_BYTES,
-    VECTORS_MAX = 514 /* in one call of the transport below */
+    VECTORS_MAX = 514 /* most I/O vectors in one call of the underlying transport */
 };
 
 _Static_assert((int)SECTIONS_EARLY_BYTES_MAX <= (int)IN_ROOM, "early bytes fit into `in`");
@@ -48,7 +48,7 @@ struct sections {
     struct compressor *compressor;
 
     struct heuristic heuristic;
-    uint8_t header[SECTION_HEADER_BYTES]; /* of the raw section that is being written */
+    uint8_t header[SECTION_HEADER_BYTES]; /* header of the raw section that is being written */
     size_t header_left;                   /* bytes of `header` that are not written yet */
     size_t write_left;                    /* bytes of that section that are not written yet */
     struct backlog out;
@@ -63,7 +63,7 @@ struct sections {
 struct unused {
     const struct iovec *buffers;
     size_t n;
-    size_t at;   /* in the first buffer */
+    size_t at;   /* offset in the first buffer */
     size_t used; /* bytes of all buffers */
 };
 
@@ -132,7 +132,7 @@ static size_t list_unused(struct unused u, size_t most, struct iovec *vectors, s
 
 struct section {
     uint32_t plain_bytes;
-    uint32_t encoded_bytes; /* or SECTION_RAW */
+    uint32_t encoded_bytes; /* size of the encoded section, or SECTION_RAW */
 };
 
 static void put_section_header(uint8_t *to, size_t plain_bytes, size_t encoded_bytes)

@@ -34,7 +34,8 @@
 enum {
     RECORD_BYTES = SSL3_RT_MAX_PLAIN_LENGTH,
     OUT_BYTES = 4 * RECORD_BYTES, /* encrypted and sent at once */
-    OUT_BYTES_MAX = 80 << 10,     /* with headers of records, certificates, and requests for keys */
+    /* Limit of the output buffer, with record headers, certificates and key requests. */
+    OUT_BYTES_MAX = 80 << 10,
     READ_AHEAD_BYTES = 64 << 10,
     READ_RECORDS = 128,
     UPDATES_MAX = 16,
@@ -140,7 +141,8 @@ static BIO_METHOD *bio_method(void)
 /* Reads a Certificate message (RFC 8446, 4.4.2). OpenSSL finds other faults of it. */
 static bool chain_is_plain(const uint8_t *message, size_t n)
 {
-    static const uint8_t field_type[] = {0x2a, 0x86, 0x48, 0xce, 0x3d, 0x01}; /* of ANSI X9.62 */
+    /* An object identifier of ANSI X9.62. */
+    static const uint8_t field_type[] = {0x2a, 0x86, 0x48, 0xce, 0x3d, 0x01};
     unsigned count = 0;
     for (size_t at = n > 4 ? 8 + (size_t)message[4] : n; at + 3 <= n; count++) {
         at += 3 + ((size_t)message[at] << 16 | (size_t)message[at + 1] << 8 | message[at + 2]);

@@ -14,14 +14,14 @@
 #include "proto/transport.h"
 
 enum {
-    CERTIFICATES_MAX = 6 /* in the chain of a peer */
+    CERTIFICATES_MAX = 6 /* most certificates in the chain of a peer */
 };
 
 /* AES-128 first: it is the fastest. */
 #define TLS_CIPHERS "TLS_AES_128_GCM_SHA256:TLS_AES_256_GCM_SHA384:TLS_CHACHA20_POLY1305_SHA256"
 
 enum {
-    TLS_FIRST_BYTE = 0x16 /* of a connection that uses TLS */
+    TLS_FIRST_BYTE = 0x16 /* first byte of a connection that uses TLS */
 };
 
 extern const struct transport transport_tls;

@@ -12,7 +12,7 @@
 #define IDENTITY_NAME "gradfoldd" /* the subject of the certificate */
 
 enum {
-    IDENTITY_PATH_MAX = 1024 /* of the folder, with the final NUL */
+    IDENTITY_PATH_MAX = 1024 /* size of the folder's path, with the final NUL */
 };
 
 /* Writes the default folder into `path`: $STATE_DIRECTORY, which systemd sets, else

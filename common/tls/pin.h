@@ -9,7 +9,7 @@
 
 enum {
     PIN_BYTES = 32,
-    PIN_TEXT = 44 /* with the final NUL */
+    PIN_TEXT = 44 /* size of a pin's text, with the final NUL */
 };
 
 /* Returns false if there is no memory. */

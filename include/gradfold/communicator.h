@@ -47,10 +47,10 @@ typedef struct gf_comm gf_comm;
 
 /* A server that sums a shard of each large collective. */
 typedef struct gf_comm_server {
-    const char *address; /* of one server, copied; may differ between ranks */
+    const char *address; /* address of one server, copied; may differ between ranks */
     const char *token;   /* copied; NULL: as for the main server */
     uint32_t share;      /* the size of its shard, relative to those of the others; 0: none */
-    uint32_t machine;    /* on which it runs, as in gf_comm_member; or GF_NO_MACHINE */
+    uint32_t machine;    /* the server's machine, as in gf_comm_member; or GF_NO_MACHINE */
 } gf_comm_server;
 
 typedef struct gf_comm_member {
@@ -58,7 +58,7 @@ typedef struct gf_comm_member {
      * servers. They need the same user and the same network namespace. */
     uint32_t machine;
     uint32_t id;      /* the rank's number in messages, and towards the parent */
-    const char *host; /* for messages, copied; NULL: none */
+    const char *host; /* host name for messages, copied; NULL: none */
 } gf_comm_member;
 
 typedef struct gf_comm_options {
@@ -75,17 +75,18 @@ typedef struct gf_comm_options {
     uint32_t world_size;
     const gf_comm_member *members; /* one for each rank, copied; NULL: each is a machine */
     const gf_comm_server *servers; /* copied; NULL: those of `address` */
-    size_t n_servers;              /* at most 128 */
+    size_t n_servers;              /* number of servers, at most 128 */
     /* The name of a communicator with these and more ranks, copied; NULL: none. A rank that has
      * left the parent has also left this one, even if it has never joined. Destroy the parent
      * last. */
     const char *parent;
-    uint32_t timeout_ms;  /* how long a collective may make no progress; 0: 30 minutes */
-    uint32_t connections; /* to each summing server, at most 16; 0: as the round trip needs */
-    bool shown;           /* the dashboard shows a round for each collective or burst */
-    /* That add, quantize and encrypt for this machine, at most 16. Machines may differ, and no
-     * result depends on it. 0: the variable GRADFOLD_THREADS, or 1 to 4 as the cores allow. A
-     * communicator with a parent has one. */
+    uint32_t timeout_ms; /* how long a collective may make no progress; 0: 30 minutes */
+    /* Connections to each summing server, at most 16; 0: chosen from the round-trip time. */
+    uint32_t connections;
+    bool shown; /* the dashboard shows a round for each collective or burst */
+    /* Number of threads that add, quantize and encrypt for this machine, at most 16. Machines may
+     * differ, and no result depends on the number. 0: the variable GRADFOLD_THREADS, or 1 to 4 as
+     * the cores allow. A communicator with a parent has one thread. */
     size_t threads;
 } gf_comm_options;
 
@@ -170,10 +171,10 @@ GF_API gf_code gf_all_reduce_quantized(gf_comm *comm, void *buffer, uint64_t cou
 typedef struct gf_outer_args {
     size_t size; /* sizeof(gf_outer_args) */
     uint64_t count;
-    float *weights;    /* of this rank */
+    float *weights;    /* the weights of this rank */
     float *parameters; /* the global parameters, equal on all ranks */
-    float *velocity;   /* of the outer optimizer; may be NULL if the momentum is 0 */
-    double factor;     /* of this rank's change in the mean; usually 1 */
+    float *velocity;   /* state of the outer optimizer; may be NULL if the momentum is 0 */
+    double factor;     /* weight of this rank's change in the mean; usually 1 */
     double momentum;   /* equal on all ranks */
 } gf_outer_args;
 

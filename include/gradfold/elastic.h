@@ -49,7 +49,7 @@ typedef struct gf_array {
 
 /* All that an update changes: weights, the optimizer's moments, counters. */
 typedef struct gf_state {
-    const gf_array *arrays; /* with different names */
+    const gf_array *arrays; /* the arrays, whose names must differ */
     size_t n_arrays;
     const char *outline; /* text to save with the arrays, such as their nesting; NULL: none */
 } gf_state;
@@ -57,7 +57,7 @@ typedef struct gf_state {
 typedef struct gf_loop_args {
     size_t size;           /* sizeof(gf_loop_args) */
     const char *job;       /* copied */
-    uint32_t microbatches; /* in each step: 1 to 65,536 */
+    uint32_t microbatches; /* number of micro-batches in each step: 1 to 65,536 */
     /* Steps from one checkpoint to the next: 1 to 127; 0: 4. For replays, the server keeps the
      * means of this many steps plus one. */
     uint32_t checkpoint_every;

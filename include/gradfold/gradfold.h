@@ -221,7 +221,7 @@ typedef struct gf_push_args {
     size_t n_tensors;         /* 0 is allowed, for example in a push that is only final */
     uint32_t timeout_ms;
     const gf_scalar *scalars; /* copied; NULL with 0 scalars */
-    size_t n_scalars;         /* at most 8 */
+    size_t n_scalars;         /* number of scalars, at most 8 */
     /* How often each tensor is added, such as its number of samples: 1 to 2^24. A mean is divided
      * by the sum of the weights. 0 means 1, so a worker without samples must push no tensors. */
     uint32_t weight;
@@ -273,7 +273,7 @@ typedef struct gf_pull_args {
     const char *job;        /* copied */
     uint64_t round;         /* the number of a round, or GF_NEWEST_ROUND */
     gf_gradient *gradients; /* borrowed until the pull is complete; in any order */
-    size_t n_gradients;     /* at least 1 */
+    size_t n_gradients;     /* number of gradients, at least 1 */
     bool no_wait;           /* if a sum is not complete, return GF_DEADLINE_EXCEEDED at once */
     uint32_t timeout_ms;
     bool view;           /* sets each gradient's `data`, which can be read until gf_view_free() */

@@ -60,7 +60,7 @@ struct admin_config {
     struct log *log; /* may be NULL */
     /* For https. Clients on other machines must use it, and need a token. NULL: they need not. */
     struct credentials *credentials;
-    struct gate *gate;      /* for tokens; NULL without credentials */
+    struct gate *gate;      /* checks tokens; NULL without credentials */
     bool local_needs_token; /* clients on this machine need a token, too */
     const char *key;        /* the secret start of all paths, without slashes; NULL: none */
     const char *version;

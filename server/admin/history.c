@@ -16,7 +16,7 @@
 
 enum {
     HISTORY_BYTES = 16 << 20,
-    FILE_BYTES = 8 << 20,   /* of each of the two files */
+    FILE_BYTES = 8 << 20,   /* size limit of each of the two history files */
     ANSWER_BYTES = 1 << 20, /* a longer answer keeps the core's mutex for too long */
     NODES_MAX = 512,        /* nodes of a round whose norm is written */
     SHARES = 1024,

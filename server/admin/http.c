@@ -26,7 +26,7 @@ enum {
 
 struct http_connection {
     struct list link;
-    uint64_t deadline_ms; /* of the loop's clock */
+    uint64_t deadline_ms; /* deadline of the connection, on the loop's clock */
     int fd;
     bool has_ended; /* the client sends no more, and libmicrohttpd has got an event for that */
 };

@@ -23,7 +23,7 @@ struct admin {
     int fd; /* the listening socket */
     uv_poll_t listener;
     uv_timer_t timer;    /* ends a pause of accepting, or continues a stop */
-    uint64_t stop_by_ms; /* when a stop does not wait for answers any more */
+    uint64_t stop_by_ms; /* time after which a stop no longer waits for answers */
 
     struct MHD_Daemon *daemon;
     uv_poll_t events;        /* the epoll descriptor of libmicrohttpd */
@@ -155,8 +155,9 @@ struct activity {
      * "idle"      nobody has pushed yet */
     const char *state;
     uint64_t since_ms; /* when the state began, on the core's clock */
-    bool is_silent;    /* not ended, and the last push is much longer ago than a round takes */
-    bool is_waiting;   /* the state is "waiting" */
+    /* The job has not ended, and its last push is much older than a round takes. */
+    bool is_silent;
+    bool is_waiting; /* the state is "waiting" */
 };
 
 /* Needs the core's mutex. */
@@ -172,7 +173,7 @@ enum {
 
 struct run_summary {
     const char *state;            /* "unknown" if no launcher reports */
-    const char *detail, *samples; /* in `text` */
+    const char *detail, *samples; /* both strings point into `text` */
     char text[RUN_SUMMARY_BYTES];
 };
 

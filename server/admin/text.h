@@ -7,7 +7,7 @@
 #include <stdint.h>
 
 struct text {
-    char *bytes; /* from malloc(), without a terminating 0; NULL while empty */
+    char *bytes; /* buffer from malloc(), without a terminating 0; NULL while empty */
     size_t length;
     size_t room;
     bool failed;
@@ -29,7 +29,7 @@ void text_json(struct text *text, const char *string);
 void text_real(struct text *text, double number);
 
 /* Add a member behind another one of a JSON object: ,"key":value */
-void text_key(struct text *text, const char *key); /* without the value */
+void text_key(struct text *text, const char *key); /* writes only the key, not its value */
 void text_number(struct text *text, const char *key, uint64_t value);
 void text_bool(struct text *text, const char *key, bool value);
 void text_string(struct text *text, const char *key, const char *value);

@@ -54,8 +54,8 @@ struct tunnel {
     struct list link;
     struct unauthenticated_place place;
     struct admin *admin;
-    struct stream outer; /* to the client */
-    struct stream inner; /* to libmicrohttpd; closed before step 3 */
+    struct stream outer; /* the stream to the client */
+    struct stream inner; /* the stream to libmicrohttpd; closed before step 3 */
     uv_poll_t outer_poll, inner_poll;
     uv_timer_t timer;
     unsigned handles; /* number of libuv handles that are not closed yet */

@@ -25,7 +25,8 @@ enum {
     EXTREME_ELEMENT_BYTES = 512, /* no sum of any values needs more: see fold/wide.h */
     WIDE_BLOCK_BYTES = FOLD_BLOCK * EXTREME_ELEMENT_BYTES, /* the first step of such growth */
     ACCUMULATOR_NODE_BYTES = 768, /* an accumulator without its elements, and its padding */
-    TERM_BYTES = sizeof(struct term) + sizeof(float), /* with a scale for a few elements */
+    /* Memory for one term, with one scale for a tensor of few elements. */
+    TERM_BYTES = sizeof(struct term) + sizeof(float),
     SMALL_ACCUMULATORS_BYTES = 1 << 20,
     PLANNED_PUSHES_MAX = 4096, /* besides one of each worker; more pushes in a round are growth */
     KEYS_RESERVATION_MIN = 64 << 10, /* most users of keys never need a second admission */

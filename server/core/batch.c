@@ -403,7 +403,7 @@ bool batch_start(struct core *core, struct update *update, struct round *round,
             add_in_place(batch, list_entry(wait, struct intake, wait)->push);
     for (size_t i = 0; i < batch->n_items; i++) {
         reduce_weights(batch, &batch->items[i]);
-        if (batch->items[i].weight > UINT32_MAX) /* of pushes that were checked one by one */
+        if (batch->items[i].weight > UINT32_MAX) /* the pushes were only checked one by one */
             atomic_store(&batch->failed, true);
     }
     batch->measures = !round->traces->skips_norms;

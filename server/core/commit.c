@@ -127,7 +127,8 @@ void push_body_complete(struct core *core, const struct event *event, struct upd
     struct round *round = NULL;
     const struct idempotency_key *repeated = NULL;
     enum code code = check_complete_push(core, intake, &round, &repeated, &reply->error);
-    if (code == CODE_OK && repeated == NULL && push->any_round) /* it can be in a later round now */
+    /* The push can be in a later round now. */
+    if (code == CODE_OK && repeated == NULL && push->any_round)
         code = admission_continue(core, push->part, reply);
     intake_take(core, event->peer);
     if (code == CODE_OK && repeated == NULL) {

@@ -13,7 +13,7 @@ size_t name_span(const char *name)
     return strspn(name, "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-");
 }
 
-/* what: begins the message */
+/* `what` is the beginning of the error message. */
 static enum code check_name(const char *what, const char *name, struct error *error)
 {
     size_t n = strlen(name);
@@ -28,7 +28,7 @@ static enum code check_name(const char *what, const char *name, struct error *er
     return CODE_OK;
 }
 
-/* Of the names, only that of the job must not be empty. */
+/* The job's name must not be empty, but the part's name may be. */
 static enum code check_job_and_part(const struct part_spec *s, struct error *error)
 {
     if (s->job[0] == '\0')

@@ -86,7 +86,8 @@ static bool take_least(struct core *core, struct update *update, enum need need)
     return smallest != LOSS_NONE;
 }
 
-/* Of the jobs that may be deleted: one that has ended, and then the one that was used first. */
+/* Chooses among the jobs that may be deleted: an ended job first, then the least recently used
+ * one. */
 static struct job *oldest_expendable_job(const struct core *core)
 {
     struct job *oldest = NULL;

@@ -24,7 +24,7 @@ uint64_t record_room_of_end(const struct part *part)
 uint64_t record_room_kept(const struct part *part)
 {
     uint64_t end = record_room_of_end(part);
-    return end == 0 ? 0 : 2 * RECORD_OWN_BYTES + end; /* with GONE and RESERVATION */
+    return end == 0 ? 0 : 2 * RECORD_OWN_BYTES + end; /* the two records are GONE and RESERVATION */
 }
 
 enum code record_refuse(struct error *error)

@@ -180,7 +180,7 @@ static enum code restore_sums(struct core *core, const struct record *record, st
         if (record->sums.n_nodes != round->part->tape.size ||
             record->sums.bytes != round->part->grads_bytes)
             return contradiction(error, "the sums are those of another job");
-        results_unref(core, round->results); /* of nodes that fit_pushes() has read out */
+        results_unref(core, round->results); /* frees the sums that fit_pushes() has computed */
         results_unref(core, round->residuals);
         round->residuals = NULL;
         round->results = results_restore(core, round->part, record);

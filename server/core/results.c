@@ -8,7 +8,7 @@
 enum {
     /* Data of different segments starts at different offsets, to use all sets of the cache. */
     OFFSETS = 8,
-    OFFSET_STEP = 512, /* what O_DIRECT needs */
+    OFFSET_STEP = 512, /* alignment in bytes that O_DIRECT needs */
 };
 
 static struct list *segment_bucket(const struct core *core, uint64_t id)

@@ -9,8 +9,10 @@
 #include "core/state.h"
 
 enum {
-    FULL_STORE_MS = 200,  /* until the sums of a round are stored again */
-    STORED_MODELS_MAX = 4 /* if the pushes of a round are larger, a store keeps its sums instead */
+    /* Pause before the sums of a round are stored again, if the store was full. */
+    FULL_STORE_MS = 200,
+    /* If a round's pushes exceed this many models in size, a store keeps its sums instead. */
+    STORED_MODELS_MAX = 4
 };
 
 /* True if all older rounds are closed. */
@@ -36,7 +38,7 @@ static bool may_read_out_complete(const struct round *round)
 /* A worker can be away until its round is retired, and then repeat a push that has any_round. */
 static void remember_final_pushes(struct part *part, const struct round *round)
 {
-    uint32_t left = round->n_final; /* they are among the newest keys */
+    uint32_t left = round->n_final; /* the final pushes are among the newest keys */
     for (uint32_t i = round->keys.count; i > 0 && left > 0; i--) {
         const struct idempotency_key *key = &round->keys.table[i - 1];
         if (!key->print.final)

@@ -31,7 +31,7 @@ void traces_free(struct traces *traces)
 
 uint32_t traces_place(struct traces *traces, const struct part *part, uint32_t worker)
 {
-    uint32_t i = worker; /* where it is if all workers come in their order */
+    uint32_t i = worker; /* the worker's index if all workers come in their order */
     if (i < traces->n_workers && traces->workers[i].worker == worker)
         return i;
     for (i = 0; i < traces->n_workers; i++)
@@ -112,7 +112,7 @@ static void decide_on_norms(struct traces *traces, struct part *part, uint64_t n
 void traces_heard(struct part *part, const struct peer *peer, uint32_t worker, uint64_t now_ms)
 {
     decide_on_norms(round_open(part)->traces, part, now_ms);
-    uint32_t i = worker; /* where it is if all workers come in their order */
+    uint32_t i = worker; /* the worker's index if all workers come in their order */
     if (i >= part->n_members || part->members[i].worker != worker)
         for (i = 0; i < part->n_members && part->members[i].worker != worker;)
             i++;

@@ -73,7 +73,7 @@ unsigned block_elements(uint64_t elements, uint64_t block);
 
 /* Up to eight contributions of one dtype that a kernel adds in one pass. */
 struct group {
-    const unsigned char *data[GROUP_MAX]; /* at the span's first element */
+    const unsigned char *data[GROUP_MAX]; /* each pointer is at the span's first element */
     /* Factors, weight × scale, by scale_row() and contribution. */
     double scales[FOLD_BLOCK / SCALE_ELEMENTS_MIN][GROUP_MAX];
     unsigned rows; /* number of rows of `scales` that are set */

@@ -4,10 +4,10 @@
 
 enum {
     RUN = 64,      /* elements that are read together */
-    RUNS_MIN = 32, /* of each node; all elements of a smaller one */
-    STEP_MAX = 64, /* of a large node, one run in so many is read */
+    RUNS_MIN = 32, /* fewest runs that are read of each node; a smaller node is read completely */
+    STEP_MAX = 64, /* in a large node, at least one of this many runs is read */
     BLOCK_RUNS = FOLD_BLOCK / RUN,
-    PARTIAL_SUMS = 8 /* so that the compiler can use vectors */
+    PARTIAL_SUMS = 8 /* separate sums let the compiler use vectors */
 };
 
 static double run_squares(enum dtype dtype, const unsigned char *data, uint64_t elements,

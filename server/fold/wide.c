@@ -16,7 +16,8 @@ enum {
     FRACTION_WORDS = 2,
     PLANES_UNIT = -149,
     F64_LOW_WORDS = 15, /* words of f64 below the planes */
-    DIVIDED_WORDS = 3   /* their quotient by 32 bits has more than 64 bits */
+    /* Words that are divided; their quotient by a 32-bit number has more than 64 bits. */
+    DIVIDED_WORDS = 3
 };
 
 __extension__ typedef unsigned __int128 u128;

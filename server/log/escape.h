@@ -8,7 +8,7 @@
 #include <stddef.h>
 
 enum escape_style {
-    ESCAPE_TEXT, /* as in C: \n, \", \x1b, and \xff for a byte that is not UTF-8 */
+    ESCAPE_TEXT, /* escapes as in C: \n, \", \x1b, and \xff for a byte that is not UTF-8 */
     ESCAPE_JSON, /* \n, \", \u001b, and U+FFFD for a byte that is not UTF-8 */
 };
 

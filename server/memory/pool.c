@@ -9,7 +9,7 @@
 enum {
     ALIGN = 64,
     PAGE = 4096,       /* large blocks begin at different offsets within a page */
-    COLOUR_STEP = 512, /* what O_DIRECT needs */
+    COLOUR_STEP = 512, /* alignment in bytes that O_DIRECT needs */
     HUGE_PAGE = 2 << 20,
 };
 

@@ -9,7 +9,7 @@
 #include "base/list.h"
 
 struct segment {
-    struct list link; /* for the owner's list */
+    struct list link; /* entry in the owner's list */
     uint64_t id;
     int fd;         /* the descriptor that clients get */
     uint64_t bytes; /* length of the file, in whole pages */

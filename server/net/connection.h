@@ -118,11 +118,12 @@ struct connection {
     uint64_t goodbye_by_ms;  /* when GOODBYE ends; 0: responses are still leaving */
 
     /* Spreading over the loops. */
-    uint64_t marked_bytes;      /* that had moved in both directions at the last mark */
+    uint64_t marked_bytes;      /* bytes that had moved in both directions at the last mark */
     uint64_t unmarked_requests; /* requests since the last mark */
     uint64_t marked_ms;         /* when the connection was last found busy */
     bool is_busy;               /* the connection counts in connections_busy */
-    bool is_moving; /* to another loop: the connection has no turns until it is open again */
+    /* The connection moves to a different loop, and has no turns until it is open again. */
+    bool is_moving;
 
     /* Reading. */
     struct frame_reader reader;
@@ -136,7 +137,7 @@ struct connection {
     uint64_t read_ms;         /* when bytes were read last, or reading was resumed */
     size_t turn_bytes;        /* bytes read in this turn, and REQUEST_COST for each request */
     uint64_t turn_end_ms;     /* when this turn ends; 0: the turn has had no request yet */
-    size_t header_bytes;      /* what a header in pieces uses of net_config.headers */
+    size_t header_bytes;      /* bytes of net_config.headers that an incomplete header uses */
     bool reads_header;        /* the thread pool reads a long header, or will */
     struct list long_header;  /* net.long_headers.waiting */
     struct pace receiving;
@@ -145,7 +146,8 @@ struct connection {
     struct sender sender;
     uint64_t asked_batch; /* the last batch of records for which the store was woken */
     struct pace sending;
-    uint64_t overdue_ms;     /* since when others wait for the memory of a reply; 0: nobody waits */
+    /* Since when other requests wait for the memory of a reply; 0: none waits. */
+    uint64_t overdue_ms;
     struct pace silence;     /* since when nothing was sent; see heartbeat.c */
     bool takes_heartbeats;   /* the client has asked for heartbeats */
     struct sharing *sharing; /* NULL on TCP */

@@ -34,7 +34,7 @@
 enum {
     HANDSHAKE_MS = 5000,
     BUSY_MS = 2000,               /* replaces HANDSHAKE_MS while there are many handshakes */
-    HELLO_HEADER_BYTES = 8 << 10, /* of Hello, with a token */
+    HELLO_HEADER_BYTES = 8 << 10, /* size limit of Hello's header, with a token */
     METHOD_BYTES = 4
 };
 

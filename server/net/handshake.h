@@ -26,8 +26,8 @@ struct handshakes {
     atomic_bool forgets; /* the state directory is deleted, and jobs end with the server */
 
     /* Set before the first listener. */
-    struct credentials *credentials;  /* for TLS; NULL: all connections are plain, and all clients
-                                        are known */
+    /* TLS credentials; NULL: all connections are plain, and all clients are known. */
+    struct credentials *credentials;
     struct gate *gate;                /* checks tokens; NULL if `credentials` is NULL */
     bool local_needs_token;           /* clients on this machine must authenticate, too */
     unsigned answered_places;         /* the most clients in `answered` */

@@ -22,8 +22,9 @@ struct incoming {
     struct arena arena;            /* memory of `message` and `decoded` */
     uint64_t id;
     Gradfold__V1__Request *message; /* NULL: the header is not valid */
-    struct decoded decoded;         /* if the core handles the request, and `code` is CODE_OK */
-    struct draft draft;             /* the part that a CreateJob asks for */
+    /* Valid if the core handles the request, and `code` is CODE_OK. */
+    struct decoded decoded;
+    struct draft draft; /* the part that a CreateJob asks for */
     enum code code;
     struct error error;
 };
@@ -31,7 +32,8 @@ struct incoming {
 /* The long headers of a loop's connections. One is read at a time, which limits their memory. */
 struct long_headers {
     struct incoming request;
-    struct connection *connection; /* whose header is in `request`; NULL: no header is being read */
+    /* The connection whose header is in `request`; NULL: no header is being read. */
+    struct connection *connection;
     bool is_read;
     uv_work_t work;
     struct list waiting; /* struct connection.long_header */

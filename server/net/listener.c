@@ -34,7 +34,7 @@ struct listener {
     struct net *net;
     uv_poll_t poll;
     int fd;
-    const struct transport *transport; /* for accepted connections */
+    const struct transport *transport; /* the transport of accepted connections */
     struct unix_file file;             /* the file of a Unix socket */
 };
 

@@ -45,24 +45,27 @@ struct net_config {
     struct log *log; /* NULL: none */
     struct net_counters *counters;
     struct net *const *nets;                  /* all nets of the server */
-    struct net_counters *const *all_counters; /* of these nets */
+    struct net_counters *const *all_counters; /* the counters of each net in `nets` */
     unsigned n_nets;
     uint64_t max_body_bytes;
     const char *unix_path;           /* NULL: the server has no Unix socket */
-    Gradfold__V1__Survives survives; /* what jobs survive, for Hello */
+    Gradfold__V1__Survives survives; /* which failures jobs survive, as reported in Hello */
     uint64_t started_us;             /* when the server was started, for Hello */
-    const uint32_t *server_id;       /* for Hello; is set before the first connection */
-    unsigned max_connections;        /* limit for all nets together */
-    bool lacks_descriptors;          /* the limit of file descriptors has lowered max_connections */
-    uint64_t idle_ms;              /* a frame without progress for this time ends its connection */
-    uint64_t min_rate;             /* bytes a second of a frame, on average over idle_ms */
-    struct budget *headers;        /* for headers that arrive in pieces, and for long ones that are
-                                  not sent yet; of all nets together */
+    /* The id that Hello reports; is set before the first connection. */
+    const uint32_t *server_id;
+    unsigned max_connections; /* limit for all nets together */
+    bool lacks_descriptors;   /* the limit of file descriptors has lowered max_connections */
+    uint64_t idle_ms;         /* a frame without progress for this time ends its connection */
+    uint64_t min_rate;        /* bytes a second of a frame, on average over idle_ms */
+    /* Memory for headers that arrive in pieces, and for long ones that are not sent yet. All nets
+     * share it. */
+    struct budget *headers;
     struct list *tickets;          /* struct ticket.link; of all nets together */
     struct budget *buffers;        /* memory for the shared buffers of all clients */
     struct handshakes *handshakes; /* what the server demands of new clients; shared by all nets */
-    const struct record_progress *progress;      /* NULL: no reply has to wait for records */
-    const _Atomic uint64_t *store_full_until_ms; /* for heartbeats; NULL: there is no store */
+    const struct record_progress *progress; /* NULL: no reply has to wait for records */
+    /* Until when the store is full, as heartbeats report it; NULL: there is no store. */
+    const _Atomic uint64_t *store_full_until_ms;
     struct list *held; /* connections of all nets with replies that wait; under the mutex */
 
     /* Gives an event to the core, and sets its now_ms. Takes the mutex, calls net_collect(), steps

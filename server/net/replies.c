@@ -284,7 +284,7 @@ static const struct job *largest_holder(const struct connection *c, const struct
     const uint64_t most = below == NULL ? UINT64_MAX : core_memory_held(core, below);
     const struct job *largest = NULL;
     uint64_t largest_bytes = 0;
-    bool is_later = false; /* of equal jobs, the older one comes first */
+    bool is_later = false; /* among equal jobs, the older one comes first */
     for (const struct job *job = NULL; (job = core_next_job(core, job)) != NULL;) {
         const uint64_t bytes = core_memory_held(core, job);
         if (bytes > largest_bytes && (bytes < most || (bytes == most && is_later)) &&
@@ -299,7 +299,7 @@ static const struct job *largest_holder(const struct connection *c, const struct
 
 enum {
     NAMED_MAX = 3,    /* jobs in each list of a refusal */
-    REMEDY_BYTES = 90 /* of a sentence about what to do, without the names of jobs */
+    REMEDY_BYTES = 90 /* length of the sentence about what to do, without the names of jobs */
 };
 
 /* Adds to the error who holds the memory, as far as `spare` bytes of the message stay free. */

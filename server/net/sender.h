@@ -18,7 +18,7 @@ struct pull;
 /* Frames in the order in which they are sent. */
 struct send_queue {
     struct list parcels;
-    struct budget *budget; /* for headers beyond LIMIT_OUTGOING_BYTES; of all queues together */
+    struct budget *budget; /* memory for headers beyond LIMIT_OUTGOING_BYTES; all queues share it */
     uint64_t needed;       /* the next frames must wait until this batch of a store is safe */
     uint64_t bytes;        /* size of all queued prefixes and headers */
     unsigned pulls;        /* pulls whose bodies are not sent yet */

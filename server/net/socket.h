@@ -12,7 +12,7 @@ struct socket {
     uv_poll_t poll; /* data belongs to the owner until the close callback */
     struct stream stream;
     int wanted; /* the owner's UV_READABLE and UV_WRITABLE */
-    int polled; /* what libuv polls for: at least what is wanted */
+    int polled; /* events that libuv polls for: at least the wanted ones */
     /* The loop calls it when the stream is ready for what the owner wants. */
     void (*ready)(struct socket *socket, bool readable, bool writable);
 };

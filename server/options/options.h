@@ -11,7 +11,7 @@
 
 enum {
     OPTIONS_LISTEN_MAX = 16,
-    OPTIONS_PATH_MAX = 1024,     /* with the final NUL */
+    OPTIONS_PATH_MAX = 1024,     /* size of a path, with the final NUL */
     OPTIONS_UNIX_PATH_MAX = 108, /* size of sun_path in struct sockaddr_un */
 };
 
@@ -34,20 +34,22 @@ struct server_options {
     char tls_key[OPTIONS_PATH_MAX];        /* "": in the file of tls_cert */
     char tls_client_ca[OPTIONS_PATH_MAX];  /* "": none */
     /* Parts of --memory. */
-    uint64_t job_bytes;        /* for the reservations of all jobs */
-    uint64_t shared_bytes;     /* for the buffers of all clients */
-    uint64_t connection_bytes; /* for headers that arrive in pieces */
+    uint64_t job_bytes;        /* memory for the reservations of all jobs */
+    uint64_t shared_bytes;     /* memory for the shared buffers of all clients */
+    uint64_t connection_bytes; /* memory for headers that arrive in pieces */
     uint64_t min_rate;         /* least bytes a second of a frame; 0: no limit */
     uint64_t max_body_bytes;
     uint64_t max_connections;
-    bool lacks_descriptors;   /* the limit of file descriptors has lowered max_connections */
-    uint64_t answered_places; /* for strangers in a TLS handshake: see net/handshake.c */
+    bool lacks_descriptors; /* the limit of file descriptors has lowered max_connections */
+    /* Most unauthenticated clients in a TLS handshake: see net/handshake.c. */
+    uint64_t answered_places;
     uint64_t idle_ms;
     uint64_t job_timeout_ms; /* time without a worker until a job gives its memory to others */
     uint64_t idle_exit_ms;   /* time without a worker until the server stops; 0: never */
     uint64_t threads;        /* threads that fold */
     uint64_t io_threads;     /* threads that serve connections */
-    const char *kernels;     /* for fold_kernels_choose(), static storage; NULL: the best ones */
+    /* Name for fold_kernels_choose(), a static string; NULL: the best kernels. */
+    const char *kernels;
     enum log_level log_level;
     enum log_format log_format;
 };

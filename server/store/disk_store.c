@@ -71,9 +71,10 @@ struct disk_body {
     uint64_t bytes;            /* size of the range: `length` in whole blocks */
     uint64_t part;             /* id of the body's part; 0: no record names the body yet */
     uint64_t round;
-    enum record_kind kind; /* of the record that names the body */
-    bool is_small;         /* its memory is not aligned, and ends before its last block does */
-    uint64_t over_after;   /* the range is free when this batch is safe */
+    enum record_kind kind; /* kind of the record that names the body */
+    /* The body's memory is not aligned, and ends before its last block does. */
+    bool is_small;
+    uint64_t over_after; /* the range is free when this batch is safe */
 
     /* While the body is being written. */
     struct peer *peer;      /* NULL: the push counts or was dropped, or these are sums */
@@ -114,7 +115,7 @@ struct disk_store {
     bool has_bodies;         /* the next batch names new bodies */
     bool can_shrink;         /* a round was closed or a part deleted since the last renewal */
     uint64_t renew_at;       /* length of the file at which the log is renewed */
-    uint64_t renew_early_at; /* in place of renew_at, if the disk has little space */
+    uint64_t renew_early_at; /* replaces renew_at if the disk has little space */
 };
 
 static struct disk_store *on_disk(struct store *store)
@@ -612,7 +613,7 @@ enum disk_news disk_store_end_task(struct store *store, struct disk_task *task)
         return end_batch(w, task);
     if (task->error != 0 && !is_full(task->error))
         return DISK_BROKEN;
-    body->stored.hash += task->hash; /* in any order */
+    body->stored.hash += task->hash; /* the order of the additions does not matter */
     body->running--;
     if (task->error != 0) {
         body->full = true;

@@ -9,7 +9,7 @@
 
 /* -- The format: changes need a new FORMAT in store/state_log.c -- */
 
-#define IN_ENTRY UINT64_MAX /* in place of an offset: the tensors follow in the entry */
+#define IN_ENTRY UINT64_MAX /* an offset which means that the tensors follow in the entry */
 
 struct entry_part { /* followed by the names of the job and the part, the nodes and the uid */
     struct entry head;
@@ -42,7 +42,8 @@ struct entry_node { /* followed by the shape and the name */
 
 /* What entry_push.checksum is. */
 enum {
-    CHECKSUM_OF_SAMPLE = 0, /* of pushes that were accepted with format 7 */
+    /* The checksum of a sample, in pushes that were accepted with format 7. */
+    CHECKSUM_OF_SAMPLE = 0,
     CHECKSUM_OF_CLIENT = 1,
     CHECKSUM_BODY_HASH = 2
 };
@@ -59,8 +60,8 @@ struct entry_push { /* followed by the terms and a small body */
     uint32_t final;
     uint64_t weight;
     uint64_t n_terms;
-    uint64_t offset; /* of the body in the file `tensors`, or IN_ENTRY */
-    uint64_t hash;   /* of a body in the file `tensors` */
+    uint64_t offset; /* offset of the body in the file `tensors`, or IN_ENTRY */
+    uint64_t hash;   /* hash of the body, if it is in the file `tensors` */
 };
 
 struct entry_term {
@@ -73,8 +74,8 @@ struct entry_sums { /* followed by the counts and small sums; residuals have no 
     struct entry head;
     uint64_t bytes;
     uint64_t n_nodes; /* 0: no node has a contribution */
-    uint64_t offset;  /* of the sums in the file `tensors`, or IN_ENTRY */
-    uint64_t hash;    /* of sums in the file `tensors` */
+    uint64_t offset;  /* offset of the sums in the file `tensors`, or IN_ENTRY */
+    uint64_t hash;    /* hash of the sums, if they are in the file `tensors` */
 };
 
 struct entry_sum {
@@ -437,8 +438,8 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
 
 /* Where an entry has its tensors. */
 struct entry_tensors {
-    uint64_t offset; /* in the file `tensors`, or IN_ENTRY */
-    uint64_t hash;   /* of tensors in the file */
+    uint64_t offset; /* offset in the file `tensors`, or IN_ENTRY */
+    uint64_t hash;   /* hash of the tensors, if they are in the file */
     uint64_t bytes;
 };
 

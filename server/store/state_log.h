@@ -69,7 +69,7 @@ struct feeding {
     uint64_t now_ms;
     /* Reads the tensors that entry_read() leaves to its caller, and calls core_restore(). */
     enum code (*restore)(struct feeding *feeding, struct record *record, struct error *error);
-    void *store; /* for `restore` */
+    void *store; /* the argument for `restore` */
 };
 
 /* Gives what a new core needs to feeding->core. */

@@ -13,7 +13,7 @@
 struct mapping;
 
 struct buffer {
-    uint64_t number; /* at least 1 */
+    uint64_t number; /* the client's number for the buffer, at least 1 */
     struct mapping *mapping;
 };
 

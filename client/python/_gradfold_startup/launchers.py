@@ -18,7 +18,8 @@ from _gradfold_startup.imports import after_import
 
 logger = logging.getLogger("gradfold.launchers")
 
-_IS_WORKER = "GRADFOLD_INNER_WORKER"  # for the next Python: an inner launcher has started it
+# Tells the next Python process that an inner launcher has started it.
+_IS_WORKER = "GRADFOLD_INNER_WORKER"
 
 
 def watch() -> None:
@@ -73,7 +74,7 @@ def _adapt_accelerate(launch: Any) -> None:
         _announce("accelerate launch", place, (args.num_processes or 1) // machines, machines)
         args.num_machines, args.mpirun_hostfile = 1, None
         if not sys.modules["torch"].accelerator.is_available():
-            args.cpu = True  # or Accelerate would create no process group
+            args.cpu = True  # otherwise Accelerate would create no process group
         seeds.pass_to_child()
         command, variables = original(args)
         return command, {**variables, **_variables_of_worker(place)}

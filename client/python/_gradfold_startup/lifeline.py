@@ -25,7 +25,8 @@ def offered(path: str) -> Iterator[None]:
     with contextlib.suppress(FileExistsError):
         os.mkfifo(path, 0o600)
     os.environ[VARIABLE] = path
-    reader = os.open(path, os.O_RDONLY | os.O_NONBLOCK)  # or the next call would wait
+    # Without a reader, the next call would block.
+    reader = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
     writer = os.open(path, os.O_WRONLY)
     os.close(reader)
     try:

@@ -14,10 +14,10 @@ from typing import Any, NamedTuple, get_args
 VARIABLE = "GRADFOLD_LAUNCHER"  # NAME:TOKEN of the socket
 ATTEMPT_ID = "GRADFOLD_ATTEMPT_ID"
 MAX_BYTES = 1 << 16
-MIRROR_OPTION = -1  # in the place of a loop's number, for the directory of --mirror
+MIRROR_OPTION = -1  # stands for the directory of --mirror, in the place of a loop's number
 PARTLY_SHARED = "partly shared"  # an answer to OpenMirror
 _MAX_TEXT = 1000  # characters
-_PATIENCE_SECONDS = 1.0  # after which a worker checks that its launcher is still there
+_PATIENCE_SECONDS = 1.0  # a worker that waits this long checks that its launcher still runs
 
 
 class Checkpoint(NamedTuple):
@@ -35,22 +35,23 @@ class Checkpoint(NamedTuple):
 
 
 class FileRead(NamedTuple):
-    path: str  # of a local module, or of a configuration file
+    path: str  # path of a local module, or of a configuration file
 
 
 class FileWritten(NamedTuple):
-    path: str  # of a file that only looks like a configuration
+    path: str  # path of an output file that only looks like a configuration
 
 
 class GroupCreated(NamedTuple):
     """The process has met others for a default process group."""
 
     size: int
-    machines: int | None  # that the group spans; None if its backend does not tell
+    # Number of machines that the group spans; None if its backend does not tell.
+    machines: int | None
 
 
 class LoopBegun(NamedTuple):
-    number: int  # of the checkpointed loop
+    number: int  # number of the checkpointed loop
     model_bytes: int = 0  # the room that the script needs to save its model
 
 
@@ -78,13 +79,13 @@ class TrainingBegun(NamedTuple):
 
 
 class Progressed(NamedTuple):
-    fields: dict[str, Any]  # of a Progress
+    fields: dict[str, Any]  # the fields of a Progress
 
 
 class Waiting(NamedTuple):
     """A collective takes long. Is sent each second."""
 
-    is_moving: bool  # it has sent or received data since the last message
+    is_moving: bool  # the rank has sent or received data since the last message
 
 
 class SnapshotSaved(NamedTuple):
@@ -92,14 +93,14 @@ class SnapshotSaved(NamedTuple):
 
 
 class Signalled(NamedTuple):
-    number: int  # of a signal that may ask the script to stop
+    number: int  # number of a signal that may ask the script to stop
 
 
 class Raised(NamedTuple):
     """An exception ends the process."""
 
     text: str
-    is_consequence: bool = False  # its cause is in another rank, or in the network
+    is_consequence: bool = False  # the exception's cause is in another rank, or in the network
 
 
 class Refused(NamedTuple):
@@ -242,7 +243,7 @@ def ask(request: Request) -> Any:
     address, token = _launcher()
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel:
         channel.bind("")  # any free name, to which the answer goes
-        channel.connect(address)  # so nobody else can answer
+        channel.connect(address)  # a connected socket accepts answers only from the launcher
         channel.send(encode(request, token))
         channel.settimeout(_PATIENCE_SECONDS)
         while True:

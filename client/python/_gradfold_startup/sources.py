@@ -22,7 +22,7 @@ _SUFFIXES = (
     ".yaml",
     ".yml",
 )
-MAX_FILES = 300  # of each suffix; a data set may consist of many small JSON files
+MAX_FILES = 300  # most files with each suffix; a data set may consist of many small JSON files
 _FOREIGN = re.compile(r"(^|/)(\.[^./]|site-packages/|dist-packages/|lib/python\d|wandb/)")
 _SYSTEM = ("/etc/", "/usr/share/")  # a container may run the script in /
 

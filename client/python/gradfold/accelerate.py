@@ -83,7 +83,7 @@ def _loop(
     variables: LoopVariables | None,
 ) -> Iterator[Any]:
     epoch, order = Epoch(), _Order(loader)
-    counter = {"batches": 0}  # that of accumulate()
+    counter = {"batches": 0}  # the batch counter of accumulate()
     epoch.number = loader.iteration
     end = math.inf if max_steps is not None else epoch.number + epochs
     last = math.inf if max_steps is None else max_steps  # fewer ranks may have made more steps

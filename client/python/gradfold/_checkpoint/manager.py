@@ -79,7 +79,7 @@ _FROM_SCRATCH = (
 )
 _LOG_SECONDS = 60.0  # between two INFO lines about saves
 
-_loop_count = 0  # of this process
+_loop_count = 0  # number of checkpointed loops in this process
 _has_replanned_loop = False  # --resume has changed the number of steps of an earlier loop
 _open_managers: "weakref.WeakSet[CheckpointManager]" = weakref.WeakSet()
 
@@ -207,7 +207,7 @@ class _Accumulation:
     """
 
     def __init__(self, optimizers: Iterable[torch.optim.Optimizer]) -> None:
-        self._steps = 0  # of the loop, since the last one of an optimizer
+        self._steps = 0  # steps of the loop since the last optimizer step
         self._has_stepped = False
         self._hooks = []
         for optimizer in optimizers:
@@ -279,7 +279,7 @@ class CheckpointManager:
         self._state = TrainingState(stateful)
         self._fingerprint = Fingerprint.of(self._state)
         self._kind, self._variables, self._describe_data = kind, variables, describe_data
-        self._ending: StateDict = {}  # what only a final checkpoint has
+        self._ending: StateDict = {}  # state that only a final checkpoint has
         if self._state.is_sharded:
             has_shards = any(map(is_sharded, self._state.parameters().values()))
             if has_shards:

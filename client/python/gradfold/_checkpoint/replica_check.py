@@ -20,9 +20,10 @@ from gradfold.distributed._own_group import own_group
 logger = logging.getLogger(__name__)
 logger.addFilter(once_per_machine)
 
-_PASSES = 4  # so many forward passes with equal inputs are no coincidence
+_PASSES = 4  # this many forward passes with equal inputs are no coincidence
 _ROUNDINGS = 8  # units in the last place by which a step may move replicas apart
-_DRIFT = 1e-3  # of a parameter's largest element; more is no rounding, however many steps it took
+# Limit of drift, as a share of a parameter's largest element; rounding never causes more.
+_DRIFT = 1e-3
 
 
 def _replicated(module: torch.nn.Module, size: int) -> list[DistributedDataParallel]:

@@ -159,7 +159,8 @@ def describe_samples(dataset: Any) -> str | None:
             indices = sorted({size * i // _DESCRIBED_SAMPLES for i in range(_DESCRIBED_SAMPLES)})
             numbers = [_numbers_in(dataset[index]) for index in indices]
             descriptions.add(xxhash.xxh3_64_hexdigest(repr([size, numbers]).encode()))
-        except Exception:  # of the script's dataset; the training does not depend on this
+        # The script's dataset may raise anything; the training does not depend on this.
+        except Exception:
             logger.debug("cannot read samples of the dataset", exc_info=True)
             return None
         finally:

@@ -39,10 +39,10 @@ _DTYPES = {str(value): value for value in vars(torch).values() if isinstance(val
 _GROWTH = 16  # repeated tensors may have so many times the bytes of their state, and _SPARE more
 _SPARE = 1 << 20  # bytes
 _MAX_DEPTH = 300  # levels of JSON. With a high recursion limit, deeper ones overflow the stack
-_MAX_DIMENSIONS = 64  # of a tensor, as in most operations of PyTorch
+_MAX_DIMENSIONS = 64  # most dimensions of a tensor, as in most operations of PyTorch
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 _RUN = 1 << 16  # elements whose bits are added to one number of a hash
-_RUNS = 64  # that one kernel of a device adds; it may convert them to int64 first
+_RUNS = 64  # runs that one kernel of a device adds; the kernel may convert them to int64 first
 _PLAIN = (bool, int, float, str)
 _MAPPINGS: dict[str, Any] = {
     kind.__name__: kind
@@ -274,7 +274,8 @@ class _Writer:
             return {"same": self._known[place]}
         self._repeat_budget += _GROWTH * size
         self._known[place] = len(self.tensors)
-        order = sorted(range(value.dim()), key=lambda i: -value.stride()[i])  # as in memory
+        # The dimensions in the order of memory.
+        order = sorted(range(value.dim()), key=lambda i: -value.stride()[i])
         self.tensors.append(bytes_of(value.permute(order)))
         description: list[object] = [str(value.dtype), list(value.shape), order]
         if value.device.type != "cpu" or getattr(value, WAS_ON_DEVICE, False):

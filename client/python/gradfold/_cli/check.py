@@ -24,12 +24,13 @@ from gradfold._launcher.options import Parser, duration, integer_from
 from gradfold._util import env
 from gradfold._version import VERSION
 
-_TOLERANCE = 1e-3  # of the change of the weights; a device may add in any order
+# Allowed error relative to the change of the weights; a device may add in any order.
+_TOLERANCE = 1e-3
 _SLOW = 2.0  # a step is slow if it takes so many times as long as with gloo
-_MEMORY_GROWTH = 1.1  # of the GPU's peak, after a restart
+_MEMORY_GROWTH = 1.1  # allowed factor by which the GPU's peak memory grows after a restart
 _PINNED_BYTES_MAX = 256 << 20
 _LOG_LINES = 30
-_STOP_SECONDS = 10  # from SIGTERM to SIGKILL
+_STOP_SECONDS = 10  # time from SIGTERM to SIGKILL
 _KEPT = (env.LIBRARY, env.TRACE)  # other variables are for the user's own server
 _REPORT = """
 import pathlib, sys
@@ -47,16 +48,17 @@ class CheckFailed(Exception):
 class Results:
     """What check_script.py writes as JSON."""
 
-    first_step: int  # after the restart
+    first_step: int  # the first step after the restart
     checkpoint_step: int
-    bytes: int  # of the gradients
+    bytes: int  # size of the gradients
     equal: bool  # all ranks have bitwise identical weights
     error: float  # the distance to the weights of one process, relative to their change
-    seconds: dict[str, float]  # per step: "alone", "backend" and "gloo"
+    seconds: dict[str, float]  # time per step for "alone", "backend" and "gloo"
     gpus: int
-    peak_bytes: list[int]  # of the GPU's memory, before and after the restart
+    peak_bytes: list[int]  # peak memory of the GPU, before and after the restart
     pinned_bytes: int
-    distance: float | None = None  # of a native run's weights to gradfold's, like `error`
+    # Distance of a native run's weights from gradfold's, measured like `error`.
+    distance: float | None = None
 
 
 @contextlib.contextmanager
@@ -163,7 +165,8 @@ def judge(results: Results, native: Results | None = None) -> tuple[bool, dict[s
 
 
 def _read(path: Path) -> dict[str, Any] | None:
-    with contextlib.suppress(FileNotFoundError, ValueError):  # its writer may have been killed
+    # The file's writer may have been killed.
+    with contextlib.suppress(FileNotFoundError, ValueError):
         return dict(json.loads(path.read_bytes()))
     return None
 

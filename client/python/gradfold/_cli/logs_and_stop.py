@@ -26,7 +26,7 @@ from gradfold._util.exit_status import ExitStatus
 logger = logging.getLogger(__name__)
 
 _POLL_SECONDS = 0.2
-_EXPLAIN_SECONDS = 5.0  # after which `gradfold stop` says for what the launcher waits
+_EXPLAIN_SECONDS = 5.0  # after this time, `gradfold stop` says what the launcher waits for
 
 
 def logs(argv: Sequence[str]) -> int:

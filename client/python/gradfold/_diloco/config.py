@@ -16,7 +16,7 @@ def is_enabled() -> bool:
 @dataclass(frozen=True)
 class Config:
     sync_every: int  # inner steps in a round, in which each weight is synchronized once
-    compression: str  # of the pseudo-gradients
+    compression: str  # how the pseudo-gradients are compressed
     outer_momentum: float | None  # None: see momentum_at()
 
     def __post_init__(self) -> None:

@@ -15,7 +15,7 @@ logger = logging.getLogger(__name__)
 
 # A GradScaler skips steps on single machines, which shifts their schedules a little.
 _TOLERATED_RATIO = 1.1
-_ROUNDS = 2  # in a row in which the rates must differ
+_ROUNDS = 2  # the learning rates must differ in this many rounds in a row before a warning
 
 optimizers = weakref.WeakSet[torch.optim.Optimizer]()  # all that have made a step
 

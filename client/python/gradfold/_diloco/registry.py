@@ -17,8 +17,9 @@ from gradfold.distributed._own_group import own_group
 class State(TypedDict):
     """What a checkpoint has of DiLoCo. A restart discards the outer momentum and residuals."""
 
-    total_steps: dict[int, int]  # by the number of the model
-    global_parameters: dict[int, list[np.ndarray]]  # likewise; an array for each fragment
+    total_steps: dict[int, int]  # total steps by the number of the model
+    # An array for each fragment, by the number of the model.
+    global_parameters: dict[int, list[np.ndarray]]
     is_copy: dict[str, bool]  # see WeightCopies
 
 
@@ -27,7 +28,7 @@ class Registry:
 
     def __init__(self) -> None:
         self.weight_copies = WeightCopies()
-        self.count = 0  # of all models so far, also deleted ones
+        self.count = 0  # number of models so far, deleted ones included
         self.is_unfinished = False  # a model has trained since the last finish()
         self.has_reduced = False  # a model has had a backward pass under DiLoCo
         self._synchronizers = weakref.WeakValueDictionary[int, Synchronizer]()

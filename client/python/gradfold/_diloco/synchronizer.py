@@ -36,8 +36,9 @@ class Model:
     """What DiLoCo needs of a DDP or FSDP2 model."""
 
     groups: Groups
-    parameters: list[torch.Tensor]  # also frozen ones
-    buffers: Callable[[], list[torch.Tensor]] = list  # those that all ranks take from rank 0
+    parameters: list[torch.Tensor]  # all parameters, frozen ones included
+    # Returns the buffers that all ranks take from rank 0.
+    buffers: Callable[[], list[torch.Tensor]] = list
     before_update: Callable[[], None] = field(default=lambda: None)
 
 
@@ -62,13 +63,14 @@ class Synchronizer:
         self._fragments: Fragments | None = None
         self._outer: OuterOptimizer | None = None  # only on the first replica of a machine
         self._in_flight: dist.Work | None = None
-        self._frozen_sums: list[torch.Tensor] = []  # at the start
-        self._has_reduced = False  # since the last forward pass
+        # Checksums of the frozen parameters at the start.
+        self._frozen_sums: list[torch.Tensor] = []
+        self._has_reduced = False  # gradients were reduced since the last forward pass
         self._loaded: Sequence[np.ndarray] = ()
         self._was_in_train_mode = self._trained_in_train_mode = False
         self._rate_check = RateCheck()
         self._starts = 0
-        self._steps = 0  # since the start
+        self._steps = 0  # steps since the start
         self._sent = 0  # fragments since the start
 
     @property

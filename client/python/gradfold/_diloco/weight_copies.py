@@ -19,8 +19,8 @@ from gradfold._diloco.fragments import real_data
 from gradfold._torch_utils.dtensor import is_opaque, local
 from gradfold._torch_utils.streams import split_rows
 
-_MAX_DISTANCE = 0.5  # of a copy from its weights, relative to their norm
-_SAMPLE_ELEMENTS = 1024  # of each tensor
+_MAX_DISTANCE = 0.5  # largest distance of a copy from its weights, relative to their norm
+_SAMPLE_ELEMENTS = 1024  # elements of each tensor that are compared
 
 
 @dataclass(frozen=True)
@@ -87,7 +87,8 @@ class WeightCopies:
 
     def __init__(self) -> None:
         self.is_copy: dict[str, bool] = {}
-        self._optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()  # those with copies
+        # Optimizers that have copies of the weights.
+        self._optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
 
     def inspect(self, optimizer: Optimizer) -> None:
         """Classifies the states with new names. Call this right after a step of the optimizer."""

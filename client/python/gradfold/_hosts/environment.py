@@ -33,12 +33,13 @@ from gradfold._util import gradfoldctl
 
 logger = logging.getLogger("gradfold.hosts")
 
-NEEDED = ("cffi", "numpy", "xxhash")  # by gradfold
+NEEDED = ("cffi", "numpy", "xxhash")  # packages that gradfold itself needs
 _PACKAGES = ("gradfold", "_gradfold_startup")
 _OWN = ("gradfold", "uv")
 _SCRIPT = "#!/usr/bin/env python3\nimport sys\nfrom gradfold._cli import main\nsys.exit(main())\n"
-_SCANNED_CHARACTERS_MAX = 200_000  # of a Python file, in the search for its imports
-_TORCH_RELEASE = re.compile(r"[\d.]+(?:post\d+)?\+(cpu|xpu|cu\d+|rocm[\d.]+)")  # as 2.9.1+cu126
+_SCANNED_CHARACTERS_MAX = 200_000  # how much of a Python file is searched for imports
+# Matches a version such as 2.9.1+cu126.
+_TORCH_RELEASE = re.compile(r"[\d.]+(?:post\d+)?\+(cpu|xpu|cu\d+|rocm[\d.]+)")
 _TORCH_PACKAGES = ("torch", "torchaudio", "torchcodec", "torchvision")
 _WELL_KNOWN_VARIABLES = re.compile(
     r"(HF|HUGGING_FACE|TRANSFORMERS|WANDB|MLFLOW|MODELSCOPE|NCCL|PYTORCH|ACCELERATE)_\w+"

@@ -22,11 +22,11 @@ logger = logging.getLogger("gradfold.hosts")
 
 RETRY_SECONDS = 3.0
 _SETUP_RETRY_SECONDS = 60.0
-_END_SECONDS = 60.0  # for which the other hosts may follow one that has finished
+_END_SECONDS = 60.0  # how long the remaining hosts get to finish after the first one has finished
 _SILENCE_SECONDS = 600.0  # after a host has given up, the silent ones may still be training
 _BAR_SECONDS = 5.0  # between two states of a progress bar
 _REPEAT_SECONDS = 60.0  # within which another host's equal line is left out
-_EARLIER_BYTES = 4000  # of the output before a command attaches
+_EARLIER_BYTES = 4000  # how much earlier output a command shows when it attaches
 _TIME = re.compile(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d ")
 _BAR = re.compile(r"\d+%\|.*\|")
 

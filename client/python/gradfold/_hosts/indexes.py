@@ -21,7 +21,8 @@ _UV_VARIABLES = {
     "UV_FIND_LINKS": "find-links",
     "UV_INSECURE_HOST": "trusted-host",
 }
-_KEYS = ("index-url", "extra-index-url", "find-links", "trusted-host")  # as pip names them
+# Options for package indexes, as pip names them.
+_KEYS = ("index-url", "extra-index-url", "find-links", "trusted-host")
 
 _Settings = list[tuple[str, str]]  # a key of _KEYS and one value, the most important first
 

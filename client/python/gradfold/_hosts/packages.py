@@ -130,7 +130,8 @@ class Package:
             if path.endswith(".pth"):
                 lines = text_of(self.site / path).splitlines()
                 roots += [Path(line).resolve() for line in lines if line.startswith("/")]
-            elif path.startswith("__editable__") and path.endswith("_finder.py"):  # of setuptools
+            # Setuptools writes such files.
+            elif path.startswith("__editable__") and path.endswith("_finder.py"):
                 mapping = re.search(r"^MAPPING\b.*", text_of(self.site / path), re.MULTILINE)
                 for name, target in re.findall(r"'(.+?)': '(.+?)'", mapping[0] if mapping else ""):
                     suffix = "" if os.path.isdir(target) else ".py"

@@ -7,7 +7,8 @@ from pathlib import Path
 
 from gradfold._hosts import project
 
-_BEFORE, _AFTER = r"""(?<![^\s=:,"'\[])""", r"""(?![^\s/:,"'\]}])"""  # what surrounds a path
+# Patterns for the characters before and after a path.
+_BEFORE, _AFTER = r"""(?<![^\s=:,"'\[])""", r"""(?![^\s/:,"'\]}])"""
 
 
 def spellings_of(directory: str) -> list[str]:

@@ -37,7 +37,7 @@ class Entry(NamedTuple):
         return cls(status.st_size, status.st_mtime_ns, status.st_mode & 0o777) if is_file else None
 
 
-Entries = dict[str, Entry]  # by the path below the working directory
+Entries = dict[str, Entry]  # entries by their path below the working directory
 
 
 def entries_from(fields: dict[str, list[Any]]) -> Entries:
@@ -106,7 +106,8 @@ class Channel:
 
     def __init__(self, reader: IO[bytes], writer: IO[bytes]) -> None:
         self._reader, self._writer = reader, writer
-        self.on_bytes: Callable[[int], None] = lambda count: None  # of files
+        # Is called with the number of transferred bytes of files.
+        self.on_bytes: Callable[[int], None] = lambda count: None
 
     def send(self, message: object) -> None:
         self._writer.write(json.dumps(message).encode() + b"\n")

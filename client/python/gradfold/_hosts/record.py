@@ -21,7 +21,8 @@ from gradfold._hosts.environment import Environment
 from gradfold._hosts.protocol import Entries, Entry, copy_file, entries_from, write_file
 from gradfold._runs import run_directory
 
-_EXPIRY_SECONDS = 30 * 24 * 3600  # of a run whose results are here
+# How long the record of a run is kept after its results were fetched.
+_EXPIRY_SECONDS = 30 * 24 * 3600
 
 
 def root() -> Path:

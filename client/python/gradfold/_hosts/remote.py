@@ -50,7 +50,7 @@ _HEARTBEAT_SECONDS = 2.0  # a write shows that the starting machine has gone
 _CONNECT_SECONDS = 3.0
 _DEFAULT_PORT = 7433
 _LOGIN_SECONDS = 15.0
-_MAX_OUTSIDE_FILES = 50_000  # that are looked at below one path
+_MAX_OUTSIDE_FILES = 50_000  # most files that are examined below one path
 
 
 class RemoteServer:
@@ -71,7 +71,8 @@ class RemoteServer:
         self._state.setdefault("begun_ns", time.time_ns())
         self._output_list = self._state_file.with_suffix(".outputs")
         self._export: tempfile.TemporaryDirectory[str] | None = None
-        self._known = entries_from(self._state["known"])  # as the starting machine has seen them
+        # The files as the starting machine has seen them.
+        self._known = entries_from(self._state["known"])
         self._renamed: dict[str, str] = {}  # the new paths of what was in the way of a sent file
         self._listener: socket.socket | None = None
 

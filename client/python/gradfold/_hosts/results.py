@@ -32,8 +32,8 @@ from gradfold._util.files import fsync_path
 logger = logging.getLogger("gradfold.hosts")
 
 EARLY_SECONDS = 5.0  # between two early fetches, and for which a file must not have changed
-_MAX_NAMES = 8  # in a line of the log
-_SPARE_BYTES = 500 * 10**6  # that a large fetch leaves on the disk
+_MAX_NAMES = 8  # most file names in one line of the log
+_SPARE_BYTES = 500 * 10**6  # free disk space that a large fetch must leave
 _CANCEL_SECONDS = 30.0  # ssh gives a silent connection up before that
 
 
@@ -224,7 +224,8 @@ def fetching_early(record: Record, first_host: Callable[[], str | None]) -> Iter
     finally:
         is_over.set()
         thread.join(_CANCEL_SECONDS)
-    thread.join()  # it may be hashing a large file, and the last fetch must not run beside it
+    # The thread may be hashing a large file, and the last fetch must not run beside it.
+    thread.join()
 
 
 class _Places:

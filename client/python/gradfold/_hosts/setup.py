@@ -18,7 +18,7 @@ from gradfold._runs.tunnels import LOOPBACK
 logger = logging.getLogger("gradfold.hosts")
 
 CONSENT_BYTES = 10**9  # a larger copy needs the user's consent
-_SPARE_BYTES = 300 * 10**6  # of a disk, for gradfold, uv and Python
+_SPARE_BYTES = 300 * 10**6  # disk space that gradfold, uv and Python need on a host
 _PROGRESS_SECONDS = 5.0
 
 _CHECK = """

@@ -30,7 +30,7 @@ _OPTIONS = (
     "-oRemoteCommand=none",
 )
 _READER = 'IFS= read -r script; eval "$(printf %b "$script")"'
-_MARK = b"-- gradfold --\n"  # what comes before it is the greeting of a login script
+_MARK = b"-- gradfold --\n"  # output before this mark comes from a login script
 _NO_CONNECTION = 255  # the exit status of ssh itself
 _END_SECONDS = 5.0
 _ERROR_LINES = 30  # the last ones of a script that has failed

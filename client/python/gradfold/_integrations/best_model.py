@@ -86,7 +86,8 @@ class OwnFiles:
 
     def __init__(self, directory: Path) -> None:
         self._record = directory / "own-files.jsonl"
-        self._earlier: dict[str, tuple[int, list[int]]] = {}  # of earlier attempts, by path
+        # Entries from earlier attempts, by path.
+        self._earlier: dict[str, tuple[int, list[int]]] = {}
         with contextlib.suppress(OSError):
             for line in self._record.read_bytes().splitlines():
                 with contextlib.suppress(TypeError, ValueError):  # a kill has cut the line short

@@ -40,7 +40,8 @@ logger = logging.getLogger(__name__)
 logger.addFilter(once_per_machine)
 
 _END = object()  # no iterator yields it
-_METRICS = ("callback_metrics", "logged_metrics")  # of a Trainer; scripts read them after fit()
+# Attributes of a Trainer that scripts read after fit().
+_METRICS = ("callback_metrics", "logged_metrics")
 
 
 def fit(original: Callable[..., object], trainer: Any, *args: object, **kwargs: object) -> object:
@@ -68,7 +69,8 @@ def fit(original: Callable[..., object], trainer: Any, *args: object, **kwargs: 
 
 def _preparing(trainer: Any) -> contextlib.AbstractContextManager[None]:
     """Lightning has no hook between making the process group and starting the loggers."""
-    if is_a(trainer.strategy.launcher, "_MultiProcessingLauncher"):  # it pickles the Trainer
+    # This launcher pickles the Trainer.
+    if is_a(trainer.strategy.launcher, "_MultiProcessingLauncher"):
         return contextlib.nullcontext()
     # A rank that lacks another name keeps this hook, so that all ranks compare their names here.
     if not hasattr(getattr(trainer, "_data_connector", None), "prepare_data"):
@@ -230,7 +232,8 @@ class _Start:
             if LIGHTNING_LOGGERS[_package_of(trainer)].is_available():
                 loggers.continue_lightning(trainer, runs, epoch_loop["_batches_that_stepped"])
         for callback in trainer.callbacks:
-            if is_a(callback, "SaveConfigCallback"):  # of LightningCLI; it refuses its own old file
+            # LightningCLI's callback refuses its own old file.
+            if is_a(callback, "SaveConfigCallback"):
                 callback.overwrite = True
 
     def _load_modules(self, path: object = None, *args: object, **kwargs: object) -> None:
@@ -397,7 +400,8 @@ class _Loop:
         loader = self._trainer.fit_loop._combined_loader.flattened[0]
         samples = describe_samples(getattr(loader, "dataset", None))
         sampler = getattr(loader, "sampler", None)
-        if samples and isinstance(sampler, torch.utils.data.SubsetRandomSampler):  # of a fold
+        # The sampler of a cross-validation fold.
+        if samples and isinstance(sampler, torch.utils.data.SubsetRandomSampler):
             return f"{samples}, indices {describe_samples(sampler.indices)}"
         return samples
 

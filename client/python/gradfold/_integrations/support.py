@@ -120,7 +120,7 @@ def compare_samples(dataset: Any) -> None:
 
 def tell_of_results_at_exit(directory: object, is_on_each_machine: bool = False) -> None:
     """Libraries print "saved to" on each machine, although only rank 0 has written the model."""
-    atexit.unregister(_tell_of_results)  # of an earlier training
+    atexit.unregister(_tell_of_results)  # an earlier training may have registered the function
     if output_list := os.environ.get(env.OUTPUT_LIST):  # the starting machine names what stays
         with contextlib.suppress(OSError), open(output_list, "a", encoding="utf-8") as file:
             print(os.path.abspath(str(directory)), file=file)

@@ -160,7 +160,8 @@ class _Progress:
     def watch_attributes(self) -> None:
         trainer = self._trainer
         models = torch.nn.ModuleList([trainer.model])
-        if isinstance(reference := getattr(trainer, "ref_model", None), torch.nn.Module):  # of TRL
+        # TRL's trainers have a reference model.
+        if isinstance(reference := getattr(trainer, "ref_model", None), torch.nn.Module):
             models.append(reference)
         callbacks = trainer.callback_handler.callbacks
         self.attributes = CallbackAttributes(callbacks, self._callbacks, models)
@@ -174,7 +175,8 @@ class _Progress:
         trainer = self._trainer
         return self._at_end or {
             "state": {name: getattr(trainer.state, name) for name in _PROGRESS},
-            "extra_state": extra_attributes(trainer.state, _STATE_FIELDS),  # as axolotl's tokens
+            # For example, axolotl's token counts.
+            "extra_state": extra_attributes(trainer.state, _STATE_FIELDS),
             "sums": {name: getattr(trainer, name) for name in self._sums},
             "loss": trainer._tr_loss,
             "extra_steps": self.extra_steps,

@@ -31,8 +31,9 @@ logger.addFilter(once_per_machine)
 
 _Callback: Any = importlib.import_module("transformers").TrainerCallback
 _STATE_FILE = "trainer_state.json"  # the last file that rank 0 writes in a save
-_LOGGERS_FILE = "gradfold_loggers.json"  # in a checkpoint: the runs of TensorBoard and W&B
-_TIMED_STEPS = 3  # after the first one, for the estimate of the work that is at risk
+# File in a checkpoint that names the runs of TensorBoard and W&B.
+_LOGGERS_FILE = "gradfold_loggers.json"
+_TIMED_STEPS = 3  # steps after the first one that are timed, to estimate the work that is at risk
 
 
 def is_needed(trainer: Any) -> bool:

@@ -32,7 +32,7 @@ from gradfold._runs.daemon import SILENCE_SECONDS
 from gradfold._runs.run_directory import RunDirectory
 
 if TYPE_CHECKING:
-    from gradfold._launcher.workers.elastic_agent import ElasticAgent  # which imports PyTorch
+    from gradfold._launcher.workers.elastic_agent import ElasticAgent  # this module imports PyTorch
 
 logger = logging.getLogger(__name__)
 

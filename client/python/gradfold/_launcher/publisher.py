@@ -33,7 +33,7 @@ from gradfold._util.files import is_locked
 
 logger = logging.getLogger(__name__)
 
-_REPORT_EXPIRY_SECONDS = 7 * 24 * 3600  # for which `gradfold status` shows a run that has ended
+_REPORT_EXPIRY_SECONDS = 7 * 24 * 3600  # how long `gradfold status` shows a run that has ended
 CALL_SECONDS = 1.0
 _SUMMARY, _REPORT = "status/summary", "status/report"  # server/admin/run.c reads these keys
 _REPORTS = "run/reports/"
@@ -67,7 +67,7 @@ class Publisher:
         if dedicated:
             self._dedicated = StatusServer(dedicated, None, job, _DEDICATED_PERIOD_SECONDS)
         self._coordinator: StatusServer | None = None
-        self._is_first_machine = False  # which shows the run on the dedicated server
+        self._is_first_machine = False  # the first machine shows the run on the dedicated server
         self._thread = threads.TaskThread(post, "status")
         self._due = 0.0
         self._shown: Status

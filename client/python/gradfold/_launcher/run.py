@@ -110,7 +110,8 @@ class Launcher:
         self._secret_file = self._default_root / self._name / SECRET_FILE
         self._directory = stack.enter_context(contextlib.closing(self._claim_directory()))
         self._store = LocalStore(self._directory.path, is_shared=options.checkpoint_dir is not None)
-        if is_restart and not self._directory.record.identity.script:  # its disk is empty now
+        # The machine's disk is empty now.
+        if is_restart and not self._directory.record.identity.script:
             copy = checkpoint_directory.read_record(self._run_log.directory)
             self._directory.record = dataclasses.replace(copy, host=socket.gethostname())
         record = self._directory.record
@@ -347,7 +348,7 @@ class Launcher:
                 logger.warning("%s", error)
             return
 
-        for name in env.CREDENTIALS:  # these are meant for a dedicated server
+        for name in env.CREDENTIALS:  # the credentials are meant for a dedicated server
             os.environ.pop(name, None)
         if options.nnodes.max == 1:
             server = self._start_server(ServerKeys.random(), [])

@@ -42,7 +42,8 @@ class RunLog:
         if self._heartbeat >= 0:
             os.set_inheritable(self._heartbeat, False)
             os.set_blocking(self._heartbeat, False)
-        self._variables = dict(os.environ)  # before the launcher adds those for workers
+        # The environment before the launcher adds variables for workers.
+        self._variables = dict(os.environ)
         self._redact, self._lock = Redactor(os.environ), threading.Lock()
         signal.signal(run_directory.STOP_SIGNAL, signal.default_int_handler)
         try:
@@ -53,7 +54,8 @@ class RunLog:
                 files.ready.unlink(missing_ok=True)
         except OSError as error:
             logger.debug("cannot keep a log in '%s': %s", files.directory, error)
-        lines = queue.SimpleQueue[logging.LogRecord]()  # so a slow disk blocks nobody
+        # The queue keeps a slow disk from blocking other threads.
+        lines = queue.SimpleQueue[logging.LogRecord]()
         self._handler = logging.handlers.QueueHandler(lines)
         log = LogFile(files.log, lambda text: printable(self._redact(text)))
         self._listener = logging.handlers.QueueListener(lines, log)

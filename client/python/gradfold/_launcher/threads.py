@@ -45,7 +45,7 @@ class TaskThread:
         self._changed = threading.Condition()
         self._tasks: dict[object, Task] = {}
         self._current: Task | None = None
-        self._start_time = 0.0  # of the current task
+        self._start_time = 0.0  # when the current task began
         with self._changed:
             self._thread = start(post, name, self._run)
 

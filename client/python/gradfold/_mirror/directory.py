@@ -16,7 +16,8 @@ from gradfold._mirror.manifest import File, parents_of
 
 logger = logging.getLogger(__name__)
 
-PROBE_PREFIX = ".gradfold-probe-"  # of the file that shows whether machines share the directory
+# Prefix of the file that shows whether machines share the directory.
+PROBE_PREFIX = ".gradfold-probe-"
 _EDGE_BYTES = 64 << 10
 SMALL_BYTES = 2 * _EDGE_BYTES  # the edges of such a file are the whole file
 _TICK_NS = 20_000_000  # the kernel gives two writes within this time the same time of change
@@ -62,7 +63,7 @@ class Scan:
 
     files: dict[str, Version] = field(default_factory=dict)
     directories: frozenset[str] = frozenset()
-    time_ns: int = 0  # at its beginning
+    time_ns: int = 0  # when the scan began
     inode: int = 0
     devices: dict[str, int] = field(default_factory=dict)
 

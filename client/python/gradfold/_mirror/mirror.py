@@ -34,7 +34,7 @@ class _Manifests:
 @dataclass(frozen=True)
 class _Holdings:
     present: list[str]  # blobs that are in the machine's store, or in its directory
-    intact: list[str]  # those that are in its store
+    intact: list[str]  # the files that are intact in the machine's store
 
 
 class Mirror:
@@ -61,8 +61,9 @@ class Mirror:
         self._begun_ns = 0
         self._newest = Scan()
         self._base = Scan()  # the directory of this machine at the scan point of `manifest`
-        self._base_files: dict[str, File] = {}  # what the files of `_base` were in a manifest
-        self._removed_directories: set[str] = set()  # by the mirror, and still in `_base`
+        self._base_files: dict[str, File] = {}  # the manifest's entries for the files of `_base`
+        # Directories that the mirror has removed, and that are still in `_base`.
+        self._removed_directories: set[str] = set()
         self._foreign: dict[str, Version] = {}  # files that the workers have found at their start
         self._has_named_loss = False
 
@@ -74,7 +75,8 @@ class Mirror:
         was_deleted = not self.directory.path.exists() and store.is_resumable
         self.is_shared = self._find_sharing() if machines.count > 1 else not self._covers_all_files
         if self.is_shared and self._covers_all_files:
-            store.keep_only([], [])  # of an attempt on one machine, and outdated from now on
+            # The store is from an attempt on one machine, and is outdated from now on.
+            store.keep_only([], [])
             return
         if was_deleted and not self.is_shared:
             logger.warning(

@@ -10,8 +10,10 @@ from typing import Generic, TypeVar
 Scan = TypeVar("Scan")
 
 _TARGET_OVERHEAD = 0.01
-_MAX_CREDIT_SECONDS = 1.0  # so a short training is scanned at each step
-_MAX_DEBT_SECONDS = 0.05  # so a single slow scan has no lasting effect
+# Limit of the time saved up for scans; it lets a short training be scanned at each step.
+_MAX_CREDIT_SECONDS = 1.0
+# Limit of overspent scan time, so that a single slow scan has no lasting effect.
+_MAX_DEBT_SECONDS = 0.05
 _KEPT = 3  # scans for each power of two
 
 

@@ -26,7 +26,8 @@ logger = logging.getLogger(__name__)
 
 RESUMABLE = "resumable"
 _COPY_BYTES = 8 << 20
-_MAX_GROWTH_BYTES = 4 << 20  # of a log. A file that grows more is a save that has not ended
+# Most growth of a log file. A file that grows more is a save that has not ended.
+_MAX_GROWTH_BYTES = 4 << 20
 
 
 class FileChanged(OSError):

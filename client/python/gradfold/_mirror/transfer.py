@@ -181,7 +181,8 @@ def _read(store: Store, batch: _Batch, buffer: memoryview) -> None:
 def _write(store: Store, batch: _Batch, buffer: memoryview) -> None:
     for file, offset, length in batch:
         if offset == 0:
-            store.blob_of(file).unlink(missing_ok=True)  # which may be a link to another file
+            # The old file may be a link to a different file.
+            store.blob_of(file).unlink(missing_ok=True)
         with open(store.blob_of(file), "ab") as blob:
             blob.write(buffer[:length])
         buffer = buffer[length:]

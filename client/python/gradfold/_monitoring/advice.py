@@ -17,8 +17,8 @@ _EXACT_NS_PER_BYTE = 1.9
 # The default number of a communicator's threads, as client/comm/shards.c chooses it
 _THREADS_MAX, _CORES_PER_THREAD = 4, 3
 
-_LIMITING_SHARE = 0.25  # of a step, from which the wait is worth a message
-_BUSY_SHARE = 0.75  # of the time of transfers, from which the threads count as the limit
+_LIMITING_SHARE = 0.25  # a wait for the network above this share of a step is worth a message
+_BUSY_SHARE = 0.75  # threads that are busy for this share of the transfer time are the bottleneck
 
 
 class Host(NamedTuple):
@@ -26,7 +26,7 @@ class Host(NamedTuple):
 
     ranks: int = 1  # the threads of one worker add the tensors of all ranks
     cores: int = 1
-    chosen_threads: int = 0  # by GRADFOLD_THREADS, or 0
+    chosen_threads: int = 0  # the value of GRADFOLD_THREADS, or 0
 
     def seconds(self, nanoseconds: float) -> float:
         """Takes the CPU time for one rank. Returns the time for which each thread is busy."""

@@ -7,8 +7,8 @@ import math
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-MAX_POINTS = 200  # of a curve
-_MAX_INTERRUPTIONS = 20  # that are kept with their cause
+MAX_POINTS = 200  # most points of a curve
+_MAX_INTERRUPTIONS = 20  # most interruptions that are kept with their cause
 
 Point = list[Any]  # a step, a mean or None, and the number of values in that mean
 
@@ -24,8 +24,8 @@ class CauseKind(enum.Enum):
     EMPTY_SERVER = enum.auto()  # the coordinating server has come back without the job
     NEWCOMER = enum.auto()  # a machine has joined an elastic job
     SIGNAL = enum.auto()  # this launcher was asked to stop
-    KILLED = enum.auto()  # this launcher has ended without a word, or its machine has
-    # These two only show that something else has happened.
+    KILLED = enum.auto()  # this launcher or its machine has ended without notice
+    # The next two causes are only symptoms of a different fault.
     SILENCE = enum.auto()  # the coordinating server does not answer
     CONSEQUENCE = enum.auto()  # a worker has waited in vain, or the others have gone on
 
@@ -34,7 +34,7 @@ class CauseKind(enum.Enum):
 class Cause:
     kind: CauseKind
     text: str
-    hosts: list[str] = field(default_factory=list)  # that the cause names; none for a server
+    hosts: list[str] = field(default_factory=list)  # hosts that the cause names; none for a server
     time: float = 0.0  # seconds since 1970
 
     @property
@@ -46,12 +46,12 @@ class Cause:
 class Interruption:
     """The time from a last step to the next one."""
 
-    time: float  # of the last step, in seconds since 1970
+    time: float  # time of the last step, in seconds since 1970
     step: int  # the position of that step on the curves
     attempt: str  # the id of the attempt in which the interruption has begun
     cause: Cause
-    seconds: float | None = None  # until the next step; None if none has followed
-    outcome: str = ""  # how the run went on
+    seconds: float | None = None  # time until the next step; None if no step has followed
+    outcome: str = ""  # how the run continued
 
 
 @dataclass
@@ -74,7 +74,7 @@ class History:
     interruptions: list[Interruption] = field(default_factory=list)
     curves: dict[str, list[Point]] = field(default_factory=dict)
     loop_starts: list[int] = field(default_factory=list)
-    position: int = 0  # of the newest step on the curves
+    position: int = 0  # position of the newest step on the curves
     running_at: float | None = None
 
     @property

@@ -28,7 +28,9 @@ _METRIC_SECONDS = 1.0  # logged values are averaged for so long
 _METRIC_NAME = re.compile(r"[A-Za-z0-9._-]{1,31}")
 _MAX_METRICS = 8
 _COMPUTE_TIMES = 32  # the number of steps whose compute times the launcher gets
-_IDLE_OPTIMIZER_STEPS = 100  # of other optimizers, after which one of those is counted
+# The meter counts the steps of one optimizer. It switches to a different one after this many steps
+# in which only other optimizers have stepped.
+_IDLE_OPTIMIZER_STEPS = 100
 
 
 class _Window:
@@ -76,8 +78,9 @@ class Meter:
         self._lock = threading.RLock()
         self._progress = Progress()
         self._totals = dict.fromkeys(vars(StepCost()), 0.0)
-        self._start_time: float | None = None  # of the first step, moved by the time of saves
-        self._step_time = clock()  # of the last step
+        # Time of the first step, moved forward by the duration of saves.
+        self._start_time: float | None = None
+        self._step_time = clock()  # time of the last step
         self._loop_steps: _Window | None = None
         self._optimizer_steps = _Window()
         self._optimizer_id = self._other_steps = 0
@@ -88,7 +91,8 @@ class Meter:
         self._logged: dict[str, list[float]] = {}  # the sum and the count since `_logged_time`
         self._logged_time = -_METRIC_SECONDS
         self._asked_time = 0.0  # when the servers were asked who is missing
-        self._waiting_time, self._has_moved = 0.0, False  # of the last Waiting, and since then
+        # When Waiting was last sent, and whether data has moved since then.
+        self._waiting_time, self._has_moved = 0.0, False
 
     @property
     def is_on(self) -> bool:

@@ -11,7 +11,7 @@ class StepCost:
     seconds: float = 0.0
     wait: float = 0.0  # the time for which the script waits for collectives
     straggler: float = 0.0  # the part of `wait` for other ranks. See with_stragglers()
-    sent_bytes: float = 0.0  # by the busiest network interface of the machine
+    sent_bytes: float = 0.0  # bytes sent by the busiest network interface of the machine
     gradient_wait: float = 0.0  # the part of `wait` that is for DDP's buckets
     gradient_overlap: float = 0.0  # the time in which all-reduces overlap with the backward pass
     gradient_elements: float = 0.0
@@ -33,16 +33,17 @@ class Progress:
     resumed_step: int = 0  # the step at which this attempt has last resumed a loop; otherwise 0
     total: int = 0  # the planned steps of the loop; 0 if that number is unknown
     step_seconds: float = 0.0  # the mean of the last steps; 0 before the first one is complete
-    trained_seconds: float = 0.0  # in all steps of this attempt
-    saved_step: int | None = None  # of the newest checkpoint of the loop
+    trained_seconds: float = 0.0  # time spent in all steps of this attempt
+    saved_step: int | None = None  # step of the newest checkpoint of the loop
     saved_seconds: float = 0.0  # the part of `trained_seconds` that this checkpoint has
     measured_steps: int = 0  # the number of steps that `cost` is the mean of
     cost: StepCost = StepCost()
-    compute_times: list[float] = field(default_factory=list)  # of the last optimizer steps
-    optimizer_steps: int = 0  # in this attempt
+    # Compute times of the last optimizer steps, in seconds.
+    compute_times: list[float] = field(default_factory=list)
+    optimizer_steps: int = 0  # number of optimizer steps in this attempt
     metrics: dict[str, float] = field(default_factory=dict)  # the newest means of log()
     metrics_version: int = 0  # rises with each change of `metrics`
-    waited_seconds: float = 0.0  # for a collective that has stalled; otherwise 0
+    waited_seconds: float = 0.0  # time spent waiting for a collective that has stalled; otherwise 0
     waiting_for: str = ""  # such as "rank 2 on beta"
     foreign_backend: str = ""  # such as "nccl", if the script waits where gradfold cannot measure
 

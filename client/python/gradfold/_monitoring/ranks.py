@@ -39,7 +39,7 @@ class Stack:
     process: str  # the name
     frames: list[Frame] = field(default_factory=list)  # the innermost first; some are left out
     remark: str = ""  # why there are no frames
-    count: int = 1  # of such processes
+    count: int = 1  # number of processes with this stack
 
 
 @dataclass(frozen=True)

@@ -16,7 +16,8 @@ from gradfold._util.formatting import counted, duration, size
 
 State = Literal["running", "waiting", "restarting", "stopped", "failed", "finished"]
 FINAL_STATES = ("stopped", "failed", "finished")
-_STRAGGLER_SHARE = 0.15  # of a step, for which the other machines wait
+# A machine is a straggler if the others wait for it for this share of a step.
+_STRAGGLER_SHARE = 0.15
 _COLUMNS = ("machine", "step", "computing", "network", "waiting for others", "sends", "")
 
 
@@ -25,7 +26,7 @@ class MachineReport:
     host: str
     rank: int
     progress: Progress
-    file_step: int | None = None  # of the newest checkpoint on the disk of this machine
+    file_step: int | None = None  # step of the newest checkpoint on the disk of this machine
 
 
 @dataclass(frozen=True)

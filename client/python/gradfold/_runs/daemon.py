@@ -31,8 +31,9 @@ from gradfold._runs.tunnels import Tunnels
 from gradfold._util.exit_status import ExitStatus
 
 PAUSES = (2, 10, 30, 60)  # seconds after each short life of a launcher in a row; the last repeats
-SILENCE_SECONDS = 90.0  # after which a part of the launcher is replaced
-_FIRST_START_SECONDS = 10.0  # in which only detach() may start the daemon
+SILENCE_SECONDS = 90.0  # a part of the launcher that is silent for this long is replaced
+# For this long after the start file is written, only detach() may start the daemon.
+_FIRST_START_SECONDS = 10.0
 _LONG_LIFE_SECONDS = 120.0
 _POLL_SECONDS = 0.1
 _MAIN = "import sys; sys.path.append(sys.argv[1]); from gradfold._runs import daemon; daemon.main()"
@@ -42,7 +43,7 @@ class Start(NamedTuple):
     command: list[str]
     directory: str
     variables: dict[str, str]
-    mounts: list[str]  # without which the command would find empty directories
+    mounts: list[str]  # mount points without which the command would find empty directories
     limits: dict[str, int]  # the soft ones, by their names. cron has others than a shell
     umask: int
     notify: str | None
@@ -209,7 +210,8 @@ class _Daemon:
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
                 cwd=start.directory,
-                env={"PYTHONUNBUFFERED": "1"} | start.variables | variables,  # as at a terminal
+                # Unbuffered output, as at a terminal.
+                env={"PYTHONUNBUFFERED": "1"} | start.variables | variables,
                 pass_fds=[writer],
             )
         except OSError as error:
@@ -305,7 +307,8 @@ def main() -> None:
         except FileNotFoundError:  # the machine has gone down just at the end of the job
             files.end()
             return
-        os.environ["PATH"] = start.variables.get("PATH", os.defpath)  # for crontab
+        # Needed to find the program crontab.
+        os.environ["PATH"] = start.variables.get("PATH", os.defpath)
         _restore_limits(start)
         status = _Daemon(files, start).run()
         if not files.start.exists():

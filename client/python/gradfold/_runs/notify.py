@@ -6,7 +6,7 @@ import signal
 import subprocess
 from collections.abc import Mapping
 
-WAIT_SECONDS = 300.0  # for which a job stalls before the user hears of it
+WAIT_SECONDS = 300.0  # the user is notified after a job has stalled for this long
 _COMMAND_SECONDS = 60.0
 
 

@@ -9,7 +9,7 @@ from gradfold._util.files import is_locked, state_home
 
 Run = dict[str, Any]
 
-_READS = 3  # of a file that its launcher is just overwriting
+_READS = 3  # attempts to read a file that its launcher is just overwriting
 OLD_SECONDS = 15  # the age from which a report says how old it is
 _FINAL_STATES = ("finished", "failed", "stopped")
 

@@ -33,10 +33,11 @@ from gradfold._runs.tunnels import Tunnels
 from gradfold._util.files import fsync_directory, is_locked, state_home, write_atomically
 
 VARIABLE = "GRADFOLD_KEPT_IN"  # the directory, in a launcher that the daemon has started
-AGENT_VARIABLE = "GRADFOLD_IN_AGENT"  # in commands that act for `gradfold run --hosts` on a host
+# Is set in commands that act for `gradfold run --hosts` on a host.
+AGENT_VARIABLE = "GRADFOLD_IN_AGENT"
 HEARTBEAT_VARIABLE = "GRADFOLD_HEARTBEAT"  # the descriptor of a pipe to the daemon
 STOP_SIGNAL = signal.SIGRTMAX - 4  # asks a launcher to stop the job on all machines
-MAX_LOG_BYTES = 5 << 20  # of each file
+MAX_LOG_BYTES = 5 << 20  # size limit of each log file
 _MAX_LINE_BYTES = 1 << 16
 Cursor = list[int]  # the inode of the output file, and an offset in it
 _BATCH_BYTES = 1 << 20

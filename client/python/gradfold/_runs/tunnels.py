@@ -130,7 +130,8 @@ class Tunnels:
 
     def _keep_one_open(self, name: str, say: Callable[[str], None]) -> None:
         short_lives = 0
-        while peer := self.read().get("peers", {}).get(name):  # its address and key may change
+        # The peer's address and key may change.
+        while peer := self.read().get("peers", {}).get(name):
             address, start_time = f"{LOOPBACK}:{peer['port']}", time.monotonic()
             command = self.ssh_command(peer, "-N", "-L", f"{address}:{address}")
             with subprocess.Popen(

@@ -28,8 +28,9 @@ if TYPE_CHECKING:
 else:  # only annotations use this private name
     BackendOptions = Any
 
-_VERSION: Any = torch.__version__  # which can be compared with numbers
-_HAS_PYTHON_BACKENDS = hasattr(dist.Backend, "_ensure_backend_registered")  # from 2.14 on
+_VERSION: Any = torch.__version__  # this object can be compared with numbers
+# True from PyTorch 2.14 on.
+_HAS_PYTHON_BACKENDS = hasattr(dist.Backend, "_ensure_backend_registered")
 # Before 2.12, the profiler drops an event that another thread ends.
 HAS_ASYNCHRONOUS_EVENTS: bool = _VERSION >= (2, 12)
 

@@ -34,12 +34,13 @@ Function = TypeVar("Function", bound=Callable[..., object])
 
 # -- Tensors and modules --------------------------------------------------------------------------
 
-version_of = operator.attrgetter("_version")  # of a tensor: changes with each ordinary write
-# Of a module, without those of its submodules. These are the module's own containers.
+version_of = operator.attrgetter("_version")  # a tensor's version changes with each ordinary write
+# These getters return a module's own containers, without the contents of its submodules.
 own_buffers = operator.attrgetter("_buffers")
 own_parameters = operator.attrgetter("_parameters")
 own_modules = operator.attrgetter("_modules")
-unsaved_buffers = operator.attrgetter("_non_persistent_buffers_set")  # their names
+# Names of the buffers that state_dict() omits.
+unsaved_buffers = operator.attrgetter("_non_persistent_buffers_set")
 
 
 def not_compiled(function: Function) -> Function:
@@ -113,7 +114,7 @@ def default_store() -> Store:
 class GroupRequest(NamedTuple):
     """The arguments with which PyTorch creates a process group, on members and on other ranks."""
 
-    backend: str  # as the script has named it
+    backend: str  # the backend's name as the script has given it
     ranks: list[int]  # empty for the default group
     store: Store
     timeout: datetime.timedelta
@@ -135,7 +136,7 @@ def intercept_new_groups(
             if backend == asked:
                 group, store = original(*args, **kwargs)
             else:
-                config = str(module.BackendConfig(asked))  # which raises for a wrong name
+                config = str(module.BackendConfig(asked))  # BackendConfig raises for a wrong name
                 given["backend"] = module.Backend(backend)
                 group, store = original(*call.args, **call.kwargs)
                 if module._world.pg_map.get(group, [None])[0] == backend:

@@ -19,7 +19,7 @@ def memory_of(flat: torch.Tensor) -> Bytes:
     """
     data = flat.view(torch.uint8)
     if type(data) is not torch.Tensor or data.device.type != "cpu" or not data.data_ptr():
-        return np.asarray(data.numpy())  # it is empty, or PyTorch says what is wrong
+        return np.asarray(data.numpy())  # the tensor is empty, or PyTorch says what is wrong
     interface = {
         "version": 3,
         "typestr": "|u1",

@@ -140,7 +140,7 @@ class Staging:
     def __init__(self) -> None:
         self._buffer: torch.Tensor | None = None
         self._used_bytes = 0
-        self._devices: set[torch.device] = set()  # those that still use the buffer
+        self._devices: set[torch.device] = set()  # devices that still use the buffer
         self._arriving: list[tuple[torch.Tensor, torch.Tensor]] = []  # a target, and its values
 
     def __enter__(self) -> "Staging":

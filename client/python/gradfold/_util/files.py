@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import IO
 
-_HASHED_BYTES = 1 << 20  # at once
+_HASHED_BYTES = 1 << 20  # bytes of a file that are hashed at once
 
 
 def state_home() -> Path:

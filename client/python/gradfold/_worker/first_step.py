@@ -57,7 +57,7 @@ class _Unchecked:
 
 _unchecked: list[_Unchecked] = []
 _optimizer_steps = itertools.count(1)
-_comparisons = itertools.count()  # of models that span all ranks
+_comparisons = itertools.count()  # numbers the comparisons of models that span all ranks
 _known_optimizers: set[int] = set()
 
 

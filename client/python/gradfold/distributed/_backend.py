@@ -125,7 +125,8 @@ class Backend(compat.Backend):
         self._queue = WorkQueue(self._leave)
         self._p2p = PointToPoint(self._group)
         self._is_ending = False
-        self._routes: list[WorkQueue | threading.Thread] = []  # to join
+        # Queues and threads that must be joined.
+        self._routes: list[WorkQueue | threading.Thread] = []
         self._coalesced: list[Work] | None = None  # the calls since start_coalescing()
         _open_backends.append(self)
         interrupt.watch()
@@ -219,7 +220,7 @@ class Backend(compat.Backend):
         def start() -> Finish | None:
             if len(calls) == 1:
                 return collective(self._group, *calls[0])
-            for arguments in calls:  # they may share tensors
+            for arguments in calls:  # the calls may share tensors
                 if finish := collective(self._group, *arguments):
                     finish()
             return None

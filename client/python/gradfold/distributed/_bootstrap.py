@@ -29,7 +29,7 @@ from gradfold._torch_utils.internals import Store
 from gradfold._util import env
 from gradfold.distributed._watchdog import CALL_SECONDS, TICK, Failure, Wait
 
-PREFIX = "c10d."  # of the names of all parts
+PREFIX = "c10d."  # prefix of the names of all parts
 _CONNECT_SECONDS = 30.0
 _NOTICE = "notice"  # the key that the dashboard shows
 _default: dict[str, Any] = {}  # the job and the server of the default group

@@ -29,7 +29,8 @@ COMPARED_BYTES = 256 << 10  # a larger broadcast compares hashes of chunks of th
 
 class Operation(NamedTuple):
     name: str  # "SUM", "MAX", ...
-    factor: float | torch.Tensor | None = None  # by which each rank multiplies its input first
+    # Each rank first multiplies its input by this factor.
+    factor: float | torch.Tensor | None = None
 
 
 def _is_plain(tensor: torch.Tensor) -> bool:
@@ -48,7 +49,8 @@ def flat(tensor: torch.Tensor) -> torch.Tensor:
     `.data` keeps the version counter when the view is written, as gloo does."""
     if not _is_plain(tensor):
         tensor = streams.on_host([tensor])[0].detach().resolve_conj().resolve_neg().contiguous()
-        if type(tensor) is not torch.Tensor and tensor.numel():  # its data_ptr() may mean nothing
+        # data_ptr() of a subclass may mean nothing.
+        if type(tensor) is not torch.Tensor and tensor.numel():
             return torch.from_numpy(memory_of(tensor.view(-1))).view(tensor.dtype)
     return tensor.data.as_strided((tensor.numel(),), (1,))  # one element can have any stride
 
@@ -143,7 +145,8 @@ def _reduce(
     wide = _arithmetic.summed_as(dtype)
     if wide != dtype:
         tensors = [tensor.to(wide) for tensor in tensors]
-    result = tensors[own or 0]  # which is reduced in place if it is the output, or a copy of it
+    # This tensor is reduced in place if it is the output, or a copy of it.
+    result = tensors[own or 0]
     is_in_place = len(inputs) == 1 and inputs[0] is output
     if not is_in_place and result.data_ptr() != output.data_ptr():
         is_direct = output.dtype == wide and not needs_arithmetic

@@ -28,7 +28,7 @@ class _Hook:
         self._ddp = cast(DistributedDataParallel, weakref.proxy(ddp))
         self._compression = chosen_compression()
         self._number = next(internals.backend_of(ddp.process_group).models)
-        self._buckets: dict[int, Bucket] = {}  # by DDP's index
+        self._buckets: dict[int, Bucket] = {}  # buckets by DDP's index
         self._layouts: dict[int, tuple[int, list[int]]] = {}  # the first piece, and parameter ids
         self._next_piece = 0
         self._versions = itertools.count()

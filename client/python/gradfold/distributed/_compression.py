@@ -5,13 +5,14 @@ from typing import NamedTuple
 
 from gradfold._util import env
 
-DTYPES = {"bf16": "bf16", "int8": "i8_block", "int4": "i4_block"}  # on the wire
+# The dtype on the wire for each compression.
+DTYPES = {"bf16": "bf16", "int8": "i8_block", "int4": "i4_block"}
 
 
 class Bucket(NamedTuple):
     """Each piece of a bucket has residuals, which the name and the piece's number identify."""
 
-    name: str  # the same in each step, and on all ranks
+    name: str  # the bucket's name, equal in each step and on all ranks
     version: int  # changes with the parameters; a new one replaces the residuals
     compression: str
     first_piece: int = 0

@@ -35,7 +35,7 @@ from gradfold.distributed._watchdog import CALL_SECONDS, TICK, Failure, Wait
 
 logger = logging.getLogger(__name__)
 
-_CALL_CHARACTERS = 200  # of a call in a warning
+_CALL_CHARACTERS = 200  # most characters of a call's description in a warning
 
 
 class Group:
@@ -172,7 +172,7 @@ class Group:
                 with contextlib.suppress(errors.Pending):
                     return collective.wait(TICK)
         finally:
-            wait.progress()  # which removes the warning of this rank
+            wait.progress()  # progress removes the warning of this rank
             meter.on_stall(0.0, self._communicator.missing)
 
 

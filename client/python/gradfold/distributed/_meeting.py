@@ -111,7 +111,7 @@ class CheckpointBarrier:
         self._members, self._all_gather = members, all_gather
         self._prefix = f"meeting/{members.name}/"
         self._lock = threading.Lock()  # is held during a vote
-        self._votes = 0  # that this rank has completed
+        self._votes = 0  # number of votes that this rank has completed
         self._missed: set[int] = set()  # the places of missed meetings that this rank may come to
         self._waiting: tuple[int, int] | None = None  # the number of the vote, and its place
         self._published: bytes | None = None

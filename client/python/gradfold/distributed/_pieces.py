@@ -25,7 +25,8 @@ from gradfold.distributed._group import Group, Pending
 Finish = Callable[[], None]
 _Copies = list[tuple[torch.Tensor, torch.Tensor]]  # each has a target and its source
 
-_BUFFERS_MAX = 4  # of one group: one is filled, two keep the link busy, and one is emptied
+# Most buffers of one group: one is filled, two keep the link busy, and one is emptied.
+_BUFFERS_MAX = 4
 _BLOCK_BYTES = 16 << 10  # whole blocks of quantization, in any dtype
 
 

@@ -14,7 +14,7 @@ from gradfold._torch_utils import internals
 
 T = TypeVar("T")
 
-_WAIT_SECONDS = 0.5  # of one request
+_WAIT_SECONDS = 0.5  # how long one request waits
 _stores: list["Store"] = []  # PyTorch does not keep the Python half of a store alive
 
 

@@ -39,7 +39,7 @@ class Installed(NamedTuple):
     owner: str  # such as "rank 1 on alpha"
 
 
-_installed: dict[str, list[Installed]] = {}  # by library, for each rank that has it
+_installed: dict[str, list[Installed]] = {}  # for each library, one entry for each rank that has it
 _reported: set[str] = set()
 
 

@@ -265,7 +265,8 @@ class WorkQueue:
     def __init__(self, end: Callable[[], None]):
         self._end = end
         self._changed = threading.Condition()
-        self._entries = collections.deque[_Entry]()  # not finished; the started ones come first
+        # Unfinished entries; the started ones come first.
+        self._entries = collections.deque[_Entry]()
         self._error: Exception | None = None
         self._is_closed = False
         self._starter: threading.Thread | None = None
@@ -277,7 +278,8 @@ class WorkQueue:
         if self._is_closed:
             raise Failure("cannot use a process group that was destroyed")
         entry = _Entry(work, start)
-        is_callback = threading.current_thread() is self._finisher  # which may wait for the call
+        # A callback may wait for the call.
+        is_callback = threading.current_thread() is self._finisher
         is_simple = is_synchronous and not (work.devices or work.is_compound)
         if (work.is_bucket or is_synchronous) and not is_callback:
             work.measure_wait()
@@ -331,14 +333,14 @@ class WorkQueue:
                 start, entry.start = entry.start, None
             assert start
             self._start(entry, start)
-            del entry, start  # and with them the tensors
+            del entry, start  # this also releases the tensors
             with self._changed:
                 self._changed.notify_all()
 
     def _keep_finishing(self) -> None:
         while entry := self._take_oldest():
             self._finish(entry)
-            del entry  # and with it the tensors
+            del entry  # this also releases the tensors
             with self._changed:
                 self._entries.popleft()
                 self._changed.notify_all()

@@ -19,8 +19,9 @@ from gradfold._checkpoint.storage.local_store import NewFile
 logger = logging.getLogger(__name__)
 
 _TORCH_SUFFIXES = (".pt", ".pth", ".bin", ".ckpt", ".pkl", ".tar")
-_UNKNOWN_SUFFIXES = (".gguf", ".onnx", ".h5", ".npz", ".msgpack", ".zip")  # of other formats
-_DTYPES = {  # with the names that safetensors gives them
+# Suffixes of model formats that export does not write.
+_UNKNOWN_SUFFIXES = (".gguf", ".onnx", ".h5", ".npz", ".msgpack", ".zip")
+_DTYPES = {  # maps dtypes to their names in safetensors
     torch.float64: "F64",
     torch.float32: "F32",
     torch.float16: "F16",
@@ -86,7 +87,8 @@ def _write_pretrained(model: Model, layout: Layout, directory: Path) -> int:
         )
     for name in (layout["weights_file"], *layout["texts"]):
         if name != os.path.basename(name) or not name.endswith((".json", ".safetensors")):
-            raise ValueError(f"the checkpoint names the file {name!r}")  # it may be forged
+            # The checkpoint may be forged.
+            raise ValueError(f"the checkpoint names the file {name!r}")
         _check_free(directory / name)
     tensors = {key: weights[name] for key, name in layout["keys"].items()}
     _write_safetensors(tensors, directory / layout["weights_file"])

@@ -56,7 +56,8 @@ def layout_of(model: torch.nn.Module) -> Layout | None:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
             return describe(part, plain_name(prefix))
-    except Exception:  # of another version of the library; the training does not depend on this
+    # The library's version may differ; the training does not depend on the layout.
+    except Exception:
         logger.debug("cannot describe the model for `gradfold export`", exc_info=True)
         return None
 

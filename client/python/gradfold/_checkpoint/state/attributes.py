@@ -44,7 +44,7 @@ logger = logging.getLogger(__name__)
 _INTERNAL = frozenset(vars(torch.nn.Module()))
 _PLAIN = (bool, int, float, str, type(None))
 _LISTS = (list, tuple, set, frozenset, collections.deque)
-MAX_BYTES = 1 << 20  # of one list, array and so on that is saved
+MAX_BYTES = 1 << 20  # largest list, array or similar attribute that is saved
 _ITEM_BYTES = 64  # bytes that a number in a list counts
 
 

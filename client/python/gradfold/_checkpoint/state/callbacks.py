@@ -25,7 +25,8 @@ from gradfold._util.log import once_per_machine
 logger = logging.getLogger(__name__)
 logger.addFilter(once_per_machine)
 
-# Their callbacks save what they need. Their other attributes describe progress bars and files.
+# Callbacks of these libraries save what they need. Their remaining attributes describe progress
+# bars and files.
 _LIBRARIES = ("gradfold", "transformers", "lightning", "pytorch_lightning")
 _BASES = ("Callback", "TrainerCallback", "ExportableState")
 

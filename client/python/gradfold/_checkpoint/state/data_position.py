@@ -98,7 +98,7 @@ class Stream:
 
     def __init__(self) -> None:
         self.start = 0
-        self._states: dict[int, object] = {}  # by position
+        self._states: dict[int, object] = {}  # saved states by their position
         self._source: Any = None
         self._accumulation = 1
 

@@ -26,7 +26,8 @@ class Hyperparameters:
     total_steps: int | None
     groups: list[list[StateDict]]  # the options of each parameter group of each optimizer
     schedulers: list[StateDict]
-    loaded_rates: list[float]  # of an optimizer that the script has loaded, without a scheduler
+    # Learning rates of an optimizer that the script has loaded, without a scheduler.
+    loaded_rates: list[float]
 
     @classmethod
     def of(cls, state: TrainingState, total_steps: int | None, loop: int) -> "Hyperparameters":
@@ -101,7 +102,7 @@ class Overrides:
                     setattr(scheduler, key, new[key])
         for scheduler in map(_inner, _schedulers(self._state)):
             groups = scheduler.optimizer.param_groups
-            for name in ("base_lrs", "base_values"):  # of PyTorch, and of timm
+            for name in ("base_lrs", "base_values"):  # the names in PyTorch and in timm
                 if hasattr(scheduler, name) and all("initial_lr" in group for group in groups):
                     setattr(scheduler, name, [group["initial_lr"] for group in groups])
         for scheduler, state, scheduled in self._rebuilt:
@@ -124,7 +125,8 @@ def _update_group(group: StateDict, new: StateDict, old: StateDict) -> None:
     for key in _changed(new, old):
         if key == "lr" and "initial_lr" in group:
             _set(group, "initial_lr", new[key])
-        if key == "lr" and old[key] and group[key] != old[key]:  # it keeps its decay so far
+        # The learning rate keeps its decay so far.
+        if key == "lr" and old[key] and group[key] != old[key]:
             _set(group, key, float(group[key]) * new[key] / old[key])
         else:
             _set(group, key, new[key])
@@ -148,7 +150,7 @@ def _options(state: Any) -> Any:
         return {key: value for key, value in kept.items() if value is not None}
     if type(state) in (list, tuple):
         return type(state)(map(_options, state))
-    if getattr(state, "shape", None) in ((), (1,)):  # of PyTorch or NumPy
+    if getattr(state, "shape", None) in ((), (1,)):  # a scalar of PyTorch or NumPy
         return state.item()
     return state if type(state) in (bool, int, float, str) else None
 

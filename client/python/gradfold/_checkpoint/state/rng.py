@@ -17,7 +17,7 @@ from gradfold._checkpoint.state.data_position import Stream, is_of_accelerate, i
 
 Generator = torch.Generator | random.Random | np.random.Generator | np.random.RandomState
 GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
-_WORDS = 624  # in the state of NumPy's Mersenne Twister
+_WORDS = 624  # words in the state of NumPy's Mersenne Twister
 
 
 def state_of(generator: Generator | ModuleType) -> object:
@@ -221,7 +221,7 @@ class Epoch:
             upcoming = list(itertools.islice(batches, 1))
         position = self.stream.start
         if is_of_accelerate(loader):
-            position += 1  # it reads one batch ahead
+            position += 1  # the loader reads one batch ahead
         while upcoming:
             position += 1
             self.stream.record(position, self.completed)

@@ -56,7 +56,8 @@ logger = logging.getLogger(__name__)
 
 # The only key of a dictionary that stands for such a tensor in a state
 FROZEN, SHARD, _SPARSE = "gradfold.frozen", "gradfold.shard", "gradfold.sparse"
-_REPLICA = "gradfold.replica"  # likewise; the value is a key of the replica
+# Key of a dictionary that stands for a tensor of the replica; the value is its key there.
+_REPLICA = "gradfold.replica"
 _CONTAINERS = (dict, collections.OrderedDict)
 _HEAD_BYTES = 1 << 22
 _UNSUPPORTED = ("FullyShardedDataParallel", "DeepSpeedEngine")
@@ -462,7 +463,7 @@ class TrainingState:
 
     @staticmethod
     def _load_module(module: torch.nn.Module, saved: StateDict, device: torch.device) -> None:
-        state = module.state_dict()  # it also has the versions of the layers
+        state = module.state_dict()  # this dictionary also has the versions of the layers
         if changed := state.keys() ^ saved.keys():
             raise ValueError(
                 f"the script has added or removed {min(changed)} during training. To resume, "

@@ -33,7 +33,7 @@ _MAGIC = b"gradfold ckpt%2d\n" % _FORMAT
 _ANY_MAGIC = re.compile(rb"gradfold ckpt ?\d+\n")
 _INCOMPLETE = b"being written\n"
 _HEADER = struct.Struct("<16sQ16s")
-_ALIGNMENT = 64  # of blobs, as of PyTorch's own tensors
+_ALIGNMENT = 64  # alignment of blobs in bytes, the same as for PyTorch's own tensors
 _COPIED_BYTES = 64 << 10  # a smaller blob is not worth a view
 _MAP_NORESERVE = 0x4000  # the mapping may be larger than the memory
 

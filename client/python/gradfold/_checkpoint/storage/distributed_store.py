@@ -84,7 +84,7 @@ class HashedState:
 
 @dataclass(frozen=True)
 class Saved:
-    size_bytes: int  # of this rank's state
+    size_bytes: int  # size of this rank's state
     location: str
 
 
@@ -94,7 +94,8 @@ class _RankSummary:
 
     state: list[str]
     replica: list[str]
-    snapshot_bytes: int | None  # that its snapshot has allocated; None without a snapshot
+    # Memory that the rank's snapshot has allocated; None without a snapshot.
+    snapshot_bytes: int | None
     spare_bytes: int
     nonce: str
 
@@ -126,7 +127,7 @@ class CheckpointStorage:
         self._local_rank = self._local_ranks.index(ranks.rank)
         self._snapshot = dict(enumerate(store.snapshots)).get(self._local_rank)
         self._archives = ArchiveSet()
-        self._mapping: mmap.mmap | None = None  # of the snapshot
+        self._mapping: mmap.mmap | None = None  # memory mapping of the snapshot
         self._donor = 0
 
     @property

@@ -4,7 +4,8 @@ import re
 from pathlib import Path
 
 _RESERVE_BYTES = 512 << 20
-_USABLE_FRACTION = 0.8  # of the available memory; the script may need more later
+# Share of the available memory that may be used; the script may need more later.
+_USABLE_FRACTION = 0.8
 
 # For cgroup v2 and v1: the controller in /proc/self/cgroup, the files, and the page cache
 _CGROUPS = (

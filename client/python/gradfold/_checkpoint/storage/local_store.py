@@ -123,7 +123,8 @@ class ArchiveSet:
         self.archives: dict[Path, Archive] = {}
         self.damage: dict[Path, str] = {}
         self.unreadable: dict[Path, str] = {}
-        self._verified: dict[tuple[str, str], Archive] = {}  # by checkpoint and blob
+        # Verified archives by checkpoint and blob.
+        self._verified: dict[tuple[str, str], Archive] = {}
 
     def add(self, path: Path) -> None:
         if path in self.archives:

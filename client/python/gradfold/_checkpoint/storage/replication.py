@@ -17,7 +17,7 @@ from gradfold._torch_utils import streams
 from gradfold._torch_utils.memory import Bytes, memory_of, read_in_pieces
 from gradfold.distributed._own_group import own_group
 
-ROUND_BYTES = 32 << 20  # that a rank sends or receives in one all-to-all
+ROUND_BYTES = 32 << 20  # bytes that a rank sends or receives in one all-to-all
 
 Key = TypeVar("Key")
 

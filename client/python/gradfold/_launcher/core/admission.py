@@ -58,7 +58,7 @@ def is_compatible(view: View, machine: Machine) -> bool:
     ahead = view.ahead_of(machine)
     own_files = machine.lease.files.keys()
     if machine.is_new and any(other.lease.files.keys() - own_files for other in ahead):
-        return False  # it has yet to look at those files
+        return False  # the machine has not examined those files yet
     return not any(_conflict(view, machine, other) for other in ahead)
 
 

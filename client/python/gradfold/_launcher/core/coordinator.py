@@ -30,13 +30,13 @@ class Connection:
 
     number: int
     server: Server
-    content_at: float  # when this server was last good enough
+    content_at: float  # when this server was last acceptable as the coordinator
     opened_at: float | None = None
     view: View | None = None  # None while the server does not answer
     stable_since: float = 0.0  # when a machine has last come or gone
     newest_arrival: int = 0
     owner: str | None = None  # the host of the server, if that is another launcher's
-    first_id: str = ""  # of the attempts that this machine has entered here
+    first_id: str = ""  # id of the first attempt that this machine has entered on this connection
     published: Machine | None = None
     written: tuple[int, float] = (-1, 0.0)  # the version and the time of the last WriteAttempt
     loss: Cause | None = None  # why the launchers must meet again

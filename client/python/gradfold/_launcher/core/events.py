@@ -109,13 +109,14 @@ class JobLost:
 class LinksProbed:
     """Some servers that sum gradients do not answer."""
 
-    silent: dict[int, tuple[str, float]]  # by rank: the address, and the seconds of silence
+    # For each silent rank: its address, and the seconds of silence.
+    silent: dict[int, tuple[str, float]]
     coordinator_error: str  # why large packets do not reach the coordinator, or ""
 
 
 @dataclass(frozen=True)
 class ReportsRead:
-    reports: list[MachineReport]  # of the other machines
+    reports: list[MachineReport]  # reports of the other machines
 
 
 # -- Events: workers ------------------------------------------------------------------------------
@@ -125,7 +126,7 @@ class ReportsRead:
 class MachinesMet:
     """All members are about to start their workers."""
 
-    histories: list[History]  # those that a new launcher may take over
+    histories: list[History]  # histories that a new launcher may take over
 
 
 @dataclass(frozen=True)
@@ -134,7 +135,7 @@ class WorkersEnded:
 
     has_succeeded: bool = False
     failed_rank: str | None = None  # the first worker that torchrun has seen to fail
-    exit_code: int = 0  # of that worker; negative for a signal
+    exit_code: int = 0  # exit code of the failed worker; negative for a signal
     server_error: str = ""  # why the machines could not meet
 
 
@@ -156,13 +157,13 @@ class ProgressReceived:
 @dataclass(frozen=True)
 class WorkersSampled:
     attempt: str
-    usages: dict[int, Usage]  # by the rank
+    usages: dict[int, Usage]  # resource usage of each rank
 
 
 @dataclass(frozen=True)
 class StacksTaken:
     attempt: str
-    stacks: dict[int, list[Stack]]  # by the rank
+    stacks: dict[int, list[Stack]]  # stack traces of each rank
 
 
 # -- Events: disks --------------------------------------------------------------------------------
@@ -182,7 +183,7 @@ class DiskPrepared:
 class SnapshotWritten:
     """WriteSnapshot has ended. `files` is empty after an error, or without a complete snapshot."""
 
-    files: dict[str, Checkpoint]  # by their paths
+    files: dict[str, Checkpoint]  # the written checkpoints by their paths
     size_bytes: int = 0
     seconds: float = 0.0
     error: str = ""
@@ -190,7 +191,8 @@ class SnapshotWritten:
 
 @dataclass(frozen=True)
 class FilesCommitted:
-    files: dict[str, Checkpoint]  # by their paths; after an error, only some or none
+    # The committed checkpoints by their paths; after an error, only some or none.
+    files: dict[str, Checkpoint]
     error: str = ""
     is_short_of_room: bool = False  # the script's model fits only without the older files
 
@@ -199,7 +201,7 @@ class FilesCommitted:
 class MirrorCommitted:
     """The machines have two copies of a Trainer's own checkpoint."""
 
-    files: dict[str, Checkpoint]  # by the path of the mirror's store
+    files: dict[str, Checkpoint]  # the committed checkpoints by the path of the mirror's store
 
 
 @dataclass(frozen=True)
@@ -291,8 +293,8 @@ class StartWorkers:
     """Starts the workers. MachinesMet follows unless the attempt ends, and WorkersEnded always."""
 
     attempt: Attempt
-    rank: int  # of this machine
-    address: str  # of the coordinator
+    rank: int  # rank of this machine
+    address: str  # address of the coordinator
     history: History
     has_gap: bool  # the launcher has not been in the attempt before this one
     others_have_gpus: bool
@@ -347,8 +349,9 @@ class HashFiles:
 class PrepareDisk:
     """Prepares the checkpoint directory for a run. DiskPrepared follows."""
 
-    generation: int  # if that is another one than before, the snapshots are discarded
-    set_aside: MachineRecord | None  # with --fresh: of the runs that become a job of their own
+    generation: int  # if the generation differs from the previous one, the snapshots are discarded
+    # With --fresh: the record of the earlier runs, which become a job of their own.
+    set_aside: MachineRecord | None
     forgets_steps: bool  # the script has changed, so a repeated step may differ
 
 
@@ -374,7 +377,7 @@ class DeleteFiles:
     """Deletes checkpoint files that a newer checkpoint replaces. FilesDeleted follows."""
 
     files: dict[str, Checkpoint]
-    successor: Checkpoint  # which is complete
+    successor: Checkpoint  # the complete checkpoint that replaces the files
 
 
 @dataclass(frozen=True)
@@ -414,7 +417,7 @@ class Notify:
 
 @dataclass(frozen=True)
 class Log:
-    level: int  # of the module logging
+    level: int  # a level of the module `logging`
     text: str
 
 

@@ -24,19 +24,20 @@ from gradfold._monitoring.ranks import Activity, RankReport, Stack
 from gradfold._util.formatting import duration
 
 IDLE_SECONDS = 90.0
-QUIET_SECONDS = 30.0  # without a step, beyond the usual time of two, after which ranks are reported
+# Ranks are reported after this time without a step, beyond the usual time of two steps.
+QUIET_SECONDS = 30.0
 WINDOW_SECONDS = 10.0
 SAMPLE_SECONDS = 2.0
 _CORES, _BYTES_PER_SECOND = 0.02, 1000.0
 _STARTUP_SECONDS = 600.0  # the least value of --hang-timeout before the first step
-_WARNING_SECONDS = 5.0  # before --hang-timeout, at which all machines take their stacks
+_WARNING_SECONDS = 5.0  # all machines take stack traces this long before --hang-timeout expires
 
 
 @dataclass
 class _Rank:
     samples: collections.deque[tuple[float, Usage]] = field(default_factory=collections.deque)
-    wait_time: float = -math.inf  # of the last sign that it waits in a collective
-    move_time: float = -math.inf  # of the last sign that this collective moves data
+    wait_time: float = -math.inf  # time of the last sign that the rank waits in a collective
+    move_time: float = -math.inf  # time of the last sign that the rank's collective moves data
 
     def add(self, now: float, usage: Usage) -> None:
         self.samples.append((now, usage))
@@ -70,10 +71,10 @@ class HangDetector:
     attempt: str = ""
     host: str = ""
     since: float = 0.0
-    usual_seconds: float | None = None  # of a step; None before the first one
+    usual_seconds: float | None = None  # usual duration of a step; None before the first step
     hard_limit: float | None = None
     idle_since: float | None = None
-    has_logged_stacks: bool = False  # of this idle time
+    has_logged_stacks: bool = False  # stack traces were logged during this idle time
     _has_logged_work: bool = False
     _missing_time: float = 0.0  # when a machine was last missing
     _saving_since: float | None = None
@@ -84,7 +85,7 @@ class HangDetector:
     _stacks: dict[int, list[Stack]] = field(default_factory=dict)
     _stacks_occasion: object = None
     _stacks_time: float = -math.inf
-    _has_stacks: bool = False  # of that occasion
+    _has_stacks: bool = False  # stack traces have arrived for `_stacks_occasion`
 
     # -- This machine -----------------------------------------------------------------------------
 

@@ -35,17 +35,17 @@ def lost_hosts(attempt: Attempt, launchers: list[str]) -> list[str]:
 @dataclass
 class HistoryRecorder:
     host: str
-    history: History  # at first that of an earlier launcher in this directory
+    history: History  # begins as the history of an earlier launcher in this directory
     attempt: Attempt = field(default_factory=Attempt)
     progress: Progress = field(default_factory=Progress)  # the newest of this machine
-    step_time: float | None = None  # of the last step in this attempt
-    has_gap: bool = True  # this launcher has not been in the attempt before
+    step_time: float | None = None  # time of the last step in this attempt
+    has_gap: bool = True  # this launcher did not take part in the previous attempt
     _time: float = 0.0  # up to which `history.seconds` counts
     _is_tentative: bool = False
     _has_resumed: bool = False  # the newest interruption has ended with this attempt's first step
     _filed_seconds: float = 0.0  # the part of `saved_seconds` that is on the disk
     _point_time: float = 0.0
-    _save_time: float = 0.0  # when the next file is due
+    _save_time: float = 0.0  # when the history is next written to its file
 
     @property
     def is_interrupted(self) -> bool:

@@ -20,7 +20,7 @@ from gradfold._util.formatting import duration
 
 LIMIT_SECONDS = 3600.0
 _RETRY_SECONDS = 5.0
-_STALL_SECONDS = 90.0  # after which the user hears of a write that has not ended
+_STALL_SECONDS = 90.0  # the user gets a message about a write that has not ended after this time
 
 
 def follow(state: State) -> None:

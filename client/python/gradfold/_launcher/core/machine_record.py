@@ -10,16 +10,18 @@ class MachineRecord:
     """The record from which the next launcher in a directory learns which run to resume."""
 
     host: str = ""
-    generation: int = 0  # of the run that this directory continues
-    fresh_generation: int = 0  # of the last run begun by --fresh; earlier runs are not resumed
-    saved_steps: int = 0  # in the newest files of the run, summed over its loops
-    slot: int | None = None  # which determines the machine's rank
-    port: int = 0  # of its server
+    generation: int = 0  # generation of the run that this directory continues
+    # Generation of the last run begun by --fresh; earlier runs are not resumed.
+    fresh_generation: int = 0
+    saved_steps: int = 0  # steps in the newest files of the run, summed over its loops
+    slot: int | None = None  # the machine's slot, which determines its rank
+    port: int = 0  # port of the machine's server
     peers: list[str] = dataclasses.field(default_factory=list)  # addresses of the other servers
-    is_spare: bool = False  # so the machine has no checkpoint, or an old one
+    is_spare: bool = False  # a spare machine has no checkpoint, or an old one
     size: int = 0  # the machines in its last attempt
-    gpus: int = 0  # of this machine in that attempt
+    gpus: int = 0  # number of this machine's GPUs in its last attempt
     is_last_attempt: bool = False  # the script has trained, and may not be restarted
     finished_at: float | None = None  # seconds since 1970
-    identity: Identity = Identity()  # of the command that has last trained here
-    default_name: str = ""  # of that command; after --resume, not that of its job
+    identity: Identity = Identity()  # identity of the command that has last trained here
+    # Default job name of the last command; after --resume, the job's name may differ.
+    default_name: str = ""

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from gradfold._monitoring.history import Cause
 from gradfold._monitoring.ranks import RankReport
 
-LEASE_SECONDS = 5.0  # of silence, after which a machine counts as lost
+LEASE_SECONDS = 5.0  # a machine is considered lost after this time of silence
 
 
 class Position(NamedTuple):
@@ -32,8 +32,8 @@ class Command:
     workers: int
     min_nodes: int
     max_nodes: int
-    gpus: int = 0  # that PyTorch has found at the start of the launcher
-    job_name: str = ""  # for messages
+    gpus: int = 0  # number of GPUs that PyTorch has found at the start of the launcher
+    job_name: str = ""  # the job's name, for messages
     node_rank: int | None = None
     max_restarts: int | None = None
     fresh: bool = False  # --fresh
@@ -69,7 +69,7 @@ class StallReport:
     """A machine's report of what its ranks do while no step is made. See `hangs`."""
 
     is_silent: bool = False  # none of them works
-    has_stacks: bool = False  # these are as new as the activities
+    has_stacks: bool = False  # the report has stack traces that are as new as the activities
     ranks: list[RankReport] = field(default_factory=list)
     has_checkpoint: bool = False  # an automatic one, so a restart would repeat few steps
     is_past_loop: bool = False  # the script has left its last loop so far
@@ -79,7 +79,7 @@ class IdleLimit(NamedTuple):
     """The idle time after which a job restarts, as earlier waits have raised it. See `hangs`."""
 
     seconds: float = 0.0
-    position: int = -1  # of the last step before a restart because of a hang
+    position: int = -1  # position of the last step before a restart because of a hang
     group_timeout: float = 0.0  # seconds, if the script has raised that of a process group
 
 
@@ -92,7 +92,7 @@ class LastAttempt:
 
     id: str = ""
     number: int = 0  # 0 if the launcher has had no attempt
-    first_number: int = 0  # of the launcher's first attempt
+    first_number: int = 0  # number of the launcher's first attempt
     slot: int | None = None
     generation: int = 0  # 0 if the machine has had no attempt, and has no checkpoint
     restarts: int = 0  # like the next six fields, see Attempt
@@ -104,7 +104,7 @@ class LastAttempt:
     known_arguments: list[str] = field(default_factory=list)
 
     has_advanced: bool = False  # this attempt has passed the furthest step of earlier ones
-    filed: Position = Position()  # of the newest complete checkpoint on the machine's disk
+    filed: Position = Position()  # position of the newest complete checkpoint on the machine's disk
     idle_limit: IdleLimit = IdleLimit()
     is_spare: bool = False  # the machine has found the job full, and has had no attempt since
     has_notified: bool = False  # the user knows of the current wait
@@ -116,10 +116,10 @@ class LastAttempt:
     has_trained: bool = False  # workers of this launcher have made a step
     has_succeeded: bool = False  # all workers have ended with exit status 0
     reason: Cause | None = None  # why the machine has left the attempt
-    failure: Cause | None = None  # how one of its own workers has failed
+    failure: Cause | None = None  # how one of the machine's own workers has failed
     has_stopped: bool = False  # the machine has left, no worker runs, and this record is final
     runtime_seconds: float = 0.0
-    saved_steps: int = 0  # in the machine's checkpoints, after its workers
+    saved_steps: int = 0  # steps in the machine's checkpoints after its workers have ended
 
 
 @dataclass(frozen=True)
@@ -150,22 +150,23 @@ class Attempt:
     number: int = 0
     slots: list[str | None] = field(default_factory=list)  # the ids of leases; None is free
     hosts: list[str] = field(default_factory=list)  # the last host in each slot
-    launchers: list[str] = field(default_factory=list)  # of the members, by rank
+    launchers: list[str] = field(default_factory=list)  # launchers of the members, by rank
     world_size: int = 0
     fresh: bool = False  # the job starts from scratch with this attempt
     resume: bool = False  # a member has --resume, so the script's hyperparameters count
     known_arguments: list[str] = field(default_factory=list)  # hashes, of all members so far
-    generation: int = 0  # of the checkpoints that count; new for each start from scratch
-    saved_steps: int = 0  # in the newest checkpoints before this attempt
-    restarts: int = 0  # after failed workers, since the command was given
-    failures: int = 0  # in a row before this attempt, without progress
-    failing_seconds: float = 0.0  # from the first of these failures to the last one
+    # Generation of the checkpoints that are used; new for each start from scratch.
+    generation: int = 0
+    saved_steps: int = 0  # steps in the newest checkpoints before this attempt
+    restarts: int = 0  # restarts after failed workers, since the command was given
+    failures: int = 0  # failures in a row without progress, before this attempt
+    failing_seconds: float = 0.0  # time from the first to the last of the failures in a row
     furthest: Position = Position()  # the furthest step of all earlier attempts
     culprit: str = ""  # the launcher whose workers were the only ones to fail last time
     culprit_failures: int = 0  # the attempts in a row in which only `culprit` has failed
     failed_after_seconds: float = 0.0  # how long the workers ran before the last failure
-    unproven_steps: int = 0  # those of `saved_steps` that an earlier version of the script has made
-    pause_seconds: float = 0.0  # before the workers start
+    unproven_steps: int = 0  # how many of `saved_steps` an earlier version of the script has made
+    pause_seconds: float = 0.0  # pause before the workers start
     notifier: str = ""  # the launcher that tells the user of the end
     stopped_by: str = ""  # the host on which the user has stopped the job
     is_finished: bool = False  # the script has succeeded on all machines
@@ -192,7 +193,7 @@ class View:
 
     attempt: Attempt
     leases: list[Machine]
-    version: int = 0  # of the key of the attempt
+    version: int = 0  # version of the key that holds the attempt
 
     @functools.cached_property
     def present(self) -> list[Machine]:
@@ -226,7 +227,8 @@ class View:
             return True
         if not self.attempt.has_ended:
             return False
-        if machine.lease.arrival < self.version:  # it was waiting for a rank when the job ended
+        # The machine was waiting for a rank when the job ended.
+        if machine.lease.arrival < self.version:
             return True
         # A machine that was off at the end is started again by cron, and must not train alone.
         # But if a person has started any launcher, that person wants the run to continue.

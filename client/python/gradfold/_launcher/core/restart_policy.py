@@ -17,7 +17,7 @@ from dataclasses import replace
 from gradfold._launcher.core.records import Attempt, Command, Machine, Position, View
 from gradfold._monitoring.history import CauseKind
 
-MAX_FAILURES = 3  # in a row without progress, unless --max-restarts is given
+MAX_FAILURES = 3  # limit of failures in a row without progress, unless --max-restarts is given
 PAUSES = (0, 10, 30, *[60] * 5, *[300] * 11)  # seconds after each failure in a row; an hour in all
 GIVE_UP_SECONDS = 3600.0
 LONG_ATTEMPT_SECONDS = 600.0  # a script that runs so long may make progress without a checkpoint

@@ -10,7 +10,7 @@ from gradfold._monitoring.status import MachineReport, Status
 from gradfold._monitoring.status import State as ShownState
 from gradfold._util.formatting import duration
 
-_QUIET_SECONDS = 30.0  # without a step, after which a running job mentions that
+_QUIET_SECONDS = 30.0  # the status of a running job mentions it if no step was made for this long
 _ADVICE_STEPS, _ADVICE_SECONDS = 4, 5.0  # the training that is needed before any advice
 _FINAL_STATES: dict[Phase, ShownState] = {
     Phase.FINISHED: "finished",

@@ -48,9 +48,9 @@ class End:
 
     phase: Phase  # FINISHED, FAILED or INTERRUPTED
     reason: str = ""
-    status: ExitStatus | None = None  # after a failure
+    status: ExitStatus | None = None  # the exit status, if the end is a failure
     is_of_job: bool = False  # all machines end, and not only this one
-    signal: int | None = None  # which the workers get, too
+    signal: int | None = None  # the signal that has caused the end; the workers get it too
     may_pass: bool = False  # another launcher may have more luck
 
     @property
@@ -64,18 +64,19 @@ class Settings:
     """The options that the other machines need not know."""
 
     grace: float  # seconds
-    directory: str  # of the checkpoints
-    own_address: str | None  # of the launcher's own server
+    directory: str  # the checkpoint directory
+    own_address: str | None  # address of the launcher's own server
     has_peers: bool = False  # any launcher's server can coordinate
     default_name: str = ""  # see MachineRecord
-    changes: list[str] = field(default_factory=list)  # of the command, since the checkpoint
+    # How the command has changed since the checkpoint.
+    changes: list[str] = field(default_factory=list)
     hang_timeout: float | None = None  # seconds; 0 turns the restarts after hangs off
     is_detached: bool = False  # --detach
     has_mirror: bool = False
     has_diloco: bool = False
     wants_advice: bool = False  # the command has no option for a slow network
-    cores: int = 1  # that the workers may use
-    chosen_threads: int = 0  # of a communicator, by GRADFOLD_THREADS
+    cores: int = 1  # number of cores that the workers may use
+    chosen_threads: int = 0  # threads of a communicator, as set by GRADFOLD_THREADS
 
 
 @dataclass
@@ -102,11 +103,13 @@ class Wait:
     """The time for which the job has not passed its furthest step. See `notifications`."""
 
     since: float | None = None  # when a fault has begun to hold the job up
-    advance_time: float | None = None  # of the furthest step; None if the script reports none
+    # Time of the furthest step; None if the script reports no steps.
+    advance_time: float | None = None
     usual_seconds: float = 0.0  # the longest time between two steps without a fault
     disk_time: float = 0.0  # when the disk has last had nothing to do
     has_told_of_disk: bool = False  # the user knows that checkpoints cannot be written
-    notifiers: list[Machine] = field(default_factory=list)  # in the newest view
+    # Machines in the newest view that can notify the user.
+    notifiers: list[Machine] = field(default_factory=list)
     end_notifier: str = ""  # see Attempt
 
 
@@ -134,7 +137,7 @@ class State:
     servers: list[Server] = field(default_factory=list)
 
     now: float = 0.0
-    first_time: float = 0.0  # of the first event
+    first_time: float = 0.0  # time of the first event
     phase: Phase = Phase.JOINING
     phase_time: float = 0.0  # when the phase has begun
     end: End | None = None  # once it is decided
@@ -148,18 +151,18 @@ class State:
     connection: Connection | None = None
     connection_count: int = 0
     connect_time: float = 0.0  # the earliest for the next Connect
-    disk_generation: int = 0  # for which the disk is prepared, or will be
+    disk_generation: int = 0  # the generation for which the disk is prepared, or will be
     preparations: int = 0  # PrepareDisk without an answer
-    reports: list[MachineReport] = field(default_factory=list)  # of the other machines
+    reports: list[MachineReport] = field(default_factory=list)  # reports of the other machines
     mirror_time: float = 0.0  # when a mirror has last copied files
     reports_time: float = 0.0
-    waiting_for: str = ""  # as the log has said last
+    waiting_for: str = ""  # what the launcher waits for, as it was last logged
     said: set[str] = field(default_factory=set)  # topics that are logged once; only for the log
-    has_started_workers: bool = False  # in any attempt of this launcher
+    has_started_workers: bool = False  # this launcher has started workers in any attempt
     has_unapplied_changes: bool = False  # the disk is not yet prepared for Settings.changes
     has_marked_ready: bool = False  # MarkReady was returned
-    has_announced_end: bool = False  # it is decided whether --notify runs for the end
-    actions: list[Action] = field(default_factory=list)  # of the current step
+    has_announced_end: bool = False  # the launcher has decided whether --notify runs for the end
+    actions: list[Action] = field(default_factory=list)  # actions of the current step
 
     @classmethod
     def initial(

@@ -74,8 +74,9 @@ from gradfold._launcher.identity import different_files
 from gradfold._monitoring.history import Cause, CauseKind
 from gradfold._util.exit_status import ExitStatus
 
-_REWRITE_SECONDS = 1.0  # after which an attempt is written again if its key has not changed
-_LAST_SECONDS = 60.0  # for which a success waits for a silent server, to tell the others
+_REWRITE_SECONDS = 1.0  # an attempt is written again if its key has not changed after this time
+# After a success, how long to wait for a silent server to tell the other machines.
+_LAST_SECONDS = 60.0
 _BROKEN_LINK_SECONDS = 15.0  # a shorter outage is only a pause
 # PyTorch calls no hook in a compiled optimizer. A script that runs so long trains in any case.
 _STARTUP_SECONDS = 600.0
@@ -585,7 +586,7 @@ def _broken_link(state: State) -> Cause | None:
 
 def _end(state: State, end: End) -> Phase:
     view, history_recorder = state.view, state.history_recorder
-    if end.is_of_job and state.me.last.is_spare:  # it has no part in the result
+    if end.is_of_job and state.me.last.is_spare:  # a spare machine has no part in the result
         state.actions.append(SaveRecord(replace(state.record, is_spare=False)))
     elif end.phase is Phase.FINISHED:
         log_messages.warn_if_alone(state)
@@ -594,7 +595,8 @@ def _end(state: State, end: End) -> Phase:
         leaves_others_behind = view and not view.attempt.has_ended and not end.is_of_job
         if view and view.is_member(state.me) and leaves_others_behind:
             _end_job_without_restarts(state, view)
-    elif history_recorder.is_interrupted:  # if that has only a symptom so far
+    # The interruption may have only a symptom as its cause so far.
+    elif history_recorder.is_interrupted:
         history_recorder.interrupt(Cause(CauseKind.REFUSAL, end.reason, [], state.now))
     if end.is_final:
         state.actions.append(MarkEnd())

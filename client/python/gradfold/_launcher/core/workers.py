@@ -9,7 +9,8 @@ from gradfold._monitoring.history import Cause, CauseKind
 from gradfold._monitoring.progress import Progress
 
 _RECENT_SECONDS = 60.0  # a subprocess whose exception is older has not ended its worker
-_STALL_SECONDS = 5.0  # from the end of a stalled collective to the exception that it causes
+# Longest time from the end of a stalled collective to the exception that it causes.
+_STALL_SECONDS = 5.0
 _MAX_ERRORS = 100
 
 
@@ -17,15 +18,18 @@ _MAX_ERRORS = 100
 class Workers:
     host: str
     last_loop: int = -1  # the number of the newest checkpointed loop
-    model_bytes: int = 0  # of that loop
-    is_past_loop: bool = False  # that loop has ended
-    failed_final_save: messages.SaveFailed | None = None  # of that loop
-    progress: dict[int, Progress] = field(default_factory=dict)  # by the local rank
-    _errors: list[tuple[str, Cause]] = field(default_factory=list)  # with their ranks
+    model_bytes: int = 0  # size of the model of the newest loop
+    is_past_loop: bool = False  # the newest loop has ended
+    # Set if the final save of the newest loop has failed.
+    failed_final_save: messages.SaveFailed | None = None
+    progress: dict[int, Progress] = field(default_factory=dict)  # progress of each local rank
+    # Errors of the workers, each with its rank.
+    _errors: list[tuple[str, Cause]] = field(default_factory=list)
     _refusal: Cause | None = None
     _signals: dict[tuple[str, int], float] = field(default_factory=dict)  # times by rank and number
     _starts: collections.Counter[tuple[str, str]] = field(default_factory=collections.Counter)
-    _loops: collections.Counter[str] = field(default_factory=collections.Counter)  # by rank
+    # Number of loops that each rank has begun.
+    _loops: collections.Counter[str] = field(default_factory=collections.Counter)
     _last_stall: tuple[str, float] = ("", 0.0)  # for whom a rank has waited, and when
 
     def on_progress(self, local_rank: int, progress: Progress, now: float) -> None:

@@ -18,7 +18,7 @@ from gradfold._util.exit_status import ExitStatus
 from gradfold._util.files import write_atomically
 
 DEFAULT_PORT = 7433
-PLACEHOLDER = "SECRET"  # in logs
+PLACEHOLDER = "SECRET"  # logs show this text in place of the secret
 MIN_SECRET_LENGTH = 22  # 128 bits in Base64
 
 
@@ -78,6 +78,7 @@ class Join:
         if len(secret) < MIN_SECRET_LENGTH:
             secret = known or secrets.token_hex(16)
             path.parent.mkdir(parents=True, exist_ok=True)
-            partial = path.with_name(f"{path.name}.{secrets.token_hex(4)}")  # of this launcher
+            # A temporary name that only this launcher uses.
+            partial = path.with_name(f"{path.name}.{secrets.token_hex(4)}")
             write_atomically(path, secret.encode(), partial)
         return cls(secret, [])

@@ -119,7 +119,8 @@ class MachineServer:
         try:
             with direct.open(f"{self.dashboard}metrics", timeout=_RETRY_SECONDS) as answer:
                 samples = dict(line.rpartition(b" ")[::2] for line in answer)
-            return float(samples[b"gradfoldd_http_requests_total"]) > 1  # this request counts
+            # The count includes this request.
+            return float(samples[b"gradfoldd_http_requests_total"]) > 1
         except (KeyError, OSError, ValueError, http.client.HTTPException):
             return False
 

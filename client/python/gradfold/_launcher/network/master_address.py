@@ -10,9 +10,9 @@ from gradfold._launcher.network.rendezvous import Rendezvous
 
 @dataclasses.dataclass(frozen=True)
 class _Endpoint:
-    host: str  # of --listen, or ""
+    host: str  # the host given with --listen, or ""
     port: int
-    routes: list[Route]  # to the servers
+    routes: list[Route]  # routes to the servers
 
 
 def agree(rendezvous: Rendezvous, listen: str) -> tuple[str, int]:

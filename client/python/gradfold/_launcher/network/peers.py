@@ -33,7 +33,7 @@ _PLACEHOLDER_HINT = f". Replace {PLACEHOLDER} by the secret in the {env.JOIN} of
 @dataclasses.dataclass(frozen=True)
 class _Announcement:
     launcher: str
-    address: str | None  # of the launcher's own server
+    address: str | None  # address of the launcher's own server
     choice: int | None  # the id of its coordinator
 
 
@@ -62,7 +62,7 @@ class Peers:
         self._id = secrets.token_hex(4)
         self._lock = threading.RLock()
         self._links: dict[str, links.Link] = {}
-        self._candidates: dict[str, Server] = {}  # by address; also outdated ones
+        self._candidates: dict[str, Server] = {}  # servers by their address, outdated ones included
         self.choice: int | None = None
         self._explained: set[object] = set()
         self._is_closed = False
@@ -117,7 +117,7 @@ class Peers:
                 self._explained.add((address, type(error)))
                 if isinstance(error, errors.Unauthenticated):
                     logger.warning("the server at %s has another secret than %s", address, env.JOIN)
-                elif self._options.is_on_host:  # whose ports were tried before the start
+                elif self._options.is_on_host:  # the ports of hosts were tried before the start
                     logger.warning("cannot reach the host at %s yet", address)
                 else:
                     logger.warning(

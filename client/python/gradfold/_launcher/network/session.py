@@ -98,7 +98,7 @@ class Session:
         self._changed = threading.Condition()
         self._machine: Machine | None = None
         self._is_published = True
-        self._client: Client  # from Connected on
+        self._client: Client  # is set from the event Connected on
         self._attempt: events.WriteAttempt | None = None
         self._departure: events.Disconnect | None = None
         self._was_silent = False  # the supervisor needs the keys again, even if they are the same
@@ -206,7 +206,7 @@ class Session:
                 self._was_silent = True
                 if is_stranger:
                     time.sleep(_STRANGER_SECONDS)
-            elif not self._departure:  # after which the client is closed
+            elif not self._departure:  # the client is closed after a departure
                 raise
 
 

@@ -69,9 +69,10 @@ class ShardServers:
         self._listen = listen
         self._server = server
         self._rendezvous: Rendezvous
-        self._links: dict[int, links.Link] = {}  # by the rank of the machine
+        self._links: dict[int, links.Link] = {}  # links by the rank of the machine
         self._coordinator: links.Link | None = None
-        self._rates: dict[tuple[str, ...], list[float]] = {}  # by the members, of one measurement
+        # The rates of one measurement, by its members.
+        self._rates: dict[tuple[str, ...], list[float]] = {}
 
     def stop_probing(self) -> None:
         while self._links:

@@ -26,12 +26,12 @@ from gradfold._util.files import state_home
 
 logger = logging.getLogger(__name__)
 
-SECRET_FILE = "secret"  # in the directory of a job, in the default root only
-PREVIOUS = ".previous"  # after the name of a job, for the run that --fresh has set aside
+SECRET_FILE = "secret"  # file in the directory of a job, in the default root only
+PREVIOUS = ".previous"  # suffix of a job's name, for the run that --fresh has set aside
 _NOTABLE_BYTES = 10**9
 _LOCK_FILE = "lock"
 _RECORD_FILE = "machine.json"
-_HISTORY_FILE = "history.json"  # in the directory of a run's first loop
+_HISTORY_FILE = "history.json"  # file in the directory of a run's first loop
 
 
 def default_root() -> Path:

@@ -31,12 +31,13 @@ logger = logging.getLogger(__name__)
 
 LOCK_SECONDS = 30.0  # a worker that needs longer for a snapshot hangs
 _COPY_BYTES = 4 << 20
-_OWN_FILES = "launcher"  # in the place of an attempt's id, for uncommitted copies of snapshots
+_OWN_FILES = "launcher"  # replaces an attempt's id in the paths of uncommitted copies of snapshots
 
 
 def create_snapshots(count: int) -> list[Path]:
     """Returns memory that outlives the workers. /dev/shm would be too small in Docker."""
-    process = Path("/proc/self").resolve()  # in a PID namespace, getpid() may name another
+    # In a PID namespace, getpid() may name a different process.
+    process = Path("/proc/self").resolve()
     return [process / f"fd/{memfd_create('gradfold-snapshot')}" for _ in range(count)]
 
 
@@ -66,7 +67,8 @@ class Disk:
         store = self._store
         shutil.rmtree(store.directory / UNCOMMITTED, ignore_errors=True)
         needed = {store.replay_record(checkpoint) for checkpoint in files.values()}
-        partial = store.directory.glob("generation*/*.partial")  # of gradfold 0.10.0
+        # Gradfold 0.10.0 has left such files.
+        partial = store.directory.glob("generation*/*.partial")
         for path in {*store.replay_records(), *partial} - needed:
             _delete(path)
 

@@ -39,21 +39,23 @@ Reply = Callable[[events.Reply], None]
 _LAST_SCAN_POINT = 1 << 62
 _HAS_PYTORCH = messages.ScanPoint(messages.MIRROR_OPTION, 0)
 _POLL_SECONDS = 0.1
-_HOLD_SECONDS = 2.0  # for which ranks wait at an optimizer step for the other local ranks
-_MANY_TIMEOUTS = 5  # of that wait, in a row
-_REQUEST_SECONDS = 0.001  # that a worker needs to ask its launcher
+_HOLD_SECONDS = 2.0  # how long ranks wait at an optimizer step for the other local ranks
+_MANY_TIMEOUTS = 5  # this many timeouts in a row of the wait for local ranks are unusual
+_REQUEST_SECONDS = 0.001  # time that a worker needs to ask its launcher
 _RETRY_SECONDS = 10.0  # the least time from a second failed copy to the next try
 _REPORT_SECONDS = 15.0  # between two lines about a long copy
 _LOG_SECONDS = 60.0  # between two lines about manifests of --mirror
-_IMPORT_SECONDS = 10.0  # after which a script that saves without PyTorch gets a warning
-_FIRST_STEP_SECONDS = 300.0  # the same for a script with PyTorch that makes no optimizer step
-_LAST_SAVE_SECONDS = 40.0  # without a copy, after a stop. The workers of other machines get 30 s
-_LOSS_SECONDS = 30.0  # in which the supervisor ends an attempt that has lost a machine
+_IMPORT_SECONDS = 10.0  # a script that saves without PyTorch gets a warning after this time
+# A script with PyTorch that makes no optimizer step gets a warning after this time.
+_FIRST_STEP_SECONDS = 300.0
+# After a stop, how long to wait while nothing is copied. The workers of other machines get 30 s.
+_LAST_SAVE_SECONDS = 40.0
+_LOSS_SECONDS = 30.0  # time in which the supervisor ends an attempt that has lost a machine
 
 
 @dataclass(frozen=True)
 class _Offer:
-    steps: list[int] = field(default_factory=list)  # of the machine's scans
+    steps: list[int] = field(default_factory=list)  # the steps at which this machine has scanned
     is_rested: bool = True
     is_last: bool = False  # the machine will make no further scan
     is_stopped: bool = False  # the workers have ended on an order, and the job goes on later
@@ -83,7 +85,7 @@ class Mirrors:
         self.has_pytorch = False  # a worker has imported it
         self.is_stopped = False
         self._shard_servers = shard_servers
-        self._runners: dict[int, _Runner] = {}  # by the loop
+        self._runners: dict[int, _Runner] = {}  # runners by the number of their loop
         self._lock = threading.Lock()
 
     def open_directory(self, path: Path) -> None:
@@ -192,8 +194,8 @@ class _Runner:
         self._changed = threading.Condition()  # guards the two attributes above
         self.work_time = self._report_time = self._start_time = time.monotonic()
         self._log_time = -math.inf
-        self._failures = 0  # of copies, in a row
-        self._rest_time = 0.0  # before which the files in `_frequently_changed` are not copied
+        self._failures = 0  # number of failed copies in a row
+        self._rest_time = 0.0  # the files in `_frequently_changed` are not copied before this time
         self._frequently_changed: set[str] = set()
         self._frequent_changes = 0
         self.copier = threads.start(mirrors.post, "mirror", self._run_copier)

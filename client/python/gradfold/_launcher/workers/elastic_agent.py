@@ -56,11 +56,13 @@ from gradfold.distributed._store import Store
 
 logger = logging.getLogger(__name__)
 
-_SAVE_SECONDS = 30  # from a signal from outside to SIGKILL, as under torchrun
-_RESTART_SECONDS = 5  # the same before a restart. Lightning catches SIGTERM, and awaits dead ranks
-_IDLE_BYTES = 30_000  # that an idle process may write to its log in that time
+_SAVE_SECONDS = 30  # time from an external signal to SIGKILL, as under torchrun
+# Time from SIGTERM to SIGKILL before a restart. Lightning catches SIGTERM, and waits for dead
+# ranks.
+_RESTART_SECONDS = 5
+_IDLE_BYTES = 30_000  # a process that writes at most this much to its log during the wait is idle
 _HAS_HASH_SEED = os.environ.get("PYTHONHASHSEED", "").isdecimal()  # the user's
-_CONNECT_SECONDS = 5.0  # of one try
+_CONNECT_SECONDS = 5.0  # timeout of one attempt to connect
 _POLL_SECONDS = 0.05  # a signal that another thread gets does not wake the main thread
 _REPETITION_SECONDS = 0.5  # within which two SIGINTs count as one
 _MONITOR_SECONDS = 0.1  # torchrun hears of a stop only when it checks its workers
@@ -73,7 +75,8 @@ class _Launch:
     stop: threading.Event = dataclasses.field(default_factory=threading.Event)
     stop_signal: int = signal.SIGTERM
     is_stopped_from_outside: bool = False
-    workers: list[int] = dataclasses.field(default_factory=list)  # their ids, once they end
+    # Process ids of the workers, once they end.
+    workers: list[int] = dataclasses.field(default_factory=list)
     have_exited_with_0: bool = False  # all workers, after the order to stop
     client: Client | None = None
     mirrors: Mirrors | None = None
@@ -119,7 +122,8 @@ class ElasticAgent:
         self._handler: _RendezvousHandler
         elastic.rendezvous_handler_registry.register("gradfold", lambda _: self._handler)
         self._lifeline_path, self._repair = lifeline_path, repair
-        self._mark = f"{messages.VARIABLE}={inbox.variable}"  # of all processes of the workers
+        # Environment entry that all processes of the workers have.
+        self._mark = f"{messages.VARIABLE}={inbox.variable}"
         world.begin()
         internals.take_over_from_torchrun(self._on_signal, self._stop_workers)
         os.environ.pop("TORCH_ELASTIC_WORKER_IDENTICAL", None)  # machines may have other sizes
@@ -153,7 +157,7 @@ class ElasticAgent:
         assert launch
         launch.stop_signal, launch.is_stopped_from_outside = action.signal, action.is_from_outside
         launch.stop.set()
-        if launch.client:  # which ends a wait for a server that does not answer
+        if launch.client:  # closing the client ends a wait for a server that does not answer
             threads.start(self._post, "stop", launch.client.close)
 
     def ask_mirror(self, action: events.AskMirror) -> None:
@@ -173,7 +177,8 @@ class ElasticAgent:
             except queue.Empty:
                 continue
             ended = self._run(launch, supervisor)
-            if lost := self._run_log.replace_closed_output():  # which may explain a failure
+            # A closed output may explain a failure.
+            if lost := self._run_log.replace_closed_output():
                 self._post(lost)
             self._inbox.post_after_messages(ended)
 
@@ -284,7 +289,7 @@ class ElasticAgent:
             self._on_signal(error.sigval, None)
             return events.WorkersEnded()
         except Exception as error:
-            if launch.stop.is_set():  # and so the client is closed
+            if launch.stop.is_set():  # the stop has closed the client
                 return events.WorkersEnded()
             has_peers = self._options.nnodes.max > 1 and not self._options.server
             silence = session.silence_of(error, has_peers)

@@ -80,7 +80,7 @@ def written_bytes(processes: Iterable[int]) -> int:
 
 def send(processes: Iterable[int], number: int) -> None:
     for process_id in processes:
-        with contextlib.suppress(OSError):  # it has ended, or belongs to another user
+        with contextlib.suppress(OSError):  # the process has ended, or belongs to a different user
             os.kill(process_id, number)
 
 

@@ -19,7 +19,7 @@ _TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 _FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)  # faulthandler's format
 _LIBRARY = re.compile(r"/lib(64)?/python|/(site|dist)-packages/|/_?gradfold(_startup)?/|^<")
 _ANSWER_SECONDS = 0.5
-_MAX_PROCESSES, _MAX_STACKS = 64, 5  # of a rank
+_MAX_PROCESSES, _MAX_STACKS = 64, 5  # most processes and stack traces of a rank
 _MAX_INNER_FRAMES, _MAX_OWN_FRAMES = 4, 5
 
 
@@ -28,7 +28,7 @@ class _Process(NamedTuple):
     name: str
     state: str  # R runs, S sleeps, D waits for a disk, T and t are stopped, Z has ended
     parent: int
-    cpu_seconds: float  # with that of children that have ended
+    cpu_seconds: float  # CPU time, including that of children that have ended
 
     @classmethod
     def read(cls, process_id: int) -> "_Process":
@@ -43,7 +43,8 @@ class WorkerProcesses:
 
     def __init__(self) -> None:
         self._ranks: dict[int, tuple[str, int]] = {}  # the attempt and the rank, by the process
-        self._own_bytes = collections.Counter[int]()  # of the stacks, by the rank. They are no work
+        # Bytes that each rank wrote for stack traces, which are no sign of work.
+        self._own_bytes = collections.Counter[int]()
 
     def sample(self, action: events.SampleWorkers) -> events.WorkersSampled:
         usages = {}
@@ -71,7 +72,7 @@ class WorkerProcesses:
             return {}
         children = collections.defaultdict(list)
         for name in filter(str.isdecimal, os.listdir("/proc")):
-            with contextlib.suppress(OSError, IndexError):  # it has just ended
+            with contextlib.suppress(OSError, IndexError):  # the process has just ended
                 process = _Process.read(int(name))
                 children[process.parent].append(process)
         workers = children[os.getpid()]
