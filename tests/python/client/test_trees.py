@@ -1,6 +1,8 @@
 """Gradients as frameworks make them: trees, any names, scalars, strides and foreign arrays."""
 
 import collections
+import dataclasses
+import functools
 import pickle
 
 import numpy as np
@@ -8,7 +10,7 @@ import pytest
 
 import gradfold
 from gradfold import Node
-from gradfold._client import arrays
+from gradfold._client import arrays, dtypes, ffi
 
 W = np.arange(6, dtype=np.float32).reshape(2, 3)
 Dense = collections.namedtuple("Dense", ["kernel", "bias"])
@@ -85,6 +87,7 @@ def test_scalars_are_summed_in_the_dtype_of_their_node(client, name):
     client.push(job, 0, 0, 0, {"bias": W.sum(), "count": np.int32(1), "loss": 0.25})
     _, sums = client.push_pull(job, 0, 0, 1, {"bias": 0.5, "count": 2, "loss": 1})
     assert sums.arrays == {"bias": 15.5, "count": 3, "loss": 1.25}
+    assert [type(number) for number in sums.arrays.values()] == [float, int, float]
 
 
 class WithArrayMethod:
@@ -148,6 +151,56 @@ def test_arrays_of_frameworks_are_summed_also_in_bfloat16(client, name, module):
             assert [array.tolist() for array in result["full"]] == expected
             assert [array.tolist() for array in result["half"]] == expected
             assert all(array.dtype == half.dtype for array in result["half"])
+            assert {type(array) for array in result["full"] + result["half"]} == {type(full)}
+
+
+@pytest.mark.parametrize("module", ["numpy", "torch", "jax.numpy", "mlx.core"])
+@pytest.mark.parametrize("dtype", ["float16", "float32", "int32"])
+def test_a_sum_has_the_type_that_was_pushed(client, name, module, dtype):
+    library = pytest.importorskip(module)
+    pushed = library.asarray(W.astype(dtype))
+    job = client.create_job(name, [Node("w", W.shape, dtype), Node("other", W.shape)], 1)
+    _, sums = client.push_pull(job, 0, 0, 0, {"w": pushed, "other": W})
+    for result in (sums, client.pull(name, 0), client.pull(name, 0, ["other", "w"])):
+        assert (type(result["w"]), result["w"].dtype) == (type(pushed), pushed.dtype)
+        assert result["w"].tolist() == W.tolist() and type(result["other"]) is np.ndarray
+    into = {"w": np.empty(W.shape, dtype)}
+    assert client.pull(job, 0, into)["w"] is into["w"]
+    assert type(client.push_pull(job, 1, 0, 0, into)[1]["w"]) is np.ndarray
+
+
+def test_a_sum_has_the_dtype_of_its_node_in_the_library_that_was_pushed(client, name):
+    torch = pytest.importorskip("torch")
+    job = client.create_job(name, {"w": W}, 1)
+    _, sums = client.push_pull(job, 0, 0, 0, {"w": torch.tensor(W, dtype=torch.bfloat16)})
+    assert sums["w"].dtype == torch.float32 and sums["w"].tolist() == W.tolist()
+
+
+def test_a_sum_is_not_rounded_to_fit_into_jax(client, name):
+    jnp = pytest.importorskip("jax.numpy")
+    job = client.create_job(name, [Node("w", (), "f64")], 1)
+    client.push(job, 0, 0, 0, {"w": 2.0**-40})
+    assert client.push_pull(job, 0, 0, 1, {"w": jnp.float32(1)})[1]["w"].item() == 1 + 2.0**-40
+
+
+def test_a_container_of_jax_is_a_tree(client, name):
+    jax = pytest.importorskip("jax")
+
+    @functools.partial(jax.tree_util.register_dataclass, data_fields=["w"], meta_fields=[])
+    @dataclasses.dataclass
+    class Layer:
+        w: object
+
+    job = client.create_job(name, Layer(jax.ShapeDtypeStruct(W.shape, W.dtype)), 1)
+    _, sums = client.push_pull(job, 0, 0, 0, Layer(jax.numpy.asarray(W)))
+    assert job.nodes == (Node("w", W.shape),)
+    assert isinstance(sums.arrays.w, jax.Array) and sums.arrays.w.tolist() == W.tolist()
+
+
+def test_the_table_has_each_dtype_of_the_library():
+    assert list(dtypes.DTYPES) == list(ffi.CODES)
+    for dtype, code in ffi.CODES.items():
+        assert arrays.bytes_of((5000,), dtype) == ffi.lib.gf_dtype_bytes(code, 5000), dtype
 
 
 @pytest.mark.parametrize("dtype", ["f16", "f32", "f64"])
@@ -156,5 +209,5 @@ def test_a_number_is_rounded_as_by_a_cast_in_the_default_mode(dtype):
     numbers = np.ldexp(random.integers(-(2**26), 2**26, 5000), random.integers(-180, 110, 5000))
     for number in [*numbers.tolist(), 0.1, -0.0, 5e-324, 65519.9, 65520, 2049, 2051, np.inf]:
         with np.errstate(over="ignore"):
-            cast = np.asarray(number, arrays.NUMPY[dtype])
+            cast = np.asarray(number, dtypes.NUMPY[dtype])
         assert arrays.nearest(number, dtype).tobytes() == cast.tobytes(), number

@@ -7,26 +7,17 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from gradfold._client.ffi import CODES, NO_TIMEOUT, Struct
+from gradfold._client import leaves
+from gradfold._client.dtypes import DTYPES, NAME_OF_NUMPY, NUMPY, QUANTIZED
+from gradfold._client.ffi import NO_TIMEOUT, Struct
 from gradfold._client.guard import Owned
-from gradfold._client.quantization import FORMATS, Quantized
-from gradfold._client.trees import Bfloat16, bfloat16_of
+from gradfold._client.leaves import LeafType
+from gradfold._client.quantization import Quantized
 
 Key = int | str  # the id or the name of a node
 
 Array = NDArray[Any] | Quantized
 
-NAMES = {code: name for name, code in CODES.items()}
-# NumPy 1.21 cannot evaluate the subscript of np.dtype.
-NUMPY: dict[str, "np.dtype[np.generic]"] = {  # NumPy has no bfloat16: uint16 holds its bits
-    "f32": np.dtype(np.float32),
-    "f64": np.dtype(np.float64),
-    "f16": np.dtype(np.float16),
-    "bf16": np.dtype(np.uint16),
-    "i32": np.dtype(np.int32),
-    "i64": np.dtype(np.int64),
-}
-_OF_NUMPY = {dtype: name for name, dtype in NUMPY.items()}
 _TYPESTRS = {name: dtype.str for name, dtype in NUMPY.items()}
 
 
@@ -44,12 +35,12 @@ def dtype_name(dtype: Any, what: str, may_be_bits: bool = False) -> str:
     Raises:
         TypeError: The server cannot add this dtype.
     """
-    if isinstance(dtype, str) and dtype in CODES:
+    if isinstance(dtype, str) and dtype in DTYPES:
         return dtype
-    if own_bfloat16(dtype) is not None:
+    if leaves.library_of_bfloat16(dtype):
         return "bf16"
     numpy_dtype = np.dtype(dtype)
-    name = _OF_NUMPY.get(numpy_dtype)
+    name = NAME_OF_NUMPY.get(numpy_dtype)
     if name == "bf16" and not may_be_bits:
         raise TypeError(
             f"{what}: gradfold cannot add uint16. Convert integers to int32. "
@@ -58,14 +49,28 @@ def dtype_name(dtype: Any, what: str, may_be_bits: bool = False) -> str:
     if name is None:
         raise TypeError(
             f"{what}: gradfold does not support dtype {numpy_dtype}; it supports "
-            f"{', '.join(CODES)} (blocks by gradfold.quantize())"
+            f"{', '.join(DTYPES)} (blocks by gradfold.quantize())"
         )
     return name
 
 
-def own_bfloat16(dtype: Any) -> Bfloat16 | None:
-    """Like `bfloat16_of()`, and also takes a scalar type, such as `jax.numpy.bfloat16`."""
-    return bfloat16_of(np.dtype(dtype) if isinstance(dtype, type) else dtype)
+def dtype_of_leaf(array: Array, leaf_type: LeafType, what: str, may_be_bits: bool = False) -> str:
+    """Like `dtype_name()`, for a result of `leaves.to_numpy()`."""
+    if leaf_type.detail not in ("", "bfloat16"):
+        raise TypeError(f"{what}: gradfold cannot add {leaf_type.detail}")
+    return dtype_name(array.dtype, what, may_be_bits or bool(leaf_type.detail))
+
+
+def with_dtype_of_node(leaf: Any, dtype: str) -> Any:
+    """Gives a Python number the dtype of its node, if it fits. Returns other leaves as they are."""
+    if type(leaf) not in (int, float) or not DTYPES[dtype].is_in_numpy:
+        return leaf
+    if DTYPES[dtype].mantissa_bits:
+        return nearest(leaf, dtype)
+    limit = 1 << (DTYPES[dtype].bits - 1)
+    if type(leaf) is int and -limit <= leaf < limit:
+        return np.asarray(leaf, NUMPY[dtype])
+    return leaf
 
 
 def unsigned(what: str, value: int, bits: int) -> int:
@@ -84,15 +89,17 @@ def milliseconds(seconds: float | None, default: int = 0) -> int:
 
 
 def empty(shape: tuple[int, ...], dtype: str) -> Array:
-    return Quantized(shape, dtype=dtype) if dtype in FORMATS else np.empty(shape, NUMPY[dtype])
+    return Quantized(shape, dtype=dtype) if dtype in QUANTIZED else np.empty(shape, NUMPY[dtype])
 
 
 def nearest(number: float, dtype: str) -> Array:
-    """Rounds to "f16", "f32" or "f64". Unlike a cast, it ignores the floating-point mode."""
-    kind = np.dtype(NUMPY[dtype])
+    """Rounds to a float of NumPy. Unlike a cast, it ignores the floating-point mode."""
+    kind = NUMPY[dtype]
     if number == 0 or not math.isfinite(number):
         return np.asarray(number, kind)
-    stored_bits, smallest = {"f16": (10, -24), "f32": (23, -149), "f64": (52, -1074)}[dtype]
+    stored_bits = DTYPES[dtype].mantissa_bits
+    exponent_bits = DTYPES[dtype].bits - 1 - stored_bits
+    smallest = 2 - (1 << (exponent_bits - 1)) - stored_bits  # the smallest float is 2**smallest
     size = abs(Fraction(number))  # its denominator is a power of two
     exponent = size.numerator.bit_length() - size.denominator.bit_length()
     last_place = max(exponent - stored_bits, smallest)
@@ -103,7 +110,7 @@ def nearest(number: float, dtype: str) -> Array:
 
 
 def bytes_of(shape: tuple[int, ...], dtype: str) -> int:
-    if dtype in FORMATS:
+    if dtype in QUANTIZED:
         return Quantized.bytes_of(shape, dtype)
     return math.prod(shape) * NUMPY[dtype].itemsize
 
@@ -154,7 +161,7 @@ def lent_array(
     owner: Owned, address: int, shape: tuple[int, ...], dtype: str, readonly: bool
 ) -> Array:
     """An array in memory of the library."""
-    if dtype in FORMATS:
+    if dtype in QUANTIZED:
         bytes_ = (Quantized.bytes_of(shape, dtype),)
         memory = np.asarray(Lent(owner, address, bytes_, "|u1", readonly))
         return Quantized(shape, memory, dtype)

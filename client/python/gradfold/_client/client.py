@@ -1,5 +1,6 @@
 """The client: connects, creates jobs, pushes and pulls."""
 
+import collections
 import contextlib
 import dataclasses
 import functools
@@ -17,7 +18,7 @@ from numpy.typing import DTypeLike
 
 from gradfold import errors
 from gradfold._client import arrays as arrays_module
-from gradfold._client import interrupt, transfer
+from gradfold._client import interrupt, leaves, transfer
 from gradfold._client import job as job_module
 from gradfold._client.arrays import JobAndPart, Key, milliseconds, unsigned
 from gradfold._client.async_pushes import AsyncPushes
@@ -26,8 +27,9 @@ from gradfold._client.guard import Guard, Owned
 from gradfold._client.job import Job, Node, Part
 from gradfold._client.kv import KEYS_PART, Values, key_bytes, put_result, read_result
 from gradfold._client.operation import Operation, Result, Submission
+from gradfold._client.sum_types import SumTypes
 from gradfold._client.transfer import NO_SCALARS, Pull, PullResult, Push, PushResult, Scalars
-from gradfold._client.trees import Bfloat16, Structure, Tree
+from gradfold._client.trees import Structure, Tree
 from gradfold._util import env
 from gradfold._util.log import printable
 
@@ -187,7 +189,7 @@ class Client:
         self.address = address
         self._jobs: dict[Part, Job] = {}
         self._layouts = transfer.Layouts()
-        self._bfloat16: dict[bytes, Bfloat16] = {}  # by job: what the program gets for uint16
+        self._sum_types = collections.defaultdict[Part, SumTypes](SumTypes)
         self._writer = threading.local()  # a writer of keys makes one put at a time
         strings = {"name": name, "token": token, "ca_file": ca, "cert_file": cert, "key_file": key}
         slot = ffi.new("gf_client **")
@@ -371,9 +373,6 @@ class Client:
         """
         nodes, tree = job_module.nodes_of(nodes)
         job, part = _place(Part(name) if isinstance(name, str) else name)
-        for node in nodes:
-            if node._bfloat16 is not None:
-                self._bfloat16[job] = node._bfloat16
         spec = lib.gf_spec_new(job, unsigned("world_size", world_size, 32))
         if not spec:
             raise errors.NoMemory("cannot create a spec: out of memory")
@@ -397,7 +396,10 @@ class Client:
             self._call(lib.gf_job_create, spec, timeout=timeout, results=[created, handle])
         finally:
             lib.gf_spec_free(spec)
-        return self._remember(handle[0], JobAndPart(job, part), nodes, tree, created[0])
+        known = self._remember(handle[0], JobAndPart(job, part), nodes, tree, created[0])
+        libraries = {i: node._library for i, node in enumerate(nodes) if node._library}
+        self._sum_types[known.part].update(libraries, nodes)
+        return known
 
     def describe(self, job: AnyJob, timeout: float | None = None) -> Job:
         """Returns the current state of a job, or of one of its parts.
@@ -430,7 +432,9 @@ class Client:
             lib.gf_job_free(handle)
         before = self._jobs.get(job.part)
         if nodes is None and before is not None and before.nodes == job.nodes:
-            tree = before._tree  # the server does not know it
+            tree = before._tree  # the server does not know the tree
+        if before is not None and before.nodes != job.nodes:
+            self._sum_types.pop(job.part, None)
         job = self._jobs[job.part] = dataclasses.replace(job, _tree=tree)
         return job
 
@@ -453,6 +457,7 @@ class Client:
         for part in list(self._jobs):
             if target in (part, part.job):
                 self._jobs.pop(part, None)
+                self._sum_types.pop(part, None)
         place = _place(target)
         self._call(lib.gf_job_delete, *place, timeout=timeout)
 
@@ -559,7 +564,7 @@ class Client:
             worker: Number of this worker, from 0 to world_size - 1.
             sequence: Number of this push. Each push of a worker in a round needs another number. If
                 a push is repeated with the same number, the server counts it once.
-            tensors: A tree of dicts, lists and named tuples, such as {name or id of a node: array};
+            tensors: A tree of dicts, lists, tuples and pytrees, such as {name or id: array};
                 or a list of (name or id, array) pairs. An array may be one of NumPy, JAX, PyTorch
                 or MLX on the CPU, or a number; None is left out. It must have the shape of its
                 node, and must not change during the call. Only a strided array is copied.
@@ -606,9 +611,9 @@ class Client:
             into: A tree of NumPy arrays for the sums, such as {name or id of a node: array}. They
                 must be C-contiguous and have the dtype and size of their nodes. Or a list of names
                 and ids, for a dict of new arrays. Or None for new arrays of all nodes: in the
-                structure that `create_job()` got, or else by their names. New arrays are NumPy's.
-                Those for "bf16" have the bfloat16 of ml_dtypes (JAX), PyTorch or MLX if this client
-                has used it in `create_job()` or a push of the job, and else uint16 with the bits.
+                structure that `create_job()` got, or else by their names. A new array has the
+                type that this client has last pushed to its node, or has given to `create_job()`.
+                Otherwise it is a NumPy array, for "bf16" of uint16 with the bits.
             wait: False raises DeadlineExceeded at once if the sums are not complete.
             timeout: Seconds until DeadlineExceeded is raised. By default, the client's
                 `call_timeout`.
@@ -780,7 +785,7 @@ class Client:
         """Pulls sums without a copy: `with client.pull_view("job", 3) as sums:`.
 
         The arrays are read-only and show memory of the server. If the client and the server do not
-        share memory, the arrays are copies.
+        share memory, the arrays are copies. Sums of PyTorch, JAX and MLX may be copies, too.
 
         The server keeps the memory until the end of the `with` block, or longer if an array is
         still in use. A client can have 64 views at a time. A forked child that reads memory of the
@@ -818,7 +823,7 @@ class Client:
         shape = tuple(map(int, shape)) if isinstance(shape, Iterable) else (int(shape),)
         if any(n < 0 for n in shape):
             raise ValueError(f"cannot make a buffer: the shape {shape} has a negative dimension")
-        bfloat16 = arrays_module.own_bfloat16(dtype)
+        given_dtype = dtype
         dtype = arrays_module.dtype_name(dtype, "cannot make a buffer", may_be_bits=True)
         nbytes = arrays_module.bytes_of(shape, dtype)
         if nbytes == 0:
@@ -829,9 +834,9 @@ class Client:
             self._run(lib.gf_buffer_new, unsigned("bytes", nbytes, 64), slot)
             address = address_of(lib.gf_buffer_data(owner.handle))
             array = arrays_module.lent_array(owner, address, shape, dtype, readonly=False)
-        if bfloat16 is None or bfloat16.dtype is None:  # another library might copy the memory
-            return array
-        return bfloat16.from_bits(array)
+        if leaves.library_of_bfloat16(given_dtype) == "numpy":  # other libraries might copy
+            return arrays_module.memory_of(array).view(given_dtype)
+        return array
 
     def is_stale(self, array: Any) -> bool:
         """Returns True if a new array of `buffer()` would be faster than this one: the connection
@@ -1065,13 +1070,13 @@ class Client:
         timeout: float | None,
     ) -> Push:
         place = _place(job)
-        leaves, structure = transfer.flatten_tensors(tensors)
+        arrays, structure = transfer.flatten_tensors(tensors)
         known = self._job(job, timeout)
         push = Push(
             place,
             known.job_id,
             self._layouts.get(known, structure),
-            leaves,
+            arrays,
             round,
             worker,
             sequence,
@@ -1081,8 +1086,7 @@ class Client:
             weight,
             timeout,
         )
-        if push.bfloat16 is not None:  # such a program would take uint16 for integers
-            self._bfloat16[place.job] = push.bfloat16
+        self._sum_types[known.part].update(push.libraries, known.nodes)
         return push
 
     def _pull(
@@ -1097,16 +1101,16 @@ class Client:
     ) -> Pull:
         """push: the one that is sent together with the pull"""
         place, targets = _place(job), None
+        known = self._job(job, timeout)
         if into is None and push and push.layout.is_whole_job:
             job_id, layout = push.job_id, push.layout
         else:
-            known = self._job(job, timeout)
             structure = known._structure
             if into is not None:
                 targets, structure = transfer.flatten_into(into)
             job_id, layout = known.job_id, self._layouts.get(known, structure)
-        bfloat16 = self._bfloat16.get(place.job)
-        return Pull(place, job_id, layout, targets, bfloat16, round, wait, view, timeout)
+        libraries = self._sum_types[known.part].libraries
+        return Pull(place, job_id, layout, targets, libraries, round, wait, view, timeout)
 
     @staticmethod
     def _wait(operation: Operation[Result]) -> Result:

@@ -12,19 +12,15 @@ from numpy.typing import NDArray
 
 from gradfold import errors
 from gradfold._client import arrays, interrupt, leaves, state_trees, trees
-from gradfold._client.arrays import NUMPY, unsigned
+from gradfold._client.arrays import unsigned
 from gradfold._client.client import Client
-from gradfold._client.ffi import CODES, CData, Struct, ffi, lib, to_str
+from gradfold._client.dtypes import DTYPES, NAME_OF_NUMPY, NUMPY
+from gradfold._client.ffi import CODES, NAMES, CData, Struct, ffi, lib, to_str
 from gradfold._client.leaves import LeafType
 from gradfold._client.trees import Path, Tree, path_text
 
 logger = logging.getLogger("gradfold.elastic")
 logger.setLevel(logging.INFO)  # a worker has few lines, and its owner needs them
-
-_NAMES = {code: name for name, code in CODES.items()}
-_CODES_OF_NUMPY = {
-    np.dtype(NUMPY[name]): CODES[name] for name in ("f16", "f32", "f64", "i32", "i64")
-}
 
 
 def _c_arrays(entries: list[dict[str, Any]]) -> tuple[CData, object]:
@@ -48,7 +44,7 @@ def _memory_of(array: NDArray[Any]) -> CData:
 
 def _array_of(entry: CData) -> NDArray[Any]:
     """Returns an array in the memory of a gf_array."""
-    dtype = np.dtype(NUMPY[_NAMES[entry.dtype]] if entry.dtype else to_str(entry.typestr))
+    dtype = np.dtype(NUMPY[NAMES[entry.dtype]] if entry.dtype else to_str(entry.typestr))
     shape = tuple(entry.shape[0 : entry.ndim])
     if not entry.dtype and dtype.itemsize != entry.item_bytes:
         raise ValueError(f"the checkpoint has a wrong type for {to_str(entry.name)!r}")
@@ -80,15 +76,17 @@ class _Callbacks:
         saved = state_trees.SavedState(self._state)
         entries = []
         for name, array in saved.arrays.items():
-            is_bfloat16 = name in saved.are_bfloat16
-            code = CODES["bf16"] if is_bfloat16 else _CODES_OF_NUMPY.get(array.dtype, 0)
+            dtype = NAME_OF_NUMPY.get(array.dtype)
+            code = 0  # only `typestr` describes a dtype that the server cannot add
+            if dtype and (DTYPES[dtype].is_in_numpy or name in saved.are_bfloat16):
+                code = CODES[dtype]
             entries.append(
                 _fields_of(name, array.shape, code)
                 | {"data": _memory_of(array)}
                 | {"typestr": array.dtype.str.encode(), "item_bytes": array.itemsize}
             )
         c_arrays, borrowed = _c_arrays(entries)
-        outline = ffi.new("char[]", saved.outline.encode())
+        outline = ffi.new("char[]", saved.definition.encode())
         out.arrays, out.n_arrays, out.outline = c_arrays, len(entries), outline
         self.lent = c_arrays, borrowed, outline
         return True
@@ -133,10 +131,44 @@ def _convert(leaf: Any, what: str) -> tuple[NDArray[Any], LeafType, str]:
     converted = leaves.to_numpy(leaf)
     if converted is None:
         raise TypeError(f"{what}: expected an array, not {type(leaf).__name__}")
-    array, leaf_type = converted
-    if leaf_type.detail not in ("", "bfloat16"):
-        raise TypeError(f"{what}: gradfold cannot add {leaf_type.detail}")
-    return array, leaf_type, arrays.dtype_name(array.dtype, what, bool(leaf_type.detail))
+    return *converted, arrays.dtype_of_leaf(*converted, what)
+
+
+class ElasticCheckpoint(NamedTuple):
+    """The result of `read_checkpoint()`.
+
+    Attributes:
+        step: The number of steps that the state has done.
+        arrays: Each array of the state, by its path joined with dots, such as "model.weight".
+            NumPy has no bfloat16, so such an array has the bits as uint16.
+    """
+
+    step: int
+    arrays: dict[str, NDArray[Any]]
+
+
+def read_checkpoint(client: Client, job: str) -> ElasticCheckpoint:
+    """Reads the newest checkpoint of an elastic job, without joining the job.
+
+    Args:
+        client: Its `call_timeout` limits each request.
+        job: The name of the job.
+
+    Returns:
+        The step, and the arrays that `gradfold export` would write.
+
+    Raises:
+        NotFound: There is no such job, or it has no checkpoint.
+    """
+    slot = ffi.new("gf_checkpoint **")
+    try:
+        client._run(lib.gf_checkpoint_read, job.encode(), slot)
+        state = slot[0].state
+        entries = state.arrays[0 : state.n_arrays] if state.n_arrays else []
+        copies = {to_str(entry.name): _array_of(entry).copy() for entry in entries}
+        return ElasticCheckpoint(slot[0].step, copies)
+    finally:
+        lib.gf_checkpoint_free(slot[0])
 
 
 class ElasticLoop:
@@ -196,12 +228,11 @@ class ElasticLoop:
         self._close = lib.gf_loop_close  # `lib` is gone at the interpreter's exit
         self._callbacks = _Callbacks(state)
         self._is_in_step = False
-        self._rebuild = state_trees.rebuilder(like)
+        like_leaves, self._structure = trees.flatten(like)
         self._gradients = []
-        for path, leaf in state_trees.leaves_by_path(like):
-            if leaf is not None:
-                array, leaf_type, dtype = _convert(leaf, f"cannot use like{path_text(path)}")
-                self._gradients.append(_Gradient(path, array.shape, dtype, leaf_type, leaf))
+        for path, leaf in zip(trees.paths(self._structure), like_leaves):
+            array, leaf_type, dtype = _convert(leaf, f"cannot use like{path_text(path)}")
+            self._gradients.append(_Gradient(path, array.shape, dtype, leaf_type, leaf))
         names = trees.node_names(gradient.path or ("gradient",) for gradient in self._gradients)
         gradients, borrowed = _c_arrays(
             [
@@ -307,7 +338,9 @@ class ElasticLoop:
         self._call(lib.gf_loop_push, unsigned("index", index, 32), pointers, number, weight)
 
     def _arrays_of(self, gradients: Tree) -> list[NDArray[Any] | None]:
-        given = dict(state_trees.leaves_by_path(gradients))
+        given_leaves, structure = trees.flatten(gradients)
+        given: dict[Path, Any] = dict.fromkeys(trees.paths(structure, with_none=True))
+        given.update(zip(trees.paths(structure), given_leaves))
         found: list[NDArray[Any] | None] = []
         for path, shape, dtype, _, _ in self._gradients:
             leaf = given.get(path)
@@ -321,9 +354,7 @@ class ElasticLoop:
                 found.append(None)
                 continue
             what = f"cannot push gradients{path_text(path)}"
-            if type(leaf) in (int, float) and dtype in ("f16", "f32", "f64"):
-                leaf = arrays.nearest(leaf, dtype)
-            array, _, own_dtype = _convert(leaf, what)
+            array, _, own_dtype = _convert(arrays.with_dtype_of_node(leaf, dtype), what)
             if array.shape != shape:
                 raise errors.ShapeMismatch(f"{what}: it has the shape {array.shape}, not {shape}")
             if own_dtype != dtype:
@@ -346,10 +377,11 @@ class ElasticLoop:
         means = [np.empty(gradient.shape, NUMPY[gradient.dtype]) for gradient in self._gradients]
         memories = [_memory_of(mean) for mean in means]
         self._call(lib.gf_loop_mean, ffi.new("void *[]", memories))
-        return self._rebuild(
+        converted = [
             leaves.from_numpy(mean, gradient.leaf_type, beside=gradient.leaf)
             for mean, gradient in zip(means, self._gradients)
-        )
+        ]
+        return trees.unflatten(self._structure, converted)
 
     def loss(self) -> float | None:
         """Returns the weighted mean of the step's losses, which is the same for all workers.

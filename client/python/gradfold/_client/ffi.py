@@ -96,6 +96,7 @@ CODES: dict[str, int] = {  # "f32": GF_F32, and so on
     name.removeprefix("GF_").lower(): code
     for code, name in sorted(ffi.typeof("gf_dtype").elements.items())
 }
+NAMES = {code: name for name, code in CODES.items()}
 ROUND_STATES = {
     lib.GF_ROUND_OPEN: "open",
     lib.GF_ROUND_CLOSING: "closing",

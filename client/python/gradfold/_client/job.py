@@ -1,18 +1,18 @@
 """Jobs, their nodes and their rounds."""
 
 import functools
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
 
 from gradfold import errors
-from gradfold._client import trees
-from gradfold._client.arrays import NAMES, JobAndPart, dtype_name, own_bfloat16, unsigned
-from gradfold._client.ffi import CODES, ROUND_STATES, CData, ffi, lib, to_str
+from gradfold._client import leaves, trees
+from gradfold._client.arrays import JobAndPart, dtype_name, dtype_of_leaf, unsigned
+from gradfold._client.ffi import CODES, NAMES, ROUND_STATES, CData, ffi, lib, to_str
 from gradfold._client.quantization import Quantized
-from gradfold._client.trees import Bfloat16, Structure, Tree
+from gradfold._client.trees import Structure, Tree
 
 
 @dataclass(frozen=True)
@@ -52,14 +52,15 @@ class Node:
     requires_grad: bool = True
     expected: int = 0
     auxiliary: bool = field(default=False, compare=False)  # always False after describe()
-    _bfloat16: Bfloat16 | None = field(default=None, init=False, compare=False, repr=False)
+    # The `LeafType.library` of the array or the bfloat16 that the node was made from
+    _library: str | None = field(default=None, init=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "shape", tuple(int(n) for n in self.shape))
         given = self.dtype
         object.__setattr__(self, "dtype", dtype_name(given, f"node {self.name!r}"))
         if self.dtype == "bf16":
-            object.__setattr__(self, "_bfloat16", own_bfloat16(given))
+            object.__setattr__(self, "_library", leaves.library_of_bfloat16(given))
         if any(n < 0 for n in self.shape):
             raise ValueError(f"node {self.name!r}: the shape {self.shape} has a negative dimension")
 
@@ -88,8 +89,8 @@ class Job:
     """The state of a job at the time of the call. `Client.create_job()` explains the fields.
 
     Attributes:
-        job_id: A random number, or 0 from a server of release 0.11. If the job is deleted and
-            re-created, it has another one. Pushes and pulls with this `Job` then raise NotFound.
+        job_id: A random number. If the job is deleted and re-created, it has a different id. Pushes
+            and pulls with this `Job` then raise NotFound.
     """
 
     part: Part
@@ -113,7 +114,7 @@ class Job:
     def _structure(self) -> Structure:
         """The structure of the sums of all nodes."""
         keys = tuple(node.name or i for i, node in enumerate(self.nodes))
-        return self._tree or Structure(dict, keys)
+        return self._tree or Structure(keys)
 
     @functools.cached_property
     def _ids(self) -> dict[str, int]:
@@ -160,9 +161,9 @@ _POLICIES = {
 def nodes_of(nodes: Tree) -> tuple[tuple[Node, ...], Structure | None]:
     """Returns a node for each leaf of a tree, and its structure. A list of nodes stays as it is."""
     nodes = trees.as_container(nodes, "nodes")
-    if not isinstance(nodes, Mapping) and all(isinstance(node, Node) for node in nodes):
+    if isinstance(nodes, (list, tuple)) and all(isinstance(node, Node) for node in nodes):
         return tuple(nodes), None
-    leaves, structure = trees.flatten(nodes)
+    arrays, structure = trees.flatten(nodes)
     assert structure is not None
     paths = trees.paths(structure)
     for index, path in enumerate(paths):
@@ -172,14 +173,18 @@ def nodes_of(nodes: Tree) -> tuple[tuple[Node, ...], Structure | None]:
                 "a node. Use strings as keys"
             )
     names = trees.node_names(paths)
-    return tuple(map(_node_like, names, leaves)), structure
+    return tuple(map(_node_like, names, arrays)), structure
 
 
 def _node_like(name: str, leaf: Any) -> Node:
-    if isinstance(leaf, Quantized) or isinstance(getattr(leaf, "dtype", None), np.dtype):
-        return Node(name, leaf.shape, leaf.dtype)  # needs no values, as of jax.ShapeDtypeStruct
-    array, bfloat16 = trees.to_numpy(leaf)
-    return Node(name, array.shape, array.dtype if bfloat16 is None else bfloat16.own_dtype)
+    has_numpy_dtype = isinstance(getattr(leaf, "dtype", None), np.dtype)
+    is_description = has_numpy_dtype and not hasattr(leaf, "__array__")  # jax.ShapeDtypeStruct
+    if isinstance(leaf, Quantized) or is_description:
+        return Node(name, leaf.shape, leaf.dtype)
+    array, leaf_type = leaves.any_to_numpy(leaf)
+    node = Node(name, array.shape, dtype_of_leaf(array, leaf_type, f"node {name!r}"))
+    object.__setattr__(node, "_library", leaf_type.library)
+    return node
 
 
 def add_nodes(spec: CData, nodes: tuple[Node, ...]) -> None:

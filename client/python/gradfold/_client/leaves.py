@@ -29,6 +29,30 @@ def is_instance(leaf: object, module: str, name: str) -> bool:
     return isinstance(leaf, getattr(sys.modules.get(module), name, ()))
 
 
+def is_array(leaf: object) -> bool:
+    """Returns True for an array of NumPy, PyTorch, JAX or MLX."""
+    return (
+        isinstance(leaf, np.ndarray)
+        or is_instance(leaf, "torch", "Tensor")
+        or is_instance(leaf, "jax", "Array")
+        or is_instance(leaf, "mlx.core", "array")
+    )
+
+
+def library_of_bfloat16(dtype: Any) -> str | None:
+    """Returns the `LeafType.library` whose bfloat16 this dtype is, or None for a different dtype.
+
+    The bfloat16 of ml_dtypes, which JAX uses, is a dtype for arrays of NumPy.
+    """
+    if isinstance(dtype, (type, np.dtype)):
+        dtype = np.dtype(dtype)
+        return "numpy" if dtype.itemsize == 2 and dtype.name == "bfloat16" else None
+    for library, module, name in ("torch", "torch", "dtype"), ("mlx", "mlx.core", "Dtype"):
+        if is_instance(dtype, module, name) and dtype == sys.modules[module].bfloat16:
+            return library
+    return None
+
+
 def _with_plain_dtype(array: NDArray[Any], library: str) -> tuple[NDArray[Any], LeafType]:
     if array.dtype.type.__module__.startswith("ml_dtypes"):
         return array.view(f"u{array.itemsize}"), LeafType(library, array.dtype.name)
@@ -73,10 +97,30 @@ def to_numpy(leaf: Any) -> tuple[NDArray[Any], LeafType] | None:
     return None
 
 
+def any_to_numpy(leaf: Any) -> tuple[NDArray[Any], LeafType]:
+    """Like `to_numpy()`, and also takes an object with `__array__`, a buffer or `__dlpack__`.
+
+    Such an object gets the type of a NumPy array, because no protocol leads back to its own type.
+    """
+    if converted := to_numpy(leaf):
+        return converted
+    if hasattr(leaf, "__dlpack__") and not hasattr(leaf, "__array__"):
+        try:
+            leaf = memoryview(leaf)
+        except TypeError:
+            leaf = np.from_dlpack(leaf)
+    return _with_plain_dtype(np.asarray(leaf), "numpy")
+
+
 def _library(name: str) -> Any:
     if name not in sys.modules:
         raise TypeError(f"the checkpoint has arrays of {name}, which this program does not use")
     return sys.modules[name]
+
+
+def jax_has(dtype: Any) -> bool:
+    """Returns False for a dtype of 64 bits, unless the program has enabled these in JAX."""
+    return bool(_library("jax").dtypes.canonicalize_dtype(dtype) == dtype)
 
 
 def from_numpy(array: NDArray[Any], leaf_type: LeafType, beside: Any = None) -> Any:
@@ -88,6 +132,8 @@ def from_numpy(array: NDArray[Any], leaf_type: LeafType, beside: Any = None) -> 
     library, detail = leaf_type
     if library == "torch":
         torch = _library("torch")
+        if not array.flags.writeable:  # PyTorch has no read-only tensors
+            array = array.copy()
         tensor = torch.from_numpy(array.view(f"i{array.itemsize}") if detail else array)
         if detail:
             tensor = tensor.view(getattr(torch, detail))

@@ -6,9 +6,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike, DTypeLike, NDArray
 
+from gradfold._client.dtypes import DTYPES, QUANTIZED
 from gradfold._client.ffi import CODES, ffi, lib
-
-FORMATS = {"i8_block": (2048, 8), "i4_block": (128, 4)}  # elements of a block, bits of a code
 
 
 class Quantized:
@@ -33,10 +32,10 @@ class Quantized:
         dtype: str = "i8_block",
     ):
 
-        if dtype not in FORMATS:
-            raise ValueError(f"dtype must be one of {', '.join(FORMATS)}, not {dtype!r}")
+        if dtype not in QUANTIZED:
+            raise ValueError(f"dtype must be one of {', '.join(QUANTIZED)}, not {dtype!r}")
         self.dtype = dtype
-        self._block, self._bits = FORMATS[dtype]
+        self._block, self._bits = DTYPES[dtype].block, DTYPES[dtype].bits
         self.shape = tuple(shape)
         self.size = math.prod(self.shape)
         self.ndim = len(self.shape)
@@ -48,7 +47,7 @@ class Quantized:
     @staticmethod
     def bytes_of(shape: tuple[int, ...], dtype: str = "i8_block") -> int:
         size = math.prod(shape)
-        block, bits = FORMATS[dtype]
+        block, bits = DTYPES[dtype].block, DTYPES[dtype].bits
         return 4 * -(-size // block) + -(-size * bits // 8)
 
     @property

@@ -1,16 +1,15 @@
-"""The state and the gradients of an elastic loop, as lists of NumPy arrays.
+"""The state of an elastic loop, as a list of NumPy arrays.
 
-A tree is a mapping, a list, a tuple or a pytree of JAX. The *outline* of a state tells in JSON how
-its arrays form the trees, and holds what is no array. So a checkpoint can have parts that the state
-of a new worker still lacks, such as the moments of Adam.
+The *tree definition* of a state tells in JSON how its arrays form the trees, and holds the values
+that are not arrays. So a checkpoint can have parts that the state of a new worker still lacks, such
+as the moments of Adam.
 """
 
-import copy
 import functools
 import inspect
 import json
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -18,94 +17,9 @@ from numpy.typing import NDArray
 
 from gradfold._client import leaves
 from gradfold._client.leaves import LeafType
-from gradfold._client.trees import Path, Tree, path_text
+from gradfold._client.trees import BUILDERS, Path, Tree, open_container, path_text
 
-Outline = list[Any]  # its kind, and then what that kind needs
-
-
-class Container(NamedTuple):
-    """One level of a tree.
-
-    Attributes:
-        kind: "dict", "list" and "tuple" can be made from an outline alone, and "other" cannot.
-        rebuild: Makes a container of the same type from new children.
-    """
-
-    kind: str
-    children: dict[Any, Tree]
-    rebuild: Callable[[dict[Any, Tree]], Tree]
-
-
-_BUILDERS: dict[str, Callable[[dict[Any, Tree]], Tree]] = {
-    "dict": dict,
-    "list": lambda children: list(children.values()),
-    "tuple": lambda children: tuple(children.values()),
-}
-
-
-def _dict_like(old: dict[Any, Tree], children: dict[Any, Tree]) -> dict[Any, Tree]:
-    new = copy.copy(old)  # keeps the type, and the factory of a defaultdict
-    new.clear()
-    for key, child in children.items():
-        new[key] = child
-    return new
-
-
-def _open_pytree(tree: Tree) -> Container | None:
-    if "jax" not in sys.modules:
-        return None
-    tree_util = sys.modules["jax"].tree_util
-    pairs, structure = tree_util.tree_flatten_with_path(tree, lambda child: child is not tree)
-    if tree_util.treedef_is_leaf(structure) and pairs:
-        return None
-    children = {tree_util.keystr(path).strip(".[]'"): child for path, child in pairs}
-    return Container("other", children, lambda new: structure.unflatten(new.values()))
-
-
-def open_container(tree: Tree) -> Container | None:
-    """Returns None if the tree is a leaf."""
-    if tree is None:
-        return None
-    if isinstance(tree, dict):
-        return Container("dict", dict(tree), lambda new: _dict_like(tree, new))
-    if type(tree) in (list, tuple):
-        kind = type(tree).__name__
-        return Container(kind, dict(enumerate(tree)), _BUILDERS[kind])
-    if isinstance(tree, tuple) and hasattr(tree, "_fields"):
-        return Container("other", dict(zip(tree._fields, tree)), lambda new: type(tree)(**new))
-    if container := _open_pytree(tree):
-        return container
-    if isinstance(tree, Mapping):
-        return Container("dict", dict(tree), type(tree))
-    return None
-
-
-# -- Gradients ------------------------------------------------------------------------------------
-
-
-def leaves_by_path(tree: Tree, path: Path = ()) -> Iterator[tuple[Path, Any]]:
-    """Yields each leaf with its path. None is a leaf here."""
-    container = None if isinstance(tree, np.ndarray) else open_container(tree)
-    if container is None:
-        yield path, tree
-        return
-    for key, child in container.children.items():
-        yield from leaves_by_path(child, (*path, key))
-
-
-def rebuilder(tree: Tree) -> Callable[[Iterator[Any]], Tree]:
-    """Returns a function that makes a tree like this one from leaves. Each None stays."""
-    if tree is None:
-        return lambda _: None
-    container = open_container(tree)
-    if container is None:
-        return next
-    children = {key: rebuilder(child) for key, child in container.children.items()}
-    rebuild = container.rebuild
-    return lambda new: rebuild({key: child(new) for key, child in children.items()})
-
-
-# -- The state ------------------------------------------------------------------------------------
+Definition = list[Any]  # the kind of a tree, followed by the values that this kind needs
 
 
 class _Holder(NamedTuple):
@@ -136,7 +50,7 @@ def _is_function(tree: Any) -> bool:
 
 
 class SavedState:
-    """The arrays and the outline of a state, as they are now.
+    """The arrays and the tree definition of a state, as they are now.
 
     Attributes:
         arrays: By name: the keys of the path, with dots. They may share memory with the state.
@@ -149,9 +63,9 @@ class SavedState:
     def __init__(self, state: dict[Any, Tree]):
         self.arrays: dict[str, NDArray[Any]] = {}
         self.are_bfloat16: set[str] = set()
-        self.outline = json.dumps(self._add(state, ()), separators=(",", ":"))
+        self.definition = json.dumps(self._add(state, ()), separators=(",", ":"))
 
-    def _add(self, tree: Tree, path: Path) -> Outline:
+    def _add(self, tree: Tree, path: Path) -> Definition:
         if converted := leaves.to_numpy(tree):
             return self._add_array(*converted, path)
         if tree is None or isinstance(tree, (str, int)):
@@ -177,7 +91,7 @@ class SavedState:
             "arrays, numbers, texts, trees of these, and objects with load_state_dict()"
         )
 
-    def _add_array(self, array: NDArray[Any], leaf_type: LeafType, path: Path) -> Outline:
+    def _add_array(self, array: NDArray[Any], leaf_type: LeafType, path: Path) -> Definition:
         if array.dtype.hasobject or array.dtype.names or array.dtype.kind == "T":
             raise TypeError(f"cannot save state{path_text(path)}: it has the dtype {array.dtype}")
         name = ".".join(map(str, path)).replace("\0", "?")
@@ -209,30 +123,30 @@ class StateLoader:
         self._arrays = arrays
         self._filled: list[_Filled] = []
 
-    def load(self, state: dict[Any, Tree], outline: str) -> None:
-        """Raises ValueError if the outline has a tree that cannot be made from the state."""
-        new = self._restore(state, json.loads(outline), ())
+    def load(self, state: dict[Any, Tree], definition: str) -> None:
+        """Raises ValueError if the definition has a tree that cannot be made from the state."""
+        new = self._restore(state, json.loads(definition), ())
         state.clear()
         state.update(new)
 
-    def _restore(self, old: Tree, outline: Outline, path: Path) -> Tree:
-        kind = outline[0]
+    def _restore(self, old: Tree, definition: Definition, path: Path) -> Tree:
+        kind = definition[0]
         if kind == "array":
-            return self._restore_array(old, outline[1], LeafType(*outline[2:]))
+            return self._restore_array(old, definition[1], LeafType(*definition[2:]))
         if kind == "plain":
-            return outline[1]
+            return definition[1]
         if kind == "function":
             return old
         if holder := _open_holder(old):
-            holder.write(self._restore(holder.read(), outline, path))
+            holder.write(self._restore(holder.read(), definition, path))
             return old
         container = open_container(old)
         children = container.children if container else {}
-        keys = [key for key, _ in outline[1]]
+        keys = [key for key, _ in definition[1]]
         if container and container.kind == kind and (kind != "other" or keys == list(children)):
             rebuild = container.rebuild
-        elif kind in _BUILDERS:
-            rebuild = _BUILDERS[kind]
+        elif kind in BUILDERS:
+            rebuild = BUILDERS[kind]
         else:
             raise ValueError(
                 f"cannot load state{path_text(path)}: the checkpoint has a tree with the keys "
@@ -242,7 +156,7 @@ class StateLoader:
         restored = dict.fromkeys(keys)
         # A model comes before a copy of it that shares its memory, and so keeps that memory.
         for key, child in sorted(
-            outline[1], key=lambda pair: not _open_holder(children.get(pair[0]))
+            definition[1], key=lambda pair: not _open_holder(children.get(pair[0]))
         ):
             restored[key] = self._restore(children.get(key), child, (*path, key))
         return rebuild(restored)
@@ -278,6 +192,6 @@ def _bytes_of(leaf: Any) -> bytes:
     return converted[0].tobytes()
 
 
-def top_keys(outline: str) -> list[Any]:
+def top_keys(definition: str) -> list[Any]:
     """Returns the keys that the state had."""
-    return [key for key, _ in json.loads(outline)[1]]
+    return [key for key, _ in json.loads(definition)[1]]

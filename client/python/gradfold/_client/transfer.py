@@ -17,13 +17,16 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from gradfold import errors
-from gradfold._client import arrays, trees
-from gradfold._client.arrays import NUMPY, Array, JobAndPart, milliseconds, unsigned
+from gradfold._client import arrays, sum_types, trees
+from gradfold._client.arrays import Array, JobAndPart, milliseconds, unsigned
+from gradfold._client.dtypes import NUMPY, QUANTIZED
 from gradfold._client.ffi import CODES, ROUND_STATES, CData, Struct, address_of, ffi, lib, to_str
 from gradfold._client.guard import Guard, Owned
 from gradfold._client.job import Job, Node
-from gradfold._client.quantization import FORMATS, Quantized
-from gradfold._client.trees import Bfloat16, Structure, Tree
+from gradfold._client.leaves import LeafType, any_to_numpy
+from gradfold._client.quantization import Quantized
+from gradfold._client.sum_types import Libraries
+from gradfold._client.trees import Structure, Tree
 
 Scalars = Mapping[str, float]
 NO_SCALARS: Scalars = {}
@@ -88,8 +91,9 @@ def push_result_of(handle: CData) -> PushResult:
 # -- Structures -----------------------------------------------------------------------------------
 
 
-class _Pairs:
-    """The kind of a `Structure` whose keys are those of (key, array) pairs, and may repeat."""
+def _build_pairs(children: dict[Any, Tree]) -> Tree:
+    """Marks a `Structure` whose keys are those of (key, array) pairs, and may repeat."""
+    return list(children.items())
 
 
 def _is_pair(item: object) -> bool:
@@ -100,7 +104,8 @@ def flatten_tensors(tensors: Tree) -> tuple[list[Any], Structure]:
     """Flattens the argument `tensors` of a push: a tree, or (key, array) pairs."""
     tensors = trees.as_container(tensors, "tensors")
     if type(tensors) in (list, tuple) and all(map(_is_pair, tensors)):
-        return [array for _, array in tensors], Structure(_Pairs, tuple(key for key, _ in tensors))
+        keys = tuple(key for key, _ in tensors)
+        return [array for _, array in tensors], Structure(keys, rebuild=_build_pairs)
     leaves, structure = trees.flatten(tensors)
     assert structure is not None
     return leaves, structure
@@ -109,8 +114,8 @@ def flatten_tensors(tensors: Tree) -> tuple[list[Any], Structure]:
 def flatten_into(into: Tree) -> tuple[list[Any] | None, Structure]:
     """Flattens the argument `into` of a pull. A list of keys has no leaves: it returns None."""
     into = trees.as_container(into, "into")
-    if not isinstance(into, Mapping) and all(isinstance(key, _KEY_TYPES) for key in into):
-        return None, Structure(dict, tuple(dict.fromkeys(into)))
+    if isinstance(into, (list, tuple)) and all(isinstance(key, _KEY_TYPES) for key in into):
+        return None, Structure(tuple(dict.fromkeys(into)))
     leaves, structure = trees.flatten(into)
     assert structure is not None
     return leaves, structure
@@ -125,13 +130,13 @@ class _Tensors(NamedTuple):
     Attributes:
         kinds: The shape and dtype of each leaf for which the entries were made.
         shapes: The memory that the entries point to.
-        bfloat16: The kind of bfloat16 that the leaves have, if any.
+        libraries: The libraries that the leaves come from, which decide the types of the sums.
     """
 
     kinds: list[tuple[Any, ...]]
     entries: CData
     shapes: list[CData]
-    bfloat16: Bfloat16 | None
+    libraries: Libraries
 
 
 class Layout:
@@ -147,7 +152,7 @@ class Layout:
         paths = trees.paths(structure)
         is_id = [trees.is_node_id(structure, path) for path in paths]
         named = [path for path, path_is_id in zip(paths, is_id) if not path_is_id]
-        are_pairs = structure.kind is _Pairs
+        are_pairs = structure.rebuild is _build_pairs
         names = iter(map(trees.node_name, named) if are_pairs else trees.node_names(named))
         self.ids = [
             unsigned("node", int(path[0]), 64) if path_is_id else job.id(next(names))
@@ -155,13 +160,13 @@ class Layout:
         ]
         self.nodes = [job.node(node_id) for node_id in self.ids]
         self.is_whole_job = not are_pairs and not any(is_id) and len(paths) == len(job.nodes)
-        self._tensors = _Tensors([], ffi.new("gf_tensor[]", 0), [], None)  # of the latest push
+        self._tensors = _Tensors([], ffi.new("gf_tensor[]", 0), [], {})  # from the latest push
 
     def _title(self, index: int) -> str:
         return f"node {self.nodes[index].name or self.ids[index]!r}"
 
-    def tensors(self, leaves: list[Any]) -> tuple[CData, object, Bfloat16 | None]:
-        """Returns the gf_tensor of each leaf, the memory that they borrow, and their bfloat16."""
+    def tensors(self, leaves: list[Any]) -> tuple[CData, object, Libraries]:
+        """Returns the gf_tensor of each leaf, the memory that they borrow, and their libraries."""
         tensors = self._tensors
         are_numpy = set(map(type, leaves)) == {np.ndarray}
         if are_numpy:
@@ -171,33 +176,34 @@ class Layout:
                     return (
                         _with_addresses(tensors.entries, leaves),
                         (leaves, tensors),
-                        tensors.bfloat16,
+                        tensors.libraries,
                     )
                 except ValueError:  # an array is not contiguous
                     pass
         contributions = list(map(_contribution, leaves, self.nodes))
         if not are_numpy:
-            kinds = [(array.shape, array.dtype, bfloat16) for array, bfloat16 in contributions]
+            kinds = [(array.shape, array.dtype, leaf_type) for array, leaf_type in contributions]
         if kinds != tensors.kinds:
             tensors = self._tensors = self._checked_tensors(kinds, contributions)
         memories = [arrays.memory_of(array) for array, _ in contributions]
-        return _with_addresses(tensors.entries, memories), (memories, tensors), tensors.bfloat16
+        return _with_addresses(tensors.entries, memories), (memories, tensors), tensors.libraries
 
     def _checked_tensors(
-        self, kinds: list[tuple[Any, ...]], contributions: list[tuple[Array, Bfloat16 | None]]
+        self, kinds: list[tuple[Any, ...]], contributions: list[tuple[Array, LeafType]]
     ) -> _Tensors:
         entries = ffi.new("gf_tensor[]", len(contributions))
         shapes = []
-        any_bfloat16 = None
-        for index, (array, bfloat16) in enumerate(contributions):
+        libraries = {}
+        for index, (array, leaf_type) in enumerate(contributions):
             entry, node = entries[index], self.nodes[index]
             what = f"cannot push to {self._title(index)}"
-            any_bfloat16 = any_bfloat16 or bfloat16
-            may_be_bits = bfloat16 is not None or node.dtype == "bf16" or not node.requires_grad
-            entry.dtype = CODES[arrays.dtype_name(array.dtype, what, may_be_bits)]
+            if sum_types.decides_type(leaf_type, node):
+                libraries[self.ids[index]] = leaf_type.library
+            may_be_bits = node.dtype == "bf16" or not node.requires_grad
+            entry.dtype = CODES[arrays.dtype_of_leaf(array, leaf_type, what, may_be_bits)]
             shapes.append(ffi.new("uint64_t[]", array.shape))
             entry.node, entry.shape, entry.ndim = self.ids[index], shapes[-1], array.ndim
-        return _Tensors(kinds, entries, shapes, any_bfloat16)
+        return _Tensors(kinds, entries, shapes, libraries)
 
     @functools.cached_property
     def gradients(self) -> CData:
@@ -211,9 +217,9 @@ class Layout:
     @functools.cached_property
     def _shapes_and_dtypes(self) -> list[tuple[tuple[int, ...], Any]] | None:
         """The arguments of `numpy.empty()` for each node. None if a node is quantized."""
-        if any(node.dtype in FORMATS for node in self.nodes):
+        if any(node.dtype in QUANTIZED for node in self.nodes):
             return None
-        return [(node.shape, np.dtype(NUMPY[node.dtype])) for node in self.nodes]
+        return [(node.shape, NUMPY[node.dtype]) for node in self.nodes]
 
     def new_sums(self) -> tuple[list[Array], CData]:
         """Returns an uninitialized array for each node, and the gf_gradient of each."""
@@ -236,15 +242,14 @@ class Layout:
                 )
 
 
-def _contribution(leaf: Any, node: Node) -> tuple[Array, Bfloat16 | None]:
-    """Like `trees.to_numpy()`. A number of Python has no dtype, so it gets that of its node."""
+def _contribution(leaf: Any, node: Node) -> tuple[Array, LeafType]:
+    """Returns a leaf as a C-contiguous array. Copies it only if its memory is not in that order."""
     if isinstance(leaf, Quantized):
-        return leaf, None
-    if type(leaf) in (int, float) and node.dtype in ("f16", "f32", "f64"):
-        return arrays.nearest(leaf, node.dtype), None
-    if type(leaf) is int and node.dtype == "i32" and -(2**31) <= leaf < 2**31:
-        return np.asarray(leaf, np.int32), None
-    return trees.to_numpy(leaf)
+        return leaf, LeafType("numpy")
+    array, leaf_type = any_to_numpy(arrays.with_dtype_of_node(leaf, node.dtype))
+    if type(leaf) in (int, float):
+        leaf_type = LeafType("number")
+    return np.asarray(array, order="C"), leaf_type
 
 
 def _with_addresses(entries: CData, memories: Iterable[Any]) -> CData:
@@ -292,7 +297,7 @@ class Push:
         job_id: Of the `Job` whose nodes the layout has. 0: the one that the library remembers.
 
     Attributes:
-        bfloat16: The kind of bfloat16 that the leaves have, if any.
+        libraries: The libraries that the leaves come from, which decide the types of the sums.
     """
 
     def __init__(
@@ -318,7 +323,7 @@ class Push:
         if not 1 <= weight <= WEIGHT_MAX:
             raise ValueError(f"weight is {weight}, but must be 1 to {WEIGHT_MAX}")
         self.job_id, self.layout = job_id, layout
-        entries, borrowed, self.bfloat16 = layout.tensors(leaves)
+        entries, borrowed, self.libraries = layout.tensors(leaves)
         names = numbers = None
         if scalars:
             names = [ffi.new("char[]", name.encode()) for name in scalars]
@@ -360,7 +365,7 @@ class Pull:
     Args:
         job_id: Of the `Job` whose nodes the layout has.
         targets: The program's array for each leaf, or None for new arrays. A view ignores them.
-        bfloat16: The kind of new arrays for nodes of "bf16". None gives uint16 with the bits.
+        libraries: Decide the types of new arrays. A node that is missing gets a NumPy array.
     """
 
     def __init__(
@@ -369,7 +374,7 @@ class Pull:
         job_id: int,
         layout: Layout,
         targets: list[Any] | None,
-        bfloat16: Bfloat16 | None,
+        libraries: Libraries,
         round: int | None,
         wait: bool,
         view: bool,
@@ -377,7 +382,7 @@ class Pull:
     ):
         if not layout.nodes:
             raise ValueError("pull: no node is given")
-        self._layout, self._bfloat16 = layout, bfloat16
+        self._layout, self._libraries = layout, libraries
         self._sums: list[Array]
         if view:
             self._sums, self._entries = [], _with_addresses(layout.gradients, ())
@@ -385,7 +390,7 @@ class Pull:
             self._sums, self._entries = layout.new_sums()
         else:
             layout.check_targets(targets)
-            self._sums, self._bfloat16 = targets, None
+            self._sums, self._libraries = targets, {}
             self._entries = _with_addresses(layout.gradients, map(arrays.memory_of, targets))
         self.arguments = Struct(
             "gf_pull_args",
@@ -423,11 +428,9 @@ class Pull:
                 )
                 for node, entry in zip(nodes, entries)
             ]
-        if self._bfloat16 is not None:
-            sums = [
-                self._bfloat16.from_bits(array) if node.dtype == "bf16" else array
-                for node, array in zip(nodes, sums)
-            ]
+        if self._libraries:
+            libraries = map(self._libraries.get, self._layout.ids)
+            sums = list(map(sum_types.convert, sums, nodes, libraries))
         return PullResult(
             result.round,
             ROUND_STATES[result.state],

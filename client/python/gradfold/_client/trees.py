@@ -1,16 +1,20 @@
 """Trees of arrays, as frameworks make their gradients, and the names of their nodes.
 
-A tree is a mapping, a list, a tuple or a named tuple of trees, or else a leaf. None is a tree
-without leaves. This module imports no framework: it uses the protocols that their arrays have.
+A tree is a mapping, a list, a tuple, a named tuple or a pytree of JAX whose children are trees, or
+else a leaf. None is a tree without leaves. `open_container()` is the only function that knows these
+containers. This module imports no framework.
 """
 
+import copy
 import re
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
+
+from gradfold._client.leaves import is_array
 
 Tree = Any
 Path = tuple[Any, ...]  # the keys, field names and indices from the root to a leaf
@@ -19,55 +23,165 @@ _NAME_BYTES_MAX = 255
 _NOT_IN_NAMES = re.compile(r"[^A-Za-z0-9._-]")
 
 
-class Structure(NamedTuple):
-    """A tree without its leaves. Equal structures have equal paths, so one can be a cache's key.
+# -- Containers -----------------------------------------------------------------------------------
+
+# Makes a container from its children. A builder is part of a `Structure`, so it can be compared,
+# hashed and pickled, and it keeps no leaf alive.
+Builder = Callable[[dict[Any, Tree]], Tree]
+
+
+class Container(NamedTuple):
+    """One level of a tree.
 
     Attributes:
-        kind: The type of the container.
-        keys: The keys, field names or indices of its children.
-        children: The structure of each child, or None for a leaf. Empty if all children are leaves.
+        kind: A key of BUILDERS, or "other" for a container that only `rebuild` can make.
+        rebuild: Makes a container of the same type from new children.
     """
 
-    kind: Any
-    keys: tuple[Any, ...]
-    children: tuple["Structure | None", ...] = ()
+    kind: str
+    children: dict[Any, Tree]
+    rebuild: Builder
+
+
+@dataclass(frozen=True)
+class _SequenceBuilder:
+    container_type: Any
+
+    def __call__(self, children: dict[Any, Tree]) -> Tree:
+        if hasattr(self.container_type, "_fields"):
+            return self.container_type(**children)
+        return self.container_type(children.values())
+
+
+@dataclass(frozen=True)
+class _DictSubclassBuilder:
+    container_type: Any
+    empty: dict[Any, Tree] = field(compare=False)  # has attributes such as a defaultdict's factory
+
+    def __call__(self, children: dict[Any, Tree]) -> Tree:
+        new = copy.copy(self.empty)
+        for key, child in children.items():
+            new[key] = child
+        return new
+
+
+@dataclass(frozen=True)
+class _MappingBuilder:
+    container_type: Any
+
+    def __call__(self, children: dict[Any, Tree]) -> Tree:
+        try:
+            return self.container_type(children)
+        except TypeError:  # the constructor takes no dict
+            return children
+
+
+@dataclass(frozen=True)
+class _PytreeBuilder:
+    definition: Any
+
+    def __call__(self, children: dict[Any, Tree]) -> Tree:
+        return self.definition.unflatten(children.values())
+
+
+BUILDERS: dict[str, Builder] = {
+    "dict": dict,
+    "list": _SequenceBuilder(list),
+    "tuple": _SequenceBuilder(tuple),
+}
+
+
+def _open_pytree(tree: Tree) -> Container | None:
+    if "jax" not in sys.modules:
+        return None
+    tree_util = sys.modules["jax"].tree_util
+    pairs, definition = tree_util.tree_flatten_with_path(tree, lambda child: child is not tree)
+    if tree_util.treedef_is_leaf(definition) and pairs:
+        return None
+    children = {tree_util.keystr(path).strip(".[]'"): child for path, child in pairs}
+    return Container("other", children, _PytreeBuilder(definition))
+
+
+def open_container(tree: Tree) -> Container | None:
+    """Returns None for a leaf and for None. Do not change the children of the result."""
+    if type(tree) is dict:
+        return Container("dict", tree, dict)
+    if type(tree) in (list, tuple):
+        kind = type(tree).__name__
+        return Container(kind, dict(enumerate(tree)), BUILDERS[kind])
+    if tree is None or is_array(tree):
+        return None
+    if isinstance(tree, dict):
+        empty = copy.copy(tree)
+        empty.clear()
+        return Container("dict", dict(tree), _DictSubclassBuilder(type(tree), empty))
+    if isinstance(tree, tuple) and hasattr(tree, "_fields"):
+        return Container("other", dict(zip(tree._fields, tree)), _SequenceBuilder(type(tree)))
+    if container := _open_pytree(tree):
+        return container
+    if isinstance(tree, Mapping):
+        return Container("dict", dict(tree), _MappingBuilder(type(tree)))
+    if isinstance(tree, (list, tuple)):
+        return Container("other", dict(enumerate(tree)), _SequenceBuilder(type(tree)))
+    return None
 
 
 def as_container(tree: Tree, argument: str) -> Tree:
-    """Returns a mapping, a list or a tuple as it is, and another iterable as a list.
+    """Returns a container as it is, and any other iterable as a list.
 
     Raises:
         TypeError: The tree is a single leaf, which has no name.
     """
-    if isinstance(tree, (Mapping, list, tuple)):
+    if isinstance(tree, (dict, list, tuple)) or open_container(tree):
         return tree
     if hasattr(tree, "shape") or isinstance(tree, str) or not isinstance(tree, Iterable):
         raise TypeError(f"{argument} must be a dict or a list, not {type(tree).__name__}")
     return list(tree)
 
 
+# -- Structures -----------------------------------------------------------------------------------
+
+
+class Structure(NamedTuple):
+    """A tree without its leaves. Equal structures have equal paths, so one can be a cache's key.
+
+    Attributes:
+        keys: The keys, field names or indices of the container's children.
+        children: The structure of each child, or None for a leaf. Empty if all children are leaves.
+        rebuild: Makes the container from new children.
+    """
+
+    keys: tuple[Any, ...]
+    children: tuple["Structure | None", ...] = ()
+    rebuild: Builder = dict
+
+
+def _build_none(_: dict[Any, Tree]) -> None:
+    return None
+
+
+_STRUCTURE_OF_NONE = Structure((), (), _build_none)
+
+
 def flatten(tree: Tree) -> tuple[list[Any], Structure | None]:
-    """Returns the leaves of a tree, in its order, and its structure. That of a leaf is None."""
+    """Returns the leaves of a tree in order, and its structure. A leaf has the structure None."""
     leaves: list[Any] = []
     return leaves, _flatten_into(leaves, tree)
 
 
 def _flatten_into(leaves: list[Any], tree: Tree) -> Structure | None:
-    children: Iterable[Tree]
-    if isinstance(tree, Mapping):
-        keys, children = tuple(tree), list(tree.values())
-    elif isinstance(tree, (list, tuple)):
-        keys, children = tuple(getattr(tree, "_fields", range(len(tree)))), tree
-    elif tree is None:
-        keys, children = (), ()
-    else:
+    if tree is None:
+        return _STRUCTURE_OF_NONE
+    container = open_container(tree)
+    if container is None:
         leaves.append(tree)
         return None
+    keys, children = tuple(container.children), container.children.values()
     if set(map(type, children)) <= {np.ndarray}:  # the usual case needs no call for each leaf
         leaves.extend(children)
-        return Structure(type(tree), keys)
+        return Structure(keys, (), container.rebuild)
     structures = tuple([_flatten_into(leaves, child) for child in children])
-    return Structure(type(tree), keys, structures if any(structures) else ())
+    return Structure(keys, structures if any(structures) else (), container.rebuild)
 
 
 def unflatten(structure: Structure | None, leaves: Iterable[Any]) -> Tree:
@@ -78,42 +192,38 @@ def unflatten(structure: Structure | None, leaves: Iterable[Any]) -> Tree:
 def _unflatten_from(leaves: Iterator[Any], structure: Structure | None) -> Tree:
     if structure is None:
         return next(leaves)
-    kind, keys, structures = structure
+    keys, structures, rebuild = structure
     children = leaves
     if structures:
         children = iter([_unflatten_from(leaves, child) for child in structures])
     by_key = dict(zip(keys, children))
-    if kind is dict:
-        return by_key
-    if kind is type(None):
-        return None
-    if hasattr(kind, "_fields"):
-        return kind(*by_key.values())
-    if issubclass(kind, (list, tuple)):
-        return kind(by_key.values())
-    try:
-        return kind(by_key)
-    except TypeError:  # a mapping that cannot be made from a dict, such as a defaultdict
-        return by_key
+    return by_key if rebuild is dict else rebuild(by_key)
 
 
-def paths(structure: Structure | None) -> list[Path]:
-    """Returns the path of each leaf, in the order of `flatten()`."""
-    if structure is None:
+def paths(structure: Structure | None, with_none: bool = False) -> list[Path]:
+    """Returns the path of each leaf, in the order of `flatten()`.
+
+    Args:
+        with_none: True also returns the path of each None.
+    """
+    if structure is None or (with_none and structure == _STRUCTURE_OF_NONE):
         return [()]
     if not structure.children:
         return [(key,) for key in structure.keys]
     return [
         (key, *path)
         for key, child in zip(structure.keys, structure.children)
-        for path in paths(child)
+        for path in paths(child, with_none)
     ]
+
+
+# -- Names of nodes -------------------------------------------------------------------------------
 
 
 def is_node_id(structure: Structure, path: Path) -> bool:
     """Returns True for the path of `{3: array}`, whose key is the id of a node and not a name."""
     is_number = len(path) == 1 and isinstance(path[0], (int, np.integer))
-    return is_number and not issubclass(structure.kind, (list, tuple))
+    return is_number and not isinstance(structure.rebuild, _SequenceBuilder)
 
 
 def path_text(path: Path) -> str:
@@ -161,64 +271,3 @@ def node_names(leaf_paths: Iterable[Path]) -> list[str]:
             )
         path_by_name[name] = path
     return list(path_by_name)
-
-
-# -- Leaves ---------------------------------------------------------------------------------------
-
-
-class Bfloat16(NamedTuple):
-    """The bfloat16 of a program. NumPy has none, so gradfold keeps the bits in uint16 arrays.
-
-    Attributes:
-        dtype: The NumPy dtype of ml_dtypes, which JAX uses. None for other libraries.
-        module: Otherwise the name of the library's module, such as "torch" or "mlx.core".
-    """
-
-    dtype: "np.dtype[Any] | None"  # NumPy 1.21 cannot evaluate the subscript
-    module: str = ""
-
-    @property
-    def own_dtype(self) -> Any:
-        return sys.modules[self.module].bfloat16 if self.dtype is None else self.dtype
-
-    def from_bits(self, bits: Any) -> Any:
-        """Returns an array of the program's library with these bits."""
-        if self.dtype is not None:
-            return bits.view(self.dtype)
-        library = sys.modules[self.module]
-        if not bits.flags.writeable:  # PyTorch has no read-only tensors
-            bits = bits.copy()
-        return library.asarray(bits.view(np.int16)).view(library.bfloat16)
-
-
-def bfloat16_of(dtype: object) -> Bfloat16 | None:
-    """Returns None unless the dtype of an array is the bfloat16 of some library."""
-    if isinstance(dtype, np.dtype):
-        return Bfloat16(dtype) if dtype.itemsize == 2 and dtype.name == "bfloat16" else None
-    module = type(dtype).__module__
-    bfloat16 = getattr(sys.modules.get(module), "bfloat16", None)
-    return Bfloat16(None, module) if bfloat16 is not None and dtype == bfloat16 else None
-
-
-def to_numpy(leaf: Any) -> tuple[NDArray[Any], Bfloat16 | None]:
-    """Returns a leaf as a C-contiguous array. Copies it only if its memory is not in that order.
-
-    Args:
-        leaf: A number, or an object with `__array__`, the buffer protocol or `__dlpack__`.
-
-    Returns:
-        The array, and the kind of bfloat16 if the leaf has one. The array then has the bits.
-    """
-    if getattr(leaf, "requires_grad", False):  # PyTorch refuses to export such a tensor
-        leaf = leaf.detach()
-    bfloat16 = bfloat16_of(getattr(leaf, "dtype", None))
-    if bfloat16 is not None and bfloat16.dtype is None:  # no protocol brings bfloat16 to NumPy
-        leaf = leaf.view(sys.modules[bfloat16.module].int16)
-    if hasattr(leaf, "__dlpack__") and not hasattr(leaf, "__array__"):
-        try:
-            leaf = memoryview(leaf)
-        except TypeError:
-            leaf = np.from_dlpack(leaf)
-    array = np.asarray(leaf, order="C")
-    bfloat16 = bfloat16 or bfloat16_of(array.dtype)
-    return (array if bfloat16 is None else array.view(np.uint16)), bfloat16

@@ -4,8 +4,9 @@ from collections.abc import Iterable
 
 import torch
 
-_FLOATS = {torch.float32: "f32", torch.float64: "f64", torch.float16: "f16", torch.bfloat16: "bf16"}
-_NAMES = {**_FLOATS, torch.int32: "i32", torch.int64: "i64"}
+from gradfold._client.dtypes import DTYPES
+
+_NAMES = {getattr(torch, row.long_name): name for name, row in DTYPES.items() if row.long_name}
 OTHER_OPERATIONS = {
     "MAX": torch.maximum,
     "MIN": torch.minimum,
@@ -19,7 +20,7 @@ OTHER_OPERATIONS = {
 def summed_as(dtype: torch.dtype) -> torch.dtype:
     """The dtype of the server's sum. Integers are widened, and wrap around when they come back."""
     if dtype.is_floating_point:
-        return dtype if dtype in _FLOATS else torch.float32
+        return dtype if dtype in _NAMES else torch.float32
     return torch.int32 if dtype.itemsize == 1 else torch.int64
 
 
