@@ -32,7 +32,7 @@ COMMANDS = {
     ),
     "export": (
         "gradfold._cli.checkpoints:export",
-        "write the model of a checkpoint to a file or a directory",
+        "write the model of a run or of an elastic job to a file",
     ),
 }
 

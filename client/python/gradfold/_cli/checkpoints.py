@@ -1,5 +1,10 @@
-"""`gradfold checkpoints` and `gradfold export`. They read files, and need no running job."""
+"""`gradfold checkpoints` and `gradfold export`.
 
+Both read the files of `gradfold run`, and need no running job. The checkpoint of an elastic job is
+on its server, so `gradfold export` leaves that to gradfoldctl.
+"""
+
+import argparse
 import contextlib
 import importlib.util
 import logging
@@ -28,10 +33,12 @@ from gradfold._launcher.storage.checkpoint_directory import (
     read_record,
 )
 from gradfold._runs.run_directory import AGENT_VARIABLE
-from gradfold._util import env
+from gradfold._util import env, gradfoldctl
 from gradfold._util.exit_status import ExitStatus
 
 logger = logging.getLogger(__name__)
+
+_ELASTIC_SUFFIX = ".npz"
 
 
 def _add_root_option(parser: Parser) -> None:
@@ -69,20 +76,19 @@ def checkpoints(argv: Sequence[str]) -> int:
     return 0
 
 
-def export(argv: Sequence[str]) -> int:
+def _parse_export(argv: Sequence[str]) -> argparse.Namespace:
     parser = Parser(
         "export",
-        "JOB | DIRECTORY...",
-        "Writes the weights of the newest checkpoint. With FSDP2, name directories that together "
-        "have all shards.",
+        "JOB FILE | DIRECTORY... FILE",
+        "Writes the weights of the newest checkpoint. FILE is a .npz file for an elastic job. For "
+        "a job of gradfold run, it is a .safetensors file, a .pt file, or a directory for "
+        "from_pretrained(). With FSDP2, name directories that together have all shards.",
     )
-    _add_root_option(parser)
     parser.add(
-        "-o --output",
-        required=True,
-        metavar="PATH",
-        help="a .safetensors file, a .pt file, or a directory for from_pretrained()",
+        "-o --output", metavar="FILE", help="the file to write, in place of the operand FILE"
     )
+    parser.begin_group("for a job of gradfold run")
+    _add_root_option(parser)
     parser.add(
         "--model",
         type=integer_from(0),
@@ -90,13 +96,61 @@ def export(argv: Sequence[str]) -> int:
         metavar="N",
         help="which of the models that steps() has got [default: 0]",
     )
+    parser.begin_group("for an elastic job, as in gradfoldctl export")
+    parser.add("-s --server", metavar="ADDRESS", help="the server that has the job")
+    parser.add("--timeout", metavar="TIME", help="how long to wait for the server")
+    parser.add("-f --force", action="store_true", help="replace an existing file")
+    parser.add("-q --quiet", action="store_true", help="print only errors")
     parser.add_argument("sources", nargs="+", metavar="SOURCE")
     args = parser.parse_intermixed_args(argv)
+    if args.output is None:
+        if len(args.sources) == 1 or _files(Path(args.sources[-1])):
+            parser.error("FILE is missing: gradfold export JOB FILE")
+        args.output = args.sources.pop()
+    args.is_elastic = args.output.endswith(_ELASTIC_SUFFIX)
+    if args.is_elastic and (len(args.sources) > 1 or args.model):
+        parser.error(
+            f"cannot write '{args.output}' from several sources or with --model: a .npz file is "
+            "for one elastic job"
+        )
+    if not args.is_elastic and (options := _server_options(args)):
+        parser.error(f"cannot use {options[0]}: it is for the .npz file of an elastic job")
+    return args
+
+
+def _server_options(args: argparse.Namespace) -> list[str]:
+    values = {"--server": args.server, "--timeout": args.timeout}
+    switches = {"--force": args.force, "--quiet": args.quiet}
+    options = [f"{name}={value}" for name, value in values.items() if value is not None]
+    return options + [name for name, is_on in switches.items() if is_on]
+
+
+def export(argv: Sequence[str]) -> int:
+    """The name of the output tells the kind of job, because jobs of both kinds may share a name."""
+    args = _parse_export(argv)
     name = args.sources[0]
     is_here = _files(Path(name)) or _files(args.checkpoint_dir / name)
+    if args.is_elastic:
+        if is_here:
+            logger.warning(
+                "a .npz file is for an elastic job, so the server is asked for '%s'. To export the "
+                "job of gradfold run with that name, write a .pt or .safetensors file",
+                name,
+            )
+        gradfoldctl.replace_process(["export", *_server_options(args), "--", name, args.output])
     if len(args.sources) == 1 and not (is_here or os.environ.get(AGENT_VARIABLE)):
         if run := Record.find(name):
             return hosts.export(run, Path(args.output), ["--model", str(args.model)])
+        if not machine_directories(args.checkpoint_dir / name):
+            raise LaunchError(
+                f"cannot find job '{name}' in '{args.checkpoint_dir}': `gradfold checkpoints` "
+                "lists the jobs of gradfold run. To export an elastic job, write a .npz file",
+                ExitStatus.FILE,
+            )
+    return _export_from_files(args)
+
+
+def _export_from_files(args: argparse.Namespace) -> int:
     directories = [
         Path(name) if _files(Path(name)) else _job_directory(args.checkpoint_dir, name)
         for name in args.sources
