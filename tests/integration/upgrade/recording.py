@@ -3,7 +3,7 @@
   state/               the state directory of a server that was killed after the half "before"
   before, after        the frames of both halves of cases.py: a request, its reply, and so on
   fields.json          the numbers of the fields that the release had in each message
-  training/            from 0.10.0 on: train.py, as that release has run it
+  training/            train.py, as that release has run it
     checkpoints/       the --checkpoint-dir with the jobs "interrupted" and "finished"
     expected/          what the ranks of the job "finished" have written
 
@@ -12,7 +12,6 @@ A hello with the name of a case begins each connection.
 
 import collections
 import contextlib
-import copy
 import json
 import os
 import socket
@@ -26,7 +25,7 @@ TOP = os.path.dirname(os.path.dirname(os.path.dirname(HERE)))
 sys.path.insert(0, os.path.join(TOP, "tests", "support"))
 
 import wire  # noqa: E402  (after the path is set)
-from protobuf import Message, Schema  # noqa: E402
+from protobuf import Message  # noqa: E402
 from server import Server  # noqa: E402
 
 RANKS = 2  # of the recorded training
@@ -60,13 +59,6 @@ VARIABLE = {
     "ReadResult": {"version"},
     "KeyValue": {"version"},
 }
-
-# Recordings also have fields that were removed since. These are replayed, but not compared.
-REMOVED = Schema("JobSpec: expendable=24 bool\nCreateJob: reserve_bytes=2 uint64")
-SCHEMA = copy.deepcopy(wire.SCHEMA)
-for removed_from in REMOVED.by_name:
-    SCHEMA.by_name[removed_from].update(REMOVED.by_name[removed_from])
-    SCHEMA.by_number[removed_from].update(REMOVED.by_number[removed_from])
 
 Frame = collections.namedtuple("Frame", "message body")
 
@@ -151,7 +143,7 @@ def read_frame(file, kind):
     """Returns the next frame that is no heartbeat, or None at the end."""
     while prefix := file.read(wire.PREFIX.size):
         _, header_bytes, body_bytes = wire.PREFIX.unpack(prefix)
-        frame = Frame(SCHEMA.decode(kind, file.read(header_bytes)), file.read(body_bytes))
+        frame = Frame(wire.SCHEMA.decode(kind, file.read(header_bytes)), file.read(body_bytes))
         if not frame.message.has("heartbeat"):
             return frame
     return None
@@ -159,7 +151,7 @@ def read_frame(file, kind):
 
 def job_ids(message):
     """Yields each job_id in a message, and in the messages within it."""
-    for name in filter(message.has, SCHEMA.by_name[message._kind]):
+    for name in filter(message.has, wire.SCHEMA.by_name[message._kind]):
         value = getattr(message, name)
         if name == "job_id":
             yield value

@@ -1,4 +1,4 @@
-"""Tests `gradfold run` and `gradfold export` with the checkpoints of all releases since 0.10.0.
+"""Tests `gradfold run` and `gradfold export` with the checkpoints of each recorded release.
 
 What is loaded must have the recorded bits. New steps may round differently on this CPU."""
 
@@ -12,9 +12,7 @@ from recording import HERE, RANKS, Build, unpack
 
 torch = pytest.importorskip("torch")
 
-RECORDINGS = sorted(
-    set(Path(HERE, "recorded").glob("*.tar.gz")) - {Path(HERE, "recorded/0.9.0.tar.gz")}
-)
+RECORDINGS = sorted(Path(HERE, "recorded").glob("*.tar.gz"))
 FILE_STATUS = 3  # of `gradfold help`
 
 build = Build(BUILD)
@@ -54,7 +52,7 @@ def test_an_interrupted_training_resumes(training):
 
 @pytest.mark.parametrize("job, state", [("interrupted", "saved"), ("finished", "final")])
 def test_the_weights_are_exported(training, job, state):
-    done = build.gradfold(training, "export", job, "-o", "model.pt")
+    done = build.gradfold(training, "export", job, "model.pt")
     assert done.returncode == 0, done.stderr
     weights = {name: value.tolist() for name, value in torch.load(training / "model.pt").items()}
     assert weights == state_in(training / "expected", state)["weights"]
@@ -93,3 +91,21 @@ def test_a_newer_checkpoint_is_refused_and_stays_as_it_is(training, change):
         assert f"{newer.name}': gradfold" in done.stderr and "release that wrote it" in done.stderr
     assert "newer format" in build.gradfold(training, "checkpoints", "interrupted").stdout
     assert files_in(training / "checkpoints") == before
+
+
+def test_a_checkpoint_from_before_0_12_is_refused_and_stays_as_it_is(training):
+    (record,) = training.glob("checkpoints/interrupted/*/machine.json")
+    fields = json.loads(record.read_text())
+    for added_in_0_12 in ("generation", "fresh_generation", "saved_steps"):
+        del fields[added_in_0_12]
+    record.write_text(json.dumps(fields))
+    before = files_in(training / "checkpoints")
+    for done in (
+        build.train(training, "interrupted"),
+        build.train(training, "interrupted", "--fresh"),
+        build.gradfold(training, "export", "interrupted", "model.pt"),
+    ):
+        assert done.returncode == FILE_STATUS and "before 0.12" in done.stderr, done.stderr
+    assert "older format" in build.gradfold(training, "checkpoints", "interrupted").stdout
+    assert files_in(training / "checkpoints") == before
+    assert build.gradfold(training, "checkpoints", "--delete", "interrupted").returncode == 0

@@ -1,4 +1,4 @@
-"""Tests upgrades with the recordings of all earlier releases.
+"""Tests upgrades with each recording in the directory `recorded`.
 
 GRADFOLD_TEST_OTHER_TREE names another source tree with a build in build/release. Its server and
 client are then mixed with ours. That includes shared memory, which recordings do not."""

@@ -243,3 +243,15 @@ def test_only_the_record_of_a_complete_run_expires(laptop):
         os.utime(laptop.run.frozen.with_name("run.json"), (0, 0))
     record.prepare_root()
     assert [run.name for run in record.Record.all()] == ["stopped"]
+
+
+def test_a_record_of_0_12_is_read_and_an_older_one_is_refused(laptop):
+    path = record.root() / "runs/job/run.json"
+    fields = json.loads(path.read_text())
+    path.write_text(json.dumps(fields | {"origins": {}}))
+    assert record.Record.find("job").name == "job"
+    older = json.dumps(fields | {"field_of_0_11": {}})
+    path.write_text(older)
+    with pytest.raises(HostError, match="a different release of gradfold wrote it"):
+        record.Record.find("job")
+    assert record.Record.all() == [] and path.read_text() == older

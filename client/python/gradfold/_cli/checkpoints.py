@@ -13,7 +13,7 @@ import time
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from gradfold._checkpoint.storage.archive import UnknownFormat
+from gradfold._checkpoint.storage.archive import OlderFormat, UnknownFormat
 from gradfold._checkpoint.storage.local_store import (
     CHANGED_MARK,
     ArchiveSet,
@@ -27,6 +27,7 @@ from gradfold._launcher.errors import LaunchError
 from gradfold._launcher.options import Parser, integer_from
 from gradfold._launcher.storage.checkpoint_directory import (
     MachineDirectory,
+    check_release,
     choose_generation,
     default_root,
     machine_directories,
@@ -235,6 +236,7 @@ def _open(directories: Iterable[Path]) -> ArchiveSet:
     archives = ArchiveSet()
     for directory in directories:
         for path in _files(directory):
+            check_release(path.absolute().parent.parent)
             archives.add(path)
     return archives
 
@@ -257,13 +259,16 @@ def _row(job: Path) -> tuple[str, ...] | None:
             stats.append(path.stat())
     if not stats:
         return None
+    archives, refusal = None, ""
     try:
         archives = _open([job])
+    except OlderFormat:
+        refusal = "older format"
     except UnknownFormat:
-        archives = None
+        refusal = "newer format"
     manifests = _newest_first(archives) if archives else []
     if archives is None:
-        state = "newer format"
+        state = refusal
     elif archives.damage:
         state = "damaged"
     elif archives.unreadable:

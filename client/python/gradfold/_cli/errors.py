@@ -5,7 +5,7 @@ import signal
 from collections.abc import Callable, Sequence
 
 from gradfold import errors
-from gradfold._checkpoint.storage.archive import UnknownFormat
+from gradfold._checkpoint.storage.archive import OlderFormat, UnknownFormat
 from gradfold._hosts.ssh import HostError
 from gradfold._launcher.errors import LaunchError
 from gradfold._util.exit_status import ExitStatus
@@ -27,7 +27,7 @@ def run_command(name: str, main: Callable[[Sequence[str]], int], arguments: Sequ
     except LaunchError as error:
         logger.error("%s", error)
         return error.status
-    except UnknownFormat as error:
+    except (OlderFormat, UnknownFormat) as error:
         logger.error("%s", error)
         return ExitStatus.FILE
     except (errors.Error, HostError, OSError) as error:

@@ -19,6 +19,7 @@ from typing import Any
 
 from gradfold._hosts.environment import Environment
 from gradfold._hosts.protocol import Entries, Entry, copy_file, entries_from, write_file
+from gradfold._hosts.ssh import HostError
 from gradfold._runs import run_directory
 
 # How long the record of a run is kept after its results were fetched.
@@ -98,19 +99,31 @@ class Record(Job):
 
     @classmethod
     def find(cls, name: str) -> "Record | None":
+        """Raises HostError for a record of a different release, which a start must not replace."""
+        path = root() / "runs" / name / "run.json"
         try:
-            fields = json.loads((root() / "runs" / name / "run.json").read_bytes())
+            fields = json.loads(path.read_bytes())
+        except (OSError, ValueError):
+            return None
+        try:
             fields["environment"] = Environment(**fields["environment"])
             fields["files"] = entries_from(fields["files"])
-            known = {field.name for field in dataclasses.fields(cls)}  # 0.11.0 has saved others
-            return cls(**{key: value for key, value in fields.items() if key in known})
-        except (KeyError, OSError, TypeError, ValueError):
-            return None
+            fields.pop("origins", None)  # release 0.12.0 saves this field, and nothing reads it
+            return cls(**fields)
+        except (KeyError, TypeError, ValueError):
+            raise HostError(
+                f"cannot read the record '{path}': a different release of gradfold wrote it. Fetch "
+                "the results with that release, and then delete the record's directory"
+            ) from None
 
     @classmethod
     def all(cls) -> list["Record"]:
-        """Returns the open ones first, and then the newest."""
-        records = filter(None, (cls.find(path.name) for path in root().glob("runs/*")))
+        """Returns the readable records: the open ones first, and then the newest."""
+        records = []
+        for path in root().glob("runs/*"):
+            with contextlib.suppress(HostError):
+                if record := cls.find(path.name):
+                    records.append(record)
         return sorted(records, key=lambda record: (not record.is_open, -record.saved_time))
 
     @property

@@ -125,8 +125,6 @@ class Store:
         return False
 
     def has_content(self, descriptor: int, file: File) -> bool:
-        if not file.digest:  # in a manifest of release 0.11.0
-            return Version.of(os.fstat(descriptor)).has_size_and_time_of(file)
         return digest_of(descriptor, self._on_progress) == file.digest
 
     def _digest_of(self, blob: Path) -> str:

@@ -59,9 +59,11 @@ def read_model(archives: ArchiveSet, manifest: Manifest, model: int) -> Model:
     def shard_of(name: str, rank: int) -> torch.Tensor:
         return torch.as_tensor(saved_by(rank)[name][SHARD]["shard"])
 
+    if "pretrained" not in state_of(0):  # the file was copied without the launcher's record
+        raise ValueError("a release before 0.12 wrote it. Export it with that release")
     weights, frozen = {}, {}
     for name, value in saved_by(0).items():
-        key = plain_name(name.removeprefix("_orig_mod.module."))  # as release 0.10.0 has saved it
+        key = plain_name(name)
         if isinstance(value, dict) and FROZEN in value:
             frozen[key] = state_of(0)["frozen"][value[FROZEN]]
             continue
@@ -69,7 +71,7 @@ def read_model(archives: ArchiveSet, manifest: Manifest, model: int) -> Model:
             mesh, placements = json.loads(value[SHARD]["mesh"]), value[SHARD]["placements"]
             value = _unshard(mesh, placements, functools.partial(shard_of, name))
         weights[key] = value.detach() if isinstance(value, torch.Tensor) else value
-    layouts = state_of(0).get("pretrained")  # release 0.10.0 has saved none
+    layouts = state_of(0)["pretrained"]
     return Model(weights, frozen, layouts[model] if layouts else None)
 
 

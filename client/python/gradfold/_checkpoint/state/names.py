@@ -4,7 +4,6 @@ These wrappers put a word into the names of parameters and modules. A *plain* na
 A checkpoint has the names of the model that saved it, and gets those of the model that loads it.
 """
 
-import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -15,16 +14,10 @@ from gradfold._checkpoint.state.state_dict import FROZEN
 
 WRAPPER_TYPES = ("OptimizedModule", "CheckpointWrapper", "OffloadWrapper")
 _WRAPPER_WORDS = ("_orig_mod", "_checkpoint_wrapped_module")
-# Release 0.10.0 has kept DDP in the names of a compiled DDP model.
-_COMPILED_DDP = re.compile(r"^(\d+\.)?_orig_mod\.module(\.|$)")
 
 
 def plain_name(name: str) -> str:
     return ".".join(word for word in name.split(".") if word not in _WRAPPER_WORDS)
-
-
-def without_compiled_ddp(name: str) -> str:
-    return _COMPILED_DDP.sub(r"\1", name).removesuffix(".")
 
 
 class Spelling:
@@ -35,10 +28,7 @@ class Spelling:
 
     def of(self, name: str) -> str:
         """Returns the name itself if the model has none like it."""
-        for candidate in (name, without_compiled_ddp(name)):
-            if plain_name(candidate) in self._by_plain_name:
-                return self._by_plain_name[plain_name(candidate)]
-        return name
+        return self._by_plain_name.get(plain_name(name), name)
 
     def of_keys(self, values: Mapping[str, Any]) -> StateDict:
         return {self.of(name): value for name, value in values.items()}

@@ -6,7 +6,7 @@ The index is JSON: the manifest of the whole checkpoint, and the names of the bl
 The header is written last. So an archive whose writer has died is never taken for a complete one.
 
 The magic has the number of the format. That number also covers the blobs and the launcher's record.
-If an earlier release could not read a change, raise the number, and keep reading the earlier ones.
+If an earlier release could not read a change, raise the number, and keep reading published formats.
 """
 
 import json
@@ -50,6 +50,17 @@ class UnknownFormat(Exception):
         super().__init__(
             f"cannot read the checkpoint file '{path}': gradfold {VERSION} does not know its "
             "format. Use the release that wrote it, or a later one"
+        )
+
+
+class OlderFormat(Exception):
+    """A release before 0.12 has written the checkpoints. They must stay unchanged."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(
+            f"cannot read the checkpoints in '{directory}': a release of gradfold before 0.12 "
+            "wrote them. Use that release, or a different --job, or delete them with "
+            "`gradfold checkpoints --delete`"
         )
 
 

@@ -16,7 +16,7 @@ import shutil
 import socket
 from pathlib import Path
 
-from gradfold._checkpoint.storage.archive import Archive, DamagedArchive
+from gradfold._checkpoint.storage.archive import Archive, DamagedArchive, OlderFormat
 from gradfold._checkpoint.storage.local_store import LocalStore, NewFile, saved_files
 from gradfold._launcher.core.machine_record import MachineRecord
 from gradfold._launcher.identity import Identity
@@ -158,8 +158,23 @@ def choose_generation(store: LocalStore, record: MachineRecord) -> int:
     return record.generation if record.generation in runs else max(runs, default=0)
 
 
+def check_release(directory: Path) -> None:
+    """Raises OlderFormat if a release before 0.12 has written checkpoints to a machine's directory.
+
+    These releases have the same magic in their files, but their record lacks `generation`.
+    """
+    try:
+        is_older = "generation" not in json.loads((directory / _RECORD_FILE).read_bytes())
+    except (OSError, TypeError, ValueError):  # a missing or damaged record is written again
+        return
+    if is_older and any(directory.glob("generation*")):
+        raise OlderFormat(directory)
+
+
 def _check_formats(job: Path) -> None:
-    """Raises UnknownFormat if a later release has written one of the job's files."""
+    """Raises OlderFormat or UnknownFormat unless this release can read the job's files."""
+    for directory in machine_directories(job):
+        check_release(directory)
     for path in job.glob("machine-*/generation*/*.ckpt"):
         with contextlib.suppress(DamagedArchive, OSError):  # the workers report these
             Archive(path)
@@ -171,6 +186,7 @@ def claim(job: Path, is_only_machine: bool) -> MachineDirectory:
     Raises:
         BlockingIOError: The job has only one machine, and that is running.
         OSError: The directory cannot be made.
+        OlderFormat: The job belongs to a release before 0.12. Nothing was changed.
         UnknownFormat: The job belongs to a later release. Nothing was changed.
     """
     _check_formats(job)

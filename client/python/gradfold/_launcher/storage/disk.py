@@ -67,9 +67,7 @@ class Disk:
         store = self._store
         shutil.rmtree(store.directory / UNCOMMITTED, ignore_errors=True)
         needed = {store.replay_record(checkpoint) for checkpoint in files.values()}
-        # Gradfold 0.10.0 has left such files.
-        partial = store.directory.glob("generation*/*.partial")
-        for path in {*store.replay_records(), *partial} - needed:
+        for path in set(store.replay_records()) - needed:
             _delete(path)
 
     def prepare(self, action: events.PrepareDisk) -> events.DiskPrepared:
