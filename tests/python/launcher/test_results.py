@@ -17,6 +17,7 @@ from gradfold._hosts import paths as absolute_paths
 from gradfold._hosts.protocol import Channel
 from gradfold._hosts.remote import RemoteServer
 from gradfold._hosts.setup import RemoteClient, Setup
+from gradfold._hosts.ssh import HostError
 
 
 def write(path, data):
@@ -154,35 +155,14 @@ def test_a_start_keeps_a_result_on_the_host_that_was_not_fetched(laptop):
     }
 
 
-def save_checkpoint(directory, step, names=("model", "optimizer")):
-    for name in names:
-        write(path := directory / f"out/checkpoint-{step}/{name}", b"%d" % step)
-        os.utime(path, (step, step))
-
-
-@pytest.mark.parametrize(
-    "doubt",
-    ["", "changed here", "other disk", "half written", "older", "other name", "not dropped"],
-)
-def test_a_fetched_checkpoint_is_deleted_only_without_a_doubt(laptop, doubt):
+def test_a_fetched_checkpoint_stays_when_the_script_drops_it(laptop):
     directory = laptop.start("job")
-    save_checkpoint(directory, 10)
+    write(directory / "out/checkpoint-10/model", b"10")
     laptop.fetch(has_finished=False)
-    write(laptop.project / "out/checkpoint-10/notes", b"mine")
-    if doubt == "changed here":
-        write(laptop.project / "out/checkpoint-10/model", b"pruned")
-    if doubt == "other disk":
-        shutil.rmtree(directory.parent)
-        directory = laptop.start("job")
-    elif doubt != "not dropped":
-        shutil.rmtree(directory / "out/checkpoint-10")
-    names = ["model"] if doubt == "half written" else ["model", "optimizer"]
-    save_checkpoint(directory, 5 if doubt == "older" else 20, names)
-    if doubt == "other name":
-        (directory / "out/checkpoint-20").rename(directory / "out/final-20")
+    shutil.rmtree(directory / "out/checkpoint-10")
+    write(directory / "out/checkpoint-20/model", b"20")
     laptop.fetch()
-    left = sorted(os.listdir(laptop.project / "out/checkpoint-10"))
-    assert left == (["model", "notes", "optimizer"] if doubt else ["notes"])
+    assert sorted(os.listdir(laptop.project / "out")) == ["checkpoint-10", "checkpoint-20"]
 
 
 def test_a_link_comes_only_if_it_stays_within_the_project(laptop, tmp_path):
@@ -246,11 +226,12 @@ def test_only_the_record_of_a_complete_run_expires(laptop):
 
 
 def test_a_record_of_0_12_is_read_and_an_older_one_is_refused(laptop):
+    laptop.start("job")
     path = record.root() / "runs/job/run.json"
     fields = json.loads(path.read_text())
     path.write_text(json.dumps(fields | {"origins": {}}))
     assert record.Record.find("job").name == "job"
-    older = json.dumps(fields | {"field_of_0_11": {}})
+    older = json.dumps(fields | {"has_fetched": False})
     path.write_text(older)
     with pytest.raises(HostError, match="a different release of gradfold wrote it"):
         record.Record.find("job")

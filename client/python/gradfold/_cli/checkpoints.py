@@ -99,7 +99,7 @@ def _parse_export(argv: Sequence[str]) -> argparse.Namespace:
     )
     parser.begin_group("for an elastic job, as in gradfoldctl export")
     parser.add("-s --server", metavar="ADDRESS", help="the server that has the job")
-    parser.add("--timeout", metavar="TIME", help="how long to wait for the server")
+    parser.add("-t --timeout", metavar="TIME", help="how long to wait for the server")
     parser.add("-f --force", action="store_true", help="replace an existing file")
     parser.add("-q --quiet", action="store_true", help="print only errors")
     parser.add_argument("sources", nargs="+", metavar="SOURCE")

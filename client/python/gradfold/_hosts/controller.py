@@ -145,7 +145,7 @@ def _describe(request: Request, before: Record | None) -> Record:
     )
     is_continued = before and not (before.is_complete or request.is_fresh)
     if before and is_continued and before.directory == run.directory:
-        run.fetched, run.origins, run.renamed = before.fetched, before.origins, before.renamed
+        run.fetched, run.renamed = before.fetched, before.renamed
         named = {os.path.normpath(word.partition("=")[2] or word) for word in run.command}
         for path in before.fetched.keys() - before.files.keys():  # results do not travel back
             if named.isdisjoint(prefixes_of(path)):

@@ -73,7 +73,6 @@ class Record(Job):
         is_complete: The job has finished, and its results are here. A further start of the job is
             another run, which does not own these results.
         fetched: The hash of each file that this run has fetched, by its local path.
-        origins: For each fetched file, its path on the host and the id of that host's disk.
         renamed: The local path of each file or directory that could not keep its path of the host.
         reports: Of `gradfold status` on a host, at the end.
     """
@@ -93,7 +92,6 @@ class Record(Job):
     is_open: bool = False
     is_complete: bool = False
     fetched: dict[str, str] = field(default_factory=dict)
-    origins: dict[str, list[str]] = field(default_factory=dict)
     renamed: dict[str, str] = field(default_factory=dict)
     reports: list[dict[str, Any]] = field(default_factory=list)
 

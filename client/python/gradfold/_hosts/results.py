@@ -8,7 +8,6 @@
 3. Each file is written under a temporary name, compared with its hash, and synced. The user may
    have written to its name meanwhile, so step 2 is repeated for it before the rename.
 4. The record gets the names and the hashes. Only then does the host count the files as fetched.
-5. A script may keep only its newest checkpoints. So does this machine: see _delete_superseded().
 
 While the command is attached, files that have stopped changing come early, from machine 0.
 """
@@ -17,7 +16,6 @@ import contextlib
 import itertools
 import logging
 import os
-import re
 import shutil
 import threading
 from collections.abc import Callable, Collection, Iterator
@@ -54,7 +52,6 @@ def fetch(record: Record, agent: RemoteClient) -> None:
     for path in sorted(listed.keys() - files.keys()):
         if not places.link(path, listed[path].link):
             logger.warning("%s: the link '%s' and what lies behind it stay on the host", host, path)
-    _delete_superseded(record, agent, files)
     agent.call("forget_results", files=files)
     if files:
         tops = _list_tops(map(places.name_of, files))
@@ -96,7 +93,7 @@ def _fetch_files(record: Record, agent: RemoteClient, files: Entries) -> "_Place
             f"{usage.free / 1e9:.1f} GB free. They stay in {record.place_on(agent.host.name)}. "
             "Make room, and give the same command again"
         )
-    planned, disk = dict(record.renamed), agent.call("disk")
+    planned = dict(record.renamed)
     agent.call("send_results", files=wanted)
     try:
         with agent.talking() as channel:
@@ -104,7 +101,6 @@ def _fetch_files(record: Record, agent: RemoteClient, files: Entries) -> "_Place
                 places.choose([path])
                 with channel.receiving(places.directory / places.name_of(path), entry) as partial:
                     places.publish(path, partial)
-                record.origins[places.name_of(path)] = [path, disk]
         agent.result()
     finally:
         record.save_fetches()
@@ -113,62 +109,6 @@ def _fetch_files(record: Record, agent: RemoteClient, files: Entries) -> "_Place
     for name in {name for path in files for name in ["", *prefixes_of(places.name_of(path))]}:
         fsync_path(places.directory / name)
     return places
-
-
-def _without_numbers(path: str) -> tuple[str, str]:
-    parent, _, name = path.rpartition("/")
-    return parent, re.sub(r"\d[\d.]*", "#", name)
-
-
-def _delete_superseded(record: Record, agent: RemoteClient, delivered: Entries) -> None:
-    """Deletes the fetched checkpoints that the script has dropped for newer ones.
-
-    A checkpoint is a file or a directory, such as `out/checkpoint-100`. All of this must hold:
-
-    - It has come from this host, which still has the same disk, and no longer has it.
-    - A newer one, whose name differs only in numbers, has come from there with all the same files.
-    - None of its files has changed here.
-
-    Args:
-        delivered: Results that the host has now, and that are here.
-    """
-    disk, directory = agent.call("disk"), Path(record.directory).resolve()
-    names = {path: name for name, (path, origin) in record.origins.items() if origin == disk}
-    names = {path: name for path, name in names.items() if path not in record.files}
-    prefixes = sorted({prefix for path in names for prefix in prefixes_of(path)})
-    lacking = set(agent.call("lacking", paths=prefixes))
-    dropped: dict[str, list[str]] = {}  # the paths of the files, by the topmost missing path
-    for path in names.keys() & lacking:
-        dropped.setdefault(next(p for p in prefixes_of(path) if p in lacking), []).append(path)
-
-    def is_intact(path: str) -> bool:
-        local = directory / names[path]
-        is_inside = local.parent.resolve().is_relative_to(directory)
-        return is_inside and digest_at(local) == record.fetched.get(names[path])
-
-    def supersedes(new: str, old: str) -> bool:
-        successors = [new + path.removeprefix(old) for path in dropped[old]]
-        if not all(path in delivered and path in names for path in successors):
-            return False
-        entries = [Entry.of(directory / names[path]) for path in dropped[old]]
-        old_time = max((entry.modified_ns for entry in entries if entry), default=0)
-        is_newer = all(delivered[path].modified_ns > old_time for path in successors)
-        return is_newer and all(map(is_intact, dropped[old] + successors))
-
-    for old, paths in dropped.items():
-        siblings = [
-            p for p in prefixes if p not in lacking and _without_numbers(p) == _without_numbers(old)
-        ]
-        if any(supersedes(new, old) for new in siblings):
-            for path in paths:
-                local = directory / names[path]
-                local.unlink()
-                del record.fetched[names[path]], record.origins[names[path]]
-                with contextlib.suppress(OSError):  # only empty directories go
-                    for parent in local.parents[: path.removeprefix(old).count("/")]:
-                        parent.rmdir()
-            logger.info("deleted '%s', which the script has replaced on %s", old, agent.host.name)
-            record.save_fetches()
 
 
 @contextlib.contextmanager
@@ -197,10 +137,6 @@ def fetching_early(record: Record, first_host: Callable[[], str | None]) -> Iter
                         "fetched %d new files of %s: %s", len(first_time), agent.host.name, tops
                     )
                 here.update(new)
-            if new or here.keys() - files.keys():
-                _delete_superseded(record, agent, files)
-                for path in here.keys() - files.keys():
-                    del here[path]
             is_over.wait(EARLY_SECONDS)
 
     def run() -> None:
