@@ -364,23 +364,21 @@ ACCELERATE = Feature(
     may_read=_in("accelerate:Accelerator()", "_save_model_state_pre_hook"),
 )
 
+# The methods of a Trainer that stay replaced during the whole call of train()
+TRAINER_LOOP_METHODS = (
+    "_init_training_state",
+    "_run_epoch",
+    "get_batch_samples",
+    "_save_checkpoint",
+    "_finalize_training",
+)
 TRAINER = Feature(
     title="checkpoints in the Trainer of transformers",
     why="A callback can neither skip batches nor load a state before the first epoch. A run of W&B "
     "must get its ID before the Trainer starts it.",
     loss="The Trainer trains without gradfold's checkpoints",
     replaces=(
-        *_in(
-            _TRAINER,
-            "train",
-            "_init_training_state",
-            "_run_epoch",
-            "get_batch_samples",
-            "_save_checkpoint",
-            "_finalize_training",
-            "_load_rng_state",
-            "_load_best_model",
-        ),
+        *_in(_TRAINER, "train", *TRAINER_LOOP_METHODS, "_load_rng_state", "_load_best_model"),
         *_in("transformers.trainer", "skip_first_batches"),
         *_in("transformers.trainer_callback:CallbackHandler", "on_train_begin", "on_train_end"),
         *_in("transformers.training_args:TrainingArguments", "eval_on_start", "ignore_data_skip"),

@@ -90,36 +90,59 @@ def describe(directory: Path, python: str | None, store: Path) -> Environment:
         return Environment(python, is_given=True, index_variables=own.variables)
     version = f"{sys.version_info.major}.{sys.version_info.minor}"
     environment = Environment(version, index_variables=own.variables)
+    plan = _plan_packages(directory, own, environment)
+    for name, lines in plan.lines.items():
+        environment.files[name] = "".join(f"{line}\n" for line in lines)
+    environment.wheels = [package.pack(files, store) for package, files in plan.to_pack]
+    _add_python_path(environment, directory)
+    _log_plan(plan, environment, store)
+    return environment
+
+
+@dataclass
+class _PackagePlan:
+    """How the installed packages get to the hosts.
+
+    Attributes:
+        lines: The requirements for the index, by the name of their file.
+        to_pack: The packages that travel as wheels, each with its files.
+        substituted: The names of the packages that the hosts get in the index's build.
+        left_out: The names of the packages that the hosts do not get.
+    """
+
+    lines: dict[str, list[str]]
+    to_pack: list[tuple[Package, dict[str, Path]]] = field(default_factory=list)
+    substituted: list[str] = field(default_factory=list)
+    left_out: list[str] = field(default_factory=list)
+
+
+def _plan_packages(directory: Path, own: indexes.Indexes, environment: Environment) -> _PackagePlan:
+    """Also adds editable code and PyTorch's backend to the environment. Raises HostError."""
     installed = [package for package in packages.installed() if package.name not in _OWN]
     needed = _needed(installed, directory)
-    lines: dict[str, list[str]] = {
-        "requirements.txt": [],
-        "substitutes.txt": [],
-        "optional.txt": [],
-    }
-    to_pack: list[tuple[Package, dict[str, Path]]] = []
-    substituted, left_out, lost = [], [], []
+    plan = _PackagePlan({"requirements.txt": [], "substitutes.txt": [], "optional.txt": []})
+    lost = []
     for package in installed:
         name, release = package.name, _TORCH_RELEASE.fullmatch(package.version)
         build = release[1] if release and (name in _TORCH_PACKAGES or release[1] == "cpu") else ""
         if package.source:
             if modules := package.editable_modules():
                 code = _place_editable(modules, directory, environment)
-                to_pack.append((package, package.installed_files() | code))
+                plan.to_pack.append((package, package.installed_files() | code))
             elif name in needed and not package.source.is_dir():
                 lost.append(f"{name} (editable, in {package.source})")
             else:
-                left_out.append(name)
+                plan.left_out.append(name)
         elif _is_of_system(package) and name not in needed:
-            left_out.append(name)
+            plan.left_out.append(name)
         elif build == "cpu" or _is_of_system(package) or _is_bound_to_conda(package):
             file = "substitutes.txt" if name in needed else "optional.txt"
-            lines[file].append(f"{name}=={package.version.partition('+')[0]}")
-            substituted.append(name)
+            plan.lines[file].append(f"{name}=={package.version.partition('+')[0]}")
+            plan.substituted.append(name)
         elif package.recorded and not build and _is_in_no_index(package, own):
-            to_pack.append((package, package.installed_files()))
+            plan.to_pack.append((package, package.installed_files()))
         else:
-            lines["requirements.txt"].append(f"{name}=={package.version}")
+            plan.lines["requirements.txt"].append(f"{name}=={package.version}")
             if name == "torch" and build:
                 environment.options = [f"--torch-backend={build}"]
     if lost:
@@ -127,23 +150,27 @@ def describe(directory: Path, python: str | None, store: Path) -> Environment:
             f"cannot send {project.listed(lost)}: the source directory is gone. Install the "
             "package again, or uninstall it"
         )
-    environment.files = {name: "".join(f"{x}\n" for x in texts) for name, texts in lines.items()}
-    environment.wheels = [package.pack(files, store) for package, files in to_pack]
+    return plan
+
+
+def _add_python_path(environment: Environment, directory: Path) -> None:
+    """Adds the entries of PYTHONPATH that lie within the project to the environment's roots."""
     for entry in filter(None, os.environ.get("PYTHONPATH", "").split(":")):
         if not project.is_outside(root := os.path.relpath(os.path.realpath(entry), directory)):
             environment.roots.append(root)
     environment.roots = list(dict.fromkeys(environment.roots))
 
-    if to_pack:
-        names = project.listed([package.name for package, _ in to_pack])
+
+def _log_plan(plan: _PackagePlan, environment: Environment, store: Path) -> None:
+    if plan.to_pack:
+        names = project.listed([package.name for package, _ in plan.to_pack])
         size = sum((store / wheel).stat().st_size for wheel in environment.wheels)
         logger.info("packages that travel as installed here (%.1f MB): %s", size / 1e6, names)
-    if substituted:
-        names = project.listed(substituted)
+    if plan.substituted:
+        names = project.listed(plan.substituted)
         logger.info("packages that the hosts get in the index's build, not in yours: %s", names)
-    if left_out:
-        logger.info("packages that seem unused, and stay here: %s", project.listed(left_out))
-    return environment
+    if plan.left_out:
+        logger.info("packages that seem unused, and stay here: %s", project.listed(plan.left_out))
 
 
 def _is_of_system(package: Package) -> bool:

@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from _gradfold_startup.patches import TRAINER, replaced
+from _gradfold_startup.patches import TRAINER, TRAINER_LOOP_METHODS, replaced
 from gradfold._checkpoint.early_load import EarlyLoad
 from gradfold._checkpoint.manager import CheckpointManager, LoopKind, skip_loop
 from gradfold._checkpoint.resume_checks import describe_samples
@@ -40,13 +40,6 @@ _STATE_FIELDS = {
 _EVERY = "_gradfold_every"  # an attribute of a Trainer whose script has called resume()
 # Each of these methods calls the next one.
 _LOOP = ("train", "_inner_training_loop", "_run_epoch", "get_batch_samples")
-_PATCHED = (
-    "_init_training_state",
-    "_run_epoch",
-    "get_batch_samples",
-    "_save_checkpoint",
-    "_finalize_training",
-)
 # What a checkpoint has of the Trainer's `state`, and of the Trainer itself
 _PROGRESS = (
     "epoch",
@@ -235,12 +228,12 @@ class _Resume(_Callback):  # type: ignore[misc]
     def __init__(self, trainer: Any, cleanup: contextlib.ExitStack, is_explicit: bool):
         self._trainer, self._cleanup, self._is_explicit = trainer, cleanup, is_explicit
         self._manager: CheckpointManager | None = None
-        self._originals = {name: getattr(trainer, name) for name in _PATCHED}
+        self._originals = {name: getattr(trainer, name) for name in TRAINER_LOOP_METHODS}
         self._original_begin = trainer.callback_handler.on_train_begin
         self._until_first_epoch = cleanup.enter_context(contextlib.ExitStack())
 
     def attach(self) -> None:
-        for name in _PATCHED:
+        for name in TRAINER_LOOP_METHODS:
             self._cleanup.enter_context(replaced(self._trainer, name, getattr(self, name)))
         handler = self._trainer.callback_handler
         self._cleanup.enter_context(replaced(handler, "on_train_begin", self._begin))

@@ -587,40 +587,59 @@ def parse_run_options(argv: Sequence[str]) -> RunOptions:
     parser = run_parser()
     args = parser.parse_args(argv, argparse.Namespace(torchrun_args=[]))
     args.given = parser.from_environment + list(argv[: len(argv) - len(args.command)])
+    _resolve_command(parser, args)
+    _check_host_options(parser, args)
+    if args.fresh and args.resume:
+        parser.error("cannot use --fresh with --resume: remove one of them")
+    args.is_on_host = bool(os.environ.get(AGENT_VARIABLE))
+    _resolve_server(parser, args)
+    _check_machine_options(parser, args)
+    _resolve_compression(parser, args)
+    if not re.fullmatch("|[0-9a-f]{32,64}", os.environ.get(env.DASHBOARD_KEY, "")):
+        parser.error(f"{env.DASHBOARD_KEY} needs 32 to 64 of 0-9 a-f: use `openssl rand -hex 16`")
+    return RunOptions(**vars(args))
+
+
+def _resolve_command(parser: Parser, args: argparse.Namespace) -> None:
+    """Checks the script, and sets `no_python` if it is a program."""
     if args.command[:1] == ["--"]:
         del args.command[0]
     if not args.command:
         parser.error("SCRIPT is missing: gradfold run SCRIPT [ARGUMENT]...")
-    _check_host_options(parser, args)
     if args.module and args.no_python:
         parser.error("cannot use -m with --no-python: remove one of them")
-    if args.fresh and args.resume:
-        parser.error("cannot use --fresh with --resume: remove one of them")
     script = args.command[0]
     is_python = args.module or (os.path.isfile(script) and not script.endswith(".sh"))
     if not is_python and shutil.which(script):
         args.no_python = True
+
+
+def _resolve_server(parser: Parser, args: argparse.Namespace) -> None:
+    """Sets `server` or `join` from the environment, unless the options exclude them."""
     if args.standalone and (args.nnodes.max > 1 or args.server):
         parser.error("cannot use --standalone with --server or several machines")
-    args.is_on_host = bool(os.environ.get(AGENT_VARIABLE))
     args.join = None
     if args.nnodes.max > 1 and not args.server and os.environ.get(env.JOIN):
         args.join = Join.parse(os.environ[env.JOIN])
     elif not (args.standalone or args.hosts):
         args.server = args.server or os.environ.get(env.SERVER)
+
+
+def _check_machine_options(parser: Parser, args: argparse.Namespace) -> None:
     if args.nnodes.max > 1 and args.server and not args.job:
         parser.error("several machines with --server need --job, with the same name on all")
     if args.nnodes.max > 1 and args.listen == "off" and not (args.server or args.join):
         parser.error("cannot use --listen off on the first machine: the others must reach it")
     if args.node_rank is not None and args.node_rank >= args.nnodes.max:
         parser.error(f"--node-rank must be less than --nnodes, which is {args.nnodes.max}")
+
+
+def _resolve_compression(parser: Parser, args: argparse.Namespace) -> None:
+    """Checks the options of the all-reduce, and sets the default compression."""
     if args.backend == "native" and (args.sync_every or args.compression not in (None, "none")):
         option = "--sync-every" if args.sync_every else "--compression"
         parser.error(f"cannot use {option} with --backend native: it needs gradfold's all-reduce")
     if args.outer_momentum is not None and not args.sync_every:
         parser.error("--outer-momentum needs --sync-every")
-    if not re.fullmatch("|[0-9a-f]{32,64}", os.environ.get(env.DASHBOARD_KEY, "")):
-        parser.error(f"{env.DASHBOARD_KEY} needs 32 to 64 of 0-9 a-f: use `openssl rand -hex 16`")
     if args.compression is None:
         args.compression = "int4" if args.sync_every else "none"
-    return RunOptions(**vars(args))

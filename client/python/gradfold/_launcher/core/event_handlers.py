@@ -24,22 +24,43 @@ def handle(state: State, event: events.Event) -> None:
         case events.Tick():
             _consider_moving(state)
             log_messages.explain_how_to_join(state)
+        case events.Crashed(text, status):
+            state.end = state.end or End(Phase.FAILED, text, status, may_pass=True)
+        case events.SignalReceived():
+            _handle_signal(state, event)
+        case _:
+            _handle_network_event(state, event)
+            _handle_worker_event(state, event)
+            _handle_disk_event(state, event)
+
+
+def _handle_signal(state: State, event: events.SignalReceived) -> None:
+    if event.number == SIGINT:
+        state.interrupts += 1
+    if not state.end:
+        host = state.me.host
+        reason = _stopped_on(host) if event.is_for_job else f"{host} has got a signal"
+        state.end = End(Phase.INTERRUPTED, reason, None, event.is_for_job, event.number)
+    elif event.number == SIGINT:
+        _handle_interrupt_while_ending(state)
+
+
+def _handle_interrupt_while_ending(state: State) -> None:
+    if state.last_copy.warning and state.interrupts > 1:
+        state.last_copy.is_abandoned = True
+    elif state.last_copy.warning:
+        state.log(WARNING, "another Ctrl-C abandons the checkpoint")
+    else:
+        text = "the workers stop, and the checkpoint is written"
+        state.log(WARNING, f"{text}. More Ctrl-C would abandon it", once="impatience")
+
+
+def _handle_network_event(state: State, event: events.Event) -> None:
+    """Applies an event of the servers or of the other machines. Ignores all other events."""
+    match event:
         case events.Connected() | events.KeysRead() | events.ServerSilent() | events.JobLost():
             if state.connection and state.connection.number == event.connection:
                 _handle_server_event(state, state.connection, event)
-        case events.ProgressReceived(attempt, local_rank, reported):
-            if attempt == state.attempt.id:
-                state.workers.on_progress(local_rank, reported, state.now)
-                _handle_progress(state)
-        case events.MessageReceived():
-            _handle_message(state, event)
-        case events.WorkersSampled(attempt, usages) if attempt == state.attempt.id:
-            state.hang_detector.on_sampled(state.now, usages)
-        case events.StacksTaken(attempt, stacks) if attempt == state.attempt.id:
-            state.hang_detector.on_stacks(stacks)
-        case events.OutputLost(path):
-            state.start.has_dead_output = state.start.is_ordered
-            state.log(WARNING, f"the terminal or pipe is closed. The output goes to '{path}'")
         case events.ServersSeen(servers):
             state.servers = servers
             _consider_moving(state)
@@ -57,28 +78,35 @@ def handle(state: State, event: events.Event) -> None:
             state.start.have_met = True
             state.history_recorder.adopt(histories)
             state.reset_hang_detector(usual_seconds=None)
+
+
+def _handle_worker_event(state: State, event: events.Event) -> None:
+    """Applies an event of this machine's workers. Ignores all other events."""
+    match event:
+        case events.ProgressReceived(attempt, local_rank, reported):
+            if attempt == state.attempt.id:
+                state.workers.on_progress(local_rank, reported, state.now)
+                _handle_progress(state)
+        case events.MessageReceived():
+            _handle_message(state, event)
+        case events.WorkersSampled(attempt, usages) if attempt == state.attempt.id:
+            state.hang_detector.on_sampled(state.now, usages)
+        case events.StacksTaken(attempt, stacks) if attempt == state.attempt.id:
+            state.hang_detector.on_stacks(stacks)
+        case events.OutputLost(path):
+            state.start.has_dead_output = state.start.is_ordered
+            state.log(WARNING, f"the terminal or pipe is closed. The output goes to '{path}'")
         case events.WorkersEnded():
             state.start.ended = event
             state.actions.append(DeleteUncommitted(state.attempt.id))
             if event.server_error and state.connection:
                 text = f"the server is lost: {event.server_error}"
                 state.connection.loss = state.connection.loss or Cause(CauseKind.SILENCE, text)
-        case events.SignalReceived(number) if state.end and number == SIGINT:
-            state.interrupts += 1
-            if state.last_copy.warning and state.interrupts > 1:
-                state.last_copy.is_abandoned = True
-            elif state.last_copy.warning:
-                state.log(WARNING, "another Ctrl-C abandons the checkpoint")
-            else:
-                text = "the workers stop, and the checkpoint is written"
-                state.log(WARNING, f"{text}. More Ctrl-C would abandon it", once="impatience")
-        case events.SignalReceived(number, is_for_job):
-            state.interrupts += number == SIGINT
-            host = state.me.host
-            reason = _stopped_on(host) if is_for_job else f"{host} has got a signal"
-            state.end = state.end or End(Phase.INTERRUPTED, reason, None, is_for_job, number)
-        case events.Crashed(text, status):
-            state.end = state.end or End(Phase.FAILED, text, status, may_pass=True)
+
+
+def _handle_disk_event(state: State, event: events.Event) -> None:
+    """Applies an event of the disk or of the mirror. Ignores all other events."""
+    match event:
         case events.FilesHashed(hashes):
             state.sources.on_hashed(hashes)
             _record_files(state)
