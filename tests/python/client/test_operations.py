@@ -50,7 +50,7 @@ def test_wait_any_returns_the_one_that_is_complete(client, job):
         pull.wait(timeout=0)
     finish_round(client, job)
     assert gradfold.wait_any([pull]).wait().contributions == {"weight": 5} and seen == {0}
-    with pytest.raises(ValueError, match="no operation is given"):
+    with pytest.raises(ValueError, match="the list is empty"):
         gradfold.wait_any([])
 
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import json
 import os
 import random
 import shutil
@@ -167,7 +168,8 @@ def test_a_fetched_checkpoint_stays_when_the_script_drops_it(laptop):
 
 def test_a_link_comes_only_if_it_stays_within_the_project(laptop, tmp_path):
     for step in (10, 20):
-        save_checkpoint(directory := laptop.start("job"), step)
+        directory = laptop.start("job")
+        write(directory / f"out/checkpoint-{step}/model", b"%d" % step)
         for name, target in (("last", f"checkpoint-{step}"), ("data", "../.."), ("tmp", tmp_path)):
             (directory / "out" / name).unlink(missing_ok=True)
             (directory / "out" / name).symlink_to(target)

@@ -1,8 +1,8 @@
-"""Keeps asynchronous pushes going, so that none is lost without a word.
+"""Keeps asynchronous pushes running, so that no push is lost without an error or a warning.
 
 1. The client keeps each push of push_async() and push_pull_async() until the program has seen its
    outcome, by `wait()` or `cancel()`.
-2. If the program drops the operation, the push goes on. A later call raises its failure.
+2. If the program drops the operation, the push continues. A later call raises its failure.
 3. `close()` and the interpreter's exit wait for the pushes. They log those that get no answer, and
    failures that no call can raise any more.
 """
@@ -25,7 +25,7 @@ from gradfold._util.log import printable
 logger = logging.getLogger(__name__)
 
 FLUSH_SECONDS = 5.0  # half of the time that `docker stop` gives a program
-_NAMED_PUSHES_MAX = 8  # in one line of the log
+_NAMED_PUSHES_MAX = 8  # the number of pushes that one warning names
 
 
 class AsyncPushes:

@@ -45,10 +45,10 @@ class ServerInfo:
     """The result of `Client.ping()`.
 
     Attributes:
-        version: Of the server.
+        version: The release of the server, such as "0.12.0".
         max_header_bytes: Limit for the header of a request.
         max_body_bytes: Limit for the tensors of a request.
-        servers: The number of servers of this client.
+        servers: The number of servers that this client uses.
         shared_memory: True if buffers and views share memory with the server, without copies.
         memory_left: Bytes that a new job can reserve.
         started_us: When the server was started, in microseconds since 1970; shows a restart.
@@ -114,7 +114,7 @@ def narrow(
             also close rounds and delete jobs.
         job: The name of a job; "NAME*" for all jobs that begin with NAME.
         worker: The number of a worker, or a range such as "0-3".
-        hours: The token ends after this time.
+        hours: The token expires after this time.
         note: Who gets the token, for the server's log.
 
     Returns:
@@ -143,7 +143,7 @@ class Client:
     """A client of a gradfold server.
 
     The client connects again after a lost connection and repeats requests without an answer, until
-    their timeout. The server counts a repeated push once.
+    their timeout. The server adds a repeated push only once.
 
     Threads may share a client. A child process after fork() must create its own client.
 
@@ -160,8 +160,8 @@ class Client:
             refuses connections. With math.inf, a warning says why the client is waiting.
         call_timeout: Timeout in seconds of calls without a `timeout`; may be math.inf.
         name: Name of this client in the server's log.
-        token: Says what this client may do. By default the token in $GRADFOLD_TOKEN, or in the file
-            $GRADFOLD_TOKEN_FILE. Servers on other machines want a token.
+        token: Decides what this client may do. By default the token in $GRADFOLD_TOKEN, or in the
+            file $GRADFOLD_TOKEN_FILE. Servers on other machines need a token.
         shared_memory: False disables shared memory with a server on this machine.
         insecure: True uses neither TLS nor the token, for servers with --insecure; or set
             $GRADFOLD_INSECURE to 1.
@@ -190,7 +190,7 @@ class Client:
         self._jobs: dict[Part, Job] = {}
         self._layouts = transfer.Layouts()
         self._sum_types = collections.defaultdict[Part, SumTypes](SumTypes)
-        self._writer = threading.local()  # a writer of keys makes one put at a time
+        self._writer = threading.local()  # each thread has a writer id for its puts
         strings = {"name": name, "token": token, "ca_file": ca, "cert_file": cert, "key_file": key}
         slot = ffi.new("gf_client **")
 
@@ -276,7 +276,11 @@ class Client:
         read_result: Callable[[CData], Result],
         push: Push | None = None,
     ) -> Operation[Result]:
-        """Starts function(handle, *arguments, op, error). push: the one among the arguments"""
+        """Starts function(handle, *arguments, op, error).
+
+        Args:
+            push: The push whose arguments are in `arguments`, if there is one.
+        """
         self._pushes.raise_failure()
         submission = Submission(self._guard, arguments, read_result)
         operation = Operation(submission)
@@ -354,8 +358,8 @@ class Client:
             error_feedback: Enables error feedback: the quantization error in sums of "bf16", "f16",
                 "i8_block" and "i4_block" is added to those of the next round, so that small values
                 are not lost.
-            internal: True for a part without sums that people care about: `gradfold status` and the
-                dashboard do not show it.
+            internal: True hides the part from `gradfold status` and the dashboard. Use it for a
+                part that holds no gradients.
             round_bytes: Size of all pushes of one round, for which the server reserves memory; 0:
                 each node gets its `expected` contributions, or else one from each worker.
             timeout: Seconds until DeadlineExceeded is raised. By default, the client's
@@ -366,7 +370,7 @@ class Client:
             call.
 
         Raises:
-            AlreadyExists: The job exists with another spec.
+            AlreadyExists: The job exists with a different spec.
             ResourceExhausted: The server cannot reserve the memory of the job. The reference has
                 the formula.
             ValueError: Two arrays of the tree would get the same name.
@@ -462,11 +466,11 @@ class Client:
         self._call(lib.gf_job_delete, *place, timeout=timeout)
 
     def end_job(self, name: str, timeout: float | None = None) -> None:
-        """Says that a job has ended.
+        """Tells the server that a job has ended.
 
         Its sums can still be pulled until other jobs need the memory, for at most seven days. While
         one of its workers is connected and uses no other job, the job stays. A push to the job
-        makes it go on.
+        resumes it.
 
         Args:
             name: The name of the job.
@@ -482,7 +486,7 @@ class Client:
             timeout: Seconds until DeadlineExceeded is raised. By default, the client's
                 `call_timeout`.
             misplaced: Only jobs that are not on the server where this client looks for them,
-                because their clients have another list of servers.
+                because their clients have a different list of servers.
         """
         return self._names(
             lib.gf_job_list_misplaced if misplaced else lib.gf_job_list, timeout=timeout
@@ -562,8 +566,8 @@ class Client:
             round: None selects the round that is open when the push is complete. The result names
                 the round. The sequence must then be new in the whole job: draw a random number.
             worker: Number of this worker, from 0 to world_size - 1.
-            sequence: Number of this push. Each push of a worker in a round needs another number. If
-                a push is repeated with the same number, the server counts it once.
+            sequence: Number of this push. Each push of a worker in a round needs its own number. If
+                a push is repeated with the same number, the server adds it only once.
             tensors: A tree of dicts, lists, tuples and pytrees, such as {name or id: array};
                 or a list of (name or id, array) pairs. An array may be one of NumPy, JAX, PyTorch
                 or MLX on the CPU, or a number; None is left out. It must have the shape of its
@@ -582,7 +586,7 @@ class Client:
 
         Raises:
             StaleRound: The round is closed.
-            ShapeMismatch: An array has another shape than its node.
+            ShapeMismatch: An array has a different shape than its node.
             NonFinite: An array has NaN or infinity, and the job rejects these.
             TypeError: An array is uint16, and its node is not "bf16".
         """
@@ -591,7 +595,7 @@ class Client:
         )
         pushed = ffi.new("gf_push_result *")
         self._run(lib.gf_push, push.arguments, pushed)
-        self._pushes.raise_failure()  # of an earlier push that was in flight until now
+        self._pushes.raise_failure()  # an earlier push may have failed during this call
         return transfer.push_result(pushed)
 
     def pull(
@@ -698,8 +702,9 @@ class Client:
 
         The arrays are kept, not copied: they must not change until the server has answered.
 
-        The push goes on if the program drops the operation. If it then fails, the next call of this
-        client raises its error. That call may have taken effect, too: repeating a push is safe.
+        The push continues if the program drops the operation. If it then fails, the next call of
+        this client raises its error. That call may have taken effect, too: repeating a push is
+        safe.
 
         Returns:
             An operation, whose `wait()` returns the result.
@@ -752,7 +757,7 @@ class Client:
     ) -> Operation[tuple[PushResult, PullResult]]:
         """Starts push_pull() and returns at once. Takes the arguments of the blocking call.
 
-        If the program drops the operation, the push goes on as that of `push_async()` does.
+        If the program drops the operation, the push continues, as with `push_async()`.
 
         Args:
             view: True returns the sums as pull_view() does, for the nodes in `into`. The program
@@ -854,7 +859,7 @@ class Client:
 
         All workers make the same call.
 
-        The keys lie in the internal part "keys". They survive a restart of the server, and end with
+        The keys are in the internal part "keys". They survive a restart of the server, and end with
         the job. Any other part can have keys, too: give its `Part` to put() and read().
 
         Args:
@@ -890,7 +895,7 @@ class Client:
             key: 1 to 1,024 bytes in UTF-8, without NUL.
             value: Up to 4,000,000 bytes. None deletes all keys that begin with `key`.
             if_version: Put only if `key` has this version; 0: only if it is absent.
-            lease: Seconds after which the key vanishes. A put with the value and the lease that the
+            lease: Seconds after which the key expires. A put with the value and the lease that the
                 key has renews the lease: the version stays, and no read wakes up. A restarted
                 server grants all leases again.
             exact: True: a value of None deletes only `key` itself.
@@ -983,11 +988,11 @@ class Client:
             prefix: The beginning of the keys.
             exact: True reads only the key that is equal to `prefix`.
             after_version: The first number that an earlier read has returned. This read then waits
-                up to `wait` seconds until one of its keys was put, was deleted or has vanished
-                since. It may return earlier. The end of the wait is no error.
+                up to `wait` seconds until one of its keys was put, was deleted or has expired
+                since. It may return earlier. The end of the wait is not an error.
             wait: Seconds to wait for a change.
             values: False returns None in place of each value.
-            timeout: Counts from the end of `wait`.
+            timeout: Seconds after the end of `wait` until DeadlineExceeded is raised.
 
         Returns:
             The newest version, and `{key: (version, value)}`.
@@ -1099,7 +1104,7 @@ class Client:
         timeout: float | None,
         push: Push | None = None,
     ) -> Pull:
-        """push: the one that is sent together with the pull"""
+        """Prepares a pull. `push` is the push that is sent together with it, if there is one."""
         place, targets = _place(job), None
         known = self._job(job, timeout)
         if into is None and push and push.layout.is_whole_job:

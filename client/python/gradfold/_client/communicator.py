@@ -31,8 +31,8 @@ class Member:
 
     Attributes:
         machine: Ranks with equal numbers meet through shared memory, and share one link.
-        id: The rank's number in messages.
-        host: For messages.
+        id: The number that error messages show for this rank.
+        host: The host name that error messages show for this rank.
     """
 
     machine: int
@@ -45,10 +45,10 @@ class ShardServer:
     """A server that sums a shard of each large collective.
 
     Attributes:
-        address: Of one server.
-        token: By default that of the main server.
+        address: The address of one server.
+        token: The token for this server. By default, the token of the main server.
         share: The size of its shard, relative to those of the others.
-        machine: On which it runs, as in `Member`. None for a dedicated server.
+        machine: The machine on which the server runs, as in `Member`. None for a dedicated server.
     """
 
     address: str
@@ -125,10 +125,10 @@ class Collective:
         """Waits until the collective is complete.
 
         Args:
-            timeout: Seconds. By default, only the communicator's timeout counts.
+            timeout: Seconds. By default, only the communicator's timeout applies.
 
         Raises:
-            Pending: The timeout of this call is over. The collective goes on.
+            Pending: The timeout of this call is over. The collective continues.
             Conflict: The ranks make different calls.
             DeadlineExceeded: Nothing has arrived for the communicator's timeout.
             Unavailable: A rank has left, or a server has restarted.
@@ -165,12 +165,12 @@ class Communicator:
         job: The name of the job on the servers.
         name: Equal on all ranks, and new in each run. It must not begin with the name of another
             communicator and a dot, except with that of `parent`.
-        rank: From 0.
+        rank: The number of this process, from 0 to world_size - 1.
         world_size: The number of ranks.
-        address: The main server, as for `connect()`. Of a list, all servers take equal shards.
-        token: By default that of the environment.
+        address: The main server, as for `connect()`. The servers of a list get equal shards.
+        token: The token for the main server. By default, the token of the environment.
         members: One for each rank. By default, each rank is a machine.
-        servers: Those that sum large collectives, in place of `address`.
+        servers: The servers that sum large collectives, in place of `address`.
         parent: The name of a communicator with these and more ranks. A rank that has left the
             parent has also left this one.
         timeout: Seconds for which a collective may make no progress. By default 30 minutes.
@@ -252,7 +252,7 @@ class Communicator:
         self.close()
 
     def close(self) -> None:
-        """Waits for the collectives in flight, and leaves. Further ones of other ranks fail."""
+        """Waits for pending collectives, and leaves. Later collectives of other ranks fail."""
         for collective in list(self._in_flight):
             if self._process == os.getpid() and not collective.done:
                 with contextlib.suppress(errors.Error):
@@ -340,7 +340,7 @@ class Communicator:
         memory: object,
         call: Call,
     ) -> Collective:
-        """gf_exchange() on addresses. kind: a dtype and a reduction, or None to move bytes"""
+        """Calls gf_exchange(). `kind` is a dtype and a reduction, or None to only move bytes."""
         rows = [
             (source, target, length, ffi.cast("void *", send), ffi.cast("void *", recv))
             for source, target, length, send, recv in segments
@@ -357,14 +357,14 @@ class Communicator:
         memory: object,
         call: Call | None = None,
     ) -> Collective:
-        """gf_all_reduce_quantized() on an address. bucket: its name, version and format"""
+        """Calls gf_all_reduce_quantized(). `bucket` is a name, a version and a format."""
         arguments = ffi.cast("void *", address), length, CODES[dtype], _bucket_struct(*bucket)
         return self._submit(lib.gf_all_reduce_quantized, memory, *arguments, call=call)
 
     def outer_step(
         self, step: OuterStep, bucket: tuple[str, int, str], call: Call | None = None
     ) -> Collective:
-        """gf_outer_step(). bucket: its name, version and format"""
+        """Calls gf_outer_step(). `bucket` is a name, a version and a format."""
         for array in step.weights, step.parameters, step.velocity:
             if array.dtype != "float32" or array.shape != (len(step.weights),):
                 raise ValueError("an outer step needs flat arrays of float32 with equal lengths")

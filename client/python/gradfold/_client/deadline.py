@@ -24,9 +24,7 @@ class Deadline:
         return time.monotonic() > self._began + self._seconds
 
     def start_report(self) -> bool:
-        """Returns True after 10 seconds, and again each time after twice the time: the caller then
-        reports.
-        """
+        """Returns True when the caller should log the wait: after 10, 20, 40 seconds and so on."""
         if time.monotonic() < self._report:
             return False
         self._report = self._began + 2 * self.waited

@@ -20,7 +20,7 @@ from gradfold._client.leaves import LeafType
 from gradfold._client.trees import Path, Tree, path_text
 
 logger = logging.getLogger("gradfold.elastic")
-logger.setLevel(logging.INFO)  # a worker has few lines, and its owner needs them
+logger.setLevel(logging.INFO)  # the loop logs little, and the user needs each line
 
 
 def _c_arrays(entries: list[dict[str, Any]]) -> tuple[CData, object]:
@@ -200,7 +200,7 @@ class ElasticLoop:
             programs whose result would depend on faults.
 
     Raises:
-        AlreadyExists: The job has other gradients, micro-batches or settings.
+        AlreadyExists: The job has different gradients, micro-batches or settings.
         ShapeMismatch: The job's checkpoint does not fit the state.
         ResourceExhausted: The job is too large for the server.
         NotFound: The job's checkpoint and its means do not fit together.
@@ -293,7 +293,7 @@ class ElasticLoop:
         """
         if self._is_in_step:
             raise RuntimeError(
-                "cannot go on after a step was left early, because its update may be missing. "
+                "cannot continue after a step was left early, because its update may be missing. "
                 "Make a new ElasticLoop"
             )
         step = ffi.new("uint64_t *")
@@ -320,8 +320,8 @@ class ElasticLoop:
             index: The one that `microbatches()` has given.
             gradients: A tree with the structure, shapes and dtypes of `like`. None means zeros.
             loss: A number, or an array with one element.
-            weight: How often the gradients and the loss count, such as the number of samples: 0 to
-                2**24. With 0, nothing is added.
+            weight: How often the gradients and the loss are added, such as the number of samples: 0
+                to 2**24. With 0, nothing is added.
 
         Raises:
             ShapeMismatch: The tree or an array does not fit `like`.
@@ -372,7 +372,7 @@ class ElasticLoop:
         """Returns the weighted mean of the step's gradients: new arrays, with the types of `like`.
 
         Call it after the loop over `microbatches()`. In a replay whose mean the server no longer
-        has, it returns zeros, and `steps()` replaces the state before it goes on or ends.
+        has, it returns zeros, and `steps()` replaces the state before the next step or the end.
         """
         means = [np.empty(gradient.shape, NUMPY[gradient.dtype]) for gradient in self._gradients]
         memories = [_memory_of(mean) for mean in means]

@@ -15,7 +15,7 @@ class Guard:
     cancels them, and the last one to return frees the handle.
     """
 
-    # __del__ methods need these at the interpreter's exit, when the globals of a module are gone.
+    # __del__ methods need these functions at the interpreter's exit, when globals are gone.
     _getpid = staticmethod(os.getpid)
     is_finalizing = staticmethod(sys.is_finalizing)
 

@@ -4,7 +4,7 @@ Python runs a signal handler only when its main thread executes Python code. So:
 
 1. While the main thread waits in the library, the library calls `_run_signal_handlers()` every
    100 ms. Python runs the pending handlers when it enters that function.
-2. If a handler returns, the call goes on, with the rest of its timeout.
+2. If a handler returns, the call continues, with the rest of its timeout.
 3. If a handler raises an exception, such as KeyboardInterrupt, the exception cannot pass through C.
    It is stored, the library cancels the call, and `call()` raises the exception.
 """
@@ -17,7 +17,8 @@ from typing import Any
 from gradfold import errors
 from gradfold._client.ffi import CData, ffi, lib
 
-_exceptions: list[BaseException] = []  # of a signal handler; only the main thread uses the list
+# The exceptions that signal handlers have raised. Only the main thread uses the list.
+_exceptions: list[BaseException] = []
 
 
 def _run_signal_handlers() -> bool:

@@ -23,7 +23,7 @@ class Part:
 
     Attributes:
         job: Name of the job.
-        name: Unique in the job.
+        name: The name of the part, which is unique in the job.
         number: With several servers, parts with different numbers are on different ones.
     """
 
@@ -43,7 +43,7 @@ class Node:
             or the bfloat16 of another library. A node of "bf16" also takes its bits as uint16.
         requires_grad: False: the server ignores arrays for this node, and its sum is 0.
         expected: Number of arrays after which the sum can be pulled; 0: when the round is closed.
-        auxiliary: True for other numbers than gradients: the dashboard does not show their norm.
+        auxiliary: True for numbers that are not gradients: the dashboard does not show their norm.
     """
 
     name: str
@@ -108,7 +108,8 @@ class Job:
     created: bool = False
     round_bytes: int = 0
     job_id: int = 0
-    _tree: Structure | None = field(default=None, compare=False, repr=False)  # of create_job()
+    # The structure of the tree that create_job() got
+    _tree: Structure | None = field(default=None, compare=False, repr=False)
 
     @functools.cached_property
     def _structure(self) -> Structure:
@@ -128,9 +129,9 @@ class Job:
     def open_round(self) -> int:
         """The round that takes pushes now.
 
-        A worker that starts again cannot simply go on with this round. It must first pull and apply
-        the sums of all rounds that its weights lack, or its weights differ from the others' for
-        ever. The server keeps the sums of the last `retain_rounds` rounds.
+        A worker that starts again cannot simply resume at this round. It must first pull and apply
+        the sums of all rounds that its weights lack, or its weights stay different from the other
+        workers'. The server keeps the sums of the last `retain_rounds` rounds.
         """
         return self.rounds[-1].round
 
@@ -240,7 +241,8 @@ def job_of(handle: CData, place: JobAndPart, nodes: tuple[Node, ...] | None, cre
     """Copies a gf_job. After gf_job_create(), the gf_job has no nodes: the caller passes them.
 
     Args:
-        place: Of the request. The answer must not direct later requests to another job.
+        place: The job and part that the request named. The answer must not direct later requests
+            to a different job.
     """
     job, part = place
     rules = {

@@ -149,7 +149,7 @@ def from_numpy(array: NDArray[Any], leaf_type: LeafType, beside: Any = None) -> 
         array = array.view(getattr(_library("ml_dtypes"), detail))
     if library == "jax":
         return _library("jax").numpy.asarray(array)
-    if library == "weak":  # only numbers of Python make such an array
+    if library == "weak":  # JAX makes a weakly typed array only from a Python number
         return _library("jax").numpy.full(array.shape, array.dtype.type().item()).at[...].set(array)
     if library == "number":
         return array.item()
@@ -157,7 +157,7 @@ def from_numpy(array: NDArray[Any], leaf_type: LeafType, beside: Any = None) -> 
 
 
 def memory_range(leaf: Any) -> range:
-    """Returns the addresses that `fill()` may write. They are none for an immutable array."""
+    """Returns the addresses that `fill()` may write. An immutable array has no such addresses."""
     if isinstance(leaf, np.ndarray):
         first, item_bytes, strides = leaf.ctypes.data, leaf.itemsize, leaf.strides
     elif is_instance(leaf, "torch", "Tensor"):

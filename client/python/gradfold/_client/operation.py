@@ -12,7 +12,7 @@ from gradfold import errors
 from gradfold._client.ffi import CData, Struct, ffi, lib
 from gradfold._client.guard import Guard
 
-WAIT_SLICE_MS = 100  # Ctrl-C takes effect between two waits. The requests go on meanwhile.
+WAIT_SLICE_MS = 100  # Ctrl-C takes effect between two waits. Requests continue meanwhile.
 
 Result = TypeVar("Result")
 
@@ -20,7 +20,7 @@ Result = TypeVar("Result")
 class Submission(Generic[Result]):
     """A gf_op, with the memory that it borrows and with its outcome.
 
-    It is apart from `Operation`, because a push goes on when the program drops its `Operation`.
+    This class is separate from `Operation`, because a push continues after the program drops that.
 
     Attributes:
         waiting: The number of threads that wait for the gf_op.
@@ -109,7 +109,7 @@ class Operation(Generic[Result]):
     The operation keeps its arrays, and does not copy them: they must not change until it is
     complete. Any thread may wait for it.
 
-    A push goes on if the program drops its operation, and a later call of the client raises its
+    A push continues if the program drops its operation, and a later call of the client raises its
     failure. Any other operation that is dropped before it is complete is cancelled.
     """
 
@@ -148,7 +148,7 @@ class Operation(Generic[Result]):
     def cancel(self) -> None:
         """Stops the operation, so that its arrays may be changed.
 
-        The server may have accepted a push all the same. Does nothing if the operation is complete.
+        The server may have accepted a push anyway. Does nothing if the operation is complete.
         Raises RuntimeError while another thread waits for the operation.
         """
         submission = self._submission
@@ -180,13 +180,13 @@ def wait_any(
     """
     operations = list(operations)
     if not operations:
-        raise ValueError("wait_any: no operation is given")
+        raise ValueError("cannot wait for any operation: the list is empty")
     submissions = [operation._submission for operation in operations]
     guard = submissions[0].guard
     if any(submission.guard is not guard for submission in submissions):
-        raise ValueError("wait_any: the operations belong to different clients")
+        raise ValueError("cannot wait for the operations: they belong to different clients")
     end = time.monotonic() + (math.inf if timeout is None else timeout)
-    guard.acquire()  # of a closed client, all operations are complete
+    guard.acquire()  # if the client is closed, all its operations are complete
     with guard.lock:
         for submission in submissions:
             submission.waiting += 1

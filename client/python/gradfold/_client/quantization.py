@@ -20,7 +20,7 @@ class Quantized:
     other array.
 
     Args:
-        shape: Of the values.
+        shape: The shape of the values.
         memory: The scales, then the codes, as a 1-D uint8 array. By default, zeros.
         dtype: "i8_block" or "i4_block".
     """
@@ -57,7 +57,7 @@ class Quantized:
 
     @property
     def codes(self) -> NDArray[np.int8]:
-        """An int8 for each element. Of "i4_block", a read-only copy: assign all codes at once."""
+        """An int8 for each element. For "i4_block" a read-only copy, so assign all at once."""
         packed = self.memory[self.scales.nbytes :]
         if self._bits == 8:
             return packed.view(np.int8)
@@ -102,17 +102,17 @@ def quantize(array: ArrayLike, out: Quantized | None = None, dtype: str | None =
         `out`, or a new `Quantized` with the shape of the array.
 
     Raises:
-        ValueError: `out` has another shape or dtype, or is read-only.
+        ValueError: `out` has a different shape or dtype, or is read-only.
     """
     array = np.asarray(array, np.float32)
     out = Quantized(array.shape, dtype=dtype or "i8_block") if out is None else out
     if out.shape != array.shape:
-        raise ValueError(f"out has the shape {out.shape}, the array {array.shape}")
+        raise ValueError(f"cannot quantize: out has the shape {out.shape}, the array {array.shape}")
     if dtype not in (None, out.dtype):
-        raise ValueError(f"out has the dtype {out.dtype}, not {dtype}")
+        raise ValueError(f"cannot quantize: out has the dtype {out.dtype}, not {dtype}")
     values, memory = np.ascontiguousarray(array), _memory_of(out)
     if not memory.flags.writeable:
-        raise ValueError("out is read-only")
+        raise ValueError("cannot quantize: out is read-only")
     lib.gf_quantize(
         CODES[out.dtype],
         ffi.from_buffer("float[]", values),

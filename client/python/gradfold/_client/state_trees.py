@@ -43,9 +43,9 @@ def _open_holder(tree: Any) -> _Holder | None:
 
 
 def _is_function(tree: Any) -> bool:
-    """Other objects that can be called may be models, with weights of their own."""
+    """Returns False for other callable objects, which may be models with their own weights."""
     is_wrapper = callable(tree) and inspect.isroutine(inspect.unwrap(tree))
-    is_compiled = type(tree).__name__ in ("ufunc", "nb_func")  # of NumPy and JAX; of MLX
+    is_compiled = type(tree).__name__ in ("ufunc", "nb_func")  # nb_func is a function of MLX
     return is_wrapper or is_compiled or isinstance(tree, (type, functools.partial))
 
 
@@ -77,7 +77,7 @@ class SavedState:
                 key is None or isinstance(key, (str, int, float)) for key in container.children
             ):
                 raise TypeError(
-                    f"cannot save state{path_text(path)}: keys must be texts or numbers"
+                    f"cannot save state{path_text(path)}: keys must be strings or numbers"
                 )
             children = container.children.items()
             return [
@@ -88,7 +88,7 @@ class SavedState:
             return ["function"]
         raise TypeError(
             f"cannot save state{path_text(path)}, a {type(tree).__name__}: the state can have "
-            "arrays, numbers, texts, trees of these, and objects with load_state_dict()"
+            "arrays, numbers, strings, trees of these, and objects with load_state_dict()"
         )
 
     def _add_array(self, array: NDArray[Any], leaf_type: LeafType, path: Path) -> Definition:
@@ -104,7 +104,7 @@ class SavedState:
 
 
 class _Filled(NamedTuple):
-    """An array of the program that has got the array `name` of the checkpoint."""
+    """An array of the program that was filled with the array `name` of the checkpoint."""
 
     memory: range
     leaf: Any
@@ -116,7 +116,7 @@ class StateLoader:
     """Writes what a `SavedState` had to a state.
 
     Args:
-        arrays: They are only read, and are not kept.
+        arrays: The checkpoint's arrays by name. The state gets copies of them.
     """
 
     def __init__(self, arrays: dict[str, NDArray[Any]]):
@@ -165,8 +165,8 @@ class StateLoader:
         return leaves.from_numpy(self._arrays[name].copy(), leaf_type, beside=old)
 
     def _restore_array(self, old: Any, name: str, leaf_type: LeafType) -> Any:
-        """Arrays that share memory at the start, such as weights and their average, may have parted
-        in the checkpoint. The first one then keeps the memory."""
+        """Arrays that share memory at the start, such as weights and their average, may differ
+        in the checkpoint. The first of these arrays then keeps the memory."""
         value = self._new(name, leaf_type, old)
         if not leaves.fill(old, value):
             return value

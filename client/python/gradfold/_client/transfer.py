@@ -32,7 +32,7 @@ Scalars = Mapping[str, float]
 NO_SCALARS: Scalars = {}
 WEIGHT_MAX = 2**24
 
-_CACHED_LEAVES_MAX = 2**16  # in all layouts of a client
+_CACHED_LEAVES_MAX = 2**16  # the number of leaves in all cached layouts of a client
 _KEY_TYPES = (str, int, np.integer)
 _BYTES = ffi.typeof("char[]")
 _shape_and_dtype = operator.attrgetter("shape", "dtype")
@@ -60,7 +60,7 @@ class PullResult:
     Attributes:
         round: The round of the sums.
         state: State of the round: "open", "closing" or "closed".
-        arrays: A tree with an array or a `Quantized` for each node. `Client.pull()` tells its
+        arrays: A tree with an array or a `Quantized` for each node. `Client.pull()` describes its
             structure.
         contributions: The number of arrays in each sum, in the same structure.
         weights: The sum of the weights of these arrays, in the same structure.
@@ -294,7 +294,7 @@ class Push:
     """The arguments of one push. They must exist until it is complete.
 
     Args:
-        job_id: Of the `Job` whose nodes the layout has. 0: the one that the library remembers.
+        job_id: The id of the layout's job. With 0, the library uses the id that it remembers.
 
     Attributes:
         libraries: The libraries that the leaves come from, which decide the types of the sums.
@@ -363,7 +363,7 @@ class Pull:
     sum of each round would keep all sums of each round.
 
     Args:
-        job_id: Of the `Job` whose nodes the layout has.
+        job_id: The id of the layout's job.
         targets: The program's array for each leaf, or None for new arrays. A view ignores them.
         libraries: Decide the types of new arrays. A node that is missing gets a NumPy array.
     """
@@ -381,7 +381,7 @@ class Pull:
         timeout: float | None,
     ):
         if not layout.nodes:
-            raise ValueError("pull: no node is given")
+            raise ValueError("cannot pull: no node is given")
         self._layout, self._libraries = layout, libraries
         self._sums: list[Array]
         if view:
