@@ -3,8 +3,10 @@
 import itertools
 import math
 import socket
+import sys
 import threading
 import time
+import types
 
 import numpy as np
 import pytest
@@ -182,6 +184,8 @@ def test_all_or_nothing_and_a_node_twice(client, name):
 class bfloat(np.void):
     """NumPy names its dtype "bfloat16", like that of JAX."""
 
+    __module__ = "ml_dtypes"
+
 
 BFLOAT16 = np.dtype((bfloat, 2))
 
@@ -201,7 +205,8 @@ def test_uint16_is_added_only_to_a_node_of_bfloat16(client, name):
 
 
 @pytest.mark.parametrize("where", ["nodes", "push"])
-def test_a_program_with_a_bfloat16_gets_no_integers(client, name, where):
+def test_a_program_with_a_bfloat16_gets_no_integers(client, name, where, monkeypatch):
+    monkeypatch.setitem(sys.modules, "ml_dtypes", types.SimpleNamespace(bfloat16=BFLOAT16))
     bits, bfloat16 = np.uint16([0x3F80, 0x4000]), BFLOAT16
     client.create_job(name, [Node("w", (2,), bfloat16 if where == "nodes" else "bf16")], 1)
     client.push(name, 0, 0, 0, {"w": bits.view(bfloat16) if where == "push" else bits}, final=True)
