@@ -108,7 +108,8 @@ static void send_piece(void)
 /* -- Answers -- */
 
 static const uint8_t greeting[] = {0x12, 2, 8, 0, /* status OK */
-                                   0x1A, 2, 8, 1 /* hello: protocol 1 */};
+                                   0x1A, 5, 8, 1, /* hello: protocol 1 */
+                                   0xE0, 1, 7 /* and server_id 7 */};
 
 static size_t put_id(uint8_t *to, uint64_t id)
 {

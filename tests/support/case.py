@@ -12,6 +12,7 @@ from wire import F32, OK, new
 from xxh3 import xxh3_64
 
 numbers = itertools.count(1000)  # tests choose smaller sequences themselves
+pushes = itertools.count()
 
 # A job of some MiB with this round_bytes folds early. It reserves 8 times its sums: 3 for rounds,
 # 1 for a push and 4 for accumulators. With less memory than 9 times, a second push has to wait.
@@ -27,21 +28,33 @@ def tensor(node, values=(), dtype=F32, shape=None, data=None):
     return new("Contribution", node=node, dtype=dtype, shape=list(shape)), data
 
 
+def tensor_list(contributions):
+    """Returns the same tensors as a TensorList, the form that the C library sends."""
+    return new(
+        "TensorList",
+        nodes=[each.node for each in contributions],
+        dtypes=[each.dtype for each in contributions],
+        ndims=[len(each.shape) for each in contributions],
+        dimensions=[size for each in contributions for size in each.shape],
+    )
+
+
 def push_message(job, tensors=(), sequence=None, round=0, checksum=None, **fields):
-    """Returns (message, body). checksum: True computes it, a number is sent unchanged."""
+    """Returns (message, body). checksum: True computes it, a number is sent unchanged.
+
+    The pushes of a test take turns between the two forms of the protocol, `contributions` and
+    `tensors`. So a repeated push usually has the form that the first one had not.
+    """
     body = b"".join(data for _, data in tensors)
     if checksum is True:
         checksum = xxh3_64(body)
     sequence = next(numbers) if sequence is None else sequence
-    message = new(
-        "Push",
-        job=job,
-        round=round,
-        sequence=sequence,
-        body_checksum=checksum,
-        contributions=[contribution for contribution, _ in tensors],
-        **fields,
-    )
+    contributions = [contribution for contribution, _ in tensors]
+    if next(pushes) % 2 == 0 and not any(each.has("buffer") for each in contributions):
+        fields.setdefault("tensors", tensor_list(contributions))
+    else:
+        fields.setdefault("contributions", contributions)
+    message = new("Push", job=job, round=round, sequence=sequence, body_checksum=checksum, **fields)
     return message, body
 
 

@@ -50,6 +50,8 @@ void fake_on_hello(struct fake_wire *wire, uint64_t id, const Gradfold__V1__Hell
     }
     hello.has_protocol = hello.has_max_header_bytes = hello.has_max_body_bytes = true;
     hello.protocol = 1;
+    hello.has_server_id = !faults->is_before_0_12;
+    hello.server_id = wire->server->port;
     hello.server_version = version;
     hello.max_header_bytes = 4u << 20;
     hello.max_body_bytes = faults->max_body_bytes;
@@ -113,6 +115,8 @@ void fake_on_describe(struct fake_wire *wire, uint64_t id, const char *name)
     job.spec = &spec;
     job.rounds = (Gradfold__V1__RoundStatus *[]){&round};
     job.n_rounds = 1;
+    job.has_job_id = true;
+    job.job_id = FAKE_JOB_ID;
     result.job = &job;
     response.result_case = GRADFOLD__V1__RESPONSE__RESULT_DESCRIBE_JOB;
     response.describe_job = &result;

@@ -15,7 +15,11 @@ void fake_on_describe(struct fake_wire *wire, uint64_t id, const char *name);
 void fake_on_delete(struct fake_wire *wire, uint64_t id, const char *name);
 void fake_on_list(struct fake_wire *wire, uint64_t id);
 void fake_on_close(struct fake_wire *wire, uint64_t id);
-void fake_on_push(struct fake_wire *wire, uint64_t id, const Gradfold__V1__Push *push,
+/* The number of elements of a tensor in a push. */
+uint64_t fake_elements(const Gradfold__V1__TensorList *list, size_t tensor);
+
+/* frame_bytes: the length of the body that follows the header. */
+void fake_on_push(struct fake_wire *wire, const Gradfold__V1__Request *request, uint64_t frame_bytes,
                   const struct fake_faults *faults);
 void fake_on_pull(struct fake_wire *wire, uint64_t id, const Gradfold__V1__Pull *pull,
                   const struct fake_faults *faults);

@@ -18,18 +18,6 @@ static bool is_mute(const struct fake_faults *faults, const Gradfold__V1__Pull *
     return faults->mute || (faults->mute_node != 0 && pull->nodes[0] == faults->mute_node);
 }
 
-/* The server keeps nothing of an interrupted push. */
-static void ask_for_all(struct fake_wire *wire, uint64_t id, uint64_t body)
-{
-    Gradfold__V1__Response response = GRADFOLD__V1__RESPONSE__INIT;
-    Gradfold__V1__PushResult result = GRADFOLD__V1__PUSH_RESULT__INIT;
-    result.has_received = true;
-    response.result_case = GRADFOLD__V1__RESPONSE__RESULT_PUSH;
-    response.push = &result;
-    if (fake_read(wire, NULL, body))
-        fake_answer(wire, id, &response, 0);
-}
-
 static void dispatch(struct fake_wire *wire, const Gradfold__V1__Request *request, uint64_t body,
                      const struct fake_faults *faults)
 {
@@ -38,10 +26,7 @@ static void dispatch(struct fake_wire *wire, const Gradfold__V1__Request *reques
         fake_on_hello(wire, request->id, request->hello, faults);
         break;
     case GRADFOLD__V1__REQUEST__OP_PUSH:
-        if (request->skip > 0)
-            ask_for_all(wire, request->id, body);
-        else
-            fake_on_push(wire, request->id, request->push, faults);
+        fake_on_push(wire, request, body, faults);
         break;
     case GRADFOLD__V1__REQUEST__OP_PULL:
         if (!is_mute(faults, request->pull))
@@ -258,6 +243,7 @@ void fake_stop(struct fake_server *server)
     rmdir(server->folder);
     for (size_t i = 0; i < FAKE_NODES; i++)
         free(server->sums[i]);
+    free(server->fragment);
     pthread_mutex_destroy(&server->lock);
     free(server);
 }

@@ -16,7 +16,8 @@
 enum {
     FAKE_NODES = 4,
     FAKE_ELEMENTS = 2 << 20,
-    FAKE_KEYS = 16384
+    FAKE_KEYS = 16384,
+    FAKE_JOB_ID = 77
 };
 
 #define NO_FAULT UINT64_MAX
@@ -39,6 +40,7 @@ struct fake_faults {
     const uint8_t *nonsense; /* sent instead of the next answer, then cleared */
     size_t n_nonsense;
     int refuse_hello; /* the code of every greeting; 0: OK */
+    bool is_before_0_12; /* greetings have no server_id */
     uint64_t max_body_bytes;
     uint32_t heartbeat_ms; /* promised in greetings, and never sent; 0: none */
 
@@ -57,8 +59,8 @@ struct fake_faults {
         LIE_BEYOND,     /* a gradient ends behind the segment */
         LIE_FAR_BEYOND, /* offset + size overflows */
         LIE_MISALIGNED,
-        LIE_NO_PLACE,    /* a gradient has contributions, but no offset */
-        LIE_ONLY_WEIGHT, /* a gradient has a weight, but no contributions and no offset */
+        LIE_NO_PLACE,    /* the answer has no column of offsets */
+        LIE_ONLY_WEIGHT, /* a gradient has a weight, but no contributions */
         LIE_BODY,        /* the answer has a body too */
         LIE_NOT_ASKED,   /* a segment for an ordinary pull */
         LIE_MANY_VIEWS,  /* views of no request come first, and no EndView is read */
@@ -71,6 +73,7 @@ struct fake_counters {
     unsigned connections;
     unsigned applied;
     unsigned duplicates;
+    unsigned continued; /* pushes whose first bytes came on an earlier connection */
     unsigned pulls;
     unsigned requests;
     bool final;
@@ -102,7 +105,9 @@ struct fake_server {
     uint64_t keys[FAKE_KEYS];
     unsigned n_keys;
     float *sums[FAKE_NODES];       /* of FAKE_ELEMENTS each */
-    uint64_t elements[FAKE_NODES]; /* of the last push to the node */
+    uint64_t elements[FAKE_NODES]; /* length of the last tensor that was pushed to each node */
+    uint8_t *fragment;             /* the body of the last interrupted push; NULL: none */
+    uint64_t fragment_bytes;       /* bytes of `fragment` that were received */
 
     /* used by fake_server.c only */
     int listener;

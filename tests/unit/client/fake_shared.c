@@ -7,6 +7,7 @@
 #include <unistd.h>
 
 #include "base/mapping.h"
+#include "proto/tensor_list.h"
 
 enum {
     BUFFERS = 64,
@@ -117,14 +118,15 @@ void fake_on_drop_buffer(struct fake_wire *wire, uint64_t id, const Gradfold__V1
 bool fake_gather(struct fake_wire *wire, const Gradfold__V1__Push *push, void *body)
 {
     uint8_t *at = body;
-    for (size_t i = 0; i < push->n_contributions; i++) {
-        const Gradfold__V1__Contribution *c = push->contributions[i];
-        uint64_t bytes = (c->n_shape > 0 ? c->shape[0] : 1) * sizeof(float);
-        size_t slot = wire->shared != NULL ? slot_of(wire->shared, c->buffer) : BUFFERS;
-        if (slot == BUFFERS || !c->has_buffer ||
-            !mapping_holds(wire->shared->buffers[slot].mapping, c->offset, bytes))
+    const Gradfold__V1__TensorList *list = push->tensors;
+    for (size_t i = 0; i < list->n_nodes; i++) {
+        const uint64_t bytes = fake_elements(list, i) * sizeof(float);
+        const uint64_t buffer = TENSOR_LIST_AT(list, buffers, i);
+        const uint64_t offset = TENSOR_LIST_AT(list, offsets, i);
+        size_t slot = wire->shared != NULL ? slot_of(wire->shared, buffer) : BUFFERS;
+        if (slot == BUFFERS || !mapping_holds(wire->shared->buffers[slot].mapping, offset, bytes))
             return false;
-        memcpy(at, wire->shared->buffers[slot].mapping->data + c->offset, bytes);
+        memcpy(at, wire->shared->buffers[slot].mapping->data + offset, bytes);
         at += bytes;
     }
     return true;
@@ -159,23 +161,22 @@ static bool new_segment(struct fake_shared *shared, uint64_t bytes, enum fake_li
 
 static void spoil(struct fake_wire *wire, Gradfold__V1__PullResult *result, enum fake_lie lie)
 {
-    Gradfold__V1__Gradient *last = result->gradients[result->n_gradients - 1];
+    Gradfold__V1__TensorList *sums = result->sums;
+    const size_t last = sums->n_nodes - 1;
     if (lie == LIE_UNKNOWN) {
         result->segment += 1000;
         result->has_segment_bytes = false;
     } else if (lie == LIE_BEYOND)
-        last->offset += 4;
+        sums->offsets[last] += 4;
     else if (lie == LIE_FAR_BEYOND)
-        last->offset = UINT64_MAX - 3;
+        sums->offsets[last] = UINT64_MAX - 3;
     else if (lie == LIE_MISALIGNED)
-        result->gradients[0]->offset += 1;
+        sums->offsets[0] += 1;
     else if (lie == LIE_NO_PLACE)
-        last->has_offset = false;
+        sums->n_offsets = 0;
     else if (lie == LIE_ONLY_WEIGHT) {
-        last->has_offset = false;
-        last->contributions = 0;
-        last->has_weight = true;
-        last->weight = 1;
+        sums->contributions[last] = 0;
+        sums->weights[last] = 1;
     } else if (lie == LIE_NO_MEMFD)
         wire->give_fd = STDERR_FILENO;
     else if (lie == LIE_NO_DESCRIPTOR)
@@ -198,13 +199,13 @@ void fake_show(struct fake_wire *wire, uint64_t id, Gradfold__V1__Response *resp
     if (pwrite(shared->segment_fd, bytes, n, 0) != (ssize_t)n && lie == LIE_NONE)
         abort();
     uint64_t offset = 0;
-    for (size_t i = 0; i < result->n_gradients; i++) {
-        /* Node 3 has no contributions, so its sum has no offset. */
-        result->gradients[i]->has_offset = result->gradients[i]->node != 3;
-        if (!result->gradients[i]->has_offset)
-            result->gradients[i]->contributions = 0;
-        result->gradients[i]->offset = offset;
-        offset += result->gradients[i]->shape[0] * sizeof(float);
+    Gradfold__V1__TensorList *sums = result->sums;
+    sums->n_offsets = sums->n_nodes;
+    for (size_t i = 0; i < sums->n_nodes; i++) {
+        if (sums->nodes[i] == 3) /* node 3 has no contributions, so its offset has no meaning */
+            sums->contributions[i] = sums->weights[i] = 0;
+        sums->offsets[i] = offset;
+        offset += sums->dimensions[i] * sizeof(float);
     }
     spoil(wire, result, lie);
     for (unsigned i = 0; lie == LIE_MANY_VIEWS && i < 20000; i++) {

@@ -4,6 +4,7 @@
 #include <unistd.h>
 
 #include "fixture.h"
+#include "proto/tensor_list.h"
 
 static void retry_after_lost_reply_counts_once(void **state)
 {
@@ -79,6 +80,7 @@ static void large_transfers_survive_a_cut_in_the_middle(void **state)
         assert_results(f, FAKE_ELEMENTS, 1);
     }
     assert_int_equal(fake_counters(f->server).applied, 2);
+    assert_true(fake_counters(f->server).continued > 0);
 }
 
 static void a_server_that_is_stopping_is_asked_again(void **state)
@@ -289,9 +291,8 @@ struct answer {
     Gradfold__V1__Response response;
     Gradfold__V1__Status status;
     Gradfold__V1__PullResult pull;
-    Gradfold__V1__Gradient gradient;
-    Gradfold__V1__Gradient *list[1];
-    uint64_t shape[2];
+    Gradfold__V1__TensorList sums;
+    uint64_t columns[8];
 };
 
 /* The right answer to the next request of f, for spoiling. Ids: the greeting had 2, if there was
@@ -301,16 +302,14 @@ static void right_answer(struct answer *answer, uint64_t id)
     gradfold__v1__response__init(&answer->response);
     gradfold__v1__status__init(&answer->status);
     gradfold__v1__pull_result__init(&answer->pull);
-    gradfold__v1__gradient__init(&answer->gradient);
-    answer->list[0] = &answer->gradient;
-    answer->shape[0] = 10;
-    answer->shape[1] = UINT64_MAX;
-    answer->gradient.has_dtype = answer->gradient.has_node = true;
-    answer->gradient.dtype = GRADFOLD__V1__DTYPE__DTYPE_F32;
-    answer->gradient.shape = answer->shape;
-    answer->gradient.n_shape = 1;
-    answer->pull.gradients = answer->list;
-    answer->pull.n_gradients = 1;
+    Gradfold__V1__TensorList *sums = answer->pull.sums = &answer->sums;
+    tensor_list_init(sums, answer->columns, 1, 2);
+    sums->n_dimensions = sums->n_contributions = sums->n_weights = 1;
+    sums->nodes[0] = 0;
+    sums->dtypes[0] = GRADFOLD__V1__DTYPE__DTYPE_F32;
+    sums->ndims[0] = sums->contributions[0] = sums->weights[0] = 1;
+    sums->dimensions[0] = 10;
+    sums->dimensions[1] = UINT64_MAX;
     answer->status.has_code = true;
     answer->status.code = GRADFOLD__V1__CODE__CODE_OK;
     answer->pull.has_state = true;
@@ -367,18 +366,24 @@ static void answers_to_something_else_are_errors(void **state)
     answer.response.result_case = GRADFOLD__V1__RESPONSE__RESULT__NOT_SET;
     assert_answer_is_nonsense(f, &answer, 0);
     right_answer(&answer, 3);
-    answer.gradient.node = 1;
+    answer.sums.nodes[0] = 1;
     assert_answer_is_nonsense(f, &answer, 40);
     right_answer(&answer, 3);
-    answer.pull.n_gradients = 0;
+    answer.sums.n_nodes = 0;
     assert_answer_is_nonsense(f, &answer, 0);
+    right_answer(&answer, 3);
+    answer.pull.sums = NULL;
+    assert_answer_is_nonsense(f, &answer, 0);
+    right_answer(&answer, 3);
+    answer.sums.n_weights = 0;
+    assert_answer_is_nonsense(f, &answer, 40);
     right_answer(&answer, 3);
     assert_answer_is_nonsense(f, &answer, 41);
     right_answer(&answer, 3);
-    answer.gradient.n_shape = 2;
+    answer.sums.n_dimensions = answer.sums.ndims[0] = 2;
     assert_answer_is_nonsense(f, &answer, 40);
     right_answer(&answer, 3);
-    answer.gradient.dtype = (Gradfold__V1__DType)99;
+    answer.sums.dtypes[0] = 99;
     assert_answer_is_nonsense(f, &answer, 40);
 }
 
