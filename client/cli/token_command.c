@@ -9,9 +9,9 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "access/environment.h"
 #include "access/gate.h"
 #include "command.h"
-#include "environment/environment.h"
 #include "tls/credentials.h"
 #include "tls/identity.h"
 

@@ -5,8 +5,8 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "access/environment.h"
 #include "access/token.h"
-#include "environment/environment.h"
 #include "lib/buffer.h"
 #include "lib/op.h"
 #include "lib/view.h"

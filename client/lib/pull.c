@@ -97,34 +97,6 @@ static gf_code pull_prepare(struct link *link, struct request *request, gf_error
 
 /* -- The answer -------------------------------------------------------------------------------- */
 
-/* Servers of release 0.11 send a message for each sum. The caller frees list->nodes. */
-static bool list_of_gradients(const Gradfold__V1__PullResult *result,
-                              Gradfold__V1__TensorList *list)
-{
-    const size_t n = result->n_gradients;
-    size_t n_dimensions = 0;
-    for (size_t i = 0; i < n; i++)
-        n_dimensions += result->gradients[i]->n_shape;
-    void *memory = malloc(tensor_list_bytes(n, n_dimensions) + 1);
-    if (memory == NULL)
-        return false;
-    tensor_list_init(list, memory, n, n_dimensions);
-    list->n_contributions = list->n_weights = list->n_offsets = n;
-    uint64_t *dimension = list->dimensions;
-    for (size_t i = 0; i < n; i++) {
-        const Gradfold__V1__Gradient *from = result->gradients[i];
-        list->nodes[i] = from->node;
-        list->dtypes[i] = (uint32_t)from->dtype;
-        list->ndims[i] = (uint32_t)from->n_shape;
-        list->contributions[i] = from->contributions;
-        list->weights[i] = from->has_weight ? (uint32_t)from->weight : from->contributions;
-        list->offsets[i] = from->has_offset ? from->offset : UINT64_MAX;
-        for (size_t d = 0; d < from->n_shape; d++)
-            *dimension++ = from->shape[d];
-    }
-    return true;
-}
-
 static gf_code pull_refuse_memory(const gf_gradient *memory, enum dtype dtype,
                                   const uint64_t *shape, size_t ndim, uint64_t bytes,
                                   gf_error *error)
@@ -347,21 +319,17 @@ static gf_code pull_accept(struct link *link, struct request *request,
 {
     struct pull_request *pull = pull_of(request);
     const Gradfold__V1__PullResult *result = response->pull;
-    Gradfold__V1__TensorList converted = GRADFOLD__V1__TENSOR_LIST__INIT;
     pull->result = (gf_pull_result){.round = result->round, .state = (gf_round_state)result->state};
     gf_code code = constant_check(&gradfold__v1__round_state__descriptor, (int)result->state,
                                   "round state", error);
     if (code != GF_OK)
         return code;
+    if (result->sums == NULL)
+        return report(error, GF_CLIENT_PROTOCOL, "pull: the answer has no sums");
     if (pull->learns_id)
         known_jobs_learn(pull->client, (struct job_address){link, pull->job, pull->part},
                          result->job_id, false);
-    if (result->sums == NULL && !list_of_gradients(result, &converted))
-        return report(error, GF_CLIENT_NO_MEMORY, "no memory for %zu gradients", pull->n);
-    code =
-        pull_take_sums(pull, link, result, result->sums != NULL ? result->sums : &converted, error);
-    free(converted.nodes);
-    return code;
+    return pull_take_sums(pull, link, result, result->sums, error);
 }
 
 /* The server limits the wait to a day. If the caller waits longer, the pull is sent again. */

@@ -55,43 +55,15 @@ static struct push_request *push_of(struct request *request)
 
 /* -- Sending ----------------------------------------------------------------------------------- */
 
-/* Servers of release 0.11 read no TensorList. The caller frees message->contributions. */
-static bool contributions_of(const Gradfold__V1__TensorList *list, Gradfold__V1__Push *message)
-{
-    const size_t n = message->n_contributions = list->n_nodes;
-    message->contributions = calloc(n + 1, sizeof(void *) + sizeof(Gradfold__V1__Contribution));
-    if (message->contributions == NULL)
-        return false;
-    Gradfold__V1__Contribution *all = (void *)(message->contributions + n);
-    for (size_t i = 0, dimension = 0; i < n; dimension += all[i++].n_shape) {
-        Gradfold__V1__Contribution *c = message->contributions[i] = &all[i];
-        gradfold__v1__contribution__init(c);
-        c->has_node = c->has_dtype = true;
-        c->node = list->nodes[i];
-        c->dtype = (Gradfold__V1__DType)list->dtypes[i];
-        c->n_shape = list->ndims[i];
-        c->shape = list->dimensions + dimension;
-        c->has_buffer = c->has_offset = list->n_buffers > 0;
-        c->buffer = c->has_buffer ? list->buffers[i] : 0;
-        c->offset = c->has_buffer ? list->offsets[i] : 0;
-    }
-    return true;
-}
-
 /* skip: bytes at the beginning of the body that are left out */
-static gf_code push_pack(struct push_request *push, const struct link *link, bool in_buffers,
-                         uint64_t skip, gf_error *error)
+static gf_code push_pack(struct push_request *push, bool in_buffers, uint64_t skip, gf_error *error)
 {
     Gradfold__V1__Request request = GRADFOLD__V1__REQUEST__INIT;
     Gradfold__V1__Push message = push->message;
     Gradfold__V1__TensorList tensors = push->tensors;
     tensors.n_buffers = tensors.n_offsets = in_buffers ? tensors.n_nodes : 0;
-    if (link->server.server_id != 0) {
-        tensor_list_shorten(&tensors);
-        message.tensors = &tensors;
-    } else if (!contributions_of(&tensors, &message)) {
-        return report(error, GF_CLIENT_NO_MEMORY, "no memory for %zu tensors", tensors.n_nodes);
-    }
+    tensor_list_shorten(&tensors);
+    message.tensors = &tensors;
     request.op_case = GRADFOLD__V1__REQUEST__OP_PUSH;
     request.push = &message;
     request.has_job_id = push->job_id != 0;
@@ -103,9 +75,7 @@ static gf_code push_pack(struct push_request *push, const struct link *link, boo
     if (request.has_skip_hash)
         request.skip_hash = body_hash_scattered(push->body, 0, 0, skip);
     push->request.body_bytes = in_buffers ? 0 : push->body_bytes - skip;
-    const gf_code code = request_pack(&push->request, &request, error);
-    free(message.contributions);
-    return code;
+    return request_pack(&push->request, &request, error);
 }
 
 static void push_move_body(struct push_request *push, uint8_t *to)
@@ -145,17 +115,16 @@ static gf_code push_prepare(struct link *link, struct request *request, gf_error
     request->exclusive = false;
     request->n_out = 1;
     if (server_reads_buffers(link, push)) {
-        const gf_code code = push_pack(push, link, true, 0, error);
+        const gf_code code = push_pack(push, true, 0, error);
         if (code != GF_OK || header_max == 0 ||
             request->head_bytes - FRAME_PREFIX_BYTES <= header_max)
             return code;
     }
-    /* A server without an id would continue the push without a look at the hash. */
-    const bool continues = push->body_bytes >= SKIP_BYTES_MIN && link->server.server_id != 0;
+    const bool continues = push->body_bytes >= SKIP_BYTES_MIN;
     const uint64_t skip = !continues                         ? 0
                           : request->skip < push->body_bytes ? request->skip
                                                              : push->body_bytes;
-    const gf_code code = push_pack(push, link, false, skip, error);
+    const gf_code code = push_pack(push, false, skip, error);
     request->exclusive = skip > 0;
     if (code == GF_OK)
         push_add_body(push, skip);

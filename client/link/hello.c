@@ -42,6 +42,11 @@ static gf_code hello_accept(struct link *link, struct request *request,
         return report(error, GF_CLIENT_PROTOCOL,
                       "the server uses protocol %u; this library supports %d", result->protocol,
                       PROTOCOL_VERSION);
+    if (result->server_id == 0)
+        return report(error, GF_CLIENT_PROTOCOL,
+                      "cannot use gradfoldd %.30s: this library needs gradfoldd 0.12 or newer. "
+                      "Upgrade the server",
+                      result->server_version != NULL ? result->server_version : "of that version");
     *answer = (struct hello_answer){
         .protocol = result->protocol,
         .max_header_bytes = result->max_header_bytes,

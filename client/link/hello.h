@@ -11,7 +11,7 @@ struct hello_answer {
     uint64_t max_body_bytes;
     uint64_t memory_left; /* bytes that a new job can reserve */
     uint64_t started_us;
-    uint32_t server_id; /* tells servers apart; 0: the server is older than release 0.12 */
+    uint32_t server_id; /* tells servers apart; 0: no server has answered yet */
     bool shared;        /* the connection shares memory with the server */
     /* path of the server's Unix socket; "": there is none that this client can use */
     char unix_path[108];

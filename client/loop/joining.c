@@ -3,6 +3,7 @@
 #include <inttypes.h>
 #include <string.h>
 
+#include "lib/client.h"
 #include "lib/spec.h"
 
 #define SETTINGS_KEY "settings"
@@ -71,7 +72,10 @@ static gf_spec *means_spec(const struct loop_job *job, const gf_loop_args *args,
 static bool fail_as_other_job(struct loop_job *job, const gf_loop_args *args, const gf_error *error)
 {
     gf_job *main;
-    if (strstr(error->message, "lists of servers") != NULL || !loop_describe(job, &main))
+    uint64_t id;
+    const struct job_address address = client_job_address(job->client, job->name, NULL);
+    const bool is_on_two_servers = known_jobs_id(job->client, address, &id, NULL) != GF_OK;
+    if (is_on_two_servers || !loop_describe(job, &main))
         return loop_fail_with(job, error);
     if (!job_is_elastic(main))
         loop_fail(job, error->code, "cannot join job '%s': it is no elastic job. Take another name",
@@ -145,9 +149,6 @@ bool job_join(struct loop_job *job, const gf_loop_args *args, const gf_state *li
         return loop_fail_with(job, &error);
     job->id = gf_job_id(main);
     gf_job_free(main);
-    if (job->id == 0)
-        return loop_fail(job, GF_INVALID_ARGUMENT,
-                         "cannot run an elastic loop: the server is older than release 0.12");
     return check_settings(job, args->settings != NULL ? args->settings : "");
 }
 

@@ -7,44 +7,6 @@
 #include "base/shape.h"
 #include "loop/packed_state.h"
 
-static double half_value(uint16_t bits)
-{
-    const int exponent = bits >> 10 & 31, fraction = bits & 1023;
-    const double size = exponent == 31  ? INFINITY
-                        : exponent == 0 ? fraction * 0x1p-24
-                                        : (1024 + fraction) * 0x1p-25 * (1 << exponent);
-    return bits >> 15 ? -size : size;
-}
-
-static double element_value(const gf_array *array, uint64_t i)
-{
-    union {
-        float f32;
-        double f64;
-        uint16_t half;
-        uint32_t bits;
-        int32_t i32;
-        int64_t i64;
-    } element = {.i64 = 0};
-    const size_t bytes = dtype_size((enum dtype)array->dtype);
-    memcpy(&element, (const char *)array->data + i * bytes, bytes);
-    switch (array->dtype) {
-    case GF_F64:
-        return element.f64;
-    case GF_F16:
-        return half_value(element.half);
-    case GF_I32:
-        return element.i32;
-    case GF_I64:
-        return (double)element.i64;
-    case GF_BF16:
-        element.bits <<= 16;
-        return element.f32;
-    default:
-        return element.f32;
-    }
-}
-
 static bool are_alike(const gf_array *a, const gf_array *b)
 {
     return b != NULL && a->dtype == b->dtype && shape_equal(a->shape, a->ndim, b->shape, b->ndim) &&
@@ -64,7 +26,8 @@ static double array_distance(const gf_array *a, const gf_array *b)
     if (a->dtype == 0)
         return INFINITY;
     for (uint64_t i = 0; i < bytes / dtype_size((enum dtype)a->dtype); i++) {
-        const double x = element_value(a, i), y = element_value(b, i);
+        const double x = dtype_value((enum dtype)a->dtype, a->data, i);
+        const double y = dtype_value((enum dtype)b->dtype, b->data, i);
         const double size = fabs(x) > fabs(y) ? fabs(x) : fabs(y);
         if (isfinite(x) != isfinite(y))
             return INFINITY;

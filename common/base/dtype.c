@@ -1,13 +1,48 @@
 #include "base/dtype.h"
 
+#include <math.h>
+#include <string.h>
+
+#define VALUE_FUNCTION(name, type)             \
+    static double name(const void *element)    \
+    {                                          \
+        type value;                            \
+        memcpy(&value, element, sizeof value); \
+        return (double)value;                  \
+    }
+
+VALUE_FUNCTION(f32_value, float)
+VALUE_FUNCTION(f64_value, double)
+VALUE_FUNCTION(i32_value, int32_t)
+VALUE_FUNCTION(i64_value, int64_t)
+
+static double f16_value(const void *element)
+{
+    uint16_t bits;
+    memcpy(&bits, element, sizeof bits);
+    const int exponent = bits >> 10 & 31, fraction = bits & 1023;
+    const double size = exponent == 31  ? (fraction == 0 ? INFINITY : NAN)
+                        : exponent == 0 ? fraction * 0x1p-24
+                                        : (1024 + fraction) * 0x1p-25 * (1 << exponent);
+    return bits >> 15 ? -size : size;
+}
+
+static double bf16_value(const void *element)
+{
+    uint16_t bits;
+    memcpy(&bits, element, sizeof bits);
+    return f32_value(&(uint32_t){(uint32_t)bits << 16});
+}
+
 static const struct {
     const char *name;
     size_t size;
+    double (*value)(const void *element); /* NULL: an element has no value without its scale */
 } dtypes[] = {
-    [DTYPE_F32] = {"f32", 4},           [DTYPE_F64] = {"f64", 8},
-    [DTYPE_F16] = {"f16", 2},           [DTYPE_BF16] = {"bf16", 2},
-    [DTYPE_I32] = {"i32", 4},           [DTYPE_I64] = {"i64", 8},
-    [DTYPE_I8_BLOCK] = {"i8_block", 1}, [DTYPE_I4_BLOCK] = {"i4_block", 1},
+    [DTYPE_F32] = {"f32", 4, f32_value},      [DTYPE_F64] = {"f64", 8, f64_value},
+    [DTYPE_F16] = {"f16", 2, f16_value},      [DTYPE_BF16] = {"bf16", 2, bf16_value},
+    [DTYPE_I32] = {"i32", 4, i32_value},      [DTYPE_I64] = {"i64", 8, i64_value},
+    [DTYPE_I8_BLOCK] = {"i8_block", 1, NULL}, [DTYPE_I4_BLOCK] = {"i4_block", 1, NULL},
 };
 
 bool dtype_valid(int dtype)
@@ -46,6 +81,11 @@ size_t dtype_alignment(enum dtype dtype)
 const char *dtype_name(int dtype)
 {
     return dtype_valid(dtype) ? dtypes[dtype].name : "?";
+}
+
+double dtype_value(enum dtype dtype, const void *array, uint64_t i)
+{
+    return dtypes[dtype].value((const char *)array + i * dtypes[dtype].size);
 }
 
 bool dtype_is_float(enum dtype dtype)

@@ -66,6 +66,9 @@ size_t dtype_alignment(enum dtype dtype);
 /* "f32", "bf16" …, or "?" for an invalid number. The text is static. */
 const char *dtype_name(int dtype);
 
+/* Element i of an array, rounded to a double if it is an i64. dtype must have no scales. */
+double dtype_value(enum dtype dtype, const void *array, uint64_t i);
+
 bool dtype_is_float(enum dtype dtype);
 
 /* May a contribution of dtype `from` be added to a node of dtype `to`? Yes if they are equal, or

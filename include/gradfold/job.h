@@ -132,8 +132,7 @@ typedef struct gf_round {
 GF_API void gf_job_free(gf_job *job); /* NULL is allowed */
 GF_API const char *gf_job_name(const gf_job *job);
 GF_API const char *gf_job_part(const gf_job *job); /* "": the part without a name */
-/* A random number of this part of the job. A job that is created anew has another one. 0: the
- * server is older than release 0.12. */
+/* A random number of this part of the job. A job that is created anew has another one. */
 GF_API uint64_t gf_job_id(const gf_job *job);
 GF_API uint32_t gf_job_world_size(const gf_job *job);
 GF_API uint32_t gf_job_quorum(const gf_job *job);

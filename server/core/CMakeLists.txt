@@ -26,7 +26,6 @@ gradfold_layer(core
         restore.c
         results.c
         round.c
-        sample.c
         schedule.c
         slots.c
         sources.c

@@ -87,9 +87,7 @@ void body_received(struct intake *intake, uint64_t n)
     const unsigned char *arrived = staged_at(push, check->received);
     check->received += n;
     must(check->received <= push->body_bytes);
-    if (push->print.is_sampled)
-        sample_add(&check->sample, check->xxh3, push, arrived, n);
-    else if (push->print.has_checksum)
+    if (push->print.has_checksum)
         XXH3_64bits_update(check->xxh3, arrived, n);
     else
         hash_whole_pieces(check, push);

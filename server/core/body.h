@@ -12,13 +12,6 @@ struct intake;
 struct push;
 struct XXH3_state_s;
 
-/* A sample of tensors that arrive piece by piece. Begin with zeros. */
-struct sample {
-    uint64_t at;   /* bytes that have arrived */
-    uint32_t term; /* index of the tensor that the sample reads next */
-    uint32_t line;
-};
-
 struct body_check {
     uint64_t received; /* bytes that are in the staging */
     uint64_t scanned;  /* bytes that were checked for NaN and infinity */
@@ -31,8 +24,7 @@ struct body_check {
     uint64_t bad_index;
     uint64_t hashed;           /* bytes in `hash`: whole pieces, or the whole body */
     uint64_t hash;             /* body_hash() of the first `hashed` bytes */
-    struct XXH3_state_s *xxh3; /* replaces `hash` for a checksum or a sample; else NULL */
-    struct sample sample;      /* how far a repeated push is sampled, if its key has a sample */
+    struct XXH3_state_s *xxh3; /* replaces `hash` if the push has a checksum; else NULL */
     size_t source;             /* the source that body_copy() copies */
     uint64_t copied;           /* bytes of this source that are copied */
 };
@@ -47,8 +39,7 @@ unsigned char *body_room(const struct intake *intake, uint64_t *room);
 /* n more bytes are in the staging. */
 void body_received(struct intake *intake, uint64_t n);
 
-/* The body_hash() of the bytes that have arrived, or else the XXH3-64 for a checksum or a
- * sample. */
+/* The body_hash() of the bytes that have arrived, or else the XXH3-64 if the push has a checksum. */
 uint64_t body_digest(const struct body_check *check, const struct push *push);
 
 /* Copies the next piece of a push with sources. Returns false if the body is complete. */

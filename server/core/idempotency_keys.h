@@ -17,8 +17,6 @@ struct key_print {
     uint64_t body_bytes;
     uint64_t checksum; /* the client's checksum of the tensors, or else their body_hash() */
     bool has_checksum;
-    /* Release 0.11 or older has accepted the push: `checksum` covers only a sample. */
-    bool is_sampled;
     bool final;
     uint32_t weight;
 };

@@ -165,7 +165,7 @@ static bool begin_body_check(struct intake *intake, const struct push_offer *off
     intake->check = (struct body_check){
         .reject_non_finite = part->rules.non_finite == NON_FINITE_REJECT && !repeats,
         .unrecorded = part->rules.durability == DURABILITY_MEMORY || repeats};
-    if (!offer->has_checksum && !intake->push->print.is_sampled)
+    if (!offer->has_checksum)
         return true;
     intake->check.xxh3 = XXH3_createState();
     if (intake->check.xxh3 == NULL)
@@ -270,9 +270,8 @@ static void answer_skipped_repeat(struct core *core, struct update *update,
                                   const struct idempotency_key *used)
 {
     struct reply *reply = &update->reply;
-    const bool can_compare = offer->has_skip_hash && !used->print.is_sampled;
-    if (!can_compare || offer->skip != used->print.body_bytes) {
-        reply->received = can_compare ? used->print.body_bytes : 0;
+    if (!offer->has_skip_hash || offer->skip != used->print.body_bytes) {
+        reply->received = offer->has_skip_hash ? used->print.body_bytes : 0;
         reply_send(core, update, &update->action, reply);
         return;
     }

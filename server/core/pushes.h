@@ -83,9 +83,3 @@ void sources_free(struct pinned_sources *sources);
 /* Adds to push.in_place_hash the pieces that begin in these bytes of a tensor. Any thread can call
  * it. The push must have no tensors of frozen nodes. */
 void sources_hash(struct push *push, uint32_t tensor, uint64_t begin, uint64_t end);
-
-/* -- sample.c -- */
-
-/* Adds the next n bytes of all tensors. */
-void sample_add(struct sample *sample, struct XXH3_state_s *hash, const struct push *push,
-                const unsigned char *data, uint64_t n);

@@ -24,7 +24,7 @@ struct entry_part { /* followed by the names of the job and the part, the nodes 
     uint32_t error_feedback;
     uint32_t internal;
     uint32_t number;
-    uint32_t flags; /* PART_ELASTIC. Release 0.9 has used the lowest bit. */
+    uint32_t flags; /* PART_ELASTIC, or 0 */
     uint64_t n_nodes;
 };
 
@@ -42,8 +42,6 @@ struct entry_node { /* followed by the shape and the name */
 
 /* What entry_push.checksum is. */
 enum {
-    /* The checksum of a sample, in pushes that were accepted with format 7. */
-    CHECKSUM_OF_SAMPLE = 0,
     CHECKSUM_OF_CLIENT = 1,
     CHECKSUM_BODY_HASH = 2
 };
@@ -192,9 +190,7 @@ static void put_push(struct entry_room *room, const struct record *record)
     push->checksum = key->print.checksum;
     push->worker = key->worker;
     push->ignored = key->ignored;
-    push->checksum_kind = key->print.has_checksum ? CHECKSUM_OF_CLIENT
-                          : key->print.is_sampled ? CHECKSUM_OF_SAMPLE
-                                                  : CHECKSUM_BODY_HASH;
+    push->checksum_kind = key->print.has_checksum ? CHECKSUM_OF_CLIENT : CHECKSUM_BODY_HASH;
     push->final = key->print.final;
     push->weight = key->print.weight;
     push->n_terms = n_terms;
@@ -431,8 +427,10 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
                                          .durability = DURABILITY_SERVER,
                                          .error_feedback = part->error_feedback != 0}};
     record->spec = spec;
-    const uint64_t *uid = get_bytes(rest, sizeof *uid); /* parts of format 7 have none */
-    record->uid = uid != NULL ? *uid : record->part;
+    const uint64_t *uid = get_bytes(rest, sizeof *uid);
+    if (uid == NULL)
+        return "it has a job of a release before 0.12; delete that job with gradfoldd 0.12.0";
+    record->uid = *uid;
     return NULL;
 }
 
@@ -480,7 +478,6 @@ static const char *read_push(struct entry_rest *rest, struct arena *scratch, str
                   .body_bytes = push->body_bytes,
                   .checksum = push->checksum,
                   .has_checksum = push->checksum_kind == CHECKSUM_OF_CLIENT,
-                  .is_sampled = push->checksum_kind == CHECKSUM_OF_SAMPLE,
                   .final = push->final != 0,
                   .weight = (uint32_t)push->weight}};
     record->push.n_terms = (uint32_t)push->n_terms;

@@ -10,7 +10,7 @@
 struct state_log_head {
     char magic[8];
     uint32_t format;
-    uint32_t server_id; /* random, and the same in each copy of the log; format 7 has 0 */
+    uint32_t server_id; /* random, and the same in each copy of the log */
     uint64_t seed;      /* random, so that a client cannot send a body that looks like a batch */
     uint64_t hash;      /* XXH3-64 of the fields above */
     uint64_t end;       /* bytes of the head and of all entries that count; not used in the file */

@@ -66,7 +66,7 @@ void wire_send(struct sim *sim, struct wire *w, struct request *r)
     if (r->message != NULL && r->sharing == NULL) {
         r->offer = r->message->offer;
         r->offer.skip = sim->plan.config.continue_bytes_min == 1 ? r->message->skip : 0;
-        r->offer.has_skip_hash = !sim_percent(sim, 10); /* older clients send none */
+        r->offer.has_skip_hash = !sim_percent(sim, 10); /* a client may send none */
         r->offer.skip_hash = body_hash(r->message->body, 0, r->offer.skip);
         left = r->offer.body_bytes - r->offer.skip;
     }

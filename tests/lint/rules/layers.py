@@ -66,11 +66,9 @@ MAY_SEE = {
         "log",
         "base",
     },
-    "client/environment": {"environment", "access", "base"},
     "client/cli": {
         "cli",
         "gradfold",
-        "environment",
         "dashboard",
         "access",
         "tls",
@@ -79,7 +77,7 @@ MAY_SEE = {
         "base/utf8.h",
     },
     "client/comm": {"comm", "lib", "link", "proto", "base", "gradfold"},
-    "client/lib": {"lib", "link", "environment", "proto", "access", "tls", "base", "gradfold"},
+    "client/lib": {"lib", "link", "proto", "access", "tls", "base", "gradfold"},
     "client/link": {"link", "proto", "access", "tls", "lossless", "base"},
 }
 LAYERS = set().union(*MAY_SEE.values())

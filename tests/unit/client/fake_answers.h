@@ -19,7 +19,7 @@ void fake_on_close(struct fake_wire *wire, uint64_t id);
 uint64_t fake_elements(const Gradfold__V1__TensorList *list, size_t tensor);
 
 /* frame_bytes: the length of the body that follows the header. */
-void fake_on_push(struct fake_wire *wire, const Gradfold__V1__Request *request, uint64_t frame_bytes,
-                  const struct fake_faults *faults);
+void fake_on_push(struct fake_wire *wire, const Gradfold__V1__Request *request,
+                  uint64_t frame_bytes, const struct fake_faults *faults);
 void fake_on_pull(struct fake_wire *wire, uint64_t id, const Gradfold__V1__Pull *pull,
                   const struct fake_faults *faults);

@@ -39,7 +39,7 @@ struct fake_faults {
     bool backwards;          /* answer pushes in pairs, the second first */
     const uint8_t *nonsense; /* sent instead of the next answer, then cleared */
     size_t n_nonsense;
-    int refuse_hello; /* the code of every greeting; 0: OK */
+    int refuse_hello;    /* the code of every greeting; 0: OK */
     bool is_before_0_12; /* greetings have no server_id */
     uint64_t max_body_bytes;
     uint32_t heartbeat_ms; /* promised in greetings, and never sent; 0: none */

@@ -228,7 +228,7 @@ static void delete_sent_twice_is_a_success(void **state)
     struct fixture *f = *state;
     struct fake_faults faults = fake_no_faults();
     faults.connections = 1;
-    faults.cut_write = 95; /* after two greetings, within the first answer */
+    faults.cut_write = 105; /* after two greetings, within the first answer */
     fixture_reconnect(f, &faults);
     gf_code code;
     unsigned requests = fake_counters(f->server).requests;

@@ -232,23 +232,11 @@ static void another_push_does_not_continue_it(void **state)
     struct push_offer offer = interrupt(f);
     offer_rest(f, offer, PART, 4); /* other bytes */
     assert_int_equal(received(f), 0);
-    offer.skip = PART; /* no hash, as from a client of release 0.11 */
+    offer.skip = PART; /* without a hash */
     rig_offer(&f->rig, 1, &offer);
     assert_int_equal(received(f), 0);
     offer.final = false; /* another header */
     offer_rest(f, offer, PART, 3);
-    assert_int_equal(received(f), 0);
-}
-
-/* The hash of all bytes says nothing about a sample, so the server needs the body. */
-static void a_push_that_release_0_11_has_accepted_is_sent_again(void **state)
-{
-    struct fixture *f = *state;
-    const struct push_offer offer = offer_big(7, false);
-    rig_push(&f->rig, 1, &offer, body(3));
-    const struct part *part = job_main_part(core_find_job(f->rig.core, "job"));
-    round_open(part)->keys.table[0].print.is_sampled = true;
-    offer_rest(f, offer, offer.body_bytes, 3);
     assert_int_equal(received(f), 0);
 }
 
@@ -317,7 +305,6 @@ int main(void)
         TEST(a_push_that_is_larger_than_the_room_is_refused),
         TEST(an_interrupted_push_continues_with_the_rest),
         TEST(another_push_does_not_continue_it),
-        TEST(a_push_that_release_0_11_has_accepted_is_sent_again),
         TEST(a_repeated_push_replaces_its_fragment),
         TEST(only_its_own_client_interrupts_an_arriving_push),
         TEST(an_interrupted_push_leaves_when_others_need_its_staging),

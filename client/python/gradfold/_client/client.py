@@ -1054,12 +1054,16 @@ class Client:
 
     def _check_identity(self, job: AnyJob, timeout: float | None) -> None:
         """Raises NotFound if a `Job` was re-created. For calls of C that take only a name."""
+        if not isinstance(job, Job):
+            return
         try:
-            if isinstance(job, Job) and job.job_id != 0:
-                self.read(job, exact=True, values=False, timeout=timeout)
-        except errors.NotFound as error:  # if only the part is gone, the call itself decides
-            if "another job was created" in str(error):
-                raise errors.NotFound(str(error).removeprefix("cannot read keys: ")) from None
+            self.read(job, exact=True, values=False, timeout=timeout)
+        except errors.NotFound as error:
+            try:  # the same read without the id of the job
+                self.read(job.part, exact=True, values=False, timeout=timeout)
+            except errors.NotFound:
+                return  # no job has this part now, so the call itself decides
+            raise errors.NotFound(str(error).removeprefix("cannot read keys: ")) from None
 
     def _push(
         self,

@@ -1,4 +1,4 @@
-#include "environment/environment.h"
+#include "access/environment.h"
 
 #include <stdio.h>
 #include <stdlib.h>

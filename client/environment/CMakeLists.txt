@@ -1,1 +1,0 @@
-gradfold_layer(environment SOURCES environment.c LINKS access)
