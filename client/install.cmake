@@ -11,7 +11,7 @@ install(DIRECTORY include/gradfold DESTINATION ${CMAKE_INSTALL_INCLUDEDIR} COMPO
 install(FILES LICENSE DESTINATION ${CMAKE_INSTALL_DOCDIR} COMPONENT unpackaged)
 
 # gradfold_manual(PROGRAM SECTION COMPONENT COMMAND) installs a manual page. The page is made from
-# the help of COMMAND during the installation, so a build for another CPU does not run programs.
+# the help of COMMAND during the installation, so a build for a different CPU does not run programs.
 function(gradfold_manual program section component command)
     set(page ${CMAKE_BINARY_DIR}/${program}.${section})
     install(CODE "execute_process(COMMAND \"${CMAKE_SOURCE_DIR}/deploy/manual\" ${section}

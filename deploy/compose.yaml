@@ -127,7 +127,7 @@ services:
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_BASIC_ENABLED: "false"
       GF_AUTH_DISABLE_LOGIN_FORM: "true"
-      # Other dashboards in the same browser cannot read it under another name.
+      # Other dashboards in the same browser cannot read it under a different name.
       GF_SERVER_DOMAIN: 127.0.0.1
       GF_SERVER_ENFORCE_DOMAIN: "true"
     volumes:

@@ -7,7 +7,7 @@
 /* -- Unpacking -- */
 
 /* protobuf-c allocates from here and never frees. After the first failure all others fail, too.
- * Otherwise protobuf-c could go on with the smaller fields of a message that does not fit. */
+ * Otherwise protobuf-c could continue with the smaller fields of a message that does not fit. */
 struct unpacking {
     struct arena *arena;
     bool exhausted;

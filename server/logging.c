@@ -152,8 +152,8 @@ static void logging_verdict(const struct server *s, const struct reply *reply)
 void logging_fold(const struct server *s, const struct fold_task *task)
 {
     const struct round *round = task->batch->round;
-    log_debug(s->log, LOG_GROUP_CORE, "task of a fold started",
-              LOG_TEXT("job", round->part->job->name), LOG_UINT("round", round->number));
+    log_debug(s->log, LOG_GROUP_CORE, "fold task started", LOG_TEXT("job", round->part->job->name),
+              LOG_UINT("round", round->number));
 }
 
 void logging_reply(struct server *s, const struct reply *reply)

@@ -88,7 +88,7 @@ struct server {
     uv_timer_t second;
     uint64_t connected_ms;         /* when a worker was connected the last time */
     atomic_bool tokens_are_broken; /* the last refresh could not read the files of tokens */
-    bool identity_is_replaced;     /* `identity` names another folder now, and the log says so */
+    bool identity_is_replaced; /* `identity` names a different folder now, and the log says so */
     uv_prepare_t stop_check;
     unsigned handles; /* libuv handles that are not closed */
     bool closing;
@@ -107,7 +107,8 @@ void server_numbers(void *server, struct admin_numbers *numbers);
 MUST_USE enum code secrets_open(struct server *server, struct error *error);
 void secrets_free(struct server *server);
 
-/* Logs an error if the path of the secrets names another folder now. For the first loop only. */
+/* Logs an error if the path of the secrets names a different folder now. For the first loop
+ * only. */
 void secrets_check_folder(struct server *server);
 
 /* With --local token, keeps other users from listening beside the server. Call it after all

@@ -90,7 +90,7 @@ static void refresh_certificate(struct server *s)
     log_info(s->log, LOG_GROUP_SERVER, "new connections get the new certificate", LOG_NONE);
     credentials_pin(s->handshakes.credentials, pin);
     if (gate_set_pin(s->handshakes.gate, pin, &error) != CODE_OK)
-        log_error(s->log, LOG_GROUP_SERVER, "new tokens will not fit the new certificate",
+        log_error(s->log, LOG_GROUP_SERVER, "new tokens will not match the new certificate",
                   LOG_TEXT("reason", name_folder(s, &error)));
 }
 
@@ -121,11 +121,11 @@ void secrets_check_folder(struct server *s)
                               stat(s->held_identity, &held) == 0 &&
                               (named.st_dev != held.st_dev || named.st_ino != held.st_ino);
     if (s->identity_is_replaced && !was_replaced)
-        log_error(
-            s->log, LOG_GROUP_SERVER,
-            "the directory of the secrets was replaced: its tokens and revocations count only "
-            "after a restart",
-            LOG_TEXT("dir", s->identity));
+        log_error(s->log, LOG_GROUP_SERVER,
+                  "the directory of the secrets was replaced: its tokens and revocations take "
+                  "effect only "
+                  "after a restart",
+                  LOG_TEXT("dir", s->identity));
 }
 
 /* -- The beginning and the end -- */

@@ -35,7 +35,7 @@ enum {
 
 /* -- New -- */
 
-/* Clients need an absolute path, because they may run in another folder. */
+/* Clients need an absolute path, because they may run in a different folder. */
 static bool make_absolute(const char *path, char *absolute, size_t room)
 {
     char folder[PATH_MAX] = "";
@@ -205,7 +205,7 @@ static enum code start_store(struct server *s, struct error *error)
     s->state_is_broken = !s->state_is_restored;
     if (s->restored.damaged_job[0] != '\0') {
         log_error(s->log, LOG_GROUP_SERVER,
-                  "cannot read the tensors of a job: the server goes on without this job",
+                  "cannot read the tensors of a job: the server continues without this job",
                   LOG_TEXT("job", s->restored.damaged_job), LOG_TEXT("dir", o->state_dir),
                   LOG_TEXT("reason", error->message));
         return code;
@@ -213,7 +213,7 @@ static enum code start_store(struct server *s, struct error *error)
     if (code == CODE_INTERNAL && store_put_aside(s->store)) {
         log_error(
             s->log, LOG_GROUP_SERVER,
-            "cannot read the state: the server goes on without its jobs. 'log.damaged' in the "
+            "cannot read the state: the server continues without its jobs. 'log.damaged' in the "
             "state directory can help to find the reason; delete it afterwards",
             LOG_TEXT("dir", o->state_dir), LOG_TEXT("reason", error->message));
         return code;
@@ -288,7 +288,7 @@ static enum code write_port_file(const struct server *s, const char *path, struc
     return error->code;
 }
 
-/* The server can go on, but must not promise more than it can keep. A directory that was moved,
+/* The server can continue, but must not promise more than it can keep. A directory that was moved,
  * such as to the trash, is lost for the next server, too. */
 static void check_store(struct server *s)
 {

@@ -51,7 +51,7 @@ const struct command_option dashboard_options[] = {
      .min = 1,
      .max = 86400000,
      .default_number = 3000,
-     .help = "time after which a server counts as one that does not answer"},
+     .help = "time after which a server that has not answered is treated as unreachable"},
     OPTION_HELP,
 };
 
@@ -276,7 +276,7 @@ static enum exit_status serve_dashboard(struct dashboard *dashboard, unsigned po
     struct MHD_Daemon *daemon = make_key(dashboard) ? start_daemon(dashboard, port) : NULL;
     if (daemon == NULL) {
         print_failure(STATUS_FAILED, "cannot listen on port %u: %s", port, strerror(errno));
-        print_hint("choose another port with --port");
+        print_hint("choose a different port with --port");
         return STATUS_FAILED;
     }
     printf("http://127.0.0.1:%u%s/ shows the jobs of %zu server%s. Ctrl-C ends this command.\n",

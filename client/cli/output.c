@@ -37,7 +37,7 @@ void print_hint(const char *format, ...)
     fputc('\n', stderr);
 }
 
-/* The first row that fits counts. Rows with a command need the name of a job. */
+/* The first row that matches is used. Rows with a command need the name of a job. */
 static const struct {
     gf_code code;
     const char *command;

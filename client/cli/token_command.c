@@ -301,7 +301,7 @@ static enum exit_status show_token(const struct command_line *line)
 
 /* -- revoke -- */
 
-/* A new root token has another key, so that no token of the old one is accepted. */
+/* A new root token has a different key, so that no token of the old one is accepted. */
 static enum exit_status revoke_all(const char *folder)
 {
     char text[TOKEN_TEXT_MAX];

@@ -234,7 +234,7 @@ static void print_runs(FILE *out, const struct snapshot *snapshot, bool is_long)
     }
 }
 
-/* An earlier server created the job. Its age counts from the restart. */
+/* An earlier server created the job. Its age is measured from the restart. */
 static void print_restored(const json_t *job)
 {
     long long pushes = member_integer(job, "restored_pushes");

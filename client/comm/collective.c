@@ -58,9 +58,10 @@ static const char *segments_problem(const gf_collective *collective, const struc
         const gf_segment *segment = &collective->segments[i];
         if (collective->dtype != 0 ? segment->source != GF_ALL_RANKS
                                    : segment->source >= group->size)
-            return "a reduction comes from all ranks, and other bytes from one rank of the group";
+            return "a reduction needs all ranks as its source, and a copy needs one rank of the "
+                   "group";
         if (segment->target != GF_ALL_RANKS && segment->target >= group->size)
-            return "the target is no rank of the group";
+            return "the target is not a rank of the group";
         if (segment->count > COUNT_MAX || (total += segment->count) > COUNT_MAX)
             return "it is too large";
         if (segment->count > 0 && segment_has_source(segment, group->rank) && !segment->send)

@@ -461,7 +461,7 @@ gf_code engine_start(gf_comm *comm, gf_error *error)
 {
     comm->wake_fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
     if (comm->wake_fd < 0)
-        return report(error, GF_CLIENT_SYSTEM, "no descriptor for a communicator");
+        return report(error, GF_CLIENT_SYSTEM, "no file descriptor for a communicator");
     const gf_code code = lanes_init(&comm->lanes, &comm->shards, &comm->machine, comm->wake_fd,
                                     comm->machine.n + 1, error);
     return code == GF_OK ? thread_start_quiet(&comm->thread, engine_run, comm, error) : code;

@@ -12,7 +12,7 @@
  * make the same call.
  *
  * What can go wrong:
- *   2  a follower has ended, or makes another call
+ *   2  a follower has ended, or makes a different call
  *   3  a connection is lost: its requests are repeated, and nothing fails
  *   3  the calls differ, a server has restarted, or a rank has left (roster.h)
  *   3  no chunk has ended for the timeout

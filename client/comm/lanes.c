@@ -81,7 +81,7 @@ static gf_code lane_init(struct lane *lane, size_t n_other, gf_error *error)
         lane->wake_fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
     if (workspace->inputs == NULL || workspace->sum == NULL || lane->fds == NULL ||
         (lane->index > 0 && lane->wake_fd < 0))
-        return report(error, GF_CLIENT_SYSTEM, "no memory or descriptor for a communicator");
+        return report(error, GF_CLIENT_SYSTEM, "no memory or file descriptor for a communicator");
     if (connections->memory != NULL)
         for (uint64_t at = gf_buffer_bytes(connections->memory); at > 0; at -= CHUNK_BYTES_MAX)
             lane->buffers[lane->n_buffers++] =

@@ -98,7 +98,7 @@ static const gf_key *find_of_rank(const gf_keys *keys, const char *name, const c
     return find_key(keys, key);
 }
 
-/* The first one is the cause. Of another machine, only the leader counts. */
+/* The first one is the cause. On the other machines, only the leader is considered. */
 static uint32_t first_to_leave(const struct roster *roster, const gf_keys *keys, uint64_t completed)
 {
     const struct comm_group *group = roster->shards->group;

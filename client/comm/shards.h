@@ -57,7 +57,7 @@ struct shard {
     uint32_t number;
     uint32_t share;
     uint32_t worker;     /* the worker on whose machine the server runs, or GF_NO_MACHINE */
-    uint64_t started_us; /* another value means that the server has restarted */
+    uint64_t started_us; /* a different value means that the server has restarted */
     gf_client *control;  /* client for blocking calls, which any thread may use */
     struct shard_connection connections[CONNECTIONS_MAX];
     size_t n_connections; /* 0 for a follower */

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Copies the numbers that workers log, such as the loss, to TensorBoard or Weights & Biases.
 
-Run it on the machine of the server. It goes on until Ctrl+C:
+Run it on the machine of the server. It runs until Ctrl+C:
 
     pip install tensorboard
     python3 curves.py digits-1 --tensorboard runs/digits-1

@@ -57,9 +57,9 @@ def summary(weights: Weights, images: np.ndarray, labels: np.ndarray) -> str:
 
 
 def first_round(job, steps):
-    """A job outlives its workers, so a second run goes on with the rounds after the first run's."""
+    """A job outlives its workers, so a second run continues after the first run's rounds."""
     if job.open_round % steps:
-        sys.exit(f"job '{job.name}' has an unfinished run. Use another --job")
+        sys.exit(f"job '{job.name}' has an unfinished run. Use a different --job")
     return job.open_round
 
 
@@ -68,7 +68,9 @@ def argument_parser(description: str, job: str) -> argparse.ArgumentParser:
         description=description, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--server", default="127.0.0.1:7433")
-    parser.add_argument("--job", default=job, help="another number of workers needs another job")
+    parser.add_argument(
+        "--job", default=job, help="a different number of workers needs a different job"
+    )
     parser.add_argument("--worker", type=int, default=0)
     parser.add_argument("--workers", type=int, default=1)
     return parser

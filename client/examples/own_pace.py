@@ -6,8 +6,8 @@
     client/examples/own_pace.py --worker 1 --workers 2 --step-seconds 0.04
 
 A worker trains alone for a fixed time, and pushes the change of its weights. A worker with more
-steps counts more in the mean. A round closes without a straggler, whose push counts in a later
-round. So workers may start late or die. All that finish have the same weights.
+steps has more weight in the mean. A round closes without a straggler, whose push is added to a
+later round. So workers may start late or die. All that finish have the same weights.
 
 A late worker replays all rounds, so the server retains them. A large model needs checkpoints.
 """

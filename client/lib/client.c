@@ -201,7 +201,7 @@ gf_code client_open(const char *address, const gf_options *options, gf_client **
     const struct link_options link_options = options_for_link(&known);
     gf_client *made = client_new(servers.n, &known);
     if (made == NULL)
-        return report(error, GF_CLIENT_SYSTEM, "no memory or descriptor for a handle");
+        return report(error, GF_CLIENT_SYSTEM, "no memory or file descriptor for a handle");
     for (size_t i = 0; i < servers.n && code == GF_OK; i++)
         code = client_add_link(made, servers.text[i], &link_options, error);
     if (code != GF_OK) {
@@ -288,7 +288,7 @@ void gf_close(gf_client *client)
     client_free(client);
 }
 
-/* Adds what a server has answered. The smallest limit counts. */
+/* Adds what a server has answered. The smallest limit is used. */
 static void info_add(gf_server_info *info, const struct hello_answer *answer)
 {
     const gf_server_info before = *info;

@@ -75,10 +75,10 @@ static inline struct job_address client_job_address(gf_client *client, const cha
 }
 
 /* Copies a public structure that begins with its size. The caller may have been compiled with
- * another version of the header. Fields that the caller does not have become 0. Fields that this
- * library does not have must be 0, or the function returns GF_INVALID_ARGUMENT. So a new field must
- * begin at or after the old sizeof, not in its padding. name: the name of the structure, for the
- * message. */
+ * a different version of the header. Fields that the caller does not have become 0. Fields that
+ * this library does not have must be 0, or the function returns GF_INVALID_ARGUMENT. So a new field
+ * must begin at or after the old sizeof, not in its padding. name: the name of the structure, for
+ * the message. */
 gf_code args_read(void *args, size_t bytes, const void *given, const char *name, gf_error *error);
 
 /* Replaces GF_DEFAULT_TIMEOUT by the timeout of the handle. */

@@ -62,7 +62,7 @@ static gf_code key_op_submit(struct gf_op *made, gf_code code, bool background, 
     return report_ok(error);
 }
 
-/* NULL: the operation is of another kind, is not complete, or has failed. */
+/* NULL: the operation is of a different kind, is not complete, or has failed. */
 static struct key_call *key_op_result(gf_op *op, const struct request_kind *kind)
 {
     const bool has_result = op->other != NULL && op->other->kind == kind && gf_op_test(op) &&

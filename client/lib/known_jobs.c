@@ -124,7 +124,7 @@ struct question {
     uint32_t number;
 };
 
-/* A part with the same name and another number lies on another server by design. */
+/* A part with the same name and a different number lies on another server by design. */
 static gf_code question_accept(struct link *link, struct request *request,
                                const Gradfold__V1__Response *response, gf_error *error)
 {

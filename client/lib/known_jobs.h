@@ -4,7 +4,7 @@
  *    first answer to a push or a pull.
  * 2. Later requests carry the id. The server refuses them if the job was created anew.
  * 3. With several servers, gf_job_create() asks the others whether they have the part, too. Then
- *    some worker has another list of servers, and two models would be trained.
+ *    some worker has a different list of servers, and two models would be trained.
  *
  * What can go wrong:
  *   3  another server is slow or down. gf_job_create() waits only briefly. If the answer comes
@@ -34,7 +34,7 @@ struct job_address {
  * also found on another server. Do not hold the lock. */
 gf_code known_jobs_id(gf_client *client, struct job_address address, uint64_t *id, gf_error *error);
 
-/* Notes the id of the part. replaces: also if the handle knows another id. Hold the lock. */
+/* Notes the id of the part. replaces: also if the handle knows a different id. Hold the lock. */
 void known_jobs_learn(gf_client *client, struct job_address address, uint64_t id, bool replaces);
 
 /* Step 3. number: that of the part. GF_ALREADY_EXISTS: another server has the part. Do not hold the

@@ -166,7 +166,7 @@ gf_interrupt_check gf_interrupt_set_check(gf_interrupt_check check)
 }
 
 /* The check runs without the lock, and while this thread is not the driver. So the check may use
- * the handle, and other threads go on however long the check takes. */
+ * the handle, and other threads continue however long the check takes. */
 static void interrupt_ask(gf_client *client)
 {
     const gf_interrupt_check check = gf_interrupt_set_check(NULL);

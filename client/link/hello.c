@@ -23,7 +23,7 @@ static void hello_copy(char to[static 64], const char *text)
         snprintf(to, 64, "%s", text);
 }
 
-/* Servers of later versions may have other answers. */
+/* Servers of later versions may have different answers. */
 static int survives(const Gradfold__V1__HelloResult *result)
 {
     bool known = result->survives == GRADFOLD__V1__SURVIVES__SURVIVES_SERVER ||

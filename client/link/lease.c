@@ -142,7 +142,8 @@ gf_code lease_receive(struct link *link, const Gradfold__V1__Response *response,
     if (!result->has_segment)
         return GF_OK;
     if (segments->n_ends >= ENDS_MAX)
-        return report(error, GF_CLIENT_PROTOCOL, "the server sends views, and ends none");
+        return report(error, GF_CLIENT_PROTOCOL,
+                      "too many views wait for the server to confirm their end");
     if (result->has_segment_bytes)
         code = segment_add(link, result->segment, result->segment_bytes, error);
     if (code != GF_OK)

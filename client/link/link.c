@@ -194,7 +194,7 @@ static bool link_begin_sections(struct link *link)
     return false;
 }
 
-/* The link to which the server with this id belongs, if that is another one. Else NULL. */
+/* The link to which the server with this id belongs, if that is a different link. Else NULL. */
 static const struct link *link_other_owner(const struct link *link, uint32_t server_id)
 {
     for (size_t i = 0; i < link->n_siblings; i++)
@@ -214,7 +214,7 @@ static void link_greeting_ends(struct link *link, uint64_t now_ms)
     if (owner != NULL) {
         gf_error error;
         report(&error, GF_UNAVAILABLE,
-               "this address leads to another server of the list, the one of %.100s, or to one "
+               "this address leads to a different server of the list, the one of %.100s, or to one "
                "with a copy of its state directory",
                owner->text);
         link_broke(link, &error);

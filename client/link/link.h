@@ -21,7 +21,7 @@
  *     caused this, so the next attempt comes after a pause, and pauses grow.
  *   - The network has forgotten the connection: it accepts bytes and delivers none. The server
  *     sends heartbeats while a request has no answer. If none comes, the link connects again.
- *   - The address leads to another server of the list, as when containers have swapped their
+ *   - The address leads to a different server of the list, as when containers have swapped their
  *     addresses. That counts as no connection.
  *   - The server answers UNAVAILABLE. The request goes back to the queue, and sending pauses.
  *   - A server on this host names its Unix socket. The link greets it there too, with the ticket

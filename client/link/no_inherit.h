@@ -1,6 +1,6 @@
 /* Keeps shared memory from the children of fork().
  *
- * A child gets a copy of ordinary memory, but it would go on sharing the memory of a view, a buffer
+ * A child gets a copy of ordinary memory, but it would keep sharing the memory of a view, a buffer
  * or a mailbox. It would read the sums of later rounds, and could change its parent's next push.
  *
  *   1. The owner of shared memory lists the addresses with no_inherit_add().

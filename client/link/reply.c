@@ -131,7 +131,7 @@ static void reply_accepts(struct link *link, struct request *request,
     gf_error error;
     gf_code code = report_ok(&error);
     if (response->result_case != kind->result)
-        code = report(&error, GF_CLIENT_PROTOCOL, "%s: the answer has another kind of result",
+        code = report(&error, GF_CLIENT_PROTOCOL, "%s: the answer has a different kind of result",
                       kind->what);
     else if (link->body.left > 0 && !kind->answer_has_body)
         code = report(&error, GF_CLIENT_PROTOCOL, "%s: the answer has a body", kind->what);

@@ -54,7 +54,7 @@ struct request_kind {
     bool answer_has_body;
 
     /* Reads the result of an answer with OK, and sets request->into to the destination of its body,
-     * or calls request_again(). Another code than GF_OK fails the request, and GF_CLIENT_PROTOCOL
+     * or calls request_again(). Any code but GF_OK fails the request, and GF_CLIENT_PROTOCOL
      * also closes the connection. NULL: there is no result. */
     gf_code (*accept)(struct link *link, struct request *request,
                       const Gradfold__V1__Response *response, gf_error *error);

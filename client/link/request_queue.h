@@ -25,7 +25,7 @@ void request_done(struct request *request, const gf_error *outcome);
 /* Notes that the request must be sent again. */
 void request_again(struct request *request);
 
-/* The connection cannot be used any more. The first reason counts; it is copied. */
+/* The connection cannot be used any more. The first reason is kept; it is copied. */
 void link_broke(struct link *link, const gf_error *reason);
 
 /* Closes the connection for a reason of this side. */

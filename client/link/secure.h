@@ -12,8 +12,8 @@ struct link_options;
 /* Reads the token and the files. The message says what is wrong with them. */
 gf_code secure_prepare(struct link *link, const struct link_options *options, gf_error *error);
 
-/* Reads GRADFOLD_TOKEN_FILE again. Returns true if it has another token, which the next connection
- * uses. */
+/* Reads GRADFOLD_TOKEN_FILE again. Returns true if it has a different token, which the next
+ * connection uses. */
 bool secure_renew(struct link *link);
 
 /* The link is connected. Changes its stream to TLS, if that is necessary. */

@@ -27,8 +27,8 @@ static const struct {
     {"CLIENT_NO_MEMORY", "memory is exhausted", true},
     {"CLIENT_CANCELLED", "the handle was closed", false},
     {"CLIENT_PROTOCOL", "the server sent an invalid answer", false},
-    {"CLIENT_BUFFER", "a gradient has another dtype or size than its node", false},
-    {"CLIENT_SYSTEM", "the system refused a thread or a descriptor", true},
+    {"CLIENT_BUFFER", "a gradient has a different dtype or size than its node", false},
+    {"CLIENT_SYSTEM", "the system refused a thread or a file descriptor", true},
     {"CLIENT_PENDING", "the collective is not complete yet", true},
 };
 

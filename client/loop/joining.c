@@ -97,7 +97,7 @@ static bool fail_as_other_job(struct loop_job *job, const gf_loop_args *args, co
     return false;
 }
 
-/* The settings of the first worker count. */
+/* The first worker's settings are stored. Later workers must match them. */
 static bool check_settings(struct loop_job *job, const char *settings)
 {
     struct attempt attempt = {0};

@@ -321,7 +321,7 @@ static bool loop_begin(gf_loop *loop, gf_client *client, const gf_loop_args *arg
     gf_error error;
     bool created = false;
     *job = (struct loop_job){
-        .client = client, .is_patient = true, .say = args->say, .context = args->context};
+        .client = client, .is_patient = true, .log = args->log, .context = args->context};
     if (args->job == NULL)
         return loop_fail(job, GF_INVALID_ARGUMENT, "cannot begin an elastic loop: job is NULL");
     if ((job->name = strdup(args->job)) == NULL)
@@ -396,10 +396,11 @@ static bool begin_step(gf_loop *loop)
     return true;
 }
 
-static bool check_has_outcome(gf_loop *loop)
+static bool check_has_outcome(gf_loop *loop, const char *function)
 {
     if (loop->phase == PHASE_BETWEEN_STEPS || loop->phase == PHASE_FINISHED)
-        return loop_fail(&loop->job, GF_INVALID_ARGUMENT, "this call belongs into a step");
+        return loop_fail(&loop->job, GF_INVALID_ARGUMENT, "cannot call %s() outside of a step",
+                         function);
     return loop->microbatches.outcome != STEP_OPEN ||
            fail_in_order(loop, "the loop over the micro-batches has not ended");
 }
@@ -486,7 +487,7 @@ static bool check_repeated_update(gf_loop *loop)
 static bool end_step(gf_loop *loop, bool is_last)
 {
     bool was_repaired = false;
-    if (!check_has_outcome(loop))
+    if (!check_has_outcome(loop, is_last ? "gf_loop_finish" : "gf_loop_next_step"))
         return false;
     if (loop->microbatches.outcome == STEP_LOST) {
         loop->phase = PHASE_BETWEEN_STEPS;
@@ -586,7 +587,7 @@ bool gf_loop_next_microbatch(gf_loop *loop, uint32_t *index)
                          " was not pushed. To skip it, push it with the weight 0",
                          loop->step, loop->index);
     if (loop->phase != PHASE_IN_STEP)
-        return check_has_outcome(loop);
+        return check_has_outcome(loop, __func__);
     if (loop->microbatch_rehearsal == REHEARSAL_FIRST_TIME) {
         loop->microbatch_rehearsal = REHEARSAL_SECOND_TIME;
         if (!check_state_is_unchanged(loop))
@@ -660,7 +661,7 @@ bool gf_loop_push(gf_loop *loop, uint32_t index, const void *const *gradients, c
 bool gf_loop_mean(gf_loop *loop, void *const *means)
 {
     const struct microbatches *all = &loop->microbatches;
-    if (has_failed(loop) || !check_has_outcome(loop))
+    if (has_failed(loop) || !check_has_outcome(loop, __func__))
         return false;
     for (size_t i = 0; i + 1 < all->means.n; i++)
         if (all->wanted[i].bytes > 0)

@@ -54,8 +54,8 @@ void loop_say(struct loop_job *job, bool is_warning, const char *format, ...)
     for (char *c = line; *c != '\0'; c++) /* other workers have chosen the names of arrays */
         if ((unsigned char)*c < ' ')
             *c = '?';
-    if (job->say != NULL)
-        job->say(job->context, is_warning, line);
+    if (job->log != NULL)
+        job->log(job->context, is_warning, line);
     else
         fprintf(stderr, "gradfold: %s%s\n", is_warning ? "warning: " : "", line);
 }

@@ -22,7 +22,7 @@ struct loop_job {
     uint64_t id;     /* of the main part; all requests carry it */
     bool is_patient; /* false: calls have the timeout of the client */
     gf_error failure;
-    void (*say)(void *context, bool is_warning, const char *line);
+    void (*log)(void *context, bool is_warning, const char *line);
     void *context;
     unsigned said; /* enum remark */
 };

@@ -81,10 +81,10 @@ static bool parcel_end(struct loop_job *job, struct outbox *outbox, struct outbo
     parcel->op = NULL;
     if (code == GF_CONFLICT && loop_may_say(job, REMARK_OTHER_GRADIENT))
         loop_say(job, true,
-                 "another worker has pushed other bytes for micro-batch %" PRIu32
-                 " of step %" PRIu64 ", and those count. So the result depends on who computes "
-                 "what. Usual causes: unequal numbers of threads, unequal processors, or random "
-                 "numbers without a seed",
+                 "another worker pushed a different gradient for micro-batch %" PRIu32
+                 " of step %" PRIu64 " first. The server uses that one. So the result depends on "
+                 "who computes what. Usual causes: unequal numbers of threads, unequal processors, "
+                 "or random numbers without a seed",
                  parcel->index, parcel->step);
     if (code == GF_OK || code == GF_CONFLICT || code == GF_STALE_ROUND)
         return true;

@@ -79,7 +79,7 @@ static void pack_text(struct packer *packer, const char *given)
 static gf_code pack_state(struct packer *packer, const gf_state *state, gf_error *error)
 {
     pack_number(packer, state->n_arrays);
-    pack_text(packer, state->outline);
+    pack_text(packer, state->tree_definition);
     for (size_t i = 0; i < state->n_arrays; i++) {
         const gf_array *array = &state->arrays[i];
         uint64_t bytes;
@@ -185,7 +185,7 @@ static gf_code parse_state(struct packed_state *packed, gf_error *error)
     const size_t n = parse_number(&parser, packed->bytes / ARRAY_BYTES_MIN);
     gf_array *arrays = calloc(n + 1, sizeof *arrays);
     free((void *)(uintptr_t)packed->state.arrays);
-    packed->state = (gf_state){.arrays = arrays, .outline = parse_text(&parser)};
+    packed->state = (gf_state){.arrays = arrays, .tree_definition = parse_text(&parser)};
     if (arrays == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for %zu arrays", n);
     for (size_t i = 0; i < n; i++)

@@ -3,7 +3,7 @@
  * All numbers have 64 bits, little-endian. A text is its length with the final 0, and its bytes.
  * Texts and data are padded with zeros to a multiple of 8 bytes.
  *
- *     number of arrays, outline
+ *     number of arrays, tree definition
  *     for each array: name, dtype, typestr, item bytes, ndim, dimensions, data */
 #pragma once
 

@@ -61,7 +61,8 @@ bool state_difference(const gf_state *a, const gf_state *b, char text[static DIF
     if (n_different == 0) {
         snprintf(text, DIFFERENCE_TEXT_MAX,
                  "the arrays are equal, but a text or the structure differs");
-        return strcmp(a->outline ? a->outline : "", b->outline ? b->outline : "") != 0;
+        return strcmp(a->tree_definition ? a->tree_definition : "",
+                      b->tree_definition ? b->tree_definition : "") != 0;
     }
     char size[48] = "in its bytes or its type";
     if (isfinite(worst))

@@ -301,10 +301,11 @@ enum code gate_admit(struct gate *gate, const char *text, uint64_t now_s, struct
         visitor_set(visitor, &token);
     OPENSSL_cleanse(&token, sizeof token);
     if (!right)
-        return error_set(error, CODE_UNAUTHENTICATED,
-                         "the token %s is not one of this server; make a new one with 'gradfold "
-                         "token new'",
-                         visitor->id);
+        return error_set(
+            error, CODE_UNAUTHENTICATED,
+            "the token %s was not issued by this server; make a new one with 'gradfold "
+            "token new'",
+            visitor->id);
     if (revoked)
         return refuse_revoked(visitor, error);
     return gate_decide(gate, visitor, &(struct access){VERB_METRICS, "", 0}, now_s, error);

@@ -60,7 +60,7 @@ void rights_all(struct rights *rights);
  * nothing in common leave none. */
 void rights_narrow(struct rights *rights, const struct rights *other);
 
-/* job: "" for a request that is about no job. worker: counts for VERB_PUSH only. */
+/* job: "" for a request that is about no job. worker: is used for VERB_PUSH only. */
 enum denial access_allows(const struct rights *rights, enum verb verb, const char *job,
                           uint32_t worker, uint64_t now_s);
 

@@ -138,8 +138,9 @@ static enum code parse_rule(struct token *token, const struct token_rule *rule, 
     const char *value = strchr(text, '=');
     /* The part may be the key or have control characters, which no message may show. */
     if (value == NULL || value == text || text + strspn(text, characters) != value)
-        return error_set(error, CODE_INVALID_ARGUMENT,
-                         "the token has a part that is no rule: expected one such as role=worker");
+        return error_set(
+            error, CODE_INVALID_ARGUMENT,
+            "the token has a part that is not a rule: expected one such as role=worker");
     if (strspn(value + 1, characters) != strlen(value + 1))
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "the token's rule '%.*s' has a wrong character: expected letters, digits "
@@ -351,7 +352,7 @@ enum code token_narrow(const char *text, const char *rules, char *out, size_t ro
     size_t longer = strlen(text) + 1 + strlen(rules);
     if (code == CODE_OK && (token.n_rules + added.n_rules > TOKEN_RULES_MAX ||
                             longer >= TOKEN_TEXT_MAX || longer >= room))
-        code = error_set(error, CODE_INVALID_ARGUMENT, "the token gets too long");
+        code = error_set(error, CODE_INVALID_ARGUMENT, "the new token would be too long");
     if (code == CODE_OK) {
         for (size_t i = 0; i < added.n_rules; i++)
             next_key(token.key, &added.rules[i]);

@@ -10,14 +10,14 @@
     X(MALFORMED, 2, false, "the bytes are not a valid frame")                      \
     X(TOO_LARGE, 3, false, "a length exceeds the server's limit")                  \
     X(NOT_FOUND, 4, false, "no such job or round")                                 \
-    X(ALREADY_EXISTS, 5, false, "the job exists with another spec")                \
+    X(ALREADY_EXISTS, 5, false, "the job exists with a different spec")            \
     X(UNKNOWN_NODE, 6, false, "the job has no such node")                          \
-    X(SHAPE_MISMATCH, 7, false, "the tensor has another shape than the node")      \
+    X(SHAPE_MISMATCH, 7, false, "the tensor has a different shape than the node")  \
     X(DTYPE_MISMATCH, 8, false, "the tensor's dtype does not widen to the node's") \
     X(NON_FINITE, 9, false, "a value is NaN or infinite")                          \
     X(STALE_ROUND, 10, false, "the round is over")                                 \
     X(FUTURE_ROUND, 11, true, "the round has not begun")                           \
-    X(CONFLICT, 12, false, "the key was used for another push")                    \
+    X(CONFLICT, 12, false, "the key was used for a different push")                \
     X(CHECKSUM_MISMATCH, 13, true, "the body differs from its checksum")           \
     X(RESOURCE_EXHAUSTED, 14, true, "a limit of the server is reached")            \
     X(DEADLINE_EXCEEDED, 15, true, "the time is over")                             \

@@ -16,7 +16,8 @@ struct error {
 };
 
 /* Sets e, which may be NULL, and returns the code. The message becomes one line of valid UTF-8:
- * other bytes become '?'. `cold` makes the compiler optimize callers for the case without error. */
+ * other bytes become '?'. `cold` makes the compiler optimize callers for the case without
+ * error. */
 enum code error_set(struct error *e, enum code code, const char *format, ...)
     __attribute__((cold, format(printf, 3, 4)));
 

@@ -37,5 +37,5 @@ struct stamp {
     struct timespec changed;
 };
 
-/* Takes the stamp of the file again. Returns true if it is another one. */
+/* Takes the stamp of the file again. Returns true if the stamp has changed. */
 bool stamp_renew(struct stamp *stamp, const char *path);

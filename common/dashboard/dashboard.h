@@ -14,6 +14,6 @@ struct MHD_Response *dashboard_file(const char *path);
 /* Adds the headers of all answers. type: for Content-Type */
 void dashboard_add_headers(struct MHD_Response *response, const char *type);
 
-/* Is it "localhost:7434", "127.0.0.1" or "[::1]:7434"? Another name in a request from this machine
- * may be that of a web page that tries to read the jobs through a browser. */
+/* Is it "localhost:7434", "127.0.0.1" or "[::1]:7434"? Any other name in a request from this
+ * machine may be that of a web page that tries to read the jobs through a browser. */
 bool dashboard_allows_host(const char *host);

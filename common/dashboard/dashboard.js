@@ -12,7 +12,7 @@ const POLL_MS = 1000;
 const ROUNDS_MAX = 2000; // that the dashboard remembers
 const EVENTS_MAX = 50;   // on the dashboard
 const SCALARS_MAX = 20;  // each has a chart
-const WEIGHT = "weight"; // the scalar that tells how much a worker counts in means
+const WEIGHT = "weight"; // the scalar that tells a worker's weight in means
 const LANE_ROUNDS = 120; // at most; on a phone, there are fewer
 const LATE_SECONDS = 2;  // a worker that is later than this, and than usual, is an event
 const PALETTE = ["#2f6fde", "#d98a14", "#2b9a66", "#b04fc4", "#1c9ab0"]; // of parameters
@@ -200,7 +200,7 @@ function median(values) {
 
 const sum = (values) => values.reduce((a, b) => a + b, 0);
 
-/* weights: how much each value counts; null: as much as usual */
+/* weights: the weight of each value; null: the usual weight */
 function mean(values, weights = []) {
   const usual = sum(weights) / weights.filter((x) => x !== null).length || 1;
   const known = values.map((value, i) => ({value, weight: weights[i] ?? usual}))
@@ -439,7 +439,7 @@ const finalWorkers = (round) =>
 function changes(before, now) {
   const event = (text) => ({time: now.time, text});
   if (before.part !== now.part)
-    return [event(`went on ${timeText(now.time - before.time)} after an interruption`)];
+    return [event(`resumed ${timeText(now.time - before.time)} after an interruption`)];
   const usual = median(now.workers.map((worker) => worker.arrival));
   const late = now.workers.filter((worker) =>
     worker.arrival > Math.max(LATE_SECONDS, 5 * usual));

@@ -34,7 +34,7 @@ static const double saved_share_min = 1.0 / 32; /* limits what a trial takes fro
 /* With idle cores, a thread may encode for this share of its time. It also decodes and encrypts. */
 static const double encoding_share_max = 1.0 / 3;
 
-/* Compression itself takes idle cores away, so it needs more to begin than to go on. */
+/* Compression itself takes idle cores away, so it needs more to begin than to continue. */
 static const double idle_cores_to_begin = 1.5;
 static const double idle_cores_to_go_on = 0.5;
 
@@ -84,7 +84,7 @@ static bool is_slower_than(const struct heuristic *g, double rate)
 /* A full link has a queue, which makes the round trip longer. Without a queue, a rate can be low
  * because the program had nothing to send, because a window was too small for the round trip, or
  * because congestion control is still in its slow start. With a short round trip, a full window
- * has another cause: a proxy in front of a slow link. */
+ * has a different cause: a proxy in front of a slow link. */
 static bool has_spare_capacity(const struct heuristic *g, const struct tcp_info *info)
 {
     if (info->tcpi_min_rtt < LONG_ROUND_TRIP_US ||

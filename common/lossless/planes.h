@@ -32,6 +32,6 @@ MUST_USE size_t planes_encode(struct planes *planes, const uint8_t *plain, size_
                               uint8_t encoded[static PLANES_ENCODED_BYTES_MAX]);
 
 /* Writes exactly n bytes, with the same limits for n. Returns 0, -ENOMEM, or -EBADMSG if `encoded`
- * is damaged or has another number of bytes. */
+ * is damaged or has a different number of bytes. */
 MUST_USE int planes_decode(struct planes *planes, const uint8_t *encoded, size_t encoded_bytes,
                            uint8_t *plain, size_t n);

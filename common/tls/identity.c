@@ -142,6 +142,6 @@ enum code identity_open(const char *folder, bool *made, struct error *error)
         return CODE_OK;
     return error_set(
         error, CODE_UNAVAILABLE,
-        "cannot make an identity in '%s': %s; choose another directory with --identity", folder,
+        "cannot make an identity in '%s': %s; choose a different directory with --identity", folder,
         strerror(errno));
 }

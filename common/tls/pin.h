@@ -17,5 +17,5 @@ bool pin_of(const X509 *certificate, unsigned char pin[static PIN_BYTES]);
 
 void pin_print(const unsigned char pin[static PIN_BYTES], char text[static PIN_TEXT]);
 
-/* Reads 43 characters. text may go on behind them. Returns false if they are no pin. */
+/* Reads 43 characters. The text may continue after them. Returns false if they are no pin. */
 bool pin_parse(const char *text, unsigned char pin[static PIN_BYTES]);

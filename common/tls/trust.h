@@ -49,5 +49,5 @@ MUST_USE int trust_begin(struct trust *trust, struct stream *stream, const char 
 void trust_lend(struct trust *trust, SSL_CTX *context, const char *host);
 
 /* Why is the server of the last handshake not the right one? Returns NULL if the handshake failed
- * for another reason. */
+ * for a different reason. */
 const struct error *trust_reason(const struct trust *trust);

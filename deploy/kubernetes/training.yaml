@@ -14,7 +14,7 @@ spec:
   completions: 4
   parallelism: 4
   completionMode: Indexed # a new pod has the host name of the one that it replaces
-  backoffLimit: 100       # a worker that fails starts again, and the training goes on
+  backoffLimit: 100       # a worker that fails starts again, and the training continues
   template:
     spec:
       subdomain: digits-1

@@ -156,7 +156,7 @@ GF_API gf_code gf_barrier(gf_comm *comm, const gf_call *call, gf_collective **co
  * add them in the next step. A mean with a sudden large value drops these residuals. */
 typedef struct gf_bucket {
     const char *name; /* copied; up to 64 of the characters of a job's name */
-    uint64_t version; /* another number drops the residuals */
+    uint64_t version; /* a different number drops the residuals */
     gf_dtype format;  /* GF_BF16, GF_I8_BLOCK or GF_I4_BLOCK */
 } gf_bucket;
 
@@ -213,7 +213,7 @@ GF_API gf_code gf_exchange(gf_comm *comm, const gf_segment *segments, size_t n, 
                            gf_error *error);
 
 /* Waits until the collective is complete, and returns its code. If `wait_ms` is over first, returns
- * GF_CLIENT_PENDING, and the collective goes on. 0: does not wait. Can be called again, by any
+ * GF_CLIENT_PENDING, and the collective continues. 0: does not wait. Can be called again, by any
  * thread, and after gf_comm_destroy(). */
 GF_API gf_code gf_collective_wait(gf_collective *collective, uint32_t wait_ms, gf_error *error);
 

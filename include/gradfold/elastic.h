@@ -51,7 +51,8 @@ typedef struct gf_array {
 typedef struct gf_state {
     const gf_array *arrays; /* the arrays, whose names must differ */
     size_t n_arrays;
-    const char *outline; /* text to save with the arrays, such as their nesting; NULL: none */
+    /* Text to save with the arrays, such as their nesting. NULL: none. */
+    const char *tree_definition;
 } gf_state;
 
 typedef struct gf_loop_args {
@@ -74,8 +75,8 @@ typedef struct gf_loop_args {
      * gets is valid during that call. Both return false after an error, which ends the loop. */
     bool (*get_state)(void *context, gf_state *state);
     bool (*set_state)(void *context, const gf_state *state);
-    /* Gets lines for people, without a line break. NULL: they go to standard error. */
-    void (*say)(void *context, bool is_warning, const char *line);
+    /* Receives each log line, without a line break. NULL: they go to standard error. */
+    void (*log)(void *context, bool is_warning, const char *line);
     void *context;
 } gf_loop_args;
 
@@ -84,7 +85,7 @@ typedef struct gf_loop gf_loop;
 /* Joins the job and loads its checkpoint into the state, or begins the job with this state.
  * client: borrowed until gf_loop_close(). NULL: the loop connects as gf_connect(NULL, NULL) does,
  * but waits without a limit. loop: the caller's until gf_loop_close().
- * GF_ALREADY_EXISTS: the job has other gradients, micro-batches or settings. GF_SHAPE_MISMATCH:
+ * GF_ALREADY_EXISTS: the job has different gradients, micro-batches or settings. GF_SHAPE_MISMATCH:
  * the checkpoint does not fit the state. GF_RESOURCE_EXHAUSTED, GF_TOO_LARGE: the job is too large
  * for the server. GF_NOT_FOUND: the checkpoint and the means do not fit together. */
 GF_API gf_code gf_loop_open(gf_client *client, const gf_loop_args *args, gf_loop **loop,

@@ -10,7 +10,7 @@
  * docs/c-client.md has a complete program. elastic.h has a training loop on top of these calls.
  *
  * ARGUMENTS. A structure of arguments begins with its size: `{.size = sizeof args, …}`. A field
- * that is 0 has its default. A program can use a library of another version: fields that the
+ * that is 0 has its default. A program can use a library of a different version: fields that the
  * program does not have count as 0. Fields that the library does not have must be 0, else the call
  * returns GF_INVALID_ARGUMENT.
  *
@@ -33,7 +33,7 @@
  * jobs. Errors name the server. The path of a Unix socket must not contain a comma or a brace.
  * gf_job_create() fails if it finds the job on another server of the list, too. It waits a quarter
  * of a second for their answers; after a later one, the next push or pull fails. An address that
- * leads to another server of the list counts as no connection.
+ * leads to a different server of the list counts as no connection.
  *
  * NAMES. A handle remembers which job a name stands for: the one that it has last created or
  * described, or else the first that answered a push or a pull. If that job is deleted, and another
@@ -112,7 +112,8 @@ GF_API gf_code gf_token_narrow(const char *token, const char *rules, char *out, 
 GF_API void gf_close(gf_client *client);
 
 /* Waits until no push of the handle is in flight, for example before gf_close(). Of a push with a
- * pull, only the push counts. Returns false if pushes are left after timeout_ms. They go on. */
+ * pull, only the push is awaited. Returns false if pushes are left after timeout_ms. They
+ * continue. */
 GF_API bool gf_flush(gf_client *client, uint32_t timeout_ms);
 
 /* Ends all operations and blocking calls of the handle with GF_CLIENT_CANCELLED, also later ones.
@@ -214,7 +215,7 @@ typedef struct gf_push_args {
     const char *job; /* copied */
     uint64_t round;  /* the number of a round, or GF_OPEN_ROUND */
     uint32_t worker;
-    uint64_t sequence;        /* another number for each push of this worker in this round */
+    uint64_t sequence;        /* a different number for each push of this worker in this round */
     bool final;               /* the last push of this worker in this round */
     bool checksum;            /* the server compares an XXH3-64 checksum of the tensors */
     const gf_tensor *tensors; /* copied, but not their data; NULL with 0 tensors */
@@ -240,8 +241,8 @@ typedef struct gf_push_result {
  * gradient of its node. tests/verification/proof/README.md tells what is proved of that.
  * result: NULL is allowed. If the server refuses the push, nothing was added:
  * GF_NOT_FOUND, GF_INVALID_ARGUMENT, GF_STALE_ROUND, GF_FUTURE_ROUND, GF_UNKNOWN_NODE,
- * GF_SHAPE_MISMATCH, GF_DTYPE_MISMATCH, GF_NON_FINITE, GF_TOO_LARGE, GF_CONFLICT (another push had
- * the same job, round, worker and sequence), GF_CHECKSUM_MISMATCH, GF_RESOURCE_EXHAUSTED. */
+ * GF_SHAPE_MISMATCH, GF_DTYPE_MISMATCH, GF_NON_FINITE, GF_TOO_LARGE, GF_CONFLICT (a different push
+ * had the same job, round, worker and sequence), GF_CHECKSUM_MISMATCH, GF_RESOURCE_EXHAUSTED. */
 GF_API gf_code gf_push(gf_client *client, const gf_push_args *args, gf_push_result *result,
                        gf_error *error);
 
@@ -348,7 +349,7 @@ typedef struct gf_read_args {
      * this version. The read may end earlier. The end of the wait is no error. */
     uint64_t after_version;
     uint32_t wait_ms;
-    uint32_t timeout_ms; /* counts from the end of wait_ms */
+    uint32_t timeout_ms; /* the timeout begins when wait_ms has passed */
     uint64_t job_id;     /* gf_job_id() of the part; 0: whichever job has the name */
 } gf_read_args;
 
@@ -413,7 +414,7 @@ GF_API gf_code gf_op_wait(gf_op *op, gf_error *error);
  * GF_INVALID_ARGUMENT: there are only NULLs. */
 GF_API gf_code gf_op_wait_any(gf_op *const *ops, size_t n, size_t *index, gf_error *error);
 
-/* Like gf_op_wait_any(), but returns GF_DEADLINE_EXCEEDED after timeout_ms. Operations go on.
+/* Like gf_op_wait_any(), but returns GF_DEADLINE_EXCEEDED after timeout_ms. Operations continue.
  * timeout_ms 0: does not wait. */
 GF_API gf_code gf_op_wait_any_for(gf_op *const *ops, size_t n, uint32_t timeout_ms, size_t *index,
                                   gf_error *error);

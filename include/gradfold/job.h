@@ -69,7 +69,7 @@ GF_API uint64_t gf_spec_add_node(gf_spec *spec, const char *name, gf_dtype dtype
  * care about, so `gradfoldctl status` and the dashboard do not show it. */
 GF_API void gf_spec_set_part(gf_spec *spec, const gf_part *part, bool internal);
 
-/* The node has other numbers than gradients. The dashboard does not show their norm. */
+/* The node holds values that are not gradients. The dashboard does not show their norm. */
 GF_API void gf_spec_mark_auxiliary(gf_spec *spec, uint64_t node);
 
 /* The node requires no gradient. The server ignores contributions to this node, but counts them. */
@@ -132,7 +132,7 @@ typedef struct gf_round {
 GF_API void gf_job_free(gf_job *job); /* NULL is allowed */
 GF_API const char *gf_job_name(const gf_job *job);
 GF_API const char *gf_job_part(const gf_job *job); /* "": the part without a name */
-/* A random number of this part of the job. A job that is created anew has another one. */
+/* A random number of this part of the job. A job that is created anew has a different one. */
 GF_API uint64_t gf_job_id(const gf_job *job);
 GF_API uint32_t gf_job_world_size(const gf_job *job);
 GF_API uint32_t gf_job_quorum(const gf_job *job);
@@ -155,9 +155,9 @@ GF_API bool gf_job_node(const gf_job *job, uint64_t node, gf_node *out);
 GF_API size_t gf_job_round_count(const gf_job *job);
 GF_API bool gf_job_round(const gf_job *job, size_t index, gf_round *out);
 
-/* The number of the open round. A restarted worker must not simply go on with this round: it may
+/* The number of the open round. A restarted worker must not simply resume with this round: it may
  * have pushed to the round before and not have applied that sum. Save the number of the next round
- * with the weights, and go on with that round. */
+ * with the weights, and resume with that round. */
 GF_API uint64_t gf_job_open_round(const gf_job *job);
 
 /* -- Calls -------------------------------------------------------------------------------------
@@ -167,9 +167,9 @@ GF_API uint64_t gf_job_open_round(const gf_job *job);
 /* Creates a job, or finds the job that has the same spec. spec: borrowed for the call. created: is
  * the job new? It can be false for a new job if the first answer was lost. NULL is allowed. job:
  * the caller's until gf_job_free(), without nodes; NULL is allowed. GF_ALREADY_EXISTS: a job with
- * this name has another spec, or is also on another server of the list. GF_INVALID_ARGUMENT: the
- * spec breaks a rule. GF_RESOURCE_EXHAUSTED: the server cannot reserve the memory of the job; the
- * message has the numbers. */
+ * this name has a different spec, or is also on another server of the list. GF_INVALID_ARGUMENT:
+ * the spec breaks a rule. GF_RESOURCE_EXHAUSTED: the server cannot reserve the memory of the job;
+ * the message has the numbers. */
 GF_API gf_code gf_job_create(gf_client *client, const gf_spec *spec, uint32_t timeout_ms,
                              bool *created, gf_job **job, gf_error *error);
 
@@ -185,7 +185,7 @@ GF_API gf_code gf_job_delete(gf_client *client, const char *name, const gf_part 
 
 /* Says that a job has ended. Its sums can still be pulled until other jobs need the memory, for at
  * most seven days. While one of its workers is connected and uses no other job, the job stays. A
- * push to the job makes it go on.
+ * push to the job makes it resume.
  * GF_NOT_FOUND: there is no such job. */
 GF_API gf_code gf_job_end(gf_client *client, const char *name, uint32_t timeout_ms,
                           gf_error *error);
@@ -202,7 +202,7 @@ GF_API gf_code gf_job_list_parts(gf_client *client, const char *job, const gf_pa
                                  uint32_t timeout_ms, gf_job_names **names, gf_error *error);
 
 /* Lists the jobs that are not on the server where this client looks for them. Their clients have
- * another list of servers, or the same one in another order. */
+ * a different list of servers, or the same one in a different order. */
 GF_API gf_code gf_job_list_misplaced(gf_client *client, uint32_t timeout_ms, gf_job_names **names,
                                      gf_error *error);
 GF_API size_t gf_job_names_count(const gf_job_names *names);

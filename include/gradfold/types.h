@@ -49,8 +49,8 @@ typedef enum gf_code {
     GF_CLIENT_NO_MEMORY = 101,
     GF_CLIENT_CANCELLED = 102, /* the handle was closed before the operation was complete */
     GF_CLIENT_PROTOCOL = 103,  /* the server sent an invalid answer */
-    GF_CLIENT_BUFFER = 104,    /* a gradient has another dtype or size than its node */
-    GF_CLIENT_SYSTEM = 105,    /* the system refused a thread or a descriptor */
+    GF_CLIENT_BUFFER = 104,    /* a gradient has a different dtype or size than its node */
+    GF_CLIENT_SYSTEM = 105,    /* the system refused a thread or a file descriptor */
     GF_CLIENT_PENDING = 106    /* the collective is not complete yet */
 } gf_code;
 

@@ -366,7 +366,7 @@ void history_open(struct history *h, const char *folder, const struct core *core
     h->mutex = mutex;
     for (const struct job *job = NULL; (job = core_next_job(core, job)) != NULL;)
         if (job_main_part(job)->restored)
-            history_add_event(h, job_main_part(job), "server restarted", "the job goes on");
+            history_add_event(h, job_main_part(job), "server restarted", "the job continues");
     if (uv_thread_create(&h->writer, run_writer, h) != 0)
         h->mutex = NULL;
 }

@@ -42,7 +42,7 @@ void history_add_event(struct history *history, const struct part *part, const c
 void history_note_missing(struct history *history, const struct core *core, uint64_t now_ms);
 
 /* Writes a JSON object with the rounds and events of the job. after: only entries with a larger id.
- * An answer can end before the newest entry: then `more` is true, and the reader goes on after the
- * id `last`. Returns false if the job has no entries at all. */
+ * An answer can end before the newest entry: then `more` is true, and the reader continues after
+ * the id `last`. Returns false if the job has no entries at all. */
 bool history_write(const struct history *history, const char *job, uint64_t after,
                    struct text *out);

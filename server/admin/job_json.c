@@ -11,8 +11,8 @@
  * The list of jobs begins with the names of all jobs that the client may see. Then the jobs follow,
  * about 16 KiB in a piece.
  *
- * The core goes on between two pieces. Each round shows the state at the time of its piece. Rounds
- * that were retired meanwhile are missing. */
+ * The core keeps running between two pieces. Each round shows the state at the time of its piece.
+ * Rounds that were retired meanwhile are missing. */
 #include <stdlib.h>
 #include <string.h>
 

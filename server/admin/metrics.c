@@ -33,9 +33,10 @@ static const struct metric core_metrics[] = {
     COUNTER(core_stats, pushes_duplicate, "pushes_duplicate",
             "Repeated pushes that the server did not count again."),
     COUNTER(core_stats, pushes_continued, "pushes_continued",
-            "Pushes that went on where a lost connection had stopped."),
-    COUNTER(core_stats, pushes_discarded, "pushes_discarded",
-            "Accepted pushes that do not count: the round closed before the worker's final push."),
+            "Pushes that resumed where a lost connection had stopped."),
+    COUNTER(
+        core_stats, pushes_discarded, "pushes_discarded",
+        "Accepted pushes that were not added: the round closed before the worker's final push."),
     COUNTER(core_stats, contributions_accepted, "contributions_accepted",
             "Tensors in accepted pushes that are added to a sum."),
     COUNTER(core_stats, contributions_ignored, "contributions_ignored",
@@ -104,7 +105,7 @@ static const struct metric network_metrics[] = {
     GAUGE(admin_numbers, insecure, "insecure",
           "1 if the server uses neither TLS nor tokens (--insecure), else 0."),
     GAUGE(admin_numbers, certificate_end_s, "certificate_expires_timestamp_seconds",
-          "End of the server's certificate, in seconds since 1970-01-01 UTC; 0 without TLS."),
+          "Expiry of the server's certificate, in seconds since 1970-01-01 UTC; 0 without TLS."),
     COUNTER(admin_numbers, bytes_received, "received_bytes", "Bytes received from workers."),
     COUNTER(admin_numbers, bytes_sent, "sent_bytes", "Bytes sent to workers."),
 };

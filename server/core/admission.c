@@ -7,8 +7,8 @@
  *   + its lists                   for nodes, rounds, idempotency keys, and their records
  *
  * Exceptions:
- *   - With a quorum, a push counts only if its worker becomes final. So it cannot be folded early,
- *     and the part needs P.
+ *   - With a quorum, a push is added only if its worker becomes final. So it cannot be folded
+ *     early, and the part needs P.
  *   - A small part gets accumulators in any case, so its workers can push a node many times.
  *   - An internal part begins with the sums of one round, unless it has the checkpoints of a model.
  *   - The room for keys that clients put begins with the first put, and grows with them.

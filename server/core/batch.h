@@ -1,7 +1,7 @@
 /* One fold of a round: which contributions to add or to read out, cut into tasks for the threads.
  *
- * The batch copies the list of tensors, so the core can go on. Each task writes to its own blocks
- * of the accumulators and the results. */
+ * The batch copies the list of tensors, so the core can continue. Each task writes to its own
+ * blocks of the accumulators and the results. */
 #pragma once
 
 #include "core/core.h"

@@ -2,14 +2,14 @@
  *
  * 1. The body is complete. The round may have changed since the offer, so the checks of the offer
  *    are repeated. Then the checksum is compared, and non-finite values are refused.
- * 2. The push is committed: its key is remembered, its contributions count, and a store gets its
- *    record.
+ * 2. The push is committed: its key is remembered, its contributions are added, and a store gets
+ *    its record.
  * 3. The verdict ACCEPTED is sent.
  *
  * What can go wrong:
  *   1'  the push is refused or repeats an earlier one   its staging is freed
  *   1'  the key was used when the push was offered      only the tensors are compared
- *   3'  the connection is lost                          the push counts; a retry is a DUPLICATE */
+ *   3'  the connection is lost                          the push is kept; a retry is a DUPLICATE */
 #include <inttypes.h>
 
 #include "core/in_place.h"
@@ -61,7 +61,7 @@ static enum code check_complete_push(const struct core *core, const struct intak
     return code;
 }
 
-/* The push counts from here on. Its key is new, and the caller has reserved room for it. The caller
+/* Adds the push to its round. Its key is new, and the caller has reserved room for it. The caller
  * has also called reply_to_push(). */
 static void commit_push(struct core *core, struct update *update, struct peer *peer,
                         struct round *round, struct push *push, uint64_t now_ms)

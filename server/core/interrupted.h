@@ -10,7 +10,7 @@
  *   2'  the server has not noticed that the old connection is lost. It closes that connection now,
  *       which leads to step 1. The answer repeats the number of bytes that the client has left out,
  *       and the client offers the push once more.
- *   2'  the server has other bytes under this key, such as those of a worker that has died. The
+ *   2'  the server has different bytes under this key, such as those of a worker that has died. The
  *       answer is 0. The client sends the whole body, which replaces them. */
 #pragma once
 

@@ -165,7 +165,7 @@ static void record_end(struct core *core, struct job *job, enum record_kind kind
                    (struct record){.kind = kind, .round = round_open(part)->number});
 }
 
-/* Without room for the record, the next server takes the job for one that goes on. */
+/* Without room for the record, the next server treats the job as unfinished. */
 void job_end(struct core *core, struct job *job)
 {
     if (job->ended_ms == 0 && !core->store_is_full)

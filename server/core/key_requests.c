@@ -347,7 +347,8 @@ static enum code take_put(struct core *core, const struct event *event, struct u
     job_use(core, event->peer, part->job);
     const struct put_answer *last = key_table_answer(table, offer->writer);
     if (last != NULL && last->sequence > offer->sequence)
-        return error_set(&reply->error, CODE_CONFLICT, "its writer has sent a later put");
+        return error_set(&reply->error, CODE_CONFLICT,
+                         "the same client has already sent a later put");
     if (last != NULL && last->sequence == offer->sequence) {
         reply->version = last->version;
         return CODE_OK;

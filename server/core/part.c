@@ -111,7 +111,7 @@ static enum code compare_node(const struct node *n, const struct node_spec *s, s
 {
     char is[SHAPE_TEXT_MAX];
     char asked[SHAPE_TEXT_MAX];
-    const char *exists = "the job exists with another spec";
+    const char *exists = "the job exists with a different spec";
     if (strcmp(n->name, s->name) != 0)
         return error_set(error, CODE_ALREADY_EXISTS, "%s: node %zu: name is '%.80s', not '%.80s'",
                          exists, i, n->name, s->name);
@@ -161,7 +161,8 @@ enum code part_compare(const struct part *part, const struct part_spec *spec, st
     for (size_t i = 0; i < sizeof scalars / sizeof *scalars; i++)
         if (scalars[i].is != scalars[i].asked)
             return error_set(error, CODE_ALREADY_EXISTS,
-                             "the job exists with another spec: %s is %" PRIu64 ", not %" PRIu64,
+                             "the job exists with a different spec: %s is %" PRIu64
+                             ", not %" PRIu64,
                              scalars[i].what, scalars[i].is, scalars[i].asked);
     for (size_t i = 0; i < part->tape.size; i++)
         if (compare_node(&part->tape.nodes[i], &spec->nodes[i], i, error) != CODE_OK)

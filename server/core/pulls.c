@@ -43,7 +43,8 @@ bool pull_is_overdue(const struct core *core, const struct pull *pull)
     return results_are_overdue(core, pull->results);
 }
 
-/* A restarted server can use the id of a part again, but creates or restores it at another time. */
+/* A restarted server can use the id of a part again, but creates or restores it at a different
+ * time. */
 uint64_t pull_origin(const struct pull *pull)
 {
     return pull->part->created_ms << 20 ^ pull->part->id;

@@ -46,8 +46,8 @@ void pull_gradient(const struct pull *pull, size_t i, struct gradient *gradient)
 /* The segment that holds the sums. NULL: send them as a body. */
 const struct segment *pull_segment(const struct pull *pull);
 
-/* A number for all pulls of a part. A part that was deleted and made again has another one. So the
- * server can tell whether a client has the first bytes of the same sums. */
+/* A number for all pulls of a part. A part that was deleted and made again has a different one. So
+ * the server can tell whether a client has the first bytes of the same sums. */
 uint64_t pull_origin(const struct pull *pull);
 
 /* -- For the core's own files -- */

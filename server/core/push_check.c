@@ -6,11 +6,12 @@
 
 enum code push_refuse_key(const struct push *push, struct error *error)
 {
-    return error_set(error, CODE_CONFLICT,
-                     "round %" PRIu64 ", sequence %" PRIu64
-                     ": these numbers were used for another push. If an unfinished run has left "
-                     "this job, delete the job or take another name",
-                     push->round_number, push->sequence);
+    return error_set(
+        error, CODE_CONFLICT,
+        "round %" PRIu64 ", sequence %" PRIu64
+        ": these numbers were used for a different push. If an unfinished run has left "
+        "this job, delete the job or take a different name",
+        push->round_number, push->sequence);
 }
 
 /* Decides about a push whose key was used before. */
@@ -60,8 +61,8 @@ enum code push_check_round(const struct part *part, const struct push *push, str
         return check_used_key(push, key, repeated, error);
     if (push->round_number < open->number)
         return error_set(error, CODE_STALE_ROUND,
-                         "round %" PRIu64 " is over. Go on with round %" PRIu64
-                         ", or for a new run, delete the job or use another name",
+                         "round %" PRIu64 " is over. Continue with round %" PRIu64
+                         ", or for a new run, delete the job or use a different name",
                          push->round_number, open->number);
     if (push->round_number > open->number)
         return error_set(error, CODE_FUTURE_ROUND,

@@ -170,7 +170,7 @@ static enum code restore_sums(struct core *core, const struct record *record, st
     if (record->sums.fold_again && round->state == ROUND_CLOSED)
         return CODE_OK;
     if (round->state != ROUND_CLOSING)
-        return contradiction(error, "the sums of a round come twice, or before its end");
+        return contradiction(error, "a round has two records of its sums, or one before its end");
     if (record->sums.fold_again) {
         round->keeps_pushes = true; /* a second record must agree with this one */
         schedule_restored_sums(core, round, now_ms);
@@ -179,7 +179,7 @@ static enum code restore_sums(struct core *core, const struct record *record, st
     if (record->sums.nodes != NULL) {
         if (record->sums.n_nodes != round->part->tape.size ||
             record->sums.bytes != round->part->grads_bytes)
-            return contradiction(error, "the sums are those of another job");
+            return contradiction(error, "the sums belong to a different job");
         results_unref(core, round->results); /* frees the sums that fit_pushes() has computed */
         results_unref(core, round->residuals);
         round->residuals = NULL;

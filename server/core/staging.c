@@ -21,8 +21,8 @@ enum {
     PILE_MODELS = 8 /* a fold adds so many tensors in one pass; more would only cost memory */
 };
 
-/* A repeated push is only compared. An empty one may be the final push that lets others go on. So
- * both overtake all pushes that wait. */
+/* A repeated push is only compared. An empty one may be the final push that lets others continue.
+ * So both overtake all pushes that wait. */
 static bool needs_no_staging(const struct push *push)
 {
     return push->repeats || (push->body_bytes == 0 && push->n_terms == 0);

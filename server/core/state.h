@@ -181,7 +181,7 @@ void add_squares(_Atomic double *to, double squares);
 /* Gives an any_round push the round in which its key was used before, or else the open round. */
 void push_choose_round(struct push *push);
 
-/* Returns CODE_CONFLICT: the key was used for another push. */
+/* Returns CODE_CONFLICT: the key was used for a different push. */
 enum code push_refuse_key(const struct push *push, struct error *error);
 
 /* Checks the round, the key and the worker of a push. Sets *repeated if the same push was accepted

@@ -17,7 +17,7 @@
  *
  * How a connection ends:
  * 6. The client has ended its sending side: it still gets all answers, also those of pulls that
- *    wait. Then the connection is closed. A push whose body is incomplete does not count. If the
+ *    wait. Then the connection is closed. A push whose body is incomplete is dropped. If the
  *    client has closed its whole socket, TCP looks the same until the server sends something: see
  *    find_closed_peer().
  * 7. GOODBYE: a frame was invalid, or the server stops. The last responses are sent, then the

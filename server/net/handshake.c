@@ -94,7 +94,7 @@ static void warn_replaced(const struct net *net, const char *name)
     if (name[0] == '\0')
         return;
     error_set(&error, CODE_RESOURCE_EXHAUSTED,
-              "too many clients have not said who they are, and this one is the oldest");
+              "too many clients have not authenticated yet, and this one is the oldest");
     net_warn(net, not_admitted, name, &error);
 }
 

@@ -97,7 +97,7 @@ static void queue_error(struct connection *c, struct send_queue *queue, uint64_t
                     error);
 }
 
-/* A refused token or right counts for the job of the token. */
+/* A refused token or right is counted for the job of the token. */
 static void count_for_job(const struct connection *c, enum code code)
 {
     const struct rights *rights = &c->visitor.rights;

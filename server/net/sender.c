@@ -1,8 +1,8 @@
 /* The frames of a connection, sent in order.
  *
- * 1. A response is packed into the last parcel, if there is room, or into a new one. A pull ends
- *    its parcel. A descriptor begins a new parcel.
- * 2. A flush collects the first parcels for one write: headers, and a piece of a pull's body.
+ * 1. A response is packed into the last item, if there is room, or into a new one. A pull ends
+ *    its item. A descriptor begins a new item.
+ * 2. A flush collects the first items for one write: headers, and a piece of a pull's body.
  * 3. The bytes that the socket took are removed. A pull is done when its last byte was taken.
  * 4. The rest waits until the socket is writable. After each piece of a body, other connections
  *    get their turn.
@@ -31,14 +31,14 @@
 #include "proto/frame.h"
 
 enum {
-    PARCEL_BYTES = 4096,
+    SEND_ITEM_BYTES = 4096,
     SHORT_BYTES = 512, /* frames of this length, such as errors, are in no budget */
     WRITE_BYTES = 1 << 20,
     WRITE_RUNS = 512,
     PULLS_MAX = 64, /* queued pulls; with more, a sender is full */
 };
 
-struct parcel {
+struct send_item {
     struct list link;
     int fd;              /* sent along with the first byte */
     uint64_t needed;     /* the batch of records that must be safe before sending */
@@ -48,7 +48,7 @@ struct parcel {
     size_t n;
     size_t written; /* how many of the n header bytes are sent */
     size_t capacity;
-    size_t charged; /* bytes that the parcel uses of the queue's budget */
+    size_t charged; /* bytes that the item uses of the queue's budget */
     uint8_t bytes[];
 };
 
@@ -57,25 +57,25 @@ struct parcel {
 void send_queue_init(struct send_queue *q, struct budget *budget)
 {
     *q = (struct send_queue){.budget = budget};
-    list_init(&q->parcels);
+    list_init(&q->items);
 }
 
-/* Returns a parcel with room for n bytes of prefix and header. is_last: nothing else will be added
- * to a new parcel. NULL: there is no memory. */
-static struct parcel *parcel_for(struct send_queue *q, size_t n, bool is_last, int fd)
+/* Returns an item with room for n bytes of prefix and header. is_last: nothing else will be added
+ * to a new item. NULL: there is no memory. */
+static struct send_item *send_item_for(struct send_queue *q, size_t n, bool is_last, int fd)
 {
-    if (!list_empty(&q->parcels) && fd == NO_DESCRIPTOR) {
-        struct parcel *last = list_entry(q->parcels.prev, struct parcel, link);
+    if (!list_empty(&q->items) && fd == NO_DESCRIPTOR) {
+        struct send_item *last = list_entry(q->items.prev, struct send_item, link);
         if (!last->pull && last->needed == q->needed && last->capacity - last->n >= n)
             return last;
     }
-    size_t capacity = n > PARCEL_BYTES || is_last ? n : PARCEL_BYTES;
-    struct parcel *p = malloc(sizeof *p + capacity);
+    size_t capacity = n > SEND_ITEM_BYTES || is_last ? n : SEND_ITEM_BYTES;
+    struct send_item *p = malloc(sizeof *p + capacity);
     if (!p)
         return NULL;
-    *p = (struct parcel){.fd = fd, .needed = q->needed, .capacity = capacity};
+    *p = (struct send_item){.fd = fd, .needed = q->needed, .capacity = capacity};
     q->fds += fd != NO_DESCRIPTOR;
-    list_append(&q->parcels, &p->link);
+    list_append(&q->items, &p->link);
     return p;
 }
 
@@ -87,7 +87,8 @@ static size_t budget_share(const struct send_queue *q, size_t n)
 }
 
 /* Writes the prefix. Returns where the header goes. */
-static uint8_t *append_prefix(struct send_queue *q, struct parcel *p, size_t header, uint64_t body)
+static uint8_t *append_prefix(struct send_queue *q, struct send_item *p, size_t header,
+                              uint64_t body)
 {
     uint8_t *at = p->bytes + p->n;
     frame_prefix_encode(at, (uint32_t)header, body);
@@ -109,7 +110,7 @@ enum code send_queue_add(struct send_queue *q, const Gradfold__V1__Response *res
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "the responses that clients have not read need too much memory; try again "
                          "later (--memory)");
-    struct parcel *p = parcel_for(q, FRAME_PREFIX_BYTES + n, pull, fd);
+    struct send_item *p = send_item_for(q, FRAME_PREFIX_BYTES + n, pull, fd);
     if (!p) {
         budget_discharge(q->budget, share);
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "no memory for the response");
@@ -126,7 +127,7 @@ enum code send_queue_add(struct send_queue *q, const Gradfold__V1__Response *res
 
 bool send_queue_add_packed(struct send_queue *q, const uint8_t *header, size_t n)
 {
-    struct parcel *p = parcel_for(q, FRAME_PREFIX_BYTES + n, false, NO_DESCRIPTOR);
+    struct send_item *p = send_item_for(q, FRAME_PREFIX_BYTES + n, false, NO_DESCRIPTOR);
     if (p)
         memcpy(append_prefix(q, p, n, 0), header, n);
     return p;
@@ -134,7 +135,7 @@ bool send_queue_add_packed(struct send_queue *q, const uint8_t *header, size_t n
 
 void send_queue_move(struct send_queue *to, struct send_queue *from)
 {
-    list_move(&to->parcels, &from->parcels);
+    list_move(&to->items, &from->items);
     to->bytes += from->bytes;
     to->pulls += from->pulls;
     to->fds += from->fds;
@@ -152,19 +153,19 @@ struct load {
     int fd;
 };
 
-static struct parcel *first_parcel(const struct sender *s)
+static struct send_item *first_item(const struct sender *s)
 {
-    return list_entry(s->queue.parcels.next, struct parcel, link);
+    return list_entry(s->queue.items.next, struct send_item, link);
 }
 
-static bool must_wait(const struct sender *s, const struct parcel *p)
+static bool must_wait(const struct sender *s, const struct send_item *p)
 {
     return s->safe && p->needed > atomic_load(s->safe);
 }
 
 bool sender_passes(const struct sender *s)
 {
-    return s->passing && !sender_idle(s) && first_parcel(s)->fd != NO_DESCRIPTOR;
+    return s->passing && !sender_idle(s) && first_item(s)->fd != NO_DESCRIPTOR;
 }
 
 /* Has the client received everything? */
@@ -186,7 +187,7 @@ static void load_add(struct load *load, const uint8_t *bytes, uint64_t n)
     load->bytes += n;
 }
 
-static void load_parcel(struct load *load, struct parcel *p)
+static void load_item(struct load *load, struct send_item *p)
 {
     if (p->written < p->n)
         load_add(load, p->bytes + p->written, p->n - p->written);
@@ -202,19 +203,19 @@ static void make_load(const struct sender *s, struct load *load)
 {
     load->n = 0;
     load->bytes = 0;
-    load->fd = sender_idle(s) ? NO_DESCRIPTOR : first_parcel(s)->fd;
-    list_each (link, &s->queue.parcels) {
-        struct parcel *p = list_entry(link, struct parcel, link);
+    load->fd = sender_idle(s) ? NO_DESCRIPTOR : first_item(s)->fd;
+    list_each (link, &s->queue.items) {
+        struct send_item *p = list_entry(link, struct send_item, link);
         bool begins = p->fd != NO_DESCRIPTOR && load->n > 0;
         if (begins || !load_has_room(load) || must_wait(s, p))
             return;
-        load_parcel(load, p);
+        load_item(load, p);
         if (p->ahead.left > 0)
             return;
     }
 }
 
-static void close_descriptor(struct sender *s, struct parcel *p)
+static void close_descriptor(struct sender *s, struct send_item *p)
 {
     if (p->fd == NO_DESCRIPTOR)
         return;
@@ -223,8 +224,8 @@ static void close_descriptor(struct sender *s, struct parcel *p)
     s->queue.fds--;
 }
 
-/* Takes the bytes of this parcel from *sent. Returns true if the whole parcel was sent. */
-static bool advance_parcel(struct parcel *p, uint64_t *sent)
+/* Takes the bytes of this item from *sent. Returns true if the whole item was sent. */
+static bool advance_item(struct send_item *p, uint64_t *sent)
 {
     size_t header = *sent < p->n - p->written ? (size_t)*sent : p->n - p->written;
     p->written += header;
@@ -242,7 +243,7 @@ static bool advance_parcel(struct parcel *p, uint64_t *sent)
 
 static void finish_first(struct sender *s)
 {
-    struct parcel *p = first_parcel(s);
+    struct send_item *p = first_item(s);
     list_remove(&p->link);
     s->queue.bytes -= p->n;
     budget_discharge(s->queue.budget, p->charged);
@@ -282,7 +283,7 @@ int sender_flush(struct sender *s, struct stream *stream, uint64_t now_ms,
             break;
         }
         if (s->begun && !sender_idle(s)) {
-            first_parcel(s)->written = 1;
+            first_item(s)->written = 1;
             s->begun = false;
         }
         make_load(s, &load);
@@ -294,12 +295,12 @@ int sender_flush(struct sender *s, struct stream *stream, uint64_t now_ms,
             break;
         if (load.fd != NO_DESCRIPTOR) {
             s->passing = true;
-            close_descriptor(s, first_parcel(s));
+            close_descriptor(s, first_item(s));
         }
         counter_add(bytes_sent, (uint64_t)n);
         s->moved_ms = now_ms;
         s->sent += (uint64_t)n;
-        for (uint64_t sent = (uint64_t)n; sent > 0 && advance_parcel(first_parcel(s), &sent);)
+        for (uint64_t sent = (uint64_t)n; sent > 0 && advance_item(first_item(s), &sent);)
             finish_first(s);
     }
     s->queue.is_urgent = !sender_idle(s);
@@ -313,7 +314,7 @@ struct pull *sender_take_done(struct sender *s)
     struct list *link = list_first(&s->done);
     if (!link)
         return NULL;
-    struct parcel *p = list_entry(link, struct parcel, link);
+    struct send_item *p = list_entry(link, struct send_item, link);
     struct pull *pull = p->pull;
     list_remove(link);
     free(p);
@@ -331,20 +332,19 @@ void sender_init(struct sender *s, struct budget *budget)
 
 bool sender_idle(const struct sender *s)
 {
-    return list_empty(&s->queue.parcels);
+    return list_empty(&s->queue.items);
 }
 
 bool sender_held(const struct sender *s)
 {
-    return !sender_idle(s) && must_wait(s, first_parcel(s));
+    return !sender_idle(s) && must_wait(s, first_item(s));
 }
 
 uint64_t sender_awaited_batch(const struct sender *s)
 {
-    for (const struct list *link = s->queue.parcels.prev; link != &s->queue.parcels;
-         link = link->prev)
-        if (must_wait(s, list_entry(link, struct parcel, link)))
-            return list_entry(link, struct parcel, link)->needed;
+    for (const struct list *link = s->queue.items.prev; link != &s->queue.items; link = link->prev)
+        if (must_wait(s, list_entry(link, struct send_item, link)))
+            return list_entry(link, struct send_item, link)->needed;
     return 0;
 }
 
@@ -363,8 +363,8 @@ bool sender_stalled(const struct sender *s, uint64_t now_ms, uint64_t idle_ms)
 
 bool sender_is_overdue(const struct sender *s, const struct core *core)
 {
-    list_each (link, &s->queue.parcels) {
-        const struct pull *pull = list_entry(link, struct parcel, link)->pull;
+    list_each (link, &s->queue.items) {
+        const struct pull *pull = list_entry(link, struct send_item, link)->pull;
         if (pull && pull_is_overdue(core, pull))
             return true;
     }

@@ -17,7 +17,7 @@ struct pull;
 
 /* Frames in the order in which they are sent. */
 struct send_queue {
-    struct list parcels;
+    struct list items;
     struct budget *budget; /* memory for headers beyond LIMIT_OUTGOING_BYTES; all queues share it */
     uint64_t needed;       /* the next frames must wait until this batch of a store is safe */
     uint64_t bytes;        /* size of all queued prefixes and headers */
@@ -28,7 +28,7 @@ struct send_queue {
 
 struct sender {
     struct send_queue queue;
-    struct list done; /* parcels with pulls for sender_take_done() */
+    struct list done; /* items with pulls for sender_take_done() */
     bool blocked; /* the socket takes nothing; the owner clears it when the socket is writable */
     bool full;    /* too many responses are unsent; see sender_full() */
     bool passing; /* the client may not have received the last descriptor yet */

@@ -64,7 +64,7 @@ const struct command_option options_table[] = {
      .value = "RULE",
      .kind = OPTION_WORD,
      .words = local_words,
-     .help = "open: programs on this machine need no token; token: they need one, too",
+     .help = "'open': programs on this machine need no token; 'token': they need one",
      .default_text = "open",
      .variable = "GRADFOLDD_LOCAL"},
     {.name = "identity",
@@ -361,7 +361,7 @@ static enum command_line_outcome read_addresses(struct command_line *line, struc
         }
         if (o->has_admin && same_port(&o->listen[i], &o->admin))
             return command_line_refuse(line, "listen", o->listen[i].text,
-                                       "--admin has the same address; choose another port");
+                                       "--admin has the same address; choose a different port");
     }
     return COMMAND_LINE_READ;
 }

@@ -166,7 +166,7 @@ enum code disk_log_read(struct disk *disk, struct state_log *copy, bool *dropped
     if (file_bytes == 0)
         return error_set(error, CODE_NOT_FOUND, "there is no log");
     if (file_bytes < STATE_LOG_HEAD_BYTES)
-        return error_set(error, CODE_INTERNAL, "the file 'log' is not one of gradfoldd");
+        return error_set(error, CODE_INTERNAL, "the file 'log' was not written by gradfoldd");
     failure = disk_read(disk, DISK_LOG, 0, copy->head, STATE_LOG_HEAD_BYTES);
     if (failure != 0)
         return read_failure(failure, error);

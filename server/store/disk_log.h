@@ -1,9 +1,9 @@
 /* The log of a state directory as a file: the head of a state_log, and batches of its entries.
  *
  * A batch is written and synced before the next one begins. Each begins with a block of its own, so
- * that no write touches a block that is safe already. A batch counts if its hash is right. So after
- * a loss of power only the last batch can be incomplete, and it is dropped as a whole. If a valid
- * batch follows one that is not, the file is damaged. */
+ * that no write touches a block that is safe already. A batch is valid if its hash is right. So
+ * after a loss of power only the last batch can be incomplete, and it is dropped as a whole. If a
+ * valid batch follows one that is not, the file is damaged. */
 #pragma once
 
 #include "store/disk.h"

@@ -21,7 +21,7 @@
  * What can go wrong:
  *   any  power is lost        an incomplete last batch is dropped; no client was told of it
  *   6    power is lost        the old log is complete until the new one is safe
- *   6    the disk is full     the old log goes on, as it does if there is no descriptor
+ *   6    the disk is full     the old log stays in use, as it does if there is no descriptor
  *   2    the copy is too long new pushes and jobs are refused, until rounds are retired or jobs are
  *                             deleted. Accepted pushes can still be summed
  *   1    the disk is full     the push is refused
@@ -103,7 +103,7 @@ struct disk_store {
     struct list *next;  /* the place in `bodies` where the search for space begins */
     uint64_t body_bytes;
     struct list queue;             /* bodies with a piece to write */
-    struct list parts[PART_LISTS]; /* bodies of pushes that count, in this order */
+    struct list parts[PART_LISTS]; /* bodies of accepted pushes, in this order */
     struct list over;              /* bodies whose space is free after a batch */
 
     /* Batches. A running task uses the log. */
@@ -466,7 +466,7 @@ static void renew_if_due(struct disk_store *w)
                         (end > w->renew_early_at && disk_free_bytes(w->disk) / 4 < end);
     if (!is_due || (disk_create_log(w->disk) == 0 && renew_copy(w, &w->copy, &error)))
         return;
-    /* There is no descriptor, memory or space. The old log goes on. */
+    /* There is no descriptor, memory or space. The old log stays in use. */
     w->renew_at = end + w->sizes.renew;
     w->renew_early_at = end + end / 8 + w->sizes.ahead;
 }
@@ -680,7 +680,7 @@ static enum code load(struct disk_store *w, const struct record *record,
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     }
     body->stored = *stored;
-    const char *why = "another body has the same place";
+    const char *why = "a different body has the same offset in the file";
     if (claim_range(w, body)) {
         name_body(w, record, body);
         why = read_body(w, body, data);

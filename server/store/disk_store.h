@@ -46,7 +46,7 @@ MUST_USE bool disk_store_write(struct store *store, const struct list *records);
  * disk_store_end_task() tells when to call this function again. */
 bool disk_store_keep_body(struct store *store, struct peer *peer, bool drop);
 
-/* The push that the peer was sending did not count, or its record is written. */
+/* The push that the peer was sending was not accepted, or its record is written. */
 void disk_store_forget_body(struct store *store, struct peer *peer);
 
 /* Carries out ACTION_STORE. Returns true if that is done. Otherwise disk_store_end_task() tells

@@ -13,7 +13,7 @@ struct state_log_head {
     uint32_t server_id; /* random, and the same in each copy of the log */
     uint64_t seed;      /* random, so that a client cannot send a body that looks like a batch */
     uint64_t hash;      /* XXH3-64 of the fields above */
-    uint64_t end;       /* bytes of the head and of all entries that count; not used in the file */
+    uint64_t end;       /* bytes of the head and of all valid entries; not used in the file */
     char version[24];   /* version of the gradfoldd that made the log */
 };
 

@@ -214,7 +214,7 @@ def encode(message: Request | Notice, token: str) -> bytes:
 
 
 def decode(datagram: bytes) -> Envelope:
-    """Raises KeyError, TypeError or ValueError for other bytes than those of encode()."""
+    """Raises KeyError, TypeError or ValueError for bytes that are not from encode()."""
     token, attempt, rank, local_rank, name, fields = json.loads(datagram)
     message = _TYPES[name](*fields)
     if hasattr(message, "checkpoint"):

@@ -223,8 +223,8 @@ INNER_ACCELERATE = Feature(
 
 BACKEND = Feature(
     title="gradfold's process groups",
-    why='PyTorch has no public way to serve the names "gloo" and "nccl" with another backend, or '
-    "env:// with another store. All other features in a worker need these groups.",
+    why='PyTorch has no public way to serve the names "gloo" and "nccl" with a different backend, '
+    "or env:// with a different store. All other features in a worker need these groups.",
     loss="The script runs with PyTorch's own backends, and without gradfold's checkpoints",
     replaces=(
         *_in(_GROUPS, "_new_process_group_helper", "split_group"),
@@ -286,7 +286,8 @@ REPLICA_CHECK = Feature(
 
 SHARDING_CHECK = Feature(
     title="the check of `--nnodes MIN:MAX`",
-    why="A sharded model cannot go on with another number of machines. No hook reports a new one.",
+    why="A sharded model cannot resume with a different number of machines. "
+    "No hook reports a new one.",
     may_replace=(
         *_in(_FSDP1, "__init__"),
         *_in("deepspeed.runtime.engine:DeepSpeedEngine", "__init__"),

@@ -71,5 +71,5 @@ def forget_group() -> None:
 
 
 def note_meeting(size: int) -> None:
-    """This process meets others for a group, whose backend may be another one than gradfold."""
+    """This process meets others for a group, whose backend may differ from gradfold."""
     tell(GroupCreated(size, None))

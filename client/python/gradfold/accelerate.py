@@ -56,7 +56,7 @@ def resume(
 
     Raises:
         TypeError: An object cannot be checkpointed, as with DeepSpeed or FSDP1.
-        ValueError: The loader is not prepared, or the checkpoint is of another training run.
+        ValueError: The loader is not prepared, or the checkpoint is of a different training run.
         RuntimeError: The loader is empty, or DDP's replicas differ by more than rounding.
     """
     check_stateful(stateful)
@@ -118,7 +118,8 @@ def _loop(
             order.begin()
             if epoch.is_resized:
                 accelerator.step = 0
-            if manager and total and max_steps is None:  # earlier steps may have had other sizes
+            # Earlier steps may have had different sizes.
+            if manager and total and max_steps is None:
                 remaining = int(end - number) * (total // epochs) - epoch.completed // accumulation
                 manager.replan(step + remaining)
             is_resumed = epoch.completed > 0

@@ -48,7 +48,7 @@ class NotFound(Error):
 
 
 class AlreadyExists(Error):
-    """A job with this name and another spec exists. The message names the first difference."""
+    """A job with this name and a different spec exists. The message names the first difference."""
 
     code = 5
 
@@ -90,7 +90,7 @@ class FutureRound(Error):
 
 
 class Conflict(Error):
-    """Another push has the same job, round, worker and sequence."""
+    """A different push has the same job, round, worker and sequence."""
 
     code = 12
 
@@ -180,7 +180,7 @@ class SystemFailure(Error):
 
 
 class Pending(Error, TimeoutError):
-    """The collective is not complete yet, and goes on."""
+    """The collective is not complete yet, and keeps running."""
 
     code = 106
 

@@ -53,7 +53,7 @@ def steps(total: int, *stateful: object, every: int | None = None) -> Iterable[i
 
     Raises:
         TypeError: An object cannot be checkpointed, or the model is on XLA.
-        ValueError: The checkpoint belongs to another model.
+        ValueError: The checkpoint belongs to a different model.
         RuntimeError: During the loop, if DDP's replicas differ by more than rounding.
     """
     numbers = range(total)
@@ -85,8 +85,8 @@ def _loop(manager: CheckpointManager, total: int) -> Iterator[int]:
 def average_weights() -> None:
     """Gives all ranks the mean of the machines' weights, under `gradfold run --sync-every`.
 
-    The end of steps() does that by itself. Call this function after a loop of another kind, after
-    a `break`, before a distributed checkpoint, and before you load older weights.
+    The end of steps() does that by itself. Call this function after a loop of a different kind,
+    after a `break`, before a distributed checkpoint, and before you load older weights.
 
     All ranks must make the call, between two steps. It sends the bytes of one round without
     overlap, and resets the outer momentum. Without --sync-every, it does nothing.

@@ -39,7 +39,7 @@ class Tokens(Case):
     def test_the_name_of_a_rule_cannot_have_control_characters(self):
         token = self.new().replace(",key=", ",\x1b[2J=1,key=")
         said = self.error("token", "show", status=USAGE, GRADFOLD_TOKEN=token)
-        self.assertIn("a part that is no rule", said)
+        self.assertIn("a part that is not a rule", said)
 
     def test_a_new_token_is_for_one_training(self):
         line = self.output("token", "new", "--identity", self.server.identity, "--job", "digits-1")
@@ -137,7 +137,7 @@ class Tokens(Case):
         self.assertIn("was revoked", self.error("jobs", GRADFOLD_TOKEN=one))
         self.run_tool("jobs", GRADFOLD_TOKEN=other)
         self.run_tool("token", "revoke", "--identity", self.server.identity, "--all")
-        self.assertIn("is not one of this server", self.error("jobs", GRADFOLD_TOKEN=other))
+        self.assertIn("was not issued by this server", self.error("jobs", GRADFOLD_TOKEN=other))
         self.run_tool("jobs", GRADFOLD_TOKEN=self.new())
 
     def test_secrets_can_be_made_before_the_server(self):

@@ -90,11 +90,11 @@ class Hello(TokenCase):
         self.refuse(None, "this server wants a token")
         self.refuse("", "this server wants a token")
         self.refuse(good[:-20], "23 of 43 characters: was the token cut off?")
-        self.refuse(good.replace("role=worker", "role=admin"), "is not one of this server")
-        self.refuse(good.replace(",job=a", ""), "is not one of this server")
+        self.refuse(good.replace("role=worker", "role=admin"), "was not issued by this server")
+        self.refuse(good.replace(",job=a", ""), "was not issued by this server")
         self.refuse(narrow(self.root, "colour=red"), "upgrade the server")
         self.refuse(narrow(self.root, f"until={utc(-1)}"), "the server's clock says")
-        self.refuse("gf1,key=" + encode(bytes(32)), "is not one of this server")
+        self.refuse("gf1,key=" + encode(bytes(32)), "was not issued by this server")
         self.refuse(narrow(self.root, *["role=worker"] * 17), "more than 16 rules")
 
     def test_any_changed_character(self):

@@ -18,7 +18,7 @@ gradfold replaces some functions of other libraries in memory, and reads some of
 names. Any release of a library may rename these, so each feature first checks its names. If one is
 missing:
 
-- A feature that you have not asked for turns itself off, with one warning. The script goes on.
+- A feature that you have not asked for turns itself off, with one warning. The script continues.
 - What you have asked for, such as `--sync-every` or `resume()`, fails at the start.
 - A job that has a checkpoint to resume fails at the start, and keeps the checkpoint.
 

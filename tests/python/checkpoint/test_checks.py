@@ -181,10 +181,10 @@ def in_a_range(again, sharding, has_steps):
     from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
     from torch.distributed.optim import ZeroRedundancyOptimizer
 
-    from gradfold._checkpoint import elasticity
+    from gradfold._checkpoint import machine_range
 
     os.environ["GRADFOLD_MACHINE_RANGE"] = "1:2"
-    elasticity.watch_wrappers()  # a worker has the variable from its start
+    machine_range.watch_wrappers()  # a worker has the variable from its start
     model, optimizer = begin(lambda: nn.Linear(3, 2))
     if sharding == "FSDP2":
         model = fully_shard(nn.Linear(3, 2), mesh=dist.init_device_mesh("cpu", (2,)))

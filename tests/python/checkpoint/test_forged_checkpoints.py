@@ -29,12 +29,12 @@ def nested(depth):
 @pytest.mark.parametrize(
     "description, why",
     [
-        ([BLOCK, *[{"same": 0}] * 40], "repeats tensors too often"),
+        ([BLOCK, *[{"same": 0}] * 40], "refers to the same tensors too often"),
         ({"tensor": ["torch.uint8", [1 << 22, 0], [0, 1]]}, "too large for the bytes"),
         ({"composed": ["torch", "Tensor", [1 << 22], [1], None, []]}, "too large for the bytes"),
         ({"tensor": ["torch.uint8", [1] * 65, list(range(65))]}, "too many dimensions"),
-        ({"tensor": ["torch.uint8", [1], [0, 0]]}, "wrong order"),
-        ({"bounded": [{"tensor": ["torch.uint8", [2], [0]]}, 2]}, "another type"),
+        ({"tensor": ["torch.uint8", [1], [0, 0]]}, "invalid order"),
+        ({"bounded": [{"tensor": ["torch.uint8", [2], [0]]}, 2]}, "a different type"),
         (["\\", '"]]]', nested(300)], "nested too deeply"),
         ({"same": 0}, "IndexError"),
         ({"device": CONTROL}, r"\\x1b"),

@@ -218,7 +218,7 @@ def forgetful(again, fault, dies=True):
     [
         (None, None),
         ("rate", "the repeated step 4 differs .* learning rates"),
-        ("data", "the repeated step 4 differs .* other norms"),
+        ("data", "the repeated step 4 differs .* different norms"),
         ("hook", "the repeated step 4 differs .* PowerSGD"),
         ("loader", "persistent_workers"),
         ("variable", r"had changed: best = [\d.]+\. To"),

@@ -105,7 +105,7 @@ def test_a_fused_optimizer_gets_no_state_of_another_shape(fused_by, key):
     other_opt.state[other.bias][key] = torch.ones(2)
     honest = unpack(pack(describe_optimizer(other, other_opt)))
     other_opt.state[other.bias][key] = torch.ones(3)
-    with pytest.raises(ValueError, match=f"its {key} has another shape than the parameter"):
+    with pytest.raises(ValueError, match=f"its {key} has a different shape than the parameter"):
         load_optimizer(model, opt, unpack(pack(describe_optimizer(other, other_opt))))
     assert all(value.shape in ((), (2,)) for value in opt.state[model.bias].values())
     load_optimizer(model, opt, honest)

@@ -131,7 +131,7 @@ def test_a_new_start_ends_with_the_bits_of_a_plain_range(address, name, kind):
     assert_same(ended, right)
     assert "resumed from step 11" in ended.said and "differs" not in ended.said
     if kind != "ddp":
-        with pytest.raises(Failure, match="sharded over another number of ranks"):
+        with pytest.raises(Failure, match="sharded over a different number of ranks"):
             start(address, name, 3, everything, kind=kind)
 
 
@@ -183,8 +183,8 @@ def test_a_checkpoint_that_does_not_fit_is_refused(address, name):
     start(address, name, 1, simple, stops=3)
     for other, said in [
         ({"width": 4}, "the parameter 0.bias differs"),
-        ({"base": 1}, "frozen parameter base has other values"),
-        ({"more": {}}, "other objects"),
+        ({"base": 1}, "frozen parameter base has different values"),
+        ({"more": {}}, "different objects"),
     ]:
         with pytest.raises(Failure, match=f"ValueError: cannot resume job .*{said}.*--fresh"):
             start(address, name, 1, simple, **other)

@@ -135,7 +135,7 @@ def test_others_take_over_and_a_late_gradient_with_other_bytes_is_said_once(clie
             frozen.loop.push(index, {"w": np.full(5, 99, np.float32)})
         update(frozen.state, frozen.loop.mean())
     assert bits(frozen.state) == expected(2)
-    assert said("another worker has pushed other bytes for micro-batch") == 1
+    assert said("another worker pushed a different gradient for micro-batch") == 1
 
 
 def test_drift_is_said_once_and_repaired(client, name, said):

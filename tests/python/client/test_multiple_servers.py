@@ -112,7 +112,9 @@ def test_an_address_that_leads_to_another_server_of_the_list_is_no_connection(
             with server.Server(*state) as restarted:
                 to_first.target = restarted.address
                 to_first.cut_all()
-                with pytest.raises(gradfold.DeadlineExceeded, match="another server of the list"):
+                with pytest.raises(
+                    gradfold.DeadlineExceeded, match="a different server of the list"
+                ):
                     client.push(job, 0, 0, 0, ZEROS, timeout=server.SCALE / 2)
             to_first.target = servers[0].address
             client.push(job, 0, 0, 0, ZEROS)

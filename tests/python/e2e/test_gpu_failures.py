@@ -181,7 +181,7 @@ def test_a_full_gpu_resumes_although_ddp_has_kept_the_gradients_in_its_buckets(a
     body = functools.partial(with_bucket_views, 3)
     settings = {"FAKECUDA_MEGABYTES": "48"}
     [(first, _)], [(resumed, said)] = (gpus.run(body, [1], address, name, **settings) for _ in "ab")
-    assert resumed == first and "no room for the gradients" in said[0]
+    assert resumed == first and "no memory for the gradients" in said[0]
 
 
 def resume_on(device, _):

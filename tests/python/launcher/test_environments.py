@@ -125,7 +125,7 @@ def test_each_kind_of_package_runs_on_the_host(laptop, caplog):
     assert output_of(venv / "bin/tool", PYTHONPATH="src") == "index\nindex\nconda\nfar"
     assert output_of(venv / "bin/old") == "built" and (venv / "share/a.txt").exists()
     assert not list(venv.rglob(".env"))
-    assert "does not get solver==1.0" in caplog.text and "stay here: firewall" in caplog.text
+    assert "does not get solver==1.0" in caplog.text and "are not sent: firewall" in caplog.text
 
     write(laptop.work, {"src/tool/__init__.py": f"{tool}  # an edit"})
     assert laptop.describe().name == described.name
@@ -238,9 +238,11 @@ def test_data_that_a_configuration_names_travels_and_the_rest_is_named(laptop, m
     assert sorted(files) == sorted([*sent, *configs, "alias"])
 
     project.report(laptop.work, ["conf/sft.yaml"], files)
-    assert "stay here: .env, .gitignore, saves/, wandb/, data/old.jsonl, extra/.env." in caplog.text
+    assert (
+        "are not sent: .env, .gitignore, saves/, wandb/, data/old.jsonl, extra/.env." in caplog.text
+    )
     monkeypatch.setattr(os, "environ", {"CUDA_VISIBLE_DEVICES": "2", "HF_TOKEN": "a", "A": "b"})
     environment.report_variables(["HF_TOKEN"])
-    assert "variables that stay here: CUDA_VISIBLE_DEVICES. " in caplog.text
+    assert "variables that are not sent: CUDA_VISIBLE_DEVICES. " in caplog.text
     with pytest.raises(HostError, match=r"cannot send '\.\./index': it lies outside"):
         project.check_directory(laptop.work, ["../index"])

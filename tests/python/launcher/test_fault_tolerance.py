@@ -68,7 +68,7 @@ def test_a_coordinator_that_returns_with_another_secret_does_not_end_the_run(tmp
         other.wait_for(f"waiting for the server of {lost.name}")
         join = network.variables.pop("GRADFOLD_JOIN")
         lost.start()
-        other.wait_for("another secret")
+        other.wait_for("a different secret")
         lost.vanish()
         network.variables["GRADFOLD_JOIN"] = join
         lost.start()

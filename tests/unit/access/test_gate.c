@@ -107,7 +107,7 @@ static void strangers_are_refused_with_the_reason(void **state)
         {NULL, NOW, "this server wants a token"},
         {"", NOW, "this server wants a token"},
         {"secret", NOW, "does not begin with 'gf1,'"},
-        {root, NOW, "is not one of this server"},
+        {root, NOW, "was not issued by this server"},
         {good, 1798113600, "was valid until 2026-12-24 12:00 UTC"},
     };
     for (size_t i = 0; i < sizeof cases / sizeof *cases; i++) {

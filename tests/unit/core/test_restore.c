@@ -485,10 +485,10 @@ static void sums_of_another_job_are_refused(void **state)
         CODE_OK);
     sums.sums.n_nodes = NODES + 1;
     sums.sums.bytes = 24;
-    expect_refusal(f, &sums, "those of another job");
+    expect_refusal(f, &sums, "belong to a different job");
     sums.sums.n_nodes = NODES;
     sums.sums.bytes = 25;
-    expect_refusal(f, &sums, "those of another job");
+    expect_refusal(f, &sums, "belong to a different job");
 }
 
 #define TEST(f) cmocka_unit_test_setup_teardown(f, setup_recorded, teardown)

@@ -105,7 +105,7 @@ static void logs_of_other_versions_are_refused(void **state)
     assert_refused(f->path, "the head of the log is damaged");
     assert_refused(f->path, "the head of the log is damaged"); /* it is still there */
     assert_int_equal(pwrite(fd, "PK", 2, 0), 2);
-    assert_refused(f->path, "is not one of gradfoldd");
+    assert_refused(f->path, "was not written by gradfoldd");
     close(fd);
 }
 

@@ -73,7 +73,7 @@ class EarlyLoad:
         return self._state["objects"][indices[number]]
 
     def take_names(self, model: torch.nn.Module) -> None:
-        """The saved model may have had other wrappers, such as that of torch.compile()."""
+        """The saved model may have had different wrappers, such as that of torch.compile()."""
         with self.attempt():
             index = self._state["models"][0]
             if self._state["objects"][index].keys() != model.state_dict().keys():

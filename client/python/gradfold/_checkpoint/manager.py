@@ -12,7 +12,7 @@
 6. The end of the loop saves a final checkpoint, for `gradfold export` and for a longer run. A
    `break` saves none. The next attempt repeats the last steps, and comes to the same `break`.
 7. Each check begins with a meeting of the ranks. If they do not stand at the same place, the check
-   is left for a later step. If that goes on, it is a warning.
+   is left for a later step. If that continues, it is a warning.
 """
 
 import contextlib
@@ -28,7 +28,7 @@ from collections.abc import Callable, Iterable, Iterator
 import torch
 
 from _gradfold_startup import messages, patches
-from gradfold._checkpoint import elasticity
+from gradfold._checkpoint import machine_range
 from gradfold._checkpoint.export import pretrained
 from gradfold._checkpoint.ranks import RankError, Ranks
 from gradfold._checkpoint.replica_check import InputCheck, ReplicaCheck, ddp_models
@@ -74,8 +74,8 @@ _MAX_ACCUMULATION = 256  # steps for which a checkpoint waits for a step of an o
 _MANY_MISSES = 3  # checks in a row at which the ranks have not met
 _MAX_POSTPONEMENT = 256  # steps
 _FROM_SCRATCH = (
-    "To set the checkpoint aside and start from scratch, use `gradfold run --fresh`, or another "
-    "job name"
+    "To set the checkpoint aside and start from scratch, use `gradfold run --fresh`, or a "
+    "different job name"
 )
 _LOG_SECONDS = 60.0  # between two INFO lines about saves
 
@@ -85,7 +85,7 @@ _open_managers: "weakref.WeakSet[CheckpointManager]" = weakref.WeakSet()
 
 
 class LoopKind(enum.Enum):
-    STEPS = enum.auto()  # only this loop can go on from its final checkpoint, with more steps
+    STEPS = enum.auto()  # only this loop can resume from its final checkpoint, with more steps
     ACCELERATE = enum.auto()
     LIBRARY = enum.auto()  # train() or fit(); the script has no variables in this loop
 
@@ -203,7 +203,7 @@ class SaveSchedule:
 class _Accumulation:
     """Tells whether the loop is between two steps of its optimizers.
 
-    Each rank then has other gradients, so a checkpoint would send all of them over the network.
+    Each rank then has different gradients, so a checkpoint would send all of them over the network.
     """
 
     def __init__(self, optimizers: Iterable[torch.optim.Optimizer]) -> None:
@@ -284,7 +284,7 @@ class CheckpointManager:
             has_shards = any(map(is_sharded, self._state.parameters().values()))
             if has_shards:
                 patches.SHARDED_CHECKPOINTS.require()
-            elasticity.refuse_range("FSDP2" if has_shards else "ZeRO (ZeroRedundancyOptimizer)")
+            machine_range.refuse_range("FSDP2" if has_shards else "ZeRO (ZeroRedundancyOptimizer)")
         _versions.warn_of_differences()
         self._ddp_models = ddp_models(self._state.wrapped_modules)
         self._misses = 0  # checks in a row at which the ranks have not met
@@ -370,7 +370,7 @@ class CheckpointManager:
     def _is_rng_shared(self) -> bool:
         """True if there are new ranks, and the script has seeded PyTorch alike on all ranks.
 
-        A sampler may rely on that, as that of group_by_length does. So the new ranks must go on
+        A sampler may rely on that, as that of group_by_length does. So the new ranks must continue
         with the state of an old one.
         """
         epochs = [obj for obj in self._state.objects if isinstance(obj, Epoch)]
@@ -387,7 +387,7 @@ class CheckpointManager:
         if self._state.is_sharded and not is_same_size:
             raise _fatal(
                 f"cannot resume job '{self._job}' from step {self.step}: its checkpoint is sharded "
-                f"over another number of ranks, {self.saved_world_size} instead of "
+                f"over a different number of ranks, {self.saved_world_size} instead of "
                 f"{self.ranks.size}",
                 f"The checkpoint stays. Start the job with {self.saved_world_size} ranks again, or "
                 "take its weights with `gradfold export`",
@@ -449,7 +449,7 @@ class CheckpointManager:
         if not is_followed and any(self.ranks.gather(is_unfinished, bool)):
             raise _fatal(
                 f"cannot continue job '{self._job}' from step {self.step}: only its final "
-                "checkpoint is left, from which a Trainer cannot go on",
+                "checkpoint is left, from which a Trainer cannot resume",
                 "Take its weights with `gradfold export`, and begin a new run from them",
             )
         data = self._describe_data() if is_followed and ending.get("data") else None
@@ -458,7 +458,7 @@ class CheckpointManager:
         logger.info("this training has finished in an earlier attempt, so it makes no step")
         if is_replanned or (self.has_same_ranks and own.changes_since(saved)):
             logger.warning(
-                "the new options of a finished training do not count. To train it again, use "
+                "the new options of a finished training are not used. To train it again, use "
                 "`gradfold run --fresh`"
             )
 
@@ -531,7 +531,7 @@ class CheckpointManager:
                 self._overrides.apply()
 
     def replan(self, total: int) -> None:
-        """Corrects the number of steps, if those before the checkpoint had another size."""
+        """Corrects the number of steps, if those before the checkpoint had a different size."""
         self._total = total
         if self._common_steps == math.inf:
             self._last_step = total - 1
@@ -596,7 +596,7 @@ class CheckpointManager:
                 "but a restart would repeat these steps",
                 self._job,
                 self._schedule.last_save,
-                "the ranks do not stand at the same place between two steps, as within join()"
+                "the ranks are not at the same point between two steps, as within join()"
                 if is_ready
                 else "the last backward pass has not reached all parameters of DDP",
             )
@@ -680,7 +680,8 @@ class CheckpointManager:
     def finish(self, step: int, is_averaged: bool = False) -> None:
         """Saves the final checkpoint, when the loop has ended on all ranks.
 
-        is_averaged: the caller has called average_weights(), and may have loaded other weights"""
+        is_averaged: the caller has called average_weights(), and may have loaded different
+            weights"""
         if self.is_finished:
             self.load()  # undoes what the hooks at the start of a training have done
         self._finish_loading()

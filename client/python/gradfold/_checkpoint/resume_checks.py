@@ -82,10 +82,10 @@ class ReplayCheck:
             )
         elif not _is_close(norms, first_norms, max(_NORM_TOLERANCE, 2 * precision)):
             logger.warning(
-                "the repeated step %d differs from the first time: the gradients have other norms "
-                "(in total %.6g instead of %.6g). Likely causes: data that depends on neither the "
-                "step nor a saved generator, an object that steps() did not get, the state of a "
-                "communication hook such as PowerSGD, or a changed script",
+                "the repeated step %d differs from the first time: the gradients have different "
+                "norms (in total %.6g instead of %.6g). Likely causes: data that depends on "
+                "neither the step nor a saved generator, an object that steps() did not get, the "
+                "state of a communication hook such as PowerSGD, or a changed script",
                 step,
                 np.linalg.norm(norms),
                 np.linalg.norm(first_norms),

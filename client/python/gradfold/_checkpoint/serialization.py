@@ -131,7 +131,7 @@ def checked(state: Any, schema: Schema) -> Any:
     names, or a dict with a schema for some keys. A missing key counts as None. Integer keys are
     the indices of a list.
     """
-    _require(_matches(state, schema), "a part is missing or has another type")
+    _require(_matches(state, schema), "a part is missing or has a different type")
     return state
 
 
@@ -177,7 +177,7 @@ def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
 
 def hash_of(tensor: torch.Tensor) -> int:
     """A 32-bit hash of the bits of a tensor, which may be composed of several ones. The hash
-    adds elements, so their order hardly counts: see hash_of_order()."""
+    adds elements, so their order hardly matters: see hash_of_order()."""
     if is_opaque(tensor):
         return zlib.crc32(repr([hash_of(inner) for inner in inner_tensors(tensor)]).encode())
     values = integers(tensor)
@@ -324,7 +324,7 @@ class _Reader:
         if kind == "same":  # PyTorch may copy the tensor for each place
             tensor = self._tensors[content]
             self._repeated += tensor.numel() * tensor.element_size()
-            _require(self._repeated <= self._limit, "it repeats tensors too often")
+            _require(self._repeated <= self._limit, "it refers to the same tensors too often")
             return tensor
         if kind == "array":
             return self.read(content).numpy()
@@ -344,7 +344,9 @@ class _Reader:
     def _tensor(self, content: list[Any]) -> torch.Tensor:
         name, shape, order, *on_device = content
         self._check_shape(shape)
-        _require(sorted(order) == list(range(len(shape))), "a tensor has a wrong order")
+        _require(
+            sorted(order) == list(range(len(shape))), "a tensor has an invalid order of dimensions"
+        )
         _require(not name.startswith("torch.q"), "a tensor is quantized, but has no scale")
         dtype, stored = _DTYPES[name], [shape[i] for i in order]
         size = math.prod(shape) * torch.empty(0, dtype=dtype, device="cpu").element_size()

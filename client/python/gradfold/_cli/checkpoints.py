@@ -95,7 +95,7 @@ def _parse_export(argv: Sequence[str]) -> argparse.Namespace:
         type=integer_from(0),
         default=0,
         metavar="N",
-        help="which of the models that steps() has got [default: 0]",
+        help="index of the model among those passed to steps() [default: 0]",
     )
     parser.begin_group("for an elastic job, as in gradfoldctl export")
     parser.add("-s --server", metavar="ADDRESS", help="the server that has the job")

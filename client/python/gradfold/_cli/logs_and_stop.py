@@ -39,7 +39,9 @@ def logs(argv: Sequence[str]) -> int:
     )
     parser.add("-f --follow", action="store_true", help="keep printing until the run ends")
     parser.add(
-        "--events", action="store_true", help="only the launcher's lines, which go back further"
+        "--events",
+        action="store_true",
+        help="print only the launcher's lines, which are kept for longer",
     )
     parser.add_argument("job", nargs="?", metavar="JOB", help="as in gradfold status")
     args = parser.parse_args(argv)
@@ -71,7 +73,11 @@ def stop(argv: Sequence[str]) -> int:
         "Stops a run on all its machines, so that nothing starts it again. The command that has "
         "started it resumes it. JOB is needed if this machine has several runs.",
     )
-    parser.add("--this-machine", action="store_true", help="the other machines wait, or go on")
+    parser.add(
+        "--this-machine",
+        action="store_true",
+        help="stop only this machine; the others wait, or continue without it",
+    )
     parser.add_argument("job", nargs="?", metavar="JOB", help="as in gradfold status")
     args = parser.parse_args(argv)
     runs = RunDirectory.of_this_machine()

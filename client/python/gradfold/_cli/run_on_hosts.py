@@ -39,7 +39,7 @@ def main(options: RunOptions, default_name: str) -> int:
 def _resumed_name(options: RunOptions, default_name: str) -> str:
     """Returns the name of the earlier run that this command continues, or the default name.
 
-    With --resume, other arguments continue the last run of this script, as on one machine.
+    With --resume, different arguments continue the last run of this script, as on one machine.
     """
     records = [record for record in Record.all() if record.directory == os.getcwd()]
     if any(record.name == default_name for record in records):

@@ -63,7 +63,7 @@ class _Callbacks:
         self.functions = {
             "get_state": self._wrap("bool(void *, gf_state *)", self._get_state),
             "set_state": self._wrap("bool(void *, const gf_state *)", self._set_state),
-            "say": self._wrap("void(void *, bool, const char *)", self._say),
+            "log": self._wrap("void(void *, bool, const char *)", self._log),
         }
 
     def _wrap(self, signature: str, function: Callable[..., Any]) -> CData:
@@ -87,13 +87,13 @@ class _Callbacks:
             )
         c_arrays, borrowed = _c_arrays(entries)
         outline = ffi.new("char[]", saved.definition.encode())
-        out.arrays, out.n_arrays, out.outline = c_arrays, len(entries), outline
+        out.arrays, out.n_arrays, out.tree_definition = c_arrays, len(entries), outline
         self.lent = c_arrays, borrowed, outline
         return True
 
     def _set_state(self, _: CData, saved: CData) -> bool:
         self.lent = None
-        outline = to_str(saved.outline)
+        outline = to_str(saved.tree_definition)
         if not outline:
             raise ValueError("cannot load the checkpoint: a program in C has written it")
         saved_keys = set(state_trees.top_keys(outline))
@@ -109,7 +109,7 @@ class _Callbacks:
         return True
 
     @staticmethod
-    def _say(_: CData, is_warning: bool, line: CData) -> None:
+    def _log(_: CData, is_warning: bool, line: CData) -> None:
         if logger.hasHandlers():
             logger.log(logging.WARNING if is_warning else logging.INFO, "%s", to_str(line))
         else:

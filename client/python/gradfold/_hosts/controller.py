@@ -44,7 +44,7 @@ class Request(Job):
 
 
 class _Left(BaseException):
-    """The terminal has closed, or the machine shuts down. The training goes on."""
+    """The terminal has closed, or the machine shuts down. The training continues."""
 
 
 def _leave(*_: object) -> None:
@@ -85,16 +85,16 @@ def _explain_attaching(run: Record, request: Request) -> None:
     saved = run.directory, run.hosts, run.options, run.command, run.nnodes
     if given != saved or request.host_directory != run.host_directory:
         raise HostError(
-            f"cannot start job '{run.name}': it runs with other hosts or options, or from another "
-            f"directory. Give the same command in '{run.directory}' to attach to it, or end it "
-            f"with `gradfold stop {run.name}`"
+            f"cannot start job '{run.name}': it runs with different hosts or options, or from a "
+            f"different directory. Give the same command in '{run.directory}' to attach to it, or "
+            f"end it with `gradfold stop {run.name}`"
         )
     logger.info("attaching to job '%s', which keeps the files of its start", run.name)
 
 
 def _explain_leaving(run: Record) -> None:
     logger.info(
-        "job '%s' goes on. The same command without --detach attaches to it and fetches its "
+        "job '%s' keeps running. The same command without --detach attaches to it and fetches its "
         "results, and `gradfold stop %s` stops it",
         run.name,
         run.name,
@@ -252,7 +252,7 @@ def _attach(run: Record, agents: dict[str, RemoteClient] | None) -> int:
     others = [name for name in run.hosts if name not in ends]
     if status and others and (saved := Record.find(run.name)) and saved.is_open:
         raise HostError(
-            f"job '{run.name}' has ended on {', '.join(ends)}, but may go on, because "
+            f"job '{run.name}' has ended on {', '.join(ends)}, but may resume, because "
             f"{', '.join(others)} did not answer. The same command attaches again, and "
             f"`gradfold stop {run.name}` ends it"
         )

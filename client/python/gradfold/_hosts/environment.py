@@ -165,12 +165,20 @@ def _log_plan(plan: _PackagePlan, environment: Environment, store: Path) -> None
     if plan.to_pack:
         names = project.listed([package.name for package, _ in plan.to_pack])
         size = sum((store / wheel).stat().st_size for wheel in environment.wheels)
-        logger.info("packages that travel as installed here (%.1f MB): %s", size / 1e6, names)
+        logger.info(
+            "packages that are copied from this machine's installation (%.1f MB): %s",
+            size / 1e6,
+            names,
+        )
     if plan.substituted:
         names = project.listed(plan.substituted)
-        logger.info("packages that the hosts get in the index's build, not in yours: %s", names)
+        logger.info(
+            "packages that the hosts install from the index instead of your build: %s", names
+        )
     if plan.left_out:
-        logger.info("packages that seem unused, and stay here: %s", project.listed(plan.left_out))
+        logger.info(
+            "packages that seem unused, and are not sent: %s", project.listed(plan.left_out)
+        )
 
 
 def _is_of_system(package: Package) -> bool:
@@ -249,7 +257,10 @@ def report_variables(sent: Collection[str]) -> None:
     """Logs the names of well-known variables that are set here, and that the hosts do not get."""
     names = sorted(filter(_WELL_KNOWN_VARIABLES.fullmatch, os.environ.keys() - set(sent)))
     if names:
-        logger.info("variables that stay here: %s. --env NAME sends one", project.listed(names, 12))
+        logger.info(
+            "environment variables that are not sent: %s. --env NAME sends one",
+            project.listed(names, 12),
+        )
 
 
 def installed_bytes() -> int:

@@ -24,7 +24,9 @@ def export(run: Record, output: Path, options: list[str]) -> int:
         options: Further ones of `gradfold export`.
     """
     if os.path.lexists(output) and not (output.is_dir() and not any(output.iterdir())):
-        raise HostError(f"cannot write '{output}': it exists. Delete it, or choose another name")
+        raise HostError(
+            f"cannot write '{output}': it exists. Delete it, or choose a different name"
+        )
     answers = ask_all(run, lambda agent: End(0, **agent.call("last_attempt")))
     ends = {name: end for name, end in answers.items() if end.rank is not None}
     if not ends:

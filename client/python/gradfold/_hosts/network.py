@@ -47,7 +47,7 @@ def connect_hosts(run: Record, agents: Agents, port: int) -> list[str]:
     if len(hubs) < len(run.hosts):
         logger.info(
             "only the port of %s is open to all hosts, so all gradients go there. The run cannot "
-            "go on while %s down",
+            "continue while %s down",
             ", ".join(hubs),
             "that host is" if len(hubs) == 1 else "those hosts are",
         )

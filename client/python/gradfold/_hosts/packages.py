@@ -215,7 +215,7 @@ class Package:
 
 
 def source_files(modules: dict[str, Path]) -> dict[str, Path]:
-    """Expands the directories of editable_modules(). Code counts even if git ignores it, because
+    """Expands the directories of editable_modules(). Code is kept even if git ignores it, because
     a build writes libraries and files such as _version.py into the source tree."""
     files = {}
     for name, top in modules.items():

@@ -1,4 +1,4 @@
-"""Absolute paths in a command. A host has the project in another place than this machine."""
+"""Absolute paths in a command. A host has the project in a different place than this machine."""
 
 import os
 import re

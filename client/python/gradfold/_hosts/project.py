@@ -206,4 +206,4 @@ def report(directory: Path, arguments: Sequence[str], files: Entries) -> None:
             elif not is_private(directory, f"{path}/"):
                 left_out.append(f"{path}/")
     if left_out:
-        logger.info("files that stay here: %s. --send PATH sends one", listed(left_out))
+        logger.info("files that are not sent: %s. --send PATH sends one", listed(left_out))

@@ -71,7 +71,7 @@ class Record(Job):
         secrets: The variables with which the launchers meet, and show their dashboard.
         is_open: The hosts may be training, or may have results that were not fetched.
         is_complete: The job has finished, and its results are here. A further start of the job is
-            another run, which does not own these results.
+            a different run, which does not own these results.
         fetched: The hash of each file that this run has fetched, by its local path.
         renamed: The local path of each file or directory that could not keep its path of the host.
         reports: Of `gradfold status` on a host, at the end.

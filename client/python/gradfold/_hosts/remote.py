@@ -106,7 +106,7 @@ class RemoteServer:
     def receive_files(self, files: dict[str, list[Any]]) -> None:
         """A file that the script has changed stays.
 
-        If the user has changed it, too, and it was not fetched, it gets another name.
+        If the user has changed it, too, and it was not fetched, it gets a different name.
         """
         directory, entries, missing = self._directory, entries_from(files), {}
         directory.mkdir(parents=True, exist_ok=True)
@@ -237,7 +237,7 @@ class RemoteServer:
                 self._listener = listener = _listening(candidate)
                 threading.Thread(target=_greet, args=(listener, greeting), daemon=True).start()
                 return {"port": listener.getsockname()[1], "addresses": _own_addresses()}
-        raise OSError(f"cannot listen on port {port}, which is in use. Choose another --listen")
+        raise OSError(f"cannot listen on port {port}, which is in use. Choose a different --listen")
 
     def stop_listening(self) -> None:
         if self._listener:

@@ -91,7 +91,7 @@ def _fetch_files(record: Record, agent: RemoteClient, files: Entries) -> "_Place
         raise NoRoom(
             f"cannot fetch {size / 1e9:.1f} GB of results: '{places.directory}' has only "
             f"{usage.free / 1e9:.1f} GB free. They stay in {record.place_on(agent.host.name)}. "
-            "Make room, and give the same command again"
+            "Free some space, and give the same command again"
         )
     planned = dict(record.renamed)
     agent.call("send_results", files=wanted)
@@ -186,7 +186,7 @@ class _Places:
         return digest_at(self.directory / self.name_of(path)) == self._digests[path]
 
     def choose(self, paths: Collection[str]) -> None:
-        """Gives other names to what cannot be written under its current name."""
+        """Gives new names to what cannot be written under its current name."""
         blocked = sorted(set(filter(None, map(self._blocked_part, paths))), key=len)
         renamed: list[str] = []
         for part in blocked:
@@ -195,7 +195,7 @@ class _Places:
                 renamed.append(part)
 
     def _blocked_part(self, path: str) -> str | None:
-        """Returns the file or the directory that needs another name."""
+        """Returns the file or the directory that needs a different name."""
         parents = prefixes_of(path)[:-1]
         for parent in parents:
             local = self.directory / self.name_of(parent)

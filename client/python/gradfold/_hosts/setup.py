@@ -267,7 +267,7 @@ class Setup:
         if (free := self._free_bytes) < needed:
             raise HostError(
                 f"the disk of '{self.record.host_directory or '~'}' has {free / 1e9:.1f} GB free, "
-                f"but the run needs {needed / 1e9:.1f} GB. Make room there, or use --host-dir"
+                f"but the run needs {needed / 1e9:.1f} GB. Free some space there, or use --host-dir"
             )
 
     @property

@@ -118,7 +118,7 @@ class Host:
 
     Attributes:
         name: As for ssh, such as "gpu1" or "me@10.0.0.7".
-        address, port: Where ssh connects. Other hosts may need another address.
+        address, port: Where ssh connects. Other hosts may need a different address.
         is_local: The host is this machine and this user, and so needs no ssh server.
     """
 

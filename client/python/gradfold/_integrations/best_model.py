@@ -123,23 +123,23 @@ def continue_lightning(
     """
     for callback in _model_checkpoints(trainer):
         state = checkpoint["callbacks"].get(callback.state_key, {})
-        # The callback forgets its best files in another directory, such as one with a new date.
+        # The callback forgets its best files in a different directory, such as one with a new date.
         kept = Ranks().gather(_own_directory(state, files), (str, type(None)))[0]
         if kept and kept != callback.dirpath:
             callback.dirpath = kept
             if trainer.is_global_zero and support.is_resume_given():
-                logger.info("ModelCheckpoint goes on in '%s', which has this run's files", kept)
+                logger.info("ModelCheckpoint continues in '%s', which has this run's files", kept)
         step = checkpoint["global_step"]
         exists = functools.partial(_file_exists, callback.file_exists, files, step)
         cleanup.enter_context(replaced(callback, "file_exists", exists))
 
 
 def _own_directory(state: Mapping[str, Any], files: OwnFiles) -> str | None:
-    """Returns the directory of a saved ModelCheckpoint, if that may go on there."""
+    """Returns the directory of a saved ModelCheckpoint, if that may continue there."""
     directory: str | None = state.get("dirpath")
     if not (directory and os.path.isdir(directory)):
         return None
-    if support.is_resume_given():  # another run may have used the directory in the meantime
+    if support.is_resume_given():  # a different run may have used the directory in the meantime
         best = filter(os.path.exists, state.get("best_k_models", {}))
         if any(files.step_of(path) is None for path in best):
             return None

@@ -72,7 +72,8 @@ def _preparing(trainer: Any) -> contextlib.AbstractContextManager[None]:
     # This launcher pickles the Trainer.
     if is_a(trainer.strategy.launcher, "_MultiProcessingLauncher"):
         return contextlib.nullcontext()
-    # A rank that lacks another name keeps this hook, so that all ranks compare their names here.
+    # A rank that lacks another name keeps this hook, so that all ranks compare their names
+    # here.
     if not hasattr(getattr(trainer, "_data_connector", None), "prepare_data"):
         return contextlib.nullcontext()  # Hooks.setup() reports it
     original = trainer._data_connector.prepare_data
@@ -450,7 +451,7 @@ class _Loop:
         elif is_same and completed and self._has_other_start(fetcher):
             # Lightning's own resume skips nothing. So scripts do that, by the step or by a state.
             logger.warning(
-                "the data begins with another batch than before the restart. gradfold skips no "
+                "the data begins with a different batch than before the restart. gradfold skips no "
                 "batches, because the script has probably set the position itself. If the data "
                 "is only random, this epoch repeats its first batches"
             )
@@ -469,7 +470,7 @@ class _Loop:
         return all(self._manager.ranks.gather(has_moved, bool))
 
     def _plan_remaining_steps(self) -> None:
-        """The batches and steps before the checkpoint may have had another number of samples."""
+        """Batches and steps before the checkpoint may have had a different number of samples."""
         trainer, completed = self._trainer, self._epoch.completed
         counters = trainer.fit_loop.epoch_loop.batch_progress.current
         for field in dataclasses.fields(counters):

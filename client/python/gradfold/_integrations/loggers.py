@@ -106,7 +106,7 @@ def continue_lightning(trainer: Any, runs: Sequence[Sequence[Any]], step: int) -
 def _continue_version(directory_logger: Any, version: str | int, step: int) -> None:
     """The logger has chosen the next version already if the script has asked for its directory."""
     if directory_logger._version not in (None, version):
-        if support.is_resume_given():  # the user may have named another version
+        if support.is_resume_given():  # the user may have named a different version
             return
         directory_logger._experiment = None
     directory_logger._version = version

@@ -38,7 +38,7 @@ logger.addFilter(once_per_machine)
 OLDEST = {"transformers": "5.6", "lightning": "2.5", "pytorch_lightning": "2.5"}
 NEWER_TRAINER_SUMS = ("_initial_global_step",)  # transformers 5.6 lacks these attributes
 
-# Packages that call a training with other hyperparameters in each attempt
+# Packages that call a training with different hyperparameters in each attempt
 _SEARCHES = ("optuna.", "hyperopt.", "ray.tune.", "wandb.agents.", "hydra_plugins.hydra_optuna")
 
 

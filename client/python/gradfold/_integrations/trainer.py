@@ -269,7 +269,7 @@ class _Resume(_Callback):  # type: ignore[misc]
         self._open(args, state)
         if self._manager and self._manager.is_resuming:
             early.warn_of_failure()
-            # The first attempt has made that evaluation. Another one counts for early stopping.
+            # The first attempt has made that evaluation. A second one would affect early stopping.
             self._until_first_epoch.enter_context(replaced(args, "eval_on_start", False))
         return control
 

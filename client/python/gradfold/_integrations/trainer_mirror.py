@@ -108,7 +108,7 @@ class Mirrored(_Callback):  # type: ignore[misc]
 
         The mirror restores it in output_dir. But it leaves a shared directory alone, and that of a
         single machine. There, the script may have chosen a new output_dir, and the Trainer may
-        have replaced the checkpoint just before the failure. So the noted saves count, too.
+        have replaced the checkpoint just before the failure. So the noted saves are used, too.
         """
         own = json.dumps([note.read_text("utf-8") for note in self._notes.glob("save-*")])
         noted = {path for paths in Ranks().gather(own, str) for path in json.loads(paths)}

@@ -318,7 +318,7 @@ def _add_process_options(parser: Parser) -> None:
         "PET_NNODES",
         type=_node_range,
         metavar="N",
-        help="number of machines; MIN:MAX for elastic training [default: 1, or all of --hosts]",
+        help="number of machines; MIN:MAX allows a range [default: 1, or all of --hosts]",
     )
     parser.add(
         "--nproc-per-node",
@@ -339,7 +339,7 @@ def _add_process_options(parser: Parser) -> None:
         "PET_MAX_RESTARTS",
         type=integer_from(0),
         metavar="N",
-        help="restarts after failed workers; a lost machine never counts "
+        help="restarts after failed workers; restarts after a lost machine are not counted "
         "[default: 0; with automatic checkpoints, an hour without a new step, or three attempts "
         "before the first one]",
     )
@@ -435,7 +435,7 @@ def _add_job_options(parser: Parser) -> None:
         default="30s",
         metavar="TIME",
         help="how long to wait for a missing machine before a spare replaces it, or before the "
-        "others go on with --nnodes MIN:MAX [default: 30s]",
+        "others continue with --nnodes MIN:MAX [default: 30s]",
     )
 
 

@@ -1,6 +1,6 @@
 """Puts the status of the run into a file, and into keys of a server, once a second.
 
-A status that is not final counts only while its launcher is there. The file has a lock for that,
+A status that is not final is valid only while its launcher is there. The file has a lock for that,
 and the key of the summary has a lease.
 """
 

@@ -94,7 +94,7 @@ class Launcher:
         if options.mirror and self._root.resolve().is_relative_to(options.mirror):
             raise LaunchError(
                 f"cannot mirror '{options.mirror}': it contains gradfold's own checkpoints. Choose "
-                "another --checkpoint-dir",
+                "a different --checkpoint-dir",
                 ExitStatus.USAGE,
             )
         identity = identity_of(options)
@@ -129,7 +129,7 @@ class Launcher:
             if edits := identity.changes_since(saved):
                 self._objection = (
                     f"cannot start job '{self._name}' again by itself: {'; '.join(edits)}. Undo "
-                    "that and give the command again, or add --resume to go on with the change"
+                    "that and give the command again, or add --resume to continue with the change"
                 )
         if is_restart and record.is_last_attempt:
             self._objection = f"the launcher has ended during the training, and {NO_RESTART}"
@@ -328,7 +328,7 @@ class Launcher:
             directory = checkpoint_directory.claim(job, self._options.nnodes.max == 1)
         except BlockingIOError as error:
             raise LaunchError(
-                f"cannot start job '{self._name}': {error}. Stop it first, or use another --job"
+                f"cannot start job '{self._name}': {error}. Stop it first, or use a different --job"
             ) from None
         except OSError as error:
             raise LaunchError(

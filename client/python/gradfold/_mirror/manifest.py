@@ -80,7 +80,7 @@ def parents_of(path: str) -> list[str]:
 
 
 def next_manifest(manifest: Manifest, step: int, changes: Sequence[Changes]) -> Manifest:
-    """Takes the changes of each machine. If several have written one file, the first one counts.
+    """Takes the changes of each machine. If several have written one file, the first one's is used.
 
     Often only rank 0 deletes an old checkpoint. So a directory that one machine has deleted loses
     the files of all machines, as on a shared disk.

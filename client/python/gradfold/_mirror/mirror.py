@@ -327,7 +327,7 @@ class Mirror:
             )
 
     def commit(self, manifest: Manifest, scan: Scan) -> None:
-        """Takes a result of propose(), and its scan. After an error, the manifest before counts."""
+        """Takes a result of propose(), and its scan. After an error, the old manifest is used."""
         machines, store, before = self._machines, self._store, self.manifest
         new = sorted(set(manifest.files) - set(before.files), key=lambda file: file.path)
         own = [file for file in new if file.machine == machines.rank]
@@ -385,7 +385,7 @@ class Mirror:
         directory.report_set_aside()
 
     def _remove(self, file: File) -> None:
-        """Does nothing if the directory has another version."""
+        """Does nothing if the directory has a different version."""
         if not self._copy_in_directory(file):
             return
         if file.is_adopted:

@@ -150,7 +150,7 @@ class Store:
             needed += sum(file.size for file in copied)
         reserved_bytes = reserved_bytes if is_one_disk else 0
         if needed and needed + reserved_bytes > shutil.disk_usage(self.path).free:
-            problem = f"the disk lacks room for {(needed + reserved_bytes) / 1e6:.1f} MB"
+            problem = f"the disk lacks space for {(needed + reserved_bytes) / 1e6:.1f} MB"
             raise OSError(errno.ENOSPC, problem, str(self.path))
 
     def take(self, file: File, version: Version, directory: Directory) -> str:
@@ -205,7 +205,7 @@ class Store:
     def _link(self, source: Path, target: Path, size: int) -> bool:
         """Small files are copied, because people edit configurations in place."""
         if self._may_link and size > SMALL_BYTES:
-            with contextlib.suppress(OSError):  # another file system
+            with contextlib.suppress(OSError):  # a different file system
                 os.link(source, target, follow_symlinks=False)
                 return True
         return False

@@ -126,7 +126,7 @@ class Transfer:
                         raise OSError(f"the copy of '{file.path}' has a wrong checksum")
                     self._on_progress(total, total)
 
-        self.together(raise_failure)  # a source that could not read has sent other bytes
+        self.together(raise_failure)  # a source that could not read has sent different bytes
         self.together(seal)
 
     def _wait(self, collective: Collective) -> None:

@@ -27,7 +27,7 @@ class CauseKind(enum.Enum):
     KILLED = enum.auto()  # this launcher or its machine has ended without notice
     # The next two causes are only symptoms of a different fault.
     SILENCE = enum.auto()  # the coordinating server does not answer
-    CONSEQUENCE = enum.auto()  # a worker has waited in vain, or the others have gone on
+    CONSEQUENCE = enum.auto()  # a worker has waited in vain, or the others have continued
 
 
 @dataclass(frozen=True)
@@ -64,7 +64,7 @@ class History:
         kept_seconds: The time of those steps of earlier attempts that need no repeating.
         interruptions: The newest ones.
         loop_starts: For each checkpointed loop, the position of its step 0 on the curves.
-        running_at: When the history was saved, if its launcher went on after that.
+        running_at: When the history was saved, if its launcher kept running after that.
     """
 
     generation: int = 0

@@ -267,7 +267,7 @@ class Meter:
 
     def on_stall(self, seconds: float, missing: Callable[[], str]) -> None:
         """Is called again and again while a collective makes no progress, and then with 0."""
-        seconds = min(seconds, self._clock() - self._step_time)  # the script may go on meanwhile
+        seconds = min(seconds, self._clock() - self._step_time)  # the script may continue meanwhile
         if not self.is_on or (seconds < STALL_SECONDS and not self._progress.waited_seconds):
             return
         if seconds < STALL_SECONDS:

@@ -88,7 +88,7 @@ def detach(
     if not _relay_until_ready(daemon, files):
         return daemon.wait()
     print(
-        f"gradfold run: job '{files.name}' goes on in the background, even if it is killed",
+        f"gradfold run: job '{files.name}' keeps running in the background, even if it is killed",
         f"gradfold run: {after_reboot}",
         "\n    gradfold status",
         f"    gradfold logs --follow {files.name}",
@@ -121,10 +121,15 @@ def _cover_reboots(files: RunDirectory) -> str:
         crontab.install(files.script)
     except crontab.CronError as error:
         return (
-            f"a reboot is not covered: {error}. After one, give the command again without --fresh"
+            f"the job will not restart after a reboot: {error}. After one, give the command again "
+            "without --fresh"
         )
     text = f"until the job ends, your crontab has this line: {crontab.line_for(files.script)}"
-    return text if crontab.has_daemon() else f"{text}. But a reboot is not covered unless cron runs"
+    return (
+        text
+        if crontab.has_daemon()
+        else f"{text}. But it restarts after a reboot only if cron runs"
+    )
 
 
 def _relay_until_ready(daemon: "subprocess.Popen[bytes]", files: RunDirectory) -> bool:
@@ -300,7 +305,7 @@ def main() -> None:
                 break
             except BlockingIOError:
                 if time.monotonic() > time_limit:
-                    sys.exit("another daemon runs")
+                    sys.exit("a daemon already runs for this job")
                 time.sleep(_POLL_SECONDS)
         try:
             start = Start(*json.loads(files.start.read_text()))

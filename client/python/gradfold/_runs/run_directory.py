@@ -57,7 +57,7 @@ def _is_in_use(path: Path) -> bool:
 def read_log(path: Path, cursor: Cursor) -> tuple[bytes, Cursor]:
     """Returns the next whole lines of a `LogFile`, and the cursor behind them.
 
-    A file that has become full has another name now, and is read to its end first.
+    A file that has become full has a different name now, and is read to its end first.
     """
     inode, offset = cursor
     for source in (Path(f"{path}.1"), path):
@@ -100,7 +100,7 @@ class RunDirectory:
 
     @classmethod
     def of_this_machine(cls) -> list["RunDirectory"]:
-        """Returns the runs that go on first, and then the newest."""
+        """Returns the active runs first, and then the newest."""
         host = socket.gethostname()
         runs = [cls(log.parent) for log in root().glob("*/log") if log.match(f"*@{host}/log")]
         return sorted(runs, key=lambda run: (not run.is_alive, -run.log.stat().st_mtime))

@@ -111,7 +111,7 @@ def load_state(obj: Stateful, state: Any, device: torch.device) -> None:
                 state = placed(state, old, device)
         except torch.OutOfMemoryError:
             logger.warning(
-                "the GPU has no room for a second copy of the state of %s, so its "
+                "the GPU has no memory for a second copy of the state of %s, so its "
                 "load_state_dict() gets tensors of the CPU, and must copy them into its own",
                 type(obj).__name__,
             )

@@ -458,7 +458,7 @@ FSDP_GROUP_MODULE = "torch.distributed.fsdp._fully_shard._fsdp_param_group"
 
 
 def prefetch_asynchronously(module: Any, has_backend: Callable[[dist.ProcessGroup], bool]) -> None:
-    """Lets FSDP2 go on during a prefetch. It uses a blocking call in a side stream, which with
+    """Lets FSDP2 continue during a prefetch. It uses a blocking call in a side stream, which with
     NCCL blocks only that stream, but with a backend on the host blocks the script.
 
     Args:

@@ -24,7 +24,7 @@ from torch.optim.optimizer import (
 )
 
 from _gradfold_startup import patches
-from gradfold._checkpoint import elasticity
+from gradfold._checkpoint import machine_range
 from gradfold._monitoring.meter import meter
 from gradfold._torch_utils import internals, progress
 from gradfold._util import env
@@ -64,7 +64,7 @@ _known_optimizers: set[int] = set()
 @functools.cache  # once in a process
 def install() -> None:
     internals.call_after(DistributedDataParallel, "__init__", _on_new_model)
-    elasticity.watch_wrappers()
+    machine_range.watch_wrappers()
     register_optimizer_step_pre_hook(_before_optimizer_step)
     register_optimizer_step_post_hook(_after_optimizer_step)
     atexit.register(_check_options_at_exit)
@@ -87,7 +87,7 @@ def _before_optimizer_step(optimizer: Optimizer, *_: object) -> None:
         from gradfold.distributed import _versions
 
         _versions.warn_of_differences()
-        elasticity.check_optimizer(optimizer)
+        machine_range.check_optimizer(optimizer)
         _known_optimizers.add(id(optimizer))
     progress.on_training()
     for model in _unchecked:

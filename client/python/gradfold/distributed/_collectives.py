@@ -74,7 +74,8 @@ def _landing(output: torch.Tensor, inputs: Tensors) -> torch.Tensor:
 
 def write(tensor: torch.Tensor, data: torch.Tensor) -> None:
     """Copies the bytes of a flat tensor. `.data` keeps the version counter, as gloo does."""
-    # The data may lie in the tensor already. copy_() raises then, if the two have other strides.
+    # The data may lie in the tensor already. copy_() raises then, if the two have different
+    # strides.
     is_in_place = (
         tensor.device == data.device
         and tensor.data_ptr() == data.data_ptr()
@@ -300,7 +301,7 @@ def _gather_numbers(group: Group, call: str, numbers: Sequence[int]) -> list[lis
 
 
 def barrier(group: Group, seconds: float | None) -> None:
-    """Waits for all ranks. seconds: another timeout than that of the group"""
+    """Waits for all ranks. seconds: a timeout that replaces that of the group"""
     group.exchange("barrier()", [], None, seconds=seconds).wait()
 
 

@@ -106,7 +106,7 @@ class Group:
         kind: tuple[torch.dtype, Reduction] | None = None,
         seconds: float | None = None,
     ) -> "Pending":
-        """Moves bytes, or with `kind` reduces elements. seconds: another timeout"""
+        """Moves bytes, or with `kind` reduces elements. seconds: a different timeout"""
         arguments = self._next_call(call, seconds)
         names = (_arithmetic.name_of(kind[0]), kind[1]) if kind else None
         return Pending(

@@ -4,7 +4,7 @@
    broadcasts: its tag and its size, and then its bytes.
 2. The receiver has a thread for each route. The thread takes messages while any recv() waits that
    could be for its sender.
-3. A message with another tag is kept for a later recv().
+3. A message with a different tag is kept for a later recv().
 """
 
 import functools

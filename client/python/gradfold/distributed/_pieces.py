@@ -33,7 +33,7 @@ _BLOCK_BYTES = 16 << 10  # whole blocks of quantization, in any dtype
 class Part(NamedTuple):
     """Bytes that go from a source to a target. Both are ranks of the group, or ALL_RANKS.
 
-    `send` and `recv` are flat tensors, on the host or on a device with streams. `send` counts only
+    `send` and `recv` are flat tensors, on the host or on a device with streams. `send` is used only
     on a source, and `recv` only on a target. A target without `recv` drops the bytes.
     """
 

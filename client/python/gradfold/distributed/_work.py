@@ -138,7 +138,7 @@ class Work(compat.Work):
         self._ready.wait()
 
     def measure_wait(self) -> None:
-        """The script waits from now on, unless it goes on to another call."""
+        """The script waits from now on, unless it makes a further call."""
         if meter.is_on and self._finisher is None:
             elements = sum(map(torch.numel, self._outputs)) if self.is_bucket else 0
             meter.begin_wait(Awaited(id(self), self._ready.is_pending, elements, self.is_message))

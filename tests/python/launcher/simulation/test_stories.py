@@ -44,7 +44,7 @@ def test_machines_keep_their_ranks_and_a_replacement_gets_the_free_one(world):
     a.kill(), c.kill()
     wait_for(b, "machines 0, 2 were lost: waiting for node8, node10.")
     new, c = world.launch("a-spare", 3), world.launch("node10", 3)
-    assert ranks_in_attempt(3, new, b, c) == [0, 1, 2] and not has_said(new, "go on without")
+    assert ranks_in_attempt(3, new, b, c) == [0, 1, 2] and not has_said(new, "continue without")
     new.kill(), b.kill(), c.kill()
     again = [world.launch(name, 3) for name in ("zzz", "node9", "node10")]  # before the leases end
     assert ranks_in_attempt(4, *again) == [0, 1, 2]
@@ -65,7 +65,7 @@ def test_a_pulled_cable_causes_no_restart(world):
     reconnect()
     wait_for(a, "all machines answer again"), wait_for(b, "all machines answer again")
     world.run(3)
-    assert [one.outcome for one in a.interruptions] == ["the run went on without a restart"]
+    assert [one.outcome for one in a.interruptions] == ["the run continued without a restart"]
     finish(a, b)
     assert len(a.starts) == len(b.starts) == 1
 
@@ -89,7 +89,7 @@ def test_a_training_goes_on_with_fewer_machines_and_takes_them_back(world):
     a, b, c = (world.launch(host, (2, 3), grace=30) for host in "abc")
     ranks_in_attempt(1, a, b, c)
     a.kill()
-    wait_for(b, "waiting for a. Another machine can replace it, or all go on")
+    wait_for(b, "waiting for a. Another machine can replace it, or all continue")
     assert ranks_in_attempt(2, b, c) == [0, 1]
     c.workers.fail()
     assert world.run(10, until=lambda: len(b.starts) == 3)  # a failure needs no grace
@@ -349,10 +349,10 @@ def test_the_checkpoint_of_another_run_never_wins_by_its_step(generations, runni
     assert (None if attempt.fatal_error else attempt.generation) == expected
 
 
-def test_a_late_machine_does_not_give_its_run_up_for_an_elastic_one_from_scratch(world):
+def test_a_late_machine_does_not_give_its_run_up_for_one_with_a_range_from_scratch(world):
     early, late = world.launch("early", (1, 2), grace=0), with_checkpoint(world, "late", 5)
     ranks_in_attempt(1, early)
-    assert "another run than early" in ending(world.launch(late, (1, 2)))
+    assert "a different run than early" in ending(world.launch(late, (1, 2)))
     assert ranks_in_attempt(2, early, world.launch(late, (1, 2), fresh=True)) == [0, 1]
 
 

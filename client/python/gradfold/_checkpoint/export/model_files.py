@@ -166,7 +166,7 @@ def _write_safetensors(tensors: Mapping[str, torch.Tensor], path: Path) -> None:
 
 def _check_free(path: Path) -> None:
     if os.path.lexists(path):
-        raise FileExistsError(f"'{path}' exists. Delete it, or name another output")
+        raise FileExistsError(f"'{path}' exists. Delete it, or name a different output")
 
 
 @contextlib.contextmanager

@@ -45,7 +45,7 @@ _INTERNAL = frozenset(vars(torch.nn.Module()))
 _PLAIN = (bool, int, float, str, type(None))
 _LISTS = (list, tuple, set, frozenset, collections.deque)
 MAX_BYTES = 1 << 20  # largest list, array or similar attribute that is saved
-_ITEM_BYTES = 64  # bytes that a number in a list counts
+_ITEM_BYTES = 64  # assumed size of a number in a list
 
 
 class AttributeLocation(NamedTuple):

@@ -34,8 +34,10 @@ class Fingerprint:
             own != other and own not in WRAPPER_TYPES and other not in WRAPPER_TYPES
             for own, other in zip(self.object_types, saved.object_types)
         ):
-            raise ValueError(f"its checkpoint has other objects: {', '.join(saved.object_types)}")
+            raise ValueError(
+                f"its checkpoint has different objects: {', '.join(saved.object_types)}"
+            )
         saved_parameters = Spelling(self.parameters).of_keys(saved.parameters)
         if differences := self.parameters.items() ^ saved_parameters.items():
             name, _ = min(differences)
-            raise ValueError(f"it has another model: the parameter {short_name(name)} differs")
+            raise ValueError(f"it has a different model: the parameter {short_name(name)} differs")

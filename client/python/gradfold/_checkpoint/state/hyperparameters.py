@@ -31,7 +31,7 @@ class Hyperparameters:
 
     @classmethod
     def of(cls, state: TrainingState, total_steps: int | None, loop: int) -> "Hyperparameters":
-        """Of a state that the script itself has loaded, only a scheduler's initial rate counts."""
+        """From a state that the script has loaded, only a scheduler's initial rate is used."""
         groups = [hyperparameters(optimizer) for optimizer in state.optimizers]
         schedulers = [_options(scheduler.state_dict()) for scheduler in _schedulers(state)]
         if loop == 0 and any(map(_has_stepped, state.optimizers)):
@@ -45,7 +45,7 @@ class Hyperparameters:
         """Returns a few words for each changed option of an optimizer or a scheduler."""
         pairs = [pair for both in zip(self.groups, saved.groups) for pair in zip(*both)]
         changes = [
-            f"other {key[1:]}" if key[0] == "_" else f"{key} = {new[key]} instead of {old[key]}"
+            f"different {key[1:]}" if key[0] == "_" else f"{key} = {new[key]} instead of {old[key]}"
             for new, old in [*pairs, *zip(self.schedulers, saved.schedulers)]
             for key in _changed(new, old)
         ]

@@ -21,7 +21,7 @@ def plain_name(name: str) -> str:
 
 
 class Spelling:
-    """Translates names into those of one model. Of a wrapper and its module, the module counts."""
+    """Translates names into those of one model. A module is preferred to its wrapper."""
 
     def __init__(self, names: Iterable[str]) -> None:
         self._by_plain_name = {plain_name(name): name for name in names}

@@ -43,7 +43,7 @@ def groups_of(module: torch.nn.Module, optimizer: torch.optim.Optimizer) -> list
 
 def describe_optimizer(module: torch.nn.Module, optimizer: torch.optim.Optimizer) -> dict[str, Any]:
     """Returns the state of the optimizer with the names of its parameters, so that a process that
-    has them in another order can load it."""
+    has them in a different order can load it."""
     return {"state": optimizer.state_dict(), "groups": groups_of(module, optimizer)}
 
 
@@ -65,9 +65,9 @@ def load_optimizer(
             theirs = {name for ids in saved for name in ids}
             other = sorted(theirs.symmetric_difference(names))
             raise ValueError(
-                "cannot load the state of the optimizer: its groups have other parameters, such as "
-                f"{(other or names)[0]}. If the script changes the model during the training, as "
-                "in pruning, a new process must begin with the changed model"
+                "cannot load the state of the optimizer: its groups have different parameters, "
+                f"such as {(other or names)[0]}. If the script changes the model during the "
+                "training, as in pruning, a new process must begin with the changed model"
             )
         arranged.append(
             {**state["param_groups"][number], "params": [saved[number][name] for name in names]}
@@ -102,7 +102,7 @@ def replaces_its_state(optimizer: torch.optim.Optimizer) -> bool:
 
 def _without_other_dtypes(state: dict[str, Any], parameter: torch.Tensor) -> dict[str, Any]:
     """PyTorch converts all states to the dtype of their parameters, which can be larger. So it gets
-    empty tensors in the place of those with other dtypes, and _exact() loads these."""
+    empty tensors in the place of those with different dtypes, and _exact() loads these."""
     return {
         key: value.new_empty(0)
         if type(value) is torch.Tensor and value.numel() > 1 and value.dtype != parameter.dtype
@@ -133,7 +133,7 @@ def _check_shapes(state: Mapping[str, Any], parameter: torch.Tensor, fused: bool
             )
             if not fits or fused and key in _FUSED and shape != parameter.shape:
                 raise ValueError(
-                    f"cannot load the state of the optimizer: its {key} has another "
+                    f"cannot load the state of the optimizer: its {key} has a different "
                     "shape than the parameter"
                 )
 
@@ -173,7 +173,8 @@ def _check_numbers(owner: object, current: Mapping[str, Any], theirs: Mapping[st
     for key in current.keys() & theirs.keys():
         if not is_like(current[key], theirs[key]):
             raise ValueError(
-                f"cannot load the state of this {type(owner).__name__}: its {key} has another type"
+                f"cannot load the state of this {type(owner).__name__}: its {key} has a different "
+                "type"
             )
 
 

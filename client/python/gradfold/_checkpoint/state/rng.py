@@ -64,7 +64,7 @@ def devices_of(tensors: Iterable[torch.Tensor]) -> list[torch.device]:
 
 
 def _named(devices: Sequence[torch.device], unused: bool = False) -> dict[str, torch.device]:
-    """A restarted process may have devices with other indexes. Without devices, the result has the
+    """A restarted process may have different device indexes. Without devices, the result has the
     current accelerator. unused: also if this process has not used that accelerator yet"""
     if not devices:
         current = torch.accelerator.current_accelerator()
@@ -146,7 +146,7 @@ class Epoch:
     Attributes:
         number: The index of the epoch.
         completed: The batches of this epoch that are done.
-        is_resized: The epoch continues with batches or steps of another number of samples.
+        is_resized: The epoch continues with batches or steps of a different number of samples.
         is_rng_shared: All ranks have the same state of PyTorch's global generator.
         stream: Has the states of the data, if that is a stream with state_dict().
     """
@@ -204,7 +204,7 @@ class Epoch:
 
     @property
     def lacks_position(self) -> bool:
-        """True at the start of a later epoch, until a stream has a state. That stream may go on
+        """True at the start of a later epoch, until a stream has a state. That stream may continue
         where the last epoch has left it, which a new process could not know."""
         stream = self.stream
         return self.number > 0 and stream.has_state and not stream.state_at(self.completed)

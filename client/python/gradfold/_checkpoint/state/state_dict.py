@@ -115,7 +115,7 @@ def _storage_key(tensor: torch.Tensor) -> Hashable:
 
 
 def unwrapped(obj: object) -> object:
-    """Libraries leave DDP out when a training goes on with one rank. No wrapper has a state."""
+    """Libraries leave DDP out when a training resumes with one rank. No wrapper has a state."""
     if isinstance(obj, torch.nn.parallel.DistributedDataParallel):
         return unwrapped(obj.module)
     if (inner := internals.without_compiler(obj)) is not obj:
@@ -204,7 +204,7 @@ def _load_gradients(parameters: Mapping[str, torch.Tensor], state: StateDict) ->
         for parameter in allocated:
             parameter.grad = None
         logger.warning(
-            "the GPU has no room for the gradients that the optimizer has already used, so they "
+            "the GPU has no memory for the gradients that the optimizer has already used, so they "
             "are left out. That changes nothing if the next step begins with zero_grad()"
         )
 
@@ -405,12 +405,12 @@ class TrainingState:
     # -- Loading ----------------------------------------------------------------------------------
 
     def check_frozen(self, state: StateDict) -> None:
-        """Raises ValueError if a parameter that the checkpoint omits has other values here."""
+        """Raises ValueError if a parameter that the checkpoint omits has different values here."""
         for name, saved in state["frozen"].items():
             if self.frozen_hashes.get(name) != saved:
                 raise ValueError(
-                    f"its frozen parameter {short_name(name)} has other values. Frozen parameters "
-                    "are not saved: load them, or set a seed before you build the model"
+                    f"its frozen parameter {short_name(name)} has different values. Frozen "
+                    "parameters are not saved: load them, or set a seed before you build the model"
                 )
 
     def check_devices(self, state: StateDict) -> None:

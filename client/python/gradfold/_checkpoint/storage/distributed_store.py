@@ -231,7 +231,7 @@ class CheckpointStorage:
                 failures += self._commit(manifest, archive_ids, failures, is_replicated)
         finally:
             if archive_id:
-                with contextlib.suppress(OSError):  # a committed file has another name
+                with contextlib.suppress(OSError):  # a committed file has a different name
                     path.unlink()
         if any(failures):
             raise RankError(next(filter(None, failures)))
@@ -274,12 +274,12 @@ class CheckpointStorage:
     def restore(self, final_before: int = 0, loads_finished: bool = False) -> None:
         """Sets `manifest` to the newest complete checkpoint, and brings it to all machines.
 
-        A final checkpoint counts as the arguments say, or if the one before it is gone: the
+        A final checkpoint is used as the arguments say, or if the one before it is gone: the
         launcher deletes that when the disk is short of room.
 
         Args:
-            final_before: A final checkpoint of an earlier step counts.
-            loads_finished: A final checkpoint counts if a later loop has begun.
+            final_before: A final checkpoint of an earlier step is used.
+            loads_finished: A final checkpoint is used if a later loop has begun.
 
         Raises:
             IncompleteCheckpoint: There are only parts of checkpoints, or damaged files.

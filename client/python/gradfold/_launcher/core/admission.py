@@ -22,7 +22,7 @@ def refusal(view: View, me: Machine, has_waited: bool) -> str | None:
                 return f"{prefix}: {conflict}"
         hosts = [machine.host for machine in ahead if view.is_member(machine)]
         if len(hosts) >= me.command.max_nodes == 1:  # a spare could get no checkpoint
-            return f"{prefix}: it runs on {hosts[0]}. Stop it there, or use another --job"
+            return f"{prefix}: it runs on {hosts[0]}. Stop it there, or use a different --job"
         is_complete = hosts and len(hosts) == len(view.attempt.members)
         if is_complete and restart_policy.is_last_attempt(view, me.command):
             return f"{prefix} without a restart: {restart_policy.NO_RESTART}"
@@ -88,7 +88,7 @@ def _conflict(view: View, machine: Machine, other: Machine) -> str | None:
         return (command.is_restart and compare_code(machine, other)) or None
     if _has_other_run(machine, other):
         return (
-            f"this machine has a checkpoint of another run than {other.host}. Add --fresh to "
+            f"this machine has a checkpoint of a different run than {other.host}. Add --fresh to "
             "join anyway. To resume this machine's run, stop the others and use `gradfold "
             "checkpoints --delete` there"
         )
@@ -105,10 +105,10 @@ def _conflict(view: View, machine: Machine, other: Machine) -> str | None:
 
 def _has_other_run(newcomer: Machine, member: Machine) -> bool:
     """An elastic job may have started from scratch only because this newcomer was late."""
-    is_elastic = member.command.min_nodes < member.command.max_nodes
+    has_range = member.command.min_nodes < member.command.max_nodes
     is_undecided = not (member.is_new or newcomer.command.fresh)
     generation = newcomer.last.generation
-    return is_elastic and is_undecided and generation not in (0, member.last.generation)
+    return has_range and is_undecided and generation not in (0, member.last.generation)
 
 
 def hash_of_arguments(machine: Machine) -> str:

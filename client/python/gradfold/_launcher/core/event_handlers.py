@@ -49,7 +49,7 @@ def _handle_interrupt_while_ending(state: State) -> None:
     if state.last_copy.warning and state.interrupts > 1:
         state.last_copy.is_abandoned = True
     elif state.last_copy.warning:
-        state.log(WARNING, "another Ctrl-C abandons the checkpoint")
+        state.log(WARNING, "a second Ctrl-C abandons the checkpoint")
     else:
         text = "the workers stop, and the checkpoint is written"
         state.log(WARNING, f"{text}. More Ctrl-C would abandon it", once="impatience")

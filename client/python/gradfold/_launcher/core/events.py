@@ -62,7 +62,7 @@ class OutputLost:
 
 @dataclass(frozen=True)
 class Crashed:
-    """A thread has raised an exception with which the launcher cannot go on."""
+    """A thread has raised an exception with which the launcher cannot continue."""
 
     text: str
     status: ExitStatus = ExitStatus.FAILED
@@ -95,7 +95,7 @@ class ServerSilent:
 
     connection: int
     error: str
-    is_stranger: bool = False  # a server with another secret answers at the address
+    is_stranger: bool = False  # a server with a different secret answers at the address
 
 
 @dataclass(frozen=True)

@@ -237,7 +237,10 @@ def culprits(ranks: list[RankReport]) -> list[RankReport]:
 def describe(ranks: list[RankReport], has_places: bool = True) -> str:
     named = [rank if has_places else replace(rank, stacks=[]) for rank in culprits(ranks)]
     more = f", and {len(named) - 3} more ranks" if len(named) > 3 else ""
-    return ", ".join(rank.headline() for rank in named[:3]) + more or "no rank is visible in /proc"
+    return (
+        ", ".join(rank.headline() for rank in named[:3]) + more
+        or "no worker process is visible in /proc"
+    )
 
 
 def longest(limits: list[IdleLimit]) -> IdleLimit:

@@ -40,7 +40,7 @@ class HistoryRecorder:
     progress: Progress = field(default_factory=Progress)  # the newest of this machine
     step_time: float | None = None  # time of the last step in this attempt
     has_gap: bool = True  # this launcher did not take part in the previous attempt
-    _time: float = 0.0  # up to which `history.seconds` counts
+    _time: float = 0.0  # the time up to which `history.seconds` is summed
     _is_tentative: bool = False
     _has_resumed: bool = False  # the newest interruption has ended with this attempt's first step
     _filed_seconds: float = 0.0  # the part of `saved_seconds` that is on the disk
@@ -49,7 +49,7 @@ class HistoryRecorder:
 
     @property
     def is_interrupted(self) -> bool:
-        """The current attempt has an interruption that goes on."""
+        """The current attempt has an interruption that has not ended."""
         interruption = self.history.open_interruption
         return interruption is not None and interruption.attempt == self.attempt.id
 
@@ -160,7 +160,7 @@ class HistoryRecorder:
         if interruption := self.history.open_interruption:
             self._has_resumed, self._save_time = not self.is_interrupted, 0.0
             interruption.seconds = max(self._time - interruption.time, 0.0)
-            interruption.outcome = "the run went on without a restart"
+            interruption.outcome = "the run continued without a restart"
         if self._has_resumed:  # a script with several loops resumes one after the other
             hosts, step = ", ".join(self.attempt.member_hosts), self.progress.resumed_step
             how = f"the run resumed from step {step:,}" if step else "the script started again"

@@ -64,8 +64,8 @@ def _keep_trying(state: State, step: int) -> None:
     if not last_copy.warning:
         last_copy.warning = (
             f"the checkpoint of step {step} is only in the memory of {state.me.host}: "
-            f"{_problem(state)}. The launcher tries again for {duration(LIMIT_SECONDS)}. Make "
-            "room on that disk, or press Ctrl-C twice to abandon the checkpoint"
+            f"{_problem(state)}. The launcher tries again for {duration(LIMIT_SECONDS)}. Free some "
+            "space on that disk, or press Ctrl-C twice to abandon the checkpoint"
         )
         state.log(WARNING, last_copy.warning)
         notifications.tell(state, f"needs you: {last_copy.warning}")

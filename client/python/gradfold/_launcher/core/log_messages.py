@@ -92,7 +92,7 @@ def report_missing(state: State, view: View) -> None:
                 f"The spare {view.spares[0].host} replaces it after {state.settings.grace:g} s"
             )
         elif len(present) >= command.min_nodes:
-            prospect += f", or all go on without it after {state.settings.grace:g} s"
+            prospect += f", or all continue without it after {state.settings.grace:g} s"
         report(state, f"{lost} lost: waiting for {', '.join(missing.values())}. {prospect}")
     elif present and not view.members:
         report(

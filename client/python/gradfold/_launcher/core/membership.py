@@ -124,10 +124,10 @@ def _unproven_steps(view: View, members: list[Machine], newest: LastAttempt) -> 
 
 
 def _choose_generation(members: list[Machine], fresh: bool, now_us: int) -> int | None:
-    """Decides which run goes on. Returns None if only the user can know.
+    """Decides which run resumes. Returns None if only the user can know.
 
-    A machine may bring checkpoints of another run with this name: --fresh cannot delete the files
-    of an absent machine. Their steps say nothing, however high they are.
+    A machine may bring checkpoints of a different run with this name: --fresh cannot delete the
+    files of an absent machine. Their steps say nothing, however high they are.
     """
     members = [machine for machine in members if not machine.last.is_spare]
     if running := [machine.last for machine in members if not machine.is_new]:

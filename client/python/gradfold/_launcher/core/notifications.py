@@ -111,7 +111,7 @@ def _follow_disk(state: State) -> None:
     if state.now > wait.disk_time + checkpoints.write_seconds + WAIT_SECONDS:
         problem = f"the disk of '{state.settings.directory}' on {state.me.host} does not answer"
     if problem and not wait.has_told_of_disk:
-        tell(state, f"goes on, but cannot write its checkpoints: {problem}")
+        tell(state, f"continues, but cannot write its checkpoints: {problem}")
     wait.has_told_of_disk = bool(problem)
 
 

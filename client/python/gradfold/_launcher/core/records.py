@@ -153,7 +153,7 @@ class Attempt:
     launchers: list[str] = field(default_factory=list)  # launchers of the members, by rank
     world_size: int = 0
     fresh: bool = False  # the job starts from scratch with this attempt
-    resume: bool = False  # a member has --resume, so the script's hyperparameters count
+    resume: bool = False  # a member has --resume, so the script's hyperparameters are used
     known_arguments: list[str] = field(default_factory=list)  # hashes, of all members so far
     # Generation of the checkpoints that are used; new for each start from scratch.
     generation: int = 0
@@ -171,7 +171,7 @@ class Attempt:
     stopped_by: str = ""  # the host on which the user has stopped the job
     is_finished: bool = False  # the script has succeeded on all machines
     fatal_error: str = ""  # why the launchers give up
-    first_id: str = ""  # random; a server that has lost the job gets another one
+    first_id: str = ""  # random; a server that has lost the job gets a new one
 
     @property
     def members(self) -> list[str]:
@@ -198,7 +198,7 @@ class View:
     @functools.cached_property
     def present(self) -> list[Machine]:
         """The members, the machines from another server, and the rest in the order of arrival.
-        Spares do not count."""
+        Spares are ignored."""
         machines = [m for m in self.leases if self.is_member(m) or not m.last.is_spare]
         if self.attempt.has_ended:
             machines = [machine for machine in machines if not self.is_member(machine)]

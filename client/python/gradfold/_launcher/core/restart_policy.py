@@ -1,8 +1,8 @@
 """Whether a job gets another attempt.
 
-One clock counts: the time since the run has last passed its furthest step. The job gives up when it
-has failed at least three times, and for an hour, without passing that step. The pauses between the
-attempts get longer, because the script's data or its network may come back.
+One clock decides: the time since the run has last passed its furthest step. The job gives up when
+it has failed at least three times, and for an hour, without passing that step. The pauses between
+the attempts get longer, because the script's data or its network may come back.
 
 A script that has reported no step gets three attempts without a new checkpoint, or an hour of them
 if it has a checkpoint from an earlier command. A rejected checkpoint ends the job at once.

@@ -11,7 +11,7 @@ from gradfold._launcher.identity import Identity
 @dataclass
 class Sources:
     identity: Identity
-    _written: set[str] = field(default_factory=set)  # files that the script writes do not count
+    _written: set[str] = field(default_factory=set)  # files that the script writes are ignored
     _unhashed: set[str] = field(default_factory=set)
     _is_hashing: bool = False
 

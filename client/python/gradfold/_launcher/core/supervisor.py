@@ -169,7 +169,7 @@ def _give_way(state: State, connection: Connection, view: View) -> None:
         f"{view.spares[0].host} takes its place. The last time, {view.failures[0][0].text}"
     )
     state.log(WARNING, text)
-    notifications.tell(state, f"goes on: {text}")
+    notifications.tell(state, f"continues: {text}")
     connection.loss = Cause(CauseKind.CONSEQUENCE, text)
     _become_spare(state)
 
@@ -377,7 +377,7 @@ def _is_disk_ready(state: State) -> bool:
         is_asked_for = attempt.fresh or forgets_steps
         if checkpoints.saved_steps(state.disk_generation) and not is_asked_for:
             directory = state.settings.directory
-            state.log(WARNING, f"ignoring the checkpoint of another run in '{directory}'")
+            state.log(WARNING, f"ignoring the checkpoint of a different run in '{directory}'")
         if forgets_steps:
             changes = "; ".join(state.settings.changes)
             state.log(INFO, f"resuming because of --resume, although {changes}")
@@ -400,7 +400,7 @@ def _start_workers(state: State) -> None:
     if is_first:
         record = replace(record, identity=identity, default_name=settings.default_name)
     elif changes := identity.changes_since(record.identity):
-        state.log(WARNING, f"{changes[0]} since the command was given. The job goes on")
+        state.log(WARNING, f"{changes[0]} since the command was given. The job continues")
     if record.generation != state.attempt.generation:
         record = replace(record, generation=state.attempt.generation, saved_steps=0)
     if state.attempt.fresh:
@@ -520,7 +520,7 @@ def _reason_to_leave(state: State) -> Cause | None:
     if view is None:
         return None
     if view.attempt.id != state.attempt.id:
-        return Cause(CauseKind.CONSEQUENCE, "the other machines went on without this one")
+        return Cause(CauseKind.CONSEQUENCE, "the other machines continued without this one")
     if difference := _compare_files(state, view):
         return _record_failure(state, difference)
     if reason := membership.reason_to_leave(view, state.command, state.is_grace_over):
@@ -545,7 +545,7 @@ def _record_failure(state: State, failure: Cause | None) -> Cause | None:
 def _compare_files(state: State, view: View) -> Cause | None:
     """Returns a refusal if the script's files differ between members of a first attempt.
 
-    The workers report most files only when they run. An automatic restart goes on anyway.
+    The workers report most files only when they run. An automatic restart resumes anyway.
     """
     me, start = state.me, state.start
     if start.compared_in[0] is view and start.compared_in[1] is me.lease.files:

@@ -96,7 +96,9 @@ def _read_together(
             try:
                 report = _Report(rates=list(pool.map(step, range(len(servers)))))
             except errors.Error as error:
-                logger.info("cannot measure the links, so all count as equal: %s", error)
+                logger.info(
+                    "cannot measure the links, so all are treated as equally fast: %s", error
+                )
                 report = _Report(has_failed=True)
             reports = rendezvous.all_gather(f"rates/{name}/{step.__name__}", report)
             if any(report.has_failed for report in reports):

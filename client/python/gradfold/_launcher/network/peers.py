@@ -116,7 +116,9 @@ class Peers:
             if error and not self.peers() and (address, type(error)) not in self._explained:
                 self._explained.add((address, type(error)))
                 if isinstance(error, errors.Unauthenticated):
-                    logger.warning("the server at %s has another secret than %s", address, env.JOIN)
+                    logger.warning(
+                        "the server at %s has a different secret than %s", address, env.JOIN
+                    )
                 elif self._options.is_on_host:  # the ports of hosts were tried before the start
                     logger.warning("cannot reach the host at %s yet", address)
                 else:

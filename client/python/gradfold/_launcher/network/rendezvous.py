@@ -21,7 +21,7 @@ _POLL_SECONDS = 0.5
 class Rendezvous:
     """The exchange of records between the launchers of one attempt.
 
-    A wait has no timeout. The supervisor ends it by `stop` if the attempt cannot go on.
+    A wait has no timeout. The supervisor ends it by `stop` if the attempt cannot continue.
 
     Attributes:
         rank: Of this machine.

@@ -39,7 +39,7 @@ _NOW = "run/now/"
 _RENEWAL_SECONDS = LEASE_SECONDS / 5
 _PAUSE_SECONDS = 0.02  # between two requests of a thread
 _DEPARTURE_SECONDS = 1.0  # the timeout of each request after Disconnect
-_STRANGER_SECONDS = 1.0  # between two handshakes with a server that has another secret
+_STRANGER_SECONDS = 1.0  # between two handshakes with a server that has a different secret
 _NO_ANSWER = (
     errors.DeadlineExceeded,
     errors.Unavailable,
@@ -51,7 +51,7 @@ Record = TypeVar("Record")
 
 
 def silence_of(error: Exception, has_peers: bool) -> str | None:
-    """Returns why the coordinator does not answer, or None if the error is of another kind.
+    """Returns why the coordinator does not answer, or None if the error is of a different kind.
 
     Args:
         has_peers: The coordinator is the server of a launcher. The token for such a server never
@@ -59,8 +59,8 @@ def silence_of(error: Exception, has_peers: bool) -> str | None:
     """
     if has_peers and isinstance(error, errors.Unauthenticated):
         return (
-            "a server with another secret answers there. If that machine has lost its disk, end "
-            f"its command, and run the line with this job's {env.JOIN} there"
+            "a server with a different secret answers there. If that machine has lost its disk, "
+            f"end its command, and run the line with this job's {env.JOIN} there"
         )
     return str(error) if isinstance(error, _NO_ANSWER) else None
 
@@ -70,8 +70,8 @@ def decode(kind: type[Record], value: bytes | None) -> Record:
         return records.decode(kind, value or b"{}")
     except ValueError:
         raise LaunchError(
-            "cannot read the keys of the job: another version of gradfold has written them. Use "
-            "one version on all machines, or another --job"
+            "cannot read the keys of the job: a different version of gradfold has written them. "
+            "Use one version on all machines, or a different --job"
         ) from None
 
 

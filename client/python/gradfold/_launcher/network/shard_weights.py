@@ -29,7 +29,7 @@ def without_noise(measured: Sequence[float], machines: int) -> list[float]:
 
 
 def choose(rates: Sequence[float], machines: int) -> list[int]:
-    """Returns a share for each rate. Only their ratios count. A server with 0 sums nothing."""
+    """Returns a share for each rate. Only their ratios matter. A server with 0 sums nothing."""
     if machines == 2:
         fractions = _fractions_for_two(rates[:machines], rates[machines:])
     else:

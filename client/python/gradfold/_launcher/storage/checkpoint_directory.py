@@ -118,7 +118,7 @@ class MachineDirectory:
         else:
             logger.info(
                 "the previous checkpoint is now in '%s'. `--job %s --resume` continues it, and "
-                "`gradfold checkpoints --delete %s` frees its room",
+                "`gradfold checkpoints --delete %s` frees its space",
                 target,
                 job.name,
                 job.name,

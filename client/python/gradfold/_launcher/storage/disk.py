@@ -93,7 +93,7 @@ class Disk:
             error = "cannot write the snapshot to a file: a worker hangs while it saves"
         except OSError as problem:
             error = str(WriteError(self._store.directory, problem))
-        except Exception as problem:  # the training goes on, and so do later writes
+        except Exception as problem:  # the training continues, and so do later writes
             logger.debug("cannot write the snapshot", exc_info=True)
             error = f"cannot write the snapshot to a file: {problem!r}"
         return events.SnapshotWritten({}, error=error)
@@ -137,7 +137,9 @@ class Disk:
         files: dict[str, Checkpoint] = {}
         try:
             if not all(f"{checkpoint.id}{archive_id}".isalnum() for archive_id in action.archives):
-                return events.FilesCommitted(files, "cannot commit a file with such an id")
+                return events.FilesCommitted(
+                    files, "cannot commit a checkpoint file with an invalid id"
+                )
             sources = [store.uncommitted_directory(action.attempt) / id for id in action.archives]
             reserve = min(action.model_bytes, _size_of(sources))
             older = store.loop_directory(checkpoint.loop).glob("*.ckpt")

@@ -58,7 +58,7 @@ class _Offer:
     steps: list[int] = field(default_factory=list)  # the steps at which this machine has scanned
     is_rested: bool = True
     is_last: bool = False  # the machine will make no further scan
-    is_stopped: bool = False  # the workers have ended on an order, and the job goes on later
+    is_stopped: bool = False  # the workers have ended on an order, and the job resumes later
 
 
 class Mirrors:
@@ -123,7 +123,7 @@ class Mirrors:
     def keep_last_save(self) -> None:
         """Is called when all local workers have exited with 0 after an order to stop.
 
-        Such a script may have saved on the signal. The save counts only if the workers of all
+        Such a script may have saved on the signal. The save is used only if the workers of all
         machines have ended so. Another machine may be gone, so the wait has a limit.
         """
         self.is_stopped, start_time = True, time.monotonic()

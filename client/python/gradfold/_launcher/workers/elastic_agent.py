@@ -126,7 +126,7 @@ class ElasticAgent:
         self._mark = f"{messages.VARIABLE}={inbox.variable}"
         world.begin()
         internals.take_over_from_torchrun(self._on_signal, self._stop_workers)
-        os.environ.pop("TORCH_ELASTIC_WORKER_IDENTICAL", None)  # machines may have other sizes
+        os.environ.pop("TORCH_ELASTIC_WORKER_IDENTICAL", None)  # machines may have different sizes
         try:
             self._config, self._command = _configure_torchrun(options, job)
         except ValueError as error:

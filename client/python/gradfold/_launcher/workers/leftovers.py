@@ -46,7 +46,7 @@ def find(variable: str, workers: Collection[int] = ()) -> set[int]:
         variable: NAME=VALUE, which only the workers of this launcher have got.
         workers: The ids of the workers, dead or alive. Each has begun a session.
     """
-    if os.path.realpath("/proc/self") != f"/proc/{os.getpid()}":  # another PID namespace's
+    if os.path.realpath("/proc/self") != f"/proc/{os.getpid()}":  # a different PID namespace's
         return set()
     parents, members = {}, set()
     for process_id in map(int, filter(str.isdecimal, os.listdir("/proc"))):

@@ -68,7 +68,7 @@ class WorkerProcesses:
 
     def _trees(self, attempt: str) -> dict[int, list[_Process]]:
         """Returns each worker that torchrun has started, followed by all that it has started."""
-        if os.path.realpath("/proc/self") != f"/proc/{os.getpid()}":  # another PID namespace's
+        if os.path.realpath("/proc/self") != f"/proc/{os.getpid()}":  # a different PID namespace's
             return {}
         children = collections.defaultdict(list)
         for name in filter(str.isdecimal, os.listdir("/proc")):
@@ -101,7 +101,9 @@ def stack_of(process_id: int, is_last: bool = False) -> Stack | None:
             return Stack(process.name, remark=remark)
         offset = file.stat().st_size
         if not is_last and _Process.read(process_id).state == "R":
-            return Stack(process.name, remark="it runs, so it is not disturbed for a stack")
+            return Stack(
+                process.name, remark="no stack: the process is busy, and is not interrupted for one"
+            )
         os.kill(process_id, stacks.SIGNAL)
         if frames := _await_frames(file, offset):
             return Stack(process.name, frames)

@@ -96,6 +96,6 @@ class Inbox:
         envelopes, self._progress, self._progress_time = self._progress, {}, time.monotonic()
         for local_rank, envelope in envelopes.items():
             assert isinstance(envelope.message, messages.Progressed)
-            with contextlib.suppress(ValueError):  # the worker has another version of gradfold
+            with contextlib.suppress(ValueError):  # the worker has a different version of gradfold
                 progress = records.from_fields(Progress, envelope.message.fields)
                 self._post(ProgressReceived(envelope.attempt, local_rank, progress))

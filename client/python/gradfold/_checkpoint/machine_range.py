@@ -26,7 +26,7 @@ def refuse_range(sharding: str) -> None:
     if machines := os.environ.get(env.MACHINE_RANGE):
         message = (
             f"cannot use --nnodes {machines} with {sharding}: a sharded checkpoint needs the same "
-            "number of ranks, so the job could not go on with more or fewer machines. Give one "
+            "number of ranks, so the job could not resume with more or fewer machines. Give one "
             f"number, such as --nnodes {machines.partition(':')[2]}. The job then waits for the "
             "replacement of a lost machine"
         )
