@@ -11,7 +11,8 @@
 #define FADING 0.9 /* factor by which a bucket's usual magnitude decays in each step */
 
 enum {
-    SPIKE_FACTOR = 16, /* below this, residuals are no larger than a gradient */
+    /* Residuals below this multiple of the usual magnitude are no larger than a gradient. */
+    SPIKE_FACTOR = 16,
     /* A new bucket replaces one that was unused for this many steps, plus four per bucket. */
     IDLE_STEPS = 16
 };

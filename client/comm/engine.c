@@ -8,7 +8,7 @@
 
 enum {
     COPIES_OF_TURN = 4, /* a follower wakes its leader after it has copied this many chunks */
-    CONNECT_MS = 5      /* between two attempts of a follower to reach its leader */
+    CONNECT_MS = 5      /* pause between two attempts of a follower to reach its leader */
 };
 
 static struct transfer *transfer_at(gf_comm *comm, uint64_t number)

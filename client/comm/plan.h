@@ -18,7 +18,7 @@ enum home {
 struct chunk {
     gf_collective *collective;
     const gf_segment *segment; /* NULL: the call */
-    uint64_t index;            /* among the chunks of its segment */
+    uint64_t index;            /* index among the chunks of its segment */
     uint64_t offset;           /* bytes, in the segment */
     size_t count;              /* elements */
     size_t bytes;

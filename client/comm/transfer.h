@@ -13,7 +13,7 @@
 struct transfer {
     /* Set by the engine. */
     struct chunk chunk;
-    uint64_t number;       /* among all chunks of the communicator */
+    uint64_t number;       /* the chunk's number among all chunks of the communicator */
     struct trip trip;      /* part NULL: the chunk stays on this machine */
     struct bucket *bucket; /* NULL: the chunk is exact */
     int64_t hash;          /* hash of a collective call, which the ranks compare */

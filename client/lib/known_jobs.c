@@ -9,7 +9,8 @@
 #include "link/request_queue.h"
 
 enum {
-    KNOWN_MAX = 16384,    /* beyond it, the part that was not used for longest is forgotten */
+    /* Most remembered parts; beyond that, the least recently used one is forgotten. */
+    KNOWN_MAX = 16384,
     ANSWER_WAIT_MS = 250, /* how long gf_job_create() waits for the other servers */
     QUESTION_MS = 10000   /* how long the answers of the other servers are still accepted */
 };
@@ -17,7 +18,7 @@ enum {
 struct known_job {
     struct list entry;
     struct job_address address; /* the texts lie behind this structure */
-    uint64_t id;                /* 0: unknown */
+    uint64_t id;                /* id of the part; 0: unknown */
     const struct link *also_on; /* another server that has the part; NULL: none was found */
 };
 

@@ -25,7 +25,7 @@ enum role { /* each role includes the ones before it */
 enum verb {
     VERB_METRICS, /* read /metrics */
     VERB_READ,    /* describe and list jobs, pull sums */
-    VERB_SHARE,   /* memory: a view that a client loses costs memory of the server */
+    VERB_SHARE,   /* sharing memory; a view that a client loses costs memory of the server */
     VERB_CREATE,
     VERB_KEYS, /* put, delete and read keys, which may be secrets of the workers */
     VERB_PUSH,

@@ -13,7 +13,7 @@
 
 enum {
     CODED_BYTES = PIN_TEXT - 1, /* characters of an encoded pin or key */
-    MEMORY_DIGITS_MAX = 19      /* such a number has at most 64 bits */
+    MEMORY_DIGITS_MAX = 19      /* a number with this many digits fits into 64 bits */
 };
 
 static const char characters[] = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789"

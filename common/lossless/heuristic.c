@@ -14,14 +14,15 @@ enum {
     BURST_BYTES = 256 << 10,       /* acknowledged before a high rate of a slow link */
     FAST_RATE = 200 * 1000 * 1000, /* bytes a second; a faster link is never worth it */
     TUNNEL_RATE = 12500 * 1000,    /* bytes a second that a tunnel is assumed to carry */
-    TRY_BYTES = 1 << 20,           /* between two trials with unsuitable data */
-    SAMPLE_BYTES = 32 << 10,       /* encoded before the sums count */
-    COST_FACTOR = 3,               /* encoding, decoding, and a margin for other work */
+    /* Bytes between two trials of compression while the data compresses badly. */
+    TRY_BYTES = 1 << 20,
+    SAMPLE_BYTES = 32 << 10, /* encoded before the sums count */
+    COST_FACTOR = 3,         /* encoding, decoding, and a margin for other work */
     OUTLIER_FACTOR = 3,
     LONG_ROUND_TRIP_US = 2000,
     /* TCP's slow-start threshold until congestion control has found a limit. */
     NO_THRESHOLD = INT32_MAX,
-    CORES_NS = 200 * 1000 * 1000, /* between two readings of the cores' times */
+    CORES_NS = 200 * 1000 * 1000, /* time between two readings of the cores' times */
     ALLOWANCE_NS = 100 * 1000 * 1000
 };
 

@@ -45,7 +45,7 @@ struct allowance {
     uint64_t repaid_ns; /* the time at which the link will have repaid all compression so far */
     uint64_t read_ns;   /* the time at which `times` were read */
     struct core_times times;
-    bool has_idle_cores; /* between the last two readings */
+    bool has_idle_cores; /* cores were idle between the last two readings */
     double delay_share;  /* the thread's wait for a core, as a share of its running time */
 };
 

@@ -43,7 +43,8 @@ typedef struct gf_array {
     const uint64_t *shape; /* ndim dimensions; NULL with ndim 0: a scalar */
     size_t ndim;
     void *data;
-    const char *typestr; /* as in NumPy, such as "|b1" or "<u4"; at most 15 characters */
+    /* The type as NumPy writes it, such as "|b1" or "<u4"; at most 15 characters. */
+    const char *typestr;
     size_t item_bytes;
 } gf_array;
 

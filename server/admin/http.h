@@ -112,7 +112,7 @@ void job_write_node(struct text *out, const struct node *node, size_t id);
 
 enum {
     MISSING_SHOWN = 6,  /* missing workers that a summary names */
-    PIECE_BYTES = 16384 /* about the length of a piece of an answer */
+    PIECE_BYTES = 16384 /* approximate size of one piece of a long answer */
 };
 
 /* Writes the numbers of at most `most` workers for which `is` returns true, separated by commas. */

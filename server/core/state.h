@@ -324,7 +324,8 @@ struct part *parts_find(const struct core *core, const char *job, const char *na
 struct part *parts_need(const struct core *core, const char *job, const char *name,
                         struct reply *reply);
 
-/* Errors no longer tell that the server has deleted a part of the job: it is new, or deleted. */
+/* Forgets that the server has deleted parts of the job, so that errors no longer mention it. For a
+ * job that is created anew, or deleted. */
 void job_forget_losses(struct core *core, const char *job);
 
 void jobs_create(struct core *core, const struct event *event, struct reply *reply);

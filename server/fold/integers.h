@@ -14,7 +14,7 @@
 void sums_add_terms_i32(int64_t *sums, const struct terms *terms, uint64_t from, uint64_t end,
                         uint64_t first, unsigned n);
 
-/* Likewise for contributions of i32 and i64, to sums of 128 bits. */
+/* Adds contributions of i32 and i64 to sums of 128 bits. */
 void sums_add_terms(uint64_t *low, int64_t *high, const struct terms *terms, uint64_t from,
                     uint64_t end, uint64_t first, unsigned n);
 

@@ -595,7 +595,7 @@ void connection_farewell(struct connection *c)
     connection_set_dirty(c);
 }
 
-/* Has less than the least rate moved in the last period? */
+/* Has the connection moved fewer bytes in the last period than --min-rate demands? */
 static bool is_too_slow(struct pace *pace, bool active, uint64_t bytes, uint64_t now_ms,
                         uint64_t period_ms, uint64_t rate)
 {

@@ -108,7 +108,8 @@ struct connection {
     bool must_authenticate; /* the client must show who it is (handshake.h) */
     bool is_answered;       /* the client has entered handshakes.answered, and is silent since */
     bool is_admitted;       /* the connection counts in handshakes.admitted */
-    struct unauthenticated_place place; /* among the strangers; under the core's mutex */
+    /* The connection's place among the unauthenticated ones; under the core's mutex. */
+    struct unauthenticated_place place;
     uint64_t opened_ms;
     bool rejected; /* there are too many connections: the core gets no event from this one */
     bool known;    /* the core has the peer; false after EVENT_PEER_LOST */
@@ -148,7 +149,7 @@ struct connection {
     struct pace sending;
     /* Since when other requests wait for the memory of a reply; 0: none waits. */
     uint64_t overdue_ms;
-    struct pace silence;     /* since when nothing was sent; see heartbeat.c */
+    struct pace silence;     /* measures how long nothing was sent; see heartbeat.c */
     bool takes_heartbeats;   /* the client has asked for heartbeats */
     struct sharing *sharing; /* NULL on TCP */
 

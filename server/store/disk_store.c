@@ -474,7 +474,8 @@ static void renew_if_due(struct disk_store *w)
 /* Is a batch due, even if there is no new record? */
 static bool has_upkeep(const struct disk_store *w)
 {
-    const bool look_again = w->refused && (w->almost_full || w->can_shrink); /* for more room */
+    /* The disk may have more space now. */
+    const bool look_again = w->refused && (w->almost_full || w->can_shrink);
     return !w->writing && (w->renews || look_again);
 }
 

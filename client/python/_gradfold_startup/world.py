@@ -44,7 +44,7 @@ def remember_place(variables: dict[str, str]) -> None:
 
 
 def place() -> WorldPosition | None:
-    """Of the worker that this process is, or descends from. None without `gradfold run`."""
+    """Returns the place of this worker, or of its ancestor. None without `gradfold run`."""
     return WorldPosition(*json.loads(os.environ[_PLACE])) if _PLACE in os.environ else None
 
 

@@ -77,7 +77,7 @@ _FROM_SCRATCH = (
     "To set the checkpoint aside and start from scratch, use `gradfold run --fresh`, or a "
     "different job name"
 )
-_LOG_SECONDS = 60.0  # between two INFO lines about saves
+_LOG_SECONDS = 60.0  # least time between two INFO lines about saves
 
 _loop_count = 0  # number of checkpointed loops in this process
 _has_replanned_loop = False  # --resume has changed the number of steps of an earlier loop

@@ -25,7 +25,7 @@ _SAMPLE_ELEMENTS = 1024  # elements of each tensor that are compared
 
 @dataclass(frozen=True)
 class _StateTensor:
-    name: str  # such as "AdamW.exp_avg"
+    name: str  # name of the state, such as "AdamW.exp_avg"
     parameter: torch.Tensor | None  # the key under which the optimizer keeps the tensor
     tensor: torch.Tensor
 

@@ -23,9 +23,10 @@ logger = logging.getLogger("gradfold.hosts")
 RETRY_SECONDS = 3.0
 _SETUP_RETRY_SECONDS = 60.0
 _END_SECONDS = 60.0  # how long the remaining hosts get to finish after the first one has finished
-_SILENCE_SECONDS = 600.0  # after a host has given up, the silent ones may still be training
-_BAR_SECONDS = 5.0  # between two states of a progress bar
-_REPEAT_SECONDS = 60.0  # within which another host's equal line is left out
+# How long to wait for silent hosts after one has given up; they may still be training.
+_SILENCE_SECONDS = 600.0
+_BAR_SECONDS = 5.0  # time between two shown states of a progress bar
+_REPEAT_SECONDS = 60.0  # a line is left out if another host has printed it within this time
 _EARLIER_BYTES = 4000  # how much earlier output a command shows when it attaches
 _TIME = re.compile(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d ")
 _BAR = re.compile(r"\d+%\|.*\|")

@@ -20,7 +20,8 @@ logger = logging.getLogger("gradfold.hosts")
 
 Agents = dict[str, RemoteClient]
 
-_TUNNEL_PORTS = range(20_000, 30_000)  # below those that Linux hands out
+# Ports for tunnels, below those that Linux assigns automatically.
+_TUNNEL_PORTS = range(20_000, 30_000)
 _PORT_TRIES = 5
 
 

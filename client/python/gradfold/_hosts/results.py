@@ -29,7 +29,7 @@ from gradfold._util.files import fsync_path
 
 logger = logging.getLogger("gradfold.hosts")
 
-EARLY_SECONDS = 5.0  # between two early fetches, and for which a file must not have changed
+EARLY_SECONDS = 5.0  # time between two early fetches, and for which a file must not have changed
 _MAX_NAMES = 8  # most file names in one line of the log
 _SPARE_BYTES = 500 * 10**6  # free disk space that a large fetch must leave
 _CANCEL_SECONDS = 30.0  # ssh gives a silent connection up before that
@@ -117,7 +117,8 @@ def fetching_early(record: Record, first_host: Callable[[], str | None]) -> Iter
 
     A failure only postpones a file: the fetch at the end takes all that is missing.
     """
-    is_over, arrived = threading.Event(), dict[str, Entries]()  # by the id of a host's disk
+    # `arrived` has the fetched files by the id of a host's disk.
+    is_over, arrived = threading.Event(), dict[str, Entries]()
 
     def cancel_if_over(_: int) -> None:
         if is_over.is_set():

@@ -57,7 +57,8 @@ from gradfold.distributed import check_pytorch
 
 logger = logging.getLogger(__name__)
 
-_RECONNECT_SECONDS = 60.0  # between two lines about a dedicated server that does not answer
+# Time between two log lines about a dedicated server that does not answer.
+_RECONNECT_SECONDS = 60.0
 # Machines with one secret must meet even if their commands, and so their default names, differ.
 _UNNAMED_JOB = "training"
 SIGNALLED = "stopped by a signal"

@@ -84,7 +84,7 @@ class Meter:
         self._loop_steps: _Window | None = None
         self._optimizer_steps = _Window()
         self._optimizer_id = self._other_steps = 0
-        self._computed_seconds: float | None = None  # up to the last optimizer step
+        self._computed_seconds: float | None = None  # compute time up to the last optimizer step
         self._awaited: Awaited | None = None
         self._wait_time = 0.0  # when the wait for `_awaited` began
         self._is_saving = False
@@ -137,7 +137,7 @@ class Meter:
             self.publish()
 
     def on_optimizer_step(self, optimizer: object) -> None:
-        """Of several optimizers, only the steps of one count."""
+        """With several optimizers, only the steps of one are counted."""
         with self._lock:
             self._other_steps += 1
             is_replaced = not self._optimizer_id or self._other_steps > _IDLE_OPTIMIZER_STEPS

@@ -44,8 +44,9 @@ class Progress:
     metrics: dict[str, float] = field(default_factory=dict)  # the newest means of log()
     metrics_version: int = 0  # rises with each change of `metrics`
     waited_seconds: float = 0.0  # time spent waiting for a collective that has stalled; otherwise 0
-    waiting_for: str = ""  # such as "rank 2 on beta"
-    foreign_backend: str = ""  # such as "nccl", if the script waits where gradfold cannot measure
+    waiting_for: str = ""  # whom the rank waits for, such as "rank 2 on beta"
+    # The backend, such as "nccl", if the script waits where gradfold cannot measure.
+    foreign_backend: str = ""
 
 
 def of_machine(ranks: Mapping[int, Progress]) -> Progress:

@@ -36,7 +36,7 @@ from gradfold.distributed._watchdog import CALL_SECONDS, Failure
 logger = logging.getLogger(__name__)
 
 _TICK_SECONDS = 0.5
-_SLOW_TICKS = 4  # between two reads of the keys, after as many reads in a row
+_SLOW_TICKS = 4  # ticks between two reads of the keys, after as many reads in a row
 _MODELS = 8  # a vote describes so many of the newest DDP models that span all ranks
 
 _model_numbers = itertools.count()

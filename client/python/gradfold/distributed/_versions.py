@@ -36,7 +36,7 @@ _ROW_BYTES = 512
 
 class Installed(NamedTuple):
     version: str
-    owner: str  # such as "rank 1 on alpha"
+    owner: str  # who has this version, such as "rank 1 on alpha"
 
 
 _installed: dict[str, list[Installed]] = {}  # for each library, one entry for each rank that has it

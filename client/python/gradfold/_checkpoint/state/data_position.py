@@ -25,7 +25,7 @@ from gradfold._util.log import once_per_machine
 logger = logging.getLogger(__name__)
 logger.addFilter(once_per_machine)
 
-_PROGRESS_SECONDS = 10.0  # between two lines about skipped batches
+_PROGRESS_SECONDS = 10.0  # time between two log lines about skipped batches
 _REFILL_BATCHES = 1000  # up to this position, a shuffle buffer is rebuilt by reading again
 
 

@@ -51,7 +51,7 @@ from gradfold._util.log import once_per_machine
 logger = logging.getLogger(__name__)
 logger.addFilter(once_per_machine)
 
-_PROGRESS_SECONDS = 15.0  # between two lines about a long transfer
+_PROGRESS_SECONDS = 15.0  # time between two log lines about a long transfer
 
 Chunks = Iterator[tuple[Chunk[str], Bytes]]
 

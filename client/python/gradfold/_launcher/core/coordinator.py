@@ -20,7 +20,7 @@ from gradfold._launcher.core.events import Server
 from gradfold._launcher.core.records import Command, Machine, View
 from gradfold._monitoring.history import Cause, CauseKind
 
-HEARTBEAT_SECONDS = 1.0  # between two announcements
+HEARTBEAT_SECONDS = 1.0  # time between two announcements
 _SETTLE_SECONDS = 3.0  # announcements reach the servers at different times
 
 

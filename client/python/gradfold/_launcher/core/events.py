@@ -36,7 +36,7 @@ class Usage(NamedTuple):
 
     cpu_seconds: float
     moved_bytes: int
-    is_stopped: bool  # one of the processes
+    is_stopped: bool  # at least one of the processes is stopped
 
 
 # -- Events: the launcher's own process -----------------------------------------------------------

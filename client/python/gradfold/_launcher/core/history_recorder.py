@@ -17,8 +17,9 @@ from gradfold._monitoring.progress import Progress
 from gradfold._util.formatting import duration
 
 STEP_CURVE = "seconds a step"  # no logged name has spaces
-_POINT_SECONDS = 1.0  # between two points of that curve
-_SAVE_SECONDS = 10.0  # between two files, unless an interruption or a checkpoint file has changed
+_POINT_SECONDS = 1.0  # least time between two points of a curve
+# Time between two writes of the history, unless an interruption or a checkpoint file has changed.
+_SAVE_SECONDS = 10.0
 
 
 def lost_contact(observer: str, hosts: list[str]) -> Cause:

@@ -30,7 +30,8 @@ class Workers:
     _starts: collections.Counter[tuple[str, str]] = field(default_factory=collections.Counter)
     # Number of loops that each rank has begun.
     _loops: collections.Counter[str] = field(default_factory=collections.Counter)
-    _last_stall: tuple[str, float] = ("", 0.0)  # for whom a rank has waited, and when
+    # The rank that a collective has last waited for, and when.
+    _last_stall: tuple[str, float] = ("", 0.0)
 
     def on_progress(self, local_rank: int, progress: Progress, now: float) -> None:
         self.progress[local_rank] = progress

@@ -15,7 +15,7 @@ from gradfold._util import env
 logger = logging.getLogger(__name__)
 
 TIMEOUT_SECONDS = 10.0
-PROBE_SECONDS = 10.0  # between two probes with large packets
+PROBE_SECONDS = 10.0  # time between two probes with large packets
 _PROBE_BYTES = 2000  # more than an Ethernet frame
 _RETRY_SECONDS = 0.5
 _CONNECT_SECONDS = 5.0

@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 
 _START_SECONDS = 30.0
 _RETRY_SECONDS = 0.5
-PROBE_SECONDS = 5.0  # between two pings, and the timeout of each
+PROBE_SECONDS = 5.0  # time between two pings, and the timeout of each
 _SILENT_PROBES = 9
 _MAX_SOCKET_PATH = 107
 _ANY_LOCAL_PORT = f"{addresses.LOOPBACK}:0"

@@ -37,9 +37,9 @@ ATTEMPT = "run/now/attempt"
 LEASES = "run/now/lease/"
 _NOW = "run/now/"
 _RENEWAL_SECONDS = LEASE_SECONDS / 5
-_PAUSE_SECONDS = 0.02  # between two requests of a thread
+_PAUSE_SECONDS = 0.02  # pause between two requests of a thread
 _DEPARTURE_SECONDS = 1.0  # the timeout of each request after Disconnect
-_STRANGER_SECONDS = 1.0  # between two handshakes with a server that has a different secret
+_STRANGER_SECONDS = 1.0  # pause between two handshakes with a server that has a different secret
 _NO_ANSWER = (
     errors.DeadlineExceeded,
     errors.Unavailable,

@@ -12,7 +12,7 @@ import statistics
 from collections.abc import Sequence
 
 NOISE = 1.5  # rates that differ by a smaller factor count as equal
-MIN_RATE = 1e6  # below, too few replies arrive during a measurement
+MIN_RATE = 1e6  # below this rate, too few replies arrive during a measurement
 MAX_RATE = 2e9  # above, a measurement shows the speed of the CPU
 
 

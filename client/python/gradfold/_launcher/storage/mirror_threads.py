@@ -43,8 +43,8 @@ _HOLD_SECONDS = 2.0  # how long ranks wait at an optimizer step for the other lo
 _MANY_TIMEOUTS = 5  # this many timeouts in a row of the wait for local ranks are unusual
 _REQUEST_SECONDS = 0.001  # time that a worker needs to ask its launcher
 _RETRY_SECONDS = 10.0  # the least time from a second failed copy to the next try
-_REPORT_SECONDS = 15.0  # between two lines about a long copy
-_LOG_SECONDS = 60.0  # between two lines about manifests of --mirror
+_REPORT_SECONDS = 15.0  # time between two log lines about a long copy
+_LOG_SECONDS = 60.0  # time between two log lines about manifests of --mirror
 _IMPORT_SECONDS = 10.0  # a script that saves without PyTorch gets a warning after this time
 # A script with PyTorch that makes no optimizer step gets a warning after this time.
 _FIRST_STEP_SECONDS = 300.0

@@ -64,7 +64,7 @@ _IDLE_BYTES = 30_000  # a process that writes at most this much to its log durin
 _HAS_HASH_SEED = os.environ.get("PYTHONHASHSEED", "").isdecimal()  # the user's
 _CONNECT_SECONDS = 5.0  # timeout of one attempt to connect
 _POLL_SECONDS = 0.05  # a signal that another thread gets does not wake the main thread
-_REPETITION_SECONDS = 0.5  # within which two SIGINTs count as one
+_REPETITION_SECONDS = 0.5  # two SIGINTs within this time are treated as one
 _MONITOR_SECONDS = 0.1  # torchrun hears of a stop only when it checks its workers
 _log_numbers = itertools.count()
 
