@@ -203,7 +203,8 @@ static enum code make_token(const struct command_line *line, const char *from, c
     gmtime_r(&end, &parts);
     strftime(until, sizeof until, "%Y-%m-%dT%H:%MZ", &parts);
     snprintf(memory, sizeof memory, "%" PRIu64, command_line_number(line, "memory"));
-    add_rule(rules, "job", command_line_text(line, "job")); /* `memory` is for these jobs */
+    add_rule(rules, "job",
+             command_line_text(line, "job")); /* the limit of memory applies to these jobs */
     add_rule(rules, "memory", command_line_text(line, "memory") != NULL ? memory : NULL);
     add_rule(rules, "role", role);
     add_rule(rules, "worker", workers);

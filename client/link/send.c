@@ -165,7 +165,8 @@ void link_send_end(struct link *link, const struct link_io *io)
     if (link->silent_ms == 0 && link->server.heartbeat_ms != 0)
         link->silent_ms = clock_now_ms();
     if (link->state == LINK_GREETING && n > 0) {
-        if (link->greeting->sent_bytes == 0) /* maybe no thread has used the handle for long */
+        /* The timeout begins with the first byte, because the handle may have been idle. */
+        if (link->greeting->sent_bytes == 0)
             link->timer_ms = clock_now_ms() + link->greeting_ms;
         n = send_count(link, link->greeting, n);
     }

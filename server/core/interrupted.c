@@ -128,7 +128,7 @@ void interrupted_continue(struct core *core, struct update *update, const struct
     intake_grant(core, update, event->peer);
 }
 
-/* -- The end -- */
+/* -- Discarding interrupted pushes -- */
 
 bool interrupted_end_first(struct core *core, const struct part *part)
 {

@@ -126,8 +126,9 @@ static enum code compare_node(const struct node *n, const struct node_spec *s, s
                          n->requires_grad ? "true" : "false");
     if (n->expected != s->expected)
         return error_set(error, CODE_ALREADY_EXISTS,
-                         "%s: node %zu: expected is %" PRIu32 ", not %" PRIu32, exists, i,
-                         n->expected, s->expected);
+                         "%s: node %zu: the number of expected contributions is %" PRIu32
+                         ", not %" PRIu32,
+                         exists, i, n->expected, s->expected);
     if (n->auxiliary != s->auxiliary)
         return error_set(error, CODE_ALREADY_EXISTS, "%s: node %zu: auxiliary is %s", exists, i,
                          n->auxiliary ? "true" : "false");

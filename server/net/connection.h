@@ -48,7 +48,7 @@ struct net {
     uv_idle_t idle; /* active while `again` has connections: then polling does not wait */
     uv_timer_t sweep;
     struct list passing;     /* struct connection.passing: see sender_passes() */
-    uv_timer_t soon;         /* active while `passing` has connections */
+    uv_timer_t soon;         /* retries the connections that wait to send a descriptor */
     unsigned handles;        /* how many of wakeup, prepare, idle, sweep and soon are open */
     struct incoming request; /* the short request that is being handled */
     struct long_headers long_headers;

@@ -211,3 +211,37 @@ def test_a_number_is_rounded_as_by_a_cast_in_the_default_mode(dtype):
         with np.errstate(over="ignore"):
             cast = np.asarray(number, dtypes.NUMPY[dtype])
         assert arrays.nearest(number, dtype).tobytes() == cast.tobytes(), number
+
+
+class Attributes(dict):
+    def __init__(self, *arguments, **items):
+        super().__init__(*arguments, **items)
+        self.__dict__ = self
+
+
+class Immutable(dict):
+    __setitem__ = clear = None
+
+
+class Titled(collections.OrderedDict):
+    def __init__(self, title, **items):
+        super().__init__(**items)
+
+
+@pytest.mark.parametrize("make", [Attributes, Immutable, functools.partial(Titled, "title")])
+def test_a_subclass_of_dict_comes_back_with_the_sums_alone(client, name, make):
+    job = client.create_job(name, make(a=np.zeros(2)), 1)
+    client.push(job, 0, 0, 0, make(a=np.full(2, 7.0)), final=True)
+    sums = client.pull(job, 0).arrays
+    assert sums["a"].tolist() == getattr(sums, "a", sums["a"]).tolist() == [7, 7]
+
+
+def test_tensors_serve_as_into_and_a_bfloat16_without_a_push_is_a_tensor(client, name):
+    torch = pytest.importorskip("torch")
+    job = client.create_job(name, [Node("a", [2], "bf16"), Node("b", [2], "bf16")], 1)
+    client.push(job, 0, 0, 0, {"a": torch.ones(2, dtype=torch.bfloat16)}, final=True)
+    sums = client.pull(job, 0).arrays
+    assert sums["b"].dtype == torch.bfloat16
+    client.push(job, 1, 0, 0, {"b": sums["a"] * 3}, final=True)
+    client.pull(job, 1, into=sums)
+    assert (sums["a"].tolist(), sums["b"].tolist()) == ([0, 0], [3, 3])

@@ -612,8 +612,9 @@ class Client:
         Args:
             job: The name of the job, a `Job`, or a `Part`.
             round: None selects the newest closed round, or round 0 if no round is closed yet.
-            into: A tree of NumPy arrays for the sums, such as {name or id of a node: array}. They
-                must be C-contiguous and have the dtype and size of their nodes. Or a list of names
+            into: A tree of NumPy arrays, or of PyTorch's tensors on the CPU, for the sums, such as
+                {name or id of a node: array}. They must be C-contiguous and have the dtype and
+                size of their nodes. Or a list of names
                 and ids, for a dict of new arrays. Or None for new arrays of all nodes: in the
                 structure that `create_job()` got, or else by their names. A new array has the
                 type that this client has last pushed to its node, or has given to `create_job()`.

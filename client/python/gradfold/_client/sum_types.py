@@ -42,9 +42,14 @@ class SumTypes:
         """Takes the libraries of a push or of `create_job()`, and all nodes of the part."""
         if libraries is self._latest:  # each round usually pushes the same types
             return
+        known = {**self.libraries, **libraries}
+        # A program must not take the bits of a bfloat16 that it has not pushed for integers.
+        bfloat16_ids = [node_id for node_id, node in enumerate(nodes) if node.dtype == "bf16"]
+        if with_type := [node_id for node_id in bfloat16_ids if node_id in known]:
+            known = dict.fromkeys(bfloat16_ids, known[with_type[0]]) | known
         self.libraries = {
             node_id: library
-            for node_id, library in {**self.libraries, **libraries}.items()
+            for node_id, library in known.items()
             if node_id < len(nodes) and (library != "numpy" or nodes[node_id].dtype == "bf16")
         }
         self._latest = libraries

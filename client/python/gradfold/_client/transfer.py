@@ -23,7 +23,7 @@ from gradfold._client.dtypes import NUMPY, QUANTIZED
 from gradfold._client.ffi import CODES, ROUND_STATES, CData, Struct, address_of, ffi, lib, to_str
 from gradfold._client.guard import Guard, Owned
 from gradfold._client.job import Job, Node
-from gradfold._client.leaves import LeafType, any_to_numpy
+from gradfold._client.leaves import LeafType, any_to_numpy, is_instance
 from gradfold._client.quantization import Quantized
 from gradfold._client.sum_types import Libraries
 from gradfold._client.trees import Structure, Tree
@@ -252,6 +252,13 @@ def _contribution(leaf: Any, node: Node) -> tuple[Array, LeafType]:
     return np.asarray(array, order="C"), leaf_type
 
 
+def _memory_of_target(leaf: Any) -> Any:
+    """Returns an array that shares the memory of a tensor on the CPU, or else the leaf."""
+    if type(leaf) is not np.ndarray and is_instance(leaf, "torch", "Tensor") and leaf.is_cpu:
+        return any_to_numpy(leaf)[0]
+    return leaf
+
+
 def _with_addresses(entries: CData, memories: Iterable[Any]) -> CData:
     """Copies an array of gf_tensor or gf_gradient, and lets its entries point to the memories."""
     copy = ffi.new(ffi.typeof(entries), len(entries))
@@ -389,9 +396,10 @@ class Pull:
         elif targets is None:
             self._sums, self._entries = layout.new_sums()
         else:
-            layout.check_targets(targets)
+            memories = list(map(_memory_of_target, targets))
+            layout.check_targets(memories)
             self._sums, self._libraries = targets, {}
-            self._entries = _with_addresses(layout.gradients, map(arrays.memory_of, targets))
+            self._entries = _with_addresses(layout.gradients, map(arrays.memory_of, memories))
         self.arguments = Struct(
             "gf_pull_args",
             size=ffi.sizeof("gf_pull_args"),

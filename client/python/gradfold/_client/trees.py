@@ -5,11 +5,11 @@ else a leaf. None is a tree without leaves. `open_container()` is the only funct
 containers. This module imports no framework.
 """
 
-import copy
+import collections
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -54,26 +54,17 @@ class _SequenceBuilder:
 
 
 @dataclass(frozen=True)
-class _DictSubclassBuilder:
-    container_type: Any
-    empty: dict[Any, Tree] = field(compare=False)  # has attributes such as a defaultdict's factory
-
-    def __call__(self, children: dict[Any, Tree]) -> Tree:
-        new = copy.copy(self.empty)
-        for key, child in children.items():
-            new[key] = child
-        return new
-
-
-@dataclass(frozen=True)
 class _MappingBuilder:
     container_type: Any
+    arguments: tuple[Any, ...] = ()  # come before the children, as the factory of a defaultdict
 
     def __call__(self, children: dict[Any, Tree]) -> Tree:
+        """Returns a plain dict if the constructor does not take a dict of the children."""
         try:
-            return self.container_type(children)
-        except TypeError:  # the constructor takes no dict
+            mapping = self.container_type(*self.arguments, children)
+        except TypeError:
             return children
+        return mapping if mapping.keys() == children.keys() else children
 
 
 @dataclass(frozen=True)
@@ -112,9 +103,8 @@ def open_container(tree: Tree) -> Container | None:
     if tree is None or is_array(tree):
         return None
     if isinstance(tree, dict):
-        empty = copy.copy(tree)
-        empty.clear()
-        return Container("dict", dict(tree), _DictSubclassBuilder(type(tree), empty))
+        arguments = (tree.default_factory,) if isinstance(tree, collections.defaultdict) else ()
+        return Container("dict", dict(tree), _MappingBuilder(type(tree), arguments))
     if isinstance(tree, tuple) and hasattr(tree, "_fields"):
         return Container("other", dict(zip(tree._fields, tree)), _SequenceBuilder(type(tree)))
     if container := _open_pytree(tree):
