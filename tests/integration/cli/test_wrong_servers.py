@@ -45,6 +45,7 @@ class Worker(socketserver.StreamRequestHandler):
                 answer.hello = wire.new(
                     "HelloResult",
                     protocol=1,
+                    server_id=1,
                     server_version=EVIL,
                     max_header_bytes=1 << 20,
                     max_body_bytes=1 << 20,
