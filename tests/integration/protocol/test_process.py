@@ -341,7 +341,7 @@ class Listeners(unittest.TestCase):
             r"push offered peer=(\S+) id=3 job=job worker=1 sequence=8 final=1 bytes=8\n"
             r".*staging granted peer=\1\n.*body received peer=\1\n"
             r".*push accepted peer=\1 id=3 job=job round=0\n"
-            r".*fold started job=job round=0\n.*round closed job=job round=0 "
+            r".*fold task started job=job round=0\n.*round closed job=job round=0 "
             r".*push is a duplicate peer=\1 id=5 "
         )
         logs = {}
