@@ -32,19 +32,40 @@ groups:
           description: "Some workers have finished the open round, others have not. The round was opened {{ $value }} s ago. `gradfoldctl status {{ $labels.exported_job }}` lists the missing workers."
 
       - alert: GradfoldWorkersGone
-        expr: gradfoldd_job_silent_seconds > 300 and gradfoldd_job_final_workers == 0
+        expr: >-
+          gradfoldd_job_silent_seconds > 300
+          and gradfoldd_job_final_workers == 0
+          unless gradfoldd_job_live_workers > 0
         labels:
           severity: page
         annotations:
           summary: "job {{ $labels.exported_job }} has no workers any more"
           description: "The job has not ended, and no worker has pushed for {{ $value }} s. Start the workers again, or delete the job: `gradfoldctl delete {{ $labels.exported_job }}`."
 
+      - alert: GradfoldStepStuck
+        expr: gradfoldd_job_silent_seconds > 300 and gradfoldd_job_live_workers > 0
+        for: 1m
+        labels:
+          severity: page
+        annotations:
+          summary: "elastic job {{ $labels.exported_job }} makes no progress"
+          description: "Workers are connected, but the step has made no progress for {{ $value }} s. `gradfoldctl status {{ $labels.exported_job }}` shows what each worker does, and the last refusal."
+
+      - alert: GradfoldMicrobatchKillsWorkers
+        expr: gradfoldd_job_microbatch_deaths >= 3
+        labels:
+          severity: page
+        annotations:
+          summary: "workers of elastic job {{ $labels.exported_job }} keep dying in one micro-batch"
+          description: "{{ $value }} workers were lost in the same micro-batch, so its data may be the cause. `gradfoldctl status {{ $labels.exported_job }}` names the step and the micro-batch."
+
       - alert: GradfoldRefusesWorkers
         # increase() misses the refusals of a new job before its first scrape.
         expr: >-
-          increase(gradfoldd_job_refusals_total[5m]) > 0
+          (increase(gradfoldd_job_refusals_total[5m]) > 0
           or (gradfoldd_job_refusals_total > 0 unless gradfoldd_job_refusals_total offset 5m)
-          and on (instance) up offset 5m == 1
+          and on (instance) up offset 5m == 1)
+          unless ignoring (code) gradfoldd_job_finished == 1
         labels:
           severity: ticket
         annotations:
@@ -120,7 +141,7 @@ groups:
           description: "This is a bug in gradfoldd. Save the log, restart the server, and report the bug."
 
       - alert: GradfoldStateFull
-        expr: gradfoldd_state_free_bytes < 0.1 * gradfoldd_state_size_bytes
+        expr: gradfoldd_state_free_bytes < 0.1 * gradfoldd_state_size_bytes or gradfoldd_state_full == 1
         for: 1m
         labels:
           severity: ticket

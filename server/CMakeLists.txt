@@ -1,6 +1,6 @@
 add_compile_definitions(GRADFOLD_VERSION="${PROJECT_VERSION}")
 
-foreach(layer memory unauthenticated fold core log options store wire net admin)
+foreach(layer memory unauthenticated core log options store wire net admin)
     add_subdirectory(${layer})
 endforeach()
 

@@ -11,7 +11,10 @@ static const char *const request_names[] = {[EVENT_CREATE_JOB] = "create_job",
                                             [EVENT_PULL] = "pull",
                                             [EVENT_CLOSE_ROUND] = "close_round",
                                             [EVENT_PUT] = "put",
-                                            [EVENT_READ] = "read"};
+                                            [EVENT_READ] = "read",
+                                            [EVENT_CLAIM] = "claim",
+                                            [EVENT_SAVE] = "save",
+                                            [EVENT_LOAD] = "load"};
 
 void logging_start(const struct server *s)
 {
@@ -58,8 +61,12 @@ void logging_state(const struct server *s, const struct store_summary *summary, 
 /* Timeouts are normal for clients that poll, and so are missing parts for workers that all delete
  * them. UNAVAILABLE means that the state directory is full: clients repeat the request and show no
  * error, so the log must warn. */
-static enum log_level refusal_level(const struct server *s, enum code code)
+static enum log_level refusal_level(const struct server *s, const struct reply *reply)
 {
+    const enum code code = reply->error.code;
+    const bool is_second = code == CODE_ALREADY_EXISTS || code == CODE_STALE_ROUND;
+    if (is_second && reply->request == EVENT_PUSH && reply->part != NULL && reply->part->elastic)
+        return LOG_LEVEL_DEBUG; /* another worker has done the same work */
     if (code == CODE_INTERNAL)
         return LOG_LEVEL_ERROR;
     if (code == CODE_UNAVAILABLE && !s->stopping)
@@ -70,7 +77,7 @@ static enum log_level refusal_level(const struct server *s, enum code code)
 
 static void logging_refusal(struct server *s, const struct reply *reply)
 {
-    enum log_level level = refusal_level(s, reply->error.code);
+    enum log_level level = refusal_level(s, reply);
     if (!log_takes(s->log, level))
         return;
     log_at(s->log, level, LOG_GROUP_CORE, "request refused",

@@ -182,6 +182,7 @@ void server_numbers(void *server, struct admin_numbers *numbers)
         numbers->unauthenticated += counter_get(&c->unauthenticated);
         numbers->permission_denied += counter_get(&c->permission_denied);
     }
+    numbers->state_full = numbers->now_ms < atomic_load(&s->store_full_until_ms);
     if (s->store)
         store_space(s->store, &numbers->state_free_bytes, &numbers->state_size_bytes);
 }

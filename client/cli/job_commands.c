@@ -129,6 +129,15 @@ static json_t *rounds_json(const gf_job *job)
     return rounds;
 }
 
+static void print_elastic_rules(const gf_job *job)
+{
+    printf("job %s: elastic, %" PRIu32 " micro-batch%s in a step, keeps the means of %" PRIu32
+           " step%s\n",
+           gf_job_name(job), gf_job_world_size(job), gf_job_world_size(job) == 1 ? "" : "es",
+           gf_job_retain_rounds(job), text_plural(gf_job_retain_rounds(job)));
+    printf("`gradfoldctl status %s` shows the progress and the workers\n", gf_job_name(job));
+}
+
 static void print_rules(const gf_job *job)
 {
     printf("job %s: %" PRIu32 " worker%s, %s, %s, %s NaN and infinity, keeps %" PRIu32
@@ -146,7 +155,7 @@ static void print_rules(const gf_job *job)
                gf_job_quorum(job) == 1 ? " is" : "s are");
 }
 
-static void print_nodes(const gf_job *job)
+static void print_nodes(const gf_job *job, bool is_elastic)
 {
     int width = (int)strlen("NAME");
     gf_node node;
@@ -155,7 +164,7 @@ static void print_nodes(const gf_job *job)
     printf("\n%6s  %-*s  %-8s  %-22s  %s\n", "NODE", width, "NAME", "DTYPE", "SUM IS READY",
            "SHAPE");
     for (uint64_t id = 0; gf_job_node(job, id, &node); id++) {
-        struct short_text ready = {"at the end of a round"};
+        struct short_text ready = text_printf("at the end of a %s", is_elastic ? "step" : "round");
         if (!node.requires_grad)
             ready = text_printf("never (frozen)");
         else if (node.expected > 0)
@@ -169,16 +178,28 @@ static void print_nodes(const gf_job *job)
     }
 }
 
-static void print_rounds(const gf_job *job)
+static void print_rounds(const gf_job *job, bool is_elastic)
 {
     gf_round round;
-    printf("\n%8s  %-8s  %13s  %8s  %10s  %s\n", "ROUND", "STATE", "FINAL WORKERS", "PUSHES",
-           "BYTES", "AGE");
+    printf("\n%8s  %-8s  %13s  %8s  %10s  %s\n", is_elastic ? "STEP" : "ROUND", "STATE",
+           is_elastic ? "MICRO-BATCHES" : "FINAL WORKERS", "PUSHES", "BYTES", "AGE");
     for (size_t i = 0; gf_job_round(job, i, &round); i++)
         printf("%8" PRIu64 "  %-8s  %13s  %8" PRIu64 "  %10s  %s\n", round.round,
                text_round_state(round.state),
                text_printf("%zu/%" PRIu32, round.n_final_workers, gf_job_world_size(job)).text,
                round.pushes, text_bytes(round.bytes).text, text_ms(round.age_ms).text);
+}
+
+/* The protocol gives each elastic job a part of this name: see docs/reference/protocol.md. */
+static bool has_checkpoint_part(gf_client *client, const gf_job *job)
+{
+    const gf_part part = {.name = "checkpoint"};
+    gf_job *described = NULL;
+    gf_error error;
+    const gf_code code =
+        gf_job_describe(client, gf_job_name(job), &part, GF_DEFAULT_TIMEOUT, &described, &error);
+    gf_job_free(described);
+    return code == GF_OK;
 }
 
 enum exit_status describe_command(const struct command_line *line)
@@ -193,9 +214,13 @@ enum exit_status describe_command(const struct command_line *line)
             print_json(json_pack("{s:o, s:o}", "spec", spec_json(job), "rounds", rounds_json(job)),
                        JSON_COMPACT);
     } else if (status == STATUS_DONE) {
-        print_rules(job);
-        print_nodes(job);
-        print_rounds(job);
+        const bool is_elastic = has_checkpoint_part(client, job);
+        if (is_elastic)
+            print_elastic_rules(job);
+        else
+            print_rules(job);
+        print_nodes(job, is_elastic);
+        print_rounds(job, is_elastic);
     }
     gf_job_free(job);
     gf_close(client);

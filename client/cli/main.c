@@ -46,7 +46,7 @@ static const struct command commands[] = {
      RUN(ping)},
     {"status", "show the state of runs, servers and jobs", "[JOB]", NULL, 1,
      "Shows the progress of each `gradfold run` of a server, and of each elastic job\n"
-     "the step, the loss and the workers with their shares. For other jobs, shows\n"
+     "the step, the loss, the live workers and any problem. For other jobs, shows\n"
      "which workers are missing, and with JOB all rounds. Unless you name a server,\n"
      "`gradfold status` also shows the runs of this machine, which need no server.",
      RUN(status)},

@@ -2,8 +2,12 @@
 
 #include <errno.h>
 #include <inttypes.h>
+#include <limits.h>
 #include <stdarg.h>
+#include <stdlib.h>
 #include <string.h>
+
+#include "base/utf8.h"
 
 /* One process runs one command. */
 static const char *current_command = NULL;
@@ -92,6 +96,36 @@ enum exit_status print_json(json_t *value, size_t layout)
     return STATUS_DONE;
 }
 
+void print_clean(FILE *out, const char *before, const char *text)
+{
+    char *clean = strdup(text != NULL ? text : "");
+    if (clean != NULL) {
+        utf8_clean(clean);
+        fprintf(out, "%s%s", clean[0] != '\0' ? before : "", clean);
+    }
+    free(clean);
+}
+
+void print_ranges(FILE *out, const json_t *list)
+{
+    size_t n = json_array_size(list);
+    int length = n == 0 ? fprintf(out, "-") : 0;
+    for (size_t i = 0; i < n; i++) {
+        long long first = json_integer_value(json_array_get(list, i));
+        long long last = first;
+        while (i + 1 < n && last < LLONG_MAX &&
+               json_integer_value(json_array_get(list, i + 1)) == last + 1)
+            last = json_integer_value(json_array_get(list, ++i));
+        if (length > 20) {
+            fprintf(out, ",...");
+            break;
+        }
+        length += fprintf(out, "%s%lld", length > 0 ? "," : "", first);
+        if (last > first)
+            length += fprintf(out, "-%lld", last);
+    }
+}
+
 enum exit_status print_finish(enum exit_status status)
 {
     if (fflush(stdout) == 0 && !ferror(stdout))
@@ -118,6 +152,19 @@ struct short_text text_bytes(uint64_t bytes)
     for (; value >= 1024 && unit < 6; unit++)
         value /= 1024;
     return text_printf(unit == 0 || value >= 100 ? "%.0f %s" : "%.1f %s", value, units[unit]);
+}
+
+struct short_text text_count(uint64_t count)
+{
+    const struct short_text digits = text_printf("%" PRIu64, count);
+    struct short_text grouped = {""};
+    char *to = grouped.text;
+    for (size_t i = 0, n = strlen(digits.text); i < n; i++) {
+        if (i > 0 && (n - i) % 3 == 0)
+            *to++ = ',';
+        *to++ = digits.text[i];
+    }
+    return grouped;
 }
 
 struct short_text text_ms(uint64_t ms)
@@ -158,4 +205,9 @@ const char *member_text(const json_t *object, const char *key)
 {
     const char *text = json_string_value(json_object_get(object, key));
     return text == NULL ? "?" : text;
+}
+
+struct short_text member_ms(const json_t *object, const char *key)
+{
+    return text_ms((uint64_t)member_integer(object, key));
 }

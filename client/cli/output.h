@@ -46,6 +46,13 @@ enum exit_status print_no_memory(void);
  * JSON_INDENT(). */
 enum exit_status print_json(json_t *value, size_t layout);
 
+/* Prints a text that a worker has chosen, without characters that control the terminal. `before` is
+ * printed first, unless the text is empty or NULL. */
+void print_clean(FILE *out, const char *before, const char *text);
+
+/* Prints a list of ascending numbers as "0-3,7". "..." replaces what does not fit. */
+void print_ranges(FILE *out, const json_t *list);
+
 /* Returns `status`, or STATUS_FILE if standard output failed. Call it last. */
 enum exit_status print_finish(enum exit_status status);
 
@@ -55,6 +62,7 @@ struct short_text {
 };
 
 struct short_text text_bytes(uint64_t bytes); /* "917 B", "1.5 MiB" */
+struct short_text text_count(uint64_t count); /* "1,000" */
 struct short_text text_ms(uint64_t ms);       /* "870 ms", "12.3 s", "3 min 10 s", "3 d 4 h" */
 __attribute__((format(printf, 1, 2))) struct short_text text_printf(const char *format, ...);
 
@@ -68,3 +76,4 @@ const char *text_round_state(gf_round_state state);
 long long member_integer(const json_t *object, const char *key);
 double member_number(const json_t *object, const char *key);
 const char *member_text(const json_t *object, const char *key);
+struct short_text member_ms(const json_t *object, const char *key); /* as text_ms() */

@@ -1,7 +1,6 @@
 /* gradfoldctl status prints the state of the servers and their jobs once. gradfoldctl top prints it
  * again and again, with rates. */
 #include <inttypes.h>
-#include <limits.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/ioctl.h>
@@ -9,7 +8,7 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "base/utf8.h"
+#include "elastic_status.h"
 #include "interrupt.h"
 #include "snapshot.h"
 
@@ -21,11 +20,6 @@ enum {
 };
 
 /* -- Tables -- */
-
-static struct short_text member_ms(const json_t *object, const char *key)
-{
-    return text_ms((uint64_t)member_integer(object, key));
-}
 
 static uint64_t refused_requests(const json_t *server)
 {
@@ -73,60 +67,30 @@ static void print_servers(FILE *out, const struct snapshot *s)
             text_bytes((uint64_t)snapshot_metric(s, "memory_limit_bytes")).text);
 }
 
-/* Prints workers as "0-3,7"; "..." replaces what does not fit. */
-static void print_workers(FILE *out, const json_t *list)
-{
-    size_t n = json_array_size(list);
-    int length = n == 0 ? fprintf(out, "-") : 0;
-    for (size_t i = 0; i < n; i++) {
-        long long first = json_integer_value(json_array_get(list, i));
-        long long last = first;
-        while (i + 1 < n && last < LLONG_MAX &&
-               json_integer_value(json_array_get(list, i + 1)) == last + 1)
-            last = json_integer_value(json_array_get(list, ++i));
-        if (length > 20) {
-            fprintf(out, ",...");
-            break;
-        }
-        length += fprintf(out, "%s%lld", length > 0 ? "," : "", first);
-        if (last > first)
-            length += fprintf(out, "-%lld", last);
-    }
-}
-
 static void print_missing(FILE *out, const json_t *round)
 {
     const json_t *unfinished = json_object_get(round, "unfinished_workers");
-    print_workers(out, json_object_get(round, "missing_workers"));
+    print_ranges(out, json_object_get(round, "missing_workers"));
     if (json_array_size(unfinished) > 0) {
         fprintf(out, "  (workers that began to push: ");
-        print_workers(out, unfinished);
+        print_ranges(out, unfinished);
         fputc(')', out);
     }
     fputc('\n', out);
-}
-
-static bool is_elastic_job(const json_t *job)
-{
-    return json_is_true(json_object_get(job, "elastic"));
 }
 
 /* Prints the state of a job. If the open round has pushes, prints which workers it waits for. */
 static void print_state(FILE *out, const json_t *job, const json_t *open)
 {
     const char *state = member_text(job, "state");
-    if (is_elastic_job(job))
-        fprintf(out, "elastic, step %lld, ", member_integer(open, "round"));
-    if (json_is_number(json_object_get(job, "loss")))
-        fprintf(out, "loss %.5g, ", member_number(job, "loss"));
     if (strcmp(state, "finished") == 0)
         fprintf(out, "finished %s ago\n", member_ms(job, "state_ms").text);
     else if (strcmp(state, "idle") == 0)
         fprintf(out, "no push yet\n");
-    else if (is_elastic_job(job) && strcmp(state, "waiting") == 0)
-        fprintf(out, "no push for %s\n", member_ms(job, "state_ms").text);
-    else if (is_elastic_job(job) || member_integer(open, "pushes") == 0) /* all workers compute */
-        fprintf(out, "running\n");
+    else if (strcmp(state, "no workers") == 0)
+        fprintf(out, "no workers for %s\n", member_ms(job, "state_ms").text);
+    else if (member_integer(open, "pushes") == 0) /* all workers compute */
+        fprintf(out, "%s\n", state);
     else
         print_missing(out, open);
 }
@@ -147,27 +111,31 @@ static const char *job_label(const struct snapshot *snapshot, const json_t *job,
     return out;
 }
 
-/* One line for each job or part, about its open round. rates: of snapshot_rates(), or NULL. */
-static void print_jobs(FILE *out, const struct snapshot *snapshot, const json_t *rates)
+/* One line for each job or part that is not elastic, about its open round. */
+static void print_plain_jobs(FILE *out, const struct snapshot *snapshot, const json_t *rates)
 {
     char label[LABEL_MAX];
     int width = (int)strlen("JOB");
+    size_t n_plain = 0;
     size_t i;
     json_t *job;
     json_array_foreach(snapshot->jobs, i, job)
     {
+        if (is_elastic_job(job))
+            continue;
+        n_plain++;
         int n = (int)strlen(job_label(snapshot, job, label));
         width = n > width ? n : width;
     }
-    if (json_array_size(snapshot->jobs) == 0) {
-        fputs(json_array_size(snapshot->runs) == 0 ? "\nno jobs\n" : "", out);
+    if (n_plain == 0)
         return;
-    }
     fprintf(out, "\n%-*s  %7s  %9s  %9s  %8s  %13s  %12s  %s%s\n", width, "JOB", "NODES",
             "GRADIENT", "MEMORY", "ROUND", "FINAL WORKERS", "AGE",
             rates == NULL ? "" : "ROUNDS/S  ", "MISSING WORKERS");
     json_array_foreach(snapshot->jobs, i, job)
     {
+        if (is_elastic_job(job))
+            continue;
         /* Until the workers have found each other, a job has only internal parts. */
         const bool is_starting = !snapshot->parts && json_is_true(json_object_get(job, "internal"));
         const json_t *open = job_open_round(job);
@@ -178,8 +146,7 @@ static void print_jobs(FILE *out, const struct snapshot *snapshot, const json_t 
                 member_integer(json_object_get(job, "spec"), "node_count"),
                 text_bytes((uint64_t)member_integer(job, "gradient_bytes")).text,
                 text_bytes((uint64_t)member_integer(job, "job_memory_bytes")).text,
-                member_integer(open, "round"),
-                is_starting || is_elastic_job(job) ? "-" : final_text(job, open).text,
+                member_integer(open, "round"), is_starting ? "-" : final_text(job, open).text,
                 member_ms(open, "age_ms").text);
         if (rate != NULL)
             fprintf(out, "%8.1f  ", json_number_value(rate));
@@ -190,20 +157,18 @@ static void print_jobs(FILE *out, const struct snapshot *snapshot, const json_t 
         else
             print_state(out, job, open);
     }
-    i += json_array_size(snapshot->runs);
-    if (snapshot->all_jobs > i)
-        fprintf(out, "... and %zu more jobs\n", snapshot->all_jobs - i);
 }
 
-/* Any worker of a job can choose its texts, so they must not control the terminal. */
-static void print_clean(FILE *out, const char *before, const char *text)
+/* rates: of snapshot_rates(), or NULL. */
+static void print_jobs(FILE *out, const struct snapshot *snapshot, const json_t *rates)
 {
-    char *clean = strdup(text != NULL ? text : "");
-    if (clean != NULL) {
-        utf8_clean(clean);
-        fprintf(out, "%s%s", clean[0] != '\0' ? before : "", clean);
-    }
-    free(clean);
+    const size_t n_shown = json_array_size(snapshot->jobs) + json_array_size(snapshot->runs);
+    print_plain_jobs(out, snapshot, rates);
+    print_elastic_jobs(out, snapshot->jobs, rates);
+    if (n_shown == 0)
+        fputs("\nno jobs\n", out);
+    else if (snapshot->all_jobs > n_shown)
+        fprintf(out, "... and %zu more jobs\n", snapshot->all_jobs - n_shown);
 }
 
 /* run: the JSON of /v1/jobs/NAME/run, whose sentences its launcher has written. is_long: not only
@@ -279,32 +244,6 @@ static void print_silent_workers(const json_t *job)
         printf("... and %zu more workers\n", n - SILENT_SHOWN);
 }
 
-/* Prints who has computed the latest micro-batches of an elastic job. */
-static void print_shares(const json_t *job)
-{
-    const json_t *workers = json_object_get(job, "workers");
-    double claimed = 0;
-    size_t i;
-    json_t *worker;
-    json_array_foreach(workers, i, worker)
-    {
-        claimed += member_number(worker, "microbatches");
-    }
-    if (claimed <= 0)
-        return;
-    printf("\n%13s  %5s  %12s  WORKER OF %s\n", "MICRO-BATCHES", "SHARE", "TIME FOR ONE",
-           member_text(job, "name"));
-    json_array_foreach(workers, i, worker)
-    {
-        const bool has_time = member_integer(worker, "microbatch_ms") > 0;
-        printf("%13lld  %4.0f%%  %12s", member_integer(worker, "microbatches"),
-               100 * member_number(worker, "microbatches") / claimed,
-               has_time ? member_ms(worker, "microbatch_ms").text : "-");
-        print_clean(stdout, "  ", member_text(worker, "name"));
-        putchar('\n');
-    }
-}
-
 /* -- status -- */
 
 const struct command_option status_options[] = {
@@ -334,7 +273,7 @@ static void print_snapshot(const struct snapshot *snapshot, bool is_one_job)
     print_runs(stdout, snapshot, true);
     print_jobs(stdout, snapshot, NULL);
     for (size_t i = 0; i < json_array_size(snapshot->jobs); i++)
-        print_shares(json_array_get(snapshot->jobs, i));
+        print_elastic_step(stdout, json_array_get(snapshot->jobs, i));
     if (!is_one_job || job == NULL || snapshot->parts)
         return;
     print_restored(job);

@@ -44,6 +44,9 @@ static void client_free(gf_client *client)
     link_each (link, client)
         link_free(link);
     known_jobs_forget(client, NULL, NULL);
+    free((void *)(uintptr_t)client->options.ca_file);
+    free((void *)(uintptr_t)client->options.cert_file);
+    free((void *)(uintptr_t)client->options.key_file);
     driver_free(&client->driver);
     pthread_cond_destroy(&client->changed);
     pthread_mutex_destroy(&client->lock);
@@ -113,6 +116,57 @@ static gf_code client_add_link(gf_client *client, const char *text,
     if (!link_init(link, &address, text, options))
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for a connection");
     return secure_prepare(link, options, error);
+}
+
+/* Returns false without memory. */
+static bool keep_path(const char **to, const char *path)
+{
+    return (*to = path != NULL ? strdup(path) : NULL) != NULL || path == NULL;
+}
+
+static gf_code client_keep_options(gf_client *client, const struct link_options *options,
+                                   gf_error *error)
+{
+    struct link_options *kept = &client->options;
+    *kept = (struct link_options){.retry_min_ms = options->retry_min_ms,
+                                  .retry_max_ms = options->retry_max_ms,
+                                  .traced = options->traced,
+                                  .no_shared_memory = options->no_shared_memory,
+                                  .insecure = options->insecure};
+    return keep_path(&kept->ca_file, options->ca_file) &&
+                   keep_path(&kept->cert_file, options->cert_file) &&
+                   keep_path(&kept->key_file, options->key_file)
+               ? GF_OK
+               : report(error, GF_CLIENT_NO_MEMORY, "no memory for a handle");
+}
+
+gf_code client_open_for_loop(gf_client *like, gf_client **client, gf_error *error)
+{
+    const size_t n = like->n_links;
+    gf_client *made = client_new(2 * n, &(gf_options){.call_timeout_ms = like->call_timeout_ms});
+    gf_code code = GF_OK;
+    if (made == NULL)
+        return report(error, GF_CLIENT_SYSTEM, "no memory or file descriptor for a handle");
+    pthread_mutex_lock(&like->lock); /* a link can renew its token */
+    for (size_t i = 0; i < 2 * n && code == GF_OK; i++) {
+        const struct link *from = &like->links[i % n];
+        struct link_options options = like->options;
+        options.name = from->name;
+        options.token = from->token;
+        options.token_file = from->token_file;
+        code = client_add_link(made, from->text, &options, error);
+        made->links[i].siblings = made->links + i / n * n;
+        made->links[i].n_siblings = n;
+        made->links[i].lossless = i < n ? LINK_LOSSLESS_OFF : from->lossless;
+    }
+    pthread_mutex_unlock(&like->lock);
+    if (code == GF_OK)
+        code = background_start(made, error);
+    if (code == GF_OK)
+        *client = made;
+    else
+        gf_close(made);
+    return code;
 }
 
 /* -- Greeting the servers ---------------------------------------------------------------------- */
@@ -202,6 +256,7 @@ gf_code client_open(const char *address, const gf_options *options, gf_client **
     gf_client *made = client_new(servers.n, &known);
     if (made == NULL)
         return report(error, GF_CLIENT_SYSTEM, "no memory or file descriptor for a handle");
+    code = client_keep_options(made, &link_options, error);
     for (size_t i = 0; i < servers.n && code == GF_OK; i++)
         code = client_add_link(made, servers.text[i], &link_options, error);
     if (code != GF_OK) {

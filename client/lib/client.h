@@ -15,6 +15,7 @@
 #include "link/link.h"
 
 enum {
+    LINKS_MAX = 2 * SERVERS_MAX, /* see client_open_for_loop() */
     SHARED_BYTES_MIN = 128 << 10 /* a socket is faster for smaller tensors in ordinary memory */
 };
 
@@ -39,6 +40,7 @@ struct gf_client {
     struct mapping *zeros; /* zeroed memory that views show for sums without contributions */
     struct known_jobs known_jobs;
 
+    struct link_options options; /* has no token and no name; owns the names of files */
     size_t n_links;
     struct link links[];
 };
@@ -49,6 +51,11 @@ const char *client_address(const char *given);
 /* Like gf_connect(), but connects only with the first request. address: not NULL. */
 gf_code client_open(const char *address, const gf_options *options, gf_client **client,
                     gf_error *error);
+
+/* Makes a handle with the servers and options of another one, and with two links to each of its n
+ * servers. Links 0 to n - 1 are for small requests, which then never wait behind a tensor. The others
+ * are for tensors. Each request must name its link: see lib/call.h. */
+gf_code client_open_for_loop(gf_client *like, gf_client **client, gf_error *error);
 
 #define link_each(link, client) \
     for (struct link *link = (client)->links; link < (client)->links + (client)->n_links; link++)

@@ -143,11 +143,6 @@ bool gf_job_error_feedback(const gf_job *job)
     return job->status->spec->error_feedback;
 }
 
-bool job_is_elastic(const gf_job *job)
-{
-    return job->status->spec->elastic;
-}
-
 uint64_t gf_job_round_bytes(const gf_job *job)
 {
     return job->status->spec->round_bytes;

@@ -118,6 +118,18 @@ static void op_cancel(gf_client *client, struct gf_op *op)
         requests_settle(link);
 }
 
+void op_withdraw(struct gf_op *op)
+{
+    gf_client *client = op->client;
+    if (op_is_complete(op))
+        return;
+    pthread_mutex_lock(&client->lock);
+    event_loop_settle(client);
+    if (op->push != NULL && op->push->state == REQUEST_QUEUED)
+        op_cancel(client, op);
+    pthread_mutex_unlock(&client->lock);
+}
+
 void gf_op_free(gf_op *op)
 {
     if (op == NULL)

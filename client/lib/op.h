@@ -29,6 +29,9 @@ gf_code op_submit(struct gf_op *op, bool background, gf_error *error);
  * request. Call gf_op_free(*op) after every code; *op may be NULL if the code is not GF_OK. */
 gf_code op_start(gf_client *client, struct request *request, struct gf_op **op, gf_error *error);
 
+/* Cancels a push if none of its bytes are sent. So the connection stays. */
+void op_withdraw(struct gf_op *op);
+
 /* These functions start an operation without the background thread. It moves while a thread waits
  * for it, or in event_loop_together(). *op is NULL or must be freed, whatever the code is. */
 gf_code transfer_start(gf_client *client, const gf_push_args *push, const gf_pull_args *pull,

@@ -8,6 +8,9 @@ struct pull_options {
     /* The caller pushes to the round, so further rounds will follow. Only then is it worth mapping
      * memory of the server for sums that are copied. */
     bool is_paired;
+    /* For the elastic loop. The message is copied. NULL: none. */
+    struct link *link; /* in place of the link that the name of the job gives */
+    const Gradfold__V1__Piece *piece;
 };
 
 /* Makes a request that is not submitted yet. *request is set on success only. */

@@ -6,6 +6,10 @@
 struct push_options {
     bool learns_id; /* the handle remembers the job that answers */
     bool is_paired; /* a pull of the same round follows, so the verdict may wait */
+    /* For the elastic loop. The messages are copied. NULL: none. */
+    struct link *link; /* in place of the link that the name of the job gives */
+    const Gradfold__V1__PartialSum *partial_sum;
+    const Gradfold__V1__Piece *piece;
 };
 
 /* Makes a request that is not submitted yet. *request is set on success only. */

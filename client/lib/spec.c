@@ -155,11 +155,6 @@ void gf_spec_set_part(gf_spec *spec, const gf_part *part, bool internal)
     spec->message.internal = internal;
 }
 
-void spec_set_elastic(gf_spec *spec)
-{
-    spec->message.has_elastic = spec->message.elastic = true;
-}
-
 void gf_spec_set_quorum(gf_spec *spec, uint32_t quorum, uint64_t grace_ms)
 {
     spec->message.has_quorum = spec->message.has_grace_ms = true;

@@ -10,10 +10,6 @@ struct gf_spec {
     gf_error trouble;              /* the first error, which gf_job_create() returns */
 };
 
-/* The part belongs to an elastic loop. */
-void spec_set_elastic(gf_spec *spec);
-bool job_is_elastic(const gf_job *job);
-
 /* Newer servers can send constants of an enum that this version does not know. Returns
  * GF_CLIENT_PROTOCOL for these. what: for the message. */
 gf_code constant_check(const ProtobufCEnumDescriptor *type, int value, const char *what,

@@ -1,4 +1,4 @@
-/* A monotonic clock in milliseconds. */
+/* A monotonic clock. */
 #pragma once
 
 #include <stdint.h>
@@ -11,6 +11,13 @@ static inline uint64_t clock_now_ms(void)
     struct timespec t;
     clock_gettime(CLOCK_MONOTONIC, &t);
     return (uint64_t)t.tv_sec * 1000 + (uint64_t)t.tv_nsec / 1000000;
+}
+
+static inline uint64_t clock_now_us(void)
+{
+    struct timespec t;
+    clock_gettime(CLOCK_MONOTONIC, &t);
+    return (uint64_t)t.tv_sec * 1000000 + (uint64_t)t.tv_nsec / 1000;
 }
 
 /* The deadline of a timeout that begins now. GF_NO_TIMEOUT becomes NEVER. */

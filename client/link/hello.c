@@ -56,6 +56,7 @@ static gf_code hello_accept(struct link *link, struct request *request,
         .server_id = result->server_id,
         .shared = link->shared,
         .survives = survives(result),
+        .deals = result->deals,
         .heartbeat_ms = result->heartbeat_ms,
         .lossless = result->lossless && ((struct hello *)request)->offers_lossless,
     };

@@ -1,364 +1,354 @@
 #include "loop/checkpoints.h"
 
 #include <inttypes.h>
-#include <poll.h>
-#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
-#include "link/clock.h"
 #include "link/report.h"
 
-#define PART_PREFIX "checkpoint-" /* the room of the part follows, in bytes */
-
 enum {
-    FORMAT = 1,
-    NODE_HEAD = 0,
-    NODE_STATE = 1, /* of integers, because a sum of floats would turn -0 into 0 */
-    ROOM_STEP_MIN = 4096,
-    ROOM_STEPS = 32, /* a part wastes at most one of so many bytes */
-    OTHER_SAVE_MS = 40,
-    OTHER_SAVE_BYTES_A_MS = 50 * 1000,
-    PART_NAME_BYTES = 40
+    PULLS_IN_FLIGHT = 64,
+    PIECE_BYTES_MAX = 1 << 30
 };
 
-static const uint64_t head_shape[] = {sizeof(struct checkpoint_head) / sizeof(int64_t)};
+static const gf_part training_part = {.name = TRAINING_PART};
 
-/* A part with checkpoints. */
-struct shelf {
-    char name[PART_NAME_BYTES];
-    uint64_t room; /* bytes for a state; 0: there is no such part */
-    uint64_t open_round;
-    struct checkpoint_head head; /* of the round before the open one */
+struct checkpoint_head checkpoint_head_of(const Gradfold__V1__CheckpointHead *message)
+{
+    return message == NULL
+               ? (struct checkpoint_head){.exists = false}
+               : (struct checkpoint_head){true, message->step, message->hash, message->finish};
+}
+
+static Gradfold__V1__Piece piece_message(const struct piece_name *name)
+{
+    Gradfold__V1__Piece piece = GRADFOLD__V1__PIECE__INIT;
+    SET(&piece, hash, name->hash);
+    SET(&piece, check, name->check);
+    SET(&piece, bytes, (uint32_t)name->bytes);
+    return piece;
+}
+
+/* -- Finding pieces by their names ------------------------------------------------------------- */
+
+struct place {
+    struct piece_name name;
+    uint8_t *data; /* NULL: unknown */
 };
 
-/* All parts with checkpoints. */
-struct shelves {
-    struct shelf newest, largest, smallest;
+/* Ascending by name, and then by `data`. */
+struct places {
+    struct place *list;
+    size_t n;
 };
 
-bool checkpoint_part_is_named(const char *part)
+static int compare_places(const void *left, const void *right)
 {
-    return strncmp(part, PART_PREFIX, strlen(PART_PREFIX)) == 0;
+    const struct place *a = left, *b = right;
+    const int order = memcmp(&a->name, &b->name, sizeof a->name);
+    return order != 0 ? order : (a->data > b->data) - (a->data < b->data);
 }
 
-/* -- Reading ----------------------------------------------------------------------------------- */
-
-/* state: NULL to read only the head. */
-static gf_code shelf_pull(struct loop_job *job, struct shelf *shelf, void *state, gf_error *error)
+/* data: where the pieces lie, one after the other; NULL: unknown. False: there is no memory. */
+static bool places_init(struct places *places, const struct piece_name *names, size_t n,
+                        uint8_t *data)
 {
-    gf_gradient wanted[] = {{.node = NODE_HEAD, .data = &shelf->head, .bytes = sizeof shelf->head},
-                            {.node = NODE_STATE, .data = state, .bytes = shelf->room}};
-    const gf_pull_args pull = {.size = sizeof pull,
-                               .job = job->name,
-                               .part = &(gf_part){.name = shelf->name},
-                               .job_id = job->id,
-                               .round = shelf->open_round - 1,
-                               .gradients = wanted,
-                               .n_gradients = state != NULL ? 2 : 1,
-                               .timeout_ms = loop_timeout_ms(job)};
-    gf_op *op = NULL;
-    gf_code code = gf_pull_submit(job->client, &pull, &op, error);
-    code = loop_wait(job, code, op, error);
-    gf_op_free(op);
-    if (code == GF_OK && (shelf->head.format != FORMAT || shelf->head.bytes > shelf->room))
-        return report(error, GF_MALFORMED,
-                      "cannot read the checkpoint of job '%s': it has an unknown format. Use the "
-                      "release of gradfold that has written it",
-                      job->name);
-    return code;
-}
-
-static gf_code shelf_read(struct loop_job *job, const char *name, struct shelf *shelf,
-                          gf_error *error)
-{
-    struct attempt attempt = {0};
-    gf_job *part = NULL;
-    gf_node node = {0};
-    while (attempt_next(job, &attempt))
-        gf_job_describe(job->client, job->name, &(gf_part){.name = name}, attempt.timeout_ms, &part,
-                        &attempt.error);
-    if (attempt.error.code != GF_OK)
-        return report_copy(error, &attempt.error);
-    const bool has_state = gf_job_node(part, NODE_STATE, &node) && node.dtype == GF_I32 &&
-                           node.ndim == 1 && strlen(name) < sizeof shelf->name;
-    *shelf = (struct shelf){.room = has_state ? node.shape[0] * sizeof(int32_t) : 0,
-                            .open_round = gf_job_open_round(part)};
-    gf_job_free(part);
-    if (!has_state)
-        return report(error, GF_MALFORMED, "part '%s' of job '%s' has no checkpoints", name,
-                      job->name);
-    memcpy(shelf->name, name, strlen(name) + 1);
-    return shelf->open_round > 0 ? shelf_pull(job, shelf, NULL, error) : GF_OK;
-}
-
-static bool is_newer(const struct shelf *a, const struct shelf *b)
-{
-    if (a->head.format == 0 || b->head.format == 0)
-        return a->head.format != 0;
-    return a->head.step != b->head.step ? a->head.step > b->head.step : a->room > b->room;
-}
-
-static gf_code shelves_read_listed(struct loop_job *job, const gf_job_names *parts,
-                                   struct shelves *shelves, gf_error *error)
-{
-    *shelves = (struct shelves){0};
-    for (size_t i = 0; i < gf_job_names_count(parts); i++) {
-        struct shelf shelf;
-        if (!checkpoint_part_is_named(gf_job_names_get(parts, i)))
-            continue;
-        const gf_code code = shelf_read(job, gf_job_names_get(parts, i), &shelf, error);
-        if (code != GF_OK)
-            return code;
-        if (is_newer(&shelf, &shelves->newest))
-            shelves->newest = shelf;
-        if (shelf.room > shelves->largest.room)
-            shelves->largest = shelf;
-        if (shelves->smallest.room == 0 || shelf.room < shelves->smallest.room)
-            shelves->smallest = shelf;
+    *places = (struct places){malloc((n + 1) * sizeof *places->list), n};
+    for (size_t i = 0; places->list != NULL && i < n; i++) {
+        places->list[i] = (struct place){names[i], data};
+        data = data != NULL ? data + names[i].bytes : NULL;
     }
-    return GF_OK;
+    if (places->list != NULL)
+        qsort(places->list, n, sizeof *places->list, compare_places);
+    return places->list != NULL;
 }
 
-/* GF_NOT_FOUND means that a newer checkpoint has replaced a round or a part, unless the job is
- * gone. Returns true if the caller may try again. */
-static bool was_replaced(struct loop_job *job, const gf_error *error)
+/* The first place of the piece. NULL: it has none. */
+static const struct place *places_find(const struct places *places, const struct piece_name *name)
 {
-    gf_job *main;
-    if (error->code != GF_NOT_FOUND)
-        return loop_fail_with(job, error);
-    if (!loop_describe(job, &main))
-        return false;
-    gf_job_free(main);
-    return true;
+    size_t low = 0, high = places->n;
+    while (low < high) {
+        const size_t middle = low + (high - low) / 2;
+        if (memcmp(&places->list[middle].name, name, sizeof *name) < 0)
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    const struct place *found = &places->list[low];
+    return low < places->n && memcmp(&found->name, name, sizeof *name) == 0 ? found : NULL;
 }
 
-static bool shelves_read(struct loop_job *job, struct shelves *shelves)
+uint64_t checkpoint_common_bytes(const struct packed_state *state, const struct piece_name *names,
+                                 size_t n)
 {
-    struct attempt attempt;
-    do {
-        gf_job_names *parts = NULL;
-        attempt = (struct attempt){0};
-        while (attempt_next(job, &attempt))
-            gf_job_list_parts(job->client, job->name, NULL, attempt.timeout_ms, &parts,
-                              &attempt.error);
-        const bool is_read = attempt.error.code == GF_OK &&
-                             shelves_read_listed(job, parts, shelves, &attempt.error) == GF_OK;
-        gf_job_names_free(parts);
-        if (is_read)
-            return true;
-    } while (was_replaced(job, &attempt.error));
-    return false;
+    struct places places;
+    uint64_t bytes = 0;
+    const bool has_memory = places_init(&places, names, n, NULL);
+    for (size_t i = 0; has_memory && i < state->n_pieces; i++)
+        bytes += places_find(&places, &state->pieces[i]) != NULL ? state->pieces[i].bytes : 0;
+    free(places.list);
+    return bytes;
 }
 
-bool checkpoint_read_head(struct loop_job *job, struct checkpoint_head *head)
-{
-    struct shelves shelves;
-    if (!shelves_read(job, &shelves))
-        return false;
-    *head = shelves.newest.head;
-    return true;
-}
+/* -- Saving ------------------------------------------------------------------------------------ */
 
-static gf_code shelf_load(struct loop_job *job, struct shelf *shelf, struct packed_state *state,
-                          gf_error *error)
+/* Free *op after every code. */
+static gf_code list_pieces(struct loop_job *job, uint64_t step, const struct packed_state *state,
+                           gf_op **op, gf_error *error)
 {
-    state->bytes = 0;
-    gf_code code = packed_state_reserve(state, shelf->room, error);
+    Gradfold__V1__Save save = GRADFOLD__V1__SAVE__INIT;
+    Gradfold__V1__Piece *pieces = malloc(state->n_pieces * sizeof *pieces);
+    gf_code code = GF_OK;
+    save.job = job->name;
+    SET(&save, step, step);
+    SET(&save, hash, state->hash);
+    save.n_pieces = state->n_pieces;
+    save.pieces = malloc(state->n_pieces * sizeof *save.pieces);
+    if (pieces == NULL || save.pieces == NULL)
+        code = report(error, GF_CLIENT_NO_MEMORY, "no memory for the list of a checkpoint");
+    for (size_t i = 0; code == GF_OK && i < state->n_pieces; i++)
+        *(save.pieces[i] = &pieces[i]) = piece_message(&state->pieces[i]);
     if (code == GF_OK)
-        code = shelf_pull(job, shelf, state->data, error);
-    if (code != GF_OK)
-        return code;
-    state->bytes = shelf->head.bytes;
-    code = packed_state_parse(state, error);
-    if (code == GF_OK && state->hash != shelf->head.hash)
-        return report(error, GF_CHECKSUM_MISMATCH, "the checkpoint of job '%s' is damaged",
-                      job->name);
+        code = loop_call(job, job->control, REQUEST(save, SAVE, &save), op, error);
+    free(save.pieces);
+    free(pieces);
     return code;
 }
 
-bool checkpoint_load(struct loop_job *job, struct checkpoint_head *head, struct packed_state *state)
+/* The server lists the missing pieces in their order. */
+static bool push_missing(struct loop_job *job, struct uploads *uploads, struct upload *upload,
+                         const struct packed_state *state, const Gradfold__V1__SaveResult *result)
 {
-    struct shelves shelves;
-    gf_error error;
-    do {
-        if (!shelves_read(job, &shelves))
+    const uint8_t *data = state->data;
+    size_t k = 0;
+    for (size_t i = 0; i < state->n_pieces; data += state->pieces[i++].bytes) {
+        if (k == result->n_missing || result->missing[k] != i)
+            continue;
+        const Gradfold__V1__Piece piece = piece_message(&state->pieces[i]);
+        const uint64_t words = piece.bytes / sizeof(int32_t);
+        const gf_push_args push = {.part = &training_part,
+                                   .tensors = &(gf_tensor){0, GF_I32, &words, 1, data},
+                                   .n_tensors = 1};
+        const struct push_options options = {.link = job->data, .piece = &piece};
+        if (!upload_push(job, uploads, upload, push, options, piece.bytes))
             return false;
-        *head = shelves.newest.head;
-        if (head->format == 0 || shelf_load(job, &shelves.newest, state, &error) == GF_OK)
-            return true;
-    } while (was_replaced(job, &error));
-    return false;
-}
-
-/* -- Writing ----------------------------------------------------------------------------------- */
-
-/* Workers with equal states choose the same part. */
-static uint64_t room_for(uint64_t bytes)
-{
-    uint64_t step = ROOM_STEP_MIN;
-    while (2 * step * ROOM_STEPS <= bytes)
-        step *= 2;
-    return (bytes + step - 1) / step * step;
-}
-
-static bool save_fail(struct loop_job *job, const struct checkpoint_save *save,
-                      const gf_error *error)
-{
-    return loop_fail(job, error->code,
-                     "cannot save the checkpoint of step %" PRIu64 " (%" PRIu64 " bytes): %s",
-                     save->head.step, save->head.bytes, error->message);
-}
-
-static bool shelf_create(struct loop_job *job, const struct checkpoint_save *save)
-{
-    char name[PART_NAME_BYTES];
-    gf_error error;
-    gf_job *main;
-    const uint64_t room = room_for(save->head.bytes), words = room / sizeof(int32_t);
-    if (!loop_describe(job, &main)) /* a new part would bring a deleted job back */
-        return false;
-    gf_job_free(main);
-    snprintf(name, sizeof name, PART_PREFIX "%" PRIu64, room);
-    gf_spec *spec = gf_spec_new(job->name, 1);
-    if (spec != NULL) {
-        gf_spec_add_node(spec, "head", GF_I64, head_shape, 1);
-        gf_spec_add_node(spec, "state", GF_I32, &words, 1);
-        gf_spec_set_retain_rounds(spec, 1);
+        k++;
     }
-    return loop_create_part(job, spec, name, NULL, NULL, &error) == GF_OK ||
-           save_fail(job, save, &error);
+    call_send_now(job->client);
+    return k == result->n_missing ||
+           loop_fail(job, GF_CLIENT_PROTOCOL, "the server asks for pieces that were not listed");
 }
 
-static bool shelf_push(struct loop_job *job, struct checkpoint_save *save,
-                       const struct shelf *shelf)
+bool checkpoint_save(struct loop_job *job, struct uploads *uploads, uint64_t step,
+                     const struct packed_state *state, bool *is_listed)
 {
+    gf_op *op = NULL;
     gf_error error;
-    if (packed_state_reserve(save->state, shelf->room, &error) != GF_OK)
-        return save_fail(job, save, &error);
-    const uint64_t words = shelf->room / sizeof(int32_t);
-    const gf_tensor tensors[] = {{NODE_HEAD, GF_I64, head_shape, 1, &save->head},
-                                 {NODE_STATE, GF_I32, &words, 1, save->state->data}};
-    const gf_push_args push = {.size = sizeof push,
-                               .job = job->name,
-                               .part = &(gf_part){.name = shelf->name},
+    const gf_code code = list_pieces(job, step, state, &op, &error);
+    *is_listed |= code == GF_OK;
+    const bool goes_on = code == GF_OK
+                             ? push_missing(job, uploads, uploads_begin_checkpoint(uploads, step),
+                                            state, call_response(op)->save)
+                             : code == GF_STALE_ROUND || loop_fail_in_job(job, &error);
+    gf_op_free(op);
+    return goes_on;
+}
+
+/* -- Loading ----------------------------------------------------------------------------------- */
+
+struct piece_pull {
+    gf_op *op; /* NULL: the entry is free */
+    gf_gradient memory;
+    const struct piece_name *name;
+};
+
+static gf_code piece_pull_submit(struct loop_job *job, struct piece_pull *pull,
+                                 const struct piece_name *name, uint8_t *to, gf_error *error)
+{
+    const Gradfold__V1__Piece piece = piece_message(name);
+    *pull = (struct piece_pull){.memory = {.data = to, .bytes = name->bytes}, .name = name};
+    const gf_pull_args args = {.job = job->name,
+                               .part = &training_part,
                                .job_id = job->id,
-                               .round = shelf->open_round,
-                               .final = true,
-                               .tensors = tensors,
-                               .n_tensors = 2,
-                               .timeout_ms = GF_NO_TIMEOUT};
-    return gf_push_submit(job->client, &push, &save->op, &error) == GF_OK ||
-           save_fail(job, save, &error);
+                               .gradients = &pull->memory,
+                               .n_gradients = 1,
+                               .timeout_ms = loop_timeout_ms(job)};
+    const struct pull_options options = {.link = job->data, .piece = &piece};
+    return call_pull(job->client, &args, options, &pull->op, error);
 }
 
-static bool save_submit(struct loop_job *job, struct checkpoint_save *save)
+/* code: the outcome of the load so far. After an error, the pull is only cancelled. */
+static gf_code piece_pull_end(struct loop_job *job, struct piece_pull *pull, gf_code code,
+                              gf_error *error)
 {
-    struct shelves shelves;
-    while (shelves_read(job, &shelves)) {
-        if (shelves.newest.head.format != 0 && shelves.newest.head.step >= save->head.step)
-            return true;
-        save->has_smaller_parts = shelves.smallest.room < shelves.largest.room;
-        if (shelves.largest.room >= save->head.bytes)
-            return shelf_push(job, save, &shelves.largest);
-        if (!shelf_create(job, save))
-            return false;
+    if (pull->op != NULL && code == GF_OK &&
+        (code = loop_wait(job, GF_OK, pull->op, error)) == GF_OK) {
+        const struct piece_name name = piece_name_of(pull->memory.data, pull->memory.bytes);
+        if (memcmp(&name, pull->name, sizeof name) != 0)
+            code = report(error, GF_CHECKSUM_MISMATCH, "the checkpoint of job '%s' is damaged",
+                          job->name);
     }
-    return false;
+    gf_op_free(pull->op);
+    pull->op = NULL;
+    return code;
 }
 
-bool checkpoint_save_begin(struct loop_job *job, struct checkpoint_save *save, uint64_t step,
-                           bool is_finish, struct packed_state *state)
+/* Fills the first place of each piece. */
+static gf_code fetch_pieces(struct loop_job *job, const struct packed_state *to,
+                            const struct places *wanted, const struct places *own, gf_error *error)
 {
-    *save = (struct checkpoint_save){.head = {FORMAT, step, state->bytes, state->hash, is_finish},
-                                     .state = state};
-    return save_submit(job, save);
-}
-
-bool checkpoint_let_other_save(struct loop_job *job, uint64_t step, uint64_t bytes)
-{
-    const uint64_t end_ms = clock_now_ms() + OTHER_SAVE_MS + bytes / OTHER_SAVE_BYTES_A_MS;
-    struct checkpoint_head head;
-    while (checkpoint_read_head(job, &head)) {
-        if ((head.format != 0 && head.step >= step) || clock_now_ms() >= end_ms)
-            return true;
-        poll(NULL, 0, OTHER_SAVE_MS / 4);
-    }
-    return false;
-}
-
-static bool delete_smaller_parts(struct loop_job *job)
-{
-    struct shelves shelves;
-    while (shelves_read(job, &shelves)) {
-        struct attempt attempt = {0};
-        if (shelves.smallest.room >= shelves.newest.room)
-            return true;
-        while (attempt_next(job, &attempt))
-            gf_job_delete(job->client, job->name, &(gf_part){.name = shelves.smallest.name},
-                          attempt.timeout_ms, &attempt.error);
-        if (attempt.error.code != GF_OK && attempt.error.code != GF_NOT_FOUND)
-            return loop_fail_with(job, &attempt.error);
-    }
-    return false;
-}
-
-bool checkpoint_save_end(struct loop_job *job, struct checkpoint_save *save)
-{
-    while (save->op != NULL) {
-        gf_error error;
-        gf_push_result result = {0};
-        const gf_code code = loop_wait(job, GF_OK, save->op, &error);
-        gf_op_push_result(save->op, &result);
-        gf_op_free(save->op);
-        save->op = NULL;
-        if (code == GF_OK) {
-            save->state = NULL;
-            save->was_accepted = result.verdict == GF_ACCEPTED;
-            return !save->has_smaller_parts || delete_smaller_parts(job);
+    struct piece_pull pulls[PULLS_IN_FLIGHT] = {0};
+    uint8_t *at = to->data;
+    gf_code code = GF_OK;
+    size_t n_pulls = 0;
+    for (size_t i = 0; i < to->n_pieces && code == GF_OK; at += to->pieces[i++].bytes) {
+        const struct piece_name *name = &to->pieces[i];
+        const struct place *known = places_find(own, name);
+        if (places_find(wanted, name)->data != at)
+            continue;
+        if (known != NULL) {
+            memcpy(at, known->data, name->bytes);
+            continue;
         }
-        if (code != GF_CONFLICT && code != GF_STALE_ROUND && code != GF_NOT_FOUND)
-            return save_fail(job, save, &error);
-        if ((code == GF_NOT_FOUND && !was_replaced(job, &error)) || !save_submit(job, save))
-            return false;
+        struct piece_pull *pull = &pulls[n_pulls++ % PULLS_IN_FLIGHT];
+        if ((code = piece_pull_end(job, pull, code, error)) == GF_OK)
+            code = piece_pull_submit(job, pull, name, at, error);
     }
-    save->state = NULL;
-    return true;
+    for (size_t i = 0; i < PULLS_IN_FLIGHT; i++)
+        code = piece_pull_end(job, &pulls[(n_pulls + i) % PULLS_IN_FLIGHT], code, error);
+    return code;
+}
+
+static gf_code fill_pieces(struct loop_job *job, const struct packed_state *own,
+                           struct packed_state *to, gf_error *error)
+{
+    struct places wanted = {0}, known = {0};
+    gf_code code = places_init(&wanted, to->pieces, to->n_pieces, to->data) &&
+                           places_init(&known, own->pieces, own->n_pieces, own->data)
+                       ? fetch_pieces(job, to, &wanted, &known, error)
+                       : report(error, GF_CLIENT_NO_MEMORY, "no memory for a checkpoint");
+    for (size_t i = 1; code == GF_OK && i < wanted.n; i++) {
+        const struct place *place = &wanted.list[i];
+        if (memcmp(&place->name, &place[-1].name, sizeof place->name) == 0)
+            memcpy(place->data, place[-1].data, place->name.bytes);
+    }
+    free(wanted.list);
+    free(known.list);
+    return code;
+}
+
+static gf_code reserve_listed(const Gradfold__V1__LoadResult *result, struct packed_state *to,
+                              gf_error *error)
+{
+    uint64_t bytes = 0;
+    for (size_t i = 0; i < result->n_pieces; i++) {
+        if (result->pieces[i]->bytes == 0 || result->pieces[i]->bytes > PIECE_BYTES_MAX)
+            return report(error, GF_MALFORMED,
+                          "cannot read the checkpoint: it has an unknown format");
+        bytes += result->pieces[i]->bytes;
+    }
+    const gf_code code = packed_state_reserve(to, bytes, result->n_pieces, error);
+    for (size_t i = 0; code == GF_OK && i < result->n_pieces; i++) {
+        const Gradfold__V1__Piece *piece = result->pieces[i];
+        to->pieces[i] = (struct piece_name){piece->hash, piece->check, piece->bytes};
+    }
+    return code;
+}
+
+/* Free *op after every code. */
+static gf_code ask_for_newest(struct loop_job *job, bool without_pieces, gf_op **op,
+                              gf_error *error)
+{
+    Gradfold__V1__Load load = GRADFOLD__V1__LOAD__INIT;
+    load.job = job->name;
+    SET(&load, without_pieces, without_pieces);
+    return loop_call(job, job->data, REQUEST(load, LOAD, &load), op, error);
+}
+
+/* GF_STALE_ROUND: the server has dropped the pieces meanwhile. */
+static gf_code load_once(struct loop_job *job, const struct packed_state *own,
+                         struct loaded_checkpoint *to, gf_error *error)
+{
+    gf_op *op = NULL;
+    gf_code code = ask_for_newest(job, false, &op, error);
+    if (code == GF_OK) {
+        const Gradfold__V1__LoadResult *result = call_response(op)->load;
+        job->id = result->job_id;
+        to->head = checkpoint_head_of(result->checkpoint);
+        to->steps_done = result->means;
+        code = reserve_listed(result, &to->packed, error);
+    }
+    gf_op_free(op);
+    if (code != GF_OK || !to->head.exists)
+        return code;
+    if ((code = fill_pieces(job, own, &to->packed, error)) == GF_OK)
+        code = packed_state_parse(&to->packed, error);
+    if (code == GF_OK && to->packed.hash != to->head.hash)
+        code =
+            report(error, GF_CHECKSUM_MISMATCH, "the checkpoint of job '%s' is damaged", job->name);
+    return code;
+}
+
+static gf_code load_newest(struct loop_job *job, const struct packed_state *own,
+                           struct loaded_checkpoint *to, gf_error *error)
+{
+    gf_op *op = NULL;
+    gf_code code;
+    while ((code = load_once(job, own, to, error)) == GF_STALE_ROUND)
+        if (job->is_patient && loop_may_say(job, REMARK_BEHIND))
+            loop_say(job, true,
+                     "the checkpoint of step %" PRIu64
+                     " was replaced while this worker loaded it, so "
+                     "it begins again. If the worker cannot catch up, raise checkpoint_every, or "
+                     "give the server more memory",
+                     to->head.step);
+    if (code == GF_OK && to->head.exists) /* lets the server drop the pieces */
+        code = ask_for_newest(job, true, &op, error);
+    gf_op_free(op);
+    return code;
+}
+
+bool checkpoint_load(struct loop_job *job, const struct packed_state *own,
+                     struct loaded_checkpoint *to)
+{
+    gf_error error;
+    return load_newest(job, own, to, &error) == GF_OK || loop_fail_in_job(job, &error);
 }
 
 /* -- For programs that are no workers ---------------------------------------------------------- */
 
 struct owned_checkpoint {
     gf_checkpoint checkpoint; /* first */
-    struct packed_state packed;
+    struct loaded_checkpoint loaded;
 };
 
 gf_code gf_checkpoint_read(gf_client *client, const char *name, gf_checkpoint **checkpoint,
                            gf_error *error)
 {
-    struct loop_job job = {.client = client, .name = (char *)(uintptr_t)name};
-    struct checkpoint_head head = {0};
+    struct link *link = client_link(client, name, NULL);
+    struct loop_job job = {
+        .client = client, .data = link, .control = link, .name = (char *)(uintptr_t)name};
     struct owned_checkpoint *made = calloc(1, sizeof *made);
-    gf_job *main = NULL;
+    gf_error reason;
     if (made == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for a checkpoint");
-    if (loop_describe(&job, &main)) {
-        job.id = gf_job_id(main);
-        gf_job_free(main);
-        if (checkpoint_load(&job, &head, &made->packed) && head.format == 0)
-            loop_fail(&job, GF_NOT_FOUND, "job '%s' has no checkpoint of an elastic loop", name);
-    }
-    made->checkpoint = (gf_checkpoint){.step = head.step, .state = made->packed.state};
-    if (job.failure.code == GF_OK)
-        *checkpoint = &made->checkpoint;
-    else
+    gf_code code = load_newest(&job, &(struct packed_state){0}, &made->loaded, &reason);
+    if (job.id == 0 && (code == GF_NOT_FOUND || code == GF_INVALID_ARGUMENT))
+        code = old_checkpoint_load(client, name, &made->loaded, &reason);
+    if (code == GF_OK && !made->loaded.head.exists)
+        code = report(&reason, GF_NOT_FOUND, "job '%s' has no checkpoint of an elastic loop", name);
+    if (code != GF_OK) {
         gf_checkpoint_free(&made->checkpoint);
-    return report_copy(error, &job.failure);
+        return report_copy(error, &reason);
+    }
+    made->checkpoint = (gf_checkpoint){made->loaded.head.step, made->loaded.packed.state};
+    *checkpoint = &made->checkpoint;
+    return report_ok(error);
 }
 
 void gf_checkpoint_free(gf_checkpoint *checkpoint)
 {
     if (checkpoint != NULL)
-        packed_state_free(&((struct owned_checkpoint *)checkpoint)->packed);
+        packed_state_free(&((struct owned_checkpoint *)checkpoint)->loaded.packed);
     free(checkpoint);
 }

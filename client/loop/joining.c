@@ -1,191 +1,225 @@
 #include "loop/joining.h"
 
 #include <inttypes.h>
+#include <stdlib.h>
 #include <string.h>
 
-#include "lib/client.h"
-#include "lib/spec.h"
+#include "base/shape.h"
+#include "link/report.h"
 
-#define SETTINGS_KEY "settings"
-#define ADVICE       "Give all workers the same program, or take another name for the job"
+#define ADVICE "Give all workers the same program, or take another name for the job"
 
-static bool check_server(struct loop_job *job)
+bool job_connect(struct loop_job *job, gf_client *given)
 {
-    struct attempt attempt = {0};
-    gf_server_info info;
-    while (attempt_next(job, &attempt))
-        gf_ping_part(job->client, job->name, NULL, attempt.timeout_ms, &info, &attempt.error);
-    if (attempt.error.code != GF_OK)
-        return loop_fail_with(job, &attempt.error);
-    if (info.survives != GF_SURVIVES_MACHINE)
-        loop_say(job, true,
-                 "the server has the only saved copy of the model, and would lose it %s. To keep "
-                 "it, start gradfoldd with --state-dir and a directory on a disk",
-                 info.survives == GF_SURVIVES_SERVER ? "in a power failure" : "when it ends");
+    gf_client *like = given;
+    gf_error error;
+    if (given == NULL && client_open(client_address(NULL), NULL, &like, &error) != GF_OK)
+        return loop_fail_with(job, &error);
+    const size_t n = like->n_links,
+                 home = (size_t)(client_link(like, job->name, NULL) - like->links);
+    const struct job_address address = {like->links + home, job->name, TRAINING_PART};
+    gf_code code = known_jobs_ask_others(like, address, 0, &error);
+    if (code == GF_OK)
+        code = client_open_for_loop(like, &job->client, &error);
+    if (given == NULL)
+        gf_close(like);
+    if (code != GF_OK)
+        return loop_fail_with(job, &error);
+    job->given = given;
+    job->control = &job->client->links[home];
+    job->data = &job->client->links[n + home];
     return true;
 }
 
-static bool fail_as_damaged(struct loop_job *job, const char *why)
+static bool check_server(struct loop_job *job)
 {
-    return loop_fail(job, GF_NOT_FOUND,
-                     "cannot go on with job '%s': %s. `gradfoldctl export` saves a checkpoint, and "
-                     "`gradfoldctl delete` frees the name",
-                     job->name, why);
-}
-
-/* The main part is created first, and is never deleted alone. */
-static bool check_parts(struct loop_job *job)
-{
-    struct attempt attempt = {0};
-    gf_job_names *parts = NULL;
-    bool has_main = false, has_checkpoint = false;
-    while (attempt_next(job, &attempt))
-        gf_job_list_parts(job->client, job->name, NULL, attempt.timeout_ms, &parts, &attempt.error);
-    if (attempt.error.code != GF_OK)
-        return attempt.error.code == GF_NOT_FOUND || loop_fail_with(job, &attempt.error);
-    for (size_t i = 0; i < gf_job_names_count(parts); i++) {
-        has_main |= gf_job_names_get(parts, i)[0] == '\0';
-        has_checkpoint |= checkpoint_part_is_named(gf_job_names_get(parts, i));
-    }
-    gf_job_names_free(parts);
-    return has_main || !has_checkpoint || fail_as_damaged(job, "it has a checkpoint, but no means");
-}
-
-static gf_spec *means_spec(const struct loop_job *job, const gf_loop_args *args,
-                           const gf_state *like)
-{
-    gf_spec *spec = gf_spec_new(job->name, args->microbatches);
-    if (spec == NULL)
-        return NULL;
-    for (size_t i = 0; i < like->n_arrays; i++) {
-        const gf_array *array = &like->arrays[i];
-        gf_spec_add_node(spec, array->name, array->dtype, array->shape, array->ndim);
-    }
-    gf_spec_mark_auxiliary(spec, gf_spec_add_node(spec, NULL, GF_F64, NULL, 0)); /* the loss */
-    gf_spec_set_reduction(spec, GF_MEAN);
-    /* The means since the checkpoint, and one more for a worker that is a little behind. */
-    gf_spec_set_retain_rounds(spec, args->checkpoint_every + 1);
-    return spec;
-}
-
-/* Says in the words of the loop why the server has refused the spec. */
-static bool fail_as_other_job(struct loop_job *job, const gf_loop_args *args, const gf_error *error)
-{
-    gf_job *main;
-    uint64_t id;
-    const struct job_address address = client_job_address(job->client, job->name, NULL);
-    const bool is_on_two_servers = known_jobs_id(job->client, address, &id, NULL) != GF_OK;
-    if (is_on_two_servers || !loop_describe(job, &main))
-        return loop_fail_with(job, error);
-    if (!job_is_elastic(main))
-        loop_fail(job, error->code, "cannot join job '%s': it is no elastic job. Take another name",
-                  job->name);
-    else if (gf_job_world_size(main) != args->microbatches)
-        loop_fail(job, error->code,
-                  "cannot join job '%s': it has %" PRIu32 " micro-batches, not %" PRIu32
-                  ". " ADVICE,
-                  job->name, gf_job_world_size(main), args->microbatches);
-    else if (gf_job_retain_rounds(main) != args->checkpoint_every + 1)
-        loop_fail(job, error->code,
-                  "cannot join job '%s': its checkpoint_every is %" PRIu32 ", not %" PRIu32
-                  ". " ADVICE,
-                  job->name, gf_job_retain_rounds(main) - 1, args->checkpoint_every);
-    else
-        loop_fail(job, error->code, "cannot join job '%s': it has other gradients (%s). " ADVICE,
-                  job->name, error->message);
-    gf_job_free(main);
-    return false;
-}
-
-/* The first worker's settings are stored. Later workers must match them. */
-static bool check_settings(struct loop_job *job, const char *settings)
-{
-    struct attempt attempt = {0};
-    gf_keys *keys = NULL;
-    gf_put_args put = {.size = sizeof put,
-                       .job = job->name,
-                       .job_id = job->id,
-                       .key = SETTINGS_KEY,
-                       .value = settings,
-                       .bytes = strlen(settings),
-                       .conditional = true};
-    gf_read_args read = {.size = sizeof read,
-                         .job = job->name,
-                         .job_id = job->id,
-                         .prefix = SETTINGS_KEY,
-                         .exact = true};
-    while (attempt_next(job, &attempt)) {
-        put.timeout_ms = read.timeout_ms = attempt.timeout_ms;
-        if (gf_put(job->client, &put, NULL, &attempt.error) == GF_OK)
-            gf_read(job->client, &read, &keys, &attempt.error);
-    }
-    if (attempt.error.code != GF_OK)
-        return loop_fail_with(job, &attempt.error);
-    const char *theirs = keys->n > 0 ? keys->list[0].value : "";
-    size_t equal = 0;
-    while (theirs[equal] != '\0' && theirs[equal] == settings[equal])
-        equal++;
-    const size_t from = equal > 40 ? equal - 40 : 0;
-    if (theirs[equal] != settings[equal])
-        loop_fail(job, GF_ALREADY_EXISTS,
-                  "cannot join job '%s': its settings are '%s%.100s', not '%s%.100s'. " ADVICE,
-                  job->name, from > 0 ? "..." : "", theirs + from, from > 0 ? "..." : "",
-                  settings + from);
-    gf_keys_free(keys);
-    return job->failure.code == GF_OK;
-}
-
-bool job_join(struct loop_job *job, const gf_loop_args *args, const gf_state *like, bool *created)
-{
+    struct request *request = NULL;
+    gf_op *op = NULL;
     gf_error error;
-    gf_job *main = NULL;
-    if (!check_server(job) || !check_parts(job))
-        return false;
-    const gf_code code =
-        loop_create_part(job, means_spec(job, args, like), NULL, created, &main, &error);
-    if (code == GF_ALREADY_EXISTS)
-        return fail_as_other_job(job, args, &error);
+    gf_code code = hello_new(job->control, GF_NO_TIMEOUT, &request, &error);
+    if (code == GF_OK)
+        code = op_start(job->client, request, &op, &error);
+    code = loop_wait(job, code, op, &error);
+    const struct hello_answer server =
+        code == GF_OK ? *hello_answer(request) : (struct hello_answer){0};
+    gf_op_free(op);
     if (code != GF_OK)
         return loop_fail_with(job, &error);
-    job->id = gf_job_id(main);
-    gf_job_free(main);
-    return check_settings(job, args->settings != NULL ? args->settings : "");
+    if (!server.deals)
+        return loop_fail(
+            job, GF_CLIENT_PROTOCOL,
+            "cannot use gradfoldd %.30s: the elastic loop of this library needs a newer "
+            "server. Upgrade the server",
+            server.version);
+    if (server.survives != GF_SURVIVES_MACHINE)
+        loop_say(job, true,
+                 "the server has the only saved copy of the model, and would lose it %s. To keep "
+                 "it, start gradfoldd with --state-dir and a directory on a disk",
+                 server.survives == GF_SURVIVES_SERVER ? "in a power failure" : "when it ends");
+    return true;
 }
 
-static bool means_fit(const gf_job *main, const struct checkpoint_head *head)
+/* -- Creating the parts ------------------------------------------------------------------------ */
+
+/* Free *op after every code. */
+static gf_code create_part(struct loop_job *job, Gradfold__V1__JobSpec *spec, gf_op **op,
+                           gf_error *error)
 {
-    gf_round oldest = {0};
-    gf_job_round(main, 0, &oldest);
-    if (head->format == 0)
-        return gf_job_open_round(main) == 0 && oldest.pushes == 0;
-    return oldest.round <= head->step && head->step <= gf_job_open_round(main);
+    Gradfold__V1__CreateJob create = GRADFOLD__V1__CREATE_JOB__INIT;
+    spec->name = job->name;
+    SET(spec, elastic, true);
+    create.spec = spec;
+    const gf_code code =
+        loop_call(job, job->control, REQUEST(create_job, CREATE_JOB, &create), op, error);
+    if (code == GF_OK && call_response(*op)->create_job->job == NULL)
+        return report(error, GF_CLIENT_PROTOCOL, "create job: the answer describes no job");
+    return code;
 }
 
-/* The job goes on meanwhile, so only a checkpoint that is still the newest one must fit. */
-bool job_load(struct loop_job *job, struct checkpoint_head *head, struct packed_state *state,
-              uint64_t *steps_done)
+static gf_code create_training(struct loop_job *job, const gf_loop_args *args,
+                               const struct layout *layout, bool *created, gf_error *error)
 {
-    struct checkpoint_head later;
-    gf_job *main;
-    do {
-        if (!checkpoint_load(job, head, state) || !loop_describe(job, &main))
-            return false;
-        const bool fits = means_fit(main, head);
-        *steps_done = gf_job_open_round(main);
-        gf_job_free(main);
-        if (fits)
-            return true;
-        if (!checkpoint_read_head(job, &later))
-            return false;
-    } while (memcmp(&later, head, sizeof later) != 0);
-    return fail_as_damaged(job, head->format == 0
-                                    ? "it has means, but no checkpoint"
-                                    : "its checkpoint and its means do not fit together");
+    Gradfold__V1__JobSpec spec = GRADFOLD__V1__JOB_SPEC__INIT;
+    Gradfold__V1__Training training = GRADFOLD__V1__TRAINING__INIT;
+    gf_op *op = NULL;
+    SET(&training, microbatches, args->microbatches);
+    SET(&training, checkpoint_every, args->checkpoint_every);
+    SET(&training, gradients_hash, layout->hash);
+    training.settings = (char *)(uintptr_t)args->settings;
+    spec.part = (char *)(uintptr_t)TRAINING_PART;
+    spec.training = &training;
+    SET(&spec, internal, true);
+    SET(&spec, world_size, 1);
+    const gf_code code = create_part(job, &spec, &op, error);
+    if (code == GF_OK) {
+        *created = call_response(op)->create_job->created;
+        job->id = call_response(op)->create_job->job->job_id;
+    }
+    gf_op_free(op);
+    return code;
+}
+
+/* The first slice of a gradient has its name. */
+static void describe_node(const struct layout *layout, size_t index, Gradfold__V1__Node *node)
+{
+    const struct slice *slice = &layout->slices[index];
+    const gf_tensor tensor = layout_tensor(layout, index);
+    const bool is_gradient = slice->array < layout->n_gradients;
+    gradfold__v1__node__init(node);
+    if (is_gradient && slice->offset == 0)
+        node->name = (char *)(uintptr_t)layout->arrays[slice->array].name;
+    SET(node, dtype, (Gradfold__V1__DType)tensor.dtype);
+    node->shape = (uint64_t *)(uintptr_t)tensor.shape;
+    node->n_shape = tensor.ndim;
+    node->has_auxiliary = node->auxiliary = !is_gradient;
+    node->has_loss = node->loss = slice->array == layout_loss(layout);
+}
+
+static gf_code create_means(struct loop_job *job, const gf_loop_args *args,
+                            const struct layout *layout, gf_error *error)
+{
+    Gradfold__V1__JobSpec spec = GRADFOLD__V1__JOB_SPEC__INIT;
+    Gradfold__V1__Node *nodes = malloc(layout->n_slices * sizeof *nodes);
+    gf_op *op = NULL;
+    gf_code code = GF_OK;
+    spec.nodes = malloc(layout->n_slices * sizeof *spec.nodes);
+    spec.chunks = malloc(layout->n_chunks * sizeof *spec.chunks);
+    if (nodes == NULL || spec.nodes == NULL || spec.chunks == NULL)
+        code = report(error, GF_CLIENT_NO_MEMORY, "no memory for a spec");
+    for (; code == GF_OK && spec.n_nodes < layout->n_slices; spec.n_nodes++)
+        describe_node(layout, spec.n_nodes, spec.nodes[spec.n_nodes] = &nodes[spec.n_nodes]);
+    for (; code == GF_OK && spec.n_chunks < layout->n_chunks; spec.n_chunks++)
+        spec.chunks[spec.n_chunks] =
+            layout->chunk_begins[spec.n_chunks + 1] - layout->chunk_begins[spec.n_chunks];
+    SET(&spec, world_size, args->microbatches);
+    SET(&spec, reduction, GRADFOLD__V1__REDUCTION__REDUCTION_MEAN);
+    /* The means since the checkpoint, and that of the step whose checkpoint replaces it. */
+    SET(&spec, retain_rounds, args->checkpoint_every + 1);
+    if (code == GF_OK)
+        code = create_part(job, &spec, &op, error);
+    gf_op_free(op);
+    free(spec.chunks);
+    free(spec.nodes);
+    free(nodes);
+    return code;
+}
+
+/* -- Refusals ---------------------------------------------------------------------------------- */
+
+/* The reason behind the server's "cannot create job 'NAME': ". */
+static const char *reason_in(const gf_error *error)
+{
+    const char *end = strstr(error->message, "': ");
+    return end != NULL ? end + strlen("': ") : error->message;
+}
+
+/* Names the first gradient that the job does not have in this form. "": the nodes tell nothing. */
+static const char *first_other_gradient(struct loop_job *job, const struct layout *layout)
+{
+    Gradfold__V1__DescribeJob describe = GRADFOLD__V1__DESCRIBE_JOB__INIT;
+    const char *name = "";
+    gf_op *op = NULL;
+    describe.job = job->name;
+    const gf_code code =
+        loop_call(job, job->control, REQUEST(describe_job, DESCRIBE_JOB, &describe), &op, NULL);
+    const Gradfold__V1__JobStatus *status =
+        code == GF_OK ? call_response(op)->describe_job->job : NULL;
+    const Gradfold__V1__JobSpec *spec = status != NULL ? status->spec : NULL;
+    for (size_t i = 0; spec != NULL && i < spec->n_nodes && i < layout->n_slices && !name[0]; i++) {
+        const Gradfold__V1__Node *is = spec->nodes[i];
+        Gradfold__V1__Node own;
+        describe_node(layout, i, &own);
+        if (is->dtype != own.dtype ||
+            !shape_equal(is->shape, is->n_shape, own.shape, own.n_shape) ||
+            strcmp(is->name != NULL ? is->name : "", own.name != NULL ? own.name : "") != 0)
+            name = layout->slices[i].array < layout->n_gradients
+                       ? layout->arrays[layout->slices[i].array].name
+                       : name;
+    }
+    gf_op_free(op);
+    return name;
+}
+
+static bool fail_as_other_job(struct loop_job *job, const struct layout *layout,
+                              const gf_error *error)
+{
+    const char *reason = reason_in(error);
+    if (error->code == GF_CONFLICT)
+        return loop_fail(job, GF_ALREADY_EXISTS, "cannot join job '%s': %s", job->name, reason);
+    const char *name = first_other_gradient(job, layout);
+    if (name[0] != '\0')
+        return loop_fail(
+            job, error->code,
+            "cannot join job '%s': %s; the first gradient that differs is '%s'. " ADVICE, job->name,
+            reason, name);
+    return loop_fail(job, error->code, "cannot join job '%s': %s. " ADVICE, job->name, reason);
+}
+
+bool job_join(struct loop_job *job, const gf_loop_args *args, const struct layout *layout,
+              bool *created)
+{
+    gf_error error;
+    if (!check_server(job))
+        return false;
+    gf_code code = create_training(job, args, layout, created, &error);
+    if (code == GF_OK)
+        code = create_means(job, args, layout, &error);
+    if (code == GF_ALREADY_EXISTS || code == GF_CONFLICT)
+        return fail_as_other_job(job, layout, &error);
+    return code == GF_OK || loop_fail_with(job, &error);
 }
 
 void job_abandon(struct loop_job *job)
 {
-    struct checkpoint_head head;
-    if (checkpoint_read_head(job, &head) && head.format == 0)
-        gf_job_delete(job->client, job->name, NULL, GF_DEFAULT_TIMEOUT, NULL);
+    Gradfold__V1__Load load = GRADFOLD__V1__LOAD__INIT;
+    Gradfold__V1__DeleteJob delete = GRADFOLD__V1__DELETE_JOB__INIT;
+    gf_op *asked = NULL, *deleted = NULL;
+    load.job = delete.job = job->name;
+    SET(&load, without_pieces, true);
+    job->is_patient = false;
+    if (loop_call(job, job->control, REQUEST(load, LOAD, &load), &asked, NULL) == GF_OK &&
+        call_response(asked)->load->checkpoint == NULL)
+        loop_call(job, job->control, REQUEST(delete_job, DELETE_JOB, &delete), &deleted, NULL);
+    gf_op_free(asked);
+    gf_op_free(deleted);
 }

@@ -1,15 +1,14 @@
-/* How a worker creates its elastic job, or finds that the job is the one that it means. */
+/* How a worker finds its job on the server, or creates it. */
 #pragma once
 
-#include "loop/checkpoints.h"
+#include "loop/layout.h"
 
-/* Sets job->id. like: the gradients. *created: the job is new. */
-bool job_join(struct loop_job *job, const gf_loop_args *args, const gf_state *like, bool *created);
+/* Opens the loop's own connections. given: borrowed; NULL for the server of the environment. */
+bool job_connect(struct loop_job *job, gf_client *given);
 
-/* Reads the newest checkpoint, and checks that the server has all means after it. head->format is 0
- * if the job has not begun. *steps_done: the number of steps that have their mean. */
-bool job_load(struct loop_job *job, struct checkpoint_head *head, struct packed_state *state,
-              uint64_t *steps_done);
+/* Creates the job, or checks that it has these arguments. Sets job.id. */
+bool job_join(struct loop_job *job, const gf_loop_args *args, const struct layout *layout,
+              bool *created);
 
-/* Deletes a job that this worker has created and could not begin. Keeps job->failure. */
+/* Deletes a job that this worker has created, and that has no checkpoint. */
 void job_abandon(struct loop_job *job);

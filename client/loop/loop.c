@@ -11,23 +11,26 @@
  *   - The second update is undone and made again. It must change the state, both times alike. The
  *     first update would not do: optimizers create their arrays in it. */
 #include <inttypes.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
 #include "base/shape.h"
-#include "lib/client.h"
 #include "link/clock.h"
 #include "link/report.h"
 #include "loop/joining.h"
-#include "loop/microbatches.h"
 #include "loop/state_difference.h"
+#include "loop/step.h"
 
 enum {
     CHECKPOINT_EVERY_DEFAULT = 4,
     CHECKPOINT_EVERY_MAX = 127,
     EARLY_STEP_MAX = 2, /* a worker that begins with the checkpoint of step 1 rehearses this one */
     MICROBATCHES_MAX = 1 << 16,
-    WEIGHT_MAX = 1 << 24
+    WEIGHT_MAX = 1 << 24,
+    CONSTANT_BYTES_MIN = 16 << 20, /* a smaller part of the state that never changes costs little */
+    CONSTANT_UPDATES = 4,          /* what so many updates have not changed counts as constant */
+    BEHIND_MS = 5000               /* a worker that is behind for less may still catch up */
 };
 
 enum phase {
@@ -46,11 +49,9 @@ enum rehearsal {
 
 struct gf_loop {
     struct loop_job job;
-    bool owns_client;
-    gf_loop_args args;        /* without the texts and the gradients */
-    struct packed_state like; /* has the names and shapes of the gradients */
-    gf_array *like_arrays;
-    struct microbatches microbatches;
+    gf_loop_args args; /* without the texts and the gradients */
+    struct step work;
+    const void **pushed; /* room for the arrays of a micro-batch */
 
     enum phase phase;
     uint64_t step;          /* the current step, or the next one */
@@ -60,8 +61,16 @@ struct gf_loop {
     bool has_begun;         /* gf_loop_next_step() was called */
     bool is_replay;
     uint32_t index;             /* of the last micro-batch that the program has got */
-    uint64_t computing_from_ms; /* when the program got it */
-    struct packed_state before; /* the state before the step, if that is needed */
+    uint64_t computing_from_us; /* when the program got it */
+    /* The state before the step, if that is needed. Else an earlier state, whose pieces a load can
+     * use. */
+    struct packed_state before;
+
+    /* The pieces of the state that this worker has begun with. NULL: they were compared. */
+    struct piece_name *first_pieces;
+    size_t n_first_pieces;
+    uint64_t behind_since_ms;   /* when the worker found itself behind the job; 0: it is not */
+    uint64_t behind_since_step; /* steps that the job had done then */
 
     uint64_t updates; /* optimizer steps that this worker has made */
     enum rehearsal microbatch_rehearsal, update_rehearsal;
@@ -166,46 +175,55 @@ static bool has_checkpoint(const gf_loop *loop)
     return loop->step % loop->args.checkpoint_every == 0 || loop->step == 1;
 }
 
-static bool take_checkpoint(gf_loop *loop, const struct checkpoint_head *head,
-                            const struct packed_state *state)
+static bool copy_before(gf_loop *loop)
 {
-    loop->step = head->step;
-    loop->is_past_finish = head->is_finish;
+    step_release_checkpoint(&loop->work);
+    return copy_state(loop, &loop->before);
+}
+
+/* Gives the checkpoint to the program. `before` takes it over. */
+static bool take_checkpoint(gf_loop *loop, struct loaded_checkpoint *loaded)
+{
+    step_release_checkpoint(&loop->work);
+    packed_state_free(&loop->before);
+    loop->before = loaded->packed;
+    loaded->packed = (struct packed_state){0};
+    loop->step = loaded->head.step;
+    loop->is_past_finish = loaded->head.is_finish;
     loop->is_as_loaded = true;
-    return set_state(loop, state);
+    return set_state(loop, &loop->before);
+}
+
+/* Sets *exists, and leaves the state if there is no checkpoint. */
+static bool load_if_any(gf_loop *loop, bool *exists)
+{
+    struct loaded_checkpoint loaded = {0};
+    const bool goes_on = checkpoint_load(&loop->job, &loop->before, &loaded) &&
+                         (!loaded.head.exists || take_checkpoint(loop, &loaded));
+    *exists = loaded.head.exists;
+    loop->steps_at_load = loaded.steps_done;
+    packed_state_free(&loaded.packed);
+    return goes_on;
 }
 
 static bool load_newest(gf_loop *loop)
 {
-    struct checkpoint_head head;
-    return job_load(&loop->job, &head, &loop->before, &loop->steps_at_load) &&
-           (head.format != 0 || loop_fail_as_vanished(&loop->job)) &&
-           take_checkpoint(loop, &head, &loop->before);
-}
-
-/* Saves a checkpoint. Unless is_first, it first gives another worker a short time to do so. */
-static bool save_state(gf_loop *loop, bool is_first)
-{
-    struct checkpoint_save *save = &loop->microbatches.save;
-    return copy_state(loop, &loop->before) &&
-           (is_first || checkpoint_let_other_save(&loop->job, loop->step, loop->before.bytes)) &&
-           checkpoint_save_begin(&loop->job, save, loop->step, loop->phase == PHASE_FINISHED,
-                                 &loop->before) &&
-           checkpoint_save_end(&loop->job, save);
+    bool exists;
+    return load_if_any(loop, &exists) && (exists || loop_fail_as_vanished(&loop->job));
 }
 
 /* Loads the server's checkpoint of this step if it differs from this worker's copy, `before`. Does
  * nothing if the server's checkpoint is of another step. */
 static bool repair_drift(gf_loop *loop, bool *was_repaired)
 {
-    struct checkpoint_head head;
-    struct packed_state theirs = {0};
+    const struct checkpoint_head *head = &loop->work.newest;
+    struct loaded_checkpoint theirs = {0};
     char text[DIFFERENCE_TEXT_MAX];
-    bool goes_on = checkpoint_read_head(&loop->job, &head);
-    if (goes_on && head.format != 0 && head.step == loop->step && head.hash != loop->before.hash)
-        goes_on = checkpoint_load(&loop->job, &head, &theirs);
-    *was_repaired = goes_on && theirs.bytes > 0 && head.step == loop->step &&
-                    state_difference(&theirs.state, &loop->before.state, text);
+    bool goes_on = true;
+    if (head->exists && head->step == loop->step && head->hash != loop->before.hash)
+        goes_on = checkpoint_load(&loop->job, &loop->before, &theirs);
+    *was_repaired = goes_on && theirs.head.exists && theirs.head.step == loop->step &&
+                    state_difference(&theirs.packed.state, &loop->before.state, text);
     if (*was_repaired && loop_may_say(&loop->job, REMARK_OTHER_STATE))
         loop_say(&loop->job, true,
                  "this worker's state differs from the checkpoint of step %" PRIu64
@@ -214,8 +232,8 @@ static bool repair_drift(gf_loop *loop, bool *was_repaired)
                  "more means that the update uses something that is not in the state",
                  loop->step, text);
     if (*was_repaired)
-        goes_on = take_checkpoint(loop, &head, &theirs);
-    packed_state_free(&theirs);
+        goes_on = take_checkpoint(loop, &theirs);
+    packed_state_free(&theirs.packed);
     return goes_on;
 }
 
@@ -223,14 +241,65 @@ static bool repair_drift(gf_loop *loop, bool *was_repaired)
 static bool settle(gf_loop *loop)
 {
     bool was_repaired;
-    if (!outbox_collect(&loop->job, &loop->microbatches.outbox, true))
-        return false;
-    if (loop->is_as_loaded)
-        return true;
+    const bool is_known = loop->is_as_loaded;
     loop->is_as_loaded = true;
-    const struct claims *claims = &loop->microbatches.claims;
-    return save_state(loop, claims->microbatches[0].claim.worker == claims->worker) &&
-           repair_drift(loop, &was_repaired);
+    loop->work.is_finish = loop->phase == PHASE_FINISHED;
+    return (is_known || copy_before(loop)) &&
+           step_settle(&loop->job, &loop->work, loop->step, &loop->before) &&
+           (is_known || repair_drift(loop, &was_repaired));
+}
+
+static bool keep_first_pieces(gf_loop *loop)
+{
+    const size_t bytes = loop->before.n_pieces * sizeof *loop->first_pieces;
+    if (loop->before.bytes < CONSTANT_BYTES_MIN)
+        return true;
+    if ((loop->first_pieces = malloc(bytes)) == NULL)
+        return loop_fail_for_memory(&loop->job);
+    memcpy(loop->first_pieces, loop->before.pieces, bytes);
+    loop->n_first_pieces = loop->before.n_pieces;
+    return true;
+}
+
+/* `before` is a new copy. */
+static void say_if_mostly_constant(gf_loop *loop)
+{
+    if (loop->first_pieces == NULL || loop->updates < CONSTANT_UPDATES)
+        return;
+    const uint64_t bytes =
+        checkpoint_common_bytes(&loop->before, loop->first_pieces, loop->n_first_pieces);
+    free(loop->first_pieces);
+    loop->first_pieces = NULL;
+    if (bytes >= CONSTANT_BYTES_MIN && bytes > loop->before.bytes / 2)
+        loop_say(
+            &loop->job, false,
+            "%" PRIu64 " of the state's %" PRIu64 " MB have not changed in %" PRIu64
+            " steps. They travel only once, but each worker copies them for each checkpoint, and "
+            "the server keeps them. Frozen weights that each worker loads by itself may be left "
+            "out of the state",
+            bytes / 1000000, loop->before.bytes / 1000000, loop->updates);
+}
+
+/* A replay is usually much faster than the step was. */
+static void say_if_behind(gf_loop *loop)
+{
+    const uint64_t now_ms = clock_now_ms(), done = loop->work.steps_done;
+    if (done <= loop->step) {
+        loop->behind_since_ms = 0;
+    } else if (loop->behind_since_ms == 0) {
+        loop->behind_since_ms = now_ms;
+        loop->behind_since_step = done;
+    } else if (done > loop->behind_since_step + 2 * (loop->args.checkpoint_every + 1) &&
+               now_ms > loop->behind_since_ms + BEHIND_MS &&
+               loop_may_say(&loop->job, REMARK_BEHIND)) {
+        loop_say(
+            &loop->job, true,
+            "this worker cannot catch up: it is at step %" PRIu64 " of %" PRIu64
+            ", and has computed nothing while the job has done %" PRIu64
+            " steps. Its link or its update is slower than a step of the others, or it loads a "
+            "checkpoint for longer than checkpoint_every steps. It keeps trying",
+            loop->step, done, done - loop->behind_since_step);
+    }
 }
 
 /* -- Opening ----------------------------------------------------------------------------------- */
@@ -255,28 +324,6 @@ static bool check_arguments(struct loop_job *job, const gf_loop_args *args)
            loop_fail(job, GF_INVALID_ARGUMENT, "cannot begin an elastic loop: %s", wrong);
 }
 
-/* Copies the names, shapes and dtypes of the gradients. An empty typestr packs no data. */
-static bool keep_gradients(gf_loop *loop, const gf_loop_args *args, gf_state *like)
-{
-    gf_error error;
-    gf_array *arrays = loop->like_arrays = calloc(args->n_gradients, sizeof *arrays);
-    if (arrays == NULL)
-        return loop_fail_for_memory(&loop->job);
-    for (size_t i = 0; i < args->n_gradients; i++) {
-        const gf_array *given = &args->gradients[i];
-        arrays[i] = (gf_array){
-            .name = given->name, .shape = given->shape, .ndim = given->ndim, .typestr = ""};
-    }
-    *like = (gf_state){.arrays = arrays, .n_arrays = args->n_gradients};
-    if (packed_state_copy(&loop->like, like, &error) != GF_OK)
-        return loop_fail_with(&loop->job, &error);
-    for (size_t i = 0; i < args->n_gradients; i++) {
-        arrays[i] = loop->like.state.arrays[i];
-        arrays[i].dtype = args->gradients[i].dtype;
-    }
-    return true;
-}
-
 static bool check_array_names(gf_loop *loop, const gf_state *state)
 {
     for (size_t i = 0; i < state->n_arrays; i++)
@@ -288,40 +335,28 @@ static bool check_array_names(gf_loop *loop, const gf_state *state)
 }
 
 /* The first worker loads its own checkpoint, too, so that all workers take one path. */
-static bool begin_or_resume(gf_loop *loop, bool created)
+static bool begin_or_resume(gf_loop *loop)
 {
     struct loop_job *job = &loop->job;
-    struct checkpoint_head head;
-    if (!job_load(job, &head, &loop->before, &loop->steps_at_load))
+    const uint64_t own_hash = loop->before.hash;
+    bool exists;
+    if (!load_if_any(loop, &exists) ||
+        (!exists && !(step_settle(job, &loop->work, 0, &loop->before) && load_newest(loop))))
         return false;
-    if (head.format == 0 && !save_state(loop, created)) {
-        if (created &&
-            (job->failure.code == GF_RESOURCE_EXHAUSTED || job->failure.code == GF_TOO_LARGE))
-            job_abandon(job);
-        return false;
-    }
-    const bool is_first = loop->microbatches.save.was_accepted;
-    if (!(head.format != 0 ? take_checkpoint(loop, &head, &loop->before)
-          : is_first       ? take_checkpoint(loop, &loop->microbatches.save.head, &loop->before)
-                           : load_newest(loop)))
-        return false;
-    if (is_first)
+    if (loop->work.has_saved && loop->before.hash == own_hash)
         loop_say(job, false, "job '%s' is new, and begins with this worker's state", job->name);
     else
         loop_say(job, false,
                  "job '%s' goes on from step %" PRIu64 ", with the checkpoint of step %" PRIu64,
                  job->name, loop->steps_at_load, loop->step);
-    return true;
+    return keep_first_pieces(loop);
 }
 
 static bool loop_begin(gf_loop *loop, gf_client *client, const gf_loop_args *args)
 {
     struct loop_job *job = &loop->job;
-    gf_state like;
-    gf_error error;
     bool created = false;
-    *job = (struct loop_job){
-        .client = client, .is_patient = true, .log = args->log, .context = args->context};
+    *job = (struct loop_job){.is_patient = true, .log = args->log, .context = args->context};
     if (args->job == NULL)
         return loop_fail(job, GF_INVALID_ARGUMENT, "cannot begin an elastic loop: job is NULL");
     if ((job->name = strdup(args->job)) == NULL)
@@ -329,14 +364,18 @@ static bool loop_begin(gf_loop *loop, gf_client *client, const gf_loop_args *arg
     loop->args = *args;
     if (!args->no_rehearsal)
         loop->microbatch_rehearsal = loop->update_rehearsal = REHEARSAL_DUE;
-    if (!check_arguments(job, args) || !keep_gradients(loop, args, &like) ||
-        !microbatches_init(job, &loop->microbatches, args->microbatches, &like) ||
-        !copy_state(loop, &loop->before) || !check_array_names(loop, &loop->before.state))
+    if (!check_arguments(job, args) || !step_init(job, &loop->work, args))
         return false;
-    if (client == NULL && client_open(client_address(NULL), NULL, &job->client, &error) != GF_OK)
-        return loop_fail_with(job, &error);
-    loop->owns_client = client == NULL;
-    return job_join(job, args, &like, &created) && begin_or_resume(loop, created);
+    if ((loop->pushed = calloc(loop->work.layout.n_arrays, sizeof *loop->pushed)) == NULL)
+        return loop_fail_for_memory(job);
+    if (copy_before(loop) && check_array_names(loop, &loop->before.state) &&
+        job_connect(job, client) && job_join(job, args, &loop->work.layout, &created) &&
+        begin_or_resume(loop))
+        return true;
+    if (created && (job->failure.code == GF_RESOURCE_EXHAUSTED ||
+                    job->failure.code == GF_TOO_LARGE || job->failure.code == GF_INVALID_ARGUMENT))
+        job_abandon(job);
+    return false;
 }
 
 gf_code gf_loop_open(gf_client *client, const gf_loop_args *given, gf_loop **loop, gf_error *error)
@@ -368,30 +407,36 @@ void gf_loop_close(gf_loop *loop)
 {
     if (loop == NULL)
         return;
-    microbatches_free(&loop->microbatches);
-    if (loop->owns_client)
-        gf_close(loop->job.client);
-    packed_state_free(&loop->like);
+    step_free(&loop->work);
+    gf_close(loop->job.client);
     packed_state_free(&loop->before);
     packed_state_free(&loop->rehearsed);
     packed_state_free(&loop->first_gradient);
-    free(loop->like_arrays);
+    free(loop->first_pieces);
+    free(loop->pushed);
     free(loop->job.name);
     free(loop);
 }
 
 /* -- Steps ------------------------------------------------------------------------------------- */
 
+/* If the means of the step are gone, loads a checkpoint instead, and stays between steps. */
 static bool begin_step(gf_loop *loop)
 {
-    if (loop->update_rehearsal == REHEARSAL_DUE && loop->updates > 0)
-        loop->update_rehearsal = REHEARSAL_FIRST_TIME;
-    const bool needs_copy = has_checkpoint(loop) || loop->update_rehearsal == REHEARSAL_FIRST_TIME;
-    if ((needs_copy && !copy_state(loop, &loop->before)) ||
-        !microbatches_begin_step(&loop->job, &loop->microbatches, loop->step,
-                                 has_checkpoint(loop) ? &loop->before : NULL))
+    const bool rehearses = loop->update_rehearsal == REHEARSAL_DUE && loop->updates > 0;
+    if ((has_checkpoint(loop) || rehearses) && !copy_before(loop))
         return false;
-    loop->is_replay = loop->microbatches.outcome != STEP_OPEN;
+    if (has_checkpoint(loop))
+        say_if_mostly_constant(loop);
+    if (!step_begin(&loop->job, &loop->work, loop->step,
+                    has_checkpoint(loop) ? &loop->before : NULL))
+        return false;
+    say_if_behind(loop);
+    if (loop->work.outcome == STEP_LOST)
+        return load_newest(loop);
+    if (rehearses)
+        loop->update_rehearsal = REHEARSAL_FIRST_TIME;
+    loop->is_replay = loop->work.outcome != STEP_OPEN;
     loop->phase = PHASE_IN_STEP;
     return true;
 }
@@ -401,13 +446,13 @@ static bool check_has_outcome(gf_loop *loop, const char *function)
     if (loop->phase == PHASE_BETWEEN_STEPS || loop->phase == PHASE_FINISHED)
         return loop_fail(&loop->job, GF_INVALID_ARGUMENT, "cannot call %s() outside of a step",
                          function);
-    return loop->microbatches.outcome != STEP_OPEN ||
+    return loop->work.outcome != STEP_OPEN ||
            fail_in_order(loop, "the loop over the micro-batches has not ended");
 }
 
-static bool means_are_zero(const struct gradients *means)
+static bool means_are_zero(const struct means *means)
 {
-    const uint64_t bytes = means->bytes - sizeof(double); /* without the loss */
+    const uint64_t bytes = means->layout->offsets[means->layout->n_gradients];
     return bytes == 0 ||
            (means->data[0] == 0 && memcmp(means->data, means->data + 1, bytes - 1) == 0);
 }
@@ -419,7 +464,7 @@ static const char *unchanged_weights(const gf_loop *loop)
     const gf_state *before = &loop->before.state, *after = &loop->rehearsed.state;
     const char *name = NULL;
     for (size_t g = 0; g < loop->args.n_gradients; g++) {
-        const gf_array *like = &loop->like_arrays[g], *a = before->arrays;
+        const gf_array *like = &loop->work.layout.arrays[g], *a = before->arrays;
         const gf_array *end = a + before->n_arrays;
         char text[DIFFERENCE_TEXT_MAX];
         while (a < end && !shape_equal(a->shape, a->ndim, like->shape, like->ndim))
@@ -437,7 +482,7 @@ static const char *unchanged_weights(const gf_loop *loop)
  * checked: later, an update may be too small to change a bit. */
 static bool check_update_has_effect(gf_loop *loop)
 {
-    if (loop->step > EARLY_STEP_MAX || means_are_zero(&loop->microbatches.means))
+    if (loop->step > EARLY_STEP_MAX || means_are_zero(&loop->work.means))
         return true;
     if (loop->rehearsed.hash == loop->before.hash)
         return fail_in_order(
@@ -489,7 +534,9 @@ static bool end_step(gf_loop *loop, bool is_last)
     bool was_repaired = false;
     if (!check_has_outcome(loop, is_last ? "gf_loop_finish" : "gf_loop_next_step"))
         return false;
-    if (loop->microbatches.outcome == STEP_LOST) {
+    if (loop->work.outcome == STEP_LOST) {
+        if (loop->update_rehearsal == REHEARSAL_FIRST_TIME)
+            loop->update_rehearsal = REHEARSAL_DUE;
         loop->phase = PHASE_BETWEEN_STEPS;
         return load_newest(loop);
     }
@@ -507,11 +554,8 @@ static bool end_step(gf_loop *loop, bool is_last)
     return true;
 }
 
-bool gf_loop_next_step(gf_loop *loop, uint64_t steps, uint64_t *step)
+static bool check_steps(gf_loop *loop, uint64_t steps)
 {
-    if (has_failed(loop) || loop->phase == PHASE_FINISHED ||
-        (loop->phase != PHASE_BETWEEN_STEPS && !end_step(loop, false)))
-        return false;
     const uint64_t done = loop->has_begun ? loop->step : loop->steps_at_load;
     if (!loop->has_begun && done == steps && steps > 0)
         loop_say(&loop->job, false,
@@ -519,17 +563,31 @@ bool gf_loop_next_step(gf_loop *loop, uint64_t steps, uint64_t *step)
                  " steps, so this worker only loads the result. " LOOP_RESTART_ADVICE,
                  loop->job.name, steps);
     loop->has_begun = true;
-    if (done > steps)
-        return loop_fail(&loop->job, GF_INVALID_ARGUMENT,
-                         "cannot run %" PRIu64 " steps: job '%s' has done %" PRIu64
-                         " already. For a new training, take another name or delete the job",
-                         steps, loop->job.name, done);
-    if (loop->phase == PHASE_BETWEEN_STEPS && loop->step == steps) {
-        settle(loop);
+    return done <= steps ||
+           loop_fail(&loop->job, GF_INVALID_ARGUMENT,
+                     "cannot run %" PRIu64 " steps: job '%s' has done %" PRIu64
+                     " already. For a new training, take another name or delete the job",
+                     steps, loop->job.name, done);
+}
+
+bool gf_loop_next_step(gf_loop *loop, uint64_t steps, uint64_t *step)
+{
+    if (has_failed(loop) || loop->phase == PHASE_FINISHED ||
+        (loop->phase != PHASE_BETWEEN_STEPS && !end_step(loop, false)))
         return false;
+    while (loop->phase == PHASE_BETWEEN_STEPS) {
+        if (!check_steps(loop, steps))
+            return false;
+        loop->work.planned_steps = steps;
+        if (loop->step == steps) {
+            settle(loop);
+            return false;
+        }
+        if (!begin_step(loop))
+            return false;
     }
     *step = loop->step;
-    return loop->phase == PHASE_IN_STEP || begin_step(loop);
+    return true;
 }
 
 bool gf_loop_finish(gf_loop *loop)
@@ -590,11 +648,12 @@ bool gf_loop_next_microbatch(gf_loop *loop, uint32_t *index)
         return check_has_outcome(loop, __func__);
     if (loop->microbatch_rehearsal == REHEARSAL_FIRST_TIME) {
         loop->microbatch_rehearsal = REHEARSAL_SECOND_TIME;
-        if (!check_state_is_unchanged(loop))
+        if (!check_state_is_unchanged(loop) || !step_repeat(&loop->job, &loop->work))
             return false;
-    } else if (!microbatches_claim(&loop->job, &loop->microbatches, &loop->index) ||
-               loop->microbatches.outcome != STEP_OPEN) {
-        loop->is_replay |= loop->microbatches.outcome == STEP_LOST;
+    } else if (loop->work.outcome != STEP_OPEN ||
+               !step_next(&loop->job, &loop->work, &loop->index) ||
+               loop->work.outcome != STEP_OPEN) {
+        loop->is_replay |= loop->work.outcome == STEP_LOST;
         return false;
     } else if (loop->microbatch_rehearsal == REHEARSAL_DUE) {
         loop->microbatch_rehearsal = REHEARSAL_FIRST_TIME;
@@ -604,23 +663,19 @@ bool gf_loop_next_microbatch(gf_loop *loop, uint32_t *index)
     say_if_past_finish(loop);
     *index = loop->index;
     loop->phase = PHASE_COMPUTING;
-    loop->computing_from_ms = clock_now_ms();
+    loop->computing_from_us = clock_now_us();
     return true;
 }
 
-/* Keeps the first of the two gradients in place of sending it, and compares the second. */
-static bool rehearse_gradient(gf_loop *loop)
+/* Keeps the first of the two gradients, and compares the second. */
+static bool rehearse_with(gf_loop *loop, const gf_state *pushed)
 {
-    struct outbox *outbox = &loop->microbatches.outbox;
-    const gf_state pushed = {outbox->unsent->gradients.arrays, outbox->unsent->gradients.n, NULL};
     char text[DIFFERENCE_TEXT_MAX];
     gf_error error;
-    if (loop->microbatch_rehearsal == REHEARSAL_FIRST_TIME) {
-        outbox->unsent = NULL;
-        return packed_state_copy(&loop->first_gradient, &pushed, &error) == GF_OK ||
+    if (loop->microbatch_rehearsal == REHEARSAL_FIRST_TIME)
+        return packed_state_copy(&loop->first_gradient, pushed, &error) == GF_OK ||
                loop_fail_with(&loop->job, &error);
-    }
-    if (state_difference(&loop->first_gradient.state, &pushed, text))
+    if (state_difference(&loop->first_gradient.state, pushed, text))
         loop_say(&loop->job, true,
                  "micro-batch %" PRIu32 " of step %" PRIu64 " was computed twice, and gave another "
                  "gradient: %s. So the result will depend on who computes what. Usual causes: "
@@ -632,10 +687,44 @@ static bool rehearse_gradient(gf_loop *loop)
     return true;
 }
 
+static bool rehearse_gradient(gf_loop *loop)
+{
+    const struct layout *layout = &loop->work.layout;
+    gf_array *arrays = calloc(layout->n_arrays, sizeof *arrays);
+    size_t n = 0;
+    for (size_t i = 0; arrays != NULL && i < layout->n_arrays; i++) {
+        arrays[n] = layout->arrays[i];
+        arrays[n].data = (void *)(uintptr_t)loop->pushed[i];
+        n += loop->pushed[i] != NULL;
+    }
+    const bool goes_on = arrays != NULL ? rehearse_with(loop, &(gf_state){arrays, n, NULL})
+                                        : loop_fail_for_memory(&loop->job);
+    free(arrays);
+    return goes_on;
+}
+
+/* Nothing of the share has left the worker yet. */
+static bool check_finite(gf_loop *loop)
+{
+    const struct layout *layout = &loop->work.layout;
+    char what[GF_ERROR_MESSAGE_MAX / 2] = "the loss";
+    uint64_t element = 0;
+    const size_t array = find_non_finite(layout, loop->pushed, &element);
+    if (array == layout->n_arrays)
+        return true;
+    if (array != layout_loss(layout))
+        snprintf(what, sizeof what, "element %" PRIu64 " of '%.100s'", element,
+                 layout->arrays[array].name);
+    return loop_fail(&loop->job, GF_NON_FINITE,
+                     "cannot push micro-batch %" PRIu32 " of step %" PRIu64
+                     ": %s is NaN or infinite. " LOOP_RESTART_ADVICE,
+                     loop->index, loop->step, what);
+}
+
 bool gf_loop_push(gf_loop *loop, uint32_t index, const void *const *gradients, const double *loss,
                   uint32_t weight)
 {
-    struct microbatches *all = &loop->microbatches;
+    const struct layout *layout = &loop->work.layout;
     if (has_failed(loop))
         return false;
     if (loop->phase != PHASE_COMPUTING || index != loop->index)
@@ -645,40 +734,41 @@ bool gf_loop_push(gf_loop *loop, uint32_t index, const void *const *gradients, c
                          loop->step, index);
     if (weight > WEIGHT_MAX)
         return fail_in_order(loop, "a weight must be 0 to 2^24");
-    const uint64_t computing_ms = clock_now_ms() - loop->computing_from_ms;
-    if (!outbox_fill(&loop->job, &all->outbox, weight > 0 ? gradients : NULL,
-                     weight > 0 ? loss : NULL))
-        return false;
-    all->outbox.unsent->step = loop->step;
-    all->outbox.unsent->index = index;
-    all->outbox.unsent->weight = weight;
+    for (size_t i = 0; i < layout->n_gradients; i++)
+        loop->pushed[i] = weight > 0 && gradients != NULL ? gradients[i] : NULL;
+    loop->pushed[layout_loss(layout)] = weight > 0 ? loss : NULL;
     loop->phase = PHASE_IN_STEP;
     if (weight > 0)
-        recent_times_add(&all->computing, computing_ms);
-    return loop->microbatch_rehearsal == REHEARSAL_OVER || rehearse_gradient(loop);
+        recent_times_add(&loop->work.microbatch_times, clock_now_us() - loop->computing_from_us);
+    const bool is_kept_back = loop->microbatch_rehearsal == REHEARSAL_FIRST_TIME;
+    return check_finite(loop) &&
+           (loop->microbatch_rehearsal == REHEARSAL_OVER || rehearse_gradient(loop)) &&
+           (is_kept_back || step_add(&loop->job, &loop->work, loop->pushed, weight));
 }
 
 bool gf_loop_mean(gf_loop *loop, void *const *means)
 {
-    const struct microbatches *all = &loop->microbatches;
+    const struct layout *layout = &loop->work.layout;
     if (has_failed(loop) || !check_has_outcome(loop, __func__))
         return false;
-    for (size_t i = 0; i + 1 < all->means.n; i++)
-        if (all->wanted[i].bytes > 0)
-            memcpy(means[i], all->wanted[i].data, all->wanted[i].bytes);
+    for (size_t i = 0; i < layout->n_gradients; i++) {
+        uint64_t bytes = 0;
+        if (array_bytes(&layout->arrays[i], &bytes) && bytes > 0)
+            memcpy(means[i], means_array(&loop->work.means, i), bytes);
+    }
     return true;
 }
 
 bool gf_loop_loss(gf_loop *loop, double *loss)
 {
-    const struct microbatches *all = &loop->microbatches;
-    const gf_gradient *mean = &all->wanted[all->means.n - 1];
+    const struct step *work = &loop->work;
     if (has_failed(loop))
         return false;
-    if (all->outcome == STEP_OPEN && loop->phase != PHASE_BETWEEN_STEPS)
+    if (work->outcome == STEP_OPEN && loop->phase != PHASE_BETWEEN_STEPS)
         return fail_in_order(loop, "the loop over the micro-batches has not ended");
-    if (all->outcome != STEP_HAS_MEAN || mean->contributions == 0)
+    if (work->outcome != STEP_HAS_MEAN ||
+        !means_has_array(&work->means, layout_loss(&work->layout)))
         return false;
-    memcpy(loss, mean->data, sizeof *loss);
+    memcpy(loss, means_array(&work->means, layout_loss(&work->layout)), sizeof *loss);
     return true;
 }

@@ -4,13 +4,13 @@
 #include <stdio.h>
 #include <sys/param.h>
 
-#include "lib/client.h"
-#include "lib/spec.h"
 #include "link/clock.h"
 #include "link/report.h"
+#include "link/request_queue.h"
 
 enum {
     SILENT_MS = 3000, /* a restart of the server is over sooner */
+    SLICE_MS = 100,   /* a wait sees gf_shutdown() of the program's handle within this time */
     LINE_BYTES = 1024
 };
 
@@ -29,6 +29,13 @@ bool loop_fail(struct loop_job *job, gf_code code, const char *format, ...)
 bool loop_fail_with(struct loop_job *job, const gf_error *error)
 {
     return loop_fail(job, error->code, "%s", error->message);
+}
+
+bool loop_fail_in_job(struct loop_job *job, const gf_error *error)
+{
+    return error->code == GF_NOT_FOUND || error->code == GF_FUTURE_ROUND
+               ? loop_fail_as_vanished(job)
+               : loop_fail_with(job, error);
 }
 
 bool loop_fail_for_memory(struct loop_job *job)
@@ -67,16 +74,25 @@ bool loop_may_say(struct loop_job *job, enum remark remark)
     return is_new;
 }
 
-static void say_if_server_is_away(struct loop_job *job)
+/* Hold the lock. "": the link has no trouble. */
+static const char *trouble_of(const struct link *link)
 {
-    gf_error trouble = {0};
+    const char *stall_reason = link_stall_reason(link, clock_now_ms());
+    if (link->state != LINK_READY && link->trouble.code != GF_OK)
+        return link->trouble.message;
+    return stall_reason;
+}
+
+void loop_say_if_stalled(struct loop_job *job)
+{
+    char trouble[GF_ERROR_MESSAGE_MAX];
     pthread_mutex_lock(&job->client->lock);
-    const struct link *link = client_link(job->client, job->name, NULL);
-    if (link->state != LINK_READY)
-        trouble = link->trouble;
+    const char *of_control = trouble_of(job->control);
+    snprintf(trouble, sizeof trouble, "%s",
+             of_control[0] != '\0' ? of_control : trouble_of(job->data));
     pthread_mutex_unlock(&job->client->lock);
-    if (trouble.code != GF_OK && loop_may_say(job, REMARK_NO_SERVER))
-        loop_say(job, true, "waiting for the server, without a limit: %s", trouble.message);
+    if (trouble[0] != '\0' && job->is_patient && loop_may_say(job, REMARK_NO_SERVER))
+        loop_say(job, true, "waiting for the server, without a limit: %s", trouble);
 }
 
 uint32_t loop_timeout_ms(const struct loop_job *job)
@@ -84,29 +100,27 @@ uint32_t loop_timeout_ms(const struct loop_job *job)
     return job->is_patient ? GF_NO_TIMEOUT : GF_DEFAULT_TIMEOUT;
 }
 
-bool attempt_next(struct loop_job *job, struct attempt *attempt)
+static bool is_shut_down(gf_client *client)
 {
-    if (attempt->count++ == 0) {
-        attempt->timeout_ms = job->is_patient ? SILENT_MS : GF_DEFAULT_TIMEOUT;
-        return true;
-    }
-    if (attempt->error.code != GF_DEADLINE_EXCEEDED || !job->is_patient)
-        return false;
-    if (loop_may_say(job, REMARK_NO_SERVER))
-        loop_say(job, true, "waiting for the server, without a limit: %s", attempt->error.message);
-    attempt->timeout_ms = GF_NO_TIMEOUT;
-    return true;
+    pthread_mutex_lock(&client->lock);
+    const bool is = client->is_shut_down;
+    pthread_mutex_unlock(&client->lock);
+    return is;
 }
 
 void loop_wait_any(struct loop_job *job, gf_op *const *ops, size_t n, uint64_t until_ms)
 {
+    const uint64_t since_ms = clock_now_ms();
     size_t index;
-    for (uint64_t now_ms = clock_now_ms(); now_ms < until_ms; now_ms = clock_now_ms()) {
-        const uint32_t slice_ms = (uint32_t)MIN(until_ms - now_ms, SILENT_MS);
+    for (uint64_t now_ms = since_ms; now_ms < until_ms; now_ms = clock_now_ms()) {
+        if (job->given != NULL && is_shut_down(job->given))
+            gf_shutdown(job->client);
+        /* A slice of just SLICE_MS would end before the wait asks for an interrupt. */
+        const uint32_t slice_ms = (uint32_t)MIN(until_ms - now_ms, SLICE_MS + SLICE_MS / 4);
         if (gf_op_wait_any_for(ops, n, slice_ms, &index, NULL) != GF_DEADLINE_EXCEEDED)
             return;
-        if (slice_ms == SILENT_MS && job->is_patient)
-            say_if_server_is_away(job);
+        if (now_ms >= since_ms + SILENT_MS)
+            loop_say_if_stalled(job);
     }
 }
 
@@ -114,37 +128,23 @@ gf_code loop_wait(struct loop_job *job, gf_code submitted, gf_op *op, gf_error *
 {
     if (submitted != GF_OK)
         return submitted;
-    loop_wait_any(job, &op, 1, NEVER);
+    if (!gf_op_test(op))
+        loop_wait_any(job, &op, 1, NEVER);
     return gf_op_wait(op, error);
 }
 
-bool loop_describe(struct loop_job *job, gf_job **main)
+gf_code loop_submit(struct loop_job *job, struct link *link, Gradfold__V1__Request *message,
+                    gf_op **op, gf_error *error)
 {
-    struct attempt attempt = {0};
-    while (attempt_next(job, &attempt))
-        gf_job_describe(job->client, job->name, NULL, attempt.timeout_ms, main, &attempt.error);
-    if (attempt.error.code == GF_NOT_FOUND && job->id != 0)
-        return loop_fail_as_vanished(job);
-    if (attempt.error.code != GF_OK)
-        return loop_fail_with(job, &attempt.error);
-    if (job->id == 0 || gf_job_id(*main) == job->id)
-        return true;
-    gf_job_free(*main);
-    return loop_fail_as_vanished(job);
+    message->has_job_id = job->id != 0;
+    message->job_id = job->id;
+    return call_submit(job->client, link, message, loop_timeout_ms(job), op, error);
 }
 
-/* All parts have the number 0, so they lie on one server of a list. */
-gf_code loop_create_part(struct loop_job *job, gf_spec *spec, const char *part_name, bool *created,
-                         gf_job **part, gf_error *error)
+gf_code loop_call(struct loop_job *job, struct link *link, Gradfold__V1__Request *message,
+                  gf_op **op, gf_error *error)
 {
-    struct attempt attempt = {0};
-    if (spec == NULL)
-        return report(error, GF_CLIENT_NO_MEMORY, "no memory for a spec");
-    spec_set_elastic(spec);
-    if (part_name != NULL)
-        gf_spec_set_part(spec, &(gf_part){.name = part_name}, true);
-    while (attempt_next(job, &attempt))
-        gf_job_create(job->client, spec, attempt.timeout_ms, created, part, &attempt.error);
-    gf_spec_free(spec);
-    return report_copy(error, &attempt.error);
+    *op = NULL;
+    const gf_code code = loop_submit(job, link, message, op, error);
+    return loop_wait(job, code, *op, error);
 }

@@ -4,6 +4,9 @@
 #pragma once
 
 #include "gradfold/elastic.h"
+#include "lib/call.h"
+
+#define TRAINING_PART "checkpoint" /* the part of the job that has its checkpoints */
 
 /* Ends an error that a corrected program would get again, because the job keeps the old state. */
 #define LOOP_RESTART_ADVICE "To start over, use a new job name"
@@ -14,12 +17,16 @@ enum remark {
     REMARK_LONG_STEP = 2,
     REMARK_OTHER_GRADIENT = 4,
     REMARK_OTHER_STATE = 8,
+    REMARK_BEHIND = 16,
 };
 
 struct loop_job {
     gf_client *client;
+    gf_client *given;     /* the program's handle, whose gf_shutdown() ends the waits; NULL: none */
+    struct link *data;    /* for tensors */
+    struct link *control; /* for claims */
     char *name;
-    uint64_t id;     /* of the main part; all requests carry it */
+    uint64_t id;     /* of the part with the checkpoints; all requests carry it */
     bool is_patient; /* false: calls have the timeout of the client */
     gf_error failure;
     void (*log)(void *context, bool is_warning, const char *line);
@@ -34,6 +41,9 @@ bool loop_fail(struct loop_job *job, gf_code code, const char *format, ...)
 /* Like loop_fail(), with the error of a call. */
 bool loop_fail_with(struct loop_job *job, const gf_error *error);
 
+/* Like loop_fail_with(), for a request about a job that the loop has joined. */
+bool loop_fail_in_job(struct loop_job *job, const gf_error *error);
+
 bool loop_fail_for_memory(struct loop_job *job);
 
 /* The job on the server is not the one that this loop has joined, or there is none. */
@@ -45,18 +55,8 @@ void loop_say(struct loop_job *job, bool is_warning, const char *format, ...)
 /* True the first time for each remark. */
 bool loop_may_say(struct loop_job *job, enum remark remark);
 
-/* A blocking call that says so if the server is away, and then waits on:
- *
- *     struct attempt attempt = {0};
- *     while (attempt_next(job, &attempt))
- *         gf_call(job->client, attempt.timeout_ms, &attempt.error); */
-struct attempt {
-    uint32_t timeout_ms;
-    gf_error error;
-    unsigned count;
-};
-
-bool attempt_next(struct loop_job *job, struct attempt *attempt);
+/* Warns once if the server is away, or has told why requests must wait. Call it after a long wait. */
+void loop_say_if_stalled(struct loop_job *job);
 
 /* The timeout of operations for loop_wait(). */
 uint32_t loop_timeout_ms(const struct loop_job *job);
@@ -67,10 +67,19 @@ void loop_wait_any(struct loop_job *job, gf_op *const *ops, size_t n, uint64_t u
 /* Waits for an operation whose submission has returned `submitted`, and returns its code. */
 gf_code loop_wait(struct loop_job *job, gf_code submitted, gf_op *op, gf_error *error);
 
-/* Describes the main part, and checks that it is still the same. *main: the caller's. */
-bool loop_describe(struct loop_job *job, gf_job **main);
+/* Submits a request about the job: see call_submit(). Sets no `failure`. */
+gf_code loop_submit(struct loop_job *job, struct link *link, Gradfold__V1__Request *message,
+                    gf_op **op, gf_error *error);
 
-/* Creates a part of an elastic job, and frees the spec, which may be NULL. part_name: NULL for the
- * main part. Returns the code, and sets no `failure`. */
-gf_code loop_create_part(struct loop_job *job, gf_spec *spec, const char *part_name, bool *created,
-                         gf_job **part, gf_error *error);
+/* Like loop_submit(), and waits. Free *op after every code. */
+gf_code loop_call(struct loop_job *job, struct link *link, Gradfold__V1__Request *message,
+                  gf_op **op, gf_error *error);
+
+/* Sets an optional field of a message. */
+#define SET(message, name, value) ((message)->has_##name = true, (message)->name = (value))
+
+/* Makes a message the operation of a request. */
+#define REQUEST(member, MEMBER, message)                                                           \
+    (&(Gradfold__V1__Request){.base = PROTOBUF_C_MESSAGE_INIT(&gradfold__v1__request__descriptor), \
+                              .op_case = GRADFOLD__V1__REQUEST__OP_##MEMBER,                       \
+                              .member = (message)})

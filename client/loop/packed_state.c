@@ -3,6 +3,7 @@
 #include <inttypes.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/param.h>
 
 #include "base/body_hash.h"
 #include "base/checked.h"
@@ -13,8 +14,12 @@ enum {
     WORD = sizeof(uint64_t),
     ARRAY_BYTES_MIN = 7 * WORD,
     TYPESTR_MAX = 15,
-    DIMENSIONS_MAX = 64
+    DIMENSIONS_MAX = 64,
+    PIECE_BYTES = 256 << 10, /* a state with too many pieces gets larger ones */
+    SMALL_ARRAYS_IN_PIECE = 16,
+    CHECK_SEED = 0x636b7074 /* any number that body_hash() does not use */
 };
+#define PACKED_FORMAT   UINT64_C(0x32206b6361706667) /* "gfpack 2" */
 #define STATE_BYTES_MAX (UINT64_C(1) << 48)
 
 static uint64_t padded(uint64_t bytes)
@@ -76,59 +81,148 @@ static void pack_text(struct packer *packer, const char *given)
     pack_bytes(packer, text, strlen(text) + 1);
 }
 
-static gf_code pack_state(struct packer *packer, const gf_state *state, gf_error *error)
+static uint64_t checked_bytes(const gf_array *array)
 {
-    pack_number(packer, state->n_arrays);
-    pack_text(packer, state->tree_definition);
+    uint64_t bytes = 0;
+    array_bytes(array, &bytes);
+    return bytes;
+}
+
+gf_code state_check(const gf_state *state, gf_error *error)
+{
+    uint64_t total = 0;
     for (size_t i = 0; i < state->n_arrays; i++) {
         const gf_array *array = &state->arrays[i];
         uint64_t bytes;
         if (!array_bytes(array, &bytes) || (array->data == NULL && bytes > 0) ||
-            packer->at > STATE_BYTES_MAX)
+            (total += bytes) > STATE_BYTES_MAX)
             return report(error, GF_INVALID_ARGUMENT,
                           "cannot use array %zu of the state: it needs a name, a type, a shape and "
                           "data",
                           i);
+    }
+    return GF_OK;
+}
+
+/* Where the parts of a packed state end, and how it is cut. */
+struct packing {
+    uint64_t piece_bytes;
+    uint64_t index_end;
+    uint64_t small_end;
+    uint64_t end;
+    uint64_t n_pieces;
+};
+
+static bool is_small(const struct packing *packing, uint64_t bytes)
+{
+    return bytes < packing->piece_bytes / SMALL_ARRAYS_IN_PIECE;
+}
+
+static void pack_index(struct packer *packer, const gf_state *state, const struct packing *packing)
+{
+    uint64_t small_at = packing->index_end, large_at = packing->small_end;
+    pack_number(packer, PACKED_FORMAT);
+    pack_number(packer, state->n_arrays);
+    pack_text(packer, state->tree_definition);
+    for (const gf_array *array = state->arrays; array < state->arrays + state->n_arrays; array++) {
+        uint64_t *at = is_small(packing, checked_bytes(array)) ? &small_at : &large_at;
         pack_text(packer, array->name);
         pack_number(packer, array->dtype);
         pack_text(packer, array->dtype == 0 ? array->typestr : NULL);
         pack_number(packer, array->dtype == 0 ? array->item_bytes : 0);
         pack_number(packer, array->ndim);
         pack_bytes(packer, array->shape, array->ndim * WORD);
-        pack_bytes(packer, array->data, bytes);
+        pack_number(packer, *at);
+        *at += padded(checked_bytes(array));
     }
-    return GF_OK;
 }
 
-gf_code state_check(const gf_state *state, gf_error *error)
+static struct packing plan_packing(const gf_state *state, uint64_t piece_bytes)
 {
-    return pack_state(&(struct packer){0}, state, error);
+    struct packing packing = {.piece_bytes = piece_bytes};
+    struct packer counter = {0};
+    uint64_t small = 0, large = 0;
+    pack_index(&counter, state, &packing);
+    for (size_t i = 0; i < state->n_arrays; i++) {
+        const uint64_t bytes = checked_bytes(&state->arrays[i]);
+        *(is_small(&packing, bytes) ? &small : &large) += padded(bytes);
+        packing.n_pieces += is_small(&packing, bytes) ? 0 : howmany(padded(bytes), piece_bytes);
+    }
+    packing.index_end = counter.at;
+    packing.small_end = packing.index_end + small;
+    packing.end = packing.small_end + large;
+    packing.n_pieces += howmany(packing.index_end, piece_bytes) + howmany(small, piece_bytes);
+    return packing;
 }
 
-static gf_code grow_data(struct packed_state *packed, uint64_t room, gf_error *error)
+struct piece_name piece_name_of(const void *data, uint64_t bytes)
 {
-    if (room <= packed->room)
-        return GF_OK;
-    uint8_t *data = realloc(packed->data, room);
-    if (data == NULL)
-        return report(error, GF_CLIENT_NO_MEMORY, "no memory for a state of %" PRIu64 " bytes",
-                      room);
-    packed->data = data;
-    packed->room = room;
-    return GF_OK;
+    return (struct piece_name){body_hash(data, 0, bytes), xxh3(data, bytes, CHECK_SEED), bytes};
+}
+
+static void name_pieces(struct packed_state *packed, uint64_t begin, uint64_t end,
+                        uint64_t piece_bytes)
+{
+    for (uint64_t at = begin; at < end; at += piece_bytes)
+        packed->pieces[packed->n_pieces++] =
+            piece_name_of(packed->data + at, MIN(end - at, piece_bytes));
+}
+
+/* Each piece of a large array is named while it is in the cache. */
+static void pack_state(struct packed_state *packed, const gf_state *state,
+                       const struct packing *packing)
+{
+    const gf_array *end = state->arrays + state->n_arrays;
+    const uint64_t piece_bytes = packing->piece_bytes;
+    struct packer packer = {.to = packed->data};
+    packed->n_pieces = 0;
+    pack_index(&packer, state, packing);
+    name_pieces(packed, 0, packer.at, piece_bytes);
+    for (const gf_array *array = state->arrays; array < end; array++)
+        if (is_small(packing, checked_bytes(array)))
+            pack_bytes(&packer, array->data, checked_bytes(array));
+    name_pieces(packed, packing->index_end, packer.at, piece_bytes);
+    for (const gf_array *array = state->arrays; array < end; array++) {
+        const uint64_t bytes = checked_bytes(array);
+        for (uint64_t at = 0; !is_small(packing, bytes) && at < bytes; at += piece_bytes) {
+            const uint64_t begin = packer.at;
+            pack_bytes(&packer, (const uint8_t *)array->data + at, MIN(bytes - at, piece_bytes));
+            name_pieces(packed, begin, packer.at, piece_bytes);
+        }
+    }
+}
+
+gf_code packed_state_reserve(struct packed_state *packed, uint64_t bytes, size_t n_pieces,
+                             gf_error *error)
+{
+    if (bytes > packed->room) {
+        free(packed->data);
+        packed->data = malloc(bytes);
+        packed->room = packed->data != NULL ? bytes : 0;
+    }
+    free(packed->pieces);
+    packed->pieces = calloc(n_pieces + 1, sizeof *packed->pieces);
+    packed->state.n_arrays = 0;
+    const bool has_memory = packed->room >= bytes && packed->pieces != NULL;
+    packed->bytes = has_memory ? bytes : 0;
+    packed->n_pieces = has_memory ? n_pieces : 0;
+    return has_memory ? GF_OK
+                      : report(error, GF_CLIENT_NO_MEMORY,
+                               "no memory for a state of %" PRIu64 " bytes", bytes);
 }
 
 gf_code packed_state_copy(struct packed_state *packed, const gf_state *state, gf_error *error)
 {
-    struct packer counter = {0};
-    gf_code code = pack_state(&counter, state, error);
-    if (code == GF_OK)
-        code = grow_data(packed, counter.at, error);
-    if (code == GF_OK)
-        code = pack_state(&(struct packer){.to = packed->data}, state, error);
+    gf_code code = state_check(state, error);
     if (code != GF_OK)
         return code;
-    packed->bytes = counter.at;
+    struct packing packing = plan_packing(state, PIECE_BYTES);
+    while (packing.n_pieces > PIECES_MAX)
+        packing = plan_packing(state, 2 * packing.piece_bytes);
+    code = packed_state_reserve(packed, packing.end, packing.n_pieces, error);
+    if (code != GF_OK)
+        return code;
+    pack_state(packed, state, &packing);
     return packed_state_parse(packed, error);
 }
 
@@ -165,7 +259,8 @@ static const char *parse_text(struct parser *parser)
     return parser->is_wrong ? "" : text;
 }
 
-static void parse_array(struct parser *parser, gf_array *array)
+/* packed: NULL if the data follow the dimensions. */
+static void parse_array(struct parser *parser, const struct packed_state *packed, gf_array *array)
 {
     uint64_t bytes = 0;
     array->name = parse_text(parser);
@@ -175,45 +270,41 @@ static void parse_array(struct parser *parser, gf_array *array)
     array->ndim = parse_number(parser, DIMENSIONS_MAX);
     array->shape = parse_bytes(parser, array->ndim * WORD);
     parser->is_wrong = parser->is_wrong || !array_bytes(array, &bytes);
-    array->data = parse_bytes(parser, bytes);
+    if (packed == NULL) {
+        array->data = parse_bytes(parser, bytes);
+        return;
+    }
+    const uint64_t offset = parse_number(parser, packed->bytes);
+    parser->is_wrong |= offset % WORD != 0 || bytes > packed->bytes - offset;
+    array->data = packed->data + offset;
 }
 
-/* Points `state` into `data`. */
-static gf_code parse_state(struct packed_state *packed, gf_error *error)
+gf_code packed_state_parse(struct packed_state *packed, gf_error *error)
 {
     struct parser parser = {.at = packed->data, .left = packed->bytes};
-    const size_t n = parse_number(&parser, packed->bytes / ARRAY_BYTES_MIN);
+    const uint64_t first = parse_number(&parser, UINT64_MAX);
+    const bool is_old = first != PACKED_FORMAT;
+    const uint64_t most = packed->bytes / ARRAY_BYTES_MIN;
+    parser.is_wrong |= is_old && first > most;
+    const size_t n = is_old && !parser.is_wrong ? first : parse_number(&parser, most);
     gf_array *arrays = calloc(n + 1, sizeof *arrays);
+    packed->hash = xxh3(packed->pieces, packed->n_pieces * sizeof *packed->pieces, 0);
     free((void *)(uintptr_t)packed->state.arrays);
     packed->state = (gf_state){.arrays = arrays, .tree_definition = parse_text(&parser)};
     if (arrays == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for %zu arrays", n);
     for (size_t i = 0; i < n; i++)
-        parse_array(&parser, &arrays[i]);
-    if (parser.is_wrong || parser.left > 0)
+        parse_array(&parser, is_old ? NULL : packed, &arrays[i]);
+    if (parser.is_wrong || (is_old && parser.left > 0))
         return report(error, GF_MALFORMED, "cannot read the checkpoint: it has an unknown format");
     packed->state.n_arrays = n;
     return GF_OK;
 }
 
-gf_code packed_state_parse(struct packed_state *packed, gf_error *error)
-{
-    packed->hash = xxh3(packed->data, packed->bytes, 0);
-    return parse_state(packed, error);
-}
-
-gf_code packed_state_reserve(struct packed_state *packed, uint64_t room, gf_error *error)
-{
-    const gf_code code = grow_data(packed, room, error);
-    if (code != GF_OK || packed->bytes == 0)
-        return code;
-    memset(packed->data + packed->bytes, 0, room - packed->bytes);
-    return parse_state(packed, error);
-}
-
 void packed_state_free(struct packed_state *packed)
 {
     free(packed->data);
+    free(packed->pieces);
     free((void *)(uintptr_t)packed->state.arrays);
     *packed = (struct packed_state){0};
 }

@@ -15,6 +15,7 @@ const SCALARS_MAX = 20;  // each has a chart
 const WEIGHT = "weight"; // the scalar that tells a worker's weight in means
 const LANE_ROUNDS = 120; // at most; on a phone, there are fewer
 const LATE_SECONDS = 2;  // a worker that is later than this, and than usual, is an event
+const SILENT_MS = 10000; // a shorter silence of a worker of an elastic job is not shown
 const PALETTE = ["#2f6fde", "#d98a14", "#2b9a66", "#b04fc4", "#1c9ab0"]; // of parameters
 
 const theme = (name) => getComputedStyle(document.documentElement).getPropertyValue(name).trim();
@@ -73,8 +74,15 @@ const axisText = (y) => y !== 0 && Math.abs(y) < 0.001
 
 const roundsText = (n) => `${n.toLocaleString("en")} ${n === 1 ? "round" : "rounds"}`;
 
-const stepText = (job) => `step ${job.open_round.toLocaleString("en")}` +
-  (job.loss === null ? "" : `, loss ${numberText(job.loss)}`);
+const countText = (n) => n === undefined ? "–" : n.toLocaleString("en");
+
+const progressText = (job) =>
+  countText(job.step) + (job.planned_steps ? ` of ${countText(job.planned_steps)}` : "");
+
+const stepText = (job) =>
+  `step ${progressText(job)}` + (job.loss === null ? "" : `, loss ${numberText(job.loss)}`);
+
+const stateClass = (state) => state.replaceAll(" ", "-");
 
 function workersText(workers) {
   const shown = workers.slice(0, 5).join(", ") + (workers.length > 5 ? " …" : "");
@@ -86,16 +94,43 @@ function sentence(job, missing) {
   const time = timeText(job.state_ms / 1000);
   if (isRun(job))
     return [job.state, job.detail];
-  if (job.internal) // the workers have not found each other yet
+  if (job.internal && !job.elastic) // the workers have not found each other yet
     return ["waits for workers to join", ""];
   if (job.elastic && job.state === "waiting") // any worker may compute what is missing
-    return ["no push", `for ${time}`];
+    return ["no progress", `for ${time}`];
   switch (job.state) {
   case "waiting": return [`waits for ${missing ? workersText(missing) : "workers"}`, `for ${time}`];
-  case "finished": return ["finished", `${time} ago`];
+  case "no workers": return ["no workers", `for ${time}`];
+  case "finished": return ["finished", job.elastic ? "" : `${time} ago`];
   case "idle": return ["no push yet", ""];
-  default: return ["running", ""];
+  default: return [job.state, ""];
   }
+}
+
+/* Returns a sentence for each problem of an elastic job. */
+function problemsOf(job) {
+  const {reason, deaths, refusal, skipped_microbatches: skipped} = job;
+  const sentences = reason ? [reason] : [];
+  if (deaths)
+    sentences.push(`${deaths.workers} ${deaths.workers === 1 ? "worker was" : "workers were"} ` +
+                   `lost in micro-batch ${deaths.microbatch} of step ${deaths.step}`);
+  if (skipped > 0)
+    sentences.push(`${countText(skipped)} ` +
+      `${skipped === 1 ? "micro-batch was" : "micro-batches were"} skipped with the weight 0`);
+  if (refusal)
+    sentences.push(`last refusal, ${timeText(refusal.age_ms / 1000)} ago: ${refusal.message}`);
+  return sentences;
+}
+
+/* The cells of a live worker of an elastic job. */
+function liveWorkerCells(worker) {
+  const task = worker.microbatch === undefined ? "" : ` micro-batch ${worker.microbatch}`;
+  const silence =
+    worker.silent_ms < SILENT_MS ? "" : `, silent for ${timeText(worker.silent_ms / 1000)}`;
+  return [worker.name, countText(worker.step), countText(worker.microbatches),
+          countText(worker.microbatches_before),
+          worker.microbatch_us > 0 ? timeText(worker.microbatch_us / 1e6) : "–",
+          worker.activity + task + silence];
 }
 
 /* -- Elements -- */
@@ -234,6 +269,7 @@ class JobView {
       this.drawEvents(this.take(news));
     } while (news.more);
     setText(part(this.view, "notice"), job?.notice ?? "");
+    setText(part(this.view, "problems"), job?.elastic ? problemsOf(job).join("\n") : "");
     part(this.view, "rest").hidden = (!job || job.internal) && this.rounds.length === 0;
     if (job)
       await this.drawJob();
@@ -274,7 +310,7 @@ class JobView {
   }
 
   drawState(state, what, since = "") {
-    this.view.querySelector(".state").className = `state ${state}`;
+    this.view.querySelector(".state").className = `state ${stateClass(state)}`;
     setText(part(this.view, "state"), what);
     setText(part(this.view, "since"), since);
   }
@@ -287,13 +323,31 @@ class JobView {
     this.part = job.part;
     const open = job.rounds.at(-1);
     this.drawState(job.state, ...sentence(job, open.missing_workers));
-    setText(part(this.view, "rounds"), open.round.toLocaleString("en"));
+    setText(part(this.view, "rounds"), job.elastic ? progressText(job) : countText(open.round));
     setText(part(this.view, "rounds-name"), job.elastic ? "step" : "rounds since the start");
-    setText(part(this.view, "loss"), numberText(job.loss));
-    part(this.view, "loss").parentNode.hidden = !job.elastic;
     part(this.view, "lanes").hidden = Boolean(job.elastic);
-    if (!job.elastic)
+    for (const e of this.view.querySelectorAll("[data-elastic]"))
+      e.hidden = !job.elastic;
+    if (job.elastic)
+      this.drawTraining(job);
+    else
       this.drawWorkers(job, open);
+  }
+
+  drawTraining(job) {
+    const open = job.open_microbatches.length;
+    setText(part(this.view, "loss"), numberText(job.loss));
+    setText(part(this.view, "checkpoint-step"), countText(job.checkpoint_step));
+    setText(part(this.view, "live-count"), countText(job.live_workers));
+    setText(part(this.view, "open"), open === 0 ? ""
+      : `Step ${countText(job.step)} lacks ${open} of ${job.microbatches} micro-batches.`);
+    part(this.view, "live").parentNode.hidden = job.workers.length === 0;
+    part(this.view, "no-live").hidden = job.workers.length > 0;
+    part(this.view, "live").replaceChildren(...job.workers.map((worker) => {
+      const [name, ...cells] = liveWorkerCells(worker);
+      return element("tr", {}, element("th", {scope: "row"}, name),
+                     ...cells.map((text) => element("td", {}, text)));
+    }));
   }
 
   drawCharts(last) {
@@ -495,8 +549,8 @@ class JobsView {
   }
 
   async update(_, jobs) {
-    const order = ["failed", "unknown", "waiting", "restarting", "running", "idle", "stopped",
-                   "finished"];
+    const order = ["failed", "unknown", "waiting", "restarting", "running", "idle", "no workers",
+                   "cannot resume", "stopped", "finished"];
     jobs.sort((a, b) => order.indexOf(a.state) - order.indexOf(b.state) ||
                         a.name.localeCompare(b.name));
     part(this.view, "empty").hidden = jobs.length + problems.length > 0;
@@ -510,7 +564,7 @@ class JobsView {
     jobs.forEach((job, i) => {
       const link = list.children[i].firstChild;
       const [, title, state, total] = link.children;
-      link.className = job.state;
+      link.className = stateClass(job.state);
       if (link.hash !== `#${job.name}`)
         link.href = `#${job.name}`;
       setText(title, job.name);

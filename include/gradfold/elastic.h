@@ -15,8 +15,8 @@
  *         die(error.message);
  *     gf_loop_close(loop);
  *
- * A step has a fixed number of micro-batches, and the workers that are there compute them. All
- * workers run the same program, and can be started or killed at any time. The result has the same
+ * A step has a fixed number of micro-batches, which the server deals to the workers that are there.
+ * All workers run the same program, and can be started or killed at any time. The result has the same
  * bits, if a gradient depends only on the state, the step and the index, and an update only on the
  * state, the step, the mean and the loss.
  *
@@ -84,11 +84,11 @@ typedef struct gf_loop_args {
 typedef struct gf_loop gf_loop;
 
 /* Joins the job and loads its checkpoint into the state, or begins the job with this state.
- * client: borrowed until gf_loop_close(). NULL: the loop connects as gf_connect(NULL, NULL) does,
- * but waits without a limit. loop: the caller's until gf_loop_close().
+ * client: borrowed until gf_loop_close(). The loop makes two connections of its own, with the
+ * client's address and options. NULL: with those of gf_connect(NULL, NULL). loop: the caller's.
  * GF_ALREADY_EXISTS: the job has different gradients, micro-batches or settings. GF_SHAPE_MISMATCH:
  * the checkpoint does not fit the state. GF_RESOURCE_EXHAUSTED, GF_TOO_LARGE: the job is too large
- * for the server. GF_NOT_FOUND: the checkpoint and the means do not fit together. */
+ * for the server. */
 GF_API gf_code gf_loop_open(gf_client *client, const gf_loop_args *args, gf_loop **loop,
                             gf_error *error);
 
@@ -101,9 +101,10 @@ GF_API bool gf_loop_next_step(gf_loop *loop, uint64_t steps, uint64_t *step);
  * step has its mean. */
 GF_API bool gf_loop_next_microbatch(gf_loop *loop, uint32_t *index);
 
-/* Copies the gradients and returns; they travel during the next micro-batch. gradients: one pointer
- * for each of gf_loop_args.gradients; a NULL among them stands for zeros. loss: NULL for none.
- * weight: 0 to 2^24, such as the number of samples. With 0, nothing is added. */
+/* Adds the gradients to this worker's exact sum, which travels after the last micro-batch of its
+ * share. gradients: one pointer for each of gf_loop_args.gradients, borrowed for the call; a NULL
+ * among them stands for zeros. loss: NULL for none. weight: 0 to 2^24, such as the number of
+ * samples; with 0, nothing is added. The weights of a step may add up to 2^32 - 1. */
 GF_API bool gf_loop_push(gf_loop *loop, uint32_t index, const void *const *gradients,
                          const double *loss, uint32_t weight);
 

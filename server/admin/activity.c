@@ -1,5 +1,9 @@
 /* What a job does now, in a word for people. */
+#include <sys/param.h>
+
 #include "admin/http.h"
+#include "core/record.h"
+#include "core/training.h"
 
 enum {
     PATIENCE = 3,      /* times the usual duration of a round */
@@ -7,29 +11,94 @@ enum {
     SILENCE_MS = 10000 /* a shorter silence is normal */
 };
 
-/* The mean time of a round since the part was created or restored. */
-static uint64_t usual_ms(const struct part *part, const struct round *closed)
+/* The mean time of a round since the part was created or restored. 0: no round has closed. */
+static uint64_t usual_ms(const struct part *part)
 {
+    const struct round *closed = round_newest_closed(part);
+    if (closed == NULL)
+        return 0;
     const uint64_t before = part->restored_round;
     const uint64_t rounds = closed->number + 1 > before ? closed->number + 1 - before : 1;
     return age_at(closed->closed_ms, part->created_ms) / rounds;
 }
 
-struct activity activity_of(const struct part *part, uint64_t now_ms)
+/* The time since `since_ms` if it is much longer than a round takes, and else 0. */
+static uint64_t unusual_silence_ms(const struct part *part, uint64_t since_ms, uint64_t now_ms)
 {
-    if (part->deleted || part->job->ended_ms != 0)
-        return (struct activity){"finished", part->deleted ? now_ms : part->job->ended_ms, false,
-                                 false};
+    const uint64_t silence_ms = age_at(now_ms, since_ms);
+    return silence_ms > SILENCE_MS + PATIENCE * usual_ms(part) ? silence_ms : 0;
+}
+
+static struct activity plain_activity(const struct part *part, uint64_t now_ms)
+{
     const struct round *open = round_open(part);
     const struct round *closed = round_newest_closed(part);
-    const uint64_t usual = closed != NULL ? usual_ms(part, closed) : 0;
+    if (part->job->ended_ms != 0)
+        return (struct activity){.state = "finished", .since_ms = part->job->ended_ms};
     if (open->pushes > 0) {
-        bool waits = age_at(now_ms, open->traces->pushed_ms) > WAIT_MS + PATIENCE * usual;
-        return (struct activity){waits ? "waiting" : "running", open->traces->pushed_ms, waits,
-                                 waits};
+        const uint64_t waited_ms = age_at(now_ms, open->traces->pushed_ms);
+        const bool waits = waited_ms > WAIT_MS + PATIENCE * usual_ms(part);
+        return (struct activity){.state = waits ? "waiting" : "running",
+                                 .since_ms = open->traces->pushed_ms,
+                                 .silent_ms = waits ? waited_ms : 0,
+                                 .misses_workers = waits};
     }
     if (closed == NULL)
-        return (struct activity){"idle", open->opened_ms, false, false};
-    bool silent = age_at(now_ms, closed->closed_ms) > SILENCE_MS + PATIENCE * usual;
-    return (struct activity){silent ? "finished" : "running", closed->closed_ms, silent, false};
+        return (struct activity){.state = "idle", .since_ms = open->opened_ms};
+    const uint64_t silent_ms = unusual_silence_ms(part, closed->closed_ms, now_ms);
+    return (struct activity){.state = silent_ms > 0 ? "no workers" : "running",
+                             .since_ms = closed->closed_ms,
+                             .silent_ms = silent_ms};
+}
+
+/* When a worker last began a micro-batch or worked on a checkpoint. 0: none does so now. */
+static uint64_t last_work_ms(const struct training *training)
+{
+    uint64_t work_ms = training->saver != NULL ? training->saver->facts.heard_ms : 0;
+    for (size_t i = 0; i < training->n_workers; i++)
+        if (training->workers[i]->is_computing)
+            work_ms = MAX(work_ms, training->workers[i]->heard_ms);
+    return work_ms;
+}
+
+static struct activity training_activity(const struct training *training, uint64_t now_ms,
+                                         bool store_is_full)
+{
+    const struct part *part = job_main_part(training->part->job);
+    const struct round *open = round_open(part);
+    const uint64_t pushed_ms = open->pushes > 0 ? open->traces->pushed_ms : open->opened_ms;
+    if (training_is_finished(training))
+        return (struct activity){.state = "finished", .since_ms = pushed_ms};
+    const bool lacks_space = store_is_full && part->rules.durability == DURABILITY_SERVER;
+    const char *reason = lacks_space ? RECORD_STORE_IS_FULL : NULL;
+    /* The silence begins with the last push, so that workers that crash in a loop do not end it. */
+    if (training->n_workers == 0)
+        return (struct activity){.state = "no workers",
+                                 .reason = reason,
+                                 .since_ms = training->left_ms,
+                                 .silent_ms = unusual_silence_ms(part, pushed_ms, now_ms)};
+    const uint64_t work_ms = lacks_space ? 0 : last_work_ms(training);
+    const uint64_t progress_ms = MAX(pushed_ms, work_ms);
+    const uint64_t silent_ms = unusual_silence_ms(part, progress_ms, now_ms);
+    return (struct activity){.state = lacks_space || silent_ms > 0 ? "waiting" : "running",
+                             .reason = reason,
+                             .since_ms = progress_ms,
+                             .silent_ms = silent_ms};
+}
+
+struct activity activity_of(const struct part *part, uint64_t now_ms, bool store_is_full)
+{
+    if (part->deleted)
+        return (struct activity){.state = "deleted", .since_ms = now_ms};
+    if (!part->elastic)
+        return plain_activity(part, now_ms);
+    if (part->job->training != NULL)
+        return training_activity(part->job->training, now_ms, store_is_full);
+    return (struct activity){
+        .state = "cannot resume",
+        .reason = part->n_chunks > 0
+                      ? "the checkpoint was deleted. `gradfoldctl delete` frees the name of the job"
+                      : "the job was made by gradfold 0.12. `gradfoldctl export` saves its model, "
+                        "and `gradfoldctl delete` frees its name",
+        .since_ms = part->created_ms};
 }

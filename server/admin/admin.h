@@ -43,6 +43,7 @@ struct admin_numbers {
     bool has_state;             /* there is a state directory, which the fields below describe */
     uint64_t state_restored_jobs, state_restored_pushes;
     uint64_t state_free_bytes, state_size_bytes;
+    uint64_t state_full;    /* 1: requests are refused or wait, for lack of space */
     uint64_t state_deleted; /* 1: the next server cannot continue */
 };
 

@@ -1,82 +1,127 @@
-/* What people see of an elastic job: its loss, and the workers that have claimed micro-batches. */
+/* What people see of an elastic job: its progress, its workers, and what keeps it from finishing. */
 #include <math.h>
-#include <stdlib.h>
 #include <string.h>
-#include <sys/param.h>
 
 #include "admin/http.h"
-#include "base/claim.h"
+#include "core/training.h"
 
 enum {
-    CLAIMS_READ_MAX = 1024 /* more claims would keep the core's mutex for too long */
+    WORKERS_SHOWN = 1024 /* more workers would keep the core's mutex for too long */
 };
 
-bool part_has_microbatches(const struct part *part)
+bool part_shows_training(const struct part *part)
 {
-    return part->elastic && !part->internal;
+    return part->elastic && !part->deleted && part == job_main_part(part->job);
 }
 
-/* Returns the round's loss, which is the last node, or NAN if there is none. The node is checked,
- * because any client can create an elastic part whose last node is no float64 scalar. */
-static double round_loss(const struct round *round)
+/* The node is checked, because a client can mark any node as the loss. */
+double elastic_loss(const struct round *closed)
 {
     double loss = NAN;
-    if (round == NULL || round->results == NULL || round->part->tape.size == 0)
+    if (closed == NULL || closed->results == NULL)
         return loss;
-    const size_t last = round->part->tape.size - 1;
-    const struct node *node = &round->part->tape.nodes[last];
-    if (node->dtype == DTYPE_F64 && node->ndim == 0 &&
-        round->results->nodes[last].contributions > 0)
-        memcpy(&loss, round->results->data + node->offset, sizeof loss);
+    for (size_t i = closed->part->tape.size; i-- > 0;) {
+        const struct node *node = &closed->part->tape.nodes[i];
+        if (!node->is_loss)
+            continue;
+        if (node->dtype == DTYPE_F64 && node->ndim == 0 &&
+            closed->results->nodes[i].contributions > 0)
+            memcpy(&loss, closed->results->data + node->offset, sizeof loss);
+        break;
+    }
     return loss;
 }
 
-void elastic_write_loss(struct text *out, const struct round *closed)
+const struct death *elastic_death(const struct training *training)
 {
-    text_key(out, "loss");
-    text_real(out, round_loss(closed));
+    return training_is_finished(training) ? NULL : training_worst_death(training);
 }
 
-/* By worker, and then from old to new. */
-static int compare_claims(const void *left, const void *right)
+static void write_problems(struct text *out, const struct training *training, uint64_t now_ms)
 {
-    const struct claim *a = left, *b = right;
-    const int by_name = strcmp(a->name, b->name);
-    if (by_name != 0)
-        return by_name;
-    if (a->worker != b->worker)
-        return a->worker < b->worker ? -1 : 1;
-    if (a->began_ms != b->began_ms)
-        return a->began_ms < b->began_ms ? -1 : 1;
-    return (a->expected_ms > b->expected_ms) - (a->expected_ms < b->expected_ms);
-}
-
-void elastic_write_workers(struct text *out, const struct part *part)
-{
-    const struct part *keys = job_find_part(part->job, CLAIMS_PART);
-    const size_t n_keys = keys == NULL ? 0 : MIN(keys->key_table.n_values, CLAIMS_READ_MAX);
-    struct claim *claims = malloc((n_keys + 1) * sizeof *claims);
-    size_t n = 0;
-    if (claims == NULL) {
-        out->failed = true;
-        return;
-    }
-    for (size_t i = 0; i < n_keys; i++) {
-        const struct key_value *value = keys->key_table.values[i];
-        n += claim_read(value->data, value->bytes, &claims[n]);
-    }
-    qsort(claims, n, sizeof *claims, compare_claims);
-    text_add(out, ",\"workers\":[");
-    for (size_t i = 0, first = 0; i < n; i++) {
-        if (i + 1 < n && claims[i + 1].worker == claims[i].worker)
-            continue;
-        text_add(out, first == 0 ? "{\"name\":" : ",{\"name\":");
-        text_json(out, claims[i].name);
-        text_number(out, "microbatches", i + 1 - first);
-        text_number(out, "microbatch_ms", claims[i].expected_ms);
+    const struct death *death = elastic_death(training);
+    if (death != NULL) {
+        text_add(out, ",\"deaths\":{\"workers\":");
+        text_uint(out, death->count);
+        text_number(out, "step", death->step);
+        text_number(out, "microbatch", death->microbatch);
         text_add(out, "}");
-        first = i + 1;
     }
+    if (training->refusal.code != CODE_OK && !training_is_finished(training)) {
+        text_add(out, ",\"refusal\":{\"code\":");
+        text_json(out, code_name((int)training->refusal.code));
+        text_string(out, "message", training->refusal.message);
+        text_number(out, "age_ms", age_at(now_ms, training->refusal_ms));
+        text_add(out, "}");
+    }
+}
+
+void elastic_write_summary(struct text *out, const struct part *part, uint64_t now_ms)
+{
+    const struct training *training = part->job->training;
+    text_bool(out, "elastic", true);
+    text_key(out, "loss");
+    text_real(out, elastic_loss(round_newest_closed(part)));
+    text_number(out, "step",
+                training != NULL ? training_steps_done(training) : round_open(part)->number);
+    text_number(out, "live_workers", training != NULL ? training->n_workers : 0);
+    if (training == NULL)
+        return;
+    if (training->planned_steps > 0)
+        text_number(out, "planned_steps", training->planned_steps);
+    if (training->checkpoints.current.pieces != NULL)
+        text_number(out, "checkpoint_step", training->checkpoints.current.step);
+    text_number(out, "microbatches", training->spec.microbatches);
+    text_number(out, "skipped_microbatches", part->skipped);
+    write_problems(out, training, now_ms);
+}
+
+static const char *worker_activity(const struct worker *worker)
+{
+    if (worker->facts.is_computing)
+        return "computing";
+    if (worker->training->saver == worker)
+        return "saving";
+    if (worker->facts.is_sending)
+        return "sending";
+    if (worker->facts.is_waiting)
+        return "waiting";
+    return worker->facts.is_leaving ? "idle" : "updating";
+}
+
+static void write_live_worker(struct text *out, const struct worker *worker, uint64_t now_ms)
+{
+    text_add(out, "{\"name\":");
+    text_json(out, worker->name);
+    text_number(out, "step", worker->facts.step);
+    text_string(out, "activity", worker_activity(worker));
+    if (worker->facts.is_computing)
+        text_number(out, "microbatch", worker->computing);
+    text_number(out, "microbatch_us", worker->facts.microbatch_us);
+    text_number(out, "microbatches", worker->dealt);
+    text_number(out, "microbatches_before", worker->dealt_before);
+    text_number(out, "silent_ms",
+                worker->facts.is_waiting ? 0 : age_at(now_ms, worker->facts.heard_ms));
+    text_add(out, "}");
+}
+
+static bool microbatch_is_open(const struct round *round, uint32_t microbatch)
+{
+    return !round_worker_final(round, microbatch);
+}
+
+void elastic_write_details(struct text *out, const struct part *part, uint64_t now_ms)
+{
+    const struct training *training = part->job->training;
+    text_add(out, ",\"workers\":[");
+    for (size_t i = 0; training != NULL && i < training->n_workers && i < WORKERS_SHOWN; i++) {
+        text_add(out, i == 0 ? "" : ",");
+        write_live_worker(out, training_worker(training, i), now_ms);
+    }
+    text_add(out, "],\"open_microbatches\":[");
+    /* While a round closes, the step that is shown has all its micro-batches. */
+    if (training != NULL && part->n_chunks > 0 && part->n_closing == 0 &&
+        !training_is_finished(training))
+        workers_write(out, round_open(part), UINT32_MAX, microbatch_is_open);
     text_add(out, "]");
-    free(claims);
 }

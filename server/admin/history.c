@@ -40,7 +40,7 @@ struct history_entry {
 };
 
 /* The entries and limits of all jobs whose names have the same hash: nearly always of one job. */
-struct share {
+struct history_share {
     struct list entries; /* struct history_entry.link, ascending by id */
     uint64_t bytes;      /* bytes of the entries in this share */
     double credit;       /* entries that may still be added */
@@ -49,7 +49,7 @@ struct share {
 };
 
 struct history {
-    struct share shares[SHARES];
+    struct history_share shares[SHARES];
     uint64_t bytes; /* bytes of the entries in all shares */
     uint64_t last_id;
 
@@ -85,7 +85,7 @@ static struct history_entry *entry_of(const struct list *link)
  * history of the others. */
 static void drop_from_largest(struct history *h)
 {
-    struct share *largest = h->shares;
+    struct history_share *largest = h->shares;
     for (size_t i = 1; i < SHARES; i++)
         if (h->shares[i].bytes > largest->bytes)
             largest = &h->shares[i];
@@ -99,7 +99,7 @@ static void drop_from_largest(struct history *h)
 static void add_entry(struct history *h, enum entry_kind kind, uint64_t id, const char *job,
                       const char *object)
 {
-    struct share *share = &h->shares[share_index(job)];
+    struct history_share *share = &h->shares[share_index(job)];
     const size_t job_bytes = strlen(job) + 1;
     const size_t object_bytes = strlen(object) + 1;
     const size_t bytes = sizeof(struct history_entry) + job_bytes + object_bytes;
@@ -119,7 +119,7 @@ static void add_entry(struct history *h, enum entry_kind kind, uint64_t id, cons
 
 static bool may_add(struct history *h, const struct part *part)
 {
-    struct share *share = &h->shares[share_index(part->job->name)];
+    struct history_share *share = &h->shares[share_index(part->job->name)];
     const double now = clock_s();
     const double earned = (now - share->credited_s) * ENTRIES_A_SECOND; /* at first, since 1970 */
     share->credit = fmin(share->credit + fmax(earned, 0), BURST);
@@ -217,9 +217,11 @@ void history_add_round(struct history *h, const struct round *round)
     text_real(&object, (double)(round->closed_ms - round->opened_ms) / 1000);
     text_number(&object, "pushes", round->pushes);
     text_number(&object, "bytes", round->bytes);
-    if (part_has_microbatches(part)) {
+    if (part_shows_training(part)) {
         text_add(&object, ",\"workers\":[]");
-        elastic_write_loss(&object, round);
+        text_key(&object, "loss");
+        text_real(&object, elastic_loss(round));
+        text_number(&object, "skipped_microbatches", round->skipped);
     } else {
         write_arrivals(&object, round->traces, round->opened_ms);
     }
@@ -243,8 +245,9 @@ void history_note_missing(struct history *h, const struct core *core, uint64_t n
 {
     for (const struct job *job = NULL; (job = core_next_job(core, job)) != NULL;) {
         const struct round *open = round_open(job_main_part(job));
-        struct share *share = &h->shares[share_index(job->name)];
-        if (!activity_of(open->part, now_ms).is_waiting || share->waited == open->number + 1)
+        struct history_share *share = &h->shares[share_index(job->name)];
+        if (!activity_of(open->part, now_ms, false).misses_workers ||
+            share->waited == open->number + 1)
             continue;
         share->waited = open->number + 1;
         struct text workers = {0};

@@ -136,32 +136,37 @@ struct MHD_Response *answer_response(struct long_answer *answer);
 
 /* -- elastic_json.c. All functions need the core's mutex. -- */
 
-/* The part is the main part of an elastic job: its "workers" are micro-batches. */
-bool part_has_microbatches(const struct part *part);
+struct death;
 
-/* Adds the member "loss". It is null if the round has no loss, or if `closed` is NULL. */
-void elastic_write_loss(struct text *out, const struct round *closed);
+/* The part is the main part of an elastic job, so its "workers" are micro-batches. The job has no
+ * struct training if it cannot resume. */
+bool part_shows_training(const struct part *part);
 
-/* Adds the member "workers": who has the newest claims of the part's micro-batches. */
-void elastic_write_workers(struct text *out, const struct part *part);
+/* Returns NAN if the round has no loss, or if `closed` is NULL. */
+double elastic_loss(const struct round *closed);
+
+/* The micro-batch in which most workers were lost. NULL: there is none, or the job is finished. */
+const struct death *elastic_death(const struct training *training);
+
+/* Both add members to the JSON object of a part for which part_shows_training() is true. The
+ * details are the live workers and the open micro-batches. */
+void elastic_write_summary(struct text *out, const struct part *part, uint64_t now_ms);
+void elastic_write_details(struct text *out, const struct part *part, uint64_t now_ms);
 
 /* -- activity.c -- */
 
 struct activity {
-    /* "running"
-     * "waiting"   some workers have pushed, and the others need longer than usual
-     * "finished"  the job has ended; or rounds have closed, and nobody has pushed for much longer
-     *             than a round takes
-     * "idle"      nobody has pushed yet */
-    const char *state;
-    uint64_t since_ms; /* when the state began, on the core's clock */
-    /* The job has not ended, and its last push is much older than a round takes. */
-    bool is_silent;
-    bool is_waiting; /* the state is "waiting" */
+    const char *state;  /* a word of the table of states in docs/reference/server.md */
+    const char *reason; /* a sentence that explains the state; NULL: none */
+    uint64_t since_ms;  /* when the state began, on the core's clock */
+    /* How long an unfinished job has made no progress, if that is much longer than a round takes.
+     * Else 0. */
+    uint64_t silent_ms;
+    bool misses_workers; /* some workers have pushed, and the others need longer than usual */
 };
 
 /* Needs the core's mutex. */
-struct activity activity_of(const struct part *part, uint64_t now_ms);
+struct activity activity_of(const struct part *part, uint64_t now_ms, bool store_is_full);
 
 /* -- run.c: functions that take a struct job need the core's mutex -- */
 

@@ -65,10 +65,10 @@ static void write_part(struct text *out, const struct core *core, const struct p
     text_number(out, "result_bytes", result_bytes);
     if (!part->deleted)
         write_notice(out, part->job);
-    if (!part->deleted && part_has_microbatches(part)) {
-        text_bool(out, "elastic", true);
-        elastic_write_loss(out, round_newest_closed(part));
-    }
+    if (activity->reason != NULL)
+        text_string(out, "reason", activity->reason);
+    if (part_shows_training(part))
+        elastic_write_summary(out, part, now_ms);
     if (!part->restored)
         return;
     text_number(out, "restored_round", part->restored_round);
@@ -98,9 +98,9 @@ static void write_workers(struct text *out, const char *key, const struct round 
 }
 
 static void write_summary(struct text *out, const struct core *core, const struct part *part,
-                          uint64_t now_ms)
+                          uint64_t now_ms, bool store_is_full)
 {
-    const struct activity activity = activity_of(part, now_ms);
+    const struct activity activity = activity_of(part, now_ms, store_is_full);
     const struct round *open = round_open(part);
     write_part(out, core, part, &activity, now_ms);
     text_number(out, "nodes", part->tape.size);
@@ -108,7 +108,7 @@ static void write_summary(struct text *out, const struct core *core, const struc
     text_number(out, "open_round", open->number);
     text_number(out, "open_round_age_ms", age_at(now_ms, open->opened_ms));
     text_number(out, "final_workers", open->n_final);
-    if (activity.is_waiting)
+    if (activity.misses_workers)
         write_workers(out, "missing_workers", open, MISSING_SHOWN, round_worker_missing);
     text_add(out, "}");
 }
@@ -199,7 +199,8 @@ static void write_missing(struct text *out, const struct part *part, uint64_t no
 struct job_stream {
     struct long_answer answer;
     const struct admin *admin;
-    uint64_t now_ms;                    /* when the request came */
+    uint64_t now_ms; /* when the request came */
+    bool store_is_full;
     void (*next)(struct job_stream *s); /* writes the next piece */
 
     /* The list of jobs */
@@ -259,7 +260,8 @@ static void stream_list(struct job_stream *s)
             if (part != main && !s->parts)
                 continue;
             text_add(&s->answer.text, s->separator);
-            write_summary(&s->answer.text, s->admin->config.core, part, s->now_ms);
+            write_summary(&s->answer.text, s->admin->config.core, part, s->now_ms,
+                          s->store_is_full);
             s->separator = ",\n";
         }
     }
@@ -271,13 +273,13 @@ static void stream_list(struct job_stream *s)
 
 static void stream_job(struct job_stream *s)
 {
-    const struct activity activity = activity_of(s->part, s->now_ms);
+    const struct activity activity = activity_of(s->part, s->now_ms, s->store_is_full);
     write_part(&s->answer.text, s->admin->config.core, s->part, &activity, s->now_ms);
     text_number(&s->answer.text, "gradient_bytes", s->part->grads_bytes);
     if (!s->part->deleted)
         write_missing(&s->answer.text, s->part, s->now_ms);
-    if (!s->part->deleted && part_has_microbatches(s->part))
-        elastic_write_workers(&s->answer.text, s->part);
+    if (part_shows_training(s->part))
+        elastic_write_details(&s->answer.text, s->part, s->now_ms);
     text_add(&s->answer.text, ",\"rounds\":[");
     s->next = stream_rounds;
 }
@@ -309,7 +311,8 @@ static struct job_stream *stream_new(const struct admin *admin)
     if (s != NULL)
         *s = (struct job_stream){.answer = {.write = stream_write, .free = stream_free},
                                  .admin = admin,
-                                 .now_ms = numbers.now_ms};
+                                 .now_ms = numbers.now_ms,
+                                 .store_is_full = numbers.state_full != 0};
     return s;
 }
 

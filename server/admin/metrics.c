@@ -1,6 +1,7 @@
 /* The page /metrics. */
 #include <dirent.h>
 #include <inttypes.h>
+#include <math.h>
 #include <stddef.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -9,6 +10,7 @@
 #include <unistd.h>
 
 #include "admin/http.h"
+#include "core/training.h"
 
 /* A metric without labels: one uint64_t in a struct. */
 struct metric {
@@ -119,6 +121,8 @@ static const struct metric state_metrics[] = {
           "Free space in the file system of the state directory."),
     GAUGE(admin_numbers, state_size_bytes, "state_size_bytes",
           "Size of the file system of the state directory."),
+    GAUGE(admin_numbers, state_full, "state_full",
+          "1 while workers have to wait because the state directory is full, else 0."),
     GAUGE(admin_numbers, state_deleted, "state_deleted",
           "1 if somebody has deleted the state directory: jobs end with the server. Else 0."),
 };
@@ -177,8 +181,68 @@ static void write_replies(struct text *out, const struct core_stats *stats)
 
 /* -- Jobs -- */
 
-enum {
-    JOB_METRICS = 6
+enum job_metric {
+    JOB_WORKERS,
+    JOB_OPEN_ROUND,
+    JOB_FINAL_WORKERS,
+    JOB_OPEN_ROUND_AGE,
+    JOB_SILENT,
+    JOB_MEMORY,
+    JOB_STEP,
+    JOB_PLANNED_STEPS,
+    JOB_CHECKPOINT_STEP,
+    JOB_FINISHED,
+    JOB_LIVE_WORKERS,
+    JOB_DEATHS,
+    JOB_SKIPPED,
+    JOB_REFUSAL_AGE,
+    JOB_LOSS,     /* a real number */
+    JOB_REFUSALS, /* has a sample for each code */
+    JOB_METRICS
+};
+
+static const struct {
+    const char *name;
+    const char *type;
+    const char *help;
+} job_metric_heads[JOB_METRICS] = {
+    [JOB_WORKERS] = {"gradfoldd_job_workers", "gauge",
+                     "Number of workers of the job, unless it is elastic."},
+    [JOB_OPEN_ROUND] = {"gradfoldd_job_open_round", "gauge", "Number of the job's open round."},
+    [JOB_FINAL_WORKERS] =
+        {"gradfoldd_job_final_workers", "gauge",
+         "Workers that have sent their final push of the job's open round; 0 for an elastic job."},
+    [JOB_OPEN_ROUND_AGE] =
+        {"gradfoldd_job_open_round_age_seconds", "gauge",
+         "Time since the job's open round was opened; 0 if the job is finished."},
+    [JOB_SILENT] = {"gradfoldd_job_silent_seconds", "gauge",
+                    "Time since the job last made progress, if it is much longer than a round "
+                    "takes and the job is not finished; else 0."},
+    [JOB_MEMORY] = {"gradfoldd_job_memory_bytes", "gauge",
+                    "Memory that the job has reserved, and that a new job cannot get."},
+    [JOB_STEP] = {"gradfoldd_job_step", "gauge", "Steps that the elastic job has done."},
+    [JOB_PLANNED_STEPS] = {"gradfoldd_job_planned_steps", "gauge",
+                           "Steps that the workers of the elastic job plan to do."},
+    [JOB_CHECKPOINT_STEP] = {"gradfoldd_job_checkpoint_step", "gauge",
+                             "Step of the newest checkpoint of the elastic job."},
+    [JOB_FINISHED] = {"gradfoldd_job_finished", "gauge",
+                      "1 if the elastic job has done its planned steps or a worker has called "
+                      "finish(), else 0."},
+    [JOB_LIVE_WORKERS] = {"gradfoldd_job_live_workers", "gauge",
+                          "Connected workers of the elastic job."},
+    [JOB_DEATHS] =
+        {"gradfoldd_job_microbatch_deaths", "gauge",
+         "Most workers that the elastic job has lost in one micro-batch of its unfinished step."},
+    [JOB_SKIPPED] =
+        {"gradfoldd_job_skipped_microbatches_total", "counter",
+         "Micro-batches that workers of the elastic job have pushed with the weight 0."},
+    [JOB_REFUSAL_AGE] = {"gradfoldd_job_refusal_age_seconds", "gauge",
+                         "Time since the server last refused the elastic job for lack of space or "
+                         "memory, or for bad data."},
+    [JOB_LOSS] = {"gradfoldd_job_loss", "gauge", "Mean loss in the last step of the elastic job."},
+    [JOB_REFUSALS] =
+        {"gradfoldd_job_refusals_total", "counter",
+         "Refused requests of the job's workers that somebody should look at, by result code."},
 };
 
 /* Other refusals are normal: clients handle them. */
@@ -190,40 +254,73 @@ static const enum code faults[] = {
 /* Copied from the core, because writing text takes too long for its lock. */
 struct job_figures {
     char name[LIMIT_NAME + 1];
-    uint64_t values[JOB_METRICS];
+    bool has_value[JOB_LOSS];
+    uint64_t values[JOB_LOSS];
+    double loss; /* NAN: the job has none */
     uint64_t refused[COUNT(faults)];
     bool is_run;
-    bool is_elastic;
 };
 
-static void read_figures(const struct core *core, const struct job *job, uint64_t now_ms,
-                         struct job_figures *figures)
+static void set_figure(struct job_figures *figures, enum job_metric metric, uint64_t value)
 {
+    figures->has_value[metric] = true;
+    figures->values[metric] = value;
+}
+
+static void read_training(const struct training *training, uint64_t now_ms,
+                          struct job_figures *figures)
+{
+    const struct part *part = job_main_part(training->part->job);
+    const struct death *death = elastic_death(training);
+    set_figure(figures, JOB_STEP, training_steps_done(training));
+    if (training->planned_steps > 0)
+        set_figure(figures, JOB_PLANNED_STEPS, training->planned_steps);
+    if (training->checkpoints.current.pieces != NULL)
+        set_figure(figures, JOB_CHECKPOINT_STEP, training->checkpoints.current.step);
+    set_figure(figures, JOB_FINISHED, training_is_finished(training));
+    set_figure(figures, JOB_LIVE_WORKERS, training->n_workers);
+    set_figure(figures, JOB_DEATHS, death != NULL ? death->count : 0);
+    set_figure(figures, JOB_SKIPPED, part->skipped);
+    if (training->refusal.code != CODE_OK)
+        set_figure(figures, JOB_REFUSAL_AGE, age_at(now_ms, training->refusal_ms) / 1000);
+    figures->loss = elastic_loss(round_newest_closed(part));
+}
+
+static void read_figures(const struct core *core, const struct job *job,
+                         const struct admin_numbers *numbers, struct job_figures *figures)
+{
+    const uint64_t now_ms = numbers->now_ms;
     const struct round *open = round_open(job_main_part(job));
-    const struct activity activity = activity_of(open->part, now_ms);
+    const struct activity activity = activity_of(open->part, now_ms, numbers->state_full != 0);
+    const bool is_elastic = part_shows_training(open->part);
+    const bool is_finished =
+        job->training != NULL ? training_is_finished(job->training) : job->ended_ms != 0;
+    *figures = (struct job_figures){.loss = NAN, .is_run = run_report(job) != NULL};
     memcpy(figures->name, job->name, sizeof job->name);
-    figures->is_run = run_report(job) != NULL;
-    figures->is_elastic = part_has_microbatches(open->part);
-    figures->values[0] = open->part->rules.world_size;
-    figures->values[1] = open->number;
-    figures->values[2] = figures->is_elastic ? 0 : open->n_final;
-    figures->values[3] = job->ended_ms != 0 ? 0 : age_at(now_ms, open->opened_ms) / 1000;
-    figures->values[4] = activity.is_silent ? age_at(now_ms, activity.since_ms) / 1000 : 0;
-    figures->values[5] = core_memory_held(core, job);
+    if (!is_elastic)
+        set_figure(figures, JOB_WORKERS, open->part->rules.world_size);
+    set_figure(figures, JOB_OPEN_ROUND, open->number);
+    set_figure(figures, JOB_FINAL_WORKERS, is_elastic ? 0 : open->n_final);
+    set_figure(figures, JOB_OPEN_ROUND_AGE,
+               is_finished ? 0 : age_at(now_ms, open->opened_ms) / 1000);
+    set_figure(figures, JOB_SILENT, activity.silent_ms / 1000);
+    set_figure(figures, JOB_MEMORY, core_memory_held(core, job));
+    if (job->training != NULL)
+        read_training(job->training, now_ms, figures);
     for (size_t i = 0; i < COUNT(faults); i++)
         figures->refused[i] = job->refused[faults[i]];
 }
 
 /* Reads at most `most` jobs that the client may see. Returns how many. */
-static size_t read_jobs(const struct admin *admin, uint64_t now_ms, struct job_figures *jobs,
-                        size_t most)
+static size_t read_jobs(const struct admin *admin, const struct admin_numbers *numbers,
+                        struct job_figures *jobs, size_t most)
 {
     const struct job *job = NULL;
     size_t n = 0;
     admin_lock(admin);
     while (n < most && (job = core_next_job(admin->config.core, job)) != NULL)
         if (visitor_sees(&admin->visitor, job->name))
-            read_figures(admin->config.core, job, now_ms, &jobs[n++]);
+            read_figures(admin->config.core, job, numbers, &jobs[n++]);
     admin_unlock(admin);
     return n;
 }
@@ -248,47 +345,40 @@ static void write_run(const struct admin *admin, struct text *out, size_t number
         run_write_samples(out, number, name, &run);
 }
 
+/* The name of a job needs no escaping. */
+static void write_job_samples(struct text *out, enum job_metric metric,
+                              const struct job_figures *job)
+{
+    const char *name = job_metric_heads[metric].name;
+    if (metric == JOB_REFUSALS) {
+        for (size_t k = 0; k < COUNT(faults); k++)
+            text_format(out, "%s{job=\"%s\",code=\"%s\"} %" PRIu64 "\n", name, job->name,
+                        code_name((int)faults[k]), job->refused[k]);
+    } else if (metric == JOB_LOSS) {
+        if (isfinite(job->loss))
+            text_format(out, "%s{job=\"%s\"} %.9g\n", name, job->name, job->loss);
+    } else if (job->has_value[metric]) {
+        text_format(out, "%s{job=\"%s\"} %" PRIu64 "\n", name, job->name, job->values[metric]);
+    }
+}
+
 static void job_metrics_write(struct long_answer *answer)
 {
-    static const char *const metrics[JOB_METRICS + 1][3] = {
-        {"gradfoldd_job_workers", "gauge", "Number of workers of the job, unless it is elastic."},
-        {"gradfoldd_job_open_round", "gauge", "Number of the job's open round."},
-        {"gradfoldd_job_final_workers", "gauge",
-         "Workers that have sent their final push of the job's open round; 0 for an elastic job."},
-        {"gradfoldd_job_open_round_age_seconds", "gauge",
-         "Time since the job's open round was opened; 0 if the job has ended."},
-        {"gradfoldd_job_silent_seconds", "gauge",
-         "Time since the job's last push, if it is much longer than a round takes and the job has "
-         "not ended; else 0."},
-        {"gradfoldd_job_memory_bytes", "gauge",
-         "Memory that the job has reserved, and that a new job cannot get."},
-        {"gradfoldd_job_refusals_total", "counter",
-         "Refused requests of the job's workers that somebody should look at, by result code."},
-    };
     struct job_metrics *m = list_entry(answer, struct job_metrics, answer);
     struct text *out = &answer->text;
-    const size_t end = (COUNT(metrics) + RUN_METRICS) * (m->n + 1);
+    const size_t end = ((size_t)JOB_METRICS + RUN_METRICS) * (m->n + 1);
     for (; m->next < end && out->length < PIECE_BYTES; m->next++) {
         const size_t i = m->next / (m->n + 1);
         const size_t step = m->next % (m->n + 1);
-        if (i >= COUNT(metrics)) {
-            if (step == 0)
-                run_write_metric_head(out, i - COUNT(metrics));
-            else if (m->jobs[step - 1].is_run)
-                write_run(m->admin, out, i - COUNT(metrics), m->jobs[step - 1].name);
-            continue;
-        }
-        if (step == 0) {
-            write_metric_head(out, metrics[i][0], metrics[i][1], metrics[i][2]);
-            continue;
-        }
-        const struct job_figures *job = &m->jobs[step - 1]; /* a name of a job needs no escaping */
-        if (i < JOB_METRICS && !(i == 0 && job->is_elastic))
-            text_format(out, "%s{job=\"%s\"} %" PRIu64 "\n", metrics[i][0], job->name,
-                        job->values[i]);
-        for (size_t k = 0; i == JOB_METRICS && k < COUNT(faults); k++)
-            text_format(out, "%s{job=\"%s\",code=\"%s\"} %" PRIu64 "\n", metrics[i][0], job->name,
-                        code_name((int)faults[k]), job->refused[k]);
+        if (i < JOB_METRICS && step == 0)
+            write_metric_head(out, job_metric_heads[i].name, job_metric_heads[i].type,
+                              job_metric_heads[i].help);
+        else if (i < JOB_METRICS)
+            write_job_samples(out, (enum job_metric)i, &m->jobs[step - 1]);
+        else if (step == 0)
+            run_write_metric_head(out, i - JOB_METRICS);
+        else if (m->jobs[step - 1].is_run)
+            write_run(m->admin, out, i - JOB_METRICS, m->jobs[step - 1].name);
     }
     answer->complete = m->next == end;
 }
@@ -379,6 +469,6 @@ struct MHD_Response *metrics_response(struct admin *admin)
     write_memory(out);
     write_descriptors(out, count_descriptors(admin, numbers.now_ms));
     write_times(out, admin);
-    m->n = read_jobs(admin, numbers.now_ms, m->jobs, stats.jobs);
+    m->n = read_jobs(admin, &numbers, m->jobs, stats.jobs);
     return answer_response(&m->answer);
 }

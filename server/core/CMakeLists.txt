@@ -3,8 +3,11 @@ gradfold_layer(core
         admission.c
         batch.c
         body.c
+        checkpoint.c
+        claims.c
         commit.c
         core.c
+        dealing.c
         in_place.c
         intake.c
         interrupted.c
@@ -15,6 +18,7 @@ gradfold_layer(core
         key_table.c
         memory.c
         offer.c
+        piece_pushes.c
         pulls.c
         reclaim.c
         record.c
@@ -27,10 +31,12 @@ gradfold_layer(core
         results.c
         round.c
         schedule.c
+        shares.c
         slots.c
         sources.c
         staging.c
         traces.c
+        training.c
         watch.c
-    LINKS fold base PkgConfig::XXHASH
+    LINKS fold memory base PkgConfig::XXHASH
 )

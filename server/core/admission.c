@@ -10,7 +10,9 @@
  *   - With a quorum, a push is added only if its worker becomes final. So it cannot be folded
  *     early, and the part needs P.
  *   - A small part gets accumulators in any case, so its workers can push a node many times.
- *   - An internal part begins with the sums of one round, unless it has the checkpoints of a model.
+ *   - An internal part begins with the sums of one round.
+ *   - The means of an elastic job have room for a few more chunks, which slow senders can hold. The
+ *     room for its checkpoints comes with their lists: see core/checkpoint.h.
  *   - The room for keys that clients put begins with the first put, and grows with them.
  *   - A part with error feedback also needs the residuals of two rounds. */
 #include <inttypes.h>
@@ -29,6 +31,8 @@ enum {
     TERM_BYTES = sizeof(struct term) + sizeof(float),
     SMALL_ACCUMULATORS_BYTES = 1 << 20,
     PLANNED_PUSHES_MAX = 4096, /* besides one of each worker; more pushes in a round are growth */
+    PLANNED_TERMS = 16,        /* for each node of a step; more are growth */
+    SPARE_CHUNKS = 16,         /* the two terms of one chunk, for each of eight workers */
     KEYS_RESERVATION_MIN = 64 << 10, /* most users of keys never need a second admission */
     /* A store has the records of keys in memory: up to twice the keys, and a new generation. */
     STORED_KEYS_FACTOR = 5,
@@ -68,34 +72,46 @@ static bool is_better_folded_early(const struct part *part, uint64_t pushes_byte
            pushes_bytes > one_push(part) + all_accumulators(part);
 }
 
+static uint64_t largest_chunk_bytes(const struct part *part)
+{
+    uint64_t largest = 0;
+    for (uint32_t chunk = 0; chunk < part->n_chunks; chunk++) {
+        uint64_t bytes = 0;
+        for (uint32_t id = part->chunk_begins[chunk]; id < part->chunk_begins[chunk + 1]; id++)
+            bytes += part->tape.nodes[id].bytes;
+        largest = most(largest, bytes);
+    }
+    return largest;
+}
+
 void admission_plan(struct part *part)
 {
+    const uint64_t workers =
+        part->n_chunks > 0 ? least(part->rules.world_size, PLANNED_TERMS) : part->rules.world_size;
     const uint64_t declared = least(part->round_bytes, MEMORY_BYTES_MAX);
     const uint64_t models = declared / most(part->grads_bytes, 1) + 1;
     uint64_t bytes = 0, terms = 0;
     for (const struct node *n = part->tape.nodes; n < part->tape.nodes + part->tape.size; n++) {
         if (!n->requires_grad)
             continue;
-        const uint64_t each = n->expected > 0 ? n->expected
-                              : declared > 0  ? models
-                                              : part->rules.world_size;
+        const uint64_t each = n->expected > 0 ? n->expected : declared > 0 ? models : workers;
         part->elements += n->elements;
         bytes = least(bytes + capped_product(each, n->bytes), MEMORY_BYTES_MAX);
         terms = least(terms + each, MEMORY_BYTES_MAX);
     }
-    const uint64_t workers = part->rules.world_size;
-    const uint64_t pushes = workers + least(terms, PLANNED_PUSHES_MAX);
+    const uint64_t pushes =
+        part->n_chunks > 0 ? workers * part->n_chunks : workers + least(terms, PLANNED_PUSHES_MAX);
     const uint64_t keys = most(pushes, least(workers * KEYS_MIN, PLANNED_PUSHES_MAX));
     const uint64_t all = (declared > 0 ? declared : bytes) + capped_product(terms, TERM_BYTES) +
                          pushes * sizeof(struct push);
     const bool early = is_better_folded_early(part, all);
     const bool is_small = all_accumulators(part) <= SMALL_ACCUMULATORS_BYTES && !part->internal &&
-                          part->rules.quorum == workers && declared == 0;
+                          part->rules.quorum == part->rules.world_size && declared == 0;
     part->list_bytes += rounds_list_bytes(part);
     part->needs = (struct reservation){
-        .sums = part->internal && !part->elastic ? part->grads_bytes + part->residuals_bytes
-                                                 : all_sums(part),
-        .staging = early ? one_push(part) : all,
+        .sums = part->internal ? part->grads_bytes + part->residuals_bytes : all_sums(part),
+        .staging =
+            early ? least(one_push(part) + SPARE_CHUNKS * largest_chunk_bytes(part), all) : all,
         .accumulators = early || is_small ? all_accumulators(part) : 0,
         .keys = rounds_push_bytes(part, keys + KEYS_MIN, least(terms, UINT32_MAX))};
 }
@@ -187,7 +203,9 @@ void admission_set_reservation(struct core *core, struct part *part,
 bool job_is_gone(const struct core *core, const struct job *job)
 {
     const bool is_silent = core->now_ms - job->used_ms >= core->config.job_timeout_ms;
-    return job->ended_ms != 0 ? job->n_workers == 0 || is_silent : job->n_workers == 0 && is_silent;
+    const bool is_left =
+        job->ended_ms != 0 ? job->n_workers == 0 || is_silent : job->n_workers == 0 && is_silent;
+    return is_left && !training_has_waiting_claim(job->training);
 }
 
 bool part_is_expendable(const struct core *core, const struct part *part)

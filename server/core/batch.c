@@ -180,10 +180,13 @@ static struct terms list_staged(struct batch *batch, const struct node *node,
     for (const struct term *t = slot->first; t != NULL; t = t->next) {
         places[n] = t->push->place;
         tensors[n++] = (struct tensor){
-            .data = t->push->body + t->offset, .dtype = t->dtype, .weight = t->push->print.weight};
+            .data = t->push->body + t->offset, .dtype = t->dtype, .weight = term_factor(t)};
         batch->bytes += dtype_array_bytes(t->dtype, node->elements);
     }
-    return (struct terms){.tensors = tensors, .count = n, .first = slot->folded};
+    return (struct terms){.tensors = tensors,
+                          .count = n,
+                          .first = slot->folded,
+                          .are_partial_sums = batch->round->part->n_chunks > 0};
 }
 
 /* The quantization error of the sums of the node. */
@@ -254,10 +257,10 @@ static void add_in_place(struct batch *batch, struct push *push)
     }
 }
 
-static uint32_t common_divisor(uint32_t a, uint32_t b)
+static uint64_t common_divisor(uint64_t a, uint64_t b)
 {
     while (b != 0) {
-        uint32_t rest = a % b;
+        uint64_t rest = a % b;
         a = b;
         b = rest;
     }
@@ -269,9 +272,9 @@ static uint32_t common_divisor(uint32_t a, uint32_t b)
 static void reduce_weights(struct batch *batch, struct fold_item *item)
 {
     struct tensor *tensors = batch->tensors + (item->terms.tensors - batch->tensors);
-    uint32_t divisor = 0;
+    uint64_t divisor = item->weight;
     item->terms.weight = item->weight;
-    if (item->rule.reduction != REDUCTION_MEAN || item->sum != NULL)
+    if (item->rule.reduction != REDUCTION_MEAN || item->sum != NULL || item->out == NULL)
         return;
     for (size_t i = 0; i < item->terms.count && divisor != 1; i++)
         divisor = common_divisor(tensors[i].weight, divisor);
@@ -407,7 +410,8 @@ bool batch_start(struct core *core, struct update *update, struct round *round,
             atomic_store(&batch->failed, true);
     }
     batch->measures = !round->traces->skips_norms;
-    batch->measured_max = (uint64_t)MEASURED_PUSHES * round->traces->n_workers;
+    if (round->shares == NULL) /* terms are no gradients of workers */
+        batch->measured_max = (uint64_t)MEASURED_PUSHES * round->traces->n_workers;
     batch->is_small = is_small(batch);
     cut_into_tasks(batch, batch->is_small ? 1 : core->config.fold_tasks);
     fold_batch(core, update, batch);

@@ -54,7 +54,7 @@ static enum code check_complete_push(const struct core *core, const struct intak
         code = error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "round %" PRIu64 " has %" PRIu32 " pushes, which is the limit",
                          (*round)->number, LIMIT_PUSHES_PER_ROUND);
-    if (code == CODE_OK && !idempotency_keys_reserve(&(*round)->keys, 1))
+    if (code == CODE_OK && !round_reserve_push(*round))
         code = error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     if (code == CODE_OK)
         code = record_check_room(core, push->part, error);
@@ -75,6 +75,7 @@ static void commit_push(struct core *core, struct update *update, struct peer *p
                    (struct record){.kind = RECORD_PUSH,
                                    .round = round->number,
                                    .push = {.key = *key,
+                                            .partial = push->partial,
                                             .terms = push->terms,
                                             .n_terms = staged ? push->n_terms : 0,
                                             .body = staged ? push->body : NULL,
@@ -115,6 +116,10 @@ void push_body_complete(struct core *core, const struct event *event, struct upd
     }
     struct push *push = intake->push;
     must(intake->state == INTAKE_GRANTED && intake->check.received == push->body_bytes);
+    if (push->part->training != NULL) {
+        piece_push_complete(core, update, event->peer);
+        return;
+    }
     if (push->repeats) {
         answer_repeated(core, update, event->peer);
         return;

@@ -113,6 +113,10 @@ static void answer_request(struct core *core, const struct event *event, struct 
         reply->closed = jobs_close_round(core, event, reply);
     else if (event->kind == EVENT_PUT)
         key_put(core, event, update, reply);
+    else if (event->kind == EVENT_SAVE)
+        claim_save(core, event, reply);
+    else if (event->kind == EVENT_LOAD)
+        claim_load(core, event, reply);
     reply_send(core, update, &update->action, reply);
 }
 
@@ -154,6 +158,8 @@ static void handle_event(struct core *core, const struct event *event, struct up
             pull_ask(core, event, update);
         else if (event->kind == EVENT_READ && !core->stopping)
             key_read(core, event, update);
+        else if (event->kind == EVENT_CLAIM && !core->stopping)
+            claim_take(core, event, update);
         else
             answer_request(core, event, update);
     }
@@ -170,8 +176,8 @@ static void expire_graces(struct core *core, uint64_t now_ms)
 
 static uint64_t next_wake(const struct core *core, uint64_t now_ms)
 {
-    const struct heap *const heaps[] = {&core->pull_deadlines, &core->graces,
-                                        &core->in_place_waits};
+    const struct heap *const heaps[] = {&core->pull_deadlines, &core->graces, &core->in_place_waits,
+                                        &core->training_wakes};
     uint64_t wake = interrupted_wake_ms(core);
     if (key_wake_ms(core) < wake)
         wake = key_wake_ms(core);
@@ -230,6 +236,8 @@ uint64_t core_room_needed(const struct core *core, const struct event *event)
         part = record_part_of(core, part->job);
     } else if (event->kind == EVENT_PUT || event->kind == EVENT_TICK) {
         part = key_room_needed(core, event, &bytes);
+    } else if (event->kind == EVENT_CLAIM || event->kind == EVENT_SAVE) {
+        part = claim_room_needed(core, event, &bytes);
     }
     return part != NULL && is_recorded(core, part) ? core->kept_record_bytes + bytes : 0;
 }
@@ -260,6 +268,7 @@ void core_step(struct core *core, const struct event *event, struct update *upda
     interrupted_expire(core, event->now_ms);
     handle_event(core, event, update);
     schedule_run(core, update, event->now_ms);
+    claims_serve(core, update);
     staging_grant(core, update);
     if (event->now_ms >= core->age_at_ms)
         age_pool(core);

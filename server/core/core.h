@@ -16,6 +16,7 @@
 #include "base/error.h"
 #include "base/list.h"
 #include "core/body.h"
+#include "core/dealing.h"
 #include "core/limits.h"
 #include "core/record.h"
 #include "core/requests.h"
@@ -50,6 +51,9 @@ enum event_kind {
     EVENT_CLOSE_ROUND,
     EVENT_PUT,
     EVENT_READ,
+    EVENT_CLAIM,
+    EVENT_SAVE,
+    EVENT_LOAD,
     /* Results of actions. */
     EVENT_BODY_COMPLETE, /* peer: the staging is full, and body_received() has seen all of it */
     EVENT_BODY_DROPPED,  /* peer: nobody writes to the staging any more */
@@ -73,6 +77,13 @@ enum lack {
     LACK_OF_JOBS,   /* the server has LIMIT_JOBS */
 };
 
+struct claim_answer {
+    enum order order;
+    struct share share; /* ORDER_COMPUTE */
+    uint32_t deaths;    /* workers that were lost in micro-batch `fatal` of the share */
+    uint32_t fatal;
+};
+
 /* The fields that name a kind of request are valid for this kind, and only without an error. */
 struct reply {
     struct peer *peer; /* the peer that gets the reply; it is still connected */
@@ -93,7 +104,8 @@ struct reply {
     struct pull *pull;          /* PULL: read it through core/pulls.h */
     uint64_t version;           /* PUT: the new version of the key; 0: the condition was not met */
     struct key_choice chosen;   /* READ: the answer has these keys of part.key_table */
-    bool without_values;        /* READ: the answer has only the keys, not their values */
+    bool without_values;        /* READ, LOAD: the answer has no values, or no pieces */
+    struct claim_answer claim;  /* CLAIM. The answers to SAVE and LOAD are in part.training */
     char job_name[LIMIT_NAME + 1]; /* a copy, because the job can be gone; "": all jobs */
     struct error error;
 };
@@ -167,9 +179,43 @@ struct quota {
     size_t n;
 };
 
+/* A connection that has claimed work of an elastic job. */
+struct worker {
+    struct worker_facts facts;
+    struct training *training; /* NULL: the connection is no such worker */
+    char name[LIMIT_HOST + 1];
+
+    /* From the last claim. */
+    uint64_t planned_steps;
+    uint32_t computing; /* the micro-batch that the worker computes, if facts.is_computing */
+    uint32_t microbatch_max_ms;
+    uint32_t busy_ms;
+    uint32_t quiet_ms;
+
+    /* The claim that waits. */
+    uint64_t request_id;
+    uint64_t deadline_ms;
+    uint64_t looked_step; /* core.steps when work was last sought for it */
+    struct action action;
+    struct reply reply;
+
+    uint32_t dealt;        /* micro-batches that the worker has got of its step */
+    uint32_t dealt_before; /* and of the step before */
+};
+
+/* The pieces of the checkpoint that a connection loads: see core/checkpoint.h. */
+struct loan {
+    struct checkpoints *from; /* NULL: the loan has ended */
+    struct list link;
+    struct piece **pieces;
+    size_t n_pieces;
+};
+
 /* Part of the connection's own structure. Call peer_init() first. */
 struct peer {
     struct intake intake;
+    struct worker worker;
+    struct loan loan;
     /* The jobs of which this peer is a worker, the newest first. Holds a reference to each. */
     struct job *jobs[LIMIT_USED_JOBS];
     struct quota quota; /* the memory quota of the client's token */
@@ -206,15 +252,18 @@ struct event {
             struct draft *draft; /* made by core_draft() from the spec */
         };
         struct {
-            const char *job;  /* DESCRIBE_JOB, DELETE_JOB; LIST_JOBS, where "" asks for all jobs */
+            const char *job;  /* DESCRIBE_JOB, DELETE_JOB, LOAD; LIST_JOBS: "" asks for all jobs */
             const char *part; /* NULL: DESCRIBE_JOB the main part, DELETE_JOB all parts */
             bool when_needed; /* DELETE_JOB: delete only when other jobs need the job's memory */
+            bool without_pieces; /* LOAD */
         };
         const struct push_offer *offer;
         const struct pull_offer *ask;
         const struct close_offer *close;
         const struct put_offer *put;
         const struct read_offer *read;
+        const struct claim_offer *claim;
+        const struct save_offer *save;
         struct fold_task *task;
         struct sums_copy *copy;
         struct pull *pull;

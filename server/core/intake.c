@@ -1,5 +1,4 @@
 /* The push that a connection is sending, until it is committed, refused or lost. */
-#include <inttypes.h>
 #include <xxhash.h>
 
 #include "core/in_place.h"
@@ -46,8 +45,7 @@ void intake_end(struct core *core, struct peer *peer)
 void intake_refuse_with_reply(struct core *core, struct update *update, struct peer *peer)
 {
     struct intake *intake = &peer->intake;
-    error_prefix(&intake->reply.error, "cannot accept push of worker %" PRIu32 ": ",
-                 intake->push->worker);
+    reply_name_push(&intake->reply, intake->push->worker);
     reply_send(core, update, &intake->action, &intake->reply);
     if (intake->state == INTAKE_WAITING) {
         intake_end(core, peer);

@@ -29,7 +29,7 @@ static bool can_continue(const struct core *core, const struct intake *intake)
 {
     const struct push *push = intake->push;
     return intake->state == INTAKE_GRANTED && push->sources == NULL && !push->repeats &&
-           push->body_bytes >= core->config.continue_bytes_min;
+           push->part->training == NULL && push->body_bytes >= core->config.continue_bytes_min;
 }
 
 static bool has_same_key(const struct push *a, const struct push *b)

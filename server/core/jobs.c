@@ -205,6 +205,10 @@ static void add_to_job(struct core *core, struct job *job, struct part *part)
     }
     list_append(&job->parts, &part->of_job);
     part->job = job;
+    if (part->training != NULL) {
+        job->training = part->training;
+        job->training->left_ms = core->now_ms;
+    }
     job->refs++;
     job->n_parts++;
 }
@@ -269,22 +273,32 @@ static enum code check_counts(const struct core *core, const struct job *job, st
     return CODE_OK;
 }
 
+/* The means of an elastic job begin with the step of its checkpoint. */
+static uint64_t first_round_of(const struct job *job, const struct part *part)
+{
+    return part->n_chunks > 0 ? job->training->checkpoints.current.step : 0;
+}
+
 /* Takes the part of the event's draft, if there is room for it. */
 static enum code create_part(struct core *core, const struct event *event, const struct job *job,
                              struct reply *reply)
 {
     struct error *error = &reply->error;
     struct part *part = event->draft->part;
-    if (check_counts(core, job, reply) != CODE_OK ||
+    if (training_admit_part(job, part, error) != CODE_OK ||
+        check_counts(core, job, reply) != CODE_OK ||
         admission_check(core, job, part, &part->needs, reply) != CODE_OK ||
         record_check_room(core, part, error) != CODE_OK ||
-        parts_add(core, event->spec->job, part, core->parts_made + 1, 0, event->now_ms, error) !=
-            CODE_OK)
+        parts_add(core, event->spec->job, part, core->parts_made + 1, first_round_of(job, part),
+                  event->now_ms, error) != CODE_OK)
         return error->code;
     event->draft->part = NULL;
     part->uid = most(core->config.uid_seed + part->id, 1);
     record_add(core, part, &part->record,
-               (struct record){.kind = RECORD_PART, .spec = event->spec, .uid = part->uid});
+               (struct record){.kind = RECORD_PART,
+                               .round = round_open(part)->number,
+                               .spec = event->spec,
+                               .uid = part->uid});
     admission_collect(core, part);
     job_use(core, event->peer, part->job);
     job_watch(core, part->job);
@@ -299,6 +313,9 @@ static enum code confirm_part(struct core *core, const struct event *event, stru
                               struct reply *reply)
 {
     struct reservation reservation = part->reservation;
+    if (part->n_chunks > 0 && event->spec->elastic && event->spec->n_chunks == 0 &&
+        !event->spec->has_training) /* tells a worker of the release 0.12 to upgrade */
+        return training_admit_part(part->job, event->draft->part, &reply->error);
     if (part_compare(part, event->spec, &reply->error) != CODE_OK)
         return reply->error.code;
     if (!part->internal)
@@ -320,6 +337,8 @@ void jobs_create(struct core *core, const struct event *event, struct reply *rep
         job_use(core, event->peer, job);
     if (event->draft->part == NULL)
         reply->error = event->draft->error;
+    else if (reply->uid != 0 && (job == NULL || !job_has_uid(job, reply->uid)))
+        error_set(&reply->error, CODE_NOT_FOUND, "the job of this part was deleted");
     else if (known != NULL)
         confirm_part(core, event, known, reply);
     else
@@ -336,6 +355,9 @@ void parts_remove(struct core *core, struct part *part)
     list_remove(&part->link);
     list_remove(&part->of_job);
     memory_release(&core->memory, part);
+    if (job->training == part->training)
+        job->training = NULL;
+    training_wake(core, job->training);
     core->kept_record_bytes -= record_room_kept(part);
     if (--job->n_parts > 0)
         return;
@@ -358,8 +380,8 @@ struct round *jobs_close_round(struct core *core, const struct event *event, str
     }
     if (part->elastic) {
         error_set(error, CODE_INVALID_ARGUMENT,
-                  "cannot close a round of an elastic job: that would change its result. Start a "
-                  "worker, which computes the missing micro-batches");
+                  "cannot close a round of an elastic job: that would change its result. "
+                  "`gradfoldctl status` shows which micro-batches are missing, and why");
         return NULL;
     }
     struct round *round = round_need(part, ask->round, "close", error);

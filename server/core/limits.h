@@ -102,6 +102,16 @@ enum {
  * against the limit of all views until no view was lost for this time. */
 #define LOST_VIEW_MS UINT64_C(60000)
 
+/* -- Elastic jobs -- */
+
+enum {
+    LIMIT_WORKERS = 1024,
+    LIMIT_HELD_SHARES = 2, /* a worker sends one share while it computes the next */
+    LIMIT_CHUNKS = 1024,
+    LIMIT_PIECES = 1 << 17, /* pieces of one checkpoint; their list fits a header */
+    LIMIT_SETTINGS = 1 << 20
+};
+
 /* -- Strangers: see net/handshake.c -- */
 
 /* Most unauthenticated clients that are silent after the server's TLS answer. */

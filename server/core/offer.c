@@ -15,6 +15,7 @@
 
 #include "core/in_place.h"
 #include "core/interrupted.h"
+#include "core/shares.h"
 #include "core/state.h"
 
 enum {
@@ -58,6 +59,10 @@ static XXH128_hash_t hash_contributions(const struct push_offer *offer)
         for (size_t d = 0; d < c->ndim; d++)
             word_hash_add(&hash, c->shape[d]);
     }
+    if (offer->has_partial_sum) {
+        word_hash_add(&hash, (uint64_t)offer->partial.weight << 32 | offer->partial.loss_weight);
+        word_hash_add(&hash, (uint64_t)offer->partial.high_terms << 32 | offer->partial.skipped);
+    }
     if (!hash.has_state)
         return XXH3_128bits(hash.words, hash.n * sizeof *hash.words);
     word_hash_flush(&hash);
@@ -89,30 +94,28 @@ static enum code name_mismatched_node(const struct tape *tape, const struct cont
                      tape->nodes[refused->node].name);
 }
 
-/* Reports the first error of the list: either the contribution is not valid by itself, or its node
- * may not get another one. Sets the counts of the probe. round NULL: the push is repeated, so its
- * nodes need no room. */
-static enum code check_contributions(struct push *probe, struct round *round,
-                                     const struct push_offer *offer, struct error *error)
+/* Like grad_decide_list(), for the terms of a partial sum. They can be wider than their node. */
+static size_t decide_terms(const struct tape *tape, const struct contribution *list, size_t n,
+                           struct error *error)
 {
-    const struct tape *tape = &probe->part->tape;
-    const struct contribution *list = offer->contributions;
-    size_t n = offer->n_contributions;
-    size_t ignored;
-    size_t valid = grad_decide_list(tape, list, n, &ignored, error);
-    enum code code = CODE_OK;
-    size_t checked = 0;
-    for (; round != NULL && checked < valid && code == CODE_OK; checked++)
-        if (tape->nodes[list[checked].node].requires_grad)
-            code = push_check_node(round, (uint32_t)list[checked].node, offer->weight, error);
-    for (size_t i = 0; i < checked; i++)
-        round->slots[list[i].node].offered = 0;
-    if (code != CODE_OK)
-        return code;
-    if (valid < n)
-        return name_mismatched_node(tape, &list[valid], error);
-    probe->ignored = (uint32_t)ignored;
-    probe->n_terms = (uint32_t)(n - ignored);
+    for (size_t i = 0; i < n; i++) {
+        struct contribution c = list[i];
+        if (c.node < tape->size && share_takes_dtype(&tape->nodes[c.node], c.dtype))
+            c.dtype = (int)tape->nodes[c.node].dtype;
+        if (grad_decide(tape, &c, error) == GRAD_ERROR)
+            return i;
+        if (c.dtype != (int)tape->nodes[c.node].dtype) {
+            error_set(error, CODE_DTYPE_MISMATCH, "node %" PRIu64 ": a term of %s, expected %s",
+                      c.node, dtype_name(c.dtype), dtype_name((int)tape->nodes[c.node].dtype));
+            return i;
+        }
+    }
+    return n;
+}
+
+static enum code check_body_bytes(struct push *probe, const struct push_offer *offer,
+                                  struct error *error)
+{
     probe->body_bytes = offer->sources != NULL ? probe->print.body_bytes : sources_bytes(offer);
     if (probe->body_bytes == UINT64_MAX)
         return error_set(error, CODE_MALFORMED, "the tensors' sizes overflow");
@@ -123,6 +126,34 @@ static enum code check_contributions(struct push *probe, struct round *round,
                          "the body has %" PRIu64 " bytes, the tensors need %" PRIu64,
                          offer->body_bytes, probe->body_bytes);
     return CODE_OK;
+}
+
+/* Reports the first error of the list: either the contribution is not valid by itself, or its node
+ * may not get another one. Sets the counts of the probe. round NULL: the push is repeated, so its
+ * nodes need no room. */
+static enum code check_contributions(struct push *probe, struct round *round,
+                                     const struct push_offer *offer, struct error *error)
+{
+    const struct tape *tape = &probe->part->tape;
+    const struct contribution *list = offer->contributions;
+    size_t n = offer->n_contributions;
+    size_t ignored = 0;
+    size_t valid = offer->has_partial_sum ? decide_terms(tape, list, n, error)
+                                          : grad_decide_list(tape, list, n, &ignored, error);
+    enum code code = CODE_OK;
+    size_t checked = 0;
+    for (; round != NULL && checked < valid && code == CODE_OK; checked++)
+        if (tape->nodes[list[checked].node].requires_grad)
+            code = push_check_node(round, probe, (uint32_t)list[checked].node, error);
+    for (size_t i = 0; i < checked; i++)
+        round->slots[list[i].node].offered = 0;
+    if (code != CODE_OK)
+        return code;
+    if (valid < n)
+        return name_mismatched_node(tape, &list[valid], error);
+    probe->ignored = (uint32_t)ignored;
+    probe->n_terms = (uint32_t)(n - ignored);
+    return check_body_bytes(probe, offer, error);
 }
 
 /* Lists the contributions to nodes that require a gradient. */
@@ -154,7 +185,10 @@ static struct push *push_create(struct core *core, const struct event *event,
         push_end(core, push);
         return NULL;
     }
-    fill_terms(push, offer);
+    if (offer->has_piece)
+        push->terms[0] = (struct term){.push = push, .dtype = DTYPE_I32};
+    else
+        fill_terms(push, offer);
     return push;
 }
 
@@ -162,10 +196,11 @@ static bool begin_body_check(struct intake *intake, const struct push_offer *off
 {
     const struct part *part = intake->push->part;
     bool repeats = intake->push->repeats;
-    intake->check = (struct body_check){
-        .reject_non_finite = part->rules.non_finite == NON_FINITE_REJECT && !repeats,
-        .unrecorded = part->rules.durability == DURABILITY_MEMORY || repeats};
-    if (!offer->has_checksum)
+    intake->check =
+        (struct body_check){.reject_non_finite = part->rules.non_finite == NON_FINITE_REJECT &&
+                                                 !repeats && !offer->has_piece,
+                            .unrecorded = part->rules.durability == DURABILITY_MEMORY || repeats};
+    if (!intake->push->print.has_checksum)
         return true;
     intake->check.xxh3 = XXH3_createState();
     if (intake->check.xxh3 == NULL)
@@ -205,6 +240,21 @@ static enum code check_weight(const struct part *part, uint32_t weight, struct e
     return CODE_OK;
 }
 
+static enum code check_kind_of_push(const struct part *part, const struct push_offer *offer,
+                                    struct error *error)
+{
+    if (offer->has_partial_sum != (part->n_chunks > 0))
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         offer->has_partial_sum
+                             ? "a partial sum needs a part with chunks"
+                             : "the job is elastic, so only its loop can push to it");
+    if (offer->has_piece != (part->training != NULL))
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "pieces go to the part '" TRAINING_PART
+                         "' of an elastic job, and nothing else does");
+    return CODE_OK;
+}
+
 /* Checks what needs no round, and describes the push in *probe. */
 static enum code make_probe(struct core *core, const struct event *event, struct push *probe,
                             struct reply *reply)
@@ -214,6 +264,8 @@ static enum code make_probe(struct core *core, const struct event *event, struct
     struct part *part = parts_need(core, offer->job, offer->part, reply);
     if (part == NULL)
         return CODE_NOT_FOUND;
+    if (check_kind_of_push(part, offer, error) != CODE_OK)
+        return error->code;
     if (offer->worker >= part->rules.world_size)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "the job's workers are 0 to %" PRIu32 " (world_size)",
@@ -233,10 +285,39 @@ static enum code make_probe(struct core *core, const struct event *event, struct
                       .worker = offer->worker,
                       .sequence = offer->sequence,
                       .final = offer->final,
-                      .print = make_print(offer)};
+                      .print = make_print(offer),
+                      .partial = offer->partial};
     probe->is_hashed = offer->has_checksum || probe->print.body_bytes == 0;
     push_choose_round(probe);
+    if (offer->has_partial_sum && share_check(probe, error) != CODE_OK)
+        return error->code;
     return check_weight(part, offer->weight, error);
+}
+
+static enum code begin_push(struct core *core, const struct event *event, const struct push *probe,
+                            struct error *error)
+{
+    struct push *push = push_create(core, event, probe);
+    if (push == NULL)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
+    return begin_intake(core, event, push, error);
+}
+
+/* A piece has no round and no key. It is small, so it begins again after a lost connection. */
+static void offer_piece(struct core *core, struct update *update, const struct event *event,
+                        struct push *probe, struct reply *reply)
+{
+    const struct push_offer *offer = event->offer;
+    struct error *error = &reply->error;
+    bool is_stored = false;
+    if (piece_push_check(offer, probe, &is_stored, error) != CODE_OK ||
+        check_body_bytes(probe, offer, error) != CODE_OK ||
+        (!is_stored && offer->skip == 0 && begin_push(core, event, probe, error) != CODE_OK))
+        reply_not_counted(core, update, reply, 0, 0, NULL);
+    else if (is_stored)
+        reply_not_counted(core, update, reply, 0, 0, &(struct idempotency_key){.ignored = 0});
+    else if (offer->skip > 0)
+        reply_send(core, update, &update->action, reply);
 }
 
 /* Checks the tensors of the push, and begins or continues to receive them. round: as for
@@ -257,10 +338,7 @@ static enum code admit_push(struct core *core, struct update *update, const stru
         interrupted_continue(core, update, event, probe, &reply->received);
         return CODE_OK;
     }
-    struct push *push = push_create(core, event, probe);
-    if (push == NULL)
-        return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
-    return begin_intake(core, event, push, error);
+    return begin_push(core, event, probe, error);
 }
 
 /* The key is used, and the client has left out bytes of the body. Only the hash of all of them can
@@ -288,7 +366,12 @@ void push_offer(struct core *core, const struct event *event, struct update *upd
     const struct idempotency_key *used = NULL;
     struct round *round;
     struct push probe;
-    if (make_probe(core, event, &probe, reply) != CODE_OK ||
+    const enum code code = make_probe(core, event, &probe, reply);
+    if (code == CODE_OK && event->offer->has_piece) {
+        offer_piece(core, update, event, &probe, reply);
+        return;
+    }
+    if (code != CODE_OK ||
         push_check_round(probe.part, &probe, &round, &used, &reply->error) != CODE_OK) {
         reply_not_counted(core, update, reply, worker, 0, NULL);
         return;

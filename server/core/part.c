@@ -51,6 +51,7 @@ static bool build_tape(struct part *part, const struct part_spec *spec)
                            .dtype = (enum dtype)s->dtype,
                            .requires_grad = s->requires_grad,
                            .auxiliary = s->auxiliary,
+                           .is_loss = s->is_loss,
                            .expected = s->expected,
                            .offset = aligned(offset, (enum dtype)s->dtype)};
         if (s->ndim > 0)
@@ -68,6 +69,20 @@ static bool build_tape(struct part *part, const struct part_spec *spec)
     part->tape = (struct tape){.nodes = nodes, .size = spec->n_nodes};
     part->grads_bytes = offset;
     return true;
+}
+
+static bool build_elastic(struct part *part, const struct part_spec *spec)
+{
+    if (spec->has_training)
+        return (part->training = training_new(part, &spec->training)) != NULL;
+    if (spec->n_chunks == 0)
+        return true;
+    part->n_chunks = (uint32_t)spec->n_chunks;
+    part->chunk_begins = calloc(spec->n_chunks + 1, sizeof *part->chunk_begins);
+    part->list_bytes += (spec->n_chunks + 1) * sizeof *part->chunk_begins;
+    for (size_t i = 0; part->chunk_begins != NULL && i < spec->n_chunks; i++)
+        part->chunk_begins[i + 1] = part->chunk_begins[i] + spec->chunks[i];
+    return part->chunk_begins != NULL;
 }
 
 enum code part_create(const struct part_spec *spec, struct part **part, struct error *error)
@@ -96,7 +111,7 @@ enum code part_create(const struct part_spec *spec, struct part **part, struct e
     p->retired_pushes = calloc(p->rules.world_size, sizeof *p->retired_pushes);
     p->members = calloc(part_traced_workers(p), sizeof *p->members);
     if (p->name == NULL || p->retired_pushes == NULL || p->members == NULL ||
-        !build_tape(p, spec)) {
+        !build_tape(p, spec) || !build_elastic(p, spec)) {
         part_unref(p);
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     }
@@ -132,6 +147,20 @@ static enum code compare_node(const struct node *n, const struct node_spec *s, s
     if (n->auxiliary != s->auxiliary)
         return error_set(error, CODE_ALREADY_EXISTS, "%s: node %zu: auxiliary is %s", exists, i,
                          n->auxiliary ? "true" : "false");
+    if (n->is_loss != s->is_loss)
+        return error_set(error, CODE_ALREADY_EXISTS, "%s: node %zu: loss is %s", exists, i,
+                         n->is_loss ? "true" : "false");
+    return CODE_OK;
+}
+
+/* The part has as many chunks as the spec. */
+static enum code compare_chunks(const struct part *part, const struct part_spec *spec,
+                                struct error *error)
+{
+    for (size_t i = 0; i < spec->n_chunks; i++)
+        if (part->chunk_begins[i + 1] - part->chunk_begins[i] != spec->chunks[i])
+            return error_set(error, CODE_ALREADY_EXISTS,
+                             "the job exists with a different spec: chunk %zu has other nodes", i);
     return CODE_OK;
 }
 
@@ -158,7 +187,12 @@ enum code part_compare(const struct part *part, const struct part_spec *spec, st
         {"round_bytes", part->round_bytes, spec->round_bytes},
         {"the number of the part", part->number, spec->number},
         {"the number of nodes", part->tape.size, spec->n_nodes},
+        {"the number of chunks", part->n_chunks, spec->n_chunks},
+        {"training", part->training != NULL, spec->has_training},
     };
+    if (part->training != NULL && spec->has_training &&
+        training_compare(&part->training->spec, &spec->training, error) != CODE_OK)
+        return CODE_ALREADY_EXISTS;
     for (size_t i = 0; i < sizeof scalars / sizeof *scalars; i++)
         if (scalars[i].is != scalars[i].asked)
             return error_set(error, CODE_ALREADY_EXISTS,
@@ -168,7 +202,7 @@ enum code part_compare(const struct part *part, const struct part_spec *spec, st
     for (size_t i = 0; i < part->tape.size; i++)
         if (compare_node(&part->tape.nodes[i], &spec->nodes[i], i, error) != CODE_OK)
             return CODE_ALREADY_EXISTS;
-    return CODE_OK;
+    return compare_chunks(part, spec, error);
 }
 
 void part_ref(struct part *part)
@@ -191,6 +225,8 @@ void part_unref(struct part *part)
     free((void *)(uintptr_t)part->tape.nodes);
     free(part->retired_pushes);
     key_table_free(&part->key_table);
+    training_free(part->training);
+    free(part->chunk_begins);
     free(part->members);
     free(part->name);
     job_unref(part->job);

@@ -8,9 +8,9 @@
 #include "core/record.h"
 #include "core/requests.h"
 #include "core/watch.h"
+#include "fold/budget.h"
 #include "fold/fold.h"
 #include "fold/tape.h"
-#include "memory/budget.h"
 
 /* The last final push that a worker has sent to a retired round. */
 struct retired_push {
@@ -29,6 +29,7 @@ struct job {
     unsigned refs;
     uint64_t used_ms;             /* when a worker last made a request, or left */
     uint64_t ended_ms;            /* when the job ended; 0: the job has not ended */
+    struct training *training;    /* that of one of its parts; NULL: the job is not elastic */
     struct record end;            /* RECORD_ENDED or RECORD_RESUMED */
     uint64_t reserved_bytes;      /* see core/memory.h */
     uint64_t pinned_bytes;        /* bytes of sums that open views keep in memory */
@@ -51,7 +52,7 @@ struct part {
     char *name;
     uint32_t number; /* decides which of several servers has the part */
     bool internal;   /* the part is for coordination, and its sums are of no interest to users */
-    bool elastic;    /* the part belongs to an elastic loop: its workers are micro-batches */
+    bool elastic;    /* the part belongs to an elastic job */
     struct part_rules rules;
     struct tape tape;     /* owned, with its names and shapes */
     uint64_t grads_bytes; /* size of the sums of one round */
@@ -75,6 +76,12 @@ struct part {
     const char *taken_for; /* why the server has deleted the part; static storage */
 
     struct key_table key_table;
+
+    /* A part of an elastic job has one of these two. One of the release 0.12 has none. */
+    struct training *training; /* owned */
+    uint32_t n_chunks;         /* the part has the means: its workers are micro-batches */
+    uint32_t *chunk_begins;    /* the first node of each chunk, and then the number of nodes */
+    uint64_t skipped;          /* micro-batches with the weight 0 that this server has accepted */
 
     /* Memory: see core/memory.h. */
     struct reservation needs;       /* the reservation with which the part begins */

@@ -181,6 +181,55 @@ static enum code check_model_bytes(const struct part_spec *s, struct error *erro
     return CODE_OK;
 }
 
+static enum code check_training(const struct part_spec *s, struct error *error)
+{
+    const struct training_spec *t = &s->training;
+    if (!s->elastic || !s->internal || s->n_nodes > 0 || s->n_chunks > 0 ||
+        strcmp(s->name, TRAINING_PART) != 0)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "a part with `training` is elastic and internal, has the name "
+                         "'" TRAINING_PART "', and has no nodes");
+    if (t->microbatches == 0 || t->microbatches > LIMIT_WORLD_SIZE)
+        return error_set(error, CODE_INVALID_ARGUMENT, "a step has 1 to %d micro-batches",
+                         LIMIT_WORLD_SIZE);
+    if (t->checkpoint_every == 0 || t->checkpoint_every >= LIMIT_RETAIN_ROUNDS)
+        return error_set(error, CODE_INVALID_ARGUMENT, "checkpoint_every must be 1 to %d",
+                         LIMIT_RETAIN_ROUNDS - 1);
+    if (strlen(t->settings) > LIMIT_SETTINGS)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED, "the settings have more than %d bytes",
+                         LIMIT_SETTINGS);
+    return CODE_OK;
+}
+
+static enum code check_chunks(const struct part_spec *s, struct error *error)
+{
+    const struct part_rules *r = &s->rules;
+    uint64_t nodes = 0;
+    if (!s->elastic || s->internal || s->name[0] != '\0' || r->error_feedback ||
+        r->reduction != REDUCTION_MEAN || r->accumulation != ACCUMULATION_EXACT ||
+        (r->quorum != 0 && r->quorum != r->world_size))
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "a part with chunks is elastic, has no name, and takes the exact mean of "
+                         "all workers, without error_feedback");
+    if (s->n_chunks > LIMIT_CHUNKS)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED, "%zu chunks; at most %d", s->n_chunks,
+                         LIMIT_CHUNKS);
+    for (size_t i = 0; i < s->n_chunks; i++)
+        nodes += s->chunks[i];
+    if (nodes != s->n_nodes)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "the chunks have %" PRIu64 " nodes, and the part has %zu", nodes,
+                         s->n_nodes);
+    for (size_t i = 0; i < s->n_nodes; i++)
+        if (!s->nodes[i].requires_grad || s->nodes[i].expected > 0 ||
+            dtype_has_scales((enum dtype)s->nodes[i].dtype))
+            return error_set(error, CODE_INVALID_ARGUMENT,
+                             "node %zu: a node in a chunk requires a gradient, and has neither "
+                             "`expected` nor a dtype with scales",
+                             i);
+    return CODE_OK;
+}
+
 enum code part_check(const struct part_spec *spec, struct error *error)
 {
     enum code code = check_job_and_part(spec, error);
@@ -195,5 +244,9 @@ enum code part_check(const struct part_spec *spec, struct error *error)
         code = check_names_unique(spec, error);
     if (code == CODE_OK)
         code = check_model_bytes(spec, error);
+    if (code == CODE_OK && spec->has_training)
+        code = check_training(spec, error);
+    if (code == CODE_OK && spec->n_chunks > 0)
+        code = check_chunks(spec, error);
     return code;
 }

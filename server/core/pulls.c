@@ -14,16 +14,20 @@ static uint32_t node_at(const struct pull *pull, size_t i)
 
 const struct node *pull_node(const struct pull *pull, size_t i)
 {
-    return &pull->part->tape.nodes[node_at(pull, i)];
+    return pull->piece != NULL ? &pull->piece->node : &pull->part->tape.nodes[node_at(pull, i)];
 }
 
 void pull_gradient(const struct pull *pull, size_t i, struct gradient *gradient)
 {
     must(i < pull->n_nodes);
     uint32_t id = node_at(pull, i);
-    const struct node *node = &pull->part->tape.nodes[id];
+    const struct node *node = pull_node(pull, i);
     const struct results *results = pull->results;
     *gradient = (struct gradient){.node = node, .id = id};
+    if (pull->piece != NULL) {
+        gradient->contributions = gradient->weight = 1;
+        gradient->data = pull->piece->push->body;
+    }
     if (results == NULL || results->nodes[id].contributions == 0)
         return;
     gradient->contributions = results->nodes[id].contributions;
@@ -92,6 +96,7 @@ void pull_end(struct core *core, struct pull *pull, bool view_lost)
     if (pull->view && pull->results != NULL)
         results_end_view(core, pull->results, view_lost);
     results_unref(core, pull->results);
+    piece_unref(core, pull->piece);
     part_unref(pull->part);
     free(pull);
 }
@@ -290,8 +295,36 @@ static enum code check_wait(const struct event *event, struct pull *pull, const 
     return CODE_OK;
 }
 
+/* Answers at once. A piece is small, so it is always sent whole. */
+static void pull_piece(struct core *core, const struct event *event, struct update *update)
+{
+    struct reply *reply = reply_to(update, event);
+    const struct training *training = training_need(core, event->ask->job, reply);
+    struct piece *piece = training ? piece_find(&training->checkpoints, event->ask->piece) : NULL;
+    struct pull *pull = NULL;
+    if (training != NULL && (piece == NULL || piece->push == NULL))
+        error_set(&reply->error, CODE_STALE_ROUND, "cannot pull a piece: no checkpoint has it");
+    else if (training != NULL && (pull = pull_create(reply->part, &(struct pull_offer){0})) == NULL)
+        error_set(&reply->error, CODE_RESOURCE_EXHAUSTED, "cannot pull: memory is exhausted");
+    if (pull == NULL) {
+        reply_send(core, update, &update->action, reply);
+        return;
+    }
+    piece->refs++;
+    pull->piece = piece;
+    pull->n_nodes = 1;
+    pull->as_list = event->ask->as_list;
+    pull->state = ROUND_CLOSED;
+    pull->reply = *reply;
+    answer_pull(core, update, pull);
+}
+
 void pull_ask(struct core *core, const struct event *event, struct update *update)
 {
+    if (event->ask->has_piece) {
+        pull_piece(core, event, update);
+        return;
+    }
     struct reply *reply = reply_to(update, event);
     struct part *part = parts_need(core, event->ask->job, event->ask->part, reply);
     struct round *round = part == NULL ? NULL : asked_round(part, event->ask, &reply->error);

@@ -2,10 +2,15 @@
  * round may have changed in between. */
 #include <inttypes.h>
 
+#include "core/shares.h"
 #include "core/state.h"
 
 enum code push_refuse_key(const struct push *push, struct error *error)
 {
+    if (push->part->n_chunks > 0)
+        return error_set(error, CODE_CONFLICT,
+                         "step %" PRIu64 " has a different sum of these micro-batches",
+                         push->round_number);
     return error_set(
         error, CODE_CONFLICT,
         "round %" PRIu64 ", sequence %" PRIu64
@@ -68,6 +73,10 @@ enum code push_check_round(const struct part *part, const struct push *push, str
         return error_set(error, CODE_FUTURE_ROUND,
                          "round %" PRIu64 " has not begun; round %" PRIu64 " is open",
                          push->round_number, open->number);
+    if (part->n_chunks > 0)
+        return training_admit_round(part->job, open->number, error) != CODE_OK
+                   ? error->code
+                   : shares_admit(open, push, error);
     if (round_worker_final(open, push->worker))
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "round %" PRIu64 ": the worker has already sent its final push",
@@ -75,10 +84,14 @@ enum code push_check_round(const struct part *part, const struct push *push, str
     return CODE_OK;
 }
 
-enum code push_check_node(struct round *round, uint32_t id, uint32_t weight, struct error *error)
+enum code push_check_node(struct round *round, const struct push *push, uint32_t id,
+                          struct error *error)
 {
+    const uint32_t weight = push->print.weight;
     struct slot *slot = &round->slots[id];
     enum code code = slot_offer(&round->part->tape.nodes[id], slot, id, error);
+    if (code == CODE_OK && round->shares != NULL)
+        return share_check_node(push, id, slot->offered, error);
     if (code == CODE_OK && slot->accepted_weight + (uint64_t)slot->offered * weight > UINT32_MAX)
         code = error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "node %" PRIu32 ": its contributions may have a weight of %" PRIu32
@@ -91,6 +104,6 @@ enum code push_check_expected(const struct push *push, struct round *round, stru
 {
     enum code code = CODE_OK;
     for (uint32_t i = 0; i < push->n_terms && code == CODE_OK; i++)
-        code = push_check_node(round, push->terms[i].node, push->print.weight, error);
+        code = push_check_node(round, push, push->terms[i].node, error);
     return code;
 }

@@ -28,6 +28,7 @@ struct push {
     bool repeats;
     bool is_hashed; /* print.checksum is complete */
     struct key_print print;
+    struct partial_sum partial;     /* all zero if the push is of no share */
     struct in_place *in_place;      /* where the push waits or is being folded */
     _Atomic uint64_t in_place_hash; /* body_hash() of what the in-place fold has read so far */
     struct pinned_sources *sources; /* where to copy the tensors from; NULL: they are the body */
@@ -43,6 +44,13 @@ struct push {
     uint32_t unfolded; /* terms that still need the body */
     struct term terms[];
 };
+
+/* How often a term is added. */
+static inline uint64_t term_factor(const struct term *term)
+{
+    const struct push *push = term->push;
+    return term - push->terms < push->partial.high_terms ? FOLD_HIGH_FACTOR : push->print.weight;
+}
 
 enum {
     /* Bytes of staging for a repeated push, outside of any reservation. */

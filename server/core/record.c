@@ -2,6 +2,7 @@
  *
  * A push is refused if its record does not fit. But a round with accepted pushes must end. So room
  * is kept for the end of each open round, of each round that closes, and of each part. */
+#include <stdlib.h>
 #include <string.h>
 
 #include "core/state.h"
@@ -39,7 +40,9 @@ enum code record_check_room(const struct core *core, const struct part *part, st
 
 uint64_t record_room_of_part(const struct part *part)
 {
-    uint64_t bytes = RECORD_OWN_BYTES + LIMIT_NAME;
+    uint64_t bytes = RECORD_OWN_BYTES + LIMIT_NAME + part->n_chunks * sizeof(uint32_t);
+    if (part->training != NULL)
+        bytes += RECORD_OWN_BYTES + strlen(part->training->spec.settings);
     for (size_t i = 0; i < part->tape.size; i++) {
         const struct node *node = &part->tape.nodes[i];
         bytes += RECORD_OWN_BYTES + strlen(node->name) + node->ndim * sizeof *node->shape;
@@ -68,4 +71,16 @@ struct part *record_part_of(const struct core *core, const struct job *job)
         if (is_recorded(core, list_entry(link, struct part, of_job)))
             return list_entry(link, struct part, of_job);
     return NULL;
+}
+
+static int compare_serials(const void *a, const void *b)
+{
+    const uint64_t x = *(const uint64_t *)a, y = *(const uint64_t *)b;
+    return (x > y) - (x < y);
+}
+
+bool training_change_keeps(const struct training_change *change, uint64_t serial)
+{
+    return change->n_kept > 0 &&
+           bsearch(&serial, change->kept, change->n_kept, sizeof serial, compare_serials) != NULL;
 }

@@ -18,6 +18,7 @@
  *   - only the newest closed round of a part has its residuals;
  *   - of the records of a part's keys, only those with the highest `round` are kept;
  *   - only the newest RESERVATION of a part is needed, and the newest of its ENDED and RESUMED;
+ *   - only the newest TRAINING of a part is needed, with the pieces that it keeps and later ones;
  *   - a push has no terms and no body if its round is retired, or if sums have replaced it. */
 #pragma once
 
@@ -28,8 +29,8 @@
 #include "base/list.h"
 #include "core/idempotency_keys.h"
 #include "core/key_table.h"
+#include "core/requests.h"
 
-struct part_spec;
 struct term;
 
 enum {
@@ -90,6 +91,22 @@ struct key_change {
     size_t n_answers;
 };
 
+/* What an elastic job keeps beside its means. Pieces are named by their serials. */
+struct training_change {
+    uint64_t planned_steps;
+    bool has_finish;
+    uint64_t finish_step;
+    uint64_t step; /* of the checkpoint */
+    uint64_t hash;
+    const uint64_t *pieces; /* the checkpoint */
+    size_t n_pieces;        /* 0: there is no checkpoint */
+    const uint64_t *kept;   /* ascending: all pieces of earlier records that are still needed */
+    size_t n_kept;
+};
+
+/* Does the record of this change keep the piece of an earlier record? */
+bool training_change_keeps(const struct training_change *change, uint64_t serial);
+
 enum record_kind {
     RECORD_PART,        /* a part was created */
     RECORD_GONE,        /* the part was deleted; never restored */
@@ -101,22 +118,32 @@ enum record_kind {
     RECORD_RESERVATION, /* the reservation of the part has changed; only the newest one is needed */
     RECORD_RESUMED,     /* the job of the part has resumed after RECORD_ENDED */
     RECORD_KEYS,        /* keys of the part were put or deleted */
+    RECORD_PIECE,       /* a piece of a checkpoint has come, with the fields of a push */
+    RECORD_TRAINING,    /* the plan or the checkpoint of an elastic job has changed */
 };
+
+/* True for the kinds that have the fields of a push. */
+static inline bool record_kind_has_body(enum record_kind kind)
+{
+    return kind == RECORD_PUSH || kind == RECORD_PIECE;
+}
 
 struct record {
     struct list link; /* entry in update.records */
     enum record_kind kind;
     uint64_t part;  /* the id of the part; no other part gets it */
-    uint64_t round; /* PART: the first round that is not retired */
+    uint64_t round; /* PART: the first round that is not retired. PIECE: its serial */
     union {
         struct { /* the fields of RECORD_PART */
             const struct part_spec *spec;
             uint64_t uid;
         };
-        struct reservation reservation; /* the field of RECORD_RESERVATION */
-        struct key_change keys;         /* the field of RECORD_KEYS */
+        struct reservation reservation;  /* the field of RECORD_RESERVATION */
+        struct key_change keys;          /* the field of RECORD_KEYS */
+        struct training_change training; /* the field of RECORD_TRAINING */
         struct {
             struct idempotency_key key; /* worker, sequence, ignored and print */
+            struct partial_sum partial; /* all zero if the push is of no share */
             const struct term *terms;   /* core/slots.h: offset, node and dtype */
             uint32_t n_terms;           /* 0: no fold needs the body any more */
             unsigned char *body; /* the tensors, of key.print.body_bytes; NULL: n_terms is 0 */

@@ -13,6 +13,8 @@ static void refuse_waiting(struct core *core, struct update *update, struct part
     list_each (link, &part->rounds)
         pull_refuse_all(core, update, list_entry(link, struct round, link), code, why);
     key_refuse_reads(core, update, part, code, why);
+    if (part->training != NULL)
+        claims_refuse(core, update, part->training, code, why);
 }
 
 /* A round that closes and a request that deletes its part can meet in one step. The record of the
@@ -27,6 +29,8 @@ static void drop_records(struct core *core, const struct part *part)
 /* A round that is being folded or stored is freed when that has ended. */
 void remove_part(struct core *core, struct part *part)
 {
+    if (part->training != NULL)
+        training_end(core, part->training);
     parts_remove(core, part);
     part->deleted = true;
     drop_records(core, part);
@@ -76,6 +80,8 @@ void remove_peer(struct core *core, struct peer *peer, uint64_t now_ms)
     while (peer->jobs[0] != NULL)
         job_leave(core, peer, peer->jobs[0]);
     key_forget_reads(core, peer);
+    claims_forget_worker(core, &peer->worker);
+    loan_end(core, &peer->loan);
     list_each (link, &peer->pulls)
         pull_end(core, list_entry(link, struct pull, peer_link), false);
 }

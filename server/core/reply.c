@@ -12,6 +12,7 @@ static const char *requested_job(const struct event *event)
     case EVENT_DESCRIBE_JOB:
     case EVENT_LIST_JOBS:
     case EVENT_DELETE_JOB:
+    case EVENT_LOAD:
         return event->job;
     case EVENT_PUSH:
         return event->offer->job;
@@ -23,6 +24,10 @@ static const char *requested_job(const struct event *event)
         return event->put->job;
     case EVENT_READ:
         return event->read->job;
+    case EVENT_CLAIM:
+        return event->claim->job;
+    case EVENT_SAVE:
+        return event->save->job;
     default:
         return "";
     }
@@ -44,15 +49,19 @@ static void reply_reset(struct reply *reply, enum event_kind request, uint64_t n
     reply->now_ms = now_ms;
 }
 
-struct reply *reply_to(struct update *update, const struct event *event)
+void reply_begin(struct reply *reply, const struct event *event)
 {
-    struct reply *reply = &update->reply;
     reply_reset(reply, event->kind, event->now_ms);
     reply->peer = event->peer;
     reply->request_id = event->request_id;
     reply->uid = event->uid;
     reply_name_job(reply, requested_job(event));
-    return reply;
+}
+
+struct reply *reply_to(struct update *update, const struct event *event)
+{
+    reply_begin(&update->reply, event);
+    return &update->reply;
 }
 
 struct reply *reply_to_push(struct peer *peer, const struct push *push)
@@ -79,18 +88,32 @@ void reply_send(struct core *core, struct update *update, struct action *action,
 {
     core->stats.replies[reply->error.code]++;
     core->stats.memory_refusals += reply->lack == LACK_OF_MEMORY || reply->lack == LACK_OF_QUOTA;
-    if (reply->error.code != CODE_OK)
-        core_count_refusal(core, reply->job_name, reply->error.code);
+    struct job *job = reply->error.code != CODE_OK ? core_find_job(core, reply->job_name) : NULL;
+    if (job != NULL)
+        job->refused[reply->error.code]++;
+    if (job != NULL && job->training != NULL && !core->stopping)
+        training_note_refusal(job->training, reply, core->now_ms);
     action->kind = ACTION_REPLY;
     action->reply = reply;
     list_append(&update->actions, &action->link);
+}
+
+void reply_name_push(struct reply *reply, uint32_t worker)
+{
+    if (reply->part != NULL && reply->part->training != NULL)
+        error_prefix(&reply->error, "cannot accept a piece of a checkpoint: ");
+    else if (reply->part != NULL && reply->part->n_chunks > 0)
+        error_prefix(&reply->error,
+                     "cannot accept the share from micro-batch %" PRIu32 " on: ", worker);
+    else
+        error_prefix(&reply->error, "cannot accept push of worker %" PRIu32 ": ", worker);
 }
 
 void reply_not_counted(struct core *core, struct update *update, struct reply *reply,
                        uint32_t worker, uint64_t round, const struct idempotency_key *repeated)
 {
     if (repeated == NULL) {
-        error_prefix(&reply->error, "cannot accept push of worker %" PRIu32 ": ", worker);
+        reply_name_push(reply, worker);
     } else {
         traces_repeat(reply->part, worker);
         core->stats.pushes_duplicate++;

@@ -33,6 +33,15 @@ struct node_spec {
     bool requires_grad;
     uint32_t expected;
     bool auxiliary; /* the node is no gradient, so its norm is not shown */
+    bool is_loss;   /* the node is the loss of an elastic job, and has its own weight */
+};
+
+/* What all workers of an elastic job must agree on. */
+struct training_spec {
+    uint32_t microbatches;
+    uint32_t checkpoint_every;
+    const char *settings;
+    uint64_t gradients_hash;
 };
 
 /* How the rounds of a part close, and how they are summed. In a request, the enums can have any
@@ -55,11 +64,37 @@ struct part_spec {
     uint32_t number;  /* decides which of several servers has the part */
     /* The part is for coordination, and its sums are of no interest to users. */
     bool internal;
-    bool elastic;         /* the part belongs to an elastic loop: its workers are micro-batches */
+    bool elastic;         /* the part belongs to an elastic job */
     uint64_t round_bytes; /* size of all pushes of one round; 0: computed from the nodes */
     const struct node_spec *nodes;
     size_t n_nodes;
     struct part_rules rules;
+    /* The number of nodes in each chunk, if the part has the means of an elastic job. */
+    const uint32_t *chunks;
+    size_t n_chunks;
+    bool has_training; /* the part has the checkpoints of an elastic job */
+    struct training_spec training;
+};
+
+/* Micro-batches of a step that one worker adds and pushes together. */
+struct share {
+    uint32_t first;
+    uint32_t microbatches;
+};
+
+/* What a push of a share says about its terms: see core/shares.h. */
+struct partial_sum {
+    uint32_t weight;      /* sum of the weights of the micro-batches */
+    uint32_t loss_weight; /* sum of the weights of the micro-batches that have a loss */
+    uint32_t high_terms;  /* so many terms at the beginning have the factor FOLD_HIGH_FACTOR */
+    uint32_t skipped;     /* micro-batches with the weight 0 */
+};
+
+/* Names a piece of a checkpoint by its content. */
+struct piece_name {
+    uint64_t hash; /* body_hash() */
+    uint64_t check;
+    uint32_t bytes;
 };
 
 /* Where a tensor lies in memory that its client shares. */
@@ -96,6 +131,10 @@ struct push_offer {
     const struct source *sources; /* one for each contribution; NULL: the tensors are the body */
     const struct scalar *scalars;
     size_t n_scalars;
+    bool has_partial_sum; /* `worker` is the first micro-batch of a share: see share_sequence() */
+    struct partial_sum partial;
+    bool has_piece; /* the body is a piece of a checkpoint */
+    struct piece_name piece;
 };
 
 struct pull_offer {
@@ -110,6 +149,8 @@ struct pull_offer {
     bool as_list;    /* the client reads a TensorList; the core only passes this on */
     uint64_t skip;   /* bytes of the sums that the client has from a connection that was lost */
     uint64_t origin; /* pull_origin() of the sums that the client has partly received */
+    bool has_piece;  /* the pull asks for a piece of a checkpoint instead of sums */
+    struct piece_name piece;
 };
 
 struct close_offer {
@@ -141,6 +182,50 @@ struct read_offer {
     uint64_t after_version;
     uint64_t wait_ms; /* how long to wait until a chosen key has changed after `after_version` */
     bool without_values;
+};
+
+enum want { /* numbered as on the wire */
+    WANT_NOTHING = 1,
+    WANT_WORK = 2,
+    WANT_CHECKPOINT = 3
+};
+
+enum order { /* numbered as on the wire */
+    ORDER_CONTINUE = 1,
+    ORDER_COMPUTE = 2,
+    ORDER_SAVE = 3,
+    ORDER_DROP = 4,
+    ORDER_DONE = 5
+};
+
+/* The message Claim of proto/gradfold.proto explains the fields. */
+struct claim_offer {
+    const char *job;
+    uint64_t step;
+    int want;
+    uint32_t wait_ms;
+    uint64_t planned_steps;
+    bool is_finish;
+    const char *name;
+    const struct share *shares;
+    size_t n_shares;
+    bool is_computing;
+    uint32_t computing;
+    uint64_t microbatch_us;
+    uint32_t microbatch_max_ms;
+    uint32_t push_ms;
+    uint32_t busy_ms;
+    uint32_t quiet_ms;
+    uint32_t sending_ms;
+    uint32_t backlog_ms;
+};
+
+struct save_offer {
+    const char *job;
+    uint64_t step;
+    uint64_t hash;
+    const struct piece_name *pieces;
+    size_t n_pieces;
 };
 
 /* Returns how many characters at the start of a name are valid. */

@@ -10,6 +10,7 @@
  * meanwhile. */
 #include <inttypes.h>
 
+#include "core/shares.h"
 #include "core/state.h"
 
 static enum code no_memory(struct error *error)
@@ -87,16 +88,19 @@ static enum code restore_reservation(struct core *core, struct part *part,
     return CODE_OK;
 }
 
-static bool term_fits(const struct term *term, const struct node *node, uint64_t body_bytes)
+static bool term_fits(const struct part *part, const struct term *term, uint64_t body_bytes)
 {
-    return dtype_valid((int)term->dtype) && dtype_widens(term->dtype, node->dtype) &&
-           term->offset <= body_bytes &&
+    const struct node *node = &part->tape.nodes[term->node];
+    const bool has_dtype = part->n_chunks > 0 ? share_takes_dtype(node, (int)term->dtype)
+                                              : dtype_valid((int)term->dtype) &&
+                                                    dtype_widens(term->dtype, node->dtype);
+    return has_dtype && term->offset <= body_bytes &&
            dtype_array_bytes(term->dtype, node->elements) <= body_bytes - term->offset;
 }
 
 /* Checks the nodes, sizes and weights of a stored push, because folds do not check them. */
-static enum code check_restored_terms(const struct record *record, struct round *round,
-                                      struct error *error)
+static enum code check_restored_terms(const struct record *record, const struct push *push,
+                                      struct round *round, struct error *error)
 {
     const struct key_print *print = &record->push.key.print;
     const struct term *terms = record->push.terms;
@@ -106,16 +110,24 @@ static enum code check_restored_terms(const struct record *record, struct round 
     for (uint32_t i = 0; i < record->push.n_terms; i++) {
         if (terms[i].node >= part->tape.size)
             return contradiction(error, "a push has a contribution to a node that does not exist");
-        if (!term_fits(&terms[i], &part->tape.nodes[terms[i].node], print->body_bytes))
+        if (!term_fits(part, &terms[i], print->body_bytes))
             return contradiction(error, "a push has a contribution that does not fit its node");
         if (print->weight == 0 || print->weight > weight_max)
             return contradiction(error, "a push has an invalid weight");
     }
     enum code code = CODE_OK;
     for (uint32_t i = 0; i < record->push.n_terms && code == CODE_OK; i++)
-        code = push_check_node(round, terms[i].node, print->weight, error);
+        code = push_check_node(round, push, terms[i].node, error);
     slots_forget_offered(round->slots, terms, record->push.n_terms);
     return code;
+}
+
+static enum code check_restored_share(const struct push *push, const struct round *round,
+                                      struct error *error)
+{
+    if (idempotency_keys_find(&round->keys, push->worker, push->sequence) != NULL)
+        return contradiction(error, "two pushes have the same key");
+    return share_check(push, error) != CODE_OK ? error->code : shares_admit(round, push, error);
 }
 
 static enum code restore_push(struct core *core, const struct record *record, struct round *round,
@@ -132,9 +144,12 @@ static enum code restore_push(struct core *core, const struct record *record, st
                         .ignored = key->ignored,
                         .final = key->print.final,
                         .print = key->print};
-    if (check_restored_terms(record, round, error) != CODE_OK)
+    if (round->shares != NULL)
+        like.partial = record->push.partial;
+    if ((round->shares != NULL && check_restored_share(&like, round, error) != CODE_OK) ||
+        check_restored_terms(record, &like, round, error) != CODE_OK)
         return error->code;
-    if (!idempotency_keys_reserve(&round->keys, 1))
+    if (!round_reserve_push(round))
         return no_memory(error);
     struct push *push = push_new(&like, n_terms, n_terms == 0 ? 0 : key->print.body_bytes);
     if (push == NULL)
@@ -201,6 +216,36 @@ static enum code restore_residuals(struct core *core, const struct record *recor
     return round->residuals == NULL ? no_memory(error) : CODE_OK;
 }
 
+static enum code restore_piece(struct core *core, const struct record *record, struct part *part,
+                               struct error *error)
+{
+    const struct push like = {.part = part, .print = record->push.key.print};
+    const uint64_t bytes = like.print.body_bytes;
+    if (record->push.n_terms != 1 || bytes == 0 || bytes > UINT32_MAX ||
+        bytes % sizeof(int32_t) != 0)
+        return contradiction(error, "a piece of a checkpoint has an invalid size");
+    struct push *push = push_new(&like, 1, bytes);
+    if (push == NULL)
+        return no_memory(error);
+    const char *why = checkpoints_restore_piece(&part->training->checkpoints, record->round, push);
+    if (why != NULL) {
+        push_end(core, push);
+        return contradiction(error, why);
+    }
+    push_restore_staging(core, push, record->push.body);
+    return CODE_OK;
+}
+
+static enum code restore_training(struct training *training, const struct training_change *change,
+                                  struct error *error)
+{
+    const char *why = checkpoints_restore(&training->checkpoints, change);
+    training->planned_steps = change->planned_steps;
+    training->has_finish = change->has_finish;
+    training->finish_step = change->finish_step;
+    return why == NULL ? CODE_OK : contradiction(error, why);
+}
+
 static enum code restore(struct core *core, const struct record *record, uint64_t now_ms,
                          struct error *error)
 {
@@ -213,6 +258,12 @@ static enum code restore(struct core *core, const struct record *record, uint64_
         return key_restore(core, part, record, now_ms) ? CODE_OK : no_memory(error);
     if (record->kind == RECORD_RESERVATION)
         return restore_reservation(core, part, record->reservation, error);
+    if ((record->kind == RECORD_PIECE || record->kind == RECORD_TRAINING) && part->training == NULL)
+        return contradiction(error, "a checkpoint belongs to a job that is not elastic");
+    if (record->kind == RECORD_PIECE)
+        return restore_piece(core, record, part, error);
+    if (record->kind == RECORD_TRAINING)
+        return restore_training(part->training, &record->training, error);
     if (record->kind == RECORD_ENDED || record->kind == RECORD_RESUMED) {
         part->job->ended_ms = record->kind == RECORD_ENDED ? now_ms : 0;
         return CODE_OK;
@@ -282,12 +333,23 @@ static bool keys_differ(const struct idempotency_keys *keys)
     return true;
 }
 
+/* No fold can give back what the pieces have borrowed. */
+static void end_restore_of_training(struct core *core, struct part *part)
+{
+    struct reservation reservation = part->reservation;
+    reservation.staging = most(reservation.staging, part->staged_bytes);
+    admission_set_reservation(core, part, &reservation);
+    checkpoints_end_restore(&part->training->checkpoints);
+}
+
 enum code core_end_restore(struct core *core, uint64_t newest_part, struct error *error)
 {
     if (core->parts_made < newest_part)
         core->parts_made = newest_part;
     list_each (part_link, &core->parts) {
         struct part *part = list_entry(part_link, struct part, link);
+        if (part->training != NULL)
+            end_restore_of_training(core, part);
         admission_collect(core, part);
         list_each (link, &part->rounds) {
             const struct round *round = list_entry(link, struct round, link);

@@ -4,6 +4,7 @@
 #include <stdlib.h>
 
 #include "core/in_place.h"
+#include "core/shares.h"
 #include "core/state.h"
 
 static size_t final_words(const struct part *part)
@@ -35,7 +36,10 @@ static uint64_t kept_bytes(const struct part *part)
 static uint64_t unclosed_bytes(const struct part *part)
 {
     return (part->tape.size + 1) * (sizeof(struct slot) + sizeof(uint32_t)) +
-           (has_quorum_rule(part) ? part->rules.world_size * sizeof(struct list) : 0);
+           (has_quorum_rule(part) ? part->rules.world_size * sizeof(struct list) : 0) +
+           (part->n_chunks > 0
+                ? shares_bytes(part) + 2 * part->rules.world_size * sizeof(struct pushed_share)
+                : 0);
 }
 
 uint64_t rounds_list_bytes(const struct part *part)
@@ -57,6 +61,8 @@ static void free_unclosed(struct round *round)
     free(round->slots);
     free(round->complete);
     free(round->held);
+    shares_free(round->shares);
+    round->shares = NULL;
     round->slots = NULL;
     round->complete = NULL;
     round->held = NULL;
@@ -84,6 +90,8 @@ static bool allocate_lists(struct round *round)
     round->complete = malloc((part->tape.size + 1) * sizeof *round->complete);
     if (has_quorum_rule(part))
         round->held = calloc(part->rules.world_size, sizeof *round->held);
+    if (part->n_chunks > 0 && (round->shares = calloc(1, shares_bytes(part))) == NULL)
+        return false;
     return round->final != NULL && round->pushed != NULL && round->traces != NULL &&
            round->slots != NULL && round->complete != NULL &&
            (round->held != NULL || !has_quorum_rule(part));
@@ -283,6 +291,8 @@ void round_set_closed(struct core *core, struct round *round, uint64_t now_ms)
     free_unclosed(round);
     round->state = ROUND_CLOSED;
     round->closed_ms = now_ms;
+    if (round->part->n_chunks > 0)
+        training_wake(core, round->part->job->training);
 }
 
 /* Appends the terms of the push to their slots. */
@@ -298,7 +308,7 @@ static void make_eligible(struct core *core, struct round *round, struct push *p
             slot->last->next = term;
         slot->last = term;
         slot->eligible++;
-        slot->weight += push->print.weight;
+        slot->weight += push->print.weight; /* core/shares.h replaces that */
         if (nodes[term->node].expected > 0 && slot->eligible == nodes[term->node].expected)
             round->complete[round->n_complete++] = term->node;
     }
@@ -325,6 +335,12 @@ static void hold_push(struct round *round, struct push *push)
     list_append(held, &push->link);
 }
 
+bool round_reserve_push(struct round *round)
+{
+    return idempotency_keys_reserve(&round->keys, 1) &&
+           (round->shares == NULL || shares_reserve(round->shares));
+}
+
 const struct idempotency_key *round_count_push(struct round *round, const struct push *push)
 {
     struct idempotency_keys *keys = &round->keys;
@@ -342,10 +358,37 @@ const struct idempotency_key *round_count_push(struct round *round, const struct
     return key;
 }
 
+/* Like round_take_push(), for one chunk of a share. */
+static void take_chunk(struct core *core, struct round *round, struct push *push, uint64_t now_ms)
+{
+    const struct share share = share_of_push(push);
+    if (push->n_terms > 0) {
+        round->staged_bytes += push_cost(push);
+        make_eligible(core, round, push);
+    }
+    const bool is_whole = shares_count(round, push);
+    if (is_whole) {
+        round->skipped += push->partial.skipped;
+        round->part->skipped += push->partial.skipped;
+    }
+    if (push->n_terms == 0)
+        push_end(core, push);
+    for (uint32_t i = 0; is_whole && i < share.microbatches; i++)
+        set_final(core, round, share.first + i, now_ms);
+    if (round->n_final == round->part->rules.world_size)
+        round_start_closing(core, round, now_ms);
+    else if (round->n_complete > 0)
+        round_due(core, round);
+}
+
 void round_take_push(struct core *core, struct round *round, struct push *push, uint64_t now_ms)
 {
     uint32_t worker = push->worker;
     traces_push(round->traces, push, now_ms);
+    if (round->shares != NULL) {
+        take_chunk(core, round, push, now_ms);
+        return;
+    }
     bool all_final = push->final && set_final(core, round, worker, now_ms);
     bool held = has_quorum_rule(round->part) && !round_worker_final(round, worker);
     if (round->held != NULL && !held)

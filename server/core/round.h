@@ -42,6 +42,8 @@ struct round {
     uint64_t staged_bytes; /* staging that the pushes in `staged` and `held` use */
     uint32_t *complete;    /* nodes that have all expected contributions, to be folded now */
     uint32_t n_complete;
+    struct round_shares *shares; /* NULL: the part has no chunks, or the round is closed */
+    uint32_t skipped;            /* micro-batches with the weight 0, in a part with chunks */
 
     struct list due;           /* entry in core.due_rounds */
     struct batch *batch;       /* the fold that runs */
@@ -95,8 +97,11 @@ void round_due(struct core *core, struct round *round);
  * stays open and tries again soon. */
 bool round_start_closing(struct core *core, struct round *round, uint64_t now_ms);
 
+/* Lets the round take one more push. False: there is no memory. */
+MUST_USE bool round_reserve_push(struct round *round);
+
 /* Counts an accepted push, and returns its idempotency key, which must be new.
- * idempotency_keys_reserve() has made room for it. */
+ * round_reserve_push() has made room for it. */
 const struct idempotency_key *round_count_push(struct round *round, const struct push *push);
 
 /* Stages a counted push, or holds it until its worker is final. Frees a push without terms. The

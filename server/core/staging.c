@@ -18,7 +18,8 @@
 #include "core/state.h"
 
 enum {
-    PILE_MODELS = 8 /* a fold adds so many tensors in one pass; more would only cost memory */
+    PILE_MODELS = 8, /* a fold adds so many tensors in one pass; more would only cost memory */
+    PILE_MODELS_OF_SHARES = 4 /* the workers have added most of the micro-batches already */
 };
 
 /* A repeated push is only compared. An empty one may be the final push that lets others continue.
@@ -67,7 +68,8 @@ static bool can_repay(const struct part *part, uint64_t cost)
 bool staging_has_pile(const struct core *core, const struct part *part)
 {
     const struct round *open = round_open(part);
-    const uint64_t pile_bytes = most(PILE_MODELS * part->grads_bytes, core->config.pile_bytes_min);
+    const uint64_t models = part->n_chunks > 0 ? PILE_MODELS_OF_SHARES : PILE_MODELS;
+    const uint64_t pile_bytes = most(models * part->grads_bytes, core->config.pile_bytes_min);
     /* Bodies that arrive count for at most half, so that slow senders keep nobody waiting. */
     return part->reservation.accumulators > 0 && !open->stuck &&
            open->staged_bytes + least(part->arriving_bytes, pile_bytes / 2) >= pile_bytes;
@@ -78,6 +80,25 @@ static bool folds_pile(struct core *core, struct update *update, struct part *pa
 {
     return staging_has_pile(core, part) && schedule_early(core, update, part) &&
            !round_open(part)->stuck;
+}
+
+/* No fold can give back the staging of a piece, so it borrows none. Its checkpoint has reserved room,
+ * unless several workers send the piece, or readers keep old ones. That passes. */
+static void serve_piece(struct core *core, struct update *update, struct peer *peer)
+{
+    const struct push *push = peer->intake.push;
+    struct part *part = push->part;
+    struct reply *reply = reply_to_push(peer, push);
+    struct reservation reservation = part->reservation;
+    reservation.staging = most(reservation.staging, part->staged_bytes + push_cost(push));
+    if (admission_grow(core, part, &reservation, reply) != CODE_OK) {
+        if (loans_end_all(core, &part->training->checkpoints))
+            return; /* the push is served again */
+        reply->error.code = CODE_UNAVAILABLE;
+        intake_refuse_with_reply(core, update, peer);
+    } else if (list_empty(&part->job->creditor)) {
+        grant_staging(core, update, peer);
+    }
 }
 
 /* Steps 1 to 6. Returns false if the push has to wait. */
@@ -92,6 +113,10 @@ static bool serve_push(struct core *core, struct update *update, struct peer *pe
                           "the memory of the job is still lent to a round whose sums have extreme "
                           "values (--memory)");
         return core->has_stuck_loan;
+    }
+    if (part->training != NULL) {
+        serve_piece(core, update, peer);
+        return true;
     }
     if (!needs_no_staging(push) && folds_pile(core, update, part))
         return false;

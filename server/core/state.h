@@ -5,11 +5,13 @@
  *   restore.c                                 takes back the records of an earlier core
  *   reclaim.c                                 takes memory from jobs whose workers are gone
  *   offer.c, staging.c, removal.c             answer requests
+ *   claims.c, piece_pushes.c                  answer requests of the workers of elastic jobs
  *   key_requests.c, jobs.c                    answer requests about keys, and about jobs
  *   schedule.c                                decides what is folded, and closes rounds
  *   commit.c, pulls.c, interrupted.c          count a push, answer a pull, continue a push
  *   intake.c, in_place.c, batch.c             the ways of a push to its fold
- *   admission.c                               decides who gets memory
+ *   training.c, checkpoint.c, shares.c        what an elastic job has
+ *   admission.c, dealing.c                    decide who gets memory, and who gets work
  *   push_check.c, round.c, pushes.c, results.c, record.c, reply.c, memory.c, key_table.c */
 #pragma once
 
@@ -21,6 +23,7 @@
 #include "core/pulls.h"
 #include "core/pushes.h"
 #include "core/round.h"
+#include "core/training.h"
 
 enum {
     JOB_BUCKETS = 1024,
@@ -73,6 +76,7 @@ struct core {
     struct heap pull_deadlines;
     struct heap graces;         /* struct round.grace: when the round starts to close */
     struct heap in_place_waits; /* struct in_place.deadline */
+    struct heap training_wakes; /* struct training.wake */
 
     struct key_state key_state;
 
@@ -107,6 +111,8 @@ static inline void record_add(struct core *core, const struct part *part, struct
 
 /* -- reply.c -- */
 
+void reply_begin(struct reply *reply, const struct event *event);
+
 /* The reply to the event itself. Fill it in, then call reply_send(). */
 struct reply *reply_to(struct update *update, const struct event *event);
 
@@ -115,6 +121,9 @@ struct reply *reply_to_push(struct peer *peer, const struct push *push);
 
 void reply_send(struct core *core, struct update *update, struct action *action,
                 struct reply *reply);
+
+/* Begins reply->error with the push that is refused. */
+void reply_name_push(struct reply *reply, uint32_t worker);
 
 /* Answers a push that is not added. repeated: the key of the same push, sent earlier. NULL: the
  * push is refused with reply->error. */
@@ -189,9 +198,10 @@ enum code push_refuse_key(const struct push *push, struct error *error);
 enum code push_check_round(const struct part *part, const struct push *push, struct round **round,
                            const struct idempotency_key **repeated, struct error *error);
 
-/* Counts one more contribution to the node in slot.offered, and checks that the node has room for
- * it and for its weight. */
-enum code push_check_node(struct round *round, uint32_t id, uint32_t weight, struct error *error);
+/* Counts one more contribution of the push to the node in slot.offered, and checks that the node
+ * has room for it and for its weight. */
+enum code push_check_node(struct round *round, const struct push *push, uint32_t id,
+                          struct error *error);
 
 /* Checks that each node may get one more contribution, together with all that are counted in
  * slot.offered. Adds the push to these; slots_forget_offered() takes them back. */
@@ -295,6 +305,16 @@ void schedule_restored_sums(struct core *core, struct round *round, uint64_t now
 /* -- offer.c -- */
 
 void push_offer(struct core *core, const struct event *event, struct update *update);
+
+/* -- piece_pushes.c -- */
+
+/* Checks the push of a piece, and describes it in *probe, which has its part. *is_stored: the part
+ * has the piece already. */
+MUST_USE enum code piece_push_check(const struct push_offer *offer, struct push *probe,
+                                    bool *is_stored, struct error *error);
+
+/* The body of the peer's push is complete: stores the piece, and answers. */
+void piece_push_complete(struct core *core, struct update *update, struct peer *peer);
 
 /* -- staging.c -- */
 

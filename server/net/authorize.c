@@ -1,6 +1,7 @@
 /* What the client of a connection may do. */
 #include <time.h>
 
+#include "core/shares.h"
 #include "net/connection.h"
 #include "net/handshake.h"
 #include "tls/channel.h"
@@ -69,6 +70,7 @@ static struct access access_of(const struct event *event)
         return (struct access){VERB_CREATE, event->spec->job, 0};
     case EVENT_DESCRIBE_JOB:
     case EVENT_LIST_JOBS:
+    case EVENT_LOAD:
         return (struct access){VERB_READ, event->job, 0};
     case EVENT_DELETE_JOB:
         return (struct access){
@@ -81,6 +83,10 @@ static struct access access_of(const struct event *event)
         return (struct access){VERB_KEYS, event->put->job, 0};
     case EVENT_READ:
         return (struct access){VERB_KEYS, event->read->job, 0};
+    case EVENT_CLAIM:
+        return (struct access){VERB_KEYS, event->claim->job, 0};
+    case EVENT_SAVE:
+        return (struct access){VERB_PUSH, event->save->job, 0};
     default:
         must(event->kind == EVENT_CLOSE_ROUND);
         return (struct access){is_named(event->close->part) ? VERB_PART : VERB_CLOSE,
@@ -96,7 +102,11 @@ static enum code decide(struct connection *c, const struct access *asked, struct
 
 enum code authorize_request(struct connection *c, const struct event *event, struct error *error)
 {
-    const struct access asked = access_of(event);
+    struct access asked = access_of(event);
+    const enum code code = decide(c, &asked, error);
+    if (code != CODE_OK || event->kind != EVENT_PUSH || !event->offer->has_partial_sum)
+        return code;
+    asked.worker += share_microbatches(event->offer->sequence) - 1; /* the core checks the range */
     return decide(c, &asked, error);
 }
 

@@ -104,6 +104,7 @@ static enum code answer_hello(struct connection *c, uint64_t id, const Gradfold_
     SET(&parts.hello, max_body_bytes, config->max_body_bytes);
     SET(&parts.hello, started_us, config->started_us);
     SET(&parts.hello, server_id, *config->server_id);
+    SET(&parts.hello, deals, true);
     SET(&parts.hello, survives,
         config->handshakes->forgets ? GRADFOLD__V1__SURVIVES__SURVIVES_NOTHING : config->survives);
     if (c->takes_heartbeats)

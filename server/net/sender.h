@@ -7,8 +7,8 @@
 #include "base/error.h"
 #include "base/list.h"
 #include "base/must.h"
+#include "fold/budget.h"
 #include "gradfold.pb-c.h"
-#include "memory/budget.h"
 #include "net/counter.h"
 #include "proto/transport.h"
 

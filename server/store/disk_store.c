@@ -14,7 +14,8 @@
  * 5. Bodies are kept until their round is retired, and a restart folds closed rounds again. But the
  *    core can let the sums of a round replace its bodies: see core/record.h. The sums are written
  *    first, and then their record. The space of bodies is used again when the record that ends them
- *    is safe. Residuals are kept until the next round is closed.
+ *    is safe. Residuals are kept until the next round is closed, and the pieces of checkpoints
+ *    until a record of their training does not keep them.
  * 6. If the log has grown, its copy is renewed without what is over, and written to a new file that
  *    replaces the old one.
  *
@@ -343,7 +344,7 @@ static void name_body(struct disk_store *w, const struct record *record, struct 
 static void take_over_body(struct disk_store *w, const struct record *record)
 {
     struct disk_body *body = NULL;
-    if (record->kind == RECORD_PUSH && record->push.n_terms > 0)
+    if (record_kind_has_body(record->kind) && record->push.n_terms > 0)
         body = disk_body_of(record->push.stored);
     else if (record->kind == RECORD_SUMS || record->kind == RECORD_RESIDUALS)
         body = disk_body_of(record->sums.stored);
@@ -388,6 +389,16 @@ static void end_pushes(struct disk_store *w, uint64_t part, uint64_t round)
     }
 }
 
+static void end_pieces(struct disk_store *w, const struct record *training)
+{
+    list_each (link, &w->parts[training->part % PART_LISTS]) {
+        struct disk_body *body = list_entry(link, struct disk_body, list);
+        if (body->part == training->part && body->kind == RECORD_PIECE &&
+            !training_change_keeps(&training->training, body->round))
+            end_body(w, body);
+    }
+}
+
 static void write_entry(struct entry_room *room, const struct record *record)
 {
     struct record closed = {.kind = RECORD_SUMS, .part = record->part, .round = record->round};
@@ -417,7 +428,10 @@ bool disk_store_write(struct store *store, const struct list *records)
             end_bodies(w, record->part, record->round, true);
         else if (record->kind == RECORD_GONE)
             end_bodies(w, record->part, UINT64_MAX, false);
-        w->can_shrink |= record->kind == RECORD_SUMS || record->kind == RECORD_GONE;
+        else if (record->kind == RECORD_TRAINING)
+            end_pieces(w, record);
+        w->can_shrink |= record->kind == RECORD_SUMS || record->kind == RECORD_GONE ||
+                         record->kind == RECORD_TRAINING;
         /* Without this record, a restart folds the round again. So no reply has to wait for it. */
         if (record->kind != RECORD_SUMS || record->sums.needed)
             w->progress.needed = w->batches + 1;
@@ -705,7 +719,7 @@ static enum code restore_from_disk(struct feeding *feeding, struct record *recor
     struct disk_store *w = feeding->store;
     if (record->kind == RECORD_SUMS)
         record->sums.fold_again = record->sums.nodes == NULL;
-    if (record->kind == RECORD_PUSH && record->push.stored != NULL)
+    if (record_kind_has_body(record->kind) && record->push.stored != NULL)
         load(w, record, record->push.stored, record->push.key.print.body_bytes, &record->push.body,
              error);
     if ((record->kind == RECORD_SUMS || record->kind == RECORD_RESIDUALS) &&

@@ -11,7 +11,8 @@
 
 #define IN_ENTRY UINT64_MAX /* an offset which means that the tensors follow in the entry */
 
-struct entry_part { /* followed by the names of the job and the part, the nodes and the uid */
+/* Followed by the names of the job and the part, the nodes, the uid, and what the flags announce. */
+struct entry_part {
     struct entry head;
     uint64_t grace_ms;
     uint64_t round_bytes;
@@ -24,18 +25,31 @@ struct entry_part { /* followed by the names of the job and the part, the nodes 
     uint32_t error_feedback;
     uint32_t internal;
     uint32_t number;
-    uint32_t flags; /* PART_ELASTIC, or 0 */
+    uint32_t flags;
     uint64_t n_nodes;
 };
 
 enum {
-    PART_ELASTIC = 2
+    PART_ELASTIC = 2,
+    PART_HAS_CHUNKS = 4,  /* their number, and the number of nodes of each */
+    PART_HAS_TRAINING = 8 /* struct entry_training_spec */
+};
+
+struct entry_training_spec { /* followed by the settings */
+    uint32_t microbatches;
+    uint32_t checkpoint_every;
+    uint64_t gradients_hash;
+};
+
+enum {
+    NODE_AUXILIARY = 1,
+    NODE_LOSS = 2
 };
 
 struct entry_node { /* followed by the shape and the name */
     int32_t dtype;
     uint16_t requires_grad;
-    uint16_t auxiliary;
+    uint16_t flags;
     uint32_t expected;
     uint32_t ndim;
 };
@@ -46,7 +60,14 @@ enum {
     CHECKSUM_BODY_HASH = 2
 };
 
-struct entry_push { /* followed by the terms and a small body */
+enum {
+    PUSH_FINAL = 1,
+    PUSH_HAS_PARTIAL_SUM = 2
+};
+
+_Static_assert(sizeof(struct partial_sum) == 16, "entries contain it as it is");
+
+struct entry_push { /* followed by the partial sum, the terms and a small body; also a piece */
     struct entry head;
     uint64_t sequence;
     uint64_t contributions[2];
@@ -55,7 +76,7 @@ struct entry_push { /* followed by the terms and a small body */
     uint32_t worker;
     uint32_t ignored;
     uint32_t checksum_kind;
-    uint32_t final;
+    uint32_t flags;
     uint64_t weight;
     uint64_t n_terms;
     uint64_t offset; /* offset of the body in the file `tensors`, or IN_ENTRY */
@@ -109,6 +130,17 @@ struct entry_value { /* followed by the key and the data */
     uint64_t bytes;
 };
 
+struct entry_training { /* followed by the serials of the checkpoint, and the kept ones */
+    struct entry head;
+    uint64_t planned_steps;
+    uint64_t has_finish;
+    uint64_t finish_step;
+    uint64_t step;
+    uint64_t hash;
+    uint64_t n_pieces;
+    uint64_t n_kept;
+};
+
 /* -- Writing -- */
 
 static uint64_t whole_words(uint64_t bytes)
@@ -155,7 +187,9 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
                               .retain_rounds = rules->retain_rounds,
                               .error_feedback = rules->error_feedback,
                               .internal = spec->internal,
-                              .flags = spec->elastic ? PART_ELASTIC : 0,
+                              .flags = (spec->elastic ? PART_ELASTIC : 0u) |
+                                       (spec->n_chunks > 0 ? PART_HAS_CHUNKS : 0u) |
+                                       (spec->has_training ? PART_HAS_TRAINING : 0u),
                               .number = spec->number,
                               .n_nodes = spec->n_nodes};
     put_bytes(room, &part, sizeof part);
@@ -165,7 +199,8 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
         const struct node_spec *n = &spec->nodes[i];
         struct entry_node node = {.dtype = n->dtype,
                                   .requires_grad = n->requires_grad,
-                                  .auxiliary = n->auxiliary,
+                                  .flags = (n->auxiliary ? NODE_AUXILIARY : 0) |
+                                           (n->is_loss ? NODE_LOSS : 0),
                                   .expected = n->expected,
                                   .ndim = (uint32_t)n->ndim};
         put_bytes(room, &node, sizeof node);
@@ -174,12 +209,43 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
     }
 }
 
+static void put_elastic(struct entry_room *room, const struct part_spec *spec)
+{
+    const struct training_spec *from = &spec->training;
+    const struct entry_training_spec training = {from->microbatches, from->checkpoint_every,
+                                                 from->gradients_hash};
+    if (spec->n_chunks > 0) {
+        put_bytes(room, &(uint64_t){spec->n_chunks}, sizeof(uint64_t));
+        put_bytes(room, spec->chunks, spec->n_chunks * sizeof *spec->chunks);
+    }
+    if (spec->has_training) {
+        put_bytes(room, &training, sizeof training);
+        put_name(room, from->settings);
+    }
+}
+
+static void put_training(struct entry_room *room, const struct training_change *change)
+{
+    const struct entry_training training = {.planned_steps = change->planned_steps,
+                                            .has_finish = change->has_finish,
+                                            .finish_step = change->finish_step,
+                                            .step = change->step,
+                                            .hash = change->hash,
+                                            .n_pieces = change->n_pieces,
+                                            .n_kept = change->n_kept};
+    put_bytes(room, &training, sizeof training);
+    put_bytes(room, change->pieces, change->n_pieces * sizeof *change->pieces);
+    put_bytes(room, change->kept, change->n_kept * sizeof *change->kept);
+}
+
 static void put_push(struct entry_room *room, const struct record *record)
 {
     const struct idempotency_key *key = &record->push.key;
     uint32_t n_terms = record->push.n_terms;
     uint64_t body_bytes = n_terms == 0 ? 0 : key->print.body_bytes;
     const struct stored_body *stored = n_terms == 0 ? NULL : record->push.stored;
+    const struct partial_sum *partial = &record->push.partial;
+    const bool has_partial_sum = memcmp(partial, &(struct partial_sum){0}, sizeof *partial) != 0;
     struct entry_push *push = put_room(room, sizeof *push);
     if (push == NULL)
         return;
@@ -191,11 +257,14 @@ static void put_push(struct entry_room *room, const struct record *record)
     push->worker = key->worker;
     push->ignored = key->ignored;
     push->checksum_kind = key->print.has_checksum ? CHECKSUM_OF_CLIENT : CHECKSUM_BODY_HASH;
-    push->final = key->print.final;
+    push->flags =
+        (key->print.final ? PUSH_FINAL : 0u) | (has_partial_sum ? PUSH_HAS_PARTIAL_SUM : 0u);
     push->weight = key->print.weight;
     push->n_terms = n_terms;
     push->offset = stored != NULL ? stored->offset : IN_ENTRY;
     push->hash = stored == NULL ? 0 : stored->hash;
+    if (has_partial_sum)
+        put_bytes(room, partial, sizeof *partial);
     struct entry_term *terms = put_room(room, n_terms * sizeof *terms);
     for (uint32_t i = 0; terms != NULL && i < n_terms; i++)
         terms[i] = (struct entry_term){.offset = record->push.terms[i].offset,
@@ -275,9 +344,14 @@ void entry_write(struct entry_room *room, const struct record *record)
     case RECORD_PART:
         put_part(room, record->spec);
         put_bytes(room, &record->uid, sizeof record->uid);
+        put_elastic(room, record->spec);
         break;
     case RECORD_PUSH:
+    case RECORD_PIECE:
         put_push(room, record);
+        break;
+    case RECORD_TRAINING:
+        put_training(room, &record->training);
         break;
     case RECORD_SUMS:
     case RECORD_RESIDUALS:
@@ -307,7 +381,11 @@ void entry_copy(struct entry_room *room, const struct entry *entry, uint64_t rou
         struct entry_push push = *(const struct entry_push *)(const void *)entry;
         push.n_terms = 0;
         push.offset = IN_ENTRY;
+        if (entry->bytes < sizeof push + sizeof(struct partial_sum))
+            push.flags &= ~(uint32_t)PUSH_HAS_PARTIAL_SUM;
         put_bytes(room, &push, sizeof push);
+        if (push.flags & PUSH_HAS_PARTIAL_SUM)
+            put_bytes(room, (const unsigned char *)entry + sizeof push, sizeof(struct partial_sum));
     } else {
         put_bytes(room, entry, entry->bytes);
     }
@@ -370,8 +448,9 @@ void entry_part_sizes(const struct entry *entry, uint32_t *retain_rounds, uint32
 uint32_t entry_final_worker(const struct entry *entry)
 {
     const struct entry_push *push = (const void *)entry;
-    return entry->kind == RECORD_PUSH && entry->bytes >= sizeof *push && push->final ? push->worker
-                                                                                     : NOT_FINAL;
+    const bool is_final =
+        entry->kind == RECORD_PUSH && entry->bytes >= sizeof *push && push->flags & PUSH_FINAL;
+    return is_final ? push->worker : NOT_FINAL;
 }
 
 bool entry_has_sums(const struct entry *entry)
@@ -380,8 +459,49 @@ bool entry_has_sums(const struct entry *entry)
     return entry->kind == RECORD_SUMS && entry->bytes >= sizeof *sums && sums->n_nodes > 0;
 }
 
+bool entry_training(const struct entry *entry, struct training_change *change)
+{
+    struct entry_rest rest = {.at = (const unsigned char *)entry, .bytes = entry->bytes};
+    const struct entry_training *from = get_bytes(&rest, sizeof *from);
+    const uint64_t *pieces = from == NULL ? NULL : get_array(&rest, from->n_pieces, sizeof *pieces);
+    const uint64_t *kept = pieces == NULL ? NULL : get_array(&rest, from->n_kept, sizeof *kept);
+    if (kept == NULL)
+        return false;
+    *change = (struct training_change){.planned_steps = from->planned_steps,
+                                       .has_finish = from->has_finish != 0,
+                                       .finish_step = from->finish_step,
+                                       .step = from->step,
+                                       .hash = from->hash,
+                                       .pieces = pieces,
+                                       .n_pieces = from->n_pieces,
+                                       .kept = kept,
+                                       .n_kept = from->n_kept};
+    return true;
+}
+
 static const char too_short[] = "an entry is too short";
 static const char no_scratch[] = "memory is exhausted";
+
+static const char *read_elastic(struct entry_rest *rest, uint32_t flags, struct part_spec *spec)
+{
+    if (flags & PART_HAS_CHUNKS) {
+        const uint64_t *n = get_bytes(rest, sizeof *n);
+        spec->chunks = n == NULL ? NULL : get_array(rest, *n, sizeof *spec->chunks);
+        if (spec->chunks == NULL)
+            return too_short;
+        spec->n_chunks = *n;
+    }
+    if (flags & PART_HAS_TRAINING) {
+        const struct entry_training_spec *from = get_bytes(rest, sizeof *from);
+        const char *settings = from == NULL ? NULL : get_name(rest);
+        if (settings == NULL)
+            return too_short;
+        spec->has_training = true;
+        spec->training = (struct training_spec){from->microbatches, from->checkpoint_every,
+                                                settings, from->gradients_hash};
+    }
+    return NULL;
+}
 
 static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch,
                                   struct record *record)
@@ -407,7 +527,8 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
                                       .ndim = node->ndim,
                                       .requires_grad = node->requires_grad != 0,
                                       .expected = node->expected,
-                                      .auxiliary = node->auxiliary != 0};
+                                      .auxiliary = (node->flags & NODE_AUXILIARY) != 0,
+                                      .is_loss = (node->flags & NODE_LOSS) != 0};
     }
     *spec = (struct part_spec){.job = job,
                                .name = name,
@@ -431,7 +552,7 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
     if (uid == NULL)
         return "it has a job of a release before 0.12; delete that job with gradfoldd 0.12.0";
     record->uid = *uid;
-    return NULL;
+    return read_elastic(rest, part->flags, spec);
 }
 
 /* Where an entry has its tensors. */
@@ -466,10 +587,14 @@ static const char *read_tensors(struct entry_rest *rest, struct arena *scratch,
 static const char *read_push(struct entry_rest *rest, struct arena *scratch, struct record *record)
 {
     const struct entry_push *push = get_bytes(rest, sizeof *push);
+    const struct partial_sum *partial = &(struct partial_sum){0};
+    if (push != NULL && push->flags & PUSH_HAS_PARTIAL_SUM)
+        partial = get_bytes(rest, sizeof *partial);
     const struct entry_term *from =
-        push == NULL ? NULL : get_array(rest, push->n_terms, sizeof *from);
+        push == NULL || partial == NULL ? NULL : get_array(rest, push->n_terms, sizeof *from);
     if (from == NULL || push->n_terms > UINT32_MAX)
         return too_short;
+    record->push.partial = *partial;
     record->push.key = (struct idempotency_key){
         .sequence = push->sequence,
         .worker = push->worker,
@@ -478,7 +603,7 @@ static const char *read_push(struct entry_rest *rest, struct arena *scratch, str
                   .body_bytes = push->body_bytes,
                   .checksum = push->checksum,
                   .has_checksum = push->checksum_kind == CHECKSUM_OF_CLIENT,
-                  .final = push->final != 0,
+                  .final = (push->flags & PUSH_FINAL) != 0,
                   .weight = (uint32_t)push->weight}};
     record->push.n_terms = (uint32_t)push->n_terms;
     if (push->n_terms == 0)
@@ -577,7 +702,10 @@ const char *entry_read(const struct entry *entry, struct arena *scratch, struct 
     case RECORD_PART:
         return read_part_spec(&rest, scratch, record);
     case RECORD_PUSH:
+    case RECORD_PIECE:
         return read_push(&rest, scratch, record);
+    case RECORD_TRAINING:
+        return entry_training(entry, &record->training) ? NULL : too_short;
     case RECORD_SUMS:
     case RECORD_RESIDUALS:
         return read_sums(&rest, scratch, record);

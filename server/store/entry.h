@@ -52,6 +52,9 @@ uint32_t entry_final_worker(const struct entry *entry);
 /* True if the entry closes a round, and has its sums. */
 bool entry_has_sums(const struct entry *entry);
 
+/* Reads an entry of a training. *change points into it. False: the entry is too short. */
+bool entry_training(const struct entry *entry, struct training_change *change);
+
 /* Makes a record of an entry that fits. Tensors that follow the entry get a pool_new_block(), which
  * the core takes over, but a body of at most PUSH_INLINE_BYTES stays in the log. The caller reads
  * what push.stored or sums.stored describes. Everything else lies in the log or in scratch. Returns

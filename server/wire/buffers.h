@@ -8,7 +8,7 @@
 #include "base/error.h"
 #include "base/must.h"
 #include "core/limits.h"
-#include "memory/budget.h"
+#include "fold/budget.h"
 
 struct mapping;
 

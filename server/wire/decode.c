@@ -1,5 +1,6 @@
 #include "wire/decode.h"
 
+#include "core/shares.h"
 #include "proto/tensor_list.h"
 
 /* protobuf-c gives an absent field the default of the schema. For enums, the schema has none. */
@@ -34,6 +35,7 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
             .requires_grad = node->requires_grad,
             .expected = node->expected,
             .auxiliary = node->auxiliary,
+            .is_loss = node->loss,
         };
     }
     to->spec = (struct part_spec){
@@ -55,7 +57,17 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
                   .durability = (enum durability)FIELD(from, durability, (int)DURABILITY_SERVER),
                   .retain_rounds = from->retain_rounds,
                   .error_feedback = from->error_feedback},
+        .chunks = from->chunks,
+        .n_chunks = from->n_chunks,
+        .has_training = from->training != NULL,
     };
+    if (from->training)
+        to->spec.training = (struct training_spec){
+            .microbatches = from->training->microbatches,
+            .checkpoint_every = from->training->checkpoint_every,
+            .settings = text_or_empty(from->training->settings),
+            .gradients_hash = from->training->gradients_hash,
+        };
     to->event.spec = &to->spec;
     return CODE_OK;
 }
@@ -141,6 +153,20 @@ static enum code decode_tensor_list(struct arena *arena, const Gradfold__V1__Pus
     return CODE_OK;
 }
 
+static struct piece_name decode_piece(const Gradfold__V1__Piece *from)
+{
+    return from ? (struct piece_name){from->hash, from->check, from->bytes}
+                : (struct piece_name){0};
+}
+
+static void decode_partial_sum(const Gradfold__V1__PartialSum *from, struct push_offer *to)
+{
+    to->has_partial_sum = true;
+    to->sequence = share_sequence(from->microbatches, from->chunk);
+    to->partial =
+        (struct partial_sum){from->weight, from->loss_weight, from->high_terms, from->skipped};
+}
+
 static enum code decode_push(struct arena *arena, const Gradfold__V1__Request *message,
                              uint64_t body_bytes, const struct buffers *buffers, struct decoded *to,
                              struct error *error)
@@ -180,7 +206,11 @@ static enum code decode_push(struct arena *arena, const Gradfold__V1__Request *m
         .sources = tensors.sources,
         .scalars = scalars,
         .n_scalars = from->n_scalars,
+        .has_piece = from->piece != NULL,
+        .piece = decode_piece(from->piece),
     };
+    if (from->partial_sum)
+        decode_partial_sum(from->partial_sum, &to->push);
     to->event.offer = &to->push;
     return CODE_OK;
 }
@@ -200,6 +230,8 @@ static void decode_pull(const Gradfold__V1__Request *message, bool can_share, st
         .as_list = from->as_list,
         .skip = message->skip,
         .origin = from->origin,
+        .has_piece = from->piece != NULL,
+        .piece = decode_piece(from->piece),
     };
     to->event.ask = &to->pull;
 }
@@ -247,6 +279,55 @@ static void decode_read(const Gradfold__V1__Read *from, struct decoded *to)
     to->event.read = &to->read;
 }
 
+static enum code decode_claim(struct arena *arena, const Gradfold__V1__Claim *from,
+                              struct decoded *to, struct error *error)
+{
+    struct share *shares = arena_alloc(arena, from->n_shares * sizeof *shares);
+    if (!shares)
+        return refuse_header_size(error);
+    for (size_t i = 0; i < from->n_shares; i++)
+        shares[i] = (struct share){from->shares[i]->first, from->shares[i]->microbatches};
+    to->claim = (struct claim_offer){
+        .job = text_or_empty(from->job),
+        .step = from->step,
+        .want = (int)FIELD(from, want, 0),
+        .wait_ms = from->wait_ms,
+        .planned_steps = from->planned_steps,
+        .is_finish = from->finish,
+        .name = text_or_empty(from->name),
+        .shares = shares,
+        .n_shares = from->n_shares,
+        .is_computing = from->has_computing,
+        .computing = from->computing,
+        .microbatch_us = from->microbatch_us,
+        .microbatch_max_ms = from->microbatch_max_ms,
+        .push_ms = from->push_ms,
+        .busy_ms = from->busy_ms,
+        .quiet_ms = from->quiet_ms,
+        .sending_ms = from->sending_ms,
+        .backlog_ms = from->backlog_ms,
+    };
+    to->event.claim = &to->claim;
+    return CODE_OK;
+}
+
+static enum code decode_save(struct arena *arena, const Gradfold__V1__Save *from,
+                             struct decoded *to, struct error *error)
+{
+    struct piece_name *pieces = arena_alloc(arena, from->n_pieces * sizeof *pieces);
+    if (!pieces)
+        return refuse_header_size(error);
+    for (size_t i = 0; i < from->n_pieces; i++)
+        pieces[i] = decode_piece(from->pieces[i]);
+    to->save = (struct save_offer){.job = text_or_empty(from->job),
+                                   .step = from->step,
+                                   .hash = from->hash,
+                                   .pieces = pieces,
+                                   .n_pieces = from->n_pieces};
+    to->event.save = &to->save;
+    return CODE_OK;
+}
+
 enum code decode_request(struct arena *arena, const Gradfold__V1__Request *message,
                          uint64_t body_bytes, const struct buffers *buffers, struct decoded *to,
                          struct error *error)
@@ -290,6 +371,17 @@ enum code decode_request(struct arena *arena, const Gradfold__V1__Request *messa
     case GRADFOLD__V1__REQUEST__OP_READ:
         event->kind = EVENT_READ;
         decode_read(message->read, to);
+        return CODE_OK;
+    case GRADFOLD__V1__REQUEST__OP_CLAIM:
+        event->kind = EVENT_CLAIM;
+        return decode_claim(arena, message->claim, to, error);
+    case GRADFOLD__V1__REQUEST__OP_SAVE:
+        event->kind = EVENT_SAVE;
+        return decode_save(arena, message->save, to, error);
+    case GRADFOLD__V1__REQUEST__OP_LOAD:
+        event->kind = EVENT_LOAD;
+        event->job = text_or_empty(message->load->job);
+        event->without_pieces = message->load->without_pieces;
         return CODE_OK;
     default:
         return error_set(error, CODE_INVALID_ARGUMENT,

@@ -15,6 +15,8 @@ struct decoded {
         struct close_offer close;
         struct put_offer put;
         struct read_offer read;
+        struct claim_offer claim;
+        struct save_offer save;
     };
 };
 

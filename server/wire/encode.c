@@ -6,6 +6,7 @@
 #include "base/checked.h"
 #include "core/pulls.h"
 #include "core/round.h"
+#include "core/training.h"
 #include "proto/descriptors.h"
 #include "proto/tensor_list.h"
 
@@ -117,7 +118,8 @@ static uint8_t *put_node(uint8_t *to, const struct node *node)
     to = put_shape(to, node);
     to = put_field(to, 4, NUMBER, node->requires_grad);
     to = put_field(to, 5, NUMBER, node->expected);
-    return put_field(to, 6, NUMBER, node->auxiliary);
+    to = put_field(to, 6, NUMBER, node->auxiliary);
+    return node->is_loss ? put_field(to, 7, NUMBER, true) : to;
 }
 
 bool encode_nodes(struct arena *arena, const struct tape *tape, struct encoded *description)
@@ -135,6 +137,25 @@ bool encode_nodes(struct arena *arena, const struct tape *tape, struct encoded *
     return add_messages(arena, start, end, &description->describe_job.job->spec->base);
 }
 
+static bool encode_elastic(struct arena *arena, const struct part *part, Gradfold__V1__JobSpec *to)
+{
+    to->n_chunks = part->n_chunks;
+    to->chunks = arena_alloc(arena, part->n_chunks * sizeof *to->chunks);
+    for (uint32_t i = 0; to->chunks && i < part->n_chunks; i++)
+        to->chunks[i] = part->chunk_begins[i + 1] - part->chunk_begins[i];
+    if (!part->training || !to->chunks)
+        return to->chunks;
+    if (!(to->training = arena_alloc(arena, sizeof *to->training)))
+        return false;
+    const struct training_spec *from = &part->training->spec;
+    gradfold__v1__training__init(to->training);
+    SET(to->training, microbatches, from->microbatches);
+    SET(to->training, checkpoint_every, from->checkpoint_every);
+    SET(to->training, gradients_hash, from->gradients_hash);
+    to->training->settings = (char *)from->settings;
+    return true;
+}
+
 /* Without the nodes. */
 static Gradfold__V1__JobStatus *encode_part(struct arena *arena, const struct part *part,
                                             uint64_t now_ms)
@@ -148,6 +169,8 @@ static Gradfold__V1__JobStatus *encode_part(struct arena *arena, const struct pa
     if (!to || !spec || !rounds)
         return NULL;
     gradfold__v1__job_spec__init(spec);
+    if (part->elastic && !encode_elastic(arena, part, spec))
+        return NULL;
     spec->name = (char *)part->job->name;
     spec->part = (char *)part->name;
     SET(spec, number, part->number);
@@ -318,6 +341,66 @@ static bool encode_keys(struct arena *arena, const struct reply *reply,
     return true;
 }
 
+/* -- Elastic jobs: false when the arena is full -- */
+
+/* Leaves *to NULL if there is no checkpoint. */
+static bool encode_head(struct arena *arena, const struct training *training,
+                        Gradfold__V1__CheckpointHead **to)
+{
+    const struct checkpoint *current = &training->checkpoints.current;
+    if (!current->pieces)
+        return true;
+    if (!(*to = arena_alloc(arena, sizeof **to)))
+        return false;
+    gradfold__v1__checkpoint_head__init(*to);
+    SET(*to, step, current->step);
+    SET(*to, hash, current->hash);
+    SET(*to, finish, training->has_finish && training->finish_step == current->step);
+    return true;
+}
+
+static bool encode_claim(struct arena *arena, const struct reply *reply,
+                         Gradfold__V1__ClaimResult *to)
+{
+    const struct claim_answer *answer = &reply->claim;
+    SET(to, order, (Gradfold__V1__Order)answer->order);
+    SET(to, means, training_steps_done(reply->part->training));
+    if (answer->deaths > 0) {
+        SET(to, deaths, answer->deaths);
+        SET(to, fatal, answer->fatal);
+    }
+    if (answer->order == ORDER_COMPUTE) {
+        if (!(to->share = arena_alloc(arena, sizeof *to->share)))
+            return false;
+        gradfold__v1__share__init(to->share);
+        SET(to->share, first, answer->share.first);
+        SET(to->share, microbatches, answer->share.microbatches);
+    }
+    return encode_head(arena, reply->part->training, &to->checkpoint);
+}
+
+static bool encode_load(struct arena *arena, const struct reply *reply,
+                        Gradfold__V1__LoadResult *to)
+{
+    const struct part *part = reply->part;
+    const struct checkpoint *current = &part->training->checkpoints.current;
+    to->n_pieces = reply->without_values ? 0 : current->n_pieces;
+    to->pieces = arena_alloc(arena, to->n_pieces * sizeof *to->pieces);
+    Gradfold__V1__Piece *pieces = arena_alloc(arena, to->n_pieces * sizeof *pieces);
+    if (!pieces || !to->pieces)
+        return false;
+    for (size_t i = 0; i < to->n_pieces; i++) {
+        const struct piece_name *name = &current->pieces[i]->name;
+        gradfold__v1__piece__init(to->pieces[i] = &pieces[i]);
+        SET(&pieces[i], hash, name->hash);
+        SET(&pieces[i], check, name->check);
+        SET(&pieces[i], bytes, name->bytes);
+    }
+    SET(to, means, training_steps_done(part->training));
+    SET(to, job_id, part->uid);
+    return encode_head(arena, part->training, &to->checkpoint);
+}
+
 /* -- Responses -- */
 
 void encode_status(struct encoded *to, uint64_t id, enum code code, const char *message)
@@ -371,6 +454,17 @@ static bool encode_result(struct arena *arena, const struct core *core, const st
     case EVENT_READ:
         RESULT(to, read, READ, gradfold__v1__read_result__init);
         return encode_keys(arena, reply, &to->read);
+    case EVENT_CLAIM:
+        RESULT(to, claim, CLAIM, gradfold__v1__claim_result__init);
+        return encode_claim(arena, reply, &to->claim);
+    case EVENT_SAVE:
+        RESULT(to, save, SAVE, gradfold__v1__save_result__init);
+        to->save.missing = reply->part->training->checkpoints.missing;
+        to->save.n_missing = reply->part->training->checkpoints.n_missing;
+        return true;
+    case EVENT_LOAD:
+        RESULT(to, load, LOAD, gradfold__v1__load_result__init);
+        return encode_load(arena, reply, &to->load);
     default: /* no request */
         break;
     }

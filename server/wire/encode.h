@@ -23,6 +23,9 @@ struct encoded {
         Gradfold__V1__CloseRoundResult close_round;
         Gradfold__V1__PutResult put;
         Gradfold__V1__ReadResult read;
+        Gradfold__V1__ClaimResult claim;
+        Gradfold__V1__SaveResult save;
+        Gradfold__V1__LoadResult load;
         Gradfold__V1__AddBufferResult add_buffer;
         Gradfold__V1__DropBufferResult drop_buffer;
         Gradfold__V1__EndViewResult end_view;

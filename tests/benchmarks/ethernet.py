@@ -61,12 +61,12 @@ class Host:
         subprocess.run([*self.enter, "sh", "-ec", "\n".join(lines)], check=True)
 
 
-def limit_link(host, number, mbit):
+def limit_link(host, number, mbit, burst_kb_min=_BURST_KB, queue_ms=20):
     """Sets the rate of a machine's link in both directions. 0 removes the limit."""
-    burst_kb = max(_BURST_KB, int(mbit) // 4)
+    burst_kb = max(burst_kb_min, int(mbit) // 4)
     for owner, device in ((host.switch, f"port{number}"), (host, "eth0")):
         if mbit:
-            limit = f"tbf rate {mbit}mbit burst {burst_kb}kb latency 20ms"
+            limit = f"tbf rate {mbit}mbit burst {burst_kb}kb latency {queue_ms}ms"
             owner.shell(f"tc qdisc replace dev {device} root {limit}")
         else:
             owner.shell(f"tc qdisc del dev {device} root 2>/dev/null || true")

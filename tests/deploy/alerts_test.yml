@@ -96,6 +96,63 @@ tests:
               summary: "job gone has no workers any more"
               description: "The job has not ended, and no worker has pushed for 360 s. Start the workers again, or delete the job: `gradfoldctl delete gone`."
 
+  - name: of three elastic jobs, one has frozen workers, one has lost its workers, and one is finished
+    interval: 10s
+    input_series:
+      - series: gradfoldd_job_silent_seconds{exported_job="frozen", instance="a"}
+        values: 0x6 10+10x60
+      - series: gradfoldd_job_final_workers{exported_job="frozen", instance="a"}
+        values: 0x70
+      - series: gradfoldd_job_live_workers{exported_job="frozen", instance="a"}
+        values: 2x70
+      - series: gradfoldd_job_microbatch_deaths{exported_job="frozen", instance="a"}
+        values: 1x70
+      - series: gradfoldd_job_silent_seconds{exported_job="dying", instance="a"}
+        values: 0x6 10+10x60
+      - series: gradfoldd_job_final_workers{exported_job="dying", instance="a"}
+        values: 0x70
+      - series: gradfoldd_job_live_workers{exported_job="dying", instance="a"}
+        values: 0x70
+      - series: gradfoldd_job_microbatch_deaths{exported_job="dying", instance="a"}
+        values: 3x70
+      - series: gradfoldd_job_silent_seconds{exported_job="done", instance="a"}
+        values: 0x70
+      - series: gradfoldd_job_final_workers{exported_job="done", instance="a"}
+        values: 0x70
+      - series: gradfoldd_job_live_workers{exported_job="done", instance="a"}
+        values: 0x70
+      - series: gradfoldd_job_microbatch_deaths{exported_job="done", instance="a"}
+        values: 0x70
+      - series: gradfoldd_job_finished{exported_job="done", instance="a"}
+        values: 1x70
+      - series: gradfoldd_job_refusals_total{exported_job="done", instance="a", code="NON_FINITE"}
+        values: 0x40 1x30
+    alert_rule_test:
+      - alertname: GradfoldStepStuck
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: page, exported_job: frozen, instance: a}
+            exp_annotations:
+              summary: "elastic job frozen makes no progress"
+              description: "Workers are connected, but the step has made no progress for 420 s. `gradfoldctl status frozen` shows what each worker does, and the last refusal."
+      - alertname: GradfoldWorkersGone
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: page, exported_job: dying, instance: a}
+            exp_annotations:
+              summary: "job dying has no workers any more"
+              description: "The job has not ended, and no worker has pushed for 420 s. Start the workers again, or delete the job: `gradfoldctl delete dying`."
+      - alertname: GradfoldMicrobatchKillsWorkers
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: page, exported_job: dying, instance: a}
+            exp_annotations:
+              summary: "workers of elastic job dying keep dying in one micro-batch"
+              description: "3 workers were lost in the same micro-batch, so its data may be the cause. `gradfoldctl status dying` names the step and the micro-batch."
+      - alertname: GradfoldRefusesWorkers
+        eval_time: 8m
+        exp_alerts: []
+
   - name: refusals of a job have a reason
     interval: 10s
     input_series:

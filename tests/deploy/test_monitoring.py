@@ -13,6 +13,7 @@ import subprocess
 import tempfile
 import threading
 import time
+import types
 import unittest
 import urllib.error
 import urllib.parse
@@ -21,6 +22,7 @@ import urllib.request
 import pytest
 import server
 from case import push_message, tensor
+from raw_training import RawTraining
 from server import wait_until
 from test_files import HERE, metric_names, run, text_of
 from test_tls import SecureConnection, SecureServer, any_server, make_certificate
@@ -278,6 +280,15 @@ class Faults(unittest.TestCase):
                 )
             conn.close()
 
+    def stall_elastic_job(self, server):
+        """Three workers die in one micro-batch, and a fourth one freezes."""
+        secure = types.SimpleNamespace(connect=lambda: SecureConnection(server))
+        training = RawTraining(secure, "elastic")
+        self.addCleanup(training.close)
+        for _ in range(3):
+            training.compute(1).close()
+        training.compute(1)
+
     def fill_memory(self, server):
         """A job reserves nearly all memory, with room for one push, so a second job is refused. A
         worker stops in the middle of its push, and another one waits for that room."""
@@ -334,6 +345,7 @@ class Faults(unittest.TestCase):
         self.prometheus = Prometheus(self.folder, [busy, small, short, crashing])
         self.addCleanup(self.prometheus.stop)
         wait_until(lambda: len(self.prometheus.answers() or ()) == 4, "a scrape of each server")
+        self.stall_elastic_job(short)
         self.lose_workers(busy)
         time.sleep(1.5)  # the refusal counts from the first scrape of the job on
         self.lose_workers(busy)

@@ -34,7 +34,7 @@ static bool needs_file(const struct record *record)
 {
     if (record->kind == RECORD_SUMS || record->kind == RECORD_RESIDUALS)
         return record->sums.stored != NULL;
-    return record->kind == RECORD_PUSH && record->push.stored != NULL;
+    return record_kind_has_body(record->kind) && record->push.stored != NULL;
 }
 
 /* The core does not take over the tensors of a record that it refuses. */
@@ -42,7 +42,8 @@ static void free_tensors(const struct record *record)
 {
     if (record->kind == RECORD_SUMS || record->kind == RECORD_RESIDUALS)
         pool_free_block(record->sums.data, record->sums.bytes);
-    else if (record->kind == RECORD_PUSH && record->push.key.print.body_bytes > PUSH_INLINE_BYTES)
+    else if (record_kind_has_body(record->kind) &&
+             record->push.key.print.body_bytes > PUSH_INLINE_BYTES)
         pool_free_block(record->push.body, record->push.key.print.body_bytes);
 }
 

@@ -18,7 +18,7 @@ class IncludeDirection(unittest.TestCase):
         for path, included in (
             ("common/base/a.c", '"core/core.h"'),
             ("common/base/a.c", '"proto/frame.h"'),
-            ("server/fold/a.c", '"core/core.h"'),
+            ("common/fold/a.c", '"core/core.h"'),
             ("server/core/a.c", '"net/net.h"'),
             ("server/core/a.c", '"proto/frame.h"'),
             ("proto/a.c", '"core/core.h"'),
@@ -49,7 +49,7 @@ class IncludeDirection(unittest.TestCase):
         self.assertTrue(self.fires("tests/unit/core/a.c", '"../../support/a.h"'))
 
     def test_the_world_in_a_pure_layer(self):
-        for folder in ("common/base", "server/fold", "server/core"):
+        for folder in ("common/base", "common/fold", "server/core"):
             for header in (
                 "uv.h",
                 "sys/socket.h",
@@ -60,7 +60,7 @@ class IncludeDirection(unittest.TestCase):
                 "sys/epoll.h",
             ):
                 self.assertTrue(self.fires(f"{folder}/a.c", f"<{header}>"), f"{folder} {header}")
-        for folder in ("server/fold", "server/core"):  # base/ maps the memory that clients share
+        for folder in ("common/fold", "server/core"):  # base/ maps the memory that clients share
             self.assertTrue(self.fires(f"{folder}/a.c", "<fcntl.h>"), folder)
 
     def test_library_of_another_layer(self):

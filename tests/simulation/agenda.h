@@ -18,7 +18,7 @@ enum item_kind {
     ITEM_FOLDED,   /* what: struct fold_task; the core gets EVENT_FOLDED */
     ITEM_STORED,   /* what: struct sums_copy; a store has copied it */
     ITEM_WAKE,     /* the core asked for a tick */
-    ITEM_WORKER,   /* what: struct worker; the worker goes on */
+    ITEM_WORKER,   /* what: struct sim_worker; the worker goes on */
     ITEM_MISCHIEF, /* a fault, or a request outside the plan */
     ITEM_CALM,     /* no more faults from now on */
     ITEM_NOTHING,  /* the server was killed before that */

@@ -7,7 +7,7 @@ static const struct plan_job *any_job(struct sim *sim)
     return &sim->plan.jobs[sim_below(sim, sim->plan.n_jobs)];
 }
 
-static struct worker *any_worker(struct sim *sim)
+static struct sim_worker *any_worker(struct sim *sim)
 {
     return &sim->workers[sim_below(sim, sim->n_workers)];
 }
@@ -38,7 +38,7 @@ static void kill_a_worker(struct sim *sim)
 /* Copies a planned push of a worker's current round. */
 static struct message *spoilt(struct sim *sim, enum flaw flaw)
 {
-    struct worker *w = any_worker(sim);
+    struct sim_worker *w = any_worker(sim);
     if (w->phase != WORKER_PUSHES)
         return NULL;
     struct message *like = w->messages[0];

@@ -125,8 +125,8 @@ static void begin(struct sim *sim)
     plan_make(&sim->plan, &sim->random);
     for (unsigned j = 0; j < sim->plan.n_jobs; j++)
         for (uint32_t rank = 0; rank < sim->plan.jobs[j].spec.rules.world_size; rank++) {
-            struct worker *w = &sim->workers[sim->n_workers++];
-            *w = (struct worker){.job = &sim->plan.jobs[j], .rank = rank};
+            struct sim_worker *w = &sim->workers[sim->n_workers++];
+            *w = (struct sim_worker){.job = &sim->plan.jobs[j], .rank = rank};
             worker_start(sim, w);
         }
     sim_later(sim, sim->plan.mischief_ms, ITEM_MISCHIEF, NULL);

@@ -36,8 +36,8 @@ enum {
 /* One request, as both the worker and the server see it. Freed at the end of the history. */
 struct request {
     struct wire *wire;
-    struct worker *worker; /* NULL: a request of mischief.c */
-    bool echo;             /* no worker waits for the reply: a repeated request, or an early pull */
+    struct sim_worker *worker; /* NULL: a request of mischief.c */
+    bool echo; /* no worker waits for the reply: a repeated request, or an early pull */
     uint64_t id;
     enum event_kind kind;
     const struct plan_job *job;
@@ -82,7 +82,7 @@ enum {
 struct wire {
     struct wire *next;
     unsigned number;
-    struct worker *worker;
+    struct sim_worker *worker;
     struct peer *peer; /* NULL: the server has noticed that the wire is cut */
     bool given_up;     /* the worker has closed its end */
     bool stuck;        /* nothing more arrives: the wire is cut soon, in the middle of a body */
@@ -105,7 +105,7 @@ enum worker_phase {
     WORKER_HOME,
 };
 
-struct worker {
+struct sim_worker {
     const struct plan_job *job;
     uint32_t rank;
     bool dead;
@@ -156,7 +156,7 @@ struct sim {
     size_t n_requests, requests_capacity;
     struct request *pulls[SIM_PULLS]; /* pulls that wait at the server */
     unsigned n_pulls;
-    struct worker workers[PLAN_JOBS * PLAN_WORKERS];
+    struct sim_worker workers[PLAN_JOBS * PLAN_WORKERS];
     unsigned n_workers;
     struct message *messages;
     struct lost_view *lost_views;
@@ -202,7 +202,7 @@ void crash_restart(struct sim *sim);
 
 /* -- wire.c -- */
 
-struct wire *wire_open(struct sim *sim, struct worker *worker);
+struct wire *wire_open(struct sim *sim, struct sim_worker *worker);
 /* Cuts the wire. The worker notices that first, the server later. */
 void wire_cut(struct sim *sim, struct wire *wire);
 void wire_send(struct sim *sim, struct wire *wire, struct request *request);
@@ -210,7 +210,7 @@ bool wire_has_room(const struct wire *wire);
 /* The server reads what has arrived. */
 void wire_pump(struct sim *sim, struct wire *wire);
 void wire_item(struct sim *sim, const struct item *item);
-struct request *request_new(struct sim *sim, struct worker *worker, enum event_kind kind,
+struct request *request_new(struct sim *sim, struct sim_worker *worker, enum event_kind kind,
                             const struct plan_job *job);
 
 /* -- expect.c: a request against the model, before the step; its answer, after it -- */
@@ -237,13 +237,13 @@ void check_end(struct sim *sim);
 
 /* -- worker.c, mischief.c, audit.c -- */
 
-void worker_start(struct sim *sim, struct worker *worker);
-void worker_turn(struct sim *sim, struct worker *worker);
+void worker_start(struct sim *sim, struct sim_worker *worker);
+void worker_turn(struct sim *sim, struct sim_worker *worker);
 void worker_heard(struct sim *sim, struct request *request);
 void worker_wire_lost(struct sim *sim, struct wire *wire);
 /* The job was deleted. Workers that had finished start again. */
 void worker_job_deleted(struct sim *sim, const struct plan_job *job);
-void worker_die(struct sim *sim, struct worker *worker);
+void worker_die(struct sim *sim, struct sim_worker *worker);
 void mischief(struct sim *sim);
 void audit_pull(struct sim *sim, const struct request *request);
 

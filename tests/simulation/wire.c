@@ -5,7 +5,7 @@
 
 #include "shared.h"
 
-struct request *request_new(struct sim *sim, struct worker *worker, enum event_kind kind,
+struct request *request_new(struct sim *sim, struct sim_worker *worker, enum event_kind kind,
                             const struct plan_job *job)
 {
     struct request *r = calloc(1, sizeof *r);
@@ -23,7 +23,7 @@ struct request *request_new(struct sim *sim, struct worker *worker, enum event_k
     return r;
 }
 
-struct wire *wire_open(struct sim *sim, struct worker *worker)
+struct wire *wire_open(struct sim *sim, struct sim_worker *worker)
 {
     struct wire *w = calloc(1, sizeof *w);
     must(w != NULL);

@@ -12,7 +12,7 @@
 
 /* -- Turns -- */
 
-static void turn_within(struct sim *sim, struct worker *w, uint64_t ms)
+static void turn_within(struct sim *sim, struct sim_worker *w, uint64_t ms)
 {
     if (w->turn_due)
         return;
@@ -20,19 +20,19 @@ static void turn_within(struct sim *sim, struct worker *w, uint64_t ms)
     sim_later(sim, ms, ITEM_WORKER, w);
 }
 
-static void join(struct sim *sim, struct worker *w)
+static void join(struct sim *sim, struct sim_worker *w)
 {
     w->phase = WORKER_JOINS;
     turn_within(sim, w, 10);
 }
 
-void worker_start(struct sim *sim, struct worker *w)
+void worker_start(struct sim *sim, struct sim_worker *w)
 {
     w->phase = WORKER_JOINS;
     turn_within(sim, w, w->job->start_ms);
 }
 
-static struct message *find_message(struct sim *sim, const struct worker *w, unsigned k)
+static struct message *find_message(struct sim *sim, const struct sim_worker *w, unsigned k)
 {
     for (struct message *m = sim->messages; m != NULL; m = m->next)
         if (m->planned && m->job == w->job && m->offer.worker == w->rank &&
@@ -48,7 +48,7 @@ static struct message *keep(struct sim *sim, struct message *m)
     return m;
 }
 
-static void begin_round(struct sim *sim, struct worker *w, uint64_t round)
+static void begin_round(struct sim *sim, struct sim_worker *w, uint64_t round)
 {
     w->round = round;
     w->phase = round < w->job->rounds ? WORKER_PUSHES : WORKER_HOME;
@@ -79,7 +79,7 @@ static void begin_round(struct sim *sim, struct worker *w, uint64_t round)
 void worker_job_deleted(struct sim *sim, const struct plan_job *job)
 {
     for (unsigned i = 0; i < sim->n_workers; i++) {
-        struct worker *w = &sim->workers[i];
+        struct sim_worker *w = &sim->workers[i];
         if (w->job != job)
             continue;
         w->again = true;
@@ -90,14 +90,14 @@ void worker_job_deleted(struct sim *sim, const struct plan_job *job)
 
 /* -- Sending -- */
 
-static struct request *ask(struct sim *sim, struct worker *w, enum event_kind kind)
+static struct request *ask(struct sim *sim, struct sim_worker *w, enum event_kind kind)
 {
     struct request *r = request_new(sim, w, kind, w->job);
     w->outstanding++;
     return r;
 }
 
-static void send_again(struct sim *sim, struct worker *w, struct message *m)
+static void send_again(struct sim *sim, struct sim_worker *w, struct message *m)
 {
     struct request *r = request_new(sim, w, EVENT_PUSH, w->job);
     r->message = m;
@@ -111,7 +111,7 @@ static void send_again(struct sim *sim, struct worker *w, struct message *m)
     wire_send(sim, w->echo, r);
 }
 
-static void send_push(struct sim *sim, struct worker *w, struct message *m)
+static void send_push(struct sim *sim, struct sim_worker *w, struct message *m)
 {
     struct request *r = ask(sim, w, EVENT_PUSH);
     r->message = m;
@@ -122,7 +122,7 @@ static void send_push(struct sim *sim, struct worker *w, struct message *m)
 }
 
 /* Pulls one node that may be complete before the round closes. */
-static void pull_early(struct sim *sim, struct worker *w)
+static void pull_early(struct sim *sim, struct sim_worker *w)
 {
     struct request *r = request_new(sim, w, EVENT_PULL, w->job);
     r->echo = true;
@@ -137,7 +137,7 @@ static void pull_early(struct sim *sim, struct worker *w)
     wire_send(sim, w->wire, r);
 }
 
-static bool all_settled(const struct worker *w)
+static bool all_settled(const struct sim_worker *w)
 {
     for (unsigned k = 0; k < w->job->pushes; k++)
         if (!w->settled[k])
@@ -145,7 +145,7 @@ static bool all_settled(const struct worker *w)
     return true;
 }
 
-static void push_turn(struct sim *sim, struct worker *w)
+static void push_turn(struct sim *sim, struct sim_worker *w)
 {
     for (; w->cursor < w->job->pushes && wire_has_room(w->wire); w->cursor++) {
         if (w->settled[w->cursor])
@@ -167,7 +167,7 @@ static void push_turn(struct sim *sim, struct worker *w)
     turn_within(sim, w, 0);
 }
 
-static void pull_turn(struct sim *sim, struct worker *w)
+static void pull_turn(struct sim *sim, struct sim_worker *w)
 {
     struct request *r = ask(sim, w, EVENT_PULL);
     r->ask = (struct pull_offer){.job = w->job->name,
@@ -184,7 +184,7 @@ static void pull_turn(struct sim *sim, struct worker *w)
     wire_send(sim, w->wire, r);
 }
 
-void worker_turn(struct sim *sim, struct worker *w)
+void worker_turn(struct sim *sim, struct sim_worker *w)
 {
     w->turn_due = false;
     if (w->phase == WORKER_HOME)
@@ -204,7 +204,7 @@ void worker_turn(struct sim *sim, struct worker *w)
 
 void worker_wire_lost(struct sim *sim, struct wire *wire)
 {
-    struct worker *w = wire->worker;
+    struct sim_worker *w = wire->worker;
     if (wire == w->echo)
         w->echo = NULL;
     if (wire != w->wire)
@@ -214,7 +214,7 @@ void worker_wire_lost(struct sim *sim, struct wire *wire)
     turn_within(sim, w, 20);
 }
 
-void worker_die(struct sim *sim, struct worker *w)
+void worker_die(struct sim *sim, struct sim_worker *w)
 {
     if (w->dead || w->phase == WORKER_HOME)
         return;
@@ -235,20 +235,20 @@ void worker_die(struct sim *sim, struct worker *w)
 
 /* -- Hearing -- */
 
-static void settle(struct worker *w, const struct message *m)
+static void settle(struct sim_worker *w, const struct message *m)
 {
     for (unsigned k = 0; k < w->job->pushes; k++)
         if (w->messages[k] == m)
             w->settled[k] = true;
 }
 
-static void try_again(struct sim *sim, struct worker *w)
+static void try_again(struct sim *sim, struct sim_worker *w)
 {
     w->cursor = 0;
     turn_within(sim, w, 30);
 }
 
-static void round_is_over(struct worker *w)
+static void round_is_over(struct sim_worker *w)
 {
     memset(w->settled, true, sizeof w->settled);
     w->final_settled = true;
@@ -262,7 +262,7 @@ static void give_up(struct sim *sim, const struct plan_job *job)
             sim->workers[i].phase = WORKER_HOME;
 }
 
-static void push_refused(struct sim *sim, struct worker *w, const struct request *r)
+static void push_refused(struct sim *sim, struct sim_worker *w, const struct request *r)
 {
     const struct message *m = r->message;
     switch (r->code) {
@@ -291,7 +291,7 @@ static void push_refused(struct sim *sim, struct worker *w, const struct request
     }
 }
 
-static void heard_push(struct sim *sim, struct worker *w, const struct request *r)
+static void heard_push(struct sim *sim, struct sim_worker *w, const struct request *r)
 {
     struct message *m = r->message;
     bool counts = r->code == CODE_OK && r->verdict != 0;
@@ -313,7 +313,7 @@ static void heard_push(struct sim *sim, struct worker *w, const struct request *
     w->final_settled |= m->offer.final;
 }
 
-static void heard_pull(struct sim *sim, struct worker *w, const struct request *r)
+static void heard_pull(struct sim *sim, struct sim_worker *w, const struct request *r)
 {
     if (w->phase != WORKER_PULLS || r->ask.round != w->round || r->echo)
         return;
@@ -339,7 +339,7 @@ static void heard_pull(struct sim *sim, struct worker *w, const struct request *
     }
 }
 
-static void heard_join(struct sim *sim, struct worker *w, const struct request *r)
+static void heard_join(struct sim *sim, struct sim_worker *w, const struct request *r)
 {
     if (r->kind == EVENT_CREATE_JOB && r->code == CODE_RESOURCE_EXHAUSTED)
         give_up(sim, w->job);
@@ -355,7 +355,7 @@ static void heard_join(struct sim *sim, struct worker *w, const struct request *
 
 void worker_heard(struct sim *sim, struct request *r)
 {
-    struct worker *w = r->worker;
+    struct sim_worker *w = r->worker;
     if (!r->echo)
         w->outstanding--;
     if (r->code == CODE_UNAVAILABLE && sim->stopping) {

@@ -2,24 +2,36 @@
 
 cut:      it closes a connection after so many bytes of either side, when these have arrived
 cut_after(): it cuts one connection, when so many further bytes have passed in all
+stall_after(): it holds back the bytes of a client's connection after so many, until release()
 forget(): connections that exist now go on to accept bytes, and deliver none
 forgets:  it calls forget() once, after so many bytes
 target:   where new connections go; it can change
 is_deaf:  while True, it delivers no bytes of the server"""
 
+import collections
 import math
 import socket
 import threading
+import time
+
+
+class _Stall:
+    def __init__(self, n_bytes):
+        self.left = collections.defaultdict(lambda: n_bytes)  # bytes that each socket may send
+        self.is_reached = False
+        self.released = threading.Event()
 
 
 class Proxy:
-    def __init__(self, target, cut=math.inf, forgets=math.inf):
+    def __init__(self, target, cut=math.inf, forgets=math.inf, bytes_a_second=math.inf):
         self.target, self._cut, self._forgets = target, cut, forgets
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = "{}:{}".format(*self._listener.getsockname())
         self.bytes = self.connections = 0
         self.is_deaf = False
+        self._bytes_a_second = bytes_a_second  # of each connection and direction
         self._cut_at = math.inf
+        self._stall = None
         self._living, self._forgotten = set(), set()
         threading.Thread(target=self._accept, daemon=True).start()
 
@@ -27,8 +39,12 @@ class Proxy:
         return self
 
     def __exit__(self, *_):
+        self.close()
+
+    def close(self):
         self._listener.shutdown(socket.SHUT_RDWR)
         self.cut_all()
+        self.release()
 
     def cut_all(self):
         for pair in list(self._living):
@@ -36,6 +52,17 @@ class Proxy:
 
     def cut_after(self, n_bytes):
         self._cut_at = self.bytes + n_bytes
+
+    def stall_after(self, n_bytes):
+        self._stall = _Stall(n_bytes)
+
+    def release(self):
+        stall, self._stall = self._stall, None
+        if stall:
+            stall.released.set()
+
+    def is_stalled(self):
+        return self._stall is not None and self._stall.is_reached
 
     def forget(self):
         self._forgotten |= self._living
@@ -66,6 +93,19 @@ class Proxy:
             except OSError:
                 pass
 
+    def _deliver(self, pair, source, to, data):
+        time.sleep(len(data) / self._bytes_a_second)
+        stall = self._stall
+        if stall and source is pair[0]:
+            left = stall.left[source]
+            stall.left[source] -= len(data)
+            if left < len(data):
+                to.sendall(data[:left])
+                data = data[left:]
+                stall.is_reached = True
+                stall.released.wait()
+        to.sendall(data)
+
     def _copy(self, pair, source, to):
         sent = 0
         with source:
@@ -87,7 +127,7 @@ class Proxy:
                         break
                     sent += len(data)
                     self.bytes += len(data)
-                    to.sendall(data)
+                    self._deliver(pair, source, to, data)
                     if sent >= self._cut:  # the receiver reads all bytes, and then ends the pair
                         to.shutdown(socket.SHUT_WR)
             except OSError:

@@ -14,6 +14,8 @@ struct kept_record {
     void *list;            /* the nodes of a spec, the terms of a push, or the sums' nodes */
     unsigned char *copy;   /* of the body or the sums */
     uint64_t bytes;
+    uint32_t *chunks; /* of the spec */
+    char *settings;   /* of the spec */
 };
 
 /* The sums of a round that is not closed yet. */
@@ -48,6 +50,8 @@ static void forget(struct kept_record *k)
 {
     forget_contents(k);
     list_remove(&k->link);
+    free(k->chunks);
+    free(k->settings);
     free(k);
 }
 
@@ -103,7 +107,8 @@ static void close_round(struct record_store *store, uint64_t part, uint64_t clos
     list_each (link, &store->kept) {
         struct kept_record *k = list_entry(link, struct kept_record, link);
         if (k->record.part != part || k->record.kind == RECORD_PART ||
-            k->record.kind == RECORD_RESERVATION)
+            k->record.kind == RECORD_RESERVATION || k->record.kind == RECORD_PIECE ||
+            k->record.kind == RECORD_TRAINING)
             continue;
         if (k->record.round < created->round || k->record.kind == RECORD_RESIDUALS)
             retire(store, k);
@@ -120,8 +125,17 @@ static void keep(struct record_store *store, const struct record *record)
         k->spec = *record->spec;
         k->list = copy_of(k->spec.nodes, k->spec.n_nodes * sizeof *k->spec.nodes);
         k->spec.nodes = k->list;
+        k->spec.chunks = k->chunks = copy_of(k->spec.chunks, k->spec.n_chunks * sizeof *k->chunks);
+        if (k->spec.has_training)
+            k->spec.training.settings = k->settings =
+                copy_of(k->spec.training.settings, strlen(k->spec.training.settings) + 1);
         k->record.spec = &k->spec;
-    } else if (record->kind == RECORD_PUSH) {
+    } else if (record->kind == RECORD_TRAINING) {
+        struct training_change *change = &k->record.training;
+        change->pieces = k->list = copy_of(change->pieces, change->n_pieces * sizeof(uint64_t));
+        change->kept = NULL;
+        change->n_kept = 0;
+    } else if (record_kind_has_body(record->kind)) {
         k->list = copy_of(record->push.terms, record->push.n_terms * sizeof(struct term));
         k->bytes = record->push.n_terms == 0 ? 0 : record->push.key.print.body_bytes;
         k->copy = copy_of(record->push.body, k->bytes);
@@ -141,6 +155,19 @@ static void forget_reservation(struct record_store *store, uint64_t part)
     list_each (link, &store->kept) {
         struct kept_record *k = list_entry(link, struct kept_record, link);
         if (k->record.part == part && k->record.kind == RECORD_RESERVATION)
+            forget(k);
+    }
+}
+
+/* Drops what a newer record of a training replaces. */
+static void forget_training(struct record_store *store, const struct record *newer)
+{
+    list_each (link, &store->kept) {
+        struct kept_record *k = list_entry(link, struct kept_record, link);
+        const bool is_dropped_piece = k->record.kind == RECORD_PIECE &&
+                                      !training_change_keeps(&newer->training, k->record.round);
+        if (k->record.part == newer->part &&
+            (k->record.kind == RECORD_TRAINING || is_dropped_piece))
             forget(k);
     }
 }
@@ -165,6 +192,8 @@ void record_store_write(struct record_store *store, const struct list *records)
         }
         if (record->kind == RECORD_RESERVATION)
             forget_reservation(store, record->part);
+        if (record->kind == RECORD_TRAINING)
+            forget_training(store, record);
         if (record->kind == RECORD_SUMS && record->sums.replace_pushes)
             forget_bodies(store, record);
         if (record->kind == RECORD_SUMS)
@@ -212,7 +241,7 @@ static unsigned char *lend(const struct kept_record *k)
 static struct record restored(const struct kept_record *k)
 {
     struct record record = k->record;
-    if (record.kind == RECORD_PUSH) {
+    if (record_kind_has_body(record.kind)) {
         record.push.terms = k->list;
         record.push.n_terms = k->list == NULL ? 0 : record.push.n_terms;
         record.push.body = k->bytes > PUSH_INLINE_BYTES ? lend(k) : k->copy;

@@ -13,6 +13,10 @@ import time
 
 import numpy as np
 
+# As in client/loop/layout.c
+BLOCK_ELEMENTS = 1024
+SLICE_ELEMENTS_MIN = 4 * BLOCK_ELEMENTS
+
 
 @dataclasses.dataclass(frozen=True)
 class Plan:
@@ -40,7 +44,7 @@ def update(state, step, mean, loss):
     moment[:] = np.float32(0.9) * moment + mean
     state["exact"] -= np.float32(0.01) * moment
     state["losses"] = state.get("losses", 0.0) + (loss or 0.0)
-    if step % 16 == 5 and step < 64:  # the checkpoint outgrows its part
+    if step % 16 == 5 and step < 64:  # the checkpoint grows
         state[f"copy {step}"] = state["exact"][: len(mean) // 4 + 1000].copy()
 
 
@@ -53,6 +57,16 @@ def oracle(plan):
         loss = sum(loss * weight for _, loss, weight in pushes) / total
         update(state, step, mean.astype("f4"), loss)
     return state
+
+
+def is_spliced(signature):
+    """True if the mean of the signatures changes within a slice.
+
+    Different workers may have pushed the chunks of a share, so the mean may change between slices.
+    """
+    begins = np.flatnonzero(np.diff(signature)) + 1
+    lengths = np.diff(begins, prepend=0)
+    return bool(np.any(lengths % BLOCK_ELEMENTS) or np.any(lengths < SLICE_ELEMENTS_MIN))
 
 
 def work(plan, address, token, seconds, finished, folder):
@@ -81,7 +95,7 @@ def work(plan, address, token, seconds, finished, folder):
             gradient, loss, weight = microbatch(plan, state, step, index)
             loop.push(index, {"exact": gradient, "signature": signature}, loss, weight)
         mean = loop.mean()
-        assert np.ptp(mean["signature"]) == 0, f"step {step} has a spliced push"
+        assert not is_spliced(mean["signature"]), f"step {step} has a spliced push"
         update(state, step, mean["exact"], loop.loss())
         state["loose"] += 1 + signature[0] * np.float32(1e-6)
         finished.value = finished_before = max(finished.value, step + 1)

@@ -1,21 +1,23 @@
-# Tests export_command.c, npz.c, elastic_json.c.
-"""How gradfoldctl and the server show and export an elastic job."""
+# Tests export_command.c, npz.c.
+"""How gradfoldctl exports an elastic job."""
 
-import json
 import os
 import subprocess
-import urllib.request
 import zipfile
 
 import numpy as np
 import pytest
 from harness import BUILD
-from server import wait_until
+from server import Server
 from tool import FILE, USAGE, Case, node, numbers
 
 import gradfold
 
 LIKE = {"w": np.zeros(2, np.float32)}
+
+# The state directory of release 0.12.0 with the elastic job "old". Its state is like LIKE, and each
+# of its 5 steps of 4 micro-batches has added [1, 2].
+OLD_STATE = os.path.join(os.path.dirname(__file__), "elastic-0.12.0.tar.gz")
 
 
 class ElasticJobs(Case):
@@ -28,48 +30,12 @@ class ElasticJobs(Case):
         self.addCleanup(client.close)
         return gradfold.ElasticLoop(client, self.job, state, LIKE, 4, rehearse=False)
 
-    def train(self, state, steps, has_loss=True):
+    def train(self, state, steps):
         loop = self.join(state)
         for step in loop.steps(steps):
             for index in loop.microbatches():
-                loop.push(index, LIKE, loss=step + index if has_loss else None)
+                loop.push(index, LIKE, loss=step + index)
             loop.mean()
-
-    def get(self, path):
-        with urllib.request.urlopen("http://%s:%d" % self.server.admin + path) as answer:
-            return answer.read().decode()
-
-    def test_status_shows_step_loss_and_shares_but_no_missing_workers(self):
-        self.train({}, 3)
-        loops = [self.join({}), self.join({})]
-        steps = [loop.steps(4) for loop in loops]
-        self.assertEqual([next(step) for step in steps], [3, 3])
-        first, second = (loop.microbatches() for loop in loops)
-        next(second)
-        for _ in range(2):
-            loops[0].push(next(first), LIKE)
-        next(first)
-        wait_until(lambda: "no push for" in self.output("status", self.job), "the job waits")
-
-        text = self.output("status", self.job)
-        self.assertRegex(text, r" 3 +- .* elastic, step 3, loss 3\.5, no push for")
-        self.assertRegex(text, rf"(?m)^ +3 +75% +\d+ ms  \S+:{os.getpid()}$")
-        self.assertRegex(text, rf"(?m)^ +1 +25% +-  \S+:{os.getpid()}$")
-        self.assertNotIn("has sent nothing", text)
-        (job,) = self.json("status", self.job)["jobs"]
-        self.assertEqual((job["missing"], job["rounds"][-1]["missing_workers"]), ([], []))
-        history = json.loads(self.get(f"/v1/jobs/{self.job}/rounds"))
-        self.assertEqual(
-            [(step["loss"], step["workers"]) for step in history["rounds"]],
-            [(1.5, []), (2.5, []), (3.5, [])],
-        )
-        metrics = self.get("/metrics")
-        self.assertNotIn(f'gradfoldd_job_workers{{job="{self.job}"}}', metrics)
-        self.assertIn(f'gradfoldd_job_final_workers{{job="{self.job}"}} 0', metrics)
-
-    def test_a_job_without_a_loss_shows_none(self):
-        self.train({}, 2, has_loss=False)
-        self.assertIn("elastic, step 2, running", self.output("status", self.job))
 
     def test_export_has_the_bits_of_each_type(self):
         state = {
@@ -130,6 +96,17 @@ class ElasticJobs(Case):
         self.assertEqual(self.output("export", "-q", "-f", self.job, "a.npz"), "")
         self.assertTrue(zipfile.is_zipfile(self.path("a.npz")))
         self.assertEqual(os.listdir(self.folder), ["a.npz"])
+
+    def test_a_job_of_release_0_12_is_exported_but_does_not_resume(self):
+        subprocess.run(["tar", "-xzf", OLD_STATE, "--no-same-owner", "-C", self.folder], check=True)
+        os.chmod(self.path("state"), 0o700)
+        self.job = "old"
+        with Server("--state-dir", self.path("state")) as self.server:
+            with self.assertRaisesRegex(gradfold.AlreadyExists, "0.12.*gradfoldctl export"):
+                self.train({"w": np.zeros(2, np.float32)}, 6)
+            self.assertIn("after 5 steps", self.output("export", self.job, "a.npz"))
+        with np.load(self.path("a.npz")) as arrays:
+            self.assertEqual((arrays["__step__"], arrays["w"].tolist()), (5, [5, 10]))
 
     def test_a_failed_export_leaves_no_file(self):
         self.train({"__step__": np.ones(2)}, 1)

@@ -15,6 +15,7 @@ import pytest
 import wire
 from browser import Browser
 from harness import BUILD
+from raw_training import RawTraining
 from server import SCALE, Server, binary, wait_until
 from workers import WORLD_SIZE, Workers
 
@@ -101,7 +102,7 @@ class Dashboard(unittest.TestCase):
         cls.workers = cls.enterClassContext(Workers())
         cls.training = start_training(cls.workers, cls.address, "digits")
         cls.client = cls.enterClassContext(gradfold.connect(cls.address))
-        push_rounds(cls.client, "finished", 4, 3)
+        push_rounds(cls.client, "silent", 4, 3)
         cls.browser = cls.enterClassContext(Browser())
 
     def setUp(self):
@@ -135,24 +136,28 @@ class Dashboard(unittest.TestCase):
 
     # -- What people see --------------------------------------------------------------------------
 
-    def test_an_elastic_job_has_step_and_loss_but_no_lanes(self):
-        like = {"w": np.zeros(2, np.float32)}
-        loop = gradfold.ElasticLoop(self.client, "elastic", {}, like, 4, rehearse=False)
+    def test_an_elastic_job_has_progress_live_workers_and_problems_but_no_lanes(self):
+        training = RawTraining(self.server, "elastic")
         self.addCleanup(self.client.delete_job, "elastic")
-        for step in loop.steps(3):
-            for index in loop.microbatches():
-                loop.push(index, like, loss=step + index)
-            loop.mean()
-        self.open(text="step 3, loss 3.5")
+        self.addCleanup(training.close)
+        training.train(3, loss=3.5)
+        training.compute(2).close()
+        self.open(text="step 3 of 1,000, loss 3.5")
+        self.until_text("elastic\nno workers for")
+        training.compute(1, name=MARKUP)
         self.open("elastic", "mean 3.5")
-        self.assertRegex(self.browser.text(".figures"), r"^step\s+3\s+loss\s+3.5\s")
+        self.assertRegex(self.browser.text(".figures"), r"^step\s+3 of 1,000\s+loss\s+3.5\s")
+        self.until_text("1 worker was lost in micro-batch 2 of step 3")
+        self.assertRegex(
+            self.browser.text("[data-is=live]"), rf"{MARKUP}\s.*computing micro-batch 1"
+        )
         self.assertNotIn("on time", self.browser.text("body"))
         self.leave()
 
     def test_all_jobs_are_listed_with_their_states(self):
         self.client.create_job("idle", {"weight": np.zeros(4)}, 2)
         self.open()
-        for text in ("finished\n", "digits\nrunning", "idle\nno push yet"):
+        for text in ("silent\n", "digits\nrunning", "idle\nno push yet"):
             self.until_text(text, ".jobs")
 
     def test_a_notice_is_shown_as_text(self):
@@ -164,9 +169,8 @@ class Dashboard(unittest.TestCase):
         self.leave()
 
     @pytest.mark.exhaustive
-    def test_finished_job_does_not_look_stuck(self):
-        self.open("finished", text="finished")
-        self.until_text("ago")
+    def test_silent_job_has_no_workers_and_does_not_look_stuck(self):
+        self.open("silent", text="no workers")
         self.assertNotIn("missing", self.browser.text("tbody"))
         self.assertNotIn("waits", self.browser.text())
         said = subprocess.run(
@@ -180,7 +184,7 @@ class Dashboard(unittest.TestCase):
             text=True,
             check=True,
         ).stdout
-        self.assertRegex(said, r"(?m)^finished .* finished .* ago$")
+        self.assertRegex(said, r"(?m)^silent .* no workers for .*$")
 
     def test_new_job_waits_for_its_workers_and_then_for_a_push(self):
         conn = self.server.connect()
@@ -259,8 +263,8 @@ class Dashboard(unittest.TestCase):
             self.client.push(job, 1, worker, 0, final=True)
         self.open("repeated", text="worker 1 repeated a push, which counts once")
 
-    def test_rounds_of_a_finished_job_are_drawn_at_once(self):
-        self.open("finished", text="loss")
+    def test_rounds_of_a_silent_job_are_drawn_at_once(self):
+        self.open("silent", text="loss")
         self.expect_drawn("tbody canvas")
 
     @pytest.mark.exhaustive
@@ -325,7 +329,7 @@ class Dashboard(unittest.TestCase):
         self.open("digits", text="loss")
         change = "(text) => text.replace(/loss|0[.]weight|push refused/g, %r)" % MARKUP
         self.browser.run(REPLACE_ANSWERS.replace("CHANGE", change))
-        self.browser.run("location.hash = '#finished'")
+        self.browser.run("location.hash = '#silent'")
         self.until_text(MARKUP, "[data-is=scalars]")
         self.browser.run("location.hash = arguments[0]", MARKUP)
         self.until_text(MARKUP, "h1")

@@ -20,7 +20,7 @@ MAY_SEE = {
     "server/memory": {"memory", "base"},
     "server/unauthenticated": {"unauthenticated", "base"},
     "server/log": {"log", "base"},
-    "server/fold": {"fold", "memory", "base"},
+    "common/fold": {"fold", "base"},
     "server/core": {"core", "fold", "memory", "base"},
     "server/options": {"options", "proto", "core", "log", "base"},
     "server/wire": {"wire", "proto", "core", "fold", "memory", "base"},
@@ -125,7 +125,7 @@ SYSTEM_ONLY = {
         "xxhash.h",
     },
     "server/memory": PURE_HEADERS | {"fcntl.h", "malloc.h", "sys/mman.h", "unistd.h"},
-    "server/fold": PURE_HEADERS | {"immintrin.h", "cpuid.h"},
+    "common/fold": PURE_HEADERS | {"immintrin.h", "cpuid.h"},
     "server/core": PURE_HEADERS | {"xxhash.h"},
     # sockets, but no event loop
     "proto": PURE_HEADERS

@@ -4,13 +4,16 @@ import collections
 import concurrent.futures
 import itertools
 import logging
+import operator
 import re
 import signal
 import threading
+from fractions import Fraction
 
 import numpy as np
 import pytest
 import server
+from proxy import Proxy
 from server import SCALE, wait_until
 
 import gradfold
@@ -123,7 +126,7 @@ def test_a_worker_whose_mean_is_gone_takes_a_checkpoint(client, name, steps):
     for step in frozen.each_step(steps):
         if step == 2:
             Worker(client, name).run(16)
-    assert frozen.seen[3:] == [(3, True, None), *((s, False, s + 1) for s in range(16, steps))]
+    assert frozen.seen[3:] == [(step, False, step + 1) for step in range(16, steps)]
     assert bits(frozen.state) == expected(steps)
 
 
@@ -248,6 +251,96 @@ def test_an_infinite_loss_is_named_with_the_way_to_start_over(client, name):
                 loop.push(index, LIKE, loss=np.inf)
 
 
+def exact_mean(arrays, weights):
+    """The weighted mean of each element, by rational numbers."""
+    columns = zip(*([Fraction(x) for x in array.tolist()] for array in arrays))
+    return [sum(map(operator.mul, column, weights)) / sum(weights) for column in columns]
+
+
+@pytest.mark.parametrize("dtype", ["f2", "f4", "f8"])
+def test_shares_have_the_bits_of_single_pushes(client, name, dtype):
+    """The values cancel, are subnormal, and have partial sums that overflow."""
+    limits, draw, n = np.finfo(dtype), np.random.default_rng(0), 48
+    sizes = np.array([limits.max, limits.smallest_subnormal * 9, 1, limits.eps, 0], dtype)
+    arrays = [
+        draw.choice(sizes, 20_000) * draw.uniform(-1, 1, 20_000).astype(dtype) for _ in range(n)
+    ]
+    arrays[n // 2 : -2] = [-array for array in arrays[: n // 2 - 2]]
+    weights = [1, 2**24, 7, 2**24 - 1] * (n // 4)
+    plain = client.create_job(f"{name}-plain", {"w": arrays[0]}, n, reduction="mean")
+    for index in range(n):
+        client.push(plain, 0, index, 0, {"w": arrays[index]}, final=True, weight=weights[index])
+    right = client.pull(plain, 0)["w"]
+    loop = gradfold.ElasticLoop(client, name, {}, arrays[0], n, rehearse=False)
+    for _ in loop.steps(3):
+        for index in loop.microbatches():
+            loop.push(index, arrays[index], weight=weights[index])
+        assert loop.mean().tobytes() == right.tobytes()
+    assert client.describe(name).rounds[-2].bytes < n * arrays[0].nbytes * 20  # there were shares
+    for mean, exact in zip(right, exact_mean([array[:200] for array in arrays], weights)):
+        assert abs(Fraction(float(mean)) - exact) <= abs(Fraction(float(np.spacing(abs(mean))))) / 2
+
+
+# -- Traffic --------------------------------------------------------------------------------------
+
+
+def connect(own):
+    return gradfold.connect("{}:{}".format(*own.address), shared_memory=False)
+
+
+def transferred_bytes(own):
+    counters = re.findall(
+        r"^gradfoldd_(?:received|sent)_bytes_total (\d+)", own.http("/metrics"), re.M
+    )
+    return sum(map(int, counters))
+
+
+def test_the_upload_does_not_grow_with_the_microbatches():
+    gradient = np.random.default_rng(0).standard_normal(500_000, "f4")
+    with server.Server("--max-body-bytes=1M") as own, connect(own) as client:
+        loop = gradfold.ElasticLoop(client, "job", {}, gradient, 64, rehearse=False)
+        for _ in loop.steps(3):
+            for index in loop.microbatches():
+                loop.push(index, gradient)
+            assert loop.mean().tobytes() == gradient.tobytes()
+        assert client.describe("job").rounds[-2].bytes <= 8 * 2 * gradient.nbytes
+
+
+def test_only_pieces_travel_that_the_other_side_lacks(said):
+    base = np.random.default_rng(0).standard_normal(5_000_000, "f4")
+
+    def train(steps, own_base):
+        state = {"w": np.zeros(5, "f4"), "base": own_base, "tied": own_base}
+        before = transferred_bytes(own)
+        loop = gradfold.ElasticLoop(client, "job", state, LIKE, 1, checkpoint_every=2)
+        for _ in loop.steps(steps):
+            for index in loop.microbatches():
+                loop.push(index, {"w": state["w"] + 1})
+            state["w"] += loop.mean()["w"]
+        assert state["tied"].tobytes() == base.tobytes()
+        return round((transferred_bytes(own) - before) / base.nbytes, 1)
+
+    with server.Server("--max-body-bytes=1M") as own, connect(own) as client:
+        assert train(8, base.copy()) == 1
+        assert said("have not changed in 4 steps.* left out of the state") == 1
+        assert train(10, base.copy()) == 0
+        assert train(12, np.zeros_like(base)) == 1
+
+
+@pytest.mark.slow
+def test_two_first_workers_on_slow_links_do_not_take_the_save_from_each_other():
+    def begin(seed):
+        state = {"w": np.random.default_rng(seed).standard_normal(250_000, "f4")}
+        with Proxy(own.address, bytes_a_second=150_000) as proxy:
+            with gradfold.connect(proxy.address, shared_memory=False) as client:
+                gradfold.ElasticLoop(client, "job", state, LIKE, 1)
+        return state["w"].tobytes()
+
+    with server.Server() as own, concurrent.futures.ThreadPoolExecutor(2) as pool:
+        first, second = pool.map(begin, [1, 2])
+        assert first == second and transferred_bytes(own) < 2.5 * len(first)
+
+
 # -- The state ------------------------------------------------------------------------------------
 
 
@@ -323,20 +416,24 @@ def test_a_deleted_job_is_an_error_and_does_not_come_back(client, name, is_creat
         assert name not in client.jobs()
 
 
-@pytest.mark.parametrize("lost", ["means", "checkpoint"])
-def test_a_job_that_lacks_a_part_is_an_error(client, name, lost):
+def test_a_job_without_its_means_goes_on_from_its_checkpoint(client, name):
+    Worker(client, name).run(9, leave_after=6)
+    client.delete_job(gradfold.Part(name, ""))
+    worker = Worker(client, name, rehearse=False).run(9)
+    assert (worker.seen[0], bits(worker.state)) == ((4, False, 5), expected(9))
+
+
+def test_a_job_without_its_checkpoint_is_an_error(client, name):
     Worker(client, name).run(3)
-    (checkpoint,) = (part for part in client.parts(name) if part.startswith("checkpoint"))
-    client.delete_job(gradfold.Part(name, checkpoint if lost == "checkpoint" else ""))
-    parts = client.parts(name)
-    with pytest.raises(gradfold.NotFound, match=f"but no {lost}"):
+    client.delete_job(gradfold.Part(name, "checkpoint"))
+    with pytest.raises(gradfold.AlreadyExists, match="but no checkpoint"):
         Worker(client, name)
-    assert client.parts(name) == parts
+    assert client.parts(name) == [""]
 
 
 @pytest.mark.parametrize("at_start", [True, False])
 def test_a_state_that_is_too_large_is_refused_by_the_second_step(at_start):
-    large = np.zeros(30 << 20, np.uint8)
+    large = np.random.default_rng(0).integers(256, size=70 << 20, dtype=np.uint8)
     with server.Server("--memory=64M") as small:
         client = gradfold.connect("{}:{}".format(*small.address))
         state, steps = {"large": large if at_start else None}, []
@@ -382,7 +479,7 @@ def test_a_mistake_shows_with_one_worker(client, name, said, mistake, text):
     assert said("computed twice") == 0
     if text is None:
         train()
-        assert said(r"computed twice, and gave another gradient: 1 of 2 arrays differ, 'w' by") == 1
+        assert said(r"computed twice, and gave another gradient: 1 of 1 arrays differ, 'w' by") == 1
     else:
         with pytest.raises(gradfold.InvalidArgument, match=text):
             train()

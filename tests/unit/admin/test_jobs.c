@@ -227,8 +227,8 @@ static void expect_state(struct fixture *f, const char *state)
     json_decref(json);
 }
 
-/* If rounds usually take a minute, a minute without a push is no end. */
-static void a_finished_job_does_not_wait(void **state)
+/* If rounds usually take a minute, a minute without a push is normal. */
+static void a_silent_job_has_no_workers(void **state)
 {
     struct fixture *f = *state;
     create_digits(f);
@@ -244,7 +244,7 @@ static void a_finished_job_does_not_wait(void **state)
     rig_advance(&f->rig, 60000);
     expect_state(f, "running");
     rig_advance(&f->rig, 200000);
-    expect_state(f, "finished");
+    expect_state(f, "no workers");
 }
 
 static void closed_rounds_stay_until_they_are_retired(void **state)
@@ -394,7 +394,7 @@ int main(void)
         JOBS_TEST(rounds_show_who_is_final_and_who_is_missing),
         JOBS_TEST(with_a_quorum_only_workers_of_the_round_before_can_be_missing),
         JOBS_TEST(lists_of_workers_are_right_around_multiples_of_64),
-        JOBS_TEST(a_finished_job_does_not_wait),
+        JOBS_TEST(a_silent_job_has_no_workers),
         JOBS_TEST(closed_rounds_stay_until_they_are_retired),
         cmocka_unit_test(any_bytes_in_a_name_give_valid_json),
         JOBS_TEST(as_many_nodes_as_possible),

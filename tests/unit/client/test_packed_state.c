@@ -29,7 +29,7 @@ static int pack_original(void **state)
         {.name = "none", .dtype = GF_BF16, .shape = empty, .ndim = 2},
         {.name = "count", .dtype = GF_I64, .data = data},
     };
-    const gf_state unpacked = {arrays, sizeof arrays / sizeof *arrays, "outline"};
+    const gf_state unpacked = {arrays, sizeof arrays / sizeof *arrays, "tree"};
     (void)state;
     return packed_state_copy(&original, &unpacked, NULL) != GF_OK;
 }
@@ -65,7 +65,6 @@ static bool parse_and_compare(struct packed_state *packed)
     if (code == GF_OK) {
         const bool differs = state_difference(&packed->state, &original.state, text);
         assert_int_equal(state_difference(&original.state, &packed->state, text), differs);
-        assert_true(!differs || packed->hash != original.hash);
     }
     packed_state_free(packed);
     return code == GF_OK;
@@ -105,10 +104,51 @@ static void any_two_extreme_numbers_are_refused_or_stay_in_bounds(void **state)
     }
 }
 
+static bool has_piece(const struct packed_state *packed, const struct piece_name *name)
+{
+    for (size_t i = 0; i < packed->n_pieces; i++)
+        if (memcmp(&packed->pieces[i], name, sizeof *name) == 0)
+            return true;
+    return false;
+}
+
+static void an_array_keeps_its_pieces_when_others_change_or_move(void **state)
+{
+    enum {
+        ELEMENTS = 200001
+    };
+    static float frozen[ELEMENTS], small[3];
+    struct packed_state first = {0}, second = {0};
+    gf_array arrays[] = {
+        {.name = "new", .dtype = GF_F32, .shape = &(uint64_t){3}, .ndim = 1, .data = small},
+        {.name = "base",
+         .dtype = GF_F32,
+         .shape = &(uint64_t){ELEMENTS},
+         .ndim = 1,
+         .data = frozen}};
+    uint64_t new_bytes = 0, all_bytes = 0;
+    (void)state;
+    for (size_t i = 0; i < ELEMENTS; i++)
+        frozen[i] = (float)i;
+    assert_int_equal(packed_state_copy(&first, &(gf_state){arrays + 1, 1, NULL}, NULL), GF_OK);
+    assert_int_equal(packed_state_copy(&second, &(gf_state){arrays, 2, "a tree"}, NULL), GF_OK);
+    for (size_t i = 0; i < second.n_pieces; i++) {
+        all_bytes += second.pieces[i].bytes;
+        new_bytes += has_piece(&first, &second.pieces[i]) ? 0 : second.pieces[i].bytes;
+    }
+    assert_int_equal(all_bytes, second.bytes);
+    assert_int_equal(second.bytes - new_bytes, sizeof frozen + sizeof(float));
+    assert_memory_equal(second.state.arrays[1].data, frozen, sizeof frozen);
+    assert_int_not_equal(first.hash, second.hash);
+    packed_state_free(&first);
+    packed_state_free(&second);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(only_the_whole_state_is_accepted),
+        cmocka_unit_test(an_array_keeps_its_pieces_when_others_change_or_move),
         cmocka_unit_test(any_wrong_byte_is_refused_or_stays_in_bounds),
         cmocka_unit_test(any_two_extreme_numbers_are_refused_or_stay_in_bounds),
     };

@@ -23,7 +23,7 @@ void expect_exact(struct trial *t)
     for (uint64_t i = 0; i < t->elements; i++) {
         oracle_reset(&o);
         for (unsigned k = 0; k < t->n; k++) {
-            o.weight = t->tensors[k].weight;
+            o.weight = (uint32_t)t->tensors[k].weight;
             oracle_add_element(&o, t->tensors[k].dtype, t->tensors[k].data, t->elements, i);
         }
         bool in_range;

@@ -50,7 +50,7 @@ static void sample_expect(const struct sample *s, unsigned char *expected)
     for (uint64_t i = 0; i < s->elements; i++) {
         oracle_reset(&o);
         for (size_t k = 0; k < s->terms.count; k++) {
-            o.weight = s->tensors[k].weight;
+            o.weight = (uint32_t)s->tensors[k].weight;
             oracle_add_element(&o, s->rule.dtype, s->tensors[k].data, s->elements, i);
         }
         const uint64_t divisor = s->rule.reduction == REDUCTION_MEAN ? s->terms.weight : 1;

@@ -256,7 +256,7 @@ static bool wrong_element(const struct trial *t, const unsigned char *out, uint6
             t->elements, bits_load(dtype, out, i), bits_load(dtype, t->expected, i), t->n,
             terms->first);
     for (unsigned k = 0; k < t->n && k < 12; k++)
-        fprintf(stderr, "  %s %016" PRIx64 " × %" PRIu32 "\n", dtype_name(t->tensors[k].dtype),
+        fprintf(stderr, "  %s %016" PRIx64 " × %" PRIu64 "\n", dtype_name(t->tensors[k].dtype),
                 bits_load(t->tensors[k].dtype, t->tensors[k].data, i), t->tensors[k].weight);
     return false;
 }

@@ -93,7 +93,7 @@ static void logs_of_other_versions_are_refused(void **state)
     assert_int_equal(pread(fd, &format, 1, 8), 1);
     format++;
     assert_int_equal(pwrite(fd, &format, 1, 8), 1);
-    assert_refused(f->path, "its format is 9, and this gradfoldd reads no newer format than 8");
+    assert_refused(f->path, "its format is 10, and this gradfoldd reads no newer format than 9");
     assert_int_equal(pwrite(fd, &(unsigned char){7}, 1, 8), 1);
     assert_refused(f->path, "its format is 7, and this gradfoldd reads no older format than 8");
     format--;

@@ -203,7 +203,6 @@ class ElasticLoop:
         AlreadyExists: The job has different gradients, micro-batches or settings.
         ShapeMismatch: The job's checkpoint does not fit the state.
         ResourceExhausted: The job is too large for the server.
-        NotFound: The job's checkpoint and its means do not fit together.
         TypeError: The state has something that cannot be saved, or `like` cannot be added.
     """
 
@@ -307,14 +306,13 @@ class ElasticLoop:
 
         Raises:
             InvalidArgument: An index was not pushed, or a micro-batch has changed the state.
-            NonFinite: A gradient or a loss of this worker has a NaN or an infinity.
         """
         index = ffi.new("uint32_t *")
         while self._call(lib.gf_loop_next_microbatch, index):
             yield int(index[0])
 
     def push(self, index: int, gradients: Tree, loss: Any = None, weight: int = 1) -> None:
-        """Copies the gradients of a micro-batch. They travel during the next one.
+        """Adds the gradients of a micro-batch to this worker's exact sum, which travels later.
 
         Args:
             index: The one that `microbatches()` has given.
@@ -326,6 +324,7 @@ class ElasticLoop:
         Raises:
             ShapeMismatch: The tree or an array does not fit `like`.
             DtypeMismatch: An array has another dtype than in `like`.
+            NonFinite: A gradient or the loss has a NaN or an infinity.
         """
         weight = unsigned("weight", operator.index(weight), 32)
         memories = [

@@ -1,0 +1,165 @@
+#include "elastic_status.h"
+
+#include <string.h>
+
+enum {
+    SILENT_MS = 10000 /* a shorter silence of a worker is not shown */
+};
+
+bool is_elastic_job(const json_t *job)
+{
+    return json_is_true(json_object_get(job, "elastic"));
+}
+
+/* "1,000", or "-" if the member is missing. */
+static struct short_text member_count(const json_t *object, const char *key)
+{
+    if (!json_is_integer(json_object_get(object, key)))
+        return text_printf("-");
+    return text_count((uint64_t)member_integer(object, key));
+}
+
+static struct short_text progress_text(const json_t *job)
+{
+    if (json_object_get(job, "planned_steps") == NULL)
+        return text_printf("step %s", member_count(job, "step").text);
+    return text_printf("step %s of %s", member_count(job, "step").text,
+                       member_count(job, "planned_steps").text);
+}
+
+static struct short_text loss_text(const json_t *job)
+{
+    if (!json_is_number(json_object_get(job, "loss")))
+        return text_printf("-");
+    return text_printf("%.5g", member_number(job, "loss"));
+}
+
+static struct short_text state_text(const json_t *job)
+{
+    const char *state = member_text(job, "state");
+    if (strcmp(state, "no workers") == 0)
+        return text_printf("no workers for %s", member_ms(job, "state_ms").text);
+    if (strcmp(state, "waiting") == 0)
+        return text_printf("no progress for %s", member_ms(job, "state_ms").text);
+    return text_printf("%s", state);
+}
+
+/* Each line begins with the name of the job. */
+static void print_problems(FILE *out, const json_t *job)
+{
+    const char *name = member_text(job, "name");
+    const json_t *deaths = json_object_get(job, "deaths");
+    const json_t *refusal = json_object_get(job, "refusal");
+    const long long skipped = member_integer(job, "skipped_microbatches");
+    if (json_object_get(job, "reason") != NULL)
+        fprintf(out, "%s: %s\n", name, member_text(job, "reason"));
+    if (deaths != NULL)
+        fprintf(out, "%s: %lld %s lost in micro-batch %lld of step %lld\n", name,
+                member_integer(deaths, "workers"),
+                member_integer(deaths, "workers") == 1 ? "worker was" : "workers were",
+                member_integer(deaths, "microbatch"), member_integer(deaths, "step"));
+    if (skipped > 0)
+        fprintf(out, "%s: %s %s skipped with the weight 0\n", name,
+                text_count((uint64_t)skipped).text,
+                skipped == 1 ? "micro-batch was" : "micro-batches were");
+    if (refusal != NULL) {
+        fprintf(out, "%s: last refusal, %s ago", name, member_ms(refusal, "age_ms").text);
+        print_clean(out, ": ", member_text(refusal, "message"));
+        fputc('\n', out);
+    }
+}
+
+static int wider(int width, const char *text)
+{
+    return (int)strlen(text) > width ? (int)strlen(text) : width;
+}
+
+void print_elastic_jobs(FILE *out, const json_t *jobs, const json_t *rates)
+{
+    int name_width = 0;
+    int progress_width = (int)strlen("PROGRESS");
+    size_t i;
+    json_t *job;
+    json_array_foreach(jobs, i, job)
+    {
+        if (!is_elastic_job(job))
+            continue;
+        name_width = wider(name_width, member_text(job, "name"));
+        progress_width = wider(progress_width, progress_text(job).text);
+    }
+    if (name_width == 0)
+        return;
+    name_width = wider(name_width, "ELASTIC JOB");
+    fprintf(out, "\n%-*s  %-*s  %10s  %10s  %7s  %9s  %sSTATE\n", name_width, "ELASTIC JOB",
+            progress_width, "PROGRESS", "LOSS", "CHECKPOINT", "WORKERS", "MEMORY",
+            rates == NULL ? "" : "STEPS/S  ");
+    json_array_foreach(jobs, i, job)
+    {
+        if (!is_elastic_job(job))
+            continue;
+        const json_t *rate =
+            json_object_get(json_object_get(rates, "jobs"), member_text(job, "name"));
+        fprintf(out, "%-*s  %-*s  %10s  %10s  %7lld  %9s  ", name_width, member_text(job, "name"),
+                progress_width, progress_text(job).text, loss_text(job).text,
+                member_count(job, "checkpoint_step").text, member_integer(job, "live_workers"),
+                text_bytes((uint64_t)member_integer(job, "job_memory_bytes")).text);
+        if (rates != NULL)
+            fprintf(out, "%7s  ",
+                    rate == NULL ? "" : text_printf("%.1f", json_number_value(rate)).text);
+        fprintf(out, "%s\n", state_text(job).text);
+    }
+    json_array_foreach(jobs, i, job)
+    {
+        if (is_elastic_job(job))
+            print_problems(out, job);
+    }
+}
+
+static struct short_text microbatch_time_text(const json_t *worker)
+{
+    const long long us = member_integer(worker, "microbatch_us");
+    if (us == 0)
+        return text_printf("-");
+    return us < 1000 ? text_printf("%lld us", us) : text_ms((uint64_t)us / 1000);
+}
+
+static void print_live_worker(FILE *out, const json_t *job, const json_t *worker)
+{
+    struct short_text activity = text_printf("%s", member_text(worker, "activity"));
+    if (json_object_get(worker, "microbatch") != NULL)
+        activity = text_printf("computing micro-batch %lld", member_integer(worker, "microbatch"));
+    fprintf(out, "%13lld  %11lld  %12s  %-26s", member_integer(worker, "microbatches"),
+            member_integer(worker, "microbatches_before"), microbatch_time_text(worker).text,
+            activity.text);
+    print_clean(out, "  ", member_text(worker, "name"));
+    if (member_integer(worker, "step") + 1 < member_integer(job, "step"))
+        fprintf(out, ", at step %s", member_count(worker, "step").text);
+    if (member_integer(worker, "silent_ms") >= SILENT_MS)
+        fprintf(out, ", silent for %s", member_ms(worker, "silent_ms").text);
+    fputc('\n', out);
+}
+
+void print_elastic_step(FILE *out, const json_t *job)
+{
+    const json_t *open = json_object_get(job, "open_microbatches");
+    const json_t *workers = json_object_get(job, "workers");
+    const size_t n_shown = json_array_size(workers);
+    if (json_array_size(open) + n_shown > 0)
+        fputc('\n', out);
+    if (json_array_size(open) > 0) {
+        fprintf(out, "%s: step %s lacks %zu of %lld micro-batches: ", member_text(job, "name"),
+                member_count(job, "step").text, json_array_size(open),
+                member_integer(job, "microbatches"));
+        print_ranges(out, open);
+        fputc('\n', out);
+    }
+    if (n_shown == 0)
+        return;
+    fprintf(out, "%13s  %11s  %12s  %-26s  WORKER OF %s\n", "MICRO-BATCHES", "STEP BEFORE",
+            "TIME FOR ONE", "ACTIVITY", member_text(job, "name"));
+    for (size_t i = 0; i < n_shown; i++)
+        print_live_worker(out, job, json_array_get(workers, i));
+    if (member_integer(job, "live_workers") > (long long)n_shown)
+        fprintf(out, "... and %lld more workers\n",
+                member_integer(job, "live_workers") - (long long)n_shown);
+}

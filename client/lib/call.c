@@ -1,0 +1,106 @@
+#include "lib/call.h"
+
+#include <stdlib.h>
+
+#include "link/report.h"
+#include "link/request_queue.h"
+
+struct call {
+    struct request request;
+    Gradfold__V1__Response *response;
+};
+
+/* The link's own copy of the answer ends with this function. */
+static gf_code call_accept(struct link *link, struct request *request,
+                           const Gradfold__V1__Response *response, gf_error *error)
+{
+    struct call *call = (struct call *)request;
+    uint8_t *packed = malloc(gradfold__v1__response__get_packed_size(response) + 1);
+    (void)link;
+    if (packed != NULL)
+        call->response = gradfold__v1__response__unpack(
+            NULL, gradfold__v1__response__pack(response, packed), packed);
+    free(packed);
+    return call->response != NULL ? GF_OK
+                                  : report(error, GF_CLIENT_NO_MEMORY, "no memory for an answer");
+}
+
+static void call_free(struct request *request)
+{
+    struct call *call = (struct call *)request;
+    if (call->response != NULL)
+        gradfold__v1__response__free_unpacked(call->response, NULL);
+}
+
+#define CALL(name, words)                                                                  \
+    [GRADFOLD__V1__REQUEST__OP_##name] = {.what = (words),                                 \
+                                          .result = GRADFOLD__V1__RESPONSE__RESULT_##name, \
+                                          .accept = call_accept,                           \
+                                          .free = call_free}
+
+static const struct request_kind call_kinds[] = {CALL(CREATE_JOB, "create job"),
+                                                 CALL(DESCRIBE_JOB, "describe job"),
+                                                 CALL(DELETE_JOB, "delete job"),
+                                                 CALL(CLAIM, "claim"),
+                                                 CALL(SAVE, "save"),
+                                                 CALL(LOAD, "load")};
+
+/* Submits the operation if `code` is GF_OK. Frees it after a failure. */
+static gf_code submit_made(gf_op *made, gf_code code, gf_op **op, gf_error *error)
+{
+    if (code == GF_OK)
+        code = op_submit(made, false, error);
+    if (code == GF_OK)
+        *op = made;
+    else
+        gf_op_free(made);
+    return code;
+}
+
+static gf_code refuse_for_memory(gf_error *error)
+{
+    return report(error, GF_CLIENT_NO_MEMORY, "no memory for an operation");
+}
+
+gf_code call_submit(gf_client *client, struct link *link, Gradfold__V1__Request *message,
+                    uint32_t timeout_ms, gf_op **op, gf_error *error)
+{
+    gf_op *made = op_new(client);
+    struct call *call = made != NULL ? calloc(1, sizeof *call) : NULL;
+    if (call == NULL)
+        return submit_made(made, refuse_for_memory(error), op, error);
+    call->request.kind = &call_kinds[message->op_case];
+    made->other = &call->request;
+    request_begin(link, made->other, client_timeout_ms(client, timeout_ms));
+    return submit_made(made, request_pack(made->other, message, error), op, error);
+}
+
+const Gradfold__V1__Response *call_response(const gf_op *op)
+{
+    return ((const struct call *)op->other)->response;
+}
+
+gf_code call_push(gf_client *client, const gf_push_args *args, struct push_options options,
+                  gf_op **op, gf_error *error)
+{
+    gf_op *made = op_new(client);
+    const gf_code code = made == NULL ? refuse_for_memory(error)
+                                      : push_request_new(client, args, options, &made->push, error);
+    return submit_made(made, code, op, error);
+}
+
+gf_code call_pull(gf_client *client, const gf_pull_args *args, struct pull_options options,
+                  gf_op **op, gf_error *error)
+{
+    gf_op *made = op_new(client);
+    const gf_code code = made == NULL ? refuse_for_memory(error)
+                                      : pull_request_new(client, args, options, &made->pull, error);
+    return submit_made(made, code, op, error);
+}
+
+void call_send_now(gf_client *client)
+{
+    pthread_mutex_lock(&client->lock);
+    event_loop_nudge(client);
+    pthread_mutex_unlock(&client->lock);
+}

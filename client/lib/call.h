@@ -1,0 +1,26 @@
+/* Requests to a link that the caller chooses, for the elastic loop. They move while a thread waits,
+ * and afterwards in the background thread, if that was started.
+ *
+ * All functions set *op only on success. */
+#pragma once
+
+#include "lib/op.h"
+#include "lib/pull.h"
+#include "lib/push.h"
+
+/* Sends a message without a body, which is packed at once: CreateJob, DescribeJob, DeleteJob, Claim,
+ * Save or Load. */
+gf_code call_submit(gf_client *client, struct link *link, Gradfold__V1__Request *message,
+                    uint32_t timeout_ms, gf_op **op, gf_error *error);
+
+/* The answer to a successful call, until the operation is freed. It has the result that belongs to
+ * the request, but the values in that are not checked. */
+const Gradfold__V1__Response *call_response(const gf_op *op);
+
+gf_code call_push(gf_client *client, const gf_push_args *args, struct push_options options,
+                  gf_op **op, gf_error *error);
+gf_code call_pull(gf_client *client, const gf_pull_args *args, struct pull_options options,
+                  gf_op **op, gf_error *error);
+
+/* Begins to send what was submitted, for a caller that does not wait now. */
+void call_send_now(gf_client *client);

@@ -1,0 +1,24 @@
+add_compile_options(-fno-lto) # the sums depend on no optimization of other layers
+gradfold_layer(fold
+    SOURCES
+        budget.c
+        exact_floats.c
+        exact_integers.c
+        fold.c
+        in_order.c
+        integers.c
+        kernels.c
+        kernels_scalar.c
+        squares.c
+        tape.c
+        wide.c
+    LINKS base
+)
+
+# One source, compiled for each instruction set; fold_kernels_choose asks the CPU.
+if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")
+    target_sources(fold PRIVATE kernels_avx2.c kernels_avx512.c)
+    set_source_files_properties(kernels_avx2.c PROPERTIES COMPILE_OPTIONS "-mavx2;-mfma;-mf16c")
+    set_source_files_properties(kernels_avx512.c PROPERTIES COMPILE_OPTIONS
+        "-mavx512f;-mavx512dq;-mavx512bw;-mavx512vl;-mfma;-mf16c;-mprefer-vector-width=512")
+endif()

@@ -1,0 +1,566 @@
+/* The requests Claim, Save and Load of the workers of an elastic job.
+ *
+ * 1. A claim replaces all that the server knew of its worker.
+ * 2. If the worker's step has its mean and its checkpoint, the answer is ORDER_DONE. A claim that
+ *    wants nothing is answered at once, too.
+ * 3. Otherwise the claim waits until core/dealing.h has work for it, until its step ends, or until
+ *    its time is over. Whatever can change one of these wakes the training.
+ * 4. A pending checkpoint is committed when it is whole and its step has its mean. Until then, the
+ *    checkpoint before stays. A worker that begins or ends has no step to wait for.
+ *
+ * What can go wrong:
+ *   any  the connection is lost    the worker is forgotten, so its shares are free
+ *   any  the server restarts       the workers claim again, and the round has what they have pushed */
+#include <inttypes.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/utf8.h"
+#include "core/shares.h"
+#include "core/state.h"
+
+enum {
+    REVIEW_MS = 10,    /* after a report, claims that wait are looked at within this time */
+    FRUITLESS_MAX = 8, /* if the best workers get no work, the others would get none */
+    SMALL_PUSH_BYTES = 64 << 10, /* a smaller push takes as long as one of this size */
+    SAVE_PUSHES_MAX = 1 << 20
+};
+
+static struct worker *worker_at(const struct training *training, size_t i)
+{
+    return list_entry(training->workers[i], struct worker, facts);
+}
+
+static struct peer *peer_of_worker(struct worker *worker)
+{
+    return list_entry(worker, struct peer, worker);
+}
+
+static void wake_by(struct core *core, struct training *training, uint64_t at_ms)
+{
+    if (at_ms == NO_WAKE || (heap_contains(&training->wake) && training->wake.key <= at_ms))
+        return;
+    heap_remove(&core->training_wakes, &training->wake);
+    heap_insert(&core->training_wakes, &training->wake, at_ms);
+}
+
+struct training *training_need(const struct core *core, const char *job, struct reply *reply)
+{
+    const struct job *found = core_find_job(core, job);
+    if (parts_need(core, job, found != NULL && found->training ? TRAINING_PART : NULL, reply) ==
+        NULL)
+        return NULL;
+    if (reply->part->training == NULL)
+        error_set(&reply->error, CODE_NOT_FOUND,
+                  "job '%.200s' has no checkpoint of an elastic loop", job);
+    return reply->part->training;
+}
+
+/* -- Steps and checkpoints -- */
+
+static bool has_checkpoint_from(const struct training *training, uint64_t step)
+{
+    const struct checkpoint *current = &training->checkpoints.current;
+    return current->pieces != NULL && current->step >= step;
+}
+
+/* Step 1 has a checkpoint, so that a state that grows in the first update is refused early if it is
+ * too large. */
+static bool lacks_checkpoint(const struct training *training, const struct worker_facts *worker)
+{
+    const bool is_due = worker->is_leaving || worker->step % training->spec.checkpoint_every == 0 ||
+                        worker->step == 1;
+    return is_due && !has_checkpoint_from(training, worker->step);
+}
+
+static bool is_done(const struct training *training, const struct worker_facts *worker)
+{
+    return !lacks_checkpoint(training, worker) &&
+           (worker->is_leaving || worker->step < training_steps_done(training));
+}
+
+static void record_training(struct core *core, struct training *training)
+{
+    struct training_change change = {.planned_steps = training->planned_steps,
+                                     .has_finish = training->has_finish,
+                                     .finish_step = training->finish_step};
+    checkpoints_describe(&training->checkpoints, &change);
+    if (training->record_step == core->steps)
+        training->record.training = change;
+    else
+        record_add(core, training->part, &training->record,
+                   (struct record){.kind = RECORD_TRAINING, .training = change});
+    training->record_step = core->steps;
+}
+
+/* Step 4. */
+static void commit_if_due(struct core *core, struct training *training)
+{
+    struct checkpoints *all = &training->checkpoints;
+    if (!checkpoints_can_commit(all))
+        return;
+    if (training->saver != NULL && training->saver->facts.step == all->pending.step)
+        training->saver = NULL;
+    bool is_due = all->pending.step < training_steps_done(training);
+    for (size_t i = 0; i < training->n_workers; i++)
+        is_due |=
+            training->workers[i]->is_leaving && training->workers[i]->step == all->pending.step;
+    if (!is_due)
+        return;
+    training->save_takeovers = 0;
+    checkpoints_commit(core, all);
+    record_training(core, training);
+    training_wake(core, training);
+}
+
+/* The step of the worker. */
+static struct dealing dealing_of(const struct core *core, const struct training *training,
+                                 const struct worker_facts *worker)
+{
+    const struct checkpoints *all = &training->checkpoints;
+    const struct part *means = training_means_part(training);
+    const struct round *open = round_open(means);
+    const bool is_open = open->number == worker->step;
+    const bool is_whole = checkpoints_can_commit(all) && all->pending.step == worker->step;
+    const uint64_t save_pushes = all->saved_bytes / most(means->grads_bytes, SMALL_PUSH_BYTES);
+    return (struct dealing){.now_ms = core->now_ms,
+                            .step = worker->step,
+                            .microbatches = is_open ? training->spec.microbatches : 0,
+                            .pushed = open->shares->list,
+                            .n_pushed = is_open ? open->shares->n : 0,
+                            .workers = training->workers,
+                            .n_workers = training->n_workers,
+                            .needs_checkpoint = lacks_checkpoint(training, worker) && !is_whole,
+                            .saver = training->saver != NULL ? &training->saver->facts : NULL,
+                            .save_pushes = (uint32_t)least(most(save_pushes, 1), SAVE_PUSHES_MAX),
+                            .save_takeovers = training->save_takeovers,
+                            .scratch = training->scratch};
+}
+
+/* -- Answers -- */
+
+static struct reply *reply_to_claim(struct core *core, struct worker *worker, struct reply *reply)
+{
+    const struct event event = {
+        .kind = EVENT_CLAIM,
+        .now_ms = core->now_ms,
+        .peer = peer_of_worker(worker),
+        .request_id = worker->request_id,
+        .claim = &(struct claim_offer){.job = worker->training->part->job->name}};
+    worker->facts.is_waiting = false;
+    reply_begin(reply, &event);
+    reply->part = worker->training->part;
+    reply->claim.order = ORDER_CONTINUE;
+    reply->unrecorded = true; /* only ORDER_DONE rests on records */
+    return reply;
+}
+
+/* Notes what the worker will do after the order, until it reports again. */
+static void follow_order(struct core *core, struct worker *worker, struct deal deal,
+                         const struct dealing *dealing)
+{
+    struct worker_facts *facts = &worker->facts;
+    if (deal.order == ORDER_CONTINUE)
+        return;
+    facts->heard_ms = core->now_ms;
+    if (deal.order == ORDER_DONE) {
+        facts->step += !facts->is_leaving;
+        facts->n_shares = 0;
+        facts->is_computing = false;
+        facts->quiet_ms = worker->quiet_ms;
+        facts->ready_ms = core->now_ms + worker->busy_ms;
+        worker->dealt_before = worker->dealt;
+        worker->dealt = 0;
+        return;
+    }
+    facts->quiet_ms = worker->microbatch_max_ms;
+    facts->ready_ms = core->now_ms;
+    if (deal.order == ORDER_COMPUTE) {
+        facts->shares[facts->n_shares++] = deal.share;
+        facts->is_computing = true;
+        facts->ready_ms += deal.share.microbatches * facts->microbatch_us / 1000;
+        worker->computing = deal.share.first;
+        worker->dealt += deal.share.microbatches;
+    } else if (deal.order == ORDER_SAVE) {
+        worker->training->save_takeovers += worker->training->saver != NULL;
+        worker->training->saver = worker;
+        facts->link_free_ms = most(facts->link_free_ms, core->now_ms) +
+                              (uint64_t)facts->push_ms * dealing->save_pushes;
+    }
+}
+
+/* dealing: NULL is allowed unless the order is ORDER_SAVE. */
+static void answer_claim(struct core *core, struct update *update, struct worker *worker,
+                         struct deal deal, const struct dealing *dealing)
+{
+    const struct death *death = training_worst_death(worker->training);
+    struct reply *reply = reply_to_claim(core, worker, &worker->reply);
+    reply->claim = (struct claim_answer){.order = deal.order, .share = deal.share};
+    reply->unrecorded = deal.order != ORDER_DONE;
+    if (deal.order == ORDER_COMPUTE && death != NULL &&
+        shares_overlap(deal.share, (struct share){death->microbatch, 1})) {
+        reply->claim.deaths = death->count;
+        reply->claim.fatal = death->microbatch;
+    }
+    follow_order(core, worker, deal, dealing);
+    reply_send(core, update, &worker->action, reply);
+}
+
+/* Step 3. Returns false if the claim still waits. */
+static bool deal_to(struct core *core, struct update *update, struct worker *worker)
+{
+    const struct dealing dealing = dealing_of(core, worker->training, &worker->facts);
+    const struct deal deal = dealing_decide(&dealing, &worker->facts);
+    if (deal.order == ORDER_CONTINUE) {
+        wake_by(core, worker->training, deal.wake_ms);
+        return false;
+    }
+    answer_claim(core, update, worker, deal, &dealing);
+    return true;
+}
+
+/* The waiting worker that would push one micro-batch first, of those not looked at in this step. */
+static struct worker *best_waiting(const struct core *core, const struct training *training)
+{
+    struct worker *best = NULL;
+    uint64_t best_us = UINT64_MAX;
+    for (size_t i = 0; i < training->n_workers; i++) {
+        struct worker *worker = worker_at(training, i);
+        const struct worker_facts *facts = &worker->facts;
+        const uint64_t us =
+            most(facts->microbatch_us, left_of(facts->link_free_ms, core->now_ms) * 1000) +
+            UINT64_C(1000) * facts->push_ms;
+        if (facts->is_waiting && worker->looked_step != core->steps && us < best_us) {
+            best = worker;
+            best_us = us;
+        }
+    }
+    return best;
+}
+
+static void serve_training(struct core *core, struct update *update, struct training *training)
+{
+    struct worker *worker;
+    commit_if_due(core, training);
+    heap_remove(&core->training_wakes, &training->wake);
+    if (training_means_part(training) == NULL) {
+        claims_refuse(core, update, training, CODE_NOT_FOUND, "the means of the job were deleted");
+        return;
+    }
+    for (size_t i = 0; i < training->n_workers; i++)
+        if (training->workers[i]->is_waiting && is_done(training, training->workers[i]))
+            answer_claim(core, update, worker_at(training, i), (struct deal){.order = ORDER_DONE},
+                         NULL);
+    for (unsigned n = 0; n < FRUITLESS_MAX && (worker = best_waiting(core, training)) != NULL;) {
+        worker->looked_step = core->steps;
+        n += !deal_to(core, update, worker);
+    }
+    for (size_t i = 0; i < training->n_workers; i++) {
+        worker = worker_at(training, i);
+        if (worker->facts.is_waiting && worker->deadline_ms <= core->now_ms)
+            answer_claim(core, update, worker, (struct deal){.order = ORDER_CONTINUE}, NULL);
+        else if (worker->facts.is_waiting)
+            wake_by(core, training, worker->deadline_ms);
+    }
+}
+
+void claims_serve(struct core *core, struct update *update)
+{
+    struct heap_node *first;
+    while ((first = heap_first(&core->training_wakes)) != NULL && first->key <= core->now_ms)
+        serve_training(core, update, list_entry(first, struct training, wake));
+}
+
+void claims_refuse(struct core *core, struct update *update, struct training *training,
+                   enum code code, const char *why)
+{
+    for (size_t i = 0; i < training->n_workers; i++) {
+        struct worker *worker = worker_at(training, i);
+        if (!worker->facts.is_waiting)
+            continue;
+        struct reply *reply = reply_to_claim(core, worker, &worker->reply);
+        error_set(&reply->error, code, "cannot claim work: %s", why);
+        reply_send(core, update, &worker->action, reply);
+    }
+}
+
+/* -- Joining and leaving -- */
+
+static void worker_leave(struct core *core, struct worker *worker)
+{
+    struct training *training = worker->training;
+    size_t i = 0;
+    while (training->workers[i] != &worker->facts)
+        i++;
+    memmove(&training->workers[i], &training->workers[i + 1],
+            (--training->n_workers - i) * sizeof *training->workers);
+    if (training->saver == worker)
+        training->saver = NULL;
+    training->left_ms = core->now_ms;
+    training_wake(core, training);
+    worker->training = NULL;
+    worker->facts.is_waiting = false;
+}
+
+/* Takes the entry of this micro-batch, or else the one that says least. */
+static void note_death(struct training *training, uint64_t step, uint32_t microbatch)
+{
+    struct death *entry = training->deaths;
+    for (struct death *d = training->deaths; d < training->deaths + REMEMBERED_DEATHS; d++) {
+        if (d->step == step && d->microbatch == microbatch) {
+            d->count++;
+            return;
+        }
+        if (d->step != entry->step ? d->step < entry->step : d->count < entry->count)
+            entry = d;
+    }
+    *entry = (struct death){step, microbatch, 1};
+}
+
+void claims_forget_worker(struct core *core, struct worker *worker)
+{
+    if (worker->training == NULL)
+        return;
+    if (worker->facts.is_computing && worker->facts.step >= training_steps_done(worker->training))
+        note_death(worker->training, worker->facts.step, worker->computing);
+    worker_leave(core, worker);
+}
+
+static enum code reserve_worker(struct training *training, struct error *error)
+{
+    if (training->n_workers == LIMIT_WORKERS)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED, "the job has %d workers already",
+                         LIMIT_WORKERS);
+    if (training->n_workers < training->capacity)
+        return CODE_OK;
+    const size_t capacity = 2 * training->capacity + 4;
+    struct worker_facts **workers = realloc(training->workers, capacity * sizeof *workers);
+    training->workers = workers != NULL ? workers : training->workers;
+    struct held_share *scratch =
+        realloc(training->scratch, capacity * LIMIT_HELD_SHARES * sizeof *scratch);
+    training->scratch = scratch != NULL ? scratch : training->scratch;
+    if (workers == NULL || scratch == NULL)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
+    training->capacity = capacity;
+    return CODE_OK;
+}
+
+/* A client that has connected again may have left its old connection open. */
+static void worker_join(struct core *core, struct update *update, struct training *training,
+                        struct peer *peer)
+{
+    struct worker *worker = &peer->worker;
+    if (worker->training != NULL)
+        worker_leave(core, worker);
+    for (size_t i = training->n_workers; i-- > 0 && peer->client_id != 0;) {
+        struct worker *older = worker_at(training, i);
+        if (peer_of_worker(older)->client_id != peer->client_id)
+            continue;
+        if (older->facts.is_waiting)
+            answer_claim(core, update, older, (struct deal){.order = ORDER_CONTINUE}, NULL);
+        worker_leave(core, older);
+    }
+    worker->training = training;
+    worker->planned_steps = 0;
+    worker->dealt = worker->dealt_before = 0;
+    training->workers[training->n_workers++] = &worker->facts;
+}
+
+/* -- Claims -- */
+
+static enum code check_claim(const struct training *training, const struct claim_offer *claim,
+                             struct error *error)
+{
+    const uint32_t n = training->spec.microbatches;
+    if (training_means_part(training) == NULL)
+        return error_set(error, CODE_NOT_FOUND, "the job has no part for its means");
+    if (claim->want < WANT_NOTHING || claim->want > WANT_CHECKPOINT)
+        return error_set(error, CODE_INVALID_ARGUMENT, "`want` is %d, which is unknown",
+                         claim->want);
+    if (claim->step > training_steps_done(training))
+        return error_set(error, CODE_FUTURE_ROUND,
+                         "step %" PRIu64 " has not begun; %" PRIu64 " steps are done", claim->step,
+                         training_steps_done(training));
+    if (claim->n_shares > LIMIT_HELD_SHARES)
+        return error_set(error, CODE_INVALID_ARGUMENT, "a worker holds at most %d shares, not %zu",
+                         LIMIT_HELD_SHARES, claim->n_shares);
+    for (const struct share *s = claim->shares; s < claim->shares + claim->n_shares; s++)
+        if (s->microbatches == 0 || s->first >= n || s->microbatches > n - s->first)
+            return error_set(
+                error, CODE_INVALID_ARGUMENT,
+                "a share is empty, or ends behind the %" PRIu32 " micro-batches of a step", n);
+    if (claim->is_computing &&
+        (claim->n_shares == 0 || claim->want != WANT_NOTHING || claim->computing >= n ||
+         !shares_overlap(claim->shares[claim->n_shares - 1], (struct share){claim->computing, 1})))
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "`computing` must be in the last share, and the claim must want nothing");
+    return CODE_OK;
+}
+
+/* Workers can have different plans. The plan that was changed last is used. */
+static bool changes_plan(const struct training *training, const struct worker *worker,
+                         const struct claim_offer *claim)
+{
+    const uint64_t own_steps = worker->training == training ? worker->planned_steps : 0;
+    return claim->planned_steps != 0 && claim->planned_steps != own_steps &&
+           claim->planned_steps != training->planned_steps;
+}
+
+static bool changes_finish(const struct training *training, const struct claim_offer *claim)
+{
+    return claim->is_finish && (!training->has_finish || training->finish_step < claim->step);
+}
+
+static enum code take_plan(struct core *core, struct training *training, const struct event *event,
+                           struct error *error)
+{
+    const struct claim_offer *claim = event->claim;
+    const bool has_new_plan = changes_plan(training, &event->peer->worker, claim);
+    const bool has_new_finish = changes_finish(training, claim);
+    if (!has_new_plan && !has_new_finish)
+        return CODE_OK;
+    if (record_check_room(core, training->part, error) != CODE_OK)
+        return error->code;
+    if (has_new_plan)
+        training->planned_steps = claim->planned_steps;
+    if (has_new_finish) {
+        training->has_finish = true;
+        training->finish_step = claim->step;
+    }
+    record_training(core, training);
+    return CODE_OK;
+}
+
+/* Does a different worker hold micro-batches of the share, in a share of other bounds? That happens
+ * if they were dealt again while this worker had no connection. */
+static bool is_dealt_otherwise(const struct training *training, const struct worker_facts *worker,
+                               struct share share)
+{
+    for (size_t w = 0; w < training->n_workers; w++) {
+        const struct worker_facts *other = training->workers[w];
+        for (unsigned i = 0; other->step == worker->step && i < other->n_shares; i++)
+            if (shares_overlap(other->shares[i], share) && !shares_equal(other->shares[i], share))
+                return true;
+    }
+    return false;
+}
+
+static uint32_t within_a_day_ms(uint32_t ms)
+{
+    return (uint32_t)least(ms, LIMIT_TIME_MS);
+}
+
+/* Step 1. Returns false if the worker computes a share that is of no use. */
+static bool take_facts(struct core *core, struct worker *worker, const struct claim_offer *claim)
+{
+    struct training *training = worker->training;
+    struct worker_facts *facts = &worker->facts;
+    const uint64_t now_ms = core->now_ms;
+    const bool waits = claim->want != WANT_NOTHING;
+    if (training->saver == worker && (facts->step != claim->step || claim->sending_ms == 0))
+        training->saver = NULL;
+    snprintf(worker->name, sizeof worker->name, "%s", claim->name);
+    utf8_clean(worker->name);
+    worker->planned_steps = claim->planned_steps;
+    worker->computing = claim->computing;
+    worker->microbatch_max_ms = within_a_day_ms(claim->microbatch_max_ms);
+    worker->busy_ms = within_a_day_ms(claim->busy_ms);
+    worker->quiet_ms = within_a_day_ms(claim->quiet_ms);
+    worker->deadline_ms = now_ms + within_a_day_ms(claim->wait_ms);
+    *facts = (struct worker_facts){
+        .step = claim->step,
+        .is_waiting = true,
+        .is_leaving = claim->want == WANT_CHECKPOINT,
+        .microbatch_us = least(claim->microbatch_us, LIMIT_TIME_MS * 1000),
+        .push_ms = within_a_day_ms(claim->push_ms),
+        .heard_ms = now_ms,
+        .quiet_ms = waits ? (uint32_t)most(within_a_day_ms(claim->wait_ms), 1) : worker->quiet_ms,
+        .ready_ms = now_ms + (waits ? 0 : worker->busy_ms),
+        .is_sending = claim->sending_ms > 0,
+        .sending_since_ms = left_of(now_ms, claim->sending_ms),
+        .link_free_ms = now_ms + within_a_day_ms(claim->backlog_ms)};
+    const struct dealing dealing = dealing_of(core, training, facts);
+    bool is_of_use = true;
+    for (const struct share *s = claim->shares; s < claim->shares + claim->n_shares; s++) {
+        is_of_use = dealing_needs_share(&dealing, *s) && !is_dealt_otherwise(training, facts, *s);
+        if (is_of_use)
+            facts->shares[facts->n_shares++] = *s;
+    }
+    facts->is_computing = claim->is_computing && is_of_use;
+    return is_of_use || !claim->is_computing;
+}
+
+void claim_take(struct core *core, const struct event *event, struct update *update)
+{
+    const struct claim_offer *claim = event->claim;
+    struct worker *worker = &event->peer->worker;
+    struct reply *reply = reply_to(update, event);
+    struct training *training = training_need(core, claim->job, reply);
+    if (training == NULL || check_claim(training, claim, &reply->error) != CODE_OK ||
+        (worker->training != training && reserve_worker(training, &reply->error) != CODE_OK) ||
+        take_plan(core, training, event, &reply->error) != CODE_OK) {
+        error_prefix(&reply->error, "cannot claim work: ");
+        reply_send(core, update, &update->action, reply);
+        return;
+    }
+    job_use(core, event->peer, training->part->job);
+    if (worker->facts.is_waiting) /* the worker's own memory is needed for the new answer */
+        reply_send(core, update, &update->action, reply_to_claim(core, worker, &update->reply));
+    if (worker->training != training)
+        worker_join(core, update, training, event->peer);
+    worker->request_id = event->request_id;
+    const bool is_of_use = take_facts(core, worker, claim);
+    commit_if_due(core, training);
+    struct deal deal = {.order = is_of_use ? ORDER_CONTINUE : ORDER_DROP};
+    if (is_done(training, &worker->facts))
+        deal.order = ORDER_DONE;
+    if (deal.order != ORDER_CONTINUE || claim->want == WANT_NOTHING)
+        answer_claim(core, update, worker, deal, NULL);
+    else if (!deal_to(core, update, worker))
+        wake_by(core, training, worker->deadline_ms);
+    for (size_t i = 0; i < training->n_workers; i++)
+        if (training->workers[i]->is_waiting && training->workers[i] != &worker->facts)
+            wake_by(core, training, core->now_ms + REVIEW_MS);
+}
+
+void claim_load(struct core *core, const struct event *event, struct reply *reply)
+{
+    struct training *training = training_need(core, event->job, reply);
+    loan_end(core, &event->peer->loan);
+    reply->without_values = event->without_pieces;
+    if (training != NULL && !event->without_pieces &&
+        !loan_begin(&training->checkpoints, &event->peer->loan))
+        error_set(&reply->error, CODE_RESOURCE_EXHAUSTED, "cannot load: memory is exhausted");
+}
+
+void claim_save(struct core *core, const struct event *event, struct reply *reply)
+{
+    const struct save_offer *offer = event->save;
+    struct training *training = training_need(core, offer->job, reply);
+    const struct worker *worker = &event->peer->worker;
+    if (training != NULL && (training->saver != worker || worker->facts.step != offer->step ||
+                             has_checkpoint_from(training, offer->step)))
+        error_set(&reply->error, CODE_STALE_ROUND, "this worker was not told to save it");
+    else if (training != NULL &&
+             record_check_room(core, training->part, &reply->error) == CODE_OK &&
+             checkpoints_list(core, offer, reply) == CODE_OK)
+        training_wake(core, training);
+    if (reply->error.code != CODE_OK)
+        error_prefix(&reply->error, "cannot save the checkpoint of step %" PRIu64 ": ",
+                     offer->step);
+}
+
+const struct part *claim_room_needed(const struct core *core, const struct event *event,
+                                     uint64_t *bytes)
+{
+    const bool is_save = event->kind == EVENT_SAVE;
+    const struct job *job = core_find_job(core, is_save ? event->save->job : event->claim->job);
+    const struct training *training = job != NULL ? job->training : NULL;
+    if (training == NULL || (!is_save && !changes_finish(training, event->claim) &&
+                             !changes_plan(training, &event->peer->worker, event->claim)))
+        return NULL;
+    *bytes = RECORD_OWN_BYTES +
+             checkpoints_record_room(&training->checkpoints, is_save ? event->save->n_pieces : 0);
+    return training->part;
+}

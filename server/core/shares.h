@@ -1,0 +1,73 @@
+/* The shares that a round of an elastic job has pushes of.
+ *
+ * 1. The first accepted chunk of a share fixes its micro-batches for the round. Any push that
+ *    overlaps them, and is not of the same share, is refused. So each micro-batch counts once in
+ *    each chunk, whoever has dealt the work.
+ * 2. A chunk that has all micro-batches is complete. Its nodes are divided by the sum of the
+ *    weights, and can be pulled while other chunks still arrive.
+ * 3. The micro-batches of a share that has all chunks are final. So the round closes as any other. */
+#pragma once
+
+#include "base/error.h"
+#include "base/must.h"
+#include "core/dealing.h"
+
+struct part;
+struct push;
+struct round;
+
+/* What the accepted pushes of one chunk add up to. */
+struct chunk_total {
+    uint32_t microbatches;
+    uint32_t weight;
+    uint32_t loss_weight;
+};
+
+struct round_shares {
+    struct pushed_share *list; /* ascending */
+    size_t n;
+    size_t capacity;
+    struct chunk_total chunks[];
+};
+
+/* The size of the structure for a round of the part, without `list`. */
+uint64_t shares_bytes(const struct part *part);
+
+void shares_free(struct round_shares *shares); /* NULL is allowed */
+
+/* The `sequence` of a push, which makes its idempotency key that of its share and chunk. */
+static inline uint64_t share_sequence(uint32_t microbatches, uint32_t chunk)
+{
+    return (uint64_t)microbatches << 32 | chunk;
+}
+
+static inline uint32_t share_microbatches(uint64_t sequence)
+{
+    return (uint32_t)(sequence >> 32);
+}
+
+struct share share_of_push(const struct push *push);
+
+/* Checks the share, the chunk and the weights of a push. This needs no round. */
+MUST_USE enum code share_check(const struct push *push, struct error *error);
+
+/* Checks that a node with so many terms in a valid push is in its chunk, and has a weight. */
+MUST_USE enum code share_check_node(const struct push *push, uint64_t node, uint32_t n_terms,
+                                    struct error *error);
+
+/* May a term of the node have this dtype? */
+static inline bool share_takes_dtype(const struct node *node, int dtype)
+{
+    return dtype == (int)node->dtype || dtype == (int)fold_term_dtype(node->dtype);
+}
+
+/* Checks a valid push against the open round. CODE_ALREADY_EXISTS: see step 1. */
+MUST_USE enum code shares_admit(const struct round *round, const struct push *push,
+                                struct error *error);
+
+/* Lets the next shares_count() succeed. False: there is no memory. */
+MUST_USE bool shares_reserve(struct round_shares *shares);
+
+/* Steps 1 and 2, for an admitted push whose terms are eligible. Returns true if its share now has
+ * all chunks. */
+bool shares_count(struct round *round, const struct push *push);

@@ -1,0 +1,179 @@
+#include "core/training.h"
+
+#include <inttypes.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/utf8.h"
+#include "core/state.h"
+
+struct training *training_new(struct part *part, const struct training_spec *spec)
+{
+    const size_t settings_bytes = strlen(spec->settings) + 1;
+    struct training *training = calloc(1, sizeof *training + settings_bytes);
+    if (training == NULL)
+        return NULL;
+    training->part = part;
+    training->spec = *spec;
+    training->spec.settings = memcpy(training + 1, spec->settings, settings_bytes);
+    checkpoints_init(&training->checkpoints);
+    part->list_bytes += sizeof *training + settings_bytes;
+    return training;
+}
+
+/* Shows both texts from shortly before their first difference. */
+static enum code refuse_settings(const char *is, const char *asked, struct error *error)
+{
+    enum {
+        CONTEXT = 40
+    };
+    size_t equal = 0;
+    while (is[equal] == asked[equal])
+        equal++;
+    const size_t from = left_of(equal, CONTEXT);
+    const char *dots = from > 0 ? "..." : "";
+    error_set(error, CODE_ALREADY_EXISTS, "its settings are '%s%.100s', not '%s%.100s'", dots,
+              is + from, dots, asked + from);
+    utf8_clean(error->message);
+    return CODE_ALREADY_EXISTS;
+}
+
+enum code training_compare(const struct training_spec *is, const struct training_spec *asked,
+                           struct error *error)
+{
+    if (is->microbatches != asked->microbatches)
+        return error_set(error, CODE_ALREADY_EXISTS,
+                         "it has %" PRIu32 " micro-batches, not %" PRIu32, is->microbatches,
+                         asked->microbatches);
+    if (is->checkpoint_every != asked->checkpoint_every)
+        return error_set(error, CODE_ALREADY_EXISTS,
+                         "its checkpoint_every is %" PRIu32 ", not %" PRIu32, is->checkpoint_every,
+                         asked->checkpoint_every);
+    if (is->gradients_hash != asked->gradients_hash)
+        return error_set(error, CODE_ALREADY_EXISTS, "it has other gradients");
+    if (strcmp(is->settings, asked->settings) != 0)
+        return refuse_settings(is->settings, asked->settings, error);
+    return CODE_OK;
+}
+
+enum code training_admit_part(const struct job *job, const struct part *part, struct error *error)
+{
+    const struct training *training = job != NULL ? job->training : NULL;
+    if (part->elastic && part->training == NULL && part->n_chunks == 0)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "this server does not run the elastic loop of gradfold 0.12. Upgrade "
+                         "gradfold on the worker");
+    if (part->training != NULL && job != NULL && job_main_part(job)->elastic && training == NULL &&
+        job_main_part(job)->n_chunks == 0)
+        return error_set(error, CODE_CONFLICT,
+                         "it was made by gradfold 0.12, and cannot go on. `gradfoldctl export` "
+                         "saves its model, and `gradfoldctl delete` frees the name");
+    if (part->training != NULL && job != NULL && job_main_part(job)->n_chunks > 0)
+        return error_set(error, CODE_CONFLICT,
+                         "it has means, but no checkpoint. `gradfoldctl delete` frees the name");
+    if (part->training != NULL && job != NULL)
+        return error_set(error, CODE_CONFLICT, "it is no elastic job. Take another name");
+    if (part->n_chunks == 0)
+        return training == NULL || part->name[0] != '\0'
+                   ? CODE_OK
+                   : error_set(error, CODE_ALREADY_EXISTS, "an elastic job has this name");
+    if (training == NULL)
+        return error_set(error, CODE_NOT_FOUND, "the job has no part '" TRAINING_PART "'");
+    if (part->rules.world_size != training->spec.microbatches ||
+        part->rules.retain_rounds <= training->spec.checkpoint_every)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "the means need a worker for each micro-batch, and more retained rounds "
+                         "than checkpoint_every");
+    return CODE_OK;
+}
+
+void training_end(struct core *core, struct training *training)
+{
+    for (size_t i = 0; i < training->n_workers; i++)
+        list_entry(training->workers[i], struct worker, facts)->training = NULL;
+    training->n_workers = 0;
+    training->saver = NULL;
+    heap_remove(&core->training_wakes, &training->wake);
+    checkpoints_end(core, &training->checkpoints);
+}
+
+void training_free(struct training *training)
+{
+    if (training == NULL)
+        return;
+    free(training->workers);
+    free(training->scratch);
+    free(training);
+}
+
+void training_wake(struct core *core, struct training *training)
+{
+    if (training == NULL)
+        return;
+    heap_remove(&core->training_wakes, &training->wake);
+    heap_insert(&core->training_wakes, &training->wake, core->now_ms);
+}
+
+struct part *training_means_part(const struct training *training)
+{
+    struct part *part = job_find_part(training->part->job, "");
+    return part != NULL && part->n_chunks > 0 ? part : NULL;
+}
+
+uint64_t training_steps_done(const struct training *training)
+{
+    const struct part *means = training_means_part(training);
+    return means == NULL ? training->checkpoints.current.step
+                         : round_open(means)->number - means->n_closing;
+}
+
+bool training_has_waiting_claim(const struct training *training)
+{
+    for (size_t i = 0; training != NULL && i < training->n_workers; i++)
+        if (training->workers[i]->is_waiting)
+            return true;
+    return false;
+}
+
+bool training_is_finished(const struct training *training)
+{
+    const uint64_t done = training_steps_done(training);
+    const struct checkpoint *current = &training->checkpoints.current;
+    return current->pieces != NULL && current->step >= done &&
+           ((training->has_finish && training->finish_step >= done) ||
+            (training->planned_steps > 0 && done >= training->planned_steps));
+}
+
+const struct death *training_worst_death(const struct training *training)
+{
+    const struct death *worst = NULL;
+    for (const struct death *d = training->deaths; d < training->deaths + REMEMBERED_DEATHS; d++)
+        if (d->count > 0 && d->step >= training_steps_done(training) &&
+            (worst == NULL || d->count > worst->count))
+            worst = d;
+    return worst;
+}
+
+enum code training_admit_round(const struct job *job, uint64_t round, struct error *error)
+{
+    const struct training *training = job->training;
+    if (training == NULL || training->checkpoints.current.pieces == NULL)
+        return error_set(error, CODE_NOT_FOUND, "the elastic job has no checkpoint");
+    const uint64_t step = training->checkpoints.current.step;
+    if (round > step + training->spec.checkpoint_every)
+        return error_set(error, CODE_FUTURE_ROUND,
+                         "step %" PRIu64 " needs a newer checkpoint than that of step %" PRIu64,
+                         round, step);
+    return CODE_OK;
+}
+
+/* The other codes are normal when two workers do the same work. */
+void training_note_refusal(struct training *training, const struct reply *reply, uint64_t now_ms)
+{
+    const enum code code = reply->error.code;
+    if (code != CODE_UNAVAILABLE && code != CODE_RESOURCE_EXHAUSTED && code != CODE_NON_FINITE &&
+        code != CODE_CHECKSUM_MISMATCH)
+        return;
+    training->refusal = reply->error;
+    training->refusal_ms = now_ms;
+}

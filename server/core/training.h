@@ -1,0 +1,119 @@
+/* What the server knows of an elastic job: its plan, its workers and its checkpoints.
+ * docs/design/elastic.md tells one step as a sequence of messages.
+ *
+ * An elastic job has two parts. TRAINING_PART has this structure. The part without a name has the
+ * means: a round for each step, which core/shares.h fills. */
+#pragma once
+
+#include "core/checkpoint.h"
+#include "core/core.h"
+#include "core/dealing.h"
+
+#define TRAINING_PART "checkpoint"
+
+enum {
+    REMEMBERED_DEATHS = 4
+};
+
+/* A micro-batch in which connections of workers were lost. */
+struct death {
+    uint64_t step;
+    uint32_t microbatch;
+    uint32_t count; /* 0: the entry is not in use */
+};
+
+struct training {
+    struct part *part;
+    struct training_spec spec; /* owns `settings` */
+    uint64_t planned_steps;    /* 0: no worker has told them */
+    bool has_finish;           /* a program has ended the training before finish_step */
+    uint64_t finish_step;
+    struct checkpoints checkpoints;
+
+    struct worker_facts **workers; /* each is that of a struct worker, in the order of joining */
+    struct held_share *scratch;    /* for struct dealing */
+    size_t n_workers;
+    size_t capacity;
+    struct worker *saver;    /* the worker that was told to save a checkpoint; NULL: none */
+    unsigned save_takeovers; /* how often a saver was replaced since the last checkpoint */
+    struct heap_node wake;   /* core.training_wakes: when claims that wait are looked at again */
+
+    /* For people. */
+    struct death deaths[REMEMBERED_DEATHS];
+    struct error refusal; /* the last refusal that keeps the training from going on; else CODE_OK */
+    uint64_t refusal_ms;
+    uint64_t left_ms; /* when the last worker left, or the part was created or restored */
+
+    struct record record; /* RECORD_TRAINING */
+    uint64_t record_step; /* core.steps when `record` was last listed */
+};
+
+/* -- For all folders: see core/watch.h -- */
+
+static inline const struct worker *training_worker(const struct training *training, size_t i)
+{
+    return list_entry(training->workers[i], struct worker, facts);
+}
+
+/* The part with the means. NULL: it is not created yet, or was deleted. */
+struct part *training_means_part(const struct training *training);
+
+/* The number of steps that have their mean. */
+uint64_t training_steps_done(const struct training *training);
+
+/* Are the planned steps done, or has a program ended the training? And is the result saved? */
+bool training_is_finished(const struct training *training);
+
+/* The micro-batch of an unfinished step in which most workers were lost. NULL: there is none. */
+const struct death *training_worst_death(const struct training *training);
+
+/* -- For the core's own files -- */
+
+/* Makes the training of a new part. NULL: there is no memory. */
+struct training *training_new(struct part *part, const struct training_spec *spec);
+
+/* Returns CODE_ALREADY_EXISTS and the first difference, in the words of the elastic loop. */
+MUST_USE enum code training_compare(const struct training_spec *is,
+                                    const struct training_spec *asked, struct error *error);
+
+/* May the job get this new part, as far as elastic jobs are concerned? job NULL: it is new, too. */
+MUST_USE enum code training_admit_part(const struct job *job, const struct part *part,
+                                       struct error *error);
+
+/* The part is deleted: its workers leave it, and its checkpoints are dropped. */
+void training_end(struct core *core, struct training *training);
+
+void training_free(struct training *training); /* NULL is allowed */
+
+/* Something has happened that may end a step or a checkpoint. NULL is allowed. */
+void training_wake(struct core *core, struct training *training);
+
+bool training_has_waiting_claim(const struct training *training); /* NULL is allowed */
+
+/* Refuses a push to a round that would retire a mean which the checkpoint still needs. */
+MUST_USE enum code training_admit_round(const struct job *job, uint64_t round, struct error *error);
+
+/* Notes a refusal of a request about the job, if it concerns people. */
+void training_note_refusal(struct training *training, const struct reply *reply, uint64_t now_ms);
+
+/* -- claims.c -- */
+
+void claim_take(struct core *core, const struct event *event, struct update *update);
+void claim_load(struct core *core, const struct event *event, struct reply *reply);
+void claim_save(struct core *core, const struct event *event, struct reply *reply);
+
+/* Sets reply->part to the part with the training. NULL: see reply->error. */
+struct training *training_need(const struct core *core, const char *job, struct reply *reply);
+
+/* Commits the checkpoints that are due, and answers the claims that wait. */
+void claims_serve(struct core *core, struct update *update);
+
+void claims_refuse(struct core *core, struct update *update, struct training *training,
+                   enum code code, const char *why);
+
+/* The worker's connection is closed. */
+void claims_forget_worker(struct core *core, struct worker *worker);
+
+/* The part whose training the event may change, and the room for its record. NULL: there is none. */
+const struct part *claim_room_needed(const struct core *core, const struct event *event,
+                                     uint64_t *bytes);

@@ -1,0 +1,162 @@
+# Tests elastic_status.c, elastic_json.c, activity.c.
+"""What gradfoldctl, the JSON and the metrics say about an elastic job."""
+
+import json
+import math
+import re
+
+import pytest
+import wire
+from raw_training import RawTraining, succeed
+from server import Server, wait_until
+from small_disk import SmallDisk
+from tool import Case, node, numbers
+
+
+class ElasticStatus(Case):
+    def start(self, **fields):
+        self.job = f"elastic-{next(numbers)}"
+        training = RawTraining(self.server, self.job, **fields)
+        self.addCleanup(training.close)
+        return training
+
+    def use_server(self, server):
+        self.server = server.start()
+        self.addCleanup(server.stop)
+
+    def until_status(self, pattern):
+        """Returns the status of the job as soon as the status matches."""
+        wait_until(lambda: re.search(pattern, self.output("status", self.job)), pattern)
+        return self.output("status", self.job)
+
+    def metrics(self):
+        pattern = rf'(?m)^gradfoldd_job_(\w+){{job="{self.job}"}} (\S+)$'
+        samples = re.findall(pattern, self.server.http("/metrics"))
+        return {name: float(value) for name, value in samples}
+
+    def expect_metrics(self, **expected):
+        metrics = self.metrics()
+        self.assertEqual({name: metrics.get(name) for name in expected}, expected)
+
+    def test_progress_and_live_workers(self):
+        training = self.start()
+        training.train(8, loss=3.5)
+        training.compute(2, name="alpha:1", microbatch_us=250_000)
+        sender = training.connect()
+        succeed(training.push(sender, 0, 2))
+        training.claim(sender, name="beta:2", sending_ms=5, microbatch_us=40)
+
+        text = self.until_status(r"step 8 of 1,000 +3\.5 +0 +2 .* running\n")
+        self.assertIn("step 8 lacks 2 of 4 micro-batches: 2-3\n", text)
+        self.assertRegex(text, r" 250 ms  computing micro-batch 2 +alpha:1\n")
+        self.assertRegex(text, r" 40 us  sending +beta:2\n")
+        self.assertNotIn("MISSING WORKERS", text)
+        self.expect_metrics(
+            step=8, planned_steps=1000, checkpoint_step=0, loss=3.5, live_workers=2, finished=0
+        )
+        self.expect_metrics(workers=None, final_workers=0)
+
+    def test_a_worker_is_shown_with_the_micro_batches_that_it_was_dealt(self):
+        training = self.start(microbatches=1)
+        training.claim(training.connect(), wire.WANT_WORK, name="alpha:1", wait_ms=10_000)
+        self.until_status(r"\n +1 +0 +- +computing micro-batch 0 +alpha:1\n")
+
+    def test_plain_and_elastic_jobs_have_a_table_each(self):
+        plain = self.create([node("a", "f32", [1])])
+        self.start().train(2)
+        for command, rate in (["status"], ""), (["top", "--interval=50ms"], "STEPS/S +"):
+            tables = rf"(?s)MISSING WORKERS\n.*{plain} .*MEMORY +{rate}STATE\n.*{self.job} +step 2 "
+            self.assertRegex(self.output(*command), tables)
+
+    def test_the_micro_batch_in_which_workers_die_is_named_until_its_step_is_done(self):
+        training = self.start(microbatches=32)
+        training.train(2)
+        for microbatch in (29, 3, 29, 29):
+            training.compute(microbatch).close()
+        self.until_status("3 workers were lost in micro-batch 29 of step 2\n")
+        self.until_status("no workers for ")
+        self.expect_metrics(microbatch_deaths=3, live_workers=0, finished=0)
+        training.train(1)
+        self.assertNotIn("lost", self.output("status", self.job))
+        self.expect_metrics(microbatch_deaths=0)
+
+    def test_skipped_micro_batches_are_counted(self):
+        self.start().train(2, skipped=3, loss=1.5)
+        self.until_status("6 micro-batches were skipped")
+        self.expect_metrics(skipped_microbatches_total=6)
+        steps = json.loads(self.server.http(f"/v1/jobs/{self.job}/rounds"))["rounds"]
+        self.assertEqual([(s["loss"], s["skipped_microbatches"]) for s in steps], [(1.5, 3)] * 2)
+
+    def test_the_last_refusal_is_shown_with_its_age(self):
+        training = self.start()
+        training.push(training.connect(), 1, 1, gradient=math.nan)
+        self.until_status(r"last refusal, \d.* ago: cannot accept the share from micro-batch 1")
+        self.assertIn("refusal_age_seconds", self.metrics())
+
+    def test_a_full_disk_is_named(self):
+        disk = SmallDisk("tmpfs", "24M")
+        self.addCleanup(disk.close)
+        self.use_server(disk.enter(Server("--state-dir", disk.state_dir)))
+        training = self.start(microbatches=60_000)
+        worker = training.compute(59_999)
+        disk.fill()
+        self.addCleanup(disk.free)
+        refusals = (training.push(worker, first, 1).code != wire.OK for first in range(59_999))
+        self.assertTrue(any(refusals))
+        self.until_status(r"no progress for .*\n.*: the state directory of the server is full")
+        self.assertIn("\ngradfoldd_state_full 1\n", self.server.http("/metrics"))
+
+    def test_finished_means_planned_steps_or_finish_also_after_a_restart(self):
+        options = ("--state-dir", self.path("state"))
+        states = {}
+        with Server(*options) as self.server:
+            for planned_steps, finish, is_saved, state in (
+                (3, False, True, "finished"),
+                (3, False, False, "no workers"),
+                (1000, True, True, "finished"),
+                (1000, False, True, "no workers"),
+            ):
+                training = self.start(planned_steps=planned_steps)
+                training.train(3)
+                training.claim(training.connect(), finish=finish)
+                if is_saved:
+                    training.save(training.connect())
+                training.close()
+                states[self.job] = state
+                self.until_status(rf"step 3 of .*  {state}")
+        self.use_server(Server(*options))
+        for self.job, state in states.items():
+            self.assertRegex(self.output("status", self.job), rf"step 3 of .*  {state}")
+            self.expect_metrics(finished=state == "finished")
+
+    @pytest.mark.exhaustive
+    def test_only_unfinished_jobs_become_silent(self):
+        training = self.start(planned_steps=1)
+        training.train(1)
+        training.save(training.connect())
+        finished = self.job
+        self.start().train(1)
+        abandoned = self.job
+        training = self.start()
+        training.train(1)
+        training.compute(0, name="frozen:1")
+        self.until_status(r"(?s)no progress for .*frozen:1, silent for ")
+        self.assertGreater(self.metrics()["silent_seconds"], 0)
+        self.job = abandoned
+        self.assertGreater(self.metrics()["silent_seconds"], 0)
+        self.job = finished
+        self.expect_metrics(silent_seconds=0, open_round_age_seconds=0)
+
+    def test_a_job_without_its_checkpoint_cannot_resume(self):
+        training = self.start()
+        training.train(1)
+        succeed(training.connect().call("delete_job", job=self.job, part="checkpoint"))
+        self.until_status("cannot resume\n.*: the checkpoint was deleted")
+
+    def test_describe_and_close_do_not_call_micro_batches_workers(self):
+        training = self.start()
+        succeed(training.push(training.connect(), 0, 3))
+        text = self.output("describe", self.job)
+        self.assertIn("elastic, 4 micro-batches in a step", text)
+        self.assertRegex(text, r"STEP +STATE +MICRO-BATCHES .*\n +0 +open +3/4 ")
+        self.assertIn("`gradfoldctl status` shows", self.error("close", self.job))

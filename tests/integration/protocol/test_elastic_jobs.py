@@ -1,0 +1,307 @@
+# Tests claims.c, shares.c, checkpoint.c, piece_pushes.c, training.c.
+"""The requests of elastic jobs. tests/unit/core/test_elastic.c tests the dealing and the faults."""
+
+import math
+import os
+import random
+
+import test_disk
+import test_tokens
+import wire
+from case import ServerCase, push_message, tensor
+from server import wait_until
+from shared import SharedCase, lying
+from wire import F32, F64, I32, OK, new
+from xxh3 import xxh3_64
+
+LONG_MS = int(wire.DEADLINE * 1000)
+PIECE_BYTES = 16 * 1024  # the hash of a body up to this size is its XXH3-64
+
+
+def training_spec(job, microbatches=4, every=2, settings="lr=1"):
+    training = new("Training", microbatches=microbatches, checkpoint_every=every, settings=settings)
+    return new(
+        "JobSpec",
+        name=job,
+        part="checkpoint",
+        world_size=1,
+        elastic=True,
+        internal=True,
+        training=training,
+    )
+
+
+def means_spec(job, **changes):
+    """Chunk 0 has a gradient of bf16. Chunk 1 has one of f32, and the loss."""
+    nodes = [wire.node(wire.BF16, [1]), wire.node(F32, [1]), wire.node(F64, [], loss=True)]
+    fields = {"world_size": 4, "reduction": wire.MEAN, "retain_rounds": 3, "chunks": [1, 2]}
+    return new("JobSpec", name=job, nodes=nodes, elastic=True, **{**fields, **changes})
+
+
+def piece_of(data):
+    return new("Piece", hash=xxh3_64(data), check=1, bytes=len(data))
+
+
+def share(first, microbatches):
+    return new("Share", first=first, microbatches=microbatches)
+
+
+class ElasticCase(ServerCase):
+    def setUp(self):
+        super().setUp()
+        self.job = self.name()
+        for spec in (training_spec(self.job), means_spec(self.job)):
+            self.expect(self.conn.call("create_job", spec=spec), OK)
+
+    def claim(self, step, want=wire.WANT_WORK, conn=None, **fields):
+        fields.setdefault("wait_ms", LONG_MS)
+        reply = (conn or self.conn).call("claim", job=self.job, step=step, want=want, **fields)
+        return self.expect(reply, OK).result
+
+    def list_pieces(self, step, state):
+        """Returns the indices of the pieces that the server lacks."""
+        self.assertEqual(self.claim(step, wire.WANT_CHECKPOINT).order, wire.SAVE)
+        pieces = [piece_of(data) for data in state]
+        reply = self.conn.call("save", job=self.job, step=step, hash=step + 1, pieces=pieces)
+        return list(self.expect(reply, OK).result.missing)
+
+    def push_piece(self, data, code=OK, piece=None):
+        tensors = [tensor(0, dtype=I32, data=data)]
+        return self.push(self.job, tensors, code, part="checkpoint", piece=piece or piece_of(data))
+
+    def save(self, step, state=(b"1234",), **fields):
+        missing = self.list_pieces(step, state)
+        for index in missing:
+            self.push_piece(state[index])
+        self.assertEqual(self.claim(step, wire.WANT_CHECKPOINT, **fields).order, wire.DONE)
+        return missing
+
+    def load(self):
+        """Returns the result of Load, and the bytes of each piece."""
+        result = self.expect(self.conn.call("load", job=self.job), OK).result
+        return result, [bytes(self.pull(self.job, piece=piece).body) for piece in result.pieces]
+
+    def push_chunk(self, step, first, microbatches, chunk, terms=(1,), code=OK, **sums):
+        """Each term is one f32 for the gradient of the chunk."""
+        sums.setdefault("weight", microbatches)
+        partial = new("PartialSum", microbatches=microbatches, chunk=chunk, **sums)
+        tensors = [tensor(chunk, [term]) for term in terms]
+        if sums.get("loss_weight"):
+            tensors.append(tensor(2, [6], F64, shape=[]))
+        return self.push(self.job, tensors, code, round=step, worker=first, partial_sum=partial)
+
+    def run_step(self, step):
+        for chunk in (0, 1):
+            self.push_chunk(step, 0, 4, chunk)
+        self.pull_closed(self.job, step)
+
+
+class Steps(ElasticCase):
+    def test_a_step_is_dealt_pushed_and_done(self):
+        self.save(0)
+        other = self.connect()
+        first, second = self.claim(0), self.claim(0, conn=other)
+        self.assertEqual((first.order, first.share.first), (wire.COMPUTE, 0))
+        self.assertEqual((second.share.first, second.share.microbatches), (1, 1))
+        other.close()
+        self.until_metric("connections", 1)
+        self.assertEqual(self.claim(0, shares=[share(0, 1)]).share.first, 1)
+
+        held = [share(0, 1), share(1, 3)]
+        waiting = self.conn.send(
+            "claim", job=self.job, want=wire.WANT_WORK, wait_ms=LONG_MS, shares=held
+        )
+        self.push_chunk(0, 0, 1, 0, [2**-20, 1], weight=5)
+        self.push_chunk(0, 1, 3, 0, [1, -(2**32), 3], high_terms=1)
+        early = self.pull(self.job, [0], wait_ms=LONG_MS)
+        self.assertEqual((early.result.state, self.values(early)), (wire.OPEN, [[0.5]]))
+        self.push_chunk(0, 0, 1, 1, [2**100, 1], weight=5)
+        self.push_chunk(0, 1, 3, 1, [-(2**100)], loss_weight=2)
+        done = self.expect(self.conn.wait(waiting), OK).result
+        self.assertEqual((done.order, done.means), (wire.DONE, 1))
+        self.assertEqual(self.pull_closed(self.job)[1], [[0.5], [0.125], [3]])
+
+    def test_each_microbatch_counts_once(self):
+        self.save(0)
+        self.push_chunk(0, 1, 2, 0)
+        self.assertEqual(self.push_chunk(0, 1, 2, 0).result.verdict, wire.DUPLICATE)
+        self.push_chunk(0, 1, 2, 0, [2], wire.CONFLICT)
+        for first, microbatches in ((0, 2), (1, 1), (2, 2), (0, 4)):
+            reply = self.push_chunk(0, first, microbatches, 1, code=wire.ALREADY_EXISTS)
+            self.assertIn("overlap the share 1 to 2", reply.message)
+        dropped = self.claim(0, wire.WANT_NOTHING, shares=[share(2, 2)], computing=3)
+        self.assertEqual(dropped.order, wire.DROP)
+        again = self.claim(0).share
+        self.assertEqual((again.first, again.microbatches), (1, 2))
+
+    def test_no_step_retires_a_mean_that_the_checkpoint_needs(self):
+        self.push_chunk(0, 0, 4, 0, code=wire.NOT_FOUND)
+        self.save(0)
+        for step in range(3):
+            self.run_step(step)
+        self.push_chunk(3, 0, 4, 0, code=wire.FUTURE_ROUND)
+        self.save(2)
+        self.run_step(3)
+
+    def test_a_waiting_claim_ends_with_its_job(self):
+        self.save(0)
+        waiting = self.conn.send(
+            "claim", job=self.job, want=wire.WANT_WORK, wait_ms=LONG_MS, shares=[share(0, 4)]
+        )
+        self.expect(self.conn.call("delete_job", job=self.job), OK)
+        self.expect(self.conn.wait(waiting), wire.NOT_FOUND, "cannot claim work")
+
+
+class Pieces(ElasticCase):
+    def test_only_new_pieces_travel(self):
+        self.assertFalse(self.load()[0].has("checkpoint"))
+        self.assertEqual(self.save(0, [b"base", b"old.", b"base"]), [0, 1])
+        self.run_step(0)
+        self.assertEqual(self.save(1, [b"base", b"base", b"new state..."]), [2])
+        result, state = self.load()
+        self.assertEqual((result.checkpoint.step, result.checkpoint.hash, result.means), (1, 2, 1))
+        self.assertEqual(state, [b"base", b"base", b"new state..."])
+        self.pull(self.job, code=wire.STALE_ROUND, piece=piece_of(b"old."))
+
+    def test_a_piece_must_be_listed_and_have_its_hash(self):
+        self.list_pieces(0, [b"good", b"late"])
+        self.push_piece(b"evil", wire.STALE_ROUND)
+        self.push_piece(b"evil", wire.CHECKSUM_MISMATCH, piece_of(b"good"))
+        self.push_piece(b"too long", wire.INVALID_ARGUMENT, piece_of(b"good"))
+        self.assertEqual(self.push_piece(b"good").result.verdict, wire.ACCEPTED)
+        self.assertEqual(self.push_piece(b"good").result.verdict, wire.DUPLICATE)
+        self.assertFalse(self.load()[0].has("checkpoint"))
+
+
+class SharedMemory(ElasticCase, SharedCase):
+    def test_pieces_and_terms_can_lie_in_a_buffer(self):
+        data = random.Random(0).randbytes(PIECE_BYTES)
+        memory = self.buffer(PIECE_BYTES)
+        memory.map[:] = data
+        self.list_pieces(0, [data])
+        words = lying(0, 1, 0, [PIECE_BYTES // 4], I32)
+        self.push_shared(self.job, [words], part="checkpoint", piece=piece_of(data))
+        memory.write(0, [3, 1])
+        self.assertEqual(self.load()[1], [data])
+        self.pull(self.job, conn=self.local, piece=piece_of(data), view=True, as_list=True)
+        for chunk in (0, 1):
+            terms = [lying(chunk, 1, 0, [1]), lying(chunk, 1, 4, [1])]
+            partial = new("PartialSum", microbatches=4, chunk=chunk, weight=8)
+            self.push_shared(self.job, terms, partial_sum=partial)
+        self.assertEqual(self.pull_closed(self.job)[1], [[0.5], [0.5], [0]])
+
+
+class BadInput(ElasticCase):
+    def test_specs(self):
+        new_job = self.name()
+        for spec, code, words in (
+            (means_spec(new_job, chunks=[]), wire.INVALID_ARGUMENT, "0.12. Upgrade"),
+            (means_spec(new_job), wire.NOT_FOUND, "no part 'checkpoint'"),
+            (means_spec(new_job, chunks=[1, 1]), wire.INVALID_ARGUMENT, "chunks have 2 nodes"),
+            (training_spec(new_job, every=0), wire.INVALID_ARGUMENT, "checkpoint_every"),
+            (training_spec(self.job, microbatches=5), wire.ALREADY_EXISTS, "4 micro-batches"),
+            (training_spec(self.job, settings="lr=2"), wire.ALREADY_EXISTS, "'lr=1',not 'lr=2'"),
+        ):
+            self.expect(self.conn.call("create_job", spec=spec), code, words)
+
+    def test_a_worker_of_the_old_loop_is_told_to_upgrade_also_if_the_job_exists(self):
+        reply = self.conn.call("create_job", spec=means_spec(self.job, chunks=[]))
+        self.expect(reply, wire.INVALID_ARGUMENT, "0.12. Upgrade")
+
+    def test_claims_and_lists(self):
+        for fields, code, words in (
+            ({"want": None}, wire.INVALID_ARGUMENT, "`want`"),
+            ({"step": 1}, wire.FUTURE_ROUND, "step 1 has not begun"),
+            ({"shares": [share(3, 2**32 - 1)]}, wire.INVALID_ARGUMENT, "ends behind"),
+            ({"shares": [share(0, 1)] * 3}, wire.INVALID_ARGUMENT, "at most 2 shares"),
+            ({"shares": [share(0, 1)], "computing": 1}, wire.INVALID_ARGUMENT, "`computing`"),
+            ({"job": self.vector_job()}, wire.NOT_FOUND, "no checkpoint of an elastic loop"),
+        ):
+            fields = {"job": self.job, "want": wire.WANT_NOTHING, **fields}
+            self.expect(self.conn.call("claim", **fields), code, words)
+        self.expect(self.conn.call("save", job=self.job), wire.STALE_ROUND, "not told to save")
+        self.claim(0, wire.WANT_CHECKPOINT)
+        for pieces, code in (
+            ([], wire.INVALID_ARGUMENT),
+            ([piece_of(b"odd")], wire.INVALID_ARGUMENT),
+            ([new("Piece", hash=i, bytes=2**31) for i in range(9999)], wire.RESOURCE_EXHAUSTED),
+        ):
+            self.expect(self.conn.call("save", job=self.job, pieces=pieces), code, "cannot save")
+
+    def test_pushes(self):
+        self.save(0)
+        self.push(self.job, [tensor(1, [1])], wire.INVALID_ARGUMENT)
+        self.push_chunk(0, 3, 2, 0, code=wire.INVALID_ARGUMENT)
+        self.push_chunk(0, 0, 0, 0, code=wire.INVALID_ARGUMENT)
+        self.push_chunk(0, 0, 1, 2, code=wire.INVALID_ARGUMENT)
+        self.push_chunk(0, 0, 1, 0, code=wire.INVALID_ARGUMENT, weight=0)
+        self.push_chunk(0, 0, 1, 0, code=wire.UNKNOWN_NODE, loss_weight=1)
+        self.push_chunk(0, 0, 1, 0, [1] * 49, wire.INVALID_ARGUMENT)
+        self.push_chunk(0, 0, 1, 0, [math.nan], wire.NON_FINITE)
+        self.push_chunk(0, 0, 1, 0, weight=2**32 - 1)
+        self.push_chunk(0, 1, 1, 0, code=wire.RESOURCE_EXHAUSTED)
+
+
+class Restarts(test_disk.Disk, ElasticCase):
+    def test_the_checkpoint_the_finish_and_open_shares_survive(self):
+        large = random.Random(0).randbytes(PIECE_BYTES)
+        self.save(0, [large, b"old."], planned_steps=9)
+        self.run_step(0)
+        self.save(1, [large, b"new."], finish=True)
+        self.push_chunk(1, 1, 3, 0, [1, -(2**32), 4], high_terms=1, weight=7)
+        self.run_restarts()
+        result, state = self.load()
+        self.assertEqual((result.checkpoint.step, result.checkpoint.finish), (1, True))
+        self.assertEqual(state, [large, b"new."])
+        self.push_chunk(1, 0, 2, 1, code=wire.ALREADY_EXISTS)
+        again = self.claim(1).share
+        self.assertEqual((again.first, again.microbatches), (1, 3))
+        self.push_chunk(1, 1, 3, 1, weight=7)
+        for chunk in (0, 1):
+            self.push_chunk(1, 0, 1, chunk, [4])
+        self.assertEqual(self.pull_closed(self.job, 1)[1], [[1], [0.625], [0]])
+        self.assertEqual(self.pull_closed(self.job, 0)[1], [[0.25], [0.25], [0]])
+
+    def test_pieces_of_an_unfinished_checkpoint_are_not_sent_again(self):
+        self.list_pieces(0, [b"here", b"lost"])
+        self.push_piece(b"here")
+        self.run_restarts()
+        self.assertEqual(self.save(0, [b"here", b"lost"]), [1])
+
+    def test_the_space_of_old_pieces_is_used_again(self):
+        generator, steps, pieces = random.Random(0), 16, 8
+        for step in range(steps):
+            state = [generator.randbytes(PIECE_BYTES) for _ in range(pieces)]
+            self.save(step, state)
+            self.run_step(step)
+        path = os.path.join(self.folder.name, "state", "tensors")
+        wait_until(lambda: os.path.getsize(path) < 6 * pieces * PIECE_BYTES, "a small file")
+        self.run_restarts()
+        self.assertEqual(self.load()[1], state)
+
+    def run_restarts(self):
+        """The second server reads the log that the first one has renewed."""
+        self.restart()
+        self.restart()
+
+
+class Rights(test_tokens.TokenCase):
+    def is_allowed(self, rules, op, message=None, body=b"", **fields):
+        conn, _ = self.greet(test_tokens.narrow(self.root, *rules))
+        return conn.call(op, message, body, **fields).code != wire.PERMISSION_DENIED
+
+    def test_readers_load_and_workers_also_claim_and_save(self):
+        for rules, allowed in (
+            (["role=metrics"], []),
+            (["role=reader"], ["load"]),
+            (["role=worker", "job=a"], ["claim", "save", "load"]),
+            (["role=worker", "job=b"], []),
+        ):
+            ops = [op for op in ("claim", "save", "load") if self.is_allowed(rules, op, job="a")]
+            self.assertEqual(ops, allowed, rules)
+
+    def test_a_token_for_some_workers_must_cover_the_whole_share(self):
+        for first, microbatches, allowed in ((2, 2, True), (1, 2, False), (3, 2, False)):
+            partial = new("PartialSum", microbatches=microbatches)
+            message, body = push_message("a", worker=first, partial_sum=partial)
+            self.assertEqual(self.is_allowed(["worker=2-3"], "push", message, body), allowed)

@@ -1,0 +1,91 @@
+/* An elastic job on the real core, with simulated workers. Time passes in milliseconds.
+ *
+ * Whatever happens, the simulation checks that each mean has the bits that an oracle computes, and
+ * that a new worker could begin: the checkpoint is whole, and all later means are retained. */
+#pragma once
+
+#include "core_rig.h"
+#include "random.h"
+
+enum {
+    SIM_WORKERS = RIG_PEERS / 2, /* a worker claims on one connection, and pushes on a second */
+    SIM_STEPS = 10,
+    SIM_CHUNKS = 3,
+    SIM_SENDS_MAX = 32
+};
+
+/* One push: a chunk of a share, or else a piece of a checkpoint. */
+struct sim_send {
+    uint64_t step;
+    struct share share; /* empty for a piece */
+    uint32_t index;     /* of the chunk or the piece */
+};
+
+/* A reply that a worker has not read yet. */
+struct sim_mail {
+    bool has_come;
+    struct error error;
+    struct claim_answer claim;
+};
+
+struct elastic_worker {
+    /* Set by the test. */
+    uint32_t microbatch_ms;
+    uint32_t chunk_ms; /* time for one push, if no other worker uses the link */
+    uint64_t frozen_until_ms;
+
+    bool is_alive;
+    bool is_beginning; /* the worker waits for the first checkpoint */
+    uint64_t step;
+    uint64_t claim_id; /* the claim that has no answer; 0: none */
+    struct sim_mail order, verdict;
+    struct share share; /* that the worker computes; empty: none */
+    uint32_t computing;
+    uint64_t busy_until_ms;
+    struct sim_send sends[SIM_SENDS_MAX];
+    unsigned n_sends;
+    bool has_offered; /* the server has the header of sends[0] */
+    double sent_ms;   /* the part of chunk_ms that sends[0] has had */
+    uint64_t sending_since_ms, share_since_ms;
+    uint32_t known_microbatch_ms, known_push_ms; /* measured; 0: not yet */
+    unsigned computed;                           /* micro-batches in all steps */
+};
+
+struct elastic_sim {
+    struct rig rig; /* first: the rig's callback converts the pointer */
+    struct core_config config;
+    uint64_t seed;
+    struct random random;
+
+    /* Set by the test. */
+    uint32_t microbatches;
+    uint32_t checkpoint_every;
+    bool shares_link;           /* all workers send over one link */
+    unsigned wrong_plan_one_in; /* how rarely a worker computes a different share; 0: never */
+    struct elastic_worker workers[SIM_WORKERS];
+
+    uint64_t steps_done;
+    uint64_t done_ms[SIM_STEPS]; /* when each step got its mean */
+    unsigned shares_dealt;
+    uint32_t missing[SIM_SENDS_MAX]; /* the answer to the last Save */
+    size_t n_missing;
+    struct piece_name pulled; /* what the last pull of a piece has got */
+};
+
+/* Creates the job, without workers. */
+void sim_begin(struct elastic_sim *sim, uint64_t seed, uint32_t microbatches,
+               uint32_t checkpoint_every);
+
+/* Deletes the job, and checks that all its memory is free. */
+void sim_end(struct elastic_sim *sim);
+
+/* One millisecond passes. Fails if the job takes too long. */
+void sim_tick(struct elastic_sim *sim);
+
+/* Does the server have the checkpoint of the last step? */
+bool sim_is_finished(const struct elastic_sim *sim);
+
+void sim_join(struct elastic_sim *sim, int worker, uint32_t microbatch_ms, uint32_t chunk_ms);
+void sim_kill(struct elastic_sim *sim, int worker);
+void sim_reconnect(struct elastic_sim *sim, int worker);
+void sim_restart_server(struct elastic_sim *sim);

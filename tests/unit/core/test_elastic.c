@@ -1,0 +1,189 @@
+/* Tests claims.c, dealing.c, shares.c, checkpoint.c, piece_pushes.c, training.c. */
+/* Simulated elastic jobs: faults never change a mean, and the dealing wastes little time. */
+#include "elastic_simulation.h"
+#include "fixture.h"
+
+enum {
+    SEEDS = 300,
+    FAULTS_MAX = 60,
+    WARM_STEPS = 3, /* after so many steps, all workers have measured their times */
+    NO_CHECKPOINT = 100
+};
+
+static struct elastic_sim simulation;
+
+static uint32_t choose(struct elastic_sim *sim, int low, int high)
+{
+    return (uint32_t)random_from(&sim->random, low, high);
+}
+
+static void join_any_worker(struct elastic_sim *sim, int worker)
+{
+    const uint32_t microbatch_ms = choose(sim, 1, 30);
+    sim_join(sim, worker, microbatch_ms, choose(sim, 1, 20));
+}
+
+static void cause_fault(struct elastic_sim *sim)
+{
+    const int worker = (int)choose(sim, 0, SIM_WORKERS - 1);
+    const uint32_t kind = choose(sim, 0, 9);
+    if (kind == 0)
+        sim_restart_server(sim);
+    else if (!sim->workers[worker].is_alive)
+        join_any_worker(sim, worker);
+    else if (kind < 5)
+        sim_kill(sim, worker);
+    else if (kind < 7)
+        sim_reconnect(sim, worker);
+    else if (kind < 9)
+        sim->workers[worker].frozen_until_ms = sim->rig.now_ms + choose(sim, 1, 500);
+    else
+        sim->workers[worker].frozen_until_ms = UINT64_MAX;
+}
+
+/* One healthy worker is enough, whatever the frozen ones hold. */
+static void faults_never_change_a_mean(void **state)
+{
+    struct elastic_sim *sim = &simulation;
+    (void)state;
+    for (uint64_t seed = 0; seed < SEEDS; seed++) {
+        sim_begin(sim, seed, 1 + (uint32_t)(seed % 23), 1 + (uint32_t)(seed % 5));
+        sim->shares_link = random_one_in(&sim->random, 2);
+        sim->rig.hold_folds = random_one_in(&sim->random, 2);
+        sim->wrong_plan_one_in = random_one_in(&sim->random, 3) ? 5 : 0;
+        for (int i = (int)choose(sim, 0, SIM_WORKERS - 1); i >= 0; i--)
+            join_any_worker(sim, i);
+        const uint32_t pause_ms = choose(sim, 5, 100);
+        for (int faults = 0; faults < FAULTS_MAX && !sim_is_finished(sim); sim_tick(sim)) {
+            if (random_one_in(&sim->random, pause_ms)) {
+                cause_fault(sim);
+                faults++;
+            }
+        }
+        sim_kill(sim, 0);
+        join_any_worker(sim, 0);
+        while (!sim_is_finished(sim))
+            sim_tick(sim);
+        sim_restart_server(sim);
+        assert_true(sim_is_finished(sim));
+        sim_end(sim);
+    }
+}
+
+/* -- The quality of the dealing -- */
+
+static struct elastic_sim *begin_four_workers(uint32_t microbatches, uint32_t microbatch_ms,
+                                              uint32_t chunk_ms)
+{
+    sim_begin(&simulation, 0, microbatches, NO_CHECKPOINT);
+    for (int i = 0; i < 4; i++)
+        sim_join(&simulation, i, microbatch_ms, chunk_ms);
+    return &simulation;
+}
+
+static void run_steps(struct elastic_sim *sim, uint64_t steps)
+{
+    while (sim->steps_done < steps)
+        sim_tick(sim);
+}
+
+static void finish(struct elastic_sim *sim)
+{
+    while (!sim_is_finished(sim))
+        sim_tick(sim);
+    sim_end(sim);
+}
+
+static uint64_t step_ms(const struct elastic_sim *sim, uint64_t step)
+{
+    return sim->done_ms[step] - sim->done_ms[step - 1];
+}
+
+static unsigned all_computed(const struct elastic_sim *sim)
+{
+    unsigned n = 0;
+    for (int i = 0; i < SIM_WORKERS; i++)
+        n += sim->workers[i].computed;
+    return n;
+}
+
+static void healthy_workers_compute_nothing_twice(void **state)
+{
+    static const uint32_t microbatches[] = {3, 4, 16, 64}, chunk_ms[] = {1, 10, 50, 300};
+    (void)state;
+    for (unsigned i = 0; i < 32; i++) {
+        struct elastic_sim *sim = begin_four_workers(microbatches[i % 4], 50, chunk_ms[i / 4 % 4]);
+        sim->shares_link = i >= 16;
+        run_steps(sim, WARM_STEPS);
+        const unsigned dealt = sim->shares_dealt;
+        run_steps(sim, SIM_STEPS);
+        assert_int_equal(all_computed(sim), SIM_STEPS * sim->microbatches);
+        if (sim->workers[0].chunk_ms >= 50) /* a push is expensive, so a worker gets one share */
+            assert_in_range(sim->shares_dealt - dealt, 0, 4 * (SIM_STEPS - WARM_STEPS));
+        finish(sim);
+    }
+}
+
+static void shares_follow_the_speed(void **state)
+{
+    (void)state;
+    for (uint32_t chunk_ms = 1; chunk_ms <= 100; chunk_ms *= 10) {
+        struct elastic_sim *sim = begin_four_workers(60, 20, chunk_ms);
+        for (int i = 0; i < 4; i++)
+            sim->workers[i].microbatch_ms = 20u << i;
+        run_steps(sim, SIM_STEPS);
+        /* The best shares have 32, 16, 8 and 4 micro-batches. */
+        const uint64_t best_ms = 32 * 20 + SIM_CHUNKS * chunk_ms;
+        assert_in_range(step_ms(sim, SIM_STEPS - 1), 0, best_ms * 115 / 100);
+        finish(sim);
+    }
+}
+
+/* Returns the time of a step in which a worker stops, in percent of that of an ordinary step. */
+static uint64_t percent_with_fault(uint32_t chunk_ms, unsigned at_percent, bool freezes)
+{
+    struct elastic_sim *sim = begin_four_workers(32, 50, chunk_ms);
+    run_steps(sim, WARM_STEPS + 1);
+    const uint64_t usual_ms = step_ms(sim, WARM_STEPS);
+    for (uint64_t ms = 0; ms < usual_ms * at_percent / 100; ms++)
+        sim_tick(sim);
+    if (freezes)
+        sim->workers[1].frozen_until_ms = UINT64_MAX;
+    else
+        sim_kill(sim, 1);
+    run_steps(sim, SIM_STEPS);
+    const uint64_t percent = 100 * step_ms(sim, WARM_STEPS + 1) / usual_ms;
+    assert_in_range(100 * step_ms(sim, SIM_STEPS - 1) / usual_ms, 0, 150);
+    finish(sim);
+    return percent;
+}
+
+static void the_share_of_a_dead_worker_is_dealt_at_once(void **state)
+{
+    (void)state;
+    for (unsigned at_percent = 5; at_percent < 100; at_percent += 15) {
+        assert_in_range(percent_with_fault(1, at_percent, false), 0, 150);
+        assert_in_range(percent_with_fault(50, at_percent, false), 0, 210);
+    }
+}
+
+static void the_share_of_a_frozen_worker_is_taken_over(void **state)
+{
+    (void)state;
+    for (unsigned at_percent = 5; at_percent < 100; at_percent += 15) {
+        assert_in_range(percent_with_fault(1, at_percent, true), 0, 170);
+        assert_in_range(percent_with_fault(50, at_percent, true), 0, 300);
+    }
+}
+
+int main(void)
+{
+    const struct CMUnitTest tests[] = {
+        cmocka_unit_test(faults_never_change_a_mean),
+        cmocka_unit_test(healthy_workers_compute_nothing_twice),
+        cmocka_unit_test(shares_follow_the_speed),
+        cmocka_unit_test(the_share_of_a_dead_worker_is_dealt_at_once),
+        cmocka_unit_test(the_share_of_a_frozen_worker_is_taken_over),
+    };
+    return cmocka_run_group_tests_name("elastic", tests, NULL, NULL);
+}
