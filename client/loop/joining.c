@@ -7,8 +7,6 @@
 #include "base/shape.h"
 #include "link/report.h"
 
-#define ADVICE "Give all workers the same program, or take another name for the job"
-
 bool job_connect(struct loop_job *job, gf_client *given)
 {
     gf_client *like = given;
@@ -133,6 +131,7 @@ static gf_code create_means(struct loop_job *job, const gf_loop_args *args,
             layout->chunk_begins[spec.n_chunks + 1] - layout->chunk_begins[spec.n_chunks];
     SET(&spec, world_size, args->microbatches);
     SET(&spec, reduction, GRADFOLD__V1__REDUCTION__REDUCTION_MEAN);
+    SET(&spec, non_finite, (Gradfold__V1__NonFinite)args->non_finite);
     /* The means since the checkpoint, and that of the step whose checkpoint replaces it. */
     SET(&spec, retain_rounds, args->checkpoint_every + 1);
     if (code == GF_OK)
@@ -187,12 +186,15 @@ static bool fail_as_other_job(struct loop_job *job, const struct layout *layout,
     if (error->code == GF_CONFLICT)
         return loop_fail(job, GF_ALREADY_EXISTS, "cannot join job '%s': %s", job->name, reason);
     const char *name = first_other_gradient(job, layout);
+    if (strstr(reason, "non_finite is") != NULL)
+        reason = "it has the other value of non_finite";
     if (name[0] != '\0')
-        return loop_fail(
-            job, error->code,
-            "cannot join job '%s': %s; the first gradient that differs is '%s'. " ADVICE, job->name,
-            reason, name);
-    return loop_fail(job, error->code, "cannot join job '%s': %s. " ADVICE, job->name, reason);
+        return loop_fail(job, error->code,
+                         "cannot join job '%s': %s; the first gradient that differs is "
+                         "'%s'. " LOOP_OTHER_JOB_ADVICE,
+                         job->name, reason, name);
+    return loop_fail(job, error->code, "cannot join job '%s': %s. " LOOP_OTHER_JOB_ADVICE,
+                     job->name, reason);
 }
 
 bool job_join(struct loop_job *job, const gf_loop_args *args, const struct layout *layout,
@@ -209,17 +211,28 @@ bool job_join(struct loop_job *job, const gf_loop_args *args, const struct layou
     return code == GF_OK || loop_fail_with(job, &error);
 }
 
-void job_abandon(struct loop_job *job)
+bool job_has_checkpoint(struct loop_job *job)
 {
     Gradfold__V1__Load load = GRADFOLD__V1__LOAD__INIT;
-    Gradfold__V1__DeleteJob delete = GRADFOLD__V1__DELETE_JOB__INIT;
-    gf_op *asked = NULL, *deleted = NULL;
-    load.job = delete.job = job->name;
+    gf_op *op = NULL;
+    load.job = job->name;
     SET(&load, without_pieces, true);
     job->is_patient = false;
-    if (loop_call(job, job->control, REQUEST(load, LOAD, &load), &asked, NULL) == GF_OK &&
-        call_response(asked)->load->checkpoint == NULL)
-        loop_call(job, job->control, REQUEST(delete_job, DELETE_JOB, &delete), &deleted, NULL);
-    gf_op_free(asked);
-    gf_op_free(deleted);
+    const bool has = loop_call(job, job->control, REQUEST(load, LOAD, &load), &op, NULL) != GF_OK ||
+                     call_response(op)->load->checkpoint != NULL;
+    gf_op_free(op);
+    return has;
+}
+
+bool job_abandon(struct loop_job *job)
+{
+    Gradfold__V1__DeleteJob delete = GRADFOLD__V1__DELETE_JOB__INIT;
+    gf_op *op = NULL;
+    delete.job = job->name;
+    SET(&delete, abandon, true);
+    job->is_patient = false;
+    const gf_code code =
+        loop_call(job, job->control, REQUEST(delete_job, DELETE_JOB, &delete), &op, NULL);
+    gf_op_free(op);
+    return code == GF_OK || code == GF_NOT_FOUND;
 }

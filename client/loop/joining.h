@@ -10,5 +10,10 @@ bool job_connect(struct loop_job *job, gf_client *given);
 bool job_join(struct loop_job *job, const gf_loop_args *args, const struct layout *layout,
               bool *created);
 
-/* Deletes a job that this worker has created, and that has no checkpoint. */
-void job_abandon(struct loop_job *job);
+/* -- For a loop that has failed. These functions set no failure, and wait only for a while. -- */
+
+/* Also true if the server does not answer. */
+bool job_has_checkpoint(struct loop_job *job);
+
+/* Deletes a job that is in its first steps. Returns false if it is still there. */
+bool job_abandon(struct loop_job *job);

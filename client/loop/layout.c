@@ -33,6 +33,7 @@ static uint64_t elements_of(const gf_array *array)
 /* An empty typestr packs no data. */
 static bool keep_arrays(struct loop_job *job, struct layout *layout, const gf_array *gradients)
 {
+    static const uint64_t fingerprint_shape[] = {FINGERPRINT_WORDS};
     gf_array *arrays = layout->arrays;
     gf_error error;
     for (size_t i = 0; i < layout->n_gradients; i++) {
@@ -50,6 +51,10 @@ static bool keep_arrays(struct loop_job *job, struct layout *layout, const gf_ar
         layout->hash = xxh3(&layout->hash, sizeof layout->hash, (uint64_t)arrays[i].dtype);
     }
     arrays[layout_loss(layout)] = (gf_array){.name = "loss", .dtype = GF_F64};
+    arrays[layout_presence(layout)] = (gf_array){.name = "presence", .dtype = GF_F64};
+    for (unsigned i = 0; i < FINGERPRINTS; i++)
+        arrays[layout_fingerprint(layout, i)] = (gf_array){
+            .name = "fingerprint", .dtype = GF_F64, .shape = fingerprint_shape, .ndim = 1};
     for (size_t i = 0; i < layout->n_arrays; i++)
         layout->offsets[i + 1] = layout->offsets[i] + roundup(bytes_of(&arrays[i]), sizeof(double));
     return true;
@@ -107,7 +112,7 @@ static bool cut_chunks(struct layout *layout)
 
 bool layout_init(struct loop_job *job, struct layout *layout, const gf_array *gradients, size_t n)
 {
-    *layout = (struct layout){.n_gradients = n, .n_arrays = n + 1};
+    *layout = (struct layout){.n_gradients = n, .n_arrays = n + 2 + FINGERPRINTS};
     if (layout->n_arrays > NODES_MAX)
         return loop_fail(job, GF_RESOURCE_EXHAUSTED,
                          "cannot begin an elastic loop with %zu gradients: the limit is %zu", n,

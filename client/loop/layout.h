@@ -7,6 +7,11 @@
 #include "loop/loop_job.h"
 #include "loop/packed_state.h"
 
+enum {
+    FINGERPRINTS = 3, /* micro-batches of a step that leave one: see loop/fingerprints.h */
+    FINGERPRINT_WORDS = 35
+};
+
 struct slice {
     size_t array;
     uint64_t offset; /* bytes of the array before the slice */
@@ -15,7 +20,7 @@ struct slice {
 };
 
 struct layout {
-    gf_array *arrays; /* the gradients, and then the loss; without data */
+    gf_array *arrays; /* the gradients, and then those of the functions below; without data */
     size_t n_gradients;
     size_t n_arrays;
     /* Where each array begins in memory that has them all, and then the size of that memory. */
@@ -35,6 +40,17 @@ void layout_free(struct layout *layout);
 static inline size_t layout_loss(const struct layout *layout)
 {
     return layout->n_gradients;
+}
+
+/* Each micro-batch gives 1 for this array. So it tells whether any had a weight above 0. */
+static inline size_t layout_presence(const struct layout *layout)
+{
+    return layout->n_gradients + 1;
+}
+
+static inline size_t layout_fingerprint(const struct layout *layout, unsigned number)
+{
+    return layout->n_gradients + 2 + number;
 }
 
 /* The node of a slice, as a tensor without data. */

@@ -9,8 +9,12 @@
  * The rehearsal finds programs that a replay would change:
  *   - The first micro-batch is computed twice. It must give the same bytes, and leave the state.
  *   - The second update is undone and made again. It must change the state, both times alike. The
- *     first update would not do: optimizers create their arrays in it. */
+ *     first update would not do: optimizers create their arrays in it. But a worker that has loaded
+ *     a later checkpoint, and would next compute for the job, rehearses its first update, too.
+ *   - loop/comparison.h compares the worker with the job.
+ * A job that a worker has begun to train before it fails the rehearsal is deleted. */
 #include <inttypes.h>
+#include <math.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -18,9 +22,9 @@
 #include "base/shape.h"
 #include "link/clock.h"
 #include "link/report.h"
+#include "loop/comparison.h"
 #include "loop/joining.h"
 #include "loop/state_difference.h"
-#include "loop/step.h"
 
 enum {
     CHECKPOINT_EVERY_DEFAULT = 4,
@@ -32,6 +36,13 @@ enum {
     CONSTANT_UPDATES = 4,          /* what so many updates have not changed counts as constant */
     BEHIND_MS = 5000               /* a worker that is behind for less may still catch up */
 };
+
+#define EPOCHS_ADVICE                                                                             \
+    "The number counts from the job's beginning, so make one loop over the steps of all epochs, " \
+    "and compute the epoch from the step"
+
+/* A difference of two states up to this one is taken for rounding. */
+#define STATE_ROUNDING 1e-6
 
 enum phase {
     PHASE_BETWEEN_STEPS,
@@ -60,7 +71,11 @@ struct gf_loop {
     bool is_past_finish;    /* gf_loop_finish() saved the loaded checkpoint; a warning is due */
     bool has_begun;         /* gf_loop_next_step() was called */
     bool is_replay;
-    uint32_t index;             /* of the last micro-batch that the program has got */
+    bool has_ended;       /* gf_loop_next_step() has returned false at this step */
+    bool has_passed;      /* gf_loop_next_microbatch() has returned false in this step */
+    bool has_taken_mean;  /* in this step */
+    bool has_contributed; /* this worker has added a micro-batch, or saved the first checkpoint */
+    uint32_t index;       /* of the last micro-batch that the program has got */
     uint64_t computing_from_us; /* when the program got it */
     /* The state before the step, if that is needed. Else an earlier state, whose pieces a load can
      * use. */
@@ -74,6 +89,7 @@ struct gf_loop {
 
     uint64_t updates; /* optimizer steps that this worker has made */
     enum rehearsal microbatch_rehearsal, update_rehearsal;
+    struct comparison comparison;
     struct packed_state rehearsed;      /* the state before the micro-batch, or after the update */
     struct packed_state first_gradient; /* of the rehearsed micro-batch */
 };
@@ -86,6 +102,19 @@ static bool has_failed(const gf_loop *loop)
 static bool fail_in_order(gf_loop *loop, const char *what)
 {
     return loop_fail(&loop->job, GF_INVALID_ARGUMENT, "step %" PRIu64 ": %s", loop->step, what);
+}
+
+/* The rehearsal has set the failure. What the worker has given to a young job is wrong, and a
+ * corrected program must not go on from it. */
+static bool fail_rehearsal(gf_loop *loop)
+{
+    const gf_error plain = loop->job.failure;
+    if (plain.code != GF_INVALID_ARGUMENT || !loop->has_contributed || loop->step > EARLY_STEP_MAX)
+        return false;
+    report(&loop->job.failure, plain.code, "%.440s. %s", plain.message,
+           job_abandon(&loop->job) ? "The job is deleted, so a corrected program begins anew"
+                                   : "That has spoiled the job: delete it");
+    return false;
 }
 
 /* -- The program's state ----------------------------------------------------------------------- */
@@ -117,20 +146,20 @@ static bool check_fit(gf_loop *loop, const gf_state *own, const gf_state *saved)
         if (b != NULL && !shape_equal(a->shape, a->ndim, b->shape, b->ndim))
             return loop_fail(&loop->job, GF_SHAPE_MISMATCH,
                              "cannot load the state of job '%s': '%s' has the shape %s, and had %s "
-                             "when it was saved. " LOOP_RESTART_ADVICE,
+                             "when it was saved. " LOOP_OTHER_JOB_ADVICE,
                              loop->job.name, a->name, shape_text(own_shape, a->shape, a->ndim),
                              shape_text(saved_shape, b->shape, b->ndim));
         if (is_fixed && (b == NULL || a->dtype != b->dtype || !array_bytes(a, &a_bytes) ||
                          !array_bytes(b, &b_bytes) || a_bytes != b_bytes))
             return loop_fail(&loop->job, GF_SHAPE_MISMATCH,
                              "cannot load the state of job '%s': it has no array '%s' of this "
-                             "type. " LOOP_RESTART_ADVICE,
+                             "type. " LOOP_OTHER_JOB_ADVICE,
                              loop->job.name, a->name);
     }
     if (is_fixed && own->n_arrays != saved->n_arrays)
         return loop_fail(&loop->job, GF_SHAPE_MISMATCH,
                          "cannot load the state of job '%s': it has %zu arrays, "
-                         "not %zu. " LOOP_RESTART_ADVICE,
+                         "not %zu. " LOOP_OTHER_JOB_ADVICE,
                          loop->job.name, saved->n_arrays, own->n_arrays);
     return true;
 }
@@ -184,6 +213,14 @@ static bool copy_before(gf_loop *loop)
 /* Gives the checkpoint to the program. `before` takes it over. */
 static bool take_checkpoint(gf_loop *loop, struct loaded_checkpoint *loaded)
 {
+    const char *spoiled = loaded->packed.non_finite > loop->before.non_finite && loop->updates > 0
+                              ? state_spoiled_array(&loaded->packed.state, &loop->before.state)
+                              : NULL;
+    if (spoiled != NULL && loop_may_say(&loop->job, REMARK_SPOILED))
+        loop_say(&loop->job, true,
+                 "this worker is too far behind, and takes the checkpoint of step %" PRIu64
+                 ". That has a NaN or an infinity in '%.100s', where the worker had a finite value",
+                 loaded->head.step, spoiled);
     step_release_checkpoint(&loop->work);
     packed_state_free(&loop->before);
     loop->before = loaded->packed;
@@ -212,29 +249,65 @@ static bool load_newest(gf_loop *loop)
     return load_if_any(loop, &exists) && (exists || loop_fail_as_vanished(&loop->job));
 }
 
+/* Does this worker take a checkpoint of its step, in place of its copy `before`? Says why. */
+static bool takes_other_state(gf_loop *loop, const struct packed_state *theirs)
+{
+    const gf_state *own = &loop->before.state;
+    char text[DIFFERENCE_TEXT_MAX];
+    const char *spoiled = theirs->non_finite > 0 ? state_spoiled_array(&theirs->state, own) : NULL;
+    if (spoiled != NULL && loop_may_say(&loop->job, REMARK_SPOILED))
+        loop_say(&loop->job, true,
+                 "the checkpoint of step %" PRIu64
+                 " has a NaN or an infinity in '%.100s', where this "
+                 "worker has a finite value. So the worker keeps its own state",
+                 loop->step, spoiled);
+    if (spoiled != NULL || !state_difference(&theirs->state, own, text))
+        return false;
+    if (loop->job.said & REMARK_OTHER_STATE)
+        return true;
+    const bool is_rounding = state_distance(&theirs->state, own) <= STATE_ROUNDING;
+    if (loop_may_say(&loop->job, is_rounding ? REMARK_DRIFT : REMARK_OTHER_STATE))
+        loop_say(&loop->job, !is_rounding,
+                 "this worker's state differs from the checkpoint of step %" PRIu64
+                 ", which counts: %s. The worker takes the checkpoint, now and whenever that "
+                 "happens. %s",
+                 loop->step, text,
+                 is_rounding
+                     ? "That is rounding, as between unequal processors or numbers of threads"
+                     : "That is more than the rounding of 32 bits. Usual causes: the update "
+                       "uses something that is not in the state, or a device is faulty");
+    return true;
+}
+
 /* Loads the server's checkpoint of this step if it differs from this worker's copy, `before`. Does
  * nothing if the server's checkpoint is of another step. */
 static bool repair_drift(gf_loop *loop, bool *was_repaired)
 {
     const struct checkpoint_head *head = &loop->work.newest;
     struct loaded_checkpoint theirs = {0};
-    char text[DIFFERENCE_TEXT_MAX];
     bool goes_on = true;
     if (head->exists && head->step == loop->step && head->hash != loop->before.hash)
         goes_on = checkpoint_load(&loop->job, &loop->before, &theirs);
     *was_repaired = goes_on && theirs.head.exists && theirs.head.step == loop->step &&
-                    state_difference(&theirs.packed.state, &loop->before.state, text);
-    if (*was_repaired && loop_may_say(&loop->job, REMARK_OTHER_STATE))
-        loop_say(&loop->job, true,
-                 "this worker's state differs from the checkpoint of step %" PRIu64
-                 ", which counts: %s. The worker takes the checkpoint, now and whenever that "
-                 "happens. About 1e-07 comes from unequal processors or numbers of threads. Much "
-                 "more means that the update uses something that is not in the state",
-                 loop->step, text);
+                    takes_other_state(loop, &theirs.packed);
     if (*was_repaired)
         goes_on = take_checkpoint(loop, &theirs);
     packed_state_free(&theirs.packed);
     return goes_on;
+}
+
+/* No step follows the last state, so no push would show that it is spoiled. */
+static bool copy_last_state(gf_loop *loop)
+{
+    const uint64_t non_finite = loop->before.non_finite;
+    if (!copy_before(loop))
+        return false;
+    if (loop->before.non_finite > non_finite && loop_may_say(&loop->job, REMARK_SPOILED))
+        loop_say(&loop->job, true,
+                 "this worker's last state has %" PRIu64 " NaNs or infinities, and had %" PRIu64
+                 " before. It becomes the result, unless another worker has a sounder one",
+                 loop->before.non_finite, non_finite);
+    return true;
 }
 
 /* Leaves the state on the server, or takes the one that another worker has left. */
@@ -244,7 +317,7 @@ static bool settle(gf_loop *loop)
     const bool is_known = loop->is_as_loaded;
     loop->is_as_loaded = true;
     loop->work.is_finish = loop->phase == PHASE_FINISHED;
-    return (is_known || copy_before(loop)) &&
+    return (is_known || copy_last_state(loop)) &&
            step_settle(&loop->job, &loop->work, loop->step, &loop->before) &&
            (is_known || repair_drift(loop, &was_repaired));
 }
@@ -311,6 +384,8 @@ static bool check_arguments(struct loop_job *job, const gf_loop_args *args)
         wrong = "microbatches must be 1 to 65,536";
     else if (args->checkpoint_every > CHECKPOINT_EVERY_MAX)
         wrong = "checkpoint_every must be 1 to 127";
+    else if (args->non_finite != GF_REJECT && args->non_finite != GF_PROPAGATE)
+        wrong = "non_finite must be GF_REJECT or GF_PROPAGATE";
     else if (args->n_gradients == 0 || args->gradients == NULL)
         wrong = "there is no gradient";
     else if ((args->get_state == NULL) != (args->set_state == NULL))
@@ -343,7 +418,8 @@ static bool begin_or_resume(gf_loop *loop)
     if (!load_if_any(loop, &exists) ||
         (!exists && !(step_settle(job, &loop->work, 0, &loop->before) && load_newest(loop))))
         return false;
-    if (loop->work.has_saved && loop->before.hash == own_hash)
+    loop->has_contributed = loop->work.has_saved && loop->before.hash == own_hash;
+    if (loop->has_contributed)
         loop_say(job, false, "job '%s' is new, and begins with this worker's state", job->name);
     else
         loop_say(job, false,
@@ -364,6 +440,7 @@ static bool loop_begin(gf_loop *loop, gf_client *client, const gf_loop_args *arg
     loop->args = *args;
     if (!args->no_rehearsal)
         loop->microbatch_rehearsal = loop->update_rehearsal = REHEARSAL_DUE;
+    comparison_init(&loop->comparison, !args->no_rehearsal);
     if (!check_arguments(job, args) || !step_init(job, &loop->work, args))
         return false;
     if ((loop->pushed = calloc(loop->work.layout.n_arrays, sizeof *loop->pushed)) == NULL)
@@ -372,8 +449,8 @@ static bool loop_begin(gf_loop *loop, gf_client *client, const gf_loop_args *arg
         job_connect(job, client) && job_join(job, args, &loop->work.layout, &created) &&
         begin_or_resume(loop))
         return true;
-    if (created && (job->failure.code == GF_RESOURCE_EXHAUSTED ||
-                    job->failure.code == GF_TOO_LARGE || job->failure.code == GF_INVALID_ARGUMENT))
+    if (created && job->failure.code != GF_CLIENT_CANCELLED &&
+        (loop->has_contributed || !job_has_checkpoint(job)))
         job_abandon(job);
     return false;
 }
@@ -386,6 +463,8 @@ gf_code gf_loop_open(gf_client *client, const gf_loop_args *given, gf_loop **loo
         return code;
     if (args.checkpoint_every == 0)
         args.checkpoint_every = CHECKPOINT_EVERY_DEFAULT;
+    if (args.non_finite == 0)
+        args.non_finite = GF_REJECT;
     gf_loop *made = calloc(1, sizeof *made);
     if (made == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for the elastic loop");
@@ -423,7 +502,9 @@ void gf_loop_close(gf_loop *loop)
 /* If the means of the step are gone, loads a checkpoint instead, and stays between steps. */
 static bool begin_step(gf_loop *loop)
 {
-    const bool rehearses = loop->update_rehearsal == REHEARSAL_DUE && loop->updates > 0;
+    const bool computes_next = loop->step > 0 && loop->steps_at_load <= loop->step + 1;
+    const bool rehearses =
+        loop->update_rehearsal == REHEARSAL_DUE && (loop->updates > 0 || computes_next);
     if ((has_checkpoint(loop) || rehearses) && !copy_before(loop))
         return false;
     if (has_checkpoint(loop))
@@ -436,7 +517,9 @@ static bool begin_step(gf_loop *loop)
         return load_newest(loop);
     if (rehearses)
         loop->update_rehearsal = REHEARSAL_FIRST_TIME;
+    comparison_begin_step(&loop->comparison, &loop->work);
     loop->is_replay = loop->work.outcome != STEP_OPEN;
+    loop->has_ended = loop->has_passed = loop->has_taken_mean = false;
     loop->phase = PHASE_IN_STEP;
     return true;
 }
@@ -446,15 +529,22 @@ static bool check_has_outcome(gf_loop *loop, const char *function)
     if (loop->phase == PHASE_BETWEEN_STEPS || loop->phase == PHASE_FINISHED)
         return loop_fail(&loop->job, GF_INVALID_ARGUMENT, "cannot call %s() outside of a step",
                          function);
-    return loop->work.outcome != STEP_OPEN ||
+    return (loop->work.outcome != STEP_OPEN && loop->phase != PHASE_COMPUTING) ||
            fail_in_order(loop, "the loop over the micro-batches has not ended");
 }
 
-static bool means_are_zero(const struct means *means)
+/* An update may do nothing if the means are zeros, and GradScaler skips those that are not finite. */
+static bool means_call_for_update(const struct means *means)
 {
-    const uint64_t bytes = means->layout->offsets[means->layout->n_gradients];
-    return bytes == 0 ||
-           (means->data[0] == 0 && memcmp(means->data, means->data + 1, bytes - 1) == 0);
+    const struct layout *layout = means->layout;
+    const uint64_t bytes = layout->offsets[layout->n_gradients];
+    for (const struct slice *s = layout->slices; s->array < layout->n_gradients; s++)
+        if (fold_find_non_finite((enum dtype)layout->arrays[s->array].dtype,
+                                 (const uint8_t *)means_array(means, s->array) + s->offset,
+                                 s->elements) != FOLD_ALL_FINITE)
+            return false;
+    return bytes > 0 &&
+           (means->data[0] != 0 || memcmp(means->data, means->data + 1, bytes - 1) != 0);
 }
 
 /* Takes the first array with the shape of a gradient for its weights. Returns the name of one if the
@@ -467,6 +557,8 @@ static const char *unchanged_weights(const gf_loop *loop)
         const gf_array *like = &loop->work.layout.arrays[g], *a = before->arrays;
         const gf_array *end = a + before->n_arrays;
         char text[DIFFERENCE_TEXT_MAX];
+        if (!means_has_array(&loop->work.means, g)) /* its weights should not change */
+            return NULL;
         while (a < end && !shape_equal(a->shape, a->ndim, like->shape, like->ndim))
             a++;
         const gf_array *b =
@@ -482,7 +574,7 @@ static const char *unchanged_weights(const gf_loop *loop)
  * checked: later, an update may be too small to change a bit. */
 static bool check_update_has_effect(gf_loop *loop)
 {
-    if (loop->step > EARLY_STEP_MAX || means_are_zero(&loop->work.means))
+    if (loop->step > EARLY_STEP_MAX || !means_call_for_update(&loop->work.means))
         return true;
     if (loop->rehearsed.hash == loop->before.hash)
         return fail_in_order(
@@ -503,8 +595,12 @@ static bool check_update_has_effect(gf_loop *loop)
 /* Undoes the update, so that the program makes it again. */
 static bool repeat_update(gf_loop *loop)
 {
-    if (!copy_state(loop, &loop->rehearsed) || !check_update_has_effect(loop))
+    if (!copy_state(loop, &loop->rehearsed))
         return false;
+    if (!check_update_has_effect(loop))
+        return fail_rehearsal(loop);
+    loop->has_passed = loop->has_taken_mean = false;
+    loop->comparison.wanted = 0;
     loop->update_rehearsal = REHEARSAL_SECOND_TIME;
     loop->is_replay = true;
     return set_state(loop, &loop->before);
@@ -517,7 +613,7 @@ static bool check_repeated_update(gf_loop *loop)
     if (!compare_state(loop, &loop->rehearsed, &differs, text))
         return false;
     packed_state_free(&loop->rehearsed);
-    loop->update_rehearsal = REHEARSAL_OVER;
+    loop->update_rehearsal = loop->updates > 0 ? REHEARSAL_OVER : REHEARSAL_DUE;
     return !differs ||
            loop_fail(
                &loop->job, GF_INVALID_ARGUMENT,
@@ -543,7 +639,7 @@ static bool end_step(gf_loop *loop, bool is_last)
     if (loop->update_rehearsal == REHEARSAL_FIRST_TIME && !is_last)
         return repeat_update(loop);
     if (loop->update_rehearsal == REHEARSAL_SECOND_TIME && !check_repeated_update(loop))
-        return false;
+        return fail_rehearsal(loop);
     loop->phase = PHASE_BETWEEN_STEPS;
     loop->updates++;
     if (has_checkpoint(loop) && !loop->is_as_loaded && !is_last &&
@@ -558,28 +654,55 @@ static bool check_steps(gf_loop *loop, uint64_t steps)
 {
     const uint64_t done = loop->has_begun ? loop->step : loop->steps_at_load;
     if (!loop->has_begun && done == steps && steps > 0)
-        loop_say(&loop->job, false,
-                 "job '%s' has already done its %" PRIu64
-                 " steps, so this worker only loads the result. " LOOP_RESTART_ADVICE,
-                 loop->job.name, steps);
+        loop_say(
+            &loop->job, false,
+            "job '%s' has already done its %" PRIu64
+            " steps, so this worker only loads the result. For a new training, take a new job name",
+            loop->job.name, steps);
     loop->has_begun = true;
+    if (done == steps && loop->has_ended && loop->updates > 0)
+        return loop_fail(
+            &loop->job, GF_INVALID_ARGUMENT,
+            "cannot run %" PRIu64 " steps again: this loop has done them. " EPOCHS_ADVICE, steps);
     return done <= steps ||
            loop_fail(&loop->job, GF_INVALID_ARGUMENT,
                      "cannot run %" PRIu64 " steps: job '%s' has done %" PRIu64
-                     " already. For a new training, take another name or delete the job",
+                     " already. " EPOCHS_ADVICE ". For a different training, take another name",
                      steps, loop->job.name, done);
+}
+
+/* Only now can the loop see a finish() between mean() and the update. */
+static void check_state_is_as_finished(gf_loop *loop)
+{
+    char text[DIFFERENCE_TEXT_MAX];
+    bool differs = false;
+    if (compare_state(loop, &loop->before, &differs, text) && differs)
+        loop_fail(&loop->job, GF_INVALID_ARGUMENT,
+                  "the state has changed after finish(): %s. So the checkpoint of step %" PRIu64
+                  " lacks that change, which has spoiled the job. Call finish() as the last thing "
+                  "in a step",
+                  text, loop->step);
 }
 
 bool gf_loop_next_step(gf_loop *loop, uint64_t steps, uint64_t *step)
 {
-    if (has_failed(loop) || loop->phase == PHASE_FINISHED ||
-        (loop->phase != PHASE_BETWEEN_STEPS && !end_step(loop, false)))
+    if (has_failed(loop))
+        return false;
+    if (loop->phase == PHASE_FINISHED && loop->has_ended)
+        return fail_in_order(loop, "no step follows finish(). Leave all loops over steps after it");
+    if (loop->phase == PHASE_FINISHED) {
+        loop->has_ended = true;
+        check_state_is_as_finished(loop);
+        return false;
+    }
+    if (loop->phase != PHASE_BETWEEN_STEPS && !end_step(loop, false))
         return false;
     while (loop->phase == PHASE_BETWEEN_STEPS) {
         if (!check_steps(loop, steps))
             return false;
         loop->work.planned_steps = steps;
         if (loop->step == steps) {
+            loop->has_ended = true;
             settle(loop);
             return false;
         }
@@ -594,6 +717,10 @@ bool gf_loop_finish(gf_loop *loop)
 {
     if (has_failed(loop) || loop->phase == PHASE_FINISHED)
         return !has_failed(loop);
+    if (loop->phase != PHASE_BETWEEN_STEPS && !loop->has_taken_mean)
+        return fail_in_order(loop, "finish() comes before the update, which the checkpoint would "
+                                   "lack. Call it after mean() and the update. To leave at once, "
+                                   "just leave the loop: no finished step is lost");
     if (loop->phase != PHASE_BETWEEN_STEPS && !end_step(loop, true))
         return false;
     loop->phase = PHASE_FINISHED;
@@ -635,6 +762,25 @@ static void say_if_past_finish(gf_loop *loop)
     loop->is_past_finish = false;
 }
 
+/* Sets `index` to a micro-batch of a share, or sets the outcome of the step. */
+static bool next_of_share(gf_loop *loop)
+{
+    if (loop->microbatch_rehearsal == REHEARSAL_FIRST_TIME) {
+        loop->microbatch_rehearsal = REHEARSAL_SECOND_TIME;
+        return (check_state_is_unchanged(loop) || fail_rehearsal(loop)) &&
+               step_repeat(&loop->job, &loop->work);
+    }
+    if (!step_next(&loop->job, &loop->work, &loop->index))
+        return false;
+    if (loop->work.outcome != STEP_OPEN)
+        return true;
+    say_if_past_finish(loop);
+    if (loop->microbatch_rehearsal != REHEARSAL_DUE)
+        return true;
+    loop->microbatch_rehearsal = REHEARSAL_FIRST_TIME;
+    return copy_state(loop, &loop->rehearsed);
+}
+
 bool gf_loop_next_microbatch(gf_loop *loop, uint32_t *index)
 {
     if (has_failed(loop))
@@ -642,29 +788,61 @@ bool gf_loop_next_microbatch(gf_loop *loop, uint32_t *index)
     if (loop->phase == PHASE_COMPUTING)
         return loop_fail(&loop->job, GF_INVALID_ARGUMENT,
                          "step %" PRIu64 ": micro-batch %" PRIu32
-                         " was not pushed. To skip it, push it with the weight 0",
+                         " was not pushed. If its data must be skipped, push it with the weight 0",
                          loop->step, loop->index);
     if (loop->phase != PHASE_IN_STEP)
         return check_has_outcome(loop, __func__);
-    if (loop->microbatch_rehearsal == REHEARSAL_FIRST_TIME) {
-        loop->microbatch_rehearsal = REHEARSAL_SECOND_TIME;
-        if (!check_state_is_unchanged(loop) || !step_repeat(&loop->job, &loop->work))
-            return false;
-    } else if (loop->work.outcome != STEP_OPEN ||
-               !step_next(&loop->job, &loop->work, &loop->index) ||
-               loop->work.outcome != STEP_OPEN) {
-        loop->is_replay |= loop->work.outcome == STEP_LOST;
+    if (loop->has_passed)
+        return fail_in_order(
+            loop,
+            "a step has one pass over its micro-batches, and this is a second one. Make a step of "
+            "each pass in the same job, such as one for even steps and one for odd steps");
+    if (loop->work.outcome == STEP_OPEN && !next_of_share(loop))
         return false;
-    } else if (loop->microbatch_rehearsal == REHEARSAL_DUE) {
-        loop->microbatch_rehearsal = REHEARSAL_FIRST_TIME;
-        if (!copy_state(loop, &loop->rehearsed))
+    if (loop->work.outcome != STEP_OPEN) {
+        loop->is_replay |= loop->work.outcome == STEP_LOST;
+        loop->has_passed = !comparison_next(&loop->comparison, &loop->work);
+        if (loop->has_passed)
             return false;
+        loop->index = loop->comparison.index;
     }
-    say_if_past_finish(loop);
     *index = loop->index;
     loop->phase = PHASE_COMPUTING;
     loop->computing_from_us = clock_now_us();
     return true;
+}
+
+static bool has_equal_losses(const gf_state *a, const gf_state *b, const char *name)
+{
+    const gf_array *x = a->n_arrays > 0 ? &a->arrays[a->n_arrays - 1] : NULL;
+    const gf_array *y = b->n_arrays > 0 ? &b->arrays[b->n_arrays - 1] : NULL;
+    return x != NULL && y != NULL && y->name == name && strcmp(x->name, name) == 0 &&
+           x->dtype == GF_F64 && x->ndim == 0 && memcmp(x->data, y->data, sizeof(double)) == 0;
+}
+
+/* The gradients are also measured without the loss, which can be much larger. */
+static void say_other_gradient(gf_loop *loop, const gf_state *pushed, const char *text)
+{
+    const struct layout *layout = &loop->work.layout;
+    gf_state first = loop->first_gradient.state, second = *pushed;
+    const bool has_same_loss =
+        has_equal_losses(&first, &second, layout->arrays[layout_loss(layout)].name);
+    const double of_all = state_distance(&first, &second);
+    if (loop->pushed[layout_loss(layout)] != NULL && first.n_arrays > 0) {
+        first.n_arrays--;
+        second.n_arrays--;
+    }
+    const double distance = fmax(of_all, state_distance(&first, &second));
+    if (difference_is_rounding(layout, (struct gradient_difference){distance, has_same_loss}))
+        say_rounding(&loop->job, loop->step, loop->index, distance);
+    else
+        loop_say(
+            &loop->job, true,
+            "micro-batch %" PRIu32 " of step %" PRIu64 " was computed twice, and gave another "
+            "gradient: %s. That is more than rounding, so the result will depend on who computes "
+            "what. Usual causes: dropout or data that do not follow from the step and the index, "
+            "or gradients that are not set to zero for each micro-batch",
+            loop->index, loop->step, text);
 }
 
 /* Keeps the first of the two gradients, and compares the second. */
@@ -676,12 +854,7 @@ static bool rehearse_with(gf_loop *loop, const gf_state *pushed)
         return packed_state_copy(&loop->first_gradient, pushed, &error) == GF_OK ||
                loop_fail_with(&loop->job, &error);
     if (state_difference(&loop->first_gradient.state, pushed, text))
-        loop_say(&loop->job, true,
-                 "micro-batch %" PRIu32 " of step %" PRIu64 " was computed twice, and gave another "
-                 "gradient: %s. So the result will depend on who computes what. Usual causes: "
-                 "dropout or data that do not follow from the step and the index, or gradients "
-                 "that are not set to zero for each micro-batch",
-                 loop->index, loop->step, text);
+        say_other_gradient(loop, pushed, text);
     packed_state_free(&loop->first_gradient);
     loop->microbatch_rehearsal = REHEARSAL_OVER;
     return true;
@@ -692,7 +865,7 @@ static bool rehearse_gradient(gf_loop *loop)
     const struct layout *layout = &loop->work.layout;
     gf_array *arrays = calloc(layout->n_arrays, sizeof *arrays);
     size_t n = 0;
-    for (size_t i = 0; arrays != NULL && i < layout->n_arrays; i++) {
+    for (size_t i = 0; arrays != NULL && i <= layout_loss(layout); i++) {
         arrays[n] = layout->arrays[i];
         arrays[n].data = (void *)(uintptr_t)loop->pushed[i];
         n += loop->pushed[i] != NULL;
@@ -709,21 +882,39 @@ static bool check_finite(gf_loop *loop)
     const struct layout *layout = &loop->work.layout;
     char what[GF_ERROR_MESSAGE_MAX / 2] = "the loss";
     uint64_t element = 0;
-    const size_t array = find_non_finite(layout, loop->pushed, &element);
+    const size_t array = loop->args.non_finite == GF_PROPAGATE
+                             ? layout->n_arrays
+                             : find_non_finite(layout, loop->pushed, &element);
     if (array == layout->n_arrays)
         return true;
     if (array != layout_loss(layout))
         snprintf(what, sizeof what, "element %" PRIu64 " of '%.100s'", element,
                  layout->arrays[array].name);
-    return loop_fail(&loop->job, GF_NON_FINITE,
-                     "cannot push micro-batch %" PRIu32 " of step %" PRIu64
-                     ": %s is NaN or infinite. " LOOP_RESTART_ADVICE,
-                     loop->index, loop->step, what);
+    return loop_fail(
+        &loop->job, GF_NON_FINITE,
+        "cannot push micro-batch %" PRIu32 " of step %" PRIu64
+        ": %s is NaN or infinite. The job is unharmed. If the program scales its loss, as with "
+        "GradScaler, set non_finite to \"propagate\" (GF_PROPAGATE in C)",
+        loop->index, loop->step, what);
+}
+
+static bool add_pushed(gf_loop *loop, uint32_t weight)
+{
+    const bool is_kept_back = loop->microbatch_rehearsal == REHEARSAL_FIRST_TIME;
+    if (!check_finite(loop) ||
+        (loop->microbatch_rehearsal != REHEARSAL_OVER && !rehearse_gradient(loop)))
+        return false;
+    if (is_kept_back)
+        return true;
+    loop->has_contributed = true;
+    comparison_record(&loop->comparison, &loop->work, loop->index, loop->pushed, weight);
+    return step_add(&loop->job, &loop->work, loop->pushed, weight);
 }
 
 bool gf_loop_push(gf_loop *loop, uint32_t index, const void *const *gradients, const double *loss,
                   uint32_t weight)
 {
+    static const double one = 1;
     const struct layout *layout = &loop->work.layout;
     if (has_failed(loop))
         return false;
@@ -734,16 +925,18 @@ bool gf_loop_push(gf_loop *loop, uint32_t index, const void *const *gradients, c
                          loop->step, index);
     if (weight > WEIGHT_MAX)
         return fail_in_order(loop, "a weight must be 0 to 2^24");
-    for (size_t i = 0; i < layout->n_gradients; i++)
-        loop->pushed[i] = weight > 0 && gradients != NULL ? gradients[i] : NULL;
+    memset(loop->pushed, 0, layout->n_arrays * sizeof *loop->pushed);
+    for (size_t i = 0; weight > 0 && gradients != NULL && i < layout->n_gradients; i++)
+        loop->pushed[i] = gradients[i];
     loop->pushed[layout_loss(layout)] = weight > 0 ? loss : NULL;
+    loop->pushed[layout_presence(layout)] = weight > 0 ? &one : NULL;
     loop->phase = PHASE_IN_STEP;
     if (weight > 0)
         recent_times_add(&loop->work.microbatch_times, clock_now_us() - loop->computing_from_us);
-    const bool is_kept_back = loop->microbatch_rehearsal == REHEARSAL_FIRST_TIME;
-    return check_finite(loop) &&
-           (loop->microbatch_rehearsal == REHEARSAL_OVER || rehearse_gradient(loop)) &&
-           (is_kept_back || step_add(&loop->job, &loop->work, loop->pushed, weight));
+    if (!loop->comparison.is_active)
+        return add_pushed(loop, weight);
+    comparison_end(&loop->job, &loop->comparison, &loop->work, loop->pushed, weight);
+    return true;
 }
 
 bool gf_loop_mean(gf_loop *loop, void *const *means)
@@ -756,7 +949,21 @@ bool gf_loop_mean(gf_loop *loop, void *const *means)
         if (array_bytes(&layout->arrays[i], &bytes) && bytes > 0)
             memcpy(means[i], means_array(&loop->work.means, i), bytes);
     }
+    loop->has_taken_mean = true;
     return true;
+}
+
+bool gf_loop_has_gradient(gf_loop *loop, size_t gradient)
+{
+    const struct step *work = &loop->work;
+    const uint64_t *offsets = work->layout.offsets;
+    if (has_failed(loop) || !check_has_outcome(loop, __func__))
+        return false;
+    if (gradient >= work->layout.n_gradients)
+        return fail_in_order(loop, "gf_loop_has_gradient() got a gradient that does not exist");
+    return work->outcome == STEP_LOST || offsets[gradient] == offsets[gradient + 1] ||
+           !means_has_array(&work->means, layout_presence(&work->layout)) ||
+           means_has_array(&work->means, gradient);
 }
 
 bool gf_loop_loss(gf_loop *loop, double *loss)

@@ -8,8 +8,8 @@
 
 #define TRAINING_PART "checkpoint" /* the part of the job that has its checkpoints */
 
-/* Ends an error that a corrected program would get again, because the job keeps the old state. */
-#define LOOP_RESTART_ADVICE "To start over, use a new job name"
+/* Ends an error about a program that does not fit its job. */
+#define LOOP_OTHER_JOB_ADVICE "Give all workers the same program, or take another name for the job"
 
 /* Lines that a loop says only once. */
 enum remark {
@@ -18,6 +18,10 @@ enum remark {
     REMARK_OTHER_GRADIENT = 4,
     REMARK_OTHER_STATE = 8,
     REMARK_BEHIND = 16,
+    REMARK_ROUNDING = 32,
+    REMARK_SKIPS = 64,
+    REMARK_SPOILED = 128,
+    REMARK_DRIFT = 256, /* like REMARK_OTHER_STATE, for a difference that is rounding */
 };
 
 struct loop_job {

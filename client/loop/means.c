@@ -69,7 +69,7 @@ bool means_wait(struct loop_job *job, struct means *means, bool *are_gone)
     return error.code == GF_OK || *are_gone || loop_fail_in_job(job, &error);
 }
 
-bool means_has_array(const struct means *means, size_t array)
+uint32_t means_weight(const struct means *means, size_t array)
 {
     const struct layout *layout = means->layout;
     size_t low = 0, high = layout->n_slices;
@@ -80,6 +80,7 @@ bool means_has_array(const struct means *means, size_t array)
         else
             high = middle;
     }
-    return low < layout->n_slices && layout->slices[low].array == array &&
-           means->slices[low].contributions > 0;
+    const bool has_array = low < layout->n_slices && layout->slices[low].array == array &&
+                           means->slices[low].contributions > 0;
+    return has_array ? means->slices[low].weight : 0;
 }

@@ -27,5 +27,11 @@ static inline const void *means_array(const struct means *means, size_t array)
     return means->data + means->layout->offsets[array];
 }
 
+/* What the sum of the array was divided by. 0: no micro-batch has given it. */
+uint32_t means_weight(const struct means *means, size_t array);
+
 /* Has a micro-batch with a weight above 0 given the array? */
-bool means_has_array(const struct means *means, size_t array);
+static inline bool means_has_array(const struct means *means, size_t array)
+{
+    return means_weight(means, array) > 0;
+}

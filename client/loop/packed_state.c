@@ -1,6 +1,7 @@
 #include "loop/packed_state.h"
 
 #include <inttypes.h>
+#include <math.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/param.h>
@@ -8,6 +9,7 @@
 #include "base/body_hash.h"
 #include "base/checked.h"
 #include "base/dtype.h"
+#include "fold/fold.h"
 #include "link/report.h"
 
 enum {
@@ -259,6 +261,32 @@ static const char *parse_text(struct parser *parser)
     return parser->is_wrong ? "" : text;
 }
 
+uint64_t array_numbers(const gf_array *array, enum dtype *dtype)
+{
+    const bool is_complex =
+        array->dtype == 0 && strncmp(array->typestr, "<c", 2) == 0 &&
+        (array->item_bytes == 2 * sizeof(float) || array->item_bytes == 2 * sizeof(double));
+    if (array->dtype == 0 && !is_complex)
+        return 0;
+    *dtype = !is_complex                              ? (enum dtype)array->dtype
+             : array->item_bytes == 2 * sizeof(float) ? DTYPE_F32
+                                                      : DTYPE_F64;
+    return checked_bytes(array) / dtype_size(*dtype);
+}
+
+/* The search for the first one is much faster than the loop. */
+static uint64_t count_non_finite(const gf_array *array)
+{
+    enum dtype dtype = DTYPE_F32;
+    const uint64_t elements = array_numbers(array, &dtype);
+    const int64_t first =
+        elements == 0 ? FOLD_ALL_FINITE : fold_find_non_finite(dtype, array->data, elements);
+    uint64_t count = 0;
+    for (uint64_t i = (uint64_t)first; first != FOLD_ALL_FINITE && i < elements; i++)
+        count += isfinite(dtype_value(dtype, array->data, i)) ? 0U : 1U;
+    return count;
+}
+
 /* packed: NULL if the data follow the dimensions. */
 static void parse_array(struct parser *parser, const struct packed_state *packed, gf_array *array)
 {
@@ -298,6 +326,9 @@ gf_code packed_state_parse(struct packed_state *packed, gf_error *error)
     if (parser.is_wrong || (is_old && parser.left > 0))
         return report(error, GF_MALFORMED, "cannot read the checkpoint: it has an unknown format");
     packed->state.n_arrays = n;
+    packed->non_finite = 0;
+    for (size_t i = 0; i < n; i++)
+        packed->non_finite += count_non_finite(&arrays[i]);
     return GF_OK;
 }
 

@@ -12,6 +12,7 @@
  * pieces wherever it lies, and as long as it does not change. */
 #pragma once
 
+#include "base/dtype.h"
 #include "gradfold/elastic.h"
 
 /* Names bytes by their content. */
@@ -27,8 +28,9 @@ struct packed_state {
     uint64_t room;             /* bytes that are allocated for `data` */
     struct piece_name *pieces; /* in the order of `data` */
     size_t n_pieces;
-    uint64_t hash;  /* of the names of the pieces */
-    gf_state state; /* points into `data`, and owns its list of arrays */
+    uint64_t hash;       /* of the names of the pieces */
+    uint64_t non_finite; /* elements that are NaN or infinite */
+    gf_state state;      /* points into `data`, and owns its list of arrays */
 };
 
 enum {
@@ -37,6 +39,9 @@ enum {
 
 /* Sets the bytes of an array's data. Returns false if the array is not valid. */
 bool array_bytes(const gf_array *array, uint64_t *bytes);
+
+/* The real numbers in a valid array, two for a complex one. Sets their dtype, unless there are none. */
+uint64_t array_numbers(const gf_array *array, enum dtype *dtype);
 
 /* NULL: the state has no array with this name. hint: the index at which it probably is. */
 const gf_array *state_find(const gf_state *state, const char *name, size_t hint);

@@ -71,3 +71,47 @@ bool state_difference(const gf_state *a, const gf_state *b, char text[static DIF
              larger->n_arrays, worst_name, size);
     return true;
 }
+
+/* 0: the arrays are not alike, or have no numbers. */
+static uint64_t elements_to_compare(const gf_array *a, const gf_array *b, enum dtype *dtype)
+{
+    return are_alike(a, b) ? array_numbers(a, dtype) : 0;
+}
+
+double state_distance(const gf_state *a, const gf_state *b)
+{
+    double squares_a = 0, squares_b = 0, apart = 0;
+    if (a->n_arrays != b->n_arrays)
+        return INFINITY;
+    for (size_t k = 0; k < a->n_arrays; k++) {
+        const gf_array *own = &a->arrays[k], *other = state_find(b, own->name, k);
+        enum dtype dtype = DTYPE_F32;
+        const uint64_t elements = elements_to_compare(own, other, &dtype);
+        if (isinf(array_distance(own, other)))
+            return INFINITY;
+        for (uint64_t i = 0; i < elements; i++) {
+            const double x = dtype_value(dtype, own->data, i);
+            const double y = dtype_value(dtype, other->data, i);
+            if (!isfinite(x))
+                continue;
+            squares_a += x * x;
+            squares_b += y * y;
+            apart += (x - y) * (x - y);
+        }
+    }
+    return apart == 0 ? 0 : isfinite(apart) ? sqrt(apart / fmax(squares_a, squares_b)) : INFINITY;
+}
+
+const char *state_spoiled_array(const gf_state *other, const gf_state *own)
+{
+    for (size_t k = 0; k < other->n_arrays; k++) {
+        const gf_array *a = &other->arrays[k], *b = state_find(own, a->name, k);
+        enum dtype dtype = DTYPE_F32;
+        const uint64_t elements = elements_to_compare(a, b, &dtype);
+        for (uint64_t i = 0; i < elements; i++)
+            if (!isfinite(dtype_value(dtype, a->data, i)) &&
+                isfinite(dtype_value(dtype, b->data, i)))
+                return a->name;
+    }
+    return NULL;
+}

@@ -10,3 +10,10 @@ enum {
 /* Returns false if the states are equal. Otherwise writes a text such as "2 of 6 arrays differ,
  * 'head.bias' by 3.1e-02 of its largest value". All arrays must be valid. */
 bool state_difference(const gf_state *a, const gf_state *b, char text[static DIFFERENCE_TEXT_MAX]);
+
+/* The norm of the difference of all arrays, relative to the larger of their norms. Infinite: the
+ * states have other arrays, or differ in something that is no finite number. */
+double state_distance(const gf_state *a, const gf_state *b);
+
+/* The first array of `other` that has a NaN or an infinity where `own` has a finite value, or NULL. */
+const char *state_spoiled_array(const gf_state *other, const gf_state *own);

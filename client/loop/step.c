@@ -114,6 +114,10 @@ static bool claim_submit(struct loop_job *job, struct step *step, want_kind want
     SET(&claim, want, want);
     SET(&claim, planned_steps, step->planned_steps);
     SET(&claim, finish, step->is_finish);
+    if (step->checkpoint != NULL) {
+        SET(&claim, state_hash, step->checkpoint->hash);
+        SET(&claim, non_finite, step->checkpoint->non_finite);
+    }
     claim.shares = list;
     claim.n_shares = step->n_claimed_shares = list_shares(step, held);
     for (size_t i = 0; i < claim.n_shares; i++) {

@@ -66,12 +66,12 @@ static void say_other_gradient(struct loop_job *job, const struct upload *upload
 {
     const struct share share = upload->share;
     if (loop_may_say(job, REMARK_OTHER_GRADIENT))
-        loop_say(job, true,
+        loop_say(job, (job->said & REMARK_ROUNDING) == 0,
                  "another worker pushed a different gradient for micro-batches %" PRIu32
                  " to %" PRIu32 " of step %" PRIu64
                  " first. The server uses that one. So the result depends on who computes what. "
-                 "Usual causes: unequal numbers of threads, unequal processors, or random numbers "
-                 "without a seed",
+                 "Usual causes: the rounding of GPUs, of unequal processors or of unequal numbers "
+                 "of threads; or random numbers without a seed",
                  share.first, share.first + share.microbatches - 1, upload->step);
 }
 

@@ -67,8 +67,9 @@ typedef struct gf_loop_args {
     size_t n_gradients;
     gf_state state;       /* borrowed until gf_loop_close(); the data are written between steps */
     const char *settings; /* a text that must be equal for all workers, copied; NULL: none */
-    /* Do not compute this worker's first micro-batch and second update twice. That rehearsal finds
-     * programs whose result would depend on faults. */
+    /* Leave out the rehearsal, which finds programs whose result would depend on faults. In it, a
+     * worker computes its first micro-batch twice, makes an early update twice, and computes up to
+     * three micro-batches that the job has finished. */
     bool no_rehearsal;
 
     /* For a state whose arrays move or become more, in place of `state`. What get_state() gives is
@@ -79,6 +80,9 @@ typedef struct gf_loop_args {
     /* Receives each log line, without a line break. NULL: they go to standard error. */
     void (*log)(void *context, bool is_warning, const char *line);
     void *context;
+
+    /* GF_PROPAGATE: NaN and infinities reach the mean, as loss scaling needs. 0: GF_REJECT. */
+    gf_non_finite non_finite;
 } gf_loop_args;
 
 typedef struct gf_loop gf_loop;
@@ -94,11 +98,12 @@ GF_API gf_code gf_loop_open(gf_client *client, const gf_loop_args *args, gf_loop
 
 /* Ends the step before, and sets the number of the next one, from 0. Returns false when the job has
  * done `steps` steps; the state is then the final one, and is on the server. It is an error if the
- * job had done more steps at the first call. */
+ * job had done more steps at the first call. `steps` counts from the job's beginning, so it is also
+ * an error to ask again for steps that this loop has ended. */
 GF_API bool gf_loop_next_step(gf_loop *loop, uint64_t steps, uint64_t *step);
 
 /* Sets the index of a micro-batch that this worker must compute and push. Returns false when the
- * step has its mean. */
+ * step has its mean. A step has one such pass: a further call in the same step is an error. */
 GF_API bool gf_loop_next_microbatch(gf_loop *loop, uint32_t *index);
 
 /* Adds the gradients to this worker's exact sum, which travels after the last micro-batch of its
@@ -113,13 +118,17 @@ GF_API bool gf_loop_push(gf_loop *loop, uint32_t index, const void *const *gradi
  * replaces the state. */
 GF_API bool gf_loop_mean(gf_loop *loop, void *const *means);
 
+/* False if the step has micro-batches with a weight above 0, and all of them have pushed NULL for
+ * this gradient. Its mean is then zeros, and an optimizer should leave its weights alone. */
+GF_API bool gf_loop_has_gradient(gf_loop *loop, size_t gradient);
+
 /* Sets the weighted mean of the step's losses, once the step has its mean. false: there is none. */
 GF_API bool gf_loop_loss(gf_loop *loop, double *loss);
 
 /* Was the mean of this step complete before this worker began the step? Do not log such a step. */
 GF_API bool gf_loop_is_replay(const gf_loop *loop);
 
-/* Stops early: call it after an update. Leaves a checkpoint, and gf_loop_next_step() returns false.
+/* Stops early: call it after gf_loop_mean() and the update. Leaves a checkpoint, and gf_loop_next_step() returns false.
  * A worker that loads that checkpoint later trains on, with a warning. To stop for good, keep the
  * decision in the state, and leave the loop when a step begins with such a state. */
 GF_API bool gf_loop_finish(gf_loop *loop);

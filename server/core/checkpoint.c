@@ -308,6 +308,7 @@ void checkpoints_describe(struct checkpoints *all, struct training_change *chang
         current->serials[i] = current->pieces[i]->serial;
     change->step = current->step;
     change->hash = current->hash;
+    change->non_finite = current->non_finite;
     change->pieces = current->serials;
     change->n_pieces = current->n_pieces;
     change->kept = all->kept;
@@ -380,7 +381,8 @@ const char *checkpoints_restore(struct checkpoints *all, const struct training_c
     checkpoint_free(current);
     if (change->n_pieces == 0)
         return NULL;
-    *current = (struct checkpoint){.step = change->step, .hash = change->hash};
+    *current = (struct checkpoint){
+        .step = change->step, .hash = change->hash, .non_finite = change->non_finite};
     const char *why = checkpoint_allocate(current, change->n_pieces) ? NULL : no_memory;
     for (size_t i = 0; why == NULL && i < change->n_pieces; i++) {
         struct piece **found = all->n_table == 0

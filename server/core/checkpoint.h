@@ -33,6 +33,7 @@ struct piece {
 struct checkpoint {
     uint64_t step;
     uint64_t hash;
+    uint64_t non_finite;   /* elements that are NaN or infinite, as its worker has said */
     struct piece **pieces; /* NULL: there is no such checkpoint */
     uint64_t *serials;     /* room for the serial of each piece, for records */
     size_t n_pieces;

@@ -7,6 +7,10 @@
  *    its time is over. Whatever can change one of these wakes the training.
  * 4. A pending checkpoint is committed when it is whole and its step has its mean. Until then, the
  *    checkpoint before stays. A worker that begins or ends has no step to wait for.
+ * 5. A checkpoint is only committed while a worker has its state: the worker that has saved it may
+ *    have ended because of that state. And of two states of one step, the one with fewer NaNs and
+ *    infinities counts, also if the other is committed. A state that has got more of them waits for
+ *    the workers that have not reached its step.
  *
  * What can go wrong:
  *   any  the connection is lost    the worker is forgotten, so its shares are free
@@ -21,8 +25,9 @@
 #include "core/state.h"
 
 enum {
-    REVIEW_MS = 10,    /* after a report, claims that wait are looked at within this time */
-    FRUITLESS_MAX = 8, /* if the best workers get no work, the others would get none */
+    REVIEW_MS = 10,        /* after a report, claims that wait are looked at within this time */
+    SOUND_WAIT_MS = 60000, /* a silent worker with a sounder state delays a commit for so long */
+    FRUITLESS_MAX = 8,     /* if the best workers get no work, the others would get none */
     SMALL_PUSH_BYTES = 64 << 10, /* a smaller push takes as long as one of this size */
     SAVE_PUSHES_MAX = 1 << 20
 };
@@ -59,10 +64,33 @@ struct training *training_need(const struct core *core, const char *job, struct 
 
 /* -- Steps and checkpoints -- */
 
-static bool has_checkpoint_from(const struct training *training, uint64_t step)
+/* Step 5. */
+static bool is_sounder(const struct worker_facts *worker, const struct checkpoint *checkpoint)
+{
+    return worker->step == checkpoint->step && worker->state.is_known &&
+           worker->state.non_finite < checkpoint->non_finite;
+}
+
+static bool has_state_of(const struct worker_facts *worker, const struct checkpoint *checkpoint)
+{
+    return worker->step == checkpoint->step &&
+           (!worker->state.is_known || worker->state.hash == checkpoint->hash);
+}
+
+static bool pending_is_ready(const struct training *training)
+{
+    const struct checkpoints *all = &training->checkpoints;
+    for (size_t i = 0; checkpoints_can_commit(all) && i < training->n_workers; i++)
+        if (has_state_of(training->workers[i], &all->pending))
+            return true;
+    return false;
+}
+
+/* Has the job a checkpoint that makes this worker's state needless? */
+static bool has_checkpoint_for(const struct training *training, const struct worker_facts *worker)
 {
     const struct checkpoint *current = &training->checkpoints.current;
-    return current->pieces != NULL && current->step >= step;
+    return current->pieces != NULL && current->step >= worker->step && !is_sounder(worker, current);
 }
 
 /* Step 1 has a checkpoint, so that a state that grows in the first update is refused early if it is
@@ -71,7 +99,7 @@ static bool lacks_checkpoint(const struct training *training, const struct worke
 {
     const bool is_due = worker->is_leaving || worker->step % training->spec.checkpoint_every == 0 ||
                         worker->step == 1;
-    return is_due && !has_checkpoint_from(training, worker->step);
+    return is_due && !has_checkpoint_for(training, worker);
 }
 
 static bool is_done(const struct training *training, const struct worker_facts *worker)
@@ -94,19 +122,33 @@ static void record_training(struct core *core, struct training *training)
     training->record_step = core->steps;
 }
 
+/* Step 5: has the worker a sounder state than the pending checkpoint, or may it soon have one? */
+static bool may_be_sounder(const struct checkpoints *all, const struct worker_facts *worker)
+{
+    const bool is_worse =
+        all->current.pieces != NULL && all->pending.non_finite > all->current.non_finite;
+    const bool is_on_its_way =
+        !worker->is_leaving && (worker->step < all->pending.step ||
+                                (worker->step == all->pending.step && !worker->state.is_known));
+    return is_sounder(worker, &all->pending) || (is_worse && is_on_its_way);
+}
+
 /* Step 4. */
 static void commit_if_due(struct core *core, struct training *training)
 {
     struct checkpoints *all = &training->checkpoints;
     if (!checkpoints_can_commit(all))
         return;
-    if (training->saver != NULL && training->saver->facts.step == all->pending.step)
+    if (training->saver != NULL && has_state_of(&training->saver->facts, &all->pending))
         training->saver = NULL;
     bool is_due = all->pending.step < training_steps_done(training);
-    for (size_t i = 0; i < training->n_workers; i++)
-        is_due |=
-            training->workers[i]->is_leaving && training->workers[i]->step == all->pending.step;
-    if (!is_due)
+    for (size_t i = 0; i < training->n_workers; i++) {
+        const struct worker_facts *worker = training->workers[i];
+        if (may_be_sounder(all, worker) && core->now_ms < worker->heard_ms + SOUND_WAIT_MS)
+            return;
+        is_due |= worker->is_leaving && worker->step == all->pending.step;
+    }
+    if (!is_due || !pending_is_ready(training))
         return;
     training->save_takeovers = 0;
     checkpoints_commit(core, all);
@@ -122,7 +164,8 @@ static struct dealing dealing_of(const struct core *core, const struct training 
     const struct part *means = training_means_part(training);
     const struct round *open = round_open(means);
     const bool is_open = open->number == worker->step;
-    const bool is_whole = checkpoints_can_commit(all) && all->pending.step == worker->step;
+    const bool is_whole = all->pending.step == worker->step && pending_is_ready(training) &&
+                          !is_sounder(worker, &all->pending);
     const uint64_t save_pushes = all->saved_bytes / most(means->grads_bytes, SMALL_PUSH_BYTES);
     return (struct dealing){.now_ms = core->now_ms,
                             .step = worker->step,
@@ -166,6 +209,7 @@ static void follow_order(struct core *core, struct worker *worker, struct deal d
     facts->heard_ms = core->now_ms;
     if (deal.order == ORDER_DONE) {
         facts->step += !facts->is_leaving;
+        facts->state.is_known = false;
         facts->n_shares = 0;
         facts->is_computing = false;
         facts->quiet_ms = worker->quiet_ms;
@@ -470,6 +514,7 @@ static bool take_facts(struct core *core, struct worker *worker, const struct cl
     worker->deadline_ms = now_ms + within_a_day_ms(claim->wait_ms);
     *facts = (struct worker_facts){
         .step = claim->step,
+        .state = claim->state,
         .is_waiting = true,
         .is_leaving = claim->want == WANT_CHECKPOINT,
         .microbatch_us = least(claim->microbatch_us, LIMIT_TIME_MS * 1000),
@@ -540,12 +585,14 @@ void claim_save(struct core *core, const struct event *event, struct reply *repl
     struct training *training = training_need(core, offer->job, reply);
     const struct worker *worker = &event->peer->worker;
     if (training != NULL && (training->saver != worker || worker->facts.step != offer->step ||
-                             has_checkpoint_from(training, offer->step)))
+                             has_checkpoint_for(training, &worker->facts)))
         error_set(&reply->error, CODE_STALE_ROUND, "this worker was not told to save it");
     else if (training != NULL &&
              record_check_room(core, training->part, &reply->error) == CODE_OK &&
-             checkpoints_list(core, offer, reply) == CODE_OK)
+             checkpoints_list(core, offer, reply) == CODE_OK) {
+        training->checkpoints.pending.non_finite = worker->facts.state.non_finite;
         training_wake(core, training);
+    }
     if (reply->error.code != CODE_OK)
         error_prefix(&reply->error, "cannot save the checkpoint of step %" PRIu64 ": ",
                      offer->step);

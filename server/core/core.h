@@ -255,6 +255,7 @@ struct event {
             const char *job;  /* DESCRIBE_JOB, DELETE_JOB, LOAD; LIST_JOBS: "" asks for all jobs */
             const char *part; /* NULL: DESCRIBE_JOB the main part, DELETE_JOB all parts */
             bool when_needed; /* DELETE_JOB: delete only when other jobs need the job's memory */
+            bool abandons;    /* DELETE_JOB: only an elastic job in its first steps */
             bool without_pieces; /* LOAD */
         };
         const struct push_offer *offer;

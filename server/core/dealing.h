@@ -23,8 +23,9 @@
 /* What the server knows of a worker. All points in time are those of the core's clock. */
 struct worker_facts {
     uint64_t step;
-    bool is_waiting; /* a claim of the worker waits for an order */
-    bool is_leaving; /* the worker only waits for a checkpoint, and computes nothing */
+    struct state_report state; /* before `step` */
+    bool is_waiting;           /* a claim of the worker waits for an order */
+    bool is_leaving;           /* the worker only waits for a checkpoint, and computes nothing */
     struct share shares[LIMIT_HELD_SHARES]; /* the shares of `step` that it computes or sends */
     unsigned n_shares;
     bool is_computing;      /* the worker computes the last of its shares */

@@ -98,6 +98,7 @@ struct training_change {
     uint64_t finish_step;
     uint64_t step; /* of the checkpoint */
     uint64_t hash;
+    uint64_t non_finite;
     const uint64_t *pieces; /* the checkpoint */
     size_t n_pieces;        /* 0: there is no checkpoint */
     const uint64_t *kept;   /* ascending: all pieces of earlier records that are still needed */

@@ -60,6 +60,14 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
     const struct part *named = parts_need(core, event->job, event->part, reply);
     if (named == NULL)
         return;
+    const struct training *training = named->job->training;
+    if (event->abandons &&
+        (training == NULL || training_steps_done(training) > LIMIT_ABANDONED_STEPS)) {
+        error_set(&reply->error, CODE_CONFLICT,
+                  "cannot abandon job '%.200s': it is no elastic job in its first steps",
+                  event->job);
+        return;
+    }
     if (event->when_needed) {
         job_leave(core, event->peer, named->job);
         job_end(core, named->job);

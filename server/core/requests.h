@@ -198,6 +198,13 @@ enum order { /* numbered as on the wire */
     ORDER_DONE = 5
 };
 
+/* What a worker says of its state before a step. */
+struct state_report {
+    bool is_known;
+    uint64_t hash;
+    uint64_t non_finite; /* elements that are NaN or infinite */
+};
+
 /* The message Claim of proto/gradfold.proto explains the fields. */
 struct claim_offer {
     const char *job;
@@ -218,6 +225,7 @@ struct claim_offer {
     uint32_t quiet_ms;
     uint32_t sending_ms;
     uint32_t backlog_ms;
+    struct state_report state;
 };
 
 struct save_offer {

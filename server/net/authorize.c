@@ -73,8 +73,10 @@ static struct access access_of(const struct event *event)
     case EVENT_LOAD:
         return (struct access){VERB_READ, event->job, 0};
     case EVENT_DELETE_JOB:
-        return (struct access){
-            is_named(event->part) || event->when_needed ? VERB_PART : VERB_DELETE, event->job, 0};
+        return (struct access){is_named(event->part) || event->when_needed || event->abandons
+                                   ? VERB_PART
+                                   : VERB_DELETE,
+                               event->job, 0};
     case EVENT_PUSH:
         return (struct access){VERB_PUSH, event->offer->job, event->offer->worker};
     case EVENT_PULL:

@@ -137,6 +137,7 @@ struct entry_training { /* followed by the serials of the checkpoint, and the ke
     uint64_t finish_step;
     uint64_t step;
     uint64_t hash;
+    uint64_t non_finite;
     uint64_t n_pieces;
     uint64_t n_kept;
 };
@@ -231,6 +232,7 @@ static void put_training(struct entry_room *room, const struct training_change *
                                             .finish_step = change->finish_step,
                                             .step = change->step,
                                             .hash = change->hash,
+                                            .non_finite = change->non_finite,
                                             .n_pieces = change->n_pieces,
                                             .n_kept = change->n_kept};
     put_bytes(room, &training, sizeof training);
@@ -472,6 +474,7 @@ bool entry_training(const struct entry *entry, struct training_change *change)
                                        .finish_step = from->finish_step,
                                        .step = from->step,
                                        .hash = from->hash,
+                                       .non_finite = from->non_finite,
                                        .pieces = pieces,
                                        .n_pieces = from->n_pieces,
                                        .kept = kept,

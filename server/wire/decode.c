@@ -306,6 +306,7 @@ static enum code decode_claim(struct arena *arena, const Gradfold__V1__Claim *fr
         .quiet_ms = from->quiet_ms,
         .sending_ms = from->sending_ms,
         .backlog_ms = from->backlog_ms,
+        .state = {from->has_state_hash, from->state_hash, from->non_finite},
     };
     to->event.claim = &to->claim;
     return CODE_OK;
@@ -352,6 +353,7 @@ enum code decode_request(struct arena *arena, const Gradfold__V1__Request *messa
         event->job = text_or_empty(message->delete_job->job);
         event->part = message->delete_job->part;
         event->when_needed = message->delete_job->when_needed;
+        event->abandons = message->delete_job->abandon;
         return CODE_OK;
     case GRADFOLD__V1__REQUEST__OP_PUSH:
         event->kind = EVENT_PUSH;

@@ -84,7 +84,7 @@ DescribeJob: job=1 string, part=21 string
 DescribeJobResult: job=1 JobStatus
 ListJobs: job=1 string
 ListJobsResult: jobs=1 repeated string, numbers=2 packed uint32
-DeleteJob: job=1 string, part=21 string, when_needed=22 bool
+DeleteJob: job=1 string, part=21 string, when_needed=22 bool, abandon=23 bool
 DeleteJobResult:
 Push: job=1 string, round=2 uint64, worker=3 uint32, sequence=4 uint64, final=5 bool, \
 body_checksum=6 fixed64, contributions=7 repeated Contribution, any_round=9 bool, \
@@ -113,7 +113,8 @@ Share: first=1 uint32, microbatches=2 uint32
 Claim: job=1 string, step=2 uint64, want=3 enum, wait_ms=4 uint32, planned_steps=5 uint64, \
 finish=6 bool, name=7 string, shares=8 repeated Share, computing=9 uint32, \
 microbatch_us=10 uint64, microbatch_max_ms=11 uint32, push_ms=12 uint32, busy_ms=13 uint32, \
-quiet_ms=14 uint32, sending_ms=15 uint32, backlog_ms=16 uint32
+quiet_ms=14 uint32, sending_ms=15 uint32, backlog_ms=16 uint32, \
+state_hash=17 fixed64, non_finite=18 uint64
 CheckpointHead: step=1 uint64, hash=2 fixed64, finish=3 bool
 ClaimResult: order=1 enum, share=2 Share, means=3 uint64, checkpoint=4 CheckpointHead, \
 deaths=5 uint32, fatal=6 uint32

@@ -8,6 +8,7 @@ import operator
 import re
 import signal
 import threading
+import time
 from fractions import Fraction
 
 import numpy as np
@@ -243,9 +244,11 @@ def test_a_wrong_push_is_an_error_and_the_job_goes_on(client, name, pushed, erro
     assert bits(Worker(client, name).run(2).state) == expected(2)
 
 
-def test_an_infinite_loss_is_named_with_the_way_to_start_over(client, name):
+def test_an_infinite_loss_is_named_with_the_remedy_for_loss_scaling(client, name):
     loop = Worker(client, name).loop
-    with pytest.raises(gradfold.NonFinite, match="the loss is NaN or infinite. To start over"):
+    with pytest.raises(
+        gradfold.NonFinite, match=r"micro-batch \d of step 0: the loss is NaN.*propagate"
+    ):
         for _ in loop.steps(1):
             for index in loop.microbatches():
                 loop.push(index, LIKE, loss=np.inf)
@@ -385,6 +388,7 @@ class Model:
     [
         ({"microbatches": 4}, gradfold.AlreadyExists, "it has 3 micro-batches, not 4"),
         ({"checkpoint_every": 2}, gradfold.AlreadyExists, "checkpoint_every is 4, not 2"),
+        ({"non_finite": "propagate"}, gradfold.AlreadyExists, "other value of non_finite"),
         ({"settings": "lr=1"}, gradfold.AlreadyExists, "settings are '', not 'lr=1'"),
         ({"like": {"w": np.zeros(6, "f4")}}, gradfold.AlreadyExists, "other gradients"),
         ({"state": {"w": np.zeros(6)}}, gradfold.ShapeMismatch, r"'w' has the shape \[6\].* \[5\]"),
@@ -483,6 +487,7 @@ def test_a_mistake_shows_with_one_worker(client, name, said, mistake, text):
     else:
         with pytest.raises(gradfold.InvalidArgument, match=text):
             train()
+        assert f"{name}0" not in client.jobs()
 
 
 def test_weights_outside_the_state_are_said_although_the_moments_change(client, name, said):
@@ -504,3 +509,215 @@ def test_a_worker_can_join_when_updates_change_nothing_any_more(client, name):
             for index in loop.microbatches():
                 loop.push(index, gradient(state, step, index))
             state["w"] -= loop.mean()["w"] * 100.0**-step
+
+
+# -- Calls that can do nothing --------------------------------------------------------------------
+
+
+def second_pass(worker):
+    for _ in worker.each_step(9):
+        list(worker.loop.microbatches())
+
+
+def steps_for_each_epoch(worker):
+    worker.run(9).run(9)
+
+
+def finish_before_the_update(worker):
+    for _ in worker.loop.steps(9):
+        for index in worker.loop.microbatches():
+            worker.loop.push(index, LIKE)
+        worker.loop.finish()
+
+
+def steps_after_finish(worker):
+    for _ in worker.each_step(9):
+        worker.loop.finish()
+    worker.run(9)
+
+
+@pytest.mark.parametrize(
+    "program, text",
+    [
+        (second_pass, "one pass over its micro-batches.* Make a step of each pass"),
+        (steps_for_each_epoch, "cannot run 9 steps again.* one loop over the steps of all epochs"),
+        (finish_before_the_update, r"finish\(\) comes before the update"),
+        (steps_after_finish, "no step follows finish"),
+    ],
+)
+def test_a_call_that_can_do_nothing_is_an_error_also_in_a_replay(client, name, program, text):
+    Worker(client, name).run(9, leave_after=6)
+    with pytest.raises(gradfold.InvalidArgument, match=text):
+        program(Worker(client, name, rehearse=False))
+    assert bits(Worker(client, name).run(9).state) == expected(9)
+
+
+# -- A worker is compared with the job ------------------------------------------------------------
+
+
+def fit(client, name, steps, *, rate=0.1, data=0, noise=0.0, frozen=False, weight=1, **options):
+    """Leaves after `steps` of 20 steps. Returns the micro-batches that it has computed in replays."""
+    state, replayed = {"w": np.zeros(40), "b": np.zeros(())}, 0
+    loop = gradfold.ElasticLoop(client, name, state, dict(state), 6, **options)
+    for step in loop.steps(20):
+        for index in loop.microbatches():
+            x = np.random.default_rng([step, index, data]).normal(size=(8, 40))
+            errors = x @ state["w"] + state["b"] - x[:, 0]
+            gradients = {"w": x.T @ errors / 8, "b": None if frozen else errors.mean()}
+            gradients["w"] *= 1 + noise * np.random.default_rng().normal(size=40)
+            loop.push(index, gradients, np.mean(errors**2), weight=weight * (1 + index))
+            replayed += loop.is_replay
+        for key, mean in loop.mean().items():
+            state[key] -= 0 if mean is None else rate * mean
+        if step + 1 == steps:
+            break
+    return replayed
+
+
+@pytest.mark.parametrize(
+    "change, text",
+    [
+        ({}, None),
+        ({"data": 1}, "does not compute what the job has.* differs by .* other data"),
+        ({"frozen": True}, "it has gradients for 1 arrays, and the job had 2"),
+        ({"rate": 0.09}, "an earlier micro-batch was right, so its update differs"),
+        ({"noise": 0.3}, "does not compute what the job has.* faulty device"),
+        ({"weight": 2}, r"its weight is \d+, and was \d"),
+        ({"weight": 0}, "this worker skips micro-batch .* which another worker has computed"),
+        ({"data": 1, "rehearse": False}, None),
+    ],
+)
+def test_a_worker_that_joins_is_compared_with_the_job(client, name, caplog, change, text):
+    fit(client, name, 11)
+    caplog.clear()
+    replayed = fit(client, name, 11, **change)
+    warnings = [line for line in caplog.messages if re.search("this worker|twice", line)]
+    assert replayed <= 3 * change.get("rehearse", True)
+    assert len(warnings) == bool(text) and all(re.search(text, line) for line in warnings)
+
+
+def test_rounding_is_told_once_and_is_no_warning(client, name, caplog, said):
+    fit(client, name, 11)
+    caplog.clear()
+    fit(client, name, 14, noise=1e-7)
+    assert said(r"differ by \d\.\de-0[78], which is rounding") == 1
+    warnings = [record.message for record in caplog.records if record.levelno > logging.INFO]
+    assert all("only saved copy" in line for line in warnings)
+
+
+@pytest.mark.parametrize("is_broken", [True, False])
+def test_a_worker_that_skips_what_another_computes_is_warned(client, name, said, is_broken):
+    """Otherwise, both workers skip the same micro-batches: most of them."""
+
+    def work(skips):
+        loop = gradfold.ElasticLoop(client, name, {}, LIKE, 12, rehearse=False)
+        for step in loop.steps(40):
+            for index in loop.microbatches():
+                time.sleep(0.002)
+                has_data = is_broken or (step + index) % 6 == 0
+                loop.push(index, LIKE, weight=int(has_data and not skips))
+
+    with concurrent.futures.ThreadPoolExecutor(2) as pool:
+        list(pool.map(work, [False, is_broken]))
+    assert said("this worker skips micro-batch") == is_broken
+
+
+# -- NaN and infinity -----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("where", ["weights", "moments", "complex"])
+@pytest.mark.parametrize("steps", [8, 20], ids=["at the end", "in the middle"])
+def test_one_workers_nan_does_not_replace_the_model(client, name, where, steps):
+    """The faulty worker is the first to reach the checkpoint of step 8. Unless the NaN is in its
+    weights, it could also end that step, and then leave the sound worker far behind."""
+    sound, faulty = (Worker(client, name, rehearse=False) for _ in range(2))
+    sound.state["phases"], faulty.state["phases"] = np.ones(2, "c16"), np.ones(2, "c16")
+    rest, is_spoiled = sound.each_step(steps), threading.Event()
+    list(itertools.islice(rest, 7))
+
+    def spoil():
+        for step in faulty.each_step(steps):
+            faulty.state.setdefault("phases", np.ones(2, "c16"))
+            arrays = {"weights": faulty.state["w"], "moments": faulty.state["moments"]["w"]}
+            if step == 7 and not is_spoiled.is_set():
+                arrays.get(where, faulty.state["phases"])[1] = np.nan
+                is_spoiled.set()
+
+    with concurrent.futures.ThreadPoolExecutor(1) as pool:
+        spoiled = pool.submit(spoil)
+        is_spoiled.wait(20 * SCALE)
+        concurrent.futures.wait([spoiled], timeout=0.3)  # it may have to wait for the sound one
+        list(rest)
+        assert isinstance(spoiled.exception(), gradfold.NonFinite | None)
+    late = Worker(client, name).state
+    assert bits(sound.state) == bits(late) == expected(steps)
+    assert np.isfinite(late["phases"]).all()
+
+
+def test_a_change_of_the_state_after_finish_is_an_error(client, name):
+    worker = Worker(client, name, rehearse=False)
+    with pytest.raises(gradfold.InvalidArgument, match="the state has changed after finish"):
+        for _ in worker.each_step(9):
+            worker.loop.finish()
+            worker.state["w"] += 1
+
+
+def test_the_checkpoint_before_stays_if_the_only_worker_ends_with_a_nan(client, name):
+    faulty = Worker(client, name, rehearse=False)
+    with pytest.raises(gradfold.NonFinite, match="step 8"):
+        for step in faulty.each_step(12):
+            faulty.state["w"][1] += np.nan if step == 7 else 0
+    assert bits(Worker(client, name).run(12).state) == expected(12)
+
+
+def test_with_propagate_the_mean_has_what_ieee_754_says(client, name):
+    pushes = np.array([[np.inf, np.inf, np.nan, 1, 3e38]] + [[1, -np.inf, 1, 1, 3e38]] * 31, "f4")
+    loop = gradfold.ElasticLoop(client, name, {}, pushes[0], 32, non_finite="propagate")
+    for _ in loop.steps(4):
+        for index in loop.microbatches():
+            loop.push(index, pushes[index], loss=np.inf)
+        np.testing.assert_array_equal(
+            loop.mean(), np.array([np.inf, np.nan, np.nan, 1, 3e38], "f4")
+        )
+        assert loop.loss() == np.inf
+
+
+# -- Nothing, and states as people have them ------------------------------------------------------
+
+
+def test_a_gradient_that_no_microbatch_has_is_none(client, name):
+    like = {"used": np.zeros(2), "rare": np.zeros(50_000)}
+    loop = gradfold.ElasticLoop(client, name, {}, like, 4, rehearse=False)
+    for step in loop.steps(4):
+        for index in loop.microbatches():
+            rare = like["rare"] + 4 if index == 0 and step < 2 else None
+            weight = 0 if step == 3 or (step, index) == (1, 0) else 1
+            loop.push(index, {"used": like["used"], "rare": rare}, weight=weight)
+        mean = loop.mean()
+        assert mean["used"].tolist() == [0, 0]
+        assert (mean["rare"] if mean["rare"] is None else mean["rare"][-1]) == [1, None, None, 0][
+            step
+        ]
+
+
+def test_an_object_whose_state_is_one_number_is_loaded_in_place(client, name):
+    class Tokens:
+        def __init__(self, count):
+            self.count = count
+
+        def state_dict(self):
+            return self.count
+
+        def load_state_dict(self, count):
+            self.count = count
+
+    gradfold.ElasticLoop(client, name, {"tokens": Tokens(7)}, LIKE, 1)
+    state = {"tokens": (tokens := Tokens(0))}
+    gradfold.ElasticLoop(client, name, state, LIKE, 1)
+    assert (state["tokens"], tokens.count) == (tokens, 7)
+
+
+def test_the_loop_keeps_its_client_or_connects_by_itself(client, name, monkeypatch):
+    monkeypatch.setenv("GRADFOLD_SERVER", client.address)
+    assert bits(Worker(gradfold.connect(), name).run(2).state) == expected(2)
+    assert bits(Worker(None, name).run(4).state) == expected(4)

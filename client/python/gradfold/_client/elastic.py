@@ -1,6 +1,7 @@
 """A training loop whose workers come and go. This module binds elastic.h, and adds the trees."""
 
 import logging
+import math
 import operator
 import sys
 from collections.abc import Callable, Iterator
@@ -21,6 +22,8 @@ from gradfold._client.trees import Path, Tree, path_text
 
 logger = logging.getLogger("gradfold.elastic")
 logger.setLevel(logging.INFO)  # the loop logs little, and the user needs each line
+
+_NON_FINITE = {"reject": lib.GF_REJECT, "propagate": lib.GF_PROPAGATE}
 
 
 def _c_arrays(entries: list[dict[str, Any]]) -> tuple[CData, object]:
@@ -128,10 +131,18 @@ class _Gradient(NamedTuple):
 
 
 def _convert(leaf: Any, what: str) -> tuple[NDArray[Any], LeafType, str]:
-    converted = leaves.to_numpy(leaf)
+    converted = leaves.to_numpy(leaves.dense(leaf))
     if converted is None:
         raise TypeError(f"{what}: expected an array, not {type(leaf).__name__}")
     return *converted, arrays.dtype_of_leaf(*converted, what)
+
+
+def _whole_number(weight: Any) -> int:
+    """A number of tokens is often the sum of a mask of floats."""
+    number = weight.item() if hasattr(weight, "item") else weight
+    if isinstance(number, float) and not number.is_integer():
+        raise TypeError(f"weight is {number}, but must be a whole number. Scale the loss instead")
+    return int(number) if isinstance(number, float) else operator.index(number)
 
 
 class ElasticCheckpoint(NamedTuple):
@@ -186,7 +197,9 @@ class ElasticLoop:
     wait for the server without a limit. After an error, make a new loop. See docs/elastic.md.
 
     Args:
-        client: Must stay open as long as the loop is used.
+        client: Gives the address and the options of the loop's own connections. The loop keeps
+            it, and ends if it is closed. None connects as `gradfold.connect()` does, but waits for
+            the server without a limit.
         job: The name of the job. The server keeps the job until somebody deletes it.
         state: All that an update changes. The dict is read for each checkpoint, and is written
             only between steps. Arrays of NumPy and PyTorch, modules of Flax and MLX, and objects
@@ -196,8 +209,11 @@ class ElasticLoop:
         microbatches: The number of micro-batches in each step, 1 to 65,536.
         checkpoint_every: Steps from one checkpoint to the next, 1 to 127.
         settings: A text that must be equal for all workers, such as the hyperparameters.
-        rehearse: Compute this worker's first micro-batch and second update twice. That finds
-            programs whose result would depend on faults.
+        non_finite: "reject" makes a NaN or an infinity an error of `push()`. With "propagate", it
+            reaches the mean, as GradScaler needs.
+        rehearse: Compute this worker's first micro-batch and an early update twice, and compare up
+            to three finished micro-batches with the job. That finds programs whose result would
+            depend on faults.
 
     Raises:
         AlreadyExists: The job has different gradients, micro-batches or settings.
@@ -208,7 +224,7 @@ class ElasticLoop:
 
     def __init__(
         self,
-        client: Client,
+        client: Client | None,
         job: str,
         state: dict[Any, Tree],
         like: Tree,
@@ -216,13 +232,17 @@ class ElasticLoop:
         *,
         checkpoint_every: int = 4,
         settings: str = "",
+        non_finite: str = "reject",
         rehearse: bool = True,
     ):
         if not isinstance(state, dict):
             raise TypeError(f"state must be a dict, not {type(state).__name__}")
         if checkpoint_every < 1:
             raise ValueError(f"checkpoint_every is {checkpoint_every}, but must be 1 to 127")
-        self._guard = client._guard
+        if non_finite not in _NON_FINITE:
+            raise ValueError(f'non_finite is {non_finite!r}, but must be "reject" or "propagate"')
+        self._client = client if client is not None else Client(connect_timeout=math.inf)
+        self._guard = self._client._guard
         self._slot = ffi.new("gf_loop **")
         self._close = lib.gf_loop_close  # `lib` is gone at the interpreter's exit
         self._callbacks = _Callbacks(state)
@@ -248,6 +268,7 @@ class ElasticLoop:
             gradients=gradients,
             n_gradients=len(gradients),
             settings=settings.encode(),
+            non_finite=_NON_FINITE[non_finite],
             no_rehearsal=not rehearse,
             keep_alive=borrowed,
             **self._callbacks.functions,
@@ -284,10 +305,10 @@ class ElasticLoop:
 
         The numbers begin at the job's checkpoint, and can jump or repeat: see `is_replay`. At the
         end, all workers have the same state, and the server has it as a checkpoint. A `break` or an
-        exception saves nothing.
+        exception saves nothing. `count` is that of the whole training, not of one epoch.
 
         Raises:
-            InvalidArgument: The job has done more steps already, or the rehearsal has failed.
+            InvalidArgument: The job has done more steps already, this loop has ended them, or the rehearsal has failed.
             NotFound: The job was deleted.
         """
         if self._is_in_step:
@@ -304,8 +325,11 @@ class ElasticLoop:
     def microbatches(self) -> Iterator[int]:
         """Yields the indices that this worker must compute and push, until the step has its mean.
 
+        A step has one such pass. For its rehearsal, a worker also gets some indices that are done.
+
         Raises:
-            InvalidArgument: An index was not pushed, or a micro-batch has changed the state.
+            InvalidArgument: An index was not pushed, a micro-batch has changed the state, or this
+                is a second pass.
         """
         index = ffi.new("uint32_t *")
         while self._call(lib.gf_loop_next_microbatch, index):
@@ -316,7 +340,8 @@ class ElasticLoop:
 
         Args:
             index: The one that `microbatches()` has given.
-            gradients: A tree with the structure, shapes and dtypes of `like`. None means zeros.
+            gradients: A tree with the structure, shapes and dtypes of `like`. None adds nothing,
+                and a sparse tensor is made dense.
             loss: A number, or an array with one element.
             weight: How often the gradients and the loss are added, such as the number of samples: 0
                 to 2**24. With 0, nothing is added.
@@ -324,9 +349,10 @@ class ElasticLoop:
         Raises:
             ShapeMismatch: The tree or an array does not fit `like`.
             DtypeMismatch: An array has another dtype than in `like`.
-            NonFinite: A gradient or the loss has a NaN or an infinity.
+            NonFinite: A gradient or the loss has a NaN or an infinity, with
+                `non_finite="reject"`.
         """
-        weight = unsigned("weight", operator.index(weight), 32)
+        weight = unsigned("weight", _whole_number(weight), 32)
         memories = [
             ffi.NULL if array is None else _memory_of(array) for array in self._arrays_of(gradients)
         ]
@@ -353,7 +379,9 @@ class ElasticLoop:
                 found.append(None)
                 continue
             what = f"cannot push gradients{path_text(path)}"
-            array, _, own_dtype = _convert(arrays.with_dtype_of_node(leaf, dtype), what)
+            array, _, own_dtype = _convert(
+                arrays.with_dtype_of_node(leaves.dense(leaf), dtype), what
+            )
             if array.shape != shape:
                 raise errors.ShapeMismatch(f"{what}: it has the shape {array.shape}, not {shape}")
             if own_dtype != dtype:
@@ -370,6 +398,9 @@ class ElasticLoop:
     def mean(self) -> Tree:
         """Returns the weighted mean of the step's gradients: new arrays, with the types of `like`.
 
+        A gradient for which all micro-batches have pushed None is None, as with DDP. If all weights
+        were 0, the means are zeros.
+
         Call it after the loop over `microbatches()`. In a replay whose mean the server no longer
         has, it returns zeros, and `steps()` replaces the state before the next step or the end.
         """
@@ -378,7 +409,9 @@ class ElasticLoop:
         self._call(lib.gf_loop_mean, ffi.new("void *[]", memories))
         converted = [
             leaves.from_numpy(mean, gradient.leaf_type, beside=gradient.leaf)
-            for mean, gradient in zip(means, self._gradients)
+            if lib.gf_loop_has_gradient(self._slot[0], number)
+            else None
+            for number, (mean, gradient) in enumerate(zip(means, self._gradients))
         ]
         return trees.unflatten(self._structure, converted)
 
@@ -400,6 +433,9 @@ class ElasticLoop:
 
         A worker that loads that checkpoint later trains on, with a warning. To stop for good, keep
         the decision in the state, and `break` when a step begins with such a state.
+
+        Raises:
+            InvalidArgument: This step's `mean()` was not called, so its update is missing.
         """
         self._call(lib.gf_loop_finish)
         self._is_in_step = False

@@ -59,8 +59,19 @@ def _with_plain_dtype(array: NDArray[Any], library: str) -> tuple[NDArray[Any], 
     return array, LeafType(library)
 
 
+def dense(leaf: Any) -> Any:
+    """Returns a sparse tensor of PyTorch as a dense one, and anything else as it is."""
+    if is_instance(leaf, "torch", "Tensor") and leaf.layout != sys.modules["torch"].strided:
+        return leaf.to_dense()
+    return leaf
+
+
 def _from_torch(tensor: Any) -> tuple[NDArray[Any], LeafType]:
     torch = sys.modules["torch"]
+    if tensor.layout != torch.strided:
+        raise TypeError("the tensor is sparse: use to_dense()")
+    if tensor.is_quantized or tensor.is_meta:
+        raise TypeError(f"the tensor is {'quantized' if tensor.is_quantized else 'without data'}")
     tensor = tensor.detach().cpu().resolve_conj().resolve_neg()
     try:
         return tensor.numpy(), LeafType("torch")

@@ -21,6 +21,8 @@ from gradfold._client.trees import BUILDERS, Path, Tree, open_container, path_te
 
 Definition = list[Any]  # the kind of a tree, followed by the values that this kind needs
 
+_FROZEN_ADVICE = "Frozen weights may be left out of the state"
+
 
 class _Holder(NamedTuple):
     """An object that stays, and whose content is read and written as a tree."""
@@ -29,7 +31,28 @@ class _Holder(NamedTuple):
     write: Callable[[Tree], object]
 
 
+def _load_module(module: Any, new: dict[str, Any]) -> None:
+    """The layers of bitsandbytes 0.51 save entries that they refuse to load. Such an entry must have
+    been filled in place, or be equal anyway."""
+    try:
+        module.load_state_dict(new)
+    except RuntimeError as error:
+        if "Unexpected key" not in str(error):
+            raise
+        missing, unexpected = module.load_state_dict(new, strict=False)
+        now = module.state_dict()
+        if missing or any(key not in now for key in unexpected):
+            raise
+        for key in unexpected:
+            if _bytes_of(now[key]) != _bytes_of(new[key]):
+                raise ValueError(
+                    f"{key!r} differs, and cannot be loaded. {_FROZEN_ADVICE}"
+                ) from None
+
+
 def _open_holder(tree: Any) -> _Holder | None:
+    if leaves.is_instance(tree, "torch.nn", "Module"):
+        return _Holder(tree.state_dict, functools.partial(_load_module, tree))
     if hasattr(tree, "load_state_dict"):
         return _Holder(tree.state_dict, tree.load_state_dict)
     nnx: Any = sys.modules.get("flax.nnx")
@@ -40,6 +63,15 @@ def _open_holder(tree: Any) -> _Holder | None:
     if leaves.is_instance(tree, "mlx.optimizers", "Optimizer"):
         return _Holder(lambda: tree.state, lambda new: setattr(tree, "state", new))
     return None
+
+
+def _write(holder: _Holder, content: Tree, path: Path) -> None:
+    try:
+        holder.write(content)
+    except (RuntimeError, ValueError, KeyError) as error:
+        has_groups = isinstance(content, dict) and "param_groups" in content
+        advice = ". Make all groups of parameters at the start" if has_groups else ""
+        raise ValueError(f"cannot load state{path_text(path)}: {error}{advice}") from error
 
 
 def _is_function(tree: Any) -> bool:
@@ -66,7 +98,14 @@ class SavedState:
         self.definition = json.dumps(self._add(state, ()), separators=(",", ":"))
 
     def _add(self, tree: Tree, path: Path) -> Definition:
-        if converted := leaves.to_numpy(tree):
+        try:
+            converted = leaves.to_numpy(tree)
+        except (TypeError, RuntimeError, KeyError) as error:
+            raise TypeError(
+                f"cannot save state{path_text(path)}, a {type(tree).__name__}: {error}. "
+                + _FROZEN_ADVICE
+            ) from error
+        if converted:
             return self._add_array(*converted, path)
         if tree is None or isinstance(tree, (str, int)):
             return ["plain", tree]
@@ -131,14 +170,14 @@ class StateLoader:
 
     def _restore(self, old: Tree, definition: Definition, path: Path) -> Tree:
         kind = definition[0]
+        if holder := None if leaves.is_array(old) else _open_holder(old):
+            _write(holder, self._restore(holder.read(), definition, path), path)
+            return old
         if kind == "array":
             return self._restore_array(old, definition[1], LeafType(*definition[2:]))
         if kind == "plain":
             return definition[1]
         if kind == "function":
-            return old
-        if holder := _open_holder(old):
-            holder.write(self._restore(holder.read(), definition, path))
             return old
         container = open_container(old)
         children = container.children if container else {}
