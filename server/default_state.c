@@ -1,18 +1,11 @@
-/* The state directory of a server that was started without --state-dir. */
+/* The state directory of a server that was started without --state-dir. It stays when the
+ * server ends without jobs, because it has the server's id and the runs that were deleted. */
 #include <errno.h>
-#include <libgen.h>
-#include <limits.h>
 #include <stdio.h>
 #include <unistd.h>
 
 #include "root.h"
 #include "tls/identity.h"
-
-enum {
-    /* Levels of folders that default_state_choose() may make:
-     * ~/.local/state/gradfold/state/ADDRESS. */
-    FOLDERS = 3
-};
 
 /* Does another server use the address? Then this one cannot start, and must not wait for the state
  * directory of the other one. */
@@ -46,14 +39,4 @@ void default_state_choose(struct server_options *o, struct log *log)
     log_warn(log, LOG_GROUP_SERVER,
              "jobs end with this server; to keep them, choose a directory with --state-dir",
              LOG_TEXT("reason", error.message));
-}
-
-void default_state_delete(const struct server_options *o)
-{
-    char path[PATH_MAX];
-    char *at = path;
-    const int made = o->identity[0] == '\0' ? FOLDERS : FOLDERS - 1; /* --identity can be older */
-    snprintf(path, sizeof path, "%s", o->state_dir);
-    for (int i = 0; i < made && rmdir(at) == 0; i++)
-        at = dirname(at);
 }

@@ -1,4 +1,6 @@
 /* Writes log lines for the start of the server, and for what the core does. */
+#include <string.h>
+
 #include "access/gate.h"
 #include "core/batch.h"
 #include "root.h"
@@ -28,6 +30,22 @@ void logging_start(const struct server *s)
              LOG_TEXT("kernels", s->kernels), LOG_UINT("threads", s->options->threads),
              LOG_UINT("io_threads", s->n_loops), LOG_UINT("job_bytes", s->options->job_bytes),
              LOG_UINT("max_connections", s->options->max_connections));
+}
+
+void logging_repair(const struct server *s, const struct store_summary *summary,
+                    const struct error *reason)
+{
+    const char *dir = s->options->state_dir;
+    const char *lost = summary->lost[0] != '\0' ? summary->lost : "nothing";
+    log_error(
+        s->log, LOG_GROUP_SERVER,
+        "the state directory is damaged: the server continues with all that is whole",
+        LOG_TEXT("dir", dir),
+        LOG_TEXT("copies", summary->copy_error == 0 ? "log.damaged,tensors.damaged" : "failed"),
+        LOG_TEXT("reason", reason->message), LOG_TEXT("lost", lost));
+    if (summary->copy_error != 0)
+        log_error(s->log, LOG_GROUP_SERVER, "cannot keep copies of the damaged files",
+                  LOG_TEXT("dir", dir), LOG_TEXT("reason", strerror(summary->copy_error)));
 }
 
 void logging_state(const struct server *s, const struct store_summary *summary, uint64_t ms)

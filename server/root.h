@@ -115,15 +115,12 @@ void secrets_check_folder(struct server *server);
  * addresses are bound. */
 void secrets_reserve_ports(struct server *server);
 
-/* -- default_state.c -- */
-
-/* Deletes the empty state directory, and the folders above it that were made for it. */
-void default_state_delete(const struct server_options *options);
-
 /* -- logging.c: lines in the log -- */
 
 void logging_start(const struct server *server);
 void logging_state(const struct server *server, const struct store_summary *summary, uint64_t ms);
+void logging_repair(const struct server *server, const struct store_summary *summary,
+                    const struct error *reason);
 void logging_reply(struct server *server, const struct reply *reply);
 void logging_part_taken(const struct server *server, const struct part *part);
 void logging_round(const struct server *server, const struct round *round);

@@ -11,8 +11,8 @@
  * What can go wrong:
  *   2  an address is in use: server_start() returns an error, and the caller stops the server
  *   2  the state directory cannot be used: the same
- *   2  the state is damaged: it is put aside, or only the damaged job is deleted. The caller makes
- *      a new server
+ *   2  the state is damaged: its files are kept aside, and what is not whole is deleted. The caller
+ *      makes a new server
  *   4  a fold takes long: step 5 waits for it */
 #include "server.h"
 
@@ -103,26 +103,13 @@ static void make_handles(struct server *s)
     s->handles = 5;
 }
 
-/* Does a later server need the state? */
-static bool has_jobs(const struct server *s)
-{
-    for (const struct job *job = NULL; (job = core_next_job(s->core, job)) != NULL;)
-        for (const struct part *part = NULL; (part = job_next_part(job, part)) != NULL;)
-            if (job->ended_ms == 0 && part->rules.durability == DURABILITY_SERVER)
-                return true;
-    return false;
-}
-
 static void free_parts(struct server *s)
 {
     writers_stop(s);
     loops_free(s);
-    bool drops = s->state_is_restored && s->options->state_is_default && !has_jobs(s);
     core_free(s->core);
     history_free(s->history);
-    store_free(s->store, drops);
-    if (drops)
-        default_state_delete(s->options);
+    store_free(s->store);
     secrets_free(s);
     uv_cond_destroy(&s->writes);
     uv_mutex_destroy(&s->mutex);
@@ -204,18 +191,15 @@ static enum code start_store(struct server *s, struct error *error)
     code = store_restore(s->store, s->core, start_ms, &s->restored, error);
     s->state_is_restored = code == CODE_OK;
     s->state_is_broken = !s->state_is_restored;
-    if (s->restored.damaged_job[0] != '\0') {
-        log_error(s->log, LOG_GROUP_SERVER,
-                  "cannot read the tensors of a job: the server continues without this job",
-                  LOG_TEXT("job", s->restored.damaged_job), LOG_TEXT("dir", o->state_dir),
-                  LOG_TEXT("reason", error->message));
+    if (s->restored.is_repaired) {
+        logging_repair(s, &s->restored, error);
         return code;
     }
     if (code == CODE_INTERNAL && store_put_aside(s->store)) {
         log_error(
             s->log, LOG_GROUP_SERVER,
-            "cannot read the state: the server continues without its jobs. 'log.damaged' in the "
-            "state directory can help to find the reason; delete it afterwards",
+            "cannot read the state: the server continues without its jobs. The damaged files are "
+            "kept as 'log.damaged' and 'tensors.damaged' in the state directory",
             LOG_TEXT("dir", o->state_dir), LOG_TEXT("reason", error->message));
         return code;
     }

@@ -219,6 +219,12 @@ static size_t choice_wait(gf_client *client, const struct choice *choice, uint64
     return index;
 }
 
+bool op_pause(gf_client *client, uint32_t ms)
+{
+    choice_wait(client, &(struct choice){NULL, 0}, clock_now_ms() + ms);
+    return !thread_interrupt.is_interrupted;
+}
+
 gf_code gf_op_wait(gf_op *op, gf_error *error)
 {
     if (!op_is_complete(op))

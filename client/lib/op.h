@@ -29,6 +29,9 @@ gf_code op_submit(struct gf_op *op, bool background, gf_error *error);
  * request. Call gf_op_free(*op) after every code; *op may be NULL if the code is not GF_OK. */
 gf_code op_start(gf_client *client, struct request *request, struct gf_op **op, gf_error *error);
 
+/* Waits like a call, for so long. Returns false if the wait was interrupted. */
+bool op_pause(gf_client *client, uint32_t ms);
+
 /* Cancels a push if none of its bytes are sent. So the connection stays. */
 void op_withdraw(struct gf_op *op);
 

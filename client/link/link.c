@@ -249,7 +249,8 @@ static void link_secure(struct link *link, uint64_t now_ms)
             link_drop(link);
             return;
         }
-        if (final)
+        /* A program without TLS is not the server that has answered here before. */
+        if (final && (result != -EPROTONOSUPPORT || link->server.server_id == 0))
             requests_fail(link, false, &error);
         link_broke(link, &error);
     }

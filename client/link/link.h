@@ -23,6 +23,8 @@
  *     sends heartbeats while a request has no answer. If none comes, the link connects again.
  *   - The address leads to a different server of the list, as when containers have swapped their
  *     addresses. That counts as no connection.
+ *   - A different program answers where the server has answered before, such as a proxy with
+ *     HTTP 503. That counts as no connection, too.
  *   - The server answers UNAVAILABLE. The request goes back to the queue, and sending pauses.
  *   - A server on this host names its Unix socket. The link greets it there too, with the ticket
  *     that it got over TCP, and keeps TCP open until the answer has the right proof. If anything

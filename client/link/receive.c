@@ -72,7 +72,7 @@ static void receive_header(struct link *link)
         report(&reason,
                error.code == CODE_RESOURCE_EXHAUSTED ? GF_CLIENT_NO_MEMORY : GF_CLIENT_PROTOCOL,
                "%s%s", error.message, link->greeting != NULL ? LINK_PORT_ADVICE : "");
-        reply_break(link, link->greeting, &reason);
+        reply_unreadable(link, &reason);
     }
 }
 

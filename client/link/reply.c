@@ -37,6 +37,19 @@ void reply_break(struct link *link, struct request *request, const gf_error *rea
         requests_fail(link, !greeting, &copy);
 }
 
+void reply_unreadable(struct link *link, const gf_error *reason)
+{
+    gf_error stranger;
+    if (link->greeting == NULL || link->server.server_id == 0 ||
+        reason->code != GF_CLIENT_PROTOCOL) {
+        reply_break(link, link->greeting, reason);
+        return;
+    }
+    report(&stranger, GF_UNAVAILABLE, "a program other than gradfoldd answers at this address: %s",
+           reason->message);
+    link_broke(link, &stranger);
+}
+
 /* Id 0: the server could not read the stream, or has too many connections. */
 static void reply_without_request(struct link *link, const gf_error *status)
 {
@@ -286,5 +299,5 @@ void reply_receive(struct link *link)
     gf_error reason;
     report(&reason, code == CODE_RESOURCE_EXHAUSTED ? GF_CLIENT_NO_MEMORY : GF_CLIENT_PROTOCOL,
            "%s", error.message);
-    reply_break(link, link->greeting, &reason);
+    reply_unreadable(link, &reason);
 }

@@ -8,6 +8,7 @@
 
 enum {
     PULLS_IN_FLIGHT = 64,
+    PUT_BACK_WAIT_MS = 200, /* so often, a worker that puts the job back sees refusals */
     PIECE_BYTES_MAX = 1 << 30
 };
 
@@ -154,6 +155,43 @@ bool checkpoint_save(struct loop_job *job, struct uploads *uploads, uint64_t ste
     return goes_on;
 }
 
+static bool claim_put_back(struct loop_job *job, struct uploads *uploads,
+                           Gradfold__V1__Claim *claim, Gradfold__V1__Order *order)
+{
+    gf_op *op = NULL;
+    gf_error error;
+    if (!uploads_collect(job, uploads, false))
+        return false;
+    SET(claim, sending_ms, uploads_sending_ms(uploads));
+    SET(claim, backlog_ms, uploads_backlog_ms(uploads));
+    const gf_code code = loop_call(job, job->control, REQUEST(claim, CLAIM, claim), &op, &error);
+    if (code == GF_OK)
+        *order = call_response(op)->claim->order;
+    gf_op_free(op);
+    return code == GF_OK || loop_fail_in_job(job, &error);
+}
+
+bool checkpoint_put_back(struct loop_job *job, struct uploads *uploads, uint64_t run, uint64_t step,
+                         const struct packed_state *state)
+{
+    Gradfold__V1__Claim claim = GRADFOLD__V1__CLAIM__INIT;
+    Gradfold__V1__Order order = GRADFOLD__V1__ORDER__ORDER_CONTINUE;
+    bool goes_on = true, is_listed = false;
+    claim.job = job->name;
+    SET(&claim, step, step);
+    SET(&claim, want, GRADFOLD__V1__WANT__WANT_CHECKPOINT);
+    SET(&claim, wait_ms, PUT_BACK_WAIT_MS);
+    SET(&claim, state_hash, state->hash);
+    SET(&claim, non_finite, state->non_finite);
+    SET(&claim, run, run);
+    while (goes_on && order != GRADFOLD__V1__ORDER__ORDER_DONE)
+        goes_on = claim_put_back(job, uploads, &claim, &order) &&
+                  (order != GRADFOLD__V1__ORDER__ORDER_SAVE ||
+                   checkpoint_save(job, uploads, step, state, &is_listed));
+    uploads_cancel_checkpoint(uploads);
+    return goes_on;
+}
+
 /* -- Loading ----------------------------------------------------------------------------------- */
 
 struct piece_pull {
@@ -273,7 +311,7 @@ static gf_code load_once(struct loop_job *job, const struct packed_state *own,
     gf_code code = ask_for_newest(job, false, &op, error);
     if (code == GF_OK) {
         const Gradfold__V1__LoadResult *result = call_response(op)->load;
-        job->id = result->job_id;
+        to->run = job->id = result->job_id;
         to->head = checkpoint_head_of(result->checkpoint);
         to->steps_done = result->means;
         code = reserve_listed(result, &to->packed, error);
@@ -313,6 +351,19 @@ bool checkpoint_load(struct loop_job *job, const struct packed_state *own,
 {
     gf_error error;
     return load_newest(job, own, to, &error) == GF_OK || loop_fail_in_job(job, &error);
+}
+
+bool checkpoint_ask(struct loop_job *job, struct checkpoint_head *head, uint64_t *steps_done)
+{
+    gf_op *op = NULL;
+    gf_error error;
+    const gf_code code = ask_for_newest(job, true, &op, &error);
+    if (code == GF_OK) {
+        *head = checkpoint_head_of(call_response(op)->load->checkpoint);
+        *steps_done = call_response(op)->load->means;
+    }
+    gf_op_free(op);
+    return code == GF_OK || loop_fail_in_job(job, &error);
 }
 
 /* -- For programs that are no workers ---------------------------------------------------------- */

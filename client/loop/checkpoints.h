@@ -20,6 +20,7 @@ bool checkpoint_save(struct loop_job *job, struct uploads *uploads, uint64_t ste
 
 struct loaded_checkpoint {
     struct checkpoint_head head;
+    uint64_t run;
     uint64_t steps_done; /* of the job, when the checkpoint was the newest */
     struct packed_state packed;
 };
@@ -27,6 +28,13 @@ struct loaded_checkpoint {
 /* Reads the newest checkpoint, if there is one. own: a state whose pieces need not travel. */
 bool checkpoint_load(struct loop_job *job, const struct packed_state *own,
                      struct loaded_checkpoint *to);
+
+/* Asks only for the head, and for the steps that the job has done. */
+bool checkpoint_ask(struct loop_job *job, struct checkpoint_head *head, uint64_t *steps_done);
+
+/* Puts the run back with this state, unless the job has got as far meanwhile. */
+bool checkpoint_put_back(struct loop_job *job, struct uploads *uploads, uint64_t run, uint64_t step,
+                         const struct packed_state *state);
 
 /* The bytes of the state in pieces that have one of these names. */
 uint64_t checkpoint_common_bytes(const struct packed_state *state, const struct piece_name *names,

@@ -3,6 +3,7 @@
 #include <inttypes.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/param.h>
 
 #include "base/shape.h"
 #include "link/report.h"
@@ -42,14 +43,15 @@ static bool check_server(struct loop_job *job)
         code == GF_OK ? *hello_answer(request) : (struct hello_answer){0};
     gf_op_free(op);
     if (code != GF_OK)
-        return loop_fail_with(job, &error);
+        return loop_fail_in_job(job, &error);
+    job->cause = server.deals ? CAUSE_FINAL : CAUSE_REFUSAL;
     if (!server.deals)
         return loop_fail(
             job, GF_CLIENT_PROTOCOL,
             "cannot use gradfoldd %.30s: the elastic loop of this library needs a newer "
             "server. Upgrade the server",
             server.version);
-    if (server.survives != GF_SURVIVES_MACHINE)
+    if (server.survives != GF_SURVIVES_MACHINE && job->run == 0 && job->is_patient)
         loop_say(job, true,
                  "the server has the only saved copy of the model, and would lose it %s. To keep "
                  "it, start gradfoldd with --state-dir and a directory on a disk",
@@ -67,11 +69,24 @@ static gf_code create_part(struct loop_job *job, Gradfold__V1__JobSpec *spec, gf
     spec->name = job->name;
     SET(spec, elastic, true);
     create.spec = spec;
+    SET(&create, run, job->run);
+    create.deleted_runs = job->deleted_runs;
+    create.n_deleted_runs = job->n_deleted_runs;
     const gf_code code =
         loop_call(job, job->control, REQUEST(create_job, CREATE_JOB, &create), op, error);
     if (code == GF_OK && call_response(*op)->create_job->job == NULL)
         return report(error, GF_CLIENT_PROTOCOL, "create job: the answer describes no job");
     return code;
+}
+
+/* The server knows those that the worker has named, unless its disk is full. */
+static void note_deleted_runs(struct loop_job *job, const Gradfold__V1__CreateJobResult *result)
+{
+    if (result->n_deleted_runs == 0 || result->n_deleted_runs < job->n_deleted_runs)
+        return;
+    job->n_deleted_runs = MIN(result->n_deleted_runs, DELETED_RUNS_MAX);
+    memcpy(job->deleted_runs, result->deleted_runs,
+           job->n_deleted_runs * sizeof *job->deleted_runs);
 }
 
 static gf_code create_training(struct loop_job *job, const gf_loop_args *args,
@@ -88,10 +103,12 @@ static gf_code create_training(struct loop_job *job, const gf_loop_args *args,
     spec.training = &training;
     SET(&spec, internal, true);
     SET(&spec, world_size, 1);
+    job->id = 0;
     const gf_code code = create_part(job, &spec, &op, error);
     if (code == GF_OK) {
         *created = call_response(op)->create_job->created;
         job->id = call_response(op)->create_job->job->job_id;
+        note_deleted_runs(job, call_response(op)->create_job);
     }
     gf_op_free(op);
     return code;
@@ -197,17 +214,46 @@ static bool fail_as_other_job(struct loop_job *job, const struct layout *layout,
                      job->name, reason);
 }
 
+static bool fail_to_join(struct loop_job *job, const struct layout *layout, const gf_error *error)
+{
+    if (error->code != GF_ALREADY_EXISTS && error->code != GF_CONFLICT)
+        return loop_fail_in_job(job, error);
+    job->cause = CAUSE_REFUSAL;
+    return fail_as_other_job(job, layout, error);
+}
+
 bool job_join(struct loop_job *job, const gf_loop_args *args, const struct layout *layout,
               bool *created)
 {
     gf_error error;
     if (!check_server(job))
         return false;
-    gf_code code = create_training(job, args, layout, created, &error);
-    if (code == GF_OK)
-        code = create_means(job, args, layout, &error);
-    if (code == GF_ALREADY_EXISTS || code == GF_CONFLICT)
-        return fail_as_other_job(job, layout, &error);
+    const gf_code code = create_training(job, args, layout, created, &error);
+    if (code == GF_NOT_FOUND)
+        return loop_fail(job, code,
+                         "cannot go on with job '%s': it was deleted, by a user or by a worker "
+                         "that has failed its rehearsal",
+                         job->name);
+    return code == GF_OK || fail_to_join(job, layout, &error);
+}
+
+bool job_join_means(struct loop_job *job, const gf_loop_args *args, const struct layout *layout)
+{
+    gf_error error;
+    return create_means(job, args, layout, &error) == GF_OK || fail_to_join(job, layout, &error);
+}
+
+bool job_create_for_import(struct loop_job *job)
+{
+    gf_error error;
+    bool created = false;
+    if (!check_server(job))
+        return false;
+    const gf_code code =
+        create_training(job, &(gf_loop_args){0}, &(struct layout){0}, &created, &error);
+    if (code == GF_ALREADY_EXISTS || code == GF_CONFLICT || (code == GF_OK && !created))
+        return loop_fail(job, GF_ALREADY_EXISTS,
+                         "job '%s' exists. Take another name, or delete that job first", job->name);
     return code == GF_OK || loop_fail_with(job, &error);
 }
 

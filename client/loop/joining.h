@@ -6,9 +6,15 @@
 /* Opens the loop's own connections. given: borrowed; NULL for the server of the environment. */
 bool job_connect(struct loop_job *job, gf_client *given);
 
-/* Creates the job, or checks that it has these arguments. Sets job.id. */
+/* Creates the job without its means, or checks that it has these arguments. Sets job.id. */
 bool job_join(struct loop_job *job, const gf_loop_args *args, const struct layout *layout,
               bool *created);
+
+/* Creates the part with the means, or checks it. A new one begins with the step of the checkpoint. */
+bool job_join_means(struct loop_job *job, const gf_loop_args *args, const struct layout *layout);
+
+/* Creates a job without arguments, whose name must be free. */
+bool job_create_for_import(struct loop_job *job);
 
 /* -- For a loop that has failed. These functions set no failure, and wait only for a while. -- */
 

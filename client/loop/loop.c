@@ -6,6 +6,8 @@
  *    copy with the checkpoint that counts. If they differ, it goes back to 1.
  * 3. At the end, the first worker's state becomes a checkpoint, and the others take that one.
  *
+ * A worker holds the whole state, so it outlives its server's disk: see recover().
+ *
  * The rehearsal finds programs that a replay would change:
  *   - The first micro-batch is computed twice. It must give the same bytes, and leave the state.
  *   - The second update is undone and made again. It must change the state, both times alike. The
@@ -18,6 +20,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/param.h>
 
 #include "base/shape.h"
 #include "link/clock.h"
@@ -33,8 +36,10 @@ enum {
     MICROBATCHES_MAX = 1 << 16,
     WEIGHT_MAX = 1 << 24,
     CONSTANT_BYTES_MIN = 16 << 20, /* a smaller part of the state that never changes costs little */
-    CONSTANT_UPDATES = 4,          /* what so many updates have not changed counts as constant */
-    BEHIND_MS = 5000               /* a worker that is behind for less may still catch up */
+    PAUSE_MS_MIN = 50,             /* between two attempts to join again */
+    PAUSE_MS_MAX = 2000,
+    CONSTANT_UPDATES = 4, /* what so many updates have not changed counts as constant */
+    BEHIND_MS = 5000      /* a worker that is behind for less may still catch up */
 };
 
 #define EPOCHS_ADVICE                                                                             \
@@ -60,7 +65,7 @@ enum rehearsal {
 
 struct gf_loop {
     struct loop_job job;
-    gf_loop_args args; /* without the texts and the gradients */
+    gf_loop_args args; /* without the name and the gradients; owns `settings` */
     struct step work;
     const void **pushed; /* room for the arrays of a micro-batch */
 
@@ -80,12 +85,15 @@ struct gf_loop {
     /* The state before the step, if that is needed. Else an earlier state, whose pieces a load can
      * use. */
     struct packed_state before;
+    struct loaded_checkpoint fetched; /* replaces the state after a lost step */
 
     /* The pieces of the state that this worker has begun with. NULL: they were compared. */
     struct piece_name *first_pieces;
     size_t n_first_pieces;
     uint64_t behind_since_ms;   /* when the worker found itself behind the job; 0: it is not */
     uint64_t behind_since_step; /* steps that the job had done then */
+
+    uint32_t pause_ms; /* before the next attempt to join again; 0 after each step */
 
     uint64_t updates; /* optimizer steps that this worker has made */
     enum rehearsal microbatch_rehearsal, update_rehearsal;
@@ -225,29 +233,103 @@ static bool take_checkpoint(gf_loop *loop, struct loaded_checkpoint *loaded)
     packed_state_free(&loop->before);
     loop->before = loaded->packed;
     loaded->packed = (struct packed_state){0};
+    loop->job.run = loaded->run;
+    loop->steps_at_load = loaded->steps_done;
     loop->step = loaded->head.step;
     loop->is_past_finish = loaded->head.is_finish;
     loop->is_as_loaded = true;
     return set_state(loop, &loop->before);
 }
 
-/* Sets *exists, and leaves the state if there is no checkpoint. */
-static bool load_if_any(gf_loop *loop, bool *exists)
+static bool fetch_newest(gf_loop *loop)
 {
-    struct loaded_checkpoint loaded = {0};
-    const bool goes_on = checkpoint_load(&loop->job, &loop->before, &loaded) &&
-                         (!loaded.head.exists || take_checkpoint(loop, &loaded));
-    *exists = loaded.head.exists;
-    loop->steps_at_load = loaded.steps_done;
-    packed_state_free(&loaded.packed);
-    return goes_on;
+    const gf_error missing = {GF_NOT_FOUND, "the job has no checkpoint"};
+    return checkpoint_load(&loop->job, &loop->before, &loop->fetched) &&
+           (loop->fetched.head.exists || loop_fail_in_job(&loop->job, &missing));
 }
 
 static bool load_newest(gf_loop *loop)
 {
-    bool exists;
-    return load_if_any(loop, &exists) && (exists || loop_fail_as_vanished(&loop->job));
+    return fetch_newest(loop) && take_checkpoint(loop, &loop->fetched);
 }
+
+/* -- A server that has lost the job, or refuses the worker ------------------------------------- */
+
+/* Has the server another run under the job's name, which is at least as far as this worker? */
+static bool has_other_run(const gf_loop *loop)
+{
+    return loop->job.id != loop->job.run;
+}
+
+/* Puts the job back if the worker is ahead of it. The program's state is that before `step`. */
+static bool join_again(gf_loop *loop)
+{
+    struct loop_job *job = &loop->job;
+    struct checkpoint_head head;
+    uint64_t done;
+    bool created;
+    while (job_join(job, &loop->args, &loop->work.layout, &created) &&
+           checkpoint_ask(job, &head, &done)) {
+        if (job->run == 0 || (head.exists && done >= loop->step))
+            return job_join_means(job, &loop->args, &loop->work.layout);
+        if (loop_may_say(job, REMARK_PUT_BACK))
+            loop_say(
+                job, true,
+                "the server has lost job '%s', or its last steps. The workers put it back; this "
+                "one has step %" PRIu64,
+                job->name, loop->step);
+        if (!copy_before(loop) ||
+            !checkpoint_put_back(job, &loop->work.uploads, job->run, loop->step, &loop->before))
+            return false;
+    }
+    return false;
+}
+
+/* A worker without a trained state loses nothing by its end, and its owner should hear of a refusal
+ * at once. The state may still grow in the first update. */
+static bool can_recover(const gf_loop *loop)
+{
+    const gf_code code = loop->job.failure.code;
+    const uint64_t trained_from = code == GF_RESOURCE_EXHAUSTED || code == GF_TOO_LARGE ? 2 : 1;
+    return loop->job.cause == CAUSE_LOSS ||
+           (loop->job.cause == CAUSE_REFUSAL && loop->job.run != 0 && loop->step >= trained_from);
+}
+
+static void forget_failure(gf_loop *loop)
+{
+    report_ok(&loop->job.failure);
+    loop->job.cause = CAUSE_FINAL;
+}
+
+/* Takes back a failure that the server has caused, and joins the job again. Afterwards the step must
+ * begin again, or with has_other_run() a checkpoint must be loaded. */
+static bool recover(gf_loop *loop)
+{
+    struct loop_job *job = &loop->job;
+    do {
+        if (!can_recover(loop))
+            return false;
+        if (job->cause == CAUSE_REFUSAL && loop_may_say(job, REMARK_REFUSED))
+            loop_say(job, true,
+                     "waiting for the server, without a limit, because this worker has a trained "
+                     "state: %s",
+                     job->failure.message);
+        forget_failure(loop);
+        step_cancel(&loop->work);
+        if (loop->pause_ms > 0 && !loop_pause(job, loop->pause_ms))
+            return false;
+        loop->pause_ms = MIN(MAX(2 * loop->pause_ms, PAUSE_MS_MIN), PAUSE_MS_MAX);
+    } while (!join_again(loop));
+    if (has_other_run(loop) && job->run != 0)
+        loop_say(
+            job, true,
+            "job '%s' now has another training, which is at least as far as this worker's step "
+            "%" PRIu64 ". The worker drops its state, and goes on with that one",
+            job->name, loop->step);
+    return true;
+}
+
+/* -- Drift ------------------------------------------------------------------------------------- */
 
 /* Does this worker take a checkpoint of its step, in place of its copy `before`? Says why. */
 static bool takes_other_state(gf_loop *loop, const struct packed_state *theirs)
@@ -315,11 +397,13 @@ static bool settle(gf_loop *loop)
 {
     bool was_repaired;
     const bool is_known = loop->is_as_loaded;
-    loop->is_as_loaded = true;
     loop->work.is_finish = loop->phase == PHASE_FINISHED;
-    return (is_known || copy_last_state(loop)) &&
-           step_settle(&loop->job, &loop->work, loop->step, &loop->before) &&
-           (is_known || repair_drift(loop, &was_repaired));
+    if (!(is_known || copy_last_state(loop)) ||
+        !step_settle(&loop->job, &loop->work, loop->step, &loop->before) ||
+        !(is_known || repair_drift(loop, &was_repaired)))
+        return false;
+    loop->is_as_loaded = true;
+    return true;
 }
 
 static bool keep_first_pieces(gf_loop *loop)
@@ -410,14 +494,23 @@ static bool check_array_names(gf_loop *loop, const gf_state *state)
 }
 
 /* The first worker loads its own checkpoint, too, so that all workers take one path. */
+static bool load_first(gf_loop *loop)
+{
+    struct checkpoint_head head;
+    uint64_t done;
+    return checkpoint_ask(&loop->job, &head, &done) &&
+           (head.exists || step_settle(&loop->job, &loop->work, 0, &loop->before)) &&
+           load_newest(loop);
+}
+
 static bool begin_or_resume(gf_loop *loop)
 {
     struct loop_job *job = &loop->job;
     const uint64_t own_hash = loop->before.hash;
-    bool exists;
-    if (!load_if_any(loop, &exists) ||
-        (!exists && !(step_settle(job, &loop->work, 0, &loop->before) && load_newest(loop))))
-        return false;
+    bool is_joined = job_join_means(job, &loop->args, &loop->work.layout);
+    while (!(is_joined && load_first(loop)))
+        if (!(is_joined = recover(loop)))
+            return false;
     loop->has_contributed = loop->work.has_saved && loop->before.hash == own_hash;
     if (loop->has_contributed)
         loop_say(job, false, "job '%s' is new, and begins with this worker's state", job->name);
@@ -438,6 +531,8 @@ static bool loop_begin(gf_loop *loop, gf_client *client, const gf_loop_args *arg
     if ((job->name = strdup(args->job)) == NULL)
         return loop_fail_for_memory(job);
     loop->args = *args;
+    if ((loop->args.settings = strdup(args->settings != NULL ? args->settings : "")) == NULL)
+        return loop_fail_for_memory(job);
     if (!args->no_rehearsal)
         loop->microbatch_rehearsal = loop->update_rehearsal = REHEARSAL_DUE;
     comparison_init(&loop->comparison, !args->no_rehearsal);
@@ -491,6 +586,8 @@ void gf_loop_close(gf_loop *loop)
     packed_state_free(&loop->before);
     packed_state_free(&loop->rehearsed);
     packed_state_free(&loop->first_gradient);
+    packed_state_free(&loop->fetched.packed);
+    free((void *)(uintptr_t)loop->args.settings);
     free(loop->first_pieces);
     free(loop->pushed);
     free(loop->job.name);
@@ -634,7 +731,7 @@ static bool end_step(gf_loop *loop, bool is_last)
         if (loop->update_rehearsal == REHEARSAL_FIRST_TIME)
             loop->update_rehearsal = REHEARSAL_DUE;
         loop->phase = PHASE_BETWEEN_STEPS;
-        return load_newest(loop);
+        return take_checkpoint(loop, &loop->fetched);
     }
     if (loop->update_rehearsal == REHEARSAL_FIRST_TIME && !is_last)
         return repeat_update(loop);
@@ -643,8 +740,10 @@ static bool end_step(gf_loop *loop, bool is_last)
     loop->phase = PHASE_BETWEEN_STEPS;
     loop->updates++;
     if (has_checkpoint(loop) && !loop->is_as_loaded && !is_last &&
-        !repair_drift(loop, &was_repaired))
+        !repair_drift(loop, &was_repaired) && loop->job.cause == CAUSE_FINAL)
         return false;
+    forget_failure(loop); /* the next step meets the server's trouble again, with the right state */
+    loop->pause_ms = 0;
     loop->is_as_loaded = was_repaired;
     loop->step += !was_repaired;
     return true;
@@ -701,12 +800,13 @@ bool gf_loop_next_step(gf_loop *loop, uint64_t steps, uint64_t *step)
         if (!check_steps(loop, steps))
             return false;
         loop->work.planned_steps = steps;
-        if (loop->step == steps) {
-            loop->has_ended = true;
-            settle(loop);
+        if (has_other_run(loop))
+            load_newest(loop);
+        else if (loop->step < steps)
+            begin_step(loop);
+        else if ((loop->has_ended = settle(loop)))
             return false;
-        }
-        if (!begin_step(loop))
+        if (has_failed(loop) && !recover(loop))
             return false;
     }
     *step = loop->step;
@@ -724,7 +824,10 @@ bool gf_loop_finish(gf_loop *loop)
     if (loop->phase != PHASE_BETWEEN_STEPS && !end_step(loop, true))
         return false;
     loop->phase = PHASE_FINISHED;
-    return settle(loop);
+    while (!(has_other_run(loop) ? load_newest(loop) : settle(loop)))
+        if (!recover(loop))
+            return false;
+    return true;
 }
 
 bool gf_loop_is_replay(const gf_loop *loop)
@@ -781,6 +884,25 @@ static bool next_of_share(gf_loop *loop)
     return copy_state(loop, &loop->rehearsed);
 }
 
+/* After a failure in a step, or after its loss. The update of a lost step spoils the state, which may
+ * be the only good copy. So the checkpoint that replaces it is fetched first. */
+static bool go_on_with_step(gf_loop *loop)
+{
+    struct step *work = &loop->work;
+    if (loop->microbatch_rehearsal != REHEARSAL_OVER)
+        loop->microbatch_rehearsal = REHEARSAL_DUE;
+    do {
+        const bool begins_again = has_failed(loop);
+        if (begins_again && !recover(loop))
+            return false;
+        if (has_other_run(loop))
+            step_lose(work);
+        else if (begins_again)
+            step_begin(&loop->job, work, loop->step, has_checkpoint(loop) ? &loop->before : NULL);
+    } while (has_failed(loop) || (work->outcome == STEP_LOST && !fetch_newest(loop)));
+    return true;
+}
+
 bool gf_loop_next_microbatch(gf_loop *loop, uint32_t *index)
 {
     if (has_failed(loop))
@@ -797,8 +919,10 @@ bool gf_loop_next_microbatch(gf_loop *loop, uint32_t *index)
             loop,
             "a step has one pass over its micro-batches, and this is a second one. Make a step of "
             "each pass in the same job, such as one for even steps and one for odd steps");
-    if (loop->work.outcome == STEP_OPEN && !next_of_share(loop))
-        return false;
+    while (loop->work.outcome == STEP_OPEN &&
+           !(next_of_share(loop) && loop->work.outcome != STEP_LOST))
+        if (!go_on_with_step(loop))
+            return false;
     if (loop->work.outcome != STEP_OPEN) {
         loop->is_replay |= loop->work.outcome == STEP_LOST;
         loop->has_passed = !comparison_next(&loop->comparison, &loop->work);
@@ -908,7 +1032,7 @@ static bool add_pushed(gf_loop *loop, uint32_t weight)
         return true;
     loop->has_contributed = true;
     comparison_record(&loop->comparison, &loop->work, loop->index, loop->pushed, weight);
-    return step_add(&loop->job, &loop->work, loop->pushed, weight);
+    return step_add(&loop->job, &loop->work, loop->pushed, weight) || go_on_with_step(loop);
 }
 
 bool gf_loop_push(gf_loop *loop, uint32_t index, const void *const *gradients, const double *loss,

@@ -31,24 +31,25 @@ bool loop_fail_with(struct loop_job *job, const gf_error *error)
     return loop_fail(job, error->code, "%s", error->message);
 }
 
+static enum cause cause_of(gf_code code)
+{
+    if (code == GF_NOT_FOUND || code == GF_FUTURE_ROUND)
+        return CAUSE_LOSS;
+    const bool is_own = code == GF_CLIENT_CANCELLED || code == GF_CLIENT_NO_MEMORY ||
+                        code == GF_INVALID_ARGUMENT || code == GF_NON_FINITE;
+    return is_own ? CAUSE_FINAL : CAUSE_REFUSAL;
+}
+
 bool loop_fail_in_job(struct loop_job *job, const gf_error *error)
 {
-    return error->code == GF_NOT_FOUND || error->code == GF_FUTURE_ROUND
-               ? loop_fail_as_vanished(job)
-               : loop_fail_with(job, error);
+    if (job->failure.code == GF_OK)
+        job->cause = cause_of(error->code);
+    return loop_fail_with(job, error);
 }
 
 bool loop_fail_for_memory(struct loop_job *job)
 {
     return loop_fail(job, GF_CLIENT_NO_MEMORY, "no memory for the elastic loop");
-}
-
-bool loop_fail_as_vanished(struct loop_job *job)
-{
-    return loop_fail(job, GF_NOT_FOUND,
-                     "cannot go on with job '%s': it was deleted, or the server has lost its state "
-                     "directory. A new worker would begin at step 0",
-                     job->name);
 }
 
 void loop_say(struct loop_job *job, bool is_warning, const char *format, ...)
@@ -106,6 +107,12 @@ static bool is_shut_down(gf_client *client)
     const bool is = client->is_shut_down;
     pthread_mutex_unlock(&client->lock);
     return is;
+}
+
+bool loop_pause(struct loop_job *job, uint32_t ms)
+{
+    return (op_pause(job->client, ms) && (job->given == NULL || !is_shut_down(job->given))) ||
+           loop_fail(job, GF_CLIENT_CANCELLED, "the wait for the server was cancelled");
 }
 
 void loop_wait_any(struct loop_job *job, gf_op *const *ops, size_t n, uint64_t until_ms)

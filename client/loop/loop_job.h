@@ -21,7 +21,20 @@ enum remark {
     REMARK_ROUNDING = 32,
     REMARK_SKIPS = 64,
     REMARK_SPOILED = 128,
-    REMARK_DRIFT = 256, /* like REMARK_OTHER_STATE, for a difference that is rounding */
+    REMARK_DRIFT = 256,     /* like REMARK_OTHER_STATE, for a difference that is rounding */
+    REMARK_REFUSED = 512,   /* once for each outage */
+    REMARK_PUT_BACK = 1024, /* once for each outage */
+};
+
+enum {
+    DELETED_RUNS_MAX = 8
+};
+
+/* Why a loop has failed. recover() in loop.c can take back the last two. */
+enum cause {
+    CAUSE_FINAL,
+    CAUSE_LOSS,   /* the server lacks the job, or some of its steps */
+    CAUSE_REFUSAL /* the server refuses the worker, or something else answers in its place */
 };
 
 struct loop_job {
@@ -30,9 +43,13 @@ struct loop_job {
     struct link *data;    /* for tensors */
     struct link *control; /* for claims */
     char *name;
-    uint64_t id;     /* of the part with the checkpoints; all requests carry it */
+    uint64_t id;  /* of the part with the checkpoints; all requests carry it */
+    uint64_t run; /* the id that the job had when the worker loaded its state; 0: it has none yet */
+    uint64_t deleted_runs[DELETED_RUNS_MAX]; /* of jobs with this name, the newest first */
+    size_t n_deleted_runs;
     bool is_patient; /* false: calls have the timeout of the client */
     gf_error failure;
+    enum cause cause; /* of `failure` */
     void (*log)(void *context, bool is_warning, const char *line);
     void *context;
     unsigned said; /* enum remark */
@@ -45,13 +62,10 @@ bool loop_fail(struct loop_job *job, gf_code code, const char *format, ...)
 /* Like loop_fail(), with the error of a call. */
 bool loop_fail_with(struct loop_job *job, const gf_error *error);
 
-/* Like loop_fail_with(), for a request about a job that the loop has joined. */
+/* Like loop_fail_with(), for a request about a job that the loop has joined. Sets the cause. */
 bool loop_fail_in_job(struct loop_job *job, const gf_error *error);
 
 bool loop_fail_for_memory(struct loop_job *job);
-
-/* The job on the server is not the one that this loop has joined, or there is none. */
-bool loop_fail_as_vanished(struct loop_job *job);
 
 void loop_say(struct loop_job *job, bool is_warning, const char *format, ...)
     __attribute__((format(printf, 3, 4)));
@@ -61,6 +75,9 @@ bool loop_may_say(struct loop_job *job, enum remark remark);
 
 /* Warns once if the server is away, or has told why requests must wait. Call it after a long wait. */
 void loop_say_if_stalled(struct loop_job *job);
+
+/* Waits. Fails if that is interrupted. */
+bool loop_pause(struct loop_job *job, uint32_t ms);
 
 /* The timeout of operations for loop_wait(). */
 uint32_t loop_timeout_ms(const struct loop_job *job);

@@ -1,7 +1,6 @@
 #include "loop/means.h"
 
 #include <stdlib.h>
-#include <string.h>
 
 bool means_init(struct means *means, const struct layout *layout)
 {
@@ -64,8 +63,6 @@ bool means_wait(struct loop_job *job, struct means *means, bool *are_gone)
         loop_wait(job, GF_OK, means->pulls[i], &error);
     means_cancel(means);
     *are_gone = error.code == GF_NOT_FOUND;
-    if (*are_gone)
-        memset(means->data, 0, layout->offsets[layout->n_arrays]);
     return error.code == GF_OK || *are_gone || loop_fail_in_job(job, &error);
 }
 

@@ -17,7 +17,7 @@ void means_free(struct means *means);
 
 bool means_pull(struct loop_job *job, struct means *means, uint64_t step);
 
-/* Waits for all chunks. *are_gone: the server no longer has the step, and the means are zeros. */
+/* Waits for all chunks. *are_gone: the server no longer has the step. */
 bool means_wait(struct loop_job *job, struct means *means, bool *are_gone);
 
 void means_cancel(struct means *means);

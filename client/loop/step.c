@@ -2,6 +2,7 @@
 
 #include <inttypes.h>
 #include <stdio.h>
+#include <string.h>
 #include <sys/param.h>
 #include <unistd.h>
 
@@ -43,6 +44,23 @@ void step_free(struct step *step)
     means_free(&step->means);
     local_sum_free(&step->sum);
     layout_free(&step->layout);
+}
+
+void step_cancel(struct step *step)
+{
+    gf_op_free(step->claim);
+    step->claim = NULL;
+    step->has_claimed_work = false;
+    uploads_cancel(&step->uploads);
+    means_cancel(&step->means);
+    local_sum_clear(&step->sum);
+    step->share = (struct share){0};
+}
+
+void step_lose(struct step *step)
+{
+    memset(step->means.data, 0, step->layout.offsets[step->layout.n_arrays]);
+    step->outcome = STEP_LOST;
 }
 
 void step_release_checkpoint(struct step *step)
@@ -279,15 +297,16 @@ static void forget_old_times(struct step *step)
     step->idle_steps_max *= 2;
 }
 
-/* Step 4. The claim that follows a loss tells whether the whole job is gone. */
+/* Step 4. */
 static bool take_means(struct loop_job *job, struct step *step)
 {
     bool are_gone = false;
-    if (!means_wait(job, &step->means, &are_gone) ||
-        (are_gone && !(claim_submit(job, step, WANT(NOTHING)) && claim_end(job, step))))
+    if (!means_wait(job, &step->means, &are_gone))
         return false;
-    job->said &= ~(unsigned)REMARK_NO_SERVER;
-    step->outcome = are_gone ? STEP_LOST : STEP_HAS_MEAN;
+    job->said &= ~(unsigned)(REMARK_NO_SERVER | REMARK_REFUSED | REMARK_PUT_BACK);
+    step->outcome = STEP_HAS_MEAN;
+    if (are_gone)
+        step_lose(step);
     return true;
 }
 
@@ -406,7 +425,7 @@ bool step_add(struct loop_job *job, struct step *step, const void *const *arrays
     weights->with_loss += arrays[layout_loss(&step->layout)] != NULL ? weight : 0;
     weights->skipped += weight == 0;
     if (weights->all > UINT32_MAX)
-        return loop_fail(job, GF_RESOURCE_EXHAUSTED,
+        return loop_fail(job, GF_INVALID_ARGUMENT,
                          "cannot push to step %" PRIu64
                          ": the weights of its micro-batches may add "
                          "up to %" PRIu32 " at most",

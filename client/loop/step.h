@@ -84,3 +84,9 @@ bool step_settle(struct loop_job *job, struct step *step, uint64_t number,
                  const struct packed_state *state);
 
 void step_release_checkpoint(struct step *step);
+
+/* Ends all requests, and drops the share. The step can then begin again. */
+void step_cancel(struct step *step);
+
+/* Sets the outcome STEP_LOST, and the means to zeros. */
+void step_lose(struct step *step);

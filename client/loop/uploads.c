@@ -5,6 +5,7 @@
 #include <sys/param.h>
 
 #include "link/clock.h"
+#include "link/report.h"
 
 enum {
     PUSH_OWN_BYTES = 256, /* about the header of a push */
@@ -16,7 +17,7 @@ bool uploads_init(struct uploads *uploads, uint32_t n_chunks)
 {
     *uploads = (struct uploads){.n_chunks = n_chunks};
     for (size_t i = 0; i < SHARE_UPLOADS; i++)
-        if ((uploads->all[i].chunks = calloc(n_chunks, sizeof(struct term_memory))) == NULL)
+        if ((uploads->all[i].chunks = calloc(n_chunks + 1, sizeof(struct term_memory))) == NULL)
             return false;
     return true;
 }
@@ -29,6 +30,12 @@ static void upload_cancel(struct uploads *uploads, struct upload *upload)
         uploads->unanswered_bytes -= last->bytes;
         gf_op_free(last->op);
     }
+}
+
+void uploads_cancel(struct uploads *uploads)
+{
+    for (size_t i = 0; i < UPLOADS; i++)
+        upload_cancel(uploads, &uploads->all[i]);
 }
 
 void uploads_free(struct uploads *uploads)
@@ -75,6 +82,15 @@ static void say_other_gradient(struct loop_job *job, const struct upload *upload
                  share.first, share.first + share.microbatches - 1, upload->step);
 }
 
+static bool fail_upload(struct loop_job *job, const struct upload *upload, const gf_error *error)
+{
+    gf_error named;
+    report(&named, error->code, "cannot %s step %" PRIu64 ": %.400s",
+           upload->share.microbatches > 0 ? "push to" : "save the checkpoint of", upload->step,
+           error->message);
+    return loop_fail_in_job(job, &named);
+}
+
 /* Most refusals only mean that another worker was faster. */
 static bool take_refusal(struct loop_job *job, struct upload *upload, const gf_error *error)
 {
@@ -82,12 +98,8 @@ static bool take_refusal(struct loop_job *job, struct upload *upload, const gf_e
         say_other_gradient(job, upload);
     else if (error->code == GF_ALREADY_EXISTS || error->code == GF_STALE_ROUND)
         upload_withdraw(upload);
-    else if (error->code == GF_NOT_FOUND || error->code == GF_FUTURE_ROUND)
-        return loop_fail_as_vanished(job);
     else if (error->code != GF_CLIENT_CANCELLED || !upload->is_withdrawn)
-        return loop_fail(job, error->code, "cannot %s step %" PRIu64 ": %s",
-                         upload->share.microbatches > 0 ? "push to" : "save the checkpoint of",
-                         upload->step, error->message);
+        return fail_upload(job, upload, error);
     return true;
 }
 

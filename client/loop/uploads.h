@@ -74,6 +74,8 @@ bool upload_push(struct loop_job *job, struct uploads *uploads, struct upload *u
 /* Looks at the answers that have come. waits: for all that are missing. */
 bool uploads_collect(struct loop_job *job, struct uploads *uploads, bool waits);
 
+void uploads_cancel(struct uploads *uploads);
+
 /* The step is over: cancels all pushes that are not sent yet. */
 void uploads_withdraw(struct uploads *uploads);
 

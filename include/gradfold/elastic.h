@@ -25,8 +25,9 @@
  * can jump or repeat.
  *
  * ERRORS. After an error, each call on the loop returns false, and gf_loop_error() tells the
- * error. The job is unharmed. Calls wait for the server without a limit. One thread uses a loop at
- * a time. */
+ * error. The job is unharmed. Calls wait for the server without a limit, and once the state is
+ * trained, also while the server refuses the worker. If the server has lost the job, or some of its
+ * steps, the worker puts it back. One thread uses a loop at a time. */
 #ifndef GRADFOLD_ELASTIC_H
 #define GRADFOLD_ELASTIC_H
 
@@ -152,6 +153,12 @@ typedef struct gf_checkpoint {
 GF_API gf_code gf_checkpoint_read(gf_client *client, const char *job, gf_checkpoint **checkpoint,
                                   gf_error *error);
 GF_API void gf_checkpoint_free(gf_checkpoint *checkpoint); /* NULL is allowed */
+
+/* Begins a new elastic job with this checkpoint, at its step. The first worker decides on the
+ * gradients, micro-batches and settings. Uses the timeout of the client. checkpoint: borrowed for
+ * the call. GF_ALREADY_EXISTS: a job has this name. GF_RESOURCE_EXHAUSTED: it is too large. */
+GF_API gf_code gf_checkpoint_import(gf_client *client, const char *job,
+                                    const gf_checkpoint *checkpoint, gf_error *error);
 
 #ifdef __cplusplus
 }

@@ -8,6 +8,7 @@ gradfold_layer(core
         commit.c
         core.c
         dealing.c
+        deleted_runs.c
         in_place.c
         intake.c
         interrupted.c

@@ -182,7 +182,7 @@ void checkpoints_end(struct core *core, struct checkpoints *all)
 
 uint64_t checkpoints_record_room(const struct checkpoints *all, size_t n_listed)
 {
-    return RECORD_OWN_BYTES +
+    return 2 * RECORD_OWN_BYTES + all->spec_bytes +
            (all->n_table + all->current.n_pieces + 2 * n_listed) * sizeof(uint64_t);
 }
 

@@ -33,6 +33,7 @@ struct piece {
 struct checkpoint {
     uint64_t step;
     uint64_t hash;
+    uint64_t run;          /* pending: the run that it puts back; 0: it is of the job's run */
     uint64_t non_finite;   /* elements that are NaN or infinite, as its worker has said */
     struct piece **pieces; /* NULL: there is no such checkpoint */
     uint64_t *serials;     /* room for the serial of each piece, for records */
@@ -54,6 +55,7 @@ struct checkpoints {
     struct list loans;  /* struct loan.link */
     uint64_t last_serial;
     uint64_t kept_record_bytes; /* room in the store for the record of the commit */
+    uint64_t spec_bytes;        /* what that record needs for training_change.spec */
 };
 
 void checkpoints_init(struct checkpoints *all);

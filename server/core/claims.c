@@ -11,6 +11,8 @@
  *    have ended because of that state. And of two states of one step, the one with fewer NaNs and
  *    infinities counts, also if the other is committed. A state that has got more of them waits for
  *    the workers that have not reached its step.
+ * 6. A worker that is ahead of the job *puts it back*: its checkpoint replaces that of the job, the
+ *    means are deleted, and the job becomes the worker's run. All other workers must join again.
  *
  * What can go wrong:
  *   any  the connection is lost    the worker is forgotten, so its shares are free
@@ -26,7 +28,7 @@
 
 enum {
     REVIEW_MS = 10,        /* after a report, claims that wait are looked at within this time */
-    SOUND_WAIT_MS = 60000, /* a silent worker with a sounder state delays a commit for so long */
+    SOUND_WAIT_MS = 60000, /* a silent worker with a better state delays checkpoints so long */
     FRUITLESS_MAX = 8,     /* if the best workers get no work, the others would get none */
     SMALL_PUSH_BYTES = 64 << 10, /* a smaller push takes as long as one of this size */
     SAVE_PUSHES_MAX = 1 << 20
@@ -73,7 +75,7 @@ static bool is_sounder(const struct worker_facts *worker, const struct checkpoin
 
 static bool has_state_of(const struct worker_facts *worker, const struct checkpoint *checkpoint)
 {
-    return worker->step == checkpoint->step &&
+    return worker->step == checkpoint->step && worker->state.run == checkpoint->run &&
            (!worker->state.is_known || worker->state.hash == checkpoint->hash);
 }
 
@@ -90,6 +92,8 @@ static bool pending_is_ready(const struct training *training)
 static bool has_checkpoint_for(const struct training *training, const struct worker_facts *worker)
 {
     const struct checkpoint *current = &training->checkpoints.current;
+    if (worker->state.run != 0)
+        return current->pieces != NULL && training_steps_done(training) >= worker->step;
     return current->pieces != NULL && current->step >= worker->step && !is_sounder(worker, current);
 }
 
@@ -106,20 +110,6 @@ static bool is_done(const struct training *training, const struct worker_facts *
 {
     return !lacks_checkpoint(training, worker) &&
            (worker->is_leaving || worker->step < training_steps_done(training));
-}
-
-static void record_training(struct core *core, struct training *training)
-{
-    struct training_change change = {.planned_steps = training->planned_steps,
-                                     .has_finish = training->has_finish,
-                                     .finish_step = training->finish_step};
-    checkpoints_describe(&training->checkpoints, &change);
-    if (training->record_step == core->steps)
-        training->record.training = change;
-    else
-        record_add(core, training->part, &training->record,
-                   (struct record){.kind = RECORD_TRAINING, .training = change});
-    training->record_step = core->steps;
 }
 
 /* Step 5: has the worker a sounder state than the pending checkpoint, or may it soon have one? */
@@ -148,33 +138,57 @@ static void commit_if_due(struct core *core, struct training *training)
             return;
         is_due |= worker->is_leaving && worker->step == all->pending.step;
     }
-    if (!is_due || !pending_is_ready(training))
+    if (!is_due || !pending_is_ready(training) || all->pending.run != 0)
         return;
     training->save_takeovers = 0;
     checkpoints_commit(core, all);
-    record_training(core, training);
+    training_record(core, training);
     training_wake(core, training);
 }
 
-/* The step of the worker. */
+/* Step 6: is the worker's own checkpoint whole, and still ahead? */
+static bool can_put_back(const struct training *training, const struct worker_facts *worker)
+{
+    const struct checkpoints *all = &training->checkpoints;
+    return worker->state.run != 0 && checkpoints_can_commit(all) &&
+           has_state_of(worker, &all->pending) && !has_checkpoint_for(training, worker);
+}
+
+/* A checkpoint of the job would replace the pending one with which a worker puts the job back. */
+static bool may_save(const struct core *core, const struct training *training,
+                     const struct worker_facts *worker)
+{
+    for (size_t i = 0; worker->state.run == 0 && i < training->n_workers; i++) {
+        const struct worker_facts *other = training->workers[i];
+        if (other->state.run != 0 && lacks_checkpoint(training, other) &&
+            core->now_ms < other->heard_ms + SOUND_WAIT_MS)
+            return false;
+    }
+    return true;
+}
+
+/* The step of the worker. Only one that puts the job back needs no means. */
 static struct dealing dealing_of(const struct core *core, const struct training *training,
                                  const struct worker_facts *worker)
 {
     const struct checkpoints *all = &training->checkpoints;
     const struct part *means = training_means_part(training);
-    const struct round *open = round_open(means);
-    const bool is_open = open->number == worker->step;
-    const bool is_whole = all->pending.step == worker->step && pending_is_ready(training) &&
+    const struct round *open = means != NULL ? round_open(means) : NULL;
+    const bool is_open = open != NULL && open->number == worker->step;
+    const bool is_whole = all->pending.step == worker->step &&
+                          all->pending.run == worker->state.run && pending_is_ready(training) &&
                           !is_sounder(worker, &all->pending);
-    const uint64_t save_pushes = all->saved_bytes / most(means->grads_bytes, SMALL_PUSH_BYTES);
+    const uint64_t save_pushes =
+        all->saved_bytes / most(means != NULL ? means->grads_bytes : 0, SMALL_PUSH_BYTES);
     return (struct dealing){.now_ms = core->now_ms,
                             .step = worker->step,
                             .microbatches = is_open ? training->spec.microbatches : 0,
-                            .pushed = open->shares->list,
+                            .pushed = is_open ? open->shares->list : NULL,
                             .n_pushed = is_open ? open->shares->n : 0,
                             .workers = training->workers,
                             .n_workers = training->n_workers,
-                            .needs_checkpoint = lacks_checkpoint(training, worker) && !is_whole,
+                            .needs_checkpoint = lacks_checkpoint(training, worker) && !is_whole &&
+                                                may_save(core, training, worker),
                             .saver = training->saver != NULL ? &training->saver->facts : NULL,
                             .save_pushes = (uint32_t)least(most(save_pushes, 1), SAVE_PUSHES_MAX),
                             .save_takeovers = training->save_takeovers,
@@ -209,7 +223,7 @@ static void follow_order(struct core *core, struct worker *worker, struct deal d
     facts->heard_ms = core->now_ms;
     if (deal.order == ORDER_DONE) {
         facts->step += !facts->is_leaving;
-        facts->state.is_known = false;
+        facts->state = (struct state_report){.is_known = false};
         facts->n_shares = 0;
         facts->is_computing = false;
         facts->quiet_ms = worker->quiet_ms;
@@ -251,6 +265,14 @@ static void answer_claim(struct core *core, struct update *update, struct worker
     reply_send(core, update, &worker->action, reply);
 }
 
+static void refuse_claim(struct core *core, struct update *update, struct worker *worker,
+                         enum code code, const char *why)
+{
+    struct reply *reply = reply_to_claim(core, worker, &worker->reply);
+    error_set(&reply->error, code, "cannot claim work: %s", why);
+    reply_send(core, update, &worker->action, reply);
+}
+
 /* Step 3. Returns false if the claim still waits. */
 static bool deal_to(struct core *core, struct update *update, struct worker *worker)
 {
@@ -288,14 +310,18 @@ static void serve_training(struct core *core, struct update *update, struct trai
     struct worker *worker;
     commit_if_due(core, training);
     heap_remove(&core->training_wakes, &training->wake);
-    if (training_means_part(training) == NULL) {
-        claims_refuse(core, update, training, CODE_NOT_FOUND, "the means of the job were deleted");
-        return;
+    for (size_t i = 0; i < training->n_workers; i++) {
+        const struct worker_facts *facts = training->workers[i];
+        worker = worker_at(training, i);
+        if (!facts->is_waiting)
+            continue;
+        if (facts->state.run == 0 && training_means_part(training) == NULL)
+            refuse_claim(core, update, worker, CODE_NOT_FOUND, "the means of the job were deleted");
+        else if (is_done(training, facts))
+            answer_claim(core, update, worker, (struct deal){.order = ORDER_DONE}, NULL);
+        else if (can_put_back(training, facts)) /* its next claim does that */
+            answer_claim(core, update, worker, (struct deal){.order = ORDER_CONTINUE}, NULL);
     }
-    for (size_t i = 0; i < training->n_workers; i++)
-        if (training->workers[i]->is_waiting && is_done(training, training->workers[i]))
-            answer_claim(core, update, worker_at(training, i), (struct deal){.order = ORDER_DONE},
-                         NULL);
     for (unsigned n = 0; n < FRUITLESS_MAX && (worker = best_waiting(core, training)) != NULL;) {
         worker->looked_step = core->steps;
         n += !deal_to(core, update, worker);
@@ -319,14 +345,9 @@ void claims_serve(struct core *core, struct update *update)
 void claims_refuse(struct core *core, struct update *update, struct training *training,
                    enum code code, const char *why)
 {
-    for (size_t i = 0; i < training->n_workers; i++) {
-        struct worker *worker = worker_at(training, i);
-        if (!worker->facts.is_waiting)
-            continue;
-        struct reply *reply = reply_to_claim(core, worker, &worker->reply);
-        error_set(&reply->error, code, "cannot claim work: %s", why);
-        reply_send(core, update, &worker->action, reply);
-    }
+    for (size_t i = 0; i < training->n_workers; i++)
+        if (training->workers[i]->is_waiting)
+            refuse_claim(core, update, worker_at(training, i), code, why);
 }
 
 /* -- Joining and leaving -- */
@@ -411,12 +432,45 @@ static void worker_join(struct core *core, struct update *update, struct trainin
     training->workers[training->n_workers++] = &worker->facts;
 }
 
+/* Step 6. Only a request can do that: later in a step, actions may name the rounds of the means. */
+static void put_back(struct core *core, struct update *update, struct worker *worker)
+{
+    static const char why[] = "a worker has put the job back at a later step";
+    struct training *training = worker->training;
+    struct part *means = training_means_part(training);
+    for (size_t i = training->n_workers; i-- > 0;) {
+        struct worker *other = worker_at(training, i);
+        if (other != worker && other->facts.is_waiting)
+            refuse_claim(core, update, other, CODE_NOT_FOUND, why);
+        if (other != worker)
+            worker_leave(core, other);
+    }
+    if (means != NULL)
+        remove_part_in_use(core, update, means, why);
+    if (training->part->uid != worker->facts.state.run) {
+        training->planned_steps = 0;
+        training->has_finish = false;
+    }
+    training->part->uid = worker->facts.state.run;
+    memset(training->deaths, 0, sizeof training->deaths);
+    checkpoints_commit(core, &training->checkpoints);
+    training_record(core, training);
+}
+
 /* -- Claims -- */
 
 static enum code check_claim(const struct training *training, const struct claim_offer *claim,
                              struct error *error)
 {
     const uint32_t n = training->spec.microbatches;
+    if (claim->state.run != 0)
+        return claim->want == WANT_CHECKPOINT && claim->state.is_known && claim->n_shares == 0 &&
+                       !claim->is_computing && claim->planned_steps == 0 && !claim->is_finish &&
+                       claim->step <= INT64_MAX / 2
+                   ? CODE_OK
+                   : error_set(error, CODE_INVALID_ARGUMENT,
+                               "a claim with `run` wants a checkpoint, and has a state, a step "
+                               "below 2^62, no shares and no plan");
     if (training_means_part(training) == NULL)
         return error_set(error, CODE_NOT_FOUND, "the job has no part for its means");
     if (claim->want < WANT_NOTHING || claim->want > WANT_CHECKPOINT)
@@ -472,7 +526,7 @@ static enum code take_plan(struct core *core, struct training *training, const s
         training->has_finish = true;
         training->finish_step = claim->step;
     }
-    record_training(core, training);
+    training_record(core, training);
     return CODE_OK;
 }
 
@@ -557,6 +611,8 @@ void claim_take(struct core *core, const struct event *event, struct update *upd
     worker->request_id = event->request_id;
     const bool is_of_use = take_facts(core, worker, claim);
     commit_if_due(core, training);
+    if (can_put_back(training, &worker->facts))
+        put_back(core, update, worker);
     struct deal deal = {.order = is_of_use ? ORDER_CONTINUE : ORDER_DROP};
     if (is_done(training, &worker->facts))
         deal.order = ORDER_DONE;
@@ -591,6 +647,7 @@ void claim_save(struct core *core, const struct event *event, struct reply *repl
              record_check_room(core, training->part, &reply->error) == CODE_OK &&
              checkpoints_list(core, offer, reply) == CODE_OK) {
         training->checkpoints.pending.non_finite = worker->facts.state.non_finite;
+        training->checkpoints.pending.run = worker->facts.state.run;
         training_wake(core, training);
     }
     if (reply->error.code != CODE_OK)

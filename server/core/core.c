@@ -104,7 +104,7 @@ static void answer_request(struct core *core, const struct event *event, struct 
     if (core->stopping)
         error_set(&reply->error, CODE_UNAVAILABLE, "the server is stopping");
     else if (event->kind == EVENT_CREATE_JOB)
-        jobs_create(core, event, reply);
+        jobs_create(core, event, update, reply);
     else if (event->kind == EVENT_DESCRIBE_JOB)
         parts_need(core, event->job, event->part, reply);
     else if (event->kind == EVENT_DELETE_JOB)
@@ -227,7 +227,10 @@ uint64_t core_room_needed(const struct core *core, const struct event *event)
         part = batch->round->part;
         bytes *= batch->round->in_place->n_waiting;
     } else if (event->kind == EVENT_CREATE_JOB && (part = event->draft->part) != NULL) {
+        const struct job *job = core_find_job(core, event->spec->job);
         bytes = record_room_of_part(part);
+        if (part->training != NULL && job != NULL && job->training != NULL)
+            bytes += checkpoints_record_room(&job->training->checkpoints, 0);
     } else if (event->kind == EVENT_CLOSE_ROUND &&
                (part = parts_find(core, event->close->job, event->close->part)) != NULL) {
         bytes = record_room_of_end(part);

@@ -316,6 +316,9 @@ static enum code confirm_part(struct core *core, const struct event *event, stru
     if (part->n_chunks > 0 && event->spec->elastic && event->spec->n_chunks == 0 &&
         !event->spec->has_training) /* tells a worker of the release 0.12 to upgrade */
         return training_admit_part(part->job, event->draft->part, &reply->error);
+    if (part->training != NULL && event->spec->has_training &&
+        training_adopt(core, part->training, &event->spec->training, &reply->error) != CODE_OK)
+        return reply->error.code;
     if (part_compare(part, event->spec, &reply->error) != CODE_OK)
         return reply->error.code;
     if (!part->internal)
@@ -326,9 +329,13 @@ static enum code confirm_part(struct core *core, const struct event *event, stru
     return CODE_OK;
 }
 
-void jobs_create(struct core *core, const struct event *event, struct reply *reply)
+void jobs_create(struct core *core, const struct event *event, struct update *update,
+                 struct reply *reply)
 {
     const struct part_spec *spec = event->spec;
+    if (event->draft->part != NULL && spec->has_training &&
+        deleted_runs_meet(core, update, spec, &reply->error) != CODE_OK)
+        return;
     struct job *job = core_find_job(core, spec->job);
     struct part *known = job == NULL ? NULL : job_find_part(job, spec->name);
     if (job == NULL)

@@ -189,6 +189,8 @@ static enum code check_training(const struct part_spec *s, struct error *error)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "a part with `training` is elastic and internal, has the name "
                          "'" TRAINING_PART "', and has no nodes");
+    if (t->microbatches == 0 && t->checkpoint_every == 0 && t->settings[0] == '\0') /* an import */
+        return CODE_OK;
     if (t->microbatches == 0 || t->microbatches > LIMIT_WORLD_SIZE)
         return error_set(error, CODE_INVALID_ARGUMENT, "a step has 1 to %d micro-batches",
                          LIMIT_WORLD_SIZE);

@@ -19,6 +19,7 @@
  *   - of the records of a part's keys, only those with the highest `round` are kept;
  *   - only the newest RESERVATION of a part is needed, and the newest of its ENDED and RESUMED;
  *   - only the newest TRAINING of a part is needed, with the pieces that it keeps and later ones;
+ *   - only the newest LIMIT_DELETED_RUNS of DELETED_RUN are needed, which belong to no part;
  *   - a push has no terms and no body if its round is retired, or if sums have replaced it. */
 #pragma once
 
@@ -93,6 +94,9 @@ struct key_change {
 
 /* What an elastic job keeps beside its means. Pieces are named by their serials. */
 struct training_change {
+    uint64_t run;  /* the uid of the part from now on */
+    bool has_spec; /* the part was imported, and has got its spec since */
+    struct training_spec spec;
     uint64_t planned_steps;
     bool has_finish;
     uint64_t finish_step;
@@ -121,6 +125,7 @@ enum record_kind {
     RECORD_KEYS,        /* keys of the part were put or deleted */
     RECORD_PIECE,       /* a piece of a checkpoint has come, with the fields of a push */
     RECORD_TRAINING,    /* the plan or the checkpoint of an elastic job has changed */
+    RECORD_DELETED_RUN, /* `round` is the run, and `part` the hash of the name of its job */
 };
 
 /* True for the kinds that have the fields of a push. */

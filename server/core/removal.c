@@ -51,6 +51,8 @@ void remove_part_in_use(struct core *core, struct update *update, struct part *p
                         const char *why)
 {
     refuse_waiting(core, update, part, CODE_NOT_FOUND, why);
+    if (part->training != NULL)
+        deleted_runs_note(core, part->job->name, part->uid);
     remove_part(core, part);
 }
 

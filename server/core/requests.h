@@ -38,7 +38,7 @@ struct node_spec {
 
 /* What all workers of an elastic job must agree on. */
 struct training_spec {
-    uint32_t microbatches;
+    uint32_t microbatches; /* 0: the job is imported, and its first worker sets all of this */
     uint32_t checkpoint_every;
     const char *settings;
     uint64_t gradients_hash;
@@ -74,6 +74,10 @@ struct part_spec {
     size_t n_chunks;
     bool has_training; /* the part has the checkpoints of an elastic job */
     struct training_spec training;
+    /* What a worker knows of the runs of the job: see core/deleted_runs.h. A store omits it. */
+    uint64_t run; /* 0: none */
+    const uint64_t *deleted_runs;
+    size_t n_deleted_runs;
 };
 
 /* Micro-batches of a step that one worker adds and pushes together. */
@@ -203,6 +207,7 @@ struct state_report {
     bool is_known;
     uint64_t hash;
     uint64_t non_finite; /* elements that are NaN or infinite */
+    uint64_t run;        /* the worker puts this run back; 0: the state is of the job's run */
 };
 
 /* The message Claim of proto/gradfold.proto explains the fields. */

@@ -239,7 +239,14 @@ static enum code restore_piece(struct core *core, const struct record *record, s
 static enum code restore_training(struct training *training, const struct training_change *change,
                                   struct error *error)
 {
+    const struct training_spec *spec = &change->spec;
+    if (change->has_spec && (spec->microbatches == 0 || spec->microbatches > LIMIT_WORLD_SIZE ||
+                             spec->checkpoint_every == 0))
+        return contradiction(error, "an imported job has an invalid spec");
+    if (change->has_spec && !training_set_spec(training, spec))
+        return no_memory(error);
     const char *why = checkpoints_restore(&training->checkpoints, change);
+    training->part->uid = change->run;
     training->planned_steps = change->planned_steps;
     training->has_finish = change->has_finish;
     training->finish_step = change->finish_step;
@@ -304,6 +311,10 @@ enum code core_restore(struct core *core, const struct record *record, uint64_t 
                        struct error *error)
 {
     core->now_ms = now_ms;
+    if (record->kind == RECORD_DELETED_RUN) {
+        deleted_runs_restore(core, record);
+        return CODE_OK;
+    }
     enum code code = restore(core, record, now_ms, error);
     const bool residuals_follow = record->kind == RECORD_SUMS; /* the next round needs them */
     if (code == CODE_OK && !residuals_follow && core->memory.lent > 0 &&

@@ -85,7 +85,7 @@ enum code shares_admit(const struct round *round, const struct push *push, struc
                          known->share.first, known->share.first + known->share.microbatches - 1);
     if (push->partial.weight > UINT32_MAX - total->weight ||
         push->partial.loss_weight > UINT32_MAX - total->loss_weight)
-        return error_set(error, CODE_RESOURCE_EXHAUSTED,
+        return error_set(error, CODE_INVALID_ARGUMENT,
                          "the weights of the micro-batches of a step may add up to %" PRIu32
                          " at most",
                          UINT32_MAX);

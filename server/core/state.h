@@ -17,6 +17,7 @@
 
 #include "base/heap.h"
 #include "core/core.h"
+#include "core/deleted_runs.h"
 #include "core/key_requests.h"
 #include "core/memory.h"
 #include "core/part.h"
@@ -79,6 +80,7 @@ struct core {
     struct heap training_wakes; /* struct training.wake */
 
     struct key_state key_state;
+    struct deleted_runs deleted_runs;
 
     /* Named by actions of the last step; the next step frees them. */
     struct list refused_pulls;  /* struct pull.link */
@@ -348,7 +350,8 @@ struct part *parts_need(const struct core *core, const char *job, const char *na
  * job that is created anew, or deleted. */
 void job_forget_losses(struct core *core, const char *job);
 
-void jobs_create(struct core *core, const struct event *event, struct reply *reply);
+void jobs_create(struct core *core, const struct event *event, struct update *update,
+                 struct reply *reply);
 
 /* Returns a round that is closing or closed. NULL: see reply->error. */
 struct round *jobs_close_round(struct core *core, const struct event *event, struct reply *reply);

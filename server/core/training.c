@@ -9,16 +9,65 @@
 
 struct training *training_new(struct part *part, const struct training_spec *spec)
 {
-    const size_t settings_bytes = strlen(spec->settings) + 1;
-    struct training *training = calloc(1, sizeof *training + settings_bytes);
-    if (training == NULL)
+    struct training *training = calloc(1, sizeof *training);
+    char *settings = training != NULL ? strdup(spec->settings) : NULL;
+    if (settings == NULL) {
+        free(training);
         return NULL;
+    }
     training->part = part;
     training->spec = *spec;
-    training->spec.settings = memcpy(training + 1, spec->settings, settings_bytes);
+    training->spec.settings = settings;
     checkpoints_init(&training->checkpoints);
-    part->list_bytes += sizeof *training + settings_bytes;
+    part->list_bytes += sizeof *training + strlen(settings);
     return training;
+}
+
+void training_record(struct core *core, struct training *training)
+{
+    struct training_change change = {.run = training->part->uid,
+                                     .has_spec = training->has_adopted,
+                                     .spec = training->spec,
+                                     .planned_steps = training->planned_steps,
+                                     .has_finish = training->has_finish,
+                                     .finish_step = training->finish_step};
+    checkpoints_describe(&training->checkpoints, &change);
+    if (training->record_step == core->steps)
+        training->record.training = change;
+    else
+        record_add(core, training->part, &training->record,
+                   (struct record){.kind = RECORD_TRAINING, .training = change});
+    training->record_step = core->steps;
+}
+
+bool training_set_spec(struct training *training, const struct training_spec *spec)
+{
+    char *settings = strdup(spec->settings);
+    if (settings == NULL)
+        return false;
+    free((void *)(uintptr_t)training->spec.settings);
+    training->spec = *spec;
+    training->spec.settings = settings;
+    training->has_adopted = true;
+    training->checkpoints.spec_bytes = RECORD_OWN_BYTES + strlen(settings);
+    return true;
+}
+
+enum code training_adopt(struct core *core, struct training *training,
+                         const struct training_spec *spec, struct error *error)
+{
+    if (training->spec.microbatches > 0 || spec->microbatches == 0)
+        return CODE_OK;
+    if (training->checkpoints.current.pieces == NULL)
+        return error_set(error, CODE_CONFLICT,
+                         "its import has not ended. Wait for that, or delete the job and import it "
+                         "again");
+    if (record_check_room(core, training->part, error) != CODE_OK)
+        return error->code;
+    if (!training_set_spec(training, spec))
+        return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
+    training_record(core, training);
+    return CODE_OK;
 }
 
 /* Shows both texts from shortly before their first difference. */
@@ -101,6 +150,7 @@ void training_free(struct training *training)
 {
     if (training == NULL)
         return;
+    free((void *)(uintptr_t)training->spec.settings);
     free(training->workers);
     free(training->scratch);
     free(training);
@@ -117,7 +167,7 @@ void training_wake(struct core *core, struct training *training)
 struct part *training_means_part(const struct training *training)
 {
     struct part *part = job_find_part(training->part->job, "");
-    return part != NULL && part->n_chunks > 0 ? part : NULL;
+    return part != NULL && part->n_chunks > 0 && training->spec.microbatches > 0 ? part : NULL;
 }
 
 uint64_t training_steps_done(const struct training *training)

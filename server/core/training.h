@@ -25,6 +25,7 @@ struct death {
 struct training {
     struct part *part;
     struct training_spec spec; /* owns `settings` */
+    bool has_adopted;          /* the part was imported, and a worker has set `spec` */
     uint64_t planned_steps;    /* 0: no worker has told them */
     bool has_finish;           /* a program has ended the training before finish_step */
     uint64_t finish_step;
@@ -75,6 +76,16 @@ struct training *training_new(struct part *part, const struct training_spec *spe
 /* Returns CODE_ALREADY_EXISTS and the first difference, in the words of the elastic loop. */
 MUST_USE enum code training_compare(const struct training_spec *is,
                                     const struct training_spec *asked, struct error *error);
+
+/* An imported job takes the spec of its first worker. Does nothing for other jobs. */
+MUST_USE enum code training_adopt(struct core *core, struct training *training,
+                                  const struct training_spec *spec, struct error *error);
+
+/* Replaces the spec of an imported job. False: there is no memory. */
+MUST_USE bool training_set_spec(struct training *training, const struct training_spec *spec);
+
+/* Adds the RECORD_TRAINING to the records of this step, or updates it there. */
+void training_record(struct core *core, struct training *training);
 
 /* May the job get this new part, as far as elastic jobs are concerned? job NULL: it is new, too. */
 MUST_USE enum code training_admit_part(const struct job *job, const struct part *part,

@@ -1,7 +1,6 @@
 #include "store/disk_log.h"
 
 #include <errno.h>
-#include <inttypes.h>
 #include <string.h>
 #include <xxhash.h>
 
@@ -14,6 +13,18 @@ struct disk_batch {
     uint64_t entries_hash;
 };
 
+/* An element of the index of a batch: entries that follow each other and have the same part. */
+struct disk_span {
+    uint64_t hash; /* XXH3-64 of the fields below, with the inverted seed of the log */
+    uint64_t part;
+    uint64_t bytes; /* size of the entries */
+    uint64_t entries_hash;
+};
+
+enum {
+    FIRST_FORMAT_WITH_INDEX = 9
+};
+
 static uint64_t whole_blocks(uint64_t bytes)
 {
     return (bytes + DISK_BLOCK - 1) / DISK_BLOCK * DISK_BLOCK;
@@ -22,6 +33,37 @@ static uint64_t whole_blocks(uint64_t bytes)
 static uint64_t batch_hash(const struct disk_batch *batch, uint64_t seed)
 {
     return XXH3_64bits_withSeed(&batch->number, sizeof *batch - sizeof batch->hash, seed);
+}
+
+/* The seed differs from that of batches, so that a span never looks like a batch. */
+static uint64_t span_hash(const struct disk_span *span, uint64_t seed)
+{
+    return XXH3_64bits_withSeed(&span->part, sizeof *span - sizeof span->hash, ~seed);
+}
+
+/* The span that begins at `start`, without its hashes. */
+static struct disk_span span_at(const unsigned char *start, const unsigned char *end)
+{
+    struct disk_span span = {.bytes = 0};
+    while (start + span.bytes < end) {
+        const struct entry *entry = (const void *)(start + span.bytes);
+        if (!entry_fits(entry, end))
+            return (struct disk_span){.bytes = (uint64_t)(end - start)};
+        if (span.bytes > 0 && entry->part != span.part)
+            break;
+        span.part = entry->part;
+        span.bytes += entry->bytes;
+    }
+    return span;
+}
+
+uint64_t disk_log_batch_bytes(const void *entries, uint64_t bytes)
+{
+    const unsigned char *start = entries;
+    uint64_t spans = 0;
+    for (uint64_t done = 0; done < bytes; spans++)
+        done += span_at(start + done, start + bytes).bytes;
+    return sizeof(struct disk_batch) + bytes + spans * sizeof(struct disk_span);
 }
 
 /* -- Writing -- */
@@ -50,7 +92,7 @@ static int write_zeros(struct disk *disk, enum disk_file file, uint64_t from, ui
 /* Where a batch of `bytes` would end. */
 static uint64_t next_end(const struct disk_log *log, uint64_t bytes)
 {
-    return log->end + whole_blocks(sizeof(struct disk_batch) + bytes);
+    return log->end + whole_blocks(bytes);
 }
 
 int disk_log_reserve(struct disk_log *log, struct disk *disk, enum disk_file file, uint64_t bytes,
@@ -70,18 +112,49 @@ bool disk_log_fits(const struct disk_log *log, uint64_t bytes)
     return next_end(log, bytes) <= log->zeroed;
 }
 
-/* A short batch takes one write. Of a long one, the entries are written first. */
-static int write_batch(struct disk *disk, enum disk_file file, uint64_t at,
-                       const struct disk_batch *batch, const void *entries)
+/* A short batch takes one write. Of a long one, the head is written last. */
+static int write_batch(struct disk *disk, enum disk_file file, uint64_t at, uint64_t seed,
+                       const struct disk_batch *batch, const unsigned char *entries)
 {
     unsigned char joined[4 * DISK_BLOCK];
-    if (sizeof *batch + batch->bytes > sizeof joined) {
-        const int error = disk_write(disk, file, at + sizeof *batch, entries, batch->bytes);
-        return error != 0 ? error : disk_write(disk, file, at, batch, sizeof *batch);
+    const bool is_short = disk_log_batch_bytes(entries, batch->bytes) <= sizeof joined;
+    uint64_t joined_at = at, joined_bytes = 0;
+    int error = 0;
+    if (is_short) {
+        memcpy(joined, batch, sizeof *batch);
+        memcpy(joined + sizeof *batch, entries, batch->bytes);
+        joined_bytes = sizeof *batch + batch->bytes;
+    } else {
+        error = disk_write(disk, file, at + sizeof *batch, entries, batch->bytes);
+        joined_at += sizeof *batch + batch->bytes;
     }
-    memcpy(joined, batch, sizeof *batch);
-    memcpy(joined + sizeof *batch, entries, batch->bytes);
-    return disk_write(disk, file, at, joined, sizeof *batch + batch->bytes);
+    for (uint64_t done = 0; done < batch->bytes && error == 0;) {
+        struct disk_span span = span_at(entries + done, entries + batch->bytes);
+        span.entries_hash = xxh3(entries + done, span.bytes, 0);
+        span.hash = span_hash(&span, seed);
+        done += span.bytes;
+        if (joined_bytes + sizeof span > sizeof joined) {
+            error = disk_write(disk, file, joined_at, joined, joined_bytes);
+            joined_at += joined_bytes;
+            joined_bytes = 0;
+        }
+        memcpy(joined + joined_bytes, &span, sizeof span);
+        joined_bytes += sizeof span;
+    }
+    if (error == 0)
+        error = disk_write(disk, file, joined_at, joined, joined_bytes);
+    return error != 0 || is_short ? error : disk_write(disk, file, at, batch, sizeof *batch);
+}
+
+/* Writes an empty batch, which shows that the last batch has been safe. Nothing depends on it
+ * unless the file gets damaged, so it needs no sync, and an error does not matter. */
+static void confirm_batch(const struct disk_log *log, struct disk *disk, enum disk_file file,
+                          uint64_t seed)
+{
+    struct disk_batch empty = {.number = log->batches + 1, .entries_hash = xxh3("", 0, 0)};
+    empty.hash = batch_hash(&empty, seed);
+    if (disk_log_fits(log, sizeof empty))
+        (void)!disk_write(disk, file, log->end, &empty, sizeof empty);
 }
 
 int disk_log_append(struct disk_log *log, struct disk *disk, enum disk_file file, uint64_t seed,
@@ -90,13 +163,14 @@ int disk_log_append(struct disk_log *log, struct disk *disk, enum disk_file file
     struct disk_batch batch = {
         .number = log->batches + 1, .bytes = bytes, .entries_hash = xxh3(entries, bytes, 0)};
     batch.hash = batch_hash(&batch, seed);
-    int error = write_batch(disk, file, log->end, &batch, entries);
+    int error = write_batch(disk, file, log->end, seed, &batch, entries);
     if (error != 0)
         return error;
     if (disk_sync(disk, file) != 0)
         return EIO; /* whatever the reason is, a second sync would not tell the truth */
-    log->end = next_end(log, bytes);
+    log->end = next_end(log, disk_log_batch_bytes(entries, bytes));
     log->batches++;
+    confirm_batch(log, disk, file, seed);
     return 0;
 }
 
@@ -107,79 +181,152 @@ static enum code read_failure(int code, struct error *error)
     return error_set(error, CODE_UNAVAILABLE, "cannot read the file 'log': %s", strerror(code));
 }
 
-/* Returns 0, an errno, or ENODATA if there is no such batch at this place. */
-static int read_batch(struct disk *disk, uint64_t at, uint64_t file_bytes, uint64_t seed,
-                      struct disk_batch *batch)
+/* The functions that take it return 0, an errno, or ENODATA if the bytes are not valid. */
+struct log_reading {
+    struct disk *disk;
+    uint64_t file_bytes;
+    struct state_log *copy;
+    bool has_index;
+    uint64_t at;      /* where the next batch begins */
+    uint64_t batches; /* number of the batch before that one */
+};
+
+static int read_bytes(const struct log_reading *r, uint64_t at, void *to, uint64_t bytes)
 {
-    int error = at + sizeof *batch > file_bytes
-                    ? ENODATA
-                    : disk_read(disk, DISK_LOG, at, batch, sizeof *batch);
-    return error == 0 && batch->hash != batch_hash(batch, seed) ? ENODATA : error;
+    return at > r->file_bytes || bytes > r->file_bytes - at
+               ? ENODATA
+               : disk_read(r->disk, DISK_LOG, at, to, bytes);
 }
 
-/* Appends the entries of the batch to the copy. */
-static int read_entries(struct disk *disk, uint64_t at, uint64_t file_bytes,
-                        const struct disk_batch *batch, struct state_log *copy)
+static int read_batch(const struct log_reading *r, uint64_t at, struct disk_batch *batch)
 {
-    struct entry_room room = state_log_room(copy);
-    if (batch->bytes > file_bytes - at - sizeof *batch ||
-        batch->bytes > (uint64_t)(room.end - room.at))
+    const int error = read_bytes(r, at, batch, sizeof *batch);
+    return error == 0 && batch->hash != batch_hash(batch, r->copy->head->seed) ? ENODATA : error;
+}
+
+/* Appends entries to the copy. */
+static int read_entries(const struct log_reading *r, uint64_t at, uint64_t bytes, uint64_t hash)
+{
+    struct entry_room room = state_log_room(r->copy);
+    if (bytes > (uint64_t)(room.end - room.at))
         return ENODATA;
-    int error = disk_read(disk, DISK_LOG, at + sizeof *batch, room.at, batch->bytes);
-    if (error == 0 && XXH3_64bits(room.at, batch->bytes) != batch->entries_hash)
+    int error = read_bytes(r, at, room.at, bytes);
+    if (error == 0 && XXH3_64bits(room.at, bytes) != hash)
         error = ENODATA;
     if (error != 0)
         return error;
-    room.at += batch->bytes;
-    state_log_commit(copy, &room);
+    room.at += bytes;
+    state_log_commit(r->copy, &room);
     return 0;
 }
 
-/* The batch at `at` is not complete. Is that the end, or is the file damaged? */
-static enum code check_end(struct disk *disk, uint64_t at, uint64_t file_bytes, uint64_t seed,
-                           uint64_t batches, bool *dropped, struct error *error)
+/* Reads batches up to the first one that is not valid. Never returns 0. */
+static int read_valid_batches(struct log_reading *r)
 {
-    struct disk_batch batch = {.hash = 0};
-    for (uint64_t next = at; next < file_bytes; next += DISK_BLOCK) {
-        int failure = read_batch(disk, next, file_bytes, seed, &batch);
-        if (failure != 0 && failure != ENODATA)
-            return read_failure(failure, error);
-        if (failure == 0 && batch.number > batches + 1)
-            return error_set(
-                error, CODE_INTERNAL,
-                "the file 'log' is damaged at byte %" PRIu64 ": a later part of it is valid", at);
-        *dropped |= batch.hash != 0;
+    for (struct disk_batch batch;; r->batches++) {
+        const unsigned char *entries = state_log_room(r->copy).at;
+        int error = read_batch(r, r->at, &batch);
+        if (error == 0 && batch.number != r->batches + 1)
+            error = ENODATA;
+        if (error == 0)
+            error = read_entries(r, r->at + sizeof batch, batch.bytes, batch.entries_hash);
+        if (error != 0)
+            return error;
+        r->at += whole_blocks(r->has_index ? disk_log_batch_bytes(entries, batch.bytes)
+                                           : sizeof batch + batch.bytes);
     }
-    return CODE_OK;
 }
 
-enum code disk_log_read(struct disk *disk, struct state_log *copy, bool *dropped,
+/* Moves *r to the first batch behind the invalid one. Sets *has_bytes if a block on the way is not
+ * empty. */
+static int find_later_batch(struct log_reading *r, bool *has_bytes)
+{
+    struct disk_batch batch = {.hash = 0};
+    for (; r->at < r->file_bytes; r->at += DISK_BLOCK) {
+        const int error = read_batch(r, r->at, &batch);
+        if (error != 0 && error != ENODATA)
+            return error;
+        if (error == 0 && batch.number > r->batches + 1) {
+            r->batches = batch.number - 1;
+            return 0;
+        }
+        *has_bytes |= batch.hash != 0;
+    }
+    return ENODATA;
+}
+
+/* Reads the whole spans of a damaged batch, and marks the parts of the other spans. ENODATA: any
+ * part may have lost entries. */
+static int read_spans(const struct log_reading *r)
+{
+    struct disk_batch batch;
+    struct disk_span span;
+    int error = r->has_index ? read_batch(r, r->at, &batch) : ENODATA;
+    if (error != 0 || batch.number != r->batches + 1)
+        return error != 0 ? error : ENODATA;
+    const uint64_t start = r->at + sizeof batch, end = start + batch.bytes;
+    for (uint64_t at = start, index_at = end; at < end; at += span.bytes, index_at += sizeof span) {
+        error = read_bytes(r, index_at, &span, sizeof span);
+        if (error != 0 || span.hash != span_hash(&span, r->copy->head->seed))
+            return error != 0 ? error : ENODATA;
+        error = read_entries(r, at, span.bytes, span.entries_hash);
+        if (error == ENODATA)
+            state_log_mark_lost(r->copy, span.part);
+        else if (error != 0)
+            return error;
+    }
+    return 0;
+}
+
+/* Returns 0 or an errno. */
+static int read_all_batches(struct log_reading *r, struct disk_log_faults *faults)
+{
+    for (;;) {
+        int error = read_valid_batches(r);
+        struct log_reading later = *r;
+        bool has_bytes = false;
+        if (error == ENODATA)
+            error = find_later_batch(&later, &has_bytes);
+        if (error != 0 && error != ENODATA)
+            return error;
+        const bool is_last = error == ENODATA;
+        if (is_last && r->batches > 0) {
+            faults->dropped = has_bytes;
+            return 0;
+        }
+        if (faults->damaged_at == 0)
+            faults->damaged_at = r->at;
+        error = read_spans(r);
+        if (error != 0 && error != ENODATA)
+            return error;
+        if (error == ENODATA || later.batches > r->batches + 1)
+            state_log_mark_all_lost(r->copy);
+        if (is_last)
+            return 0;
+        *r = later;
+    }
+}
+
+enum code disk_log_read(struct disk *disk, struct state_log *copy, struct disk_log_faults *faults,
                         struct error *error)
 {
-    uint64_t file_bytes = disk_bytes(disk, DISK_LOG);
-    uint64_t at = DISK_BLOCK, batches = 0;
-    struct disk_batch batch;
-    int failure;
-    *dropped = false;
+    struct log_reading r = {
+        .disk = disk, .file_bytes = disk_bytes(disk, DISK_LOG), .copy = copy, .at = DISK_BLOCK};
+    *faults = (struct disk_log_faults){.dropped = false};
     if (state_log_create(copy, error) != CODE_OK)
         return error->code;
-    if (file_bytes == 0)
+    if (r.file_bytes == 0 && disk_bytes(disk, DISK_TENSORS) > 0)
+        return error_set(error, CODE_INTERNAL, "the file 'log' is missing or empty");
+    if (r.file_bytes == 0)
         return error_set(error, CODE_NOT_FOUND, "there is no log");
-    if (file_bytes < STATE_LOG_HEAD_BYTES)
+    if (r.file_bytes < STATE_LOG_HEAD_BYTES)
         return error_set(error, CODE_INTERNAL, "the file 'log' was not written by gradfoldd");
-    failure = disk_read(disk, DISK_LOG, 0, copy->head, STATE_LOG_HEAD_BYTES);
+    int failure = disk_read(disk, DISK_LOG, 0, copy->head, STATE_LOG_HEAD_BYTES);
     if (failure != 0)
         return read_failure(failure, error);
     if (state_log_accept_head(copy, error) != CODE_OK)
         return error->code;
-    uint64_t seed = copy->head->seed;
-    while ((failure = read_batch(disk, at, file_bytes, seed, &batch)) == 0 &&
-           batch.number == batches + 1 &&
-           (failure = read_entries(disk, at, file_bytes, &batch, copy)) == 0) {
-        at += whole_blocks(sizeof batch + batch.bytes);
-        batches++;
-    }
-    if (failure != 0 && failure != ENODATA)
-        return read_failure(failure, error);
-    return check_end(disk, at, file_bytes, seed, batches, dropped, error);
+    r.has_index = copy->head->format >= FIRST_FORMAT_WITH_INDEX;
+    failure = read_all_batches(&r, faults);
+    return failure == 0 ? CODE_OK : read_failure(failure, error);
 }

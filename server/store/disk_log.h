@@ -2,8 +2,16 @@
  *
  * A batch is written and synced before the next one begins. Each begins with a block of its own, so
  * that no write touches a block that is safe already. A batch is valid if its hash is right. So
- * after a loss of power only the last batch can be incomplete, and it is dropped as a whole. If a
- * valid batch follows one that is not, the file is damaged. */
+ * after a loss of power only the last batch can be incomplete, and it is dropped as a whole.
+ *
+ * An invalid batch is damaged, and not incomplete, if it has been safe:
+ *   - The first batch was safe before the file got its name.
+ *   - A batch was safe if a valid one follows. So an empty batch is written behind each batch after
+ *     its sync. The next real batch replaces the empty one.
+ *
+ * An index follows the entries of a batch. It tells which parts have entries in the batch, and has
+ * a hash for each span of entries. So damage costs only the parts whose entries it hits. If the
+ * head or the index of the batch is damaged too, all parts that began before the batch are lost. */
 #pragma once
 
 #include "store/disk.h"
@@ -22,6 +30,9 @@ struct disk_log {
 /* Begins a new log with the head of the copy in memory. Returns 0 or an errno. */
 MUST_USE int disk_log_create(struct disk_log *log, struct disk *disk, const struct state_log *copy);
 
+/* The size of a batch with these entries, for disk_log_reserve() and disk_log_fits(). */
+uint64_t disk_log_batch_bytes(const void *entries, uint64_t bytes);
+
 /* Zeros the file in advance, because a sync is slow while a file grows, and so that a full disk has
  * room for some more batches. ahead: how much behind a batch of `bytes`. Returns 0 or an errno.
  * After ENOSPC or EDQUOT the call can be repeated. */
@@ -37,7 +48,13 @@ bool disk_log_fits(const struct disk_log *log, uint64_t bytes);
 MUST_USE int disk_log_append(struct disk_log *log, struct disk *disk, enum disk_file file,
                              uint64_t seed, const void *entries, uint64_t bytes);
 
-/* Reads all complete batches to a new copy in memory. Sets *dropped if an incomplete one follows.
- * CODE_NOT_FOUND: there is no log. */
-MUST_USE enum code disk_log_read(struct disk *disk, struct state_log *copy, bool *dropped,
-                                 struct error *error);
+/* What disk_log_read() has left out. */
+struct disk_log_faults {
+    bool dropped;        /* the last batch is incomplete */
+    uint64_t damaged_at; /* offset of the first damaged batch; 0: there is none */
+};
+
+/* Reads all whole entries to a new copy in memory, and marks the parts that have lost entries: see
+ * state_log_mark_lost(). CODE_NOT_FOUND: there is no log. */
+MUST_USE enum code disk_log_read(struct disk *disk, struct state_log *copy,
+                                 struct disk_log_faults *faults, struct error *error);

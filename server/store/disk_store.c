@@ -30,7 +30,8 @@
  *                             that is used up, nobody gets a reply until there is space
  *   any  another error        the process must end: what a disk has after a failed sync can only
  *                             be found out by reading it again
- *   5    a body is damaged    the restart deletes its job from the log, and begins again */
+ *   any  a file is damaged    the restart checks all bodies, deletes the parts that are not whole
+ *                             from the log, and begins again */
 #include "store/disk_store.h"
 
 #include <errno.h>
@@ -98,7 +99,7 @@ struct disk_store {
     bool full;             /* the last batch did not fit the disk */
     bool almost_full;      /* the last batch fitted, but the disk has no room for more */
     bool refused;          /* a step has found no room since the last batch */
-    uint64_t damaged_part; /* id of the part whose body a restart cannot read; 0: none */
+    bool has_damaged_body; /* a restart cannot read a body */
 
     struct list bodies; /* struct disk_body.place, ascending */
     struct list *next;  /* the place in `bodies` where the search for space begins */
@@ -560,14 +561,15 @@ static int run_batch(struct disk_task *task)
 {
     struct disk_store *w = task->store;
     const enum disk_file file = task->renews ? DISK_NEW_LOG : DISK_LOG;
+    const uint64_t batch_bytes = disk_log_batch_bytes(task->data, task->bytes);
     int error = 0;
     if (task->has_bodies && disk_sync(w->disk, DISK_TENSORS) != 0)
         return EIO;
     if (task->renews)
         error = disk_log_create(&w->log, w->disk, &w->copy);
     if (error == 0)
-        error = disk_log_reserve(&w->log, w->disk, file, task->bytes, w->sizes.ahead);
-    task->almost_full = is_full(error) && disk_log_fits(&w->log, task->bytes);
+        error = disk_log_reserve(&w->log, w->disk, file, batch_bytes, w->sizes.ahead);
+    task->almost_full = is_full(error) && disk_log_fits(&w->log, batch_bytes);
     if (task->almost_full)
         error = 0;
     if (error == 0 && (task->renews || task->bytes > 0))
@@ -699,7 +701,7 @@ static enum code load(struct disk_store *w, const struct record *record,
     if (claim_range(w, body)) {
         name_body(w, record, body);
         why = read_body(w, body, data);
-        w->damaged_part = why == NULL ? 0 : record->part;
+        w->has_damaged_body = why != NULL;
     } else {
         free(body);
     }
@@ -755,12 +757,57 @@ enum code disk_store_open(struct store *store, struct error *error)
                : error_set(error, CODE_UNAVAILABLE, "cannot open its files: %s", strerror(failure));
 }
 
-/* The core has a part of the job already, so only a new core can restore the other jobs. */
-static void delete_damaged_job(struct disk_store *w, struct store_summary *summary)
+/* Marks the part of the record as lost if its tensors in the file are not whole. */
+static enum code check_on_disk(struct feeding *feeding, struct record *record, struct error *error)
 {
-    const char *job = state_log_delete_job(&w->copy, w->damaged_part);
-    if (run_tasks(w) == 0)
-        snprintf(summary->damaged_job, sizeof summary->damaged_job, "%s", job);
+    struct disk_store *w = feeding->store;
+    const struct stored_body *stored = NULL;
+    uint64_t length = 0;
+    if (record_kind_has_body(record->kind)) {
+        stored = record->push.stored;
+        length = record->push.key.print.body_bytes;
+        if (length > PUSH_INLINE_BYTES)
+            pool_free_block(record->push.body, length);
+    } else if (record->kind == RECORD_SUMS || record->kind == RECORD_RESIDUALS) {
+        stored = record->sums.stored;
+        length = record->sums.bytes;
+        pool_free_block(record->sums.data, length);
+    }
+    if (stored == NULL)
+        return CODE_OK;
+    struct disk_body *body = body_new(w, length);
+    unsigned char *data = pool_new_block(length);
+    if (body == NULL || data == NULL) {
+        error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
+    } else {
+        body->stored = *stored;
+        if (read_body(w, body, data) != NULL)
+            state_log_mark_lost(&w->copy, record->part);
+    }
+    free(body);
+    pool_free_block(data, length);
+    return error->code;
+}
+
+/* Deletes all that is not whole from the copy in memory. *error has the first damage, and keeps it
+ * unless there is a new error. The core may have lost parts already, so only a new core can restore
+ * the rest. */
+static enum code delete_damaged(struct disk_store *w, struct store_summary *summary,
+                                struct error *error)
+{
+    struct feeding checking = {.restore = check_on_disk, .store = w};
+    struct error failure;
+    summary->is_repaired =
+        state_log_feed(&w->copy, &checking, &failure) == CODE_OK &&
+        state_log_delete_lost(&w->copy, summary->lost, sizeof summary->lost, &failure) == CODE_OK;
+    if (!summary->is_repaired)
+        *error = failure;
+    return error->code;
+}
+
+int disk_store_write_repair(struct store *store)
+{
+    return run_tasks(on_disk(store));
 }
 
 enum code disk_store_restore(struct store *store, struct core *core, uint64_t now_ms,
@@ -768,20 +815,28 @@ enum code disk_store_restore(struct store *store, struct core *core, uint64_t no
 {
     struct disk_store *w = on_disk(store);
     struct state_log old;
-    enum code code = disk_log_read(w->disk, &old, &summary->dropped, error);
+    struct disk_log_faults faults;
+    enum code code = disk_log_read(w->disk, &old, &faults, error);
+    summary->dropped = faults.dropped;
     if (code == CODE_OK)
         summary->log_bytes = old.head->end;
+    if (code == CODE_OK && faults.damaged_at != 0)
+        code = state_log_delete_lost(&old, summary->lost, sizeof summary->lost, error);
     if (code == CODE_OK || code == CODE_NOT_FOUND) {
         error_clear(error);
         (void)renew_copy(w, code == CODE_OK ? &old : NULL, error);
     }
     state_log_close(&old);
-    struct feeding feeding = {core, now_ms, restore_from_disk, w};
-    if (error->code == CODE_OK && state_log_feed(&w->copy, &feeding, error) != CODE_OK &&
-        w->damaged_part != 0)
-        delete_damaged_job(w, summary);
     if (error->code != CODE_OK)
         return error->code;
+    if (faults.damaged_at != 0) {
+        error_set(error, CODE_INTERNAL, "the file 'log' is damaged at byte %" PRIu64,
+                  faults.damaged_at);
+        return delete_damaged(w, summary, error);
+    }
+    struct feeding feeding = {core, now_ms, restore_from_disk, w};
+    if (state_log_feed(&w->copy, &feeding, error) != CODE_OK)
+        return w->has_damaged_body ? delete_damaged(w, summary, error) : error->code;
     trim_bodies(w); /* a full disk may need this space for the log */
     int failure = run_tasks(w);
     if (failure != 0)

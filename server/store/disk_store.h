@@ -31,6 +31,10 @@ MUST_USE enum code disk_store_restore(struct store *store, struct core *core, ui
                                       struct store_summary *summary, struct error *error);
 void disk_store_free(struct store *store);
 
+/* Replaces the log after disk_store_restore() has set summary->is_repaired. Before that, the files
+ * are as they were found. Returns 0 or an errno. */
+MUST_USE int disk_store_write_repair(struct store *store);
+
 /* Is there room for so many bytes of records? See core_room_needed(). */
 bool disk_store_has_room(struct store *store, uint64_t bytes);
 

@@ -130,8 +130,11 @@ struct entry_value { /* followed by the key and the data */
     uint64_t bytes;
 };
 
-struct entry_training { /* followed by the serials of the checkpoint, and the kept ones */
+/* Followed by the serials of the checkpoint, the kept ones, and with `has_spec` the spec. */
+struct entry_training {
     struct entry head;
+    uint64_t run;
+    uint64_t has_spec;
     uint64_t planned_steps;
     uint64_t has_finish;
     uint64_t finish_step;
@@ -210,24 +213,29 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
     }
 }
 
+static void put_training_spec(struct entry_room *room, const struct training_spec *from)
+{
+    const struct entry_training_spec spec = {from->microbatches, from->checkpoint_every,
+                                             from->gradients_hash};
+    put_bytes(room, &spec, sizeof spec);
+    put_name(room, from->settings);
+}
+
 static void put_elastic(struct entry_room *room, const struct part_spec *spec)
 {
-    const struct training_spec *from = &spec->training;
-    const struct entry_training_spec training = {from->microbatches, from->checkpoint_every,
-                                                 from->gradients_hash};
     if (spec->n_chunks > 0) {
         put_bytes(room, &(uint64_t){spec->n_chunks}, sizeof(uint64_t));
         put_bytes(room, spec->chunks, spec->n_chunks * sizeof *spec->chunks);
     }
-    if (spec->has_training) {
-        put_bytes(room, &training, sizeof training);
-        put_name(room, from->settings);
-    }
+    if (spec->has_training)
+        put_training_spec(room, &spec->training);
 }
 
 static void put_training(struct entry_room *room, const struct training_change *change)
 {
-    const struct entry_training training = {.planned_steps = change->planned_steps,
+    const struct entry_training training = {.run = change->run,
+                                            .has_spec = change->has_spec,
+                                            .planned_steps = change->planned_steps,
                                             .has_finish = change->has_finish,
                                             .finish_step = change->finish_step,
                                             .step = change->step,
@@ -238,6 +246,8 @@ static void put_training(struct entry_room *room, const struct training_change *
     put_bytes(room, &training, sizeof training);
     put_bytes(room, change->pieces, change->n_pieces * sizeof *change->pieces);
     put_bytes(room, change->kept, change->n_kept * sizeof *change->kept);
+    if (change->has_spec)
+        put_training_spec(room, &change->spec);
 }
 
 static void put_push(struct entry_room *room, const struct record *record)
@@ -369,6 +379,7 @@ void entry_write(struct entry_room *room, const struct record *record)
     case RECORD_CLOSING:
     case RECORD_ENDED:
     case RECORD_RESUMED:
+    case RECORD_DELETED_RUN:
         put_room(room, sizeof(struct entry));
         break;
     }
@@ -439,6 +450,15 @@ const char *entry_job(const struct entry *entry)
     return get_bytes(&rest, sizeof(struct entry_part)) == NULL ? NULL : get_name(&rest);
 }
 
+enum entry_role entry_part_role(const struct entry *entry)
+{
+    const struct entry_part *part = (const void *)entry;
+    const uint32_t flags = entry->bytes >= sizeof *part ? part->flags : 0;
+    if (flags & PART_HAS_TRAINING)
+        return ENTRY_CHECKPOINTS;
+    return flags & PART_HAS_CHUNKS ? ENTRY_MEANS : ENTRY_PLAIN_PART;
+}
+
 void entry_part_sizes(const struct entry *entry, uint32_t *retain_rounds, uint32_t *world_size)
 {
     const struct entry_part *part = (const void *)entry;
@@ -461,6 +481,16 @@ bool entry_has_sums(const struct entry *entry)
     return entry->kind == RECORD_SUMS && entry->bytes >= sizeof *sums && sums->n_nodes > 0;
 }
 
+static bool get_training_spec(struct entry_rest *rest, struct training_spec *spec)
+{
+    const struct entry_training_spec *from = get_bytes(rest, sizeof *from);
+    const char *settings = from == NULL ? NULL : get_name(rest);
+    if (settings != NULL)
+        *spec = (struct training_spec){from->microbatches, from->checkpoint_every, settings,
+                                       from->gradients_hash};
+    return settings != NULL;
+}
+
 bool entry_training(const struct entry *entry, struct training_change *change)
 {
     struct entry_rest rest = {.at = (const unsigned char *)entry, .bytes = entry->bytes};
@@ -469,7 +499,9 @@ bool entry_training(const struct entry *entry, struct training_change *change)
     const uint64_t *kept = pieces == NULL ? NULL : get_array(&rest, from->n_kept, sizeof *kept);
     if (kept == NULL)
         return false;
-    *change = (struct training_change){.planned_steps = from->planned_steps,
+    *change = (struct training_change){.run = from->run,
+                                       .has_spec = from->has_spec != 0,
+                                       .planned_steps = from->planned_steps,
                                        .has_finish = from->has_finish != 0,
                                        .finish_step = from->finish_step,
                                        .step = from->step,
@@ -479,7 +511,7 @@ bool entry_training(const struct entry *entry, struct training_change *change)
                                        .n_pieces = from->n_pieces,
                                        .kept = kept,
                                        .n_kept = from->n_kept};
-    return true;
+    return !change->has_spec || get_training_spec(&rest, &change->spec);
 }
 
 static const char too_short[] = "an entry is too short";
@@ -494,16 +526,8 @@ static const char *read_elastic(struct entry_rest *rest, uint32_t flags, struct 
             return too_short;
         spec->n_chunks = *n;
     }
-    if (flags & PART_HAS_TRAINING) {
-        const struct entry_training_spec *from = get_bytes(rest, sizeof *from);
-        const char *settings = from == NULL ? NULL : get_name(rest);
-        if (settings == NULL)
-            return too_short;
-        spec->has_training = true;
-        spec->training = (struct training_spec){from->microbatches, from->checkpoint_every,
-                                                settings, from->gradients_hash};
-    }
-    return NULL;
+    spec->has_training = (flags & PART_HAS_TRAINING) != 0;
+    return !spec->has_training || get_training_spec(rest, &spec->training) ? NULL : too_short;
 }
 
 static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch,
@@ -720,6 +744,7 @@ const char *entry_read(const struct entry *entry, struct arena *scratch, struct 
     case RECORD_CLOSING:
     case RECORD_ENDED:
     case RECORD_RESUMED:
+    case RECORD_DELETED_RUN:
         return NULL;
     default:
         return "an entry has an unknown kind";

@@ -41,6 +41,15 @@ bool entry_fits(const struct entry *entry, const unsigned char *end);
 /* The job of a part's entry. NULL: the entry is too short. */
 const char *entry_job(const struct entry *entry);
 
+enum entry_role {
+    ENTRY_PLAIN_PART,
+    ENTRY_CHECKPOINTS, /* the part has the checkpoints of an elastic job */
+    ENTRY_MEANS        /* the part has the means of an elastic job, and needs the checkpoints */
+};
+
+/* The role of a part's entry in its job. */
+enum entry_role entry_part_role(const struct entry *entry);
+
 /* Two numbers of a part's entry. 0: the entry is too short. */
 void entry_part_sizes(const struct entry *entry, uint32_t *retain_rounds, uint32_t *world_size);
 

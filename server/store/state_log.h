@@ -32,6 +32,7 @@ struct log_run {
     uint32_t kind;
     uint32_t worker; /* the worker of a final push; NOT_FINAL: other entries */
     bool has_sums;   /* the entry has the sums of its round, which replace the pushes */
+    bool is_lost;    /* the entry begins a part that has lost entries or tensors by damage */
 };
 
 struct state_log {
@@ -40,6 +41,8 @@ struct state_log {
     size_t n_runs;
     size_t runs_room;
     uint64_t noted; /* offset up to which `runs` has the entries */
+    bool
+        has_gaps; /* damage has cost entries whose job is unknown, perhaps those that begin parts */
 };
 
 /* Makes an empty log. */
@@ -57,15 +60,25 @@ struct entry_room state_log_room(const struct state_log *log);
 /* The entries up to room->at count from now on. */
 void state_log_commit(struct state_log *log, const struct entry_room *room);
 
-/* Appends RECORD_GONE for all parts of the job that has this part. Returns the name of the job,
- * which lies in the log. The log must have no deleted parts. */
-const char *state_log_delete_job(struct state_log *log, uint64_t part);
+/* -- Damage -- */
+
+/* The part has lost an entry or a tensor, so it must not be restored. */
+void state_log_mark_lost(struct state_log *log, uint64_t part);
+
+/* Any part that has begun so far may have lost entries. */
+void state_log_mark_all_lost(struct state_log *log);
+
+/* Appends RECORD_GONE for the marked parts. An elastic job with whole checkpoints loses only these
+ * parts. Other jobs lose all their parts. No run is noted as deleted, so workers can put an elastic
+ * job back. Appends what is lost to the text `lost`, which has room for `lost_bytes`. */
+MUST_USE enum code state_log_delete_lost(struct state_log *log, char *lost, size_t lost_bytes,
+                                         struct error *error);
 
 /* -- What a new core needs: nothing of deleted parts and retired rounds -- */
 
 /* How state_log_feed() restores a core. */
 struct feeding {
-    struct core *core;
+    struct core *core; /* NULL: `restore` only checks the records */
     uint64_t now_ms;
     /* Reads the tensors that entry_read() leaves to its caller, and calls core_restore(). */
     enum code (*restore)(struct feeding *feeding, struct record *record, struct error *error);

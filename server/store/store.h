@@ -8,12 +8,14 @@
 
 struct store_summary {
     uint64_t jobs;
-    uint64_t pushes;     /* accepted pushes of all open rounds */
-    uint64_t push_bytes; /* size of the bodies of these pushes */
-    uint64_t log_bytes;  /* size of the earlier server's log; 0: the directory is new */
-    uint32_t server_id;  /* stays the same as long as the directory does */
-    bool dropped;        /* the last records were incomplete; no client was told of them */
-    char damaged_job[LIMIT_NAME + 1]; /* see store_restore(); "": none */
+    uint64_t pushes;           /* accepted pushes of all open rounds */
+    uint64_t push_bytes;       /* size of the bodies of these pushes */
+    uint64_t log_bytes;        /* size of the earlier server's log; 0: the directory is new */
+    uint32_t server_id;        /* stays the same as long as the directory does */
+    bool dropped;              /* the last records were incomplete; no client was told of them */
+    bool is_repaired;          /* the directory was damaged, and now has only what is whole */
+    char lost[2 * LIMIT_NAME]; /* what the repair has deleted, for the operator; can be cut */
+    int copy_error;            /* errno of the copy of the damaged files; 0: the copy exists */
 };
 
 /* The directory. It begins the structure of disk_store.c, which has the contents of the files. */
@@ -39,9 +41,9 @@ MUST_USE enum code store_open(struct store *store, const char *path, uint64_t wa
                               struct error *error);
 
 /* Gives the state to the core, which must be new. After an error, the core and the store can only
- * be freed. CODE_INTERNAL: the state is damaged. If only tensors of one job are, that job is
- * deleted from the directory and named in summary->damaged_job. Otherwise the directory stays as it
- * is. */
+ * be freed. CODE_INTERNAL: the state is damaged. With summary->is_repaired, the files are copied to
+ * `log.damaged` and `tensors.damaged`, and a new store can restore all that is whole. Otherwise the
+ * directory stays as it is. */
 MUST_USE enum code store_restore(struct store *store, struct core *core, uint64_t now_ms,
                                  struct store_summary *summary, struct error *error);
 
@@ -56,5 +58,5 @@ void store_space(const struct store *store, uint64_t *free_bytes, uint64_t *size
 bool store_is_deleted(const struct store *store);
 
 /* Frees the store, and all space of the directory that the next server does not need. Free the core
- * first. drop: deletes all files, because there is no job. NULL is allowed. */
-void store_free(struct store *store, bool drop);
+ * first. NULL is allowed. */
+void store_free(struct store *store);

@@ -60,6 +60,9 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
         .chunks = from->chunks,
         .n_chunks = from->n_chunks,
         .has_training = from->training != NULL,
+        .run = message->run,
+        .deleted_runs = message->deleted_runs,
+        .n_deleted_runs = message->n_deleted_runs,
     };
     if (from->training)
         to->spec.training = (struct training_spec){
@@ -306,7 +309,7 @@ static enum code decode_claim(struct arena *arena, const Gradfold__V1__Claim *fr
         .quiet_ms = from->quiet_ms,
         .sending_ms = from->sending_ms,
         .backlog_ms = from->backlog_ms,
-        .state = {from->has_state_hash, from->state_hash, from->non_finite},
+        .state = {from->has_state_hash, from->state_hash, from->non_finite, from->run},
     };
     to->event.claim = &to->claim;
     return CODE_OK;

@@ -4,6 +4,7 @@
 #include <string.h>
 
 #include "base/checked.h"
+#include "core/deleted_runs.h"
 #include "core/pulls.h"
 #include "core/round.h"
 #include "core/training.h"
@@ -343,6 +344,17 @@ static bool encode_keys(struct arena *arena, const struct reply *reply,
 
 /* -- Elastic jobs: false when the arena is full -- */
 
+static bool encode_deleted_runs(struct arena *arena, const struct core *core,
+                                const struct part *part, Gradfold__V1__CreateJobResult *to)
+{
+    if (!part->training)
+        return true;
+    to->deleted_runs = arena_alloc(arena, LIMIT_NAMED_RUNS * sizeof *to->deleted_runs);
+    if (to->deleted_runs)
+        to->n_deleted_runs = deleted_runs_of(core, part->job->name, to->deleted_runs);
+    return to->deleted_runs;
+}
+
 /* Leaves *to NULL if there is no checkpoint. */
 static bool encode_head(struct arena *arena, const struct training *training,
                         Gradfold__V1__CheckpointHead **to)
@@ -422,7 +434,7 @@ static bool encode_result(struct arena *arena, const struct core *core, const st
         RESULT(to, create_job, CREATE_JOB, gradfold__v1__create_job_result__init);
         SET(&to->create_job, created, reply->created);
         to->create_job.job = encode_part(arena, reply->part, reply->now_ms);
-        return to->create_job.job;
+        return to->create_job.job && encode_deleted_runs(arena, core, reply->part, &to->create_job);
     case EVENT_DESCRIBE_JOB:
         RESULT(to, describe_job, DESCRIBE_JOB, gradfold__v1__describe_job_result__init);
         to->describe_job.job = encode_part(arena, reply->part, reply->now_ms);

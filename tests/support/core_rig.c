@@ -373,7 +373,7 @@ void rig_free(struct rig *rig)
 {
     free_core(rig);
     record_store_free(&rig->records);
-    store_free(rig->store, false);
+    store_free(rig->store);
 }
 
 /* Without jobs, the core does not look at the results of its folds. */

@@ -78,8 +78,8 @@ max_body_bytes=4 uint64, unix_path=16 string, survives=18 enum, ticket=19 string
 proof=20 string, heartbeat_ms=24 uint32, memory_left=25 uint64, started_us=26 uint64, \
 lossless=27 bool, server_id=28 uint32, deals=29 bool
 Heartbeat: stall_reason=1 string
-CreateJob: spec=1 JobSpec
-CreateJobResult: job=1 JobStatus, created=2 bool
+CreateJob: spec=1 JobSpec, run=3 fixed64, deleted_runs=4 packed fixed64
+CreateJobResult: job=1 JobStatus, created=2 bool, deleted_runs=3 packed fixed64
 DescribeJob: job=1 string, part=21 string
 DescribeJobResult: job=1 JobStatus
 ListJobs: job=1 string
@@ -114,7 +114,7 @@ Claim: job=1 string, step=2 uint64, want=3 enum, wait_ms=4 uint32, planned_steps
 finish=6 bool, name=7 string, shares=8 repeated Share, computing=9 uint32, \
 microbatch_us=10 uint64, microbatch_max_ms=11 uint32, push_ms=12 uint32, busy_ms=13 uint32, \
 quiet_ms=14 uint32, sending_ms=15 uint32, backlog_ms=16 uint32, \
-state_hash=17 fixed64, non_finite=18 uint64
+state_hash=17 fixed64, non_finite=18 uint64, run=19 fixed64
 CheckpointHead: step=1 uint64, hash=2 fixed64, finish=3 bool
 ClaimResult: order=1 enum, share=2 Share, means=3 uint64, checkpoint=4 CheckpointHead, \
 deaths=5 uint32, fatal=6 uint32

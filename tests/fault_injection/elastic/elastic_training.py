@@ -26,6 +26,7 @@ class Plan:
     checkpoint_every: int
     elements: int
     drifts: bool
+    loses_disks: bool  # a finished step is then lost with the last worker that has it
 
 
 def new_state(plan):
@@ -89,7 +90,8 @@ def work(plan, address, token, seconds, finished, folder):
     )
     finished_before = finished.value
     for step in loop.steps(plan.steps):
-        assert loop.is_replay or step >= finished_before, f"the finished step {step} is lost"
+        may_repeat = loop.is_replay or plan.loses_disks
+        assert may_repeat or step >= finished_before, f"the finished step {step} is lost"
         for index in loop.microbatches():
             time.sleep(seconds)
             gradient, loss, weight = microbatch(plan, state, step, index)

@@ -3,7 +3,7 @@
 Real processes train over TLS, each through a proxy. Workers are killed, also between two chunks of
 a share. They are frozen and added, connections are cut at random bytes, and the server is killed,
 alone or with all workers. No worker may fail, find a finished step open again, or see a slice that
-is spliced from two pushes.
+is spliced from two pushes. One series also loses the server's disk, or replaces it by an old backup.
 
 GRADFOLD_TEST_SEED repeats the plans, but not their timing. GRADFOLD_TEST_FAULTS sets their number.
 """
@@ -14,6 +14,8 @@ import multiprocessing
 import os
 import pickle
 import random
+import re
+import shutil
 import signal
 import ssl
 import subprocess
@@ -33,6 +35,8 @@ FAULTS = int(os.environ.get("GRADFOLD_TEST_FAULTS") or 60)
 WORKERS_MAX = 6
 KINDS = ["kill"] * 3 + ["join"] * 4 + ["freeze"] * 2 + ["cut"] * 3 + ["server", "all"]
 KINDS += ["kill in a push"] * 3 + ["join"] * 2
+DISK_KINDS = ["empty disk", "old backup", "backup"] * 2
+ROUTINE = re.compile("waiting for the server|the server has lost job|now has another training")
 CHUNK_BYTES_MIN = 32 << 10  # as in client/loop/layout.c
 FORKS = ForkServer(["numpy", "gradfold"], {"OPENBLAS_NUM_THREADS": "1"})
 
@@ -63,6 +67,19 @@ class Training:
         self._proxies.pop(worker).close()
         self._thaw_at.pop(worker, None)
         assert worker.exitcode in (0, -signal.SIGKILL), self._log_of(worker)
+        self._check_warnings(worker)
+
+    def _check_warnings(self, worker):
+        log = self._folder / f"{worker.pid}.log"
+        lines = log.read_text().splitlines() if log.exists() and not self._plan.drifts else []
+        assert not [line for line in lines if "warning" in line and not ROUTINE.search(line)]
+
+    def _change_disk(self, kind):
+        state, backup = self._server.state, self._folder / "backup"
+        source, target = (state, backup) if kind == "backup" else (backup, state)
+        shutil.rmtree(target, ignore_errors=True)
+        if kind != "empty disk" and source.exists():
+            shutil.copytree(source, target)
 
     def _kill_in_push(self):
         """Kills the first worker that sends more than a chunk. The rest of its push is lost."""
@@ -93,6 +110,8 @@ class Training:
         if reply.code == wire.NOT_FOUND:  # the first checkpoint comes before the first step
             return False
         job = reply.result.job
+        if not job.spec.chunks:  # the job is being put back
+            return False
         return job.rounds[-1].pushes % len(job.spec.chunks) != 0
 
     def _log_of(self, worker):
@@ -124,6 +143,8 @@ class Training:
             self.kill_all()
         if kind in ("server", "all"):
             self._server.restart()
+        elif kind in DISK_KINDS:
+            self._server.restart(meanwhile=lambda: self._change_disk(kind))
         if kind == "join" or not self._workers:
             self.join()
 
@@ -155,7 +176,7 @@ def bits(state):
     return {key: np.asarray(value).tobytes() for key, value in state.items()}
 
 
-def draw_plan(draw, number, drifts):
+def draw_plan(draw, number, drifts, loses_disks):
     if drifts:
         steps, elements = draw.randrange(20, 40), draw.randrange(140_000, 180_000)
         microbatches = draw.choice([2, 3, 5])
@@ -166,7 +187,8 @@ def draw_plan(draw, number, drifts):
         steps, elements = draw.randrange(40, 100), draw.randrange(10_000, 30_000)
         microbatches = draw.choice([5, 12, 24, 24])
     checkpoint_every = draw.choice([1, 2, 4, 7])
-    return Plan(f"elastic-{number}", steps, microbatches, checkpoint_every, elements, drifts)
+    job = f"elastic-{number}"
+    return Plan(job, steps, microbatches, checkpoint_every, elements, drifts, loses_disks)
 
 
 @pytest.fixture
@@ -175,18 +197,20 @@ def server(tmp_path):
     with Restartable("--local=token", state=tmp_path / "state", environment=variables) as started:
         command = [f"{BUILD}/bin/gradfoldctl", "token", "new", "--quiet", "--job=elastic*"]
         started.token = subprocess.check_output(command, env=variables, text=True).strip()
+        started.state = tmp_path / "state"
         yield started
 
 
-@pytest.mark.parametrize("drifts", [False, True], ids=["exact", "drifting and large"])
-def test_random_faults_change_no_bit(server, tmp_path, drifts):
+@pytest.mark.parametrize("series", ["exact", "drifting and large", "lost disks"])
+def test_random_faults_change_no_bit(server, tmp_path, series):
+    drifts, loses_disks = series == "drifting and large", series == "lost disks"
     seed = int(os.environ.get("GRADFOLD_TEST_SEED") or random.randrange(2**32))
     print(f"GRADFOLD_TEST_SEED={seed}")
     draw, faults, jobs = random.Random(seed), collections.Counter(), 0
     incomplete_shares = 0
     while faults.total() < FAULTS:
         jobs += 1
-        plan = draw_plan(draw, jobs, drifts)
+        plan = draw_plan(draw, jobs, drifts, loses_disks)
         folder = tmp_path / plan.job
         folder.mkdir()
         training = Training(plan, draw, server, folder)
@@ -195,7 +219,7 @@ def test_random_faults_change_no_bit(server, tmp_path, drifts):
                 training.join()
             while not training.has_ended() and faults.total() < FAULTS:
                 training.let_run()
-                kind = draw.choice(KINDS)
+                kind = draw.choice(KINDS + DISK_KINDS if loses_disks else KINDS)
                 training.disturb(kind)
                 faults[kind] += 1
             results = training.results()

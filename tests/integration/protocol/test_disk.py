@@ -100,7 +100,7 @@ class Restart(Disk, ServerCase):
             os.fsync(file.fileno())
         self.restart()
         self.assertEqual(self.conn.call("list_jobs").result.jobs, [kept])
-        self.assertRegex(self.server.log(), f"Z error .*without this job.*{damaged}")
+        self.assertRegex(self.server.log(), f"Z error .*is damaged.* lost=.*{damaged}")
         self.assertEqual(set(self.pull_closed(kept)[1][0]), {4560})
         self.expect(self.conn.call("delete_job", job=kept), OK)
 
@@ -239,7 +239,7 @@ class FullDisk(Disk, ServerCase):
             wait_until(lambda: "directory is deleted" in server.log(), "a line in the log")
             server.kill()
             with Server("--state-dir", folder) as server:
-                self.assertIn("cannot read the tensors of a job", server.log())
+                self.assertIn("lost=\"job 'job'\"", server.log())
                 self.assertEqual(server.connect().call("list_jobs").result.jobs, [])
 
     def test_a_deleted_directory_is_noticed(self):

@@ -239,7 +239,7 @@ class BadInput(ElasticCase):
         self.push_chunk(0, 0, 1, 0, [1] * 49, wire.INVALID_ARGUMENT)
         self.push_chunk(0, 0, 1, 0, [math.nan], wire.NON_FINITE)
         self.push_chunk(0, 0, 1, 0, weight=2**32 - 1)
-        self.push_chunk(0, 1, 1, 0, code=wire.RESOURCE_EXHAUSTED)
+        self.push_chunk(0, 1, 1, 0, code=wire.INVALID_ARGUMENT)
 
 
 class Restarts(test_disk.Disk, ElasticCase):

@@ -51,7 +51,7 @@ class DefaultState(unittest.TestCase):
             *options, listen=(self.listen,), environment={"XDG_STATE_HOME": home or self.home}
         )
 
-    def test_jobs_survive_sigkill_and_nothing_stays_without_jobs(self):
+    def test_jobs_survive_sigkill(self):
         first = self.make().start()
         conn = first.connect()
         self.assertEqual(make_job(conn, "a"), OK)
@@ -66,7 +66,13 @@ class DefaultState(unittest.TestCase):
             self.assertEqual(conn.call("delete_job", job="a").code, OK)
             self.assertEqual(conn.call("delete_job", job="b", when_needed=True).code, OK)
             conn.close()
-        self.assertEqual(os.listdir(self.home), [])
+
+    def test_a_server_without_jobs_keeps_its_id(self):
+        ids = set()
+        for _ in range(2):
+            with self.make() as server:
+                ids.add(server.connect().call("hello", protocol=1).result.server_id)
+        self.assertEqual(len(ids), 1)
 
     def test_the_socket_of_a_killed_server_is_deleted_and_that_of_a_running_one_stays(self):
         default = {"GRADFOLDD_UNIX": None}
@@ -82,13 +88,6 @@ class DefaultState(unittest.TestCase):
         with self.make() as server:
             os.rename(f"{self.home}/gradfold", f"{self.home}/trash")
             wait_until(lambda: "the state directory is deleted" in server.log(), "a log line")
-
-    def test_a_folder_that_the_user_has_made_stays(self):
-        own = os.path.join(self.home, "own")
-        os.mkdir(own)
-        with self.make(None, "--identity", own):
-            self.assertEqual(os.listdir(own), ["state"])
-        self.assertEqual(os.listdir(own), [])
 
     def test_a_state_that_a_loss_of_power_may_have_damaged_is_put_aside(self):
         for loses_power in (False, True):

@@ -1,6 +1,7 @@
 """What happens behind networks that cut or forget connections."""
 
 import contextlib
+import http.server
 import math
 import os
 import re
@@ -169,3 +170,25 @@ def test_the_trace_tells_what_a_stuck_client_does(running, name, monkeypatch, re
         r".*connected to gradfoldd .*pull (\d+): sent again, .*pull \2: ends with OK "
     )
     assert re.search(story, errors.read_text(), re.DOTALL), errors.read_text()
+
+
+def test_a_web_server_at_a_known_address_counts_as_no_connection(nervous):
+    class Unavailable(http.server.BaseHTTPRequestHandler):
+        def handle(self):
+            self.connection.recv(4096)
+            self.wfile.write(b"HTTP/1.1 503 Service Unavailable\r\n\r\n")
+
+    with (
+        http.server.HTTPServer(("127.0.0.1", 0), Unavailable) as web,
+        Proxy(nervous) as proxy,
+        through(proxy) as client,
+    ):
+        threading.Thread(target=web.serve_forever, daemon=True).start()
+        client.create_job("j", {"w": np.zeros(4, np.float32)}, world_size=1)
+        proxy.target = web.server_address
+        proxy.cut_all()
+        with pytest.raises(gradfold.DeadlineExceeded, match="no connection.*other than gradfoldd"):
+            client.pull("j", 0, timeout=1)
+        proxy.target = nervous
+        assert client.jobs() == ["j"]
+        web.shutdown()

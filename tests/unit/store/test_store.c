@@ -75,7 +75,7 @@ static void directories_that_cannot_be_used_are_refused(void **state)
     assert_int_equal(store_open(store, f->path, 0, &error), CODE_OK);
     snprintf(text, sizeof text, "another gradfoldd uses it (process %d)", (int)getpid());
     assert_refused(f->path, text);
-    store_free(store, false);
+    store_free(store);
     assert_int_equal(chmod(f->path, 0777), 0);
     assert_refused(f->path, "other users can write to it");
     assert_int_equal(chmod(f->path, 0700), 0);

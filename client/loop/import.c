@@ -1,0 +1,30 @@
+/* A job that begins with a checkpoint. It is put back, like one that its server has lost. */
+#include "link/report.h"
+#include "loop/checkpoints.h"
+#include "loop/joining.h"
+
+static void import_packed(struct loop_job *job, gf_client *client, uint64_t step,
+                          const struct packed_state *packed)
+{
+    struct uploads uploads;
+    if (!uploads_init(&uploads, 0))
+        loop_fail_for_memory(job);
+    else if (job_connect(job, client) && job_create_for_import(job) &&
+             !checkpoint_put_back(job, &uploads, job->id, step, packed) && !job_has_checkpoint(job))
+        job_abandon(job);
+    uploads_free(&uploads);
+    gf_close(job->client);
+}
+
+gf_code gf_checkpoint_import(gf_client *client, const char *name, const gf_checkpoint *checkpoint,
+                             gf_error *error)
+{
+    struct loop_job job = {.name = (char *)(uintptr_t)name};
+    struct packed_state packed = {0};
+    if (name == NULL)
+        return report(error, GF_INVALID_ARGUMENT, "cannot import a checkpoint: job is NULL");
+    if (packed_state_copy(&packed, &checkpoint->state, &job.failure) == GF_OK)
+        import_packed(&job, client, checkpoint->step, &packed);
+    packed_state_free(&packed);
+    return report_copy(error, &job.failure);
+}

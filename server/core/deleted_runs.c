@@ -1,0 +1,87 @@
+#include "core/deleted_runs.h"
+
+#include <string.h>
+#include <xxhash.h>
+
+#include "core/state.h"
+
+static uint64_t name_hash(const char *job)
+{
+    return XXH3_64bits(job, strlen(job));
+}
+
+/* age 0 is the newest. NULL: there are not so many. */
+static const struct record *noted_before(const struct deleted_runs *all, uint64_t age)
+{
+    return age < least(all->count, LIMIT_DELETED_RUNS)
+               ? &all->ring[(all->count - 1 - age) % LIMIT_DELETED_RUNS]
+               : NULL;
+}
+
+static bool is_deleted(const struct core *core, const char *job, uint64_t run)
+{
+    const uint64_t name = name_hash(job);
+    const struct record *noted;
+    for (uint64_t age = 0; (noted = noted_before(&core->deleted_runs, age)) != NULL; age++)
+        if (noted->round == run && noted->part == name)
+            return true;
+    return false;
+}
+
+static struct record *append(struct deleted_runs *all, uint64_t name, uint64_t run)
+{
+    struct record *record = &all->ring[all->count++ % LIMIT_DELETED_RUNS];
+    *record = (struct record){.kind = RECORD_DELETED_RUN, .part = name, .round = run};
+    return record;
+}
+
+void deleted_runs_note(struct core *core, const char *job, uint64_t run)
+{
+    if (is_deleted(core, job, run))
+        return;
+    struct record *record = append(&core->deleted_runs, name_hash(job), run);
+    if (core->config.records)
+        list_append(&core->records, &record->link);
+}
+
+void deleted_runs_restore(struct core *core, const struct record *record)
+{
+    append(&core->deleted_runs, record->part, record->round);
+}
+
+size_t deleted_runs_of(const struct core *core, const char *job,
+                       uint64_t to[static LIMIT_NAMED_RUNS])
+{
+    const uint64_t name = name_hash(job);
+    const struct record *noted;
+    size_t n = 0;
+    for (uint64_t age = 0;
+         n < LIMIT_NAMED_RUNS && (noted = noted_before(&core->deleted_runs, age)) != NULL; age++)
+        if (noted->part == name)
+            to[n++] = noted->round;
+    return n;
+}
+
+enum code deleted_runs_meet(struct core *core, struct update *update, const struct part_spec *spec,
+                            struct error *error)
+{
+    struct job *job = core_find_job(core, spec->job);
+    bool is_current_deleted = false;
+    if (spec->n_deleted_runs > LIMIT_NAMED_RUNS)
+        return error_set(error, CODE_INVALID_ARGUMENT, "a request names at most %d deleted runs",
+                         LIMIT_NAMED_RUNS);
+    for (size_t i = spec->n_deleted_runs; i-- > 0;) {
+        const uint64_t run = spec->deleted_runs[i];
+        is_current_deleted |=
+            job != NULL && job->training != NULL && job->training->part->uid == run;
+        if (!core->store_is_full)
+            deleted_runs_note(core, spec->job, run);
+    }
+    if (is_current_deleted)
+        list_each (link, &job->parts)
+            remove_part_in_use(core, update, list_entry(link, struct part, of_job),
+                               "the job was deleted");
+    if (spec->run != 0 && is_deleted(core, spec->job, spec->run))
+        return error_set(error, CODE_NOT_FOUND, "job '%.200s' was deleted", spec->job);
+    return CODE_OK;
+}

@@ -1,0 +1,29 @@
+/* The runs of elastic jobs that were deleted. A worker puts back a job that its server lacks, so the
+ * server must know the difference between a deletion and a loss.
+ *
+ * 1. The deletion of an elastic job notes its run, also in the store.
+ * 2. Each worker that joins a job hears of the last deleted runs of its name, and repeats them
+ *    whenever it joins again. So a server with an empty disk or an old backup learns of them.
+ * 3. A job whose run is deleted is deleted. A worker of such a run is refused. */
+#pragma once
+
+#include "core/core.h"
+
+struct deleted_runs {
+    /* A ring of RECORD_DELETED_RUN, in which `part` is the hash of the job's name. */
+    struct record ring[LIMIT_DELETED_RUNS];
+    uint64_t count;
+};
+
+/* Step 1. */
+void deleted_runs_note(struct core *core, const char *job, uint64_t run);
+
+void deleted_runs_restore(struct core *core, const struct record *record);
+
+/* Writes the last deleted runs of the job, the newest first, and returns their number. */
+size_t deleted_runs_of(const struct core *core, const char *job,
+                       uint64_t to[static LIMIT_NAMED_RUNS]);
+
+/* Steps 2 and 3, before a part with a training is created. */
+MUST_USE enum code deleted_runs_meet(struct core *core, struct update *update,
+                                     const struct part_spec *spec, struct error *error);
