@@ -13,6 +13,7 @@
     X(close)        \
     X(delete)       \
     X(export)       \
+    X(import)       \
     X(jobs)         \
     X(ping)         \
     X(status)       \
@@ -25,9 +26,6 @@
     enum exit_status name##_command(const struct command_line *line);
 COMMANDS(X)
 #undef X
-
-/* The array of an exported file that has the step of the checkpoint. */
-#define EXPORT_STEP_NAME "__step__"
 
 /* address: one server or a list. Prints its error. On STATUS_DONE the caller closes *client. */
 enum exit_status command_connect(const char *address, const struct command_line *line,

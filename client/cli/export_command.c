@@ -7,9 +7,9 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "checkpoint_file.h"
 #include "command.h"
 #include "interrupt.h"
-#include "npz.h"
 
 const struct command_option export_options[] = {
     {.name = "output",
@@ -27,18 +27,7 @@ const struct command_option export_options[] = {
 /* Returns NULL, or why the checkpoint cannot be written. */
 static const char *export_arrays(FILE *file, const gf_checkpoint *checkpoint)
 {
-    const gf_state *state = &checkpoint->state;
-    uint64_t step = checkpoint->step;
-    for (size_t i = 0; i < state->n_arrays; i++)
-        if (strcmp(state->arrays[i].name, EXPORT_STEP_NAME) == 0)
-            return "an array of the state has the name of the step, '" EXPORT_STEP_NAME "'";
-    gf_array *arrays = calloc(state->n_arrays + 1, sizeof *arrays);
-    if (arrays == NULL)
-        return "no memory";
-    memcpy(arrays, state->arrays, state->n_arrays * sizeof *arrays);
-    arrays[state->n_arrays] = (gf_array){.name = EXPORT_STEP_NAME, .dtype = GF_I64, .data = &step};
-    const char *wrong = npz_write(file, arrays, state->n_arrays + 1);
-    free(arrays);
+    const char *wrong = checkpoint_file_write(file, checkpoint);
     if (wrong == NULL && (fflush(file) != 0 || ferror(file) || fsync(fileno(file)) != 0))
         return strerror(errno);
     return wrong;

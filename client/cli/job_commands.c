@@ -190,6 +190,24 @@ static void print_rounds(const gf_job *job, bool is_elastic)
                round.pushes, text_bytes(round.bytes).text, text_ms(round.age_ms).text);
 }
 
+static void print_job(const gf_job *job, bool is_elastic)
+{
+    if (is_elastic)
+        print_elastic_rules(job);
+    else
+        print_rules(job);
+    print_nodes(job, is_elastic);
+    print_rounds(job, is_elastic);
+}
+
+/* After an import, the server describes the part "checkpoint", whose rules have no meaning. */
+static void print_job_without_means(const gf_job *job)
+{
+    printf("job %s: elastic, waits for its first worker to describe the gradients\n",
+           gf_job_name(job));
+    printf("`gradfoldctl status %s` shows the step of the checkpoint\n", gf_job_name(job));
+}
+
 /* The protocol gives each elastic job a part of this name: see docs/reference/protocol.md. */
 static bool has_checkpoint_part(gf_client *client, const gf_job *job)
 {
@@ -215,12 +233,11 @@ enum exit_status describe_command(const struct command_line *line)
                        JSON_COMPACT);
     } else if (status == STATUS_DONE) {
         const bool is_elastic = has_checkpoint_part(client, job);
-        if (is_elastic)
-            print_elastic_rules(job);
+        gf_node first;
+        if (is_elastic && !gf_job_node(job, 0, &first))
+            print_job_without_means(job);
         else
-            print_rules(job);
-        print_nodes(job, is_elastic);
-        print_rounds(job, is_elastic);
+            print_job(job, is_elastic);
     }
     gf_job_free(job);
     gf_close(client);

@@ -8,6 +8,7 @@
 #include <limits.h>
 #include <string.h>
 
+#include "checkpoint_file.h"
 #include "command.h"
 
 struct command {
@@ -35,9 +36,15 @@ static const struct command commands[] = {
      "NOT_FOUND. If one job cannot be deleted, the others still are.",
      RUN(delete)},
     {"export", "write the checkpoint of an elastic job to a file", "JOB FILE", "JOB", 2,
-     "Writes the newest checkpoint of an elastic job as .npz, for numpy.load(). The\n"
-     "array " EXPORT_STEP_NAME " has its step. bfloat16 is written as its bits, in uint16.",
+     "Writes the newest checkpoint of an elastic job as .npz, for numpy.load() and\n"
+     "for the command import. The array " STEP_ENTRY " has its step, and " TREE_ENTRY " the\n"
+     "nesting of the state. bfloat16 is written as its bits, in uint16.",
      RUN(export)},
+    {"import", "begin an elastic job from an exported checkpoint", "JOB FILE", "JOB", 2,
+     "Begins a new elastic job with the checkpoint in FILE, which the command export\n"
+     "has written. Workers resume at the step of the checkpoint. The first worker\n"
+     "sets the micro-batches and the settings. No job may have the name JOB yet.",
+     RUN(import)},
     {"jobs", "list the jobs", "", NULL, 0, "Lists the names of all jobs, one on each line.",
      RUN(jobs)},
     {"ping", "test the connection to the server", "", NULL, 0,

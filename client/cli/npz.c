@@ -4,6 +4,8 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "crc32.h"
+
 enum {
     NPY_PREFIX_BYTES = 10,
     NPY_ALIGNMENT = 64,
@@ -14,27 +16,49 @@ enum {
     ZIP_UTF8_NAMES = 1 << 11,
     ZIP_FIRST_DAY = 1 << 5 | 1 /* 1980-01-01, so that equal states give equal files */
 };
-#define SUFFIX ".npy"
 
 struct zip_entry {
-    const char *name; /* name of the entry, without SUFFIX */
+    const char *name; /* name of the entry, without NPY_SUFFIX */
     uint64_t name_bytes, offset, bytes;
     uint32_t crc;
 };
 
 /* -- .npy -- */
 
+static const char *const npy_types[] = {[GF_F32] = "<f4",  [GF_F64] = "<f8", [GF_F16] = "<f2",
+                                        [GF_BF16] = "<u2", [GF_I32] = "<i4", [GF_I64] = "<i8"};
+enum {
+    NPY_TYPE_COUNT = sizeof npy_types / sizeof *npy_types
+};
+
+gf_dtype npy_dtype(const char *typestr)
+{
+    for (int dtype = 0; dtype < NPY_TYPE_COUNT; dtype++)
+        if (dtype != GF_BF16 && npy_types[dtype] != NULL && strcmp(npy_types[dtype], typestr) == 0)
+            return (gf_dtype)dtype;
+    return 0;
+}
+
+bool npy_item_bytes(const char *typestr, size_t *bytes)
+{
+    char kind[2], digits[10];
+    int end = 0, unit_end = 0;
+    if (sscanf(typestr, "%*1[<>|=]%1[biufcmMSUV]%9[0-9]%n", kind, digits, &end) != 2)
+        return false;
+    if (kind[0] == 'm' || kind[0] == 'M') /* a time has a unit, as in "<M8[ns]" */
+        (void)!sscanf(typestr + end, "[%*[0-9A-Za-z]]%n", &unit_end);
+    *bytes = strtoul(digits, NULL, 10) * (kind[0] == 'U' ? sizeof(uint32_t) : 1);
+    return typestr[end + unit_end] == '\0';
+}
+
 /* NULL: NumPy has no such type of plain data. Any worker can choose the text. */
 static const char *npy_type(const gf_array *array)
 {
-    static const char *const types[] = {[GF_F32] = "<f4",  [GF_F64] = "<f8", [GF_F16] = "<f2",
-                                        [GF_BF16] = "<u2", [GF_I32] = "<i4", [GF_I64] = "<i8"};
-    const char *type = array->typestr;
-    int length = 0;
+    size_t item_bytes;
     if (array->dtype != 0)
-        return (size_t)array->dtype < sizeof types / sizeof *types ? types[array->dtype] : NULL;
-    (void)!sscanf(type, "%*1[<>|=]%*1[biufcmMSUV]%*[][0-9A-Za-z]%n", &length);
-    return length > 0 && type[length] == '\0' ? type : NULL;
+        return (size_t)array->dtype < NPY_TYPE_COUNT ? npy_types[array->dtype] : NULL;
+    const bool is_known = npy_item_bytes(array->typestr, &item_bytes);
+    return is_known && item_bytes == array->item_bytes ? array->typestr : NULL;
 }
 
 static uint64_t npy_data_bytes(const gf_array *array)
@@ -66,24 +90,6 @@ static size_t npy_header(const gf_array *array, char header[static NPY_HEADER_MA
 
 /* -- zip -- */
 
-static void crc32_fill_table(uint32_t table[static 256])
-{
-    for (uint32_t i = 0; i < 256; i++) {
-        table[i] = i;
-        for (int bit = 0; bit < 8; bit++)
-            table[i] = table[i] >> 1 ^ (table[i] & 1 ? 0xedb88320 : 0);
-    }
-}
-
-static uint32_t crc32_add(const uint32_t table[static 256], uint32_t crc, const void *data,
-                          uint64_t bytes)
-{
-    crc = ~crc;
-    for (uint64_t i = 0; i < bytes; i++)
-        crc = table[(crc ^ ((const uint8_t *)data)[i]) & 255] ^ crc >> 8;
-    return ~crc;
-}
-
 static void zip_number(FILE *file, uint64_t number, int bytes)
 {
     for (int i = 0; i < bytes; i++)
@@ -110,7 +116,7 @@ static void zip_header(FILE *file, const struct zip_entry *entry, bool is_centra
         zip_number(file, 0, 4); /* no attributes */
         zip_number(file, entry->offset, 4);
     }
-    fprintf(file, "%s" SUFFIX, entry->name);
+    fprintf(file, "%s" NPY_SUFFIX, entry->name);
 }
 
 static void zip_directory(FILE *file, const struct zip_entry *entries, size_t n, uint64_t offset)
@@ -135,13 +141,13 @@ static const char *npz_lay_out(const gf_array *arrays, size_t n, struct zip_entr
     char header[NPY_HEADER_MAX];
     uint64_t directory_bytes = 0;
     if (n >= UINT16_MAX)
-        return "the state has too many arrays: the limit is 65,533";
+        return "the state has too many arrays: the limit is 65,530";
     for (size_t i = 0; i < n; i++) {
         struct zip_entry *entry = &entries[i];
         if (npy_type(&arrays[i]) == NULL)
             return "an array has a type that NumPy does not know";
         entry->name = arrays[i].name;
-        entry->name_bytes = strlen(entry->name) + strlen(SUFFIX);
+        entry->name_bytes = strlen(entry->name) + strlen(NPY_SUFFIX);
         entry->bytes = npy_header(&arrays[i], header) + npy_data_bytes(&arrays[i]);
         entries[i + 1].offset = entry->offset + ZIP_LOCAL_BYTES + entry->name_bytes + entry->bytes;
         directory_bytes += ZIP_CENTRAL_BYTES + entry->name_bytes;

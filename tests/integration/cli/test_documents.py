@@ -10,8 +10,8 @@ from tool import TOP, Case, binary, node
 
 COMPLETION = os.path.join(TOP, "deploy", "completion.bash")
 COMMANDS = (
-    "run logs stop check checkpoints export describe close delete jobs ping status top dashboard "
-    "token"
+    "run logs stop check checkpoints export describe close delete import jobs ping status top "
+    "dashboard token"
 ).split()
 
 

@@ -51,7 +51,9 @@ class ElasticJobs(Case):
         with zipfile.ZipFile(self.path("a.npz")) as archive:
             self.assertIsNone(archive.testzip())
         expected = state | {"__step__": np.array(5)}
-        with np.load(self.path("a.npz")) as arrays:
+        with np.load(self.path("a.npz")) as file:
+            arrays = dict(file)
+            self.assertIn(b'"half"', arrays.pop("__tree__").tobytes())
             self.assertEqual(
                 {name: (a.dtype, a.shape, a.tobytes()) for name, a in arrays.items()},
                 {name: (a.dtype, a.shape, a.tobytes()) for name, a in expected.items()},
@@ -87,6 +89,7 @@ class ElasticJobs(Case):
         with np.load(self.path("a.npz")) as arrays:
             self.assertEqual(arrays["w"].dtype, np.uint16)
             self.assertEqual(arrays["w"].tolist(), [0x3FC0, 0xC000])
+            self.assertEqual(arrays["__bfloat16__"].tobytes(), b"w\0")
 
     def test_export_replaces_a_file_only_if_asked(self):
         self.train({"w": np.ones(2)}, 1)
@@ -97,7 +100,7 @@ class ElasticJobs(Case):
         self.assertTrue(zipfile.is_zipfile(self.path("a.npz")))
         self.assertEqual(os.listdir(self.folder), ["a.npz"])
 
-    def test_a_job_of_release_0_12_is_exported_but_does_not_resume(self):
+    def test_a_job_of_release_0_12_resumes_only_after_export_and_import(self):
         subprocess.run(["tar", "-xzf", OLD_STATE, "--no-same-owner", "-C", self.folder], check=True)
         os.chmod(self.path("state"), 0o700)
         self.job = "old"
@@ -105,13 +108,18 @@ class ElasticJobs(Case):
             with self.assertRaisesRegex(gradfold.AlreadyExists, "0.12.*gradfoldctl export"):
                 self.train({"w": np.zeros(2, np.float32)}, 6)
             self.assertIn("after 5 steps", self.output("export", self.job, "a.npz"))
+            self.job = "imported"
+            self.output("import", self.job, "a.npz")
+            state = {"w": np.zeros(2, np.float32)}
+            self.train(state, 6)
+            self.assertEqual(state["w"].tolist(), [5, 10])
         with np.load(self.path("a.npz")) as arrays:
             self.assertEqual((arrays["__step__"], arrays["w"].tolist()), (5, [5, 10]))
 
     def test_a_failed_export_leaves_no_file(self):
-        self.train({"__step__": np.ones(2)}, 1)
+        self.train({"w" * 70_000: np.ones(2)}, 1)
         plain = self.create([node("a", "f32", [1])])
-        self.assertIn("'__step__'", self.error("export", self.job, "a.npz", status=FILE))
+        self.assertIn("is longer than", self.error("export", self.job, "a.npz", status=FILE))
         self.assertIn("no checkpoint", self.error("export", plain, "a.npz"))
         self.assertIn("NOT_FOUND", self.error("export", "nowhere", "a.npz"))
         self.assertIn("FILE is missing", self.error("export", self.job, status=USAGE))

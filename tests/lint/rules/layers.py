@@ -72,6 +72,7 @@ MAY_SEE = {
         "dashboard",
         "access",
         "tls",
+        "base/checked.h",
         "base/command_line.h",
         "base/servers.h",
         "base/utf8.h",

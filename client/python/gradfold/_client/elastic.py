@@ -98,7 +98,11 @@ class _Callbacks:
         self.lent = None
         outline = to_str(saved.tree_definition)
         if not outline:
-            raise ValueError("cannot load the checkpoint: a program in C has written it")
+            raise ValueError(
+                "cannot load the checkpoint: it has no tree definition. Either a program in C has "
+                "written it, or it was imported from a file of gradfold 0.12.0. For such a file, "
+                "export the original job again with this release, and import the new file"
+            )
         saved_keys = set(state_trees.top_keys(outline))
         unknown = [key for key in self._state if key not in saved_keys]
         if unknown and not self._has_loaded:

@@ -1,0 +1,47 @@
+/* gradfoldctl import begins an elastic job from a file of gradfoldctl export. The whole file is
+ * checked before the job is made. */
+#include <errno.h>
+#include <inttypes.h>
+
+#include "checkpoint_file.h"
+#include "command.h"
+
+const struct command_option import_options[] = {
+    OPTION_SERVER,
+    OPTION_TIMEOUT,
+    OPTION_QUIET,
+    OPTION_HELP,
+};
+
+static void print_imported(const char *job, const char *path, const gf_checkpoint *checkpoint)
+{
+    printf("job %s begins with the state of %s after %" PRIu64 " step%s\n", job, path,
+           checkpoint->step, text_plural(checkpoint->step));
+    if (checkpoint->state.tree_definition == NULL)
+        printf("Only a program in C can resume this job: the file lacks the array " TREE_ENTRY
+               ", as those of gradfold 0.12.0 do. For Python, export the original job again.\n");
+}
+
+enum exit_status import_command(const struct command_line *line)
+{
+    if (line->n_operands < 2)
+        return print_failure(STATUS_USAGE, "FILE is missing: %s import JOB FILE",
+                             program_invocation_short_name);
+    const char *job = line->operands[0], *path = line->operands[1];
+    struct checkpoint_file file;
+    gf_client *client = NULL;
+    gf_error error;
+    enum exit_status status = STATUS_DONE;
+    if (!checkpoint_file_read(&file, path))
+        status = print_failure(STATUS_FILE, "cannot read '%s': %s", path, file.npz.error);
+    if (status == STATUS_DONE)
+        status = command_connect(command_line_text(line, "server"), line, &client);
+    if (status == STATUS_DONE)
+        status = print_call(gf_checkpoint_import(client, job, &file.checkpoint, &error), &error,
+                            NULL, "import job", job);
+    gf_close(client);
+    if (status == STATUS_DONE && !command_line_on(line, "quiet"))
+        print_imported(job, path, &file.checkpoint);
+    checkpoint_file_free(&file);
+    return status;
+}
