@@ -8,6 +8,7 @@
 
 enum {
     PULLS_IN_FLIGHT = 64,
+    LOAD_TRIES = 3, /* a lost connection can spoil one load, so only so many are a warning */
     PUT_BACK_WAIT_MS = 200, /* so often, a worker that puts the job back sees refusals */
     PIECE_BYTES_MAX = 1 << 30
 };
@@ -332,14 +333,12 @@ static gf_code load_newest(struct loop_job *job, const struct packed_state *own,
 {
     gf_op *op = NULL;
     gf_code code;
-    while ((code = load_once(job, own, to, error)) == GF_STALE_ROUND)
-        if (job->is_patient && loop_may_say(job, REMARK_BEHIND))
+    for (unsigned tries = 1; (code = load_once(job, own, to, error)) == GF_STALE_ROUND; tries++)
+        if (tries == LOAD_TRIES && job->is_patient && loop_may_say(job, REMARK_BEHIND))
             loop_say(job, true,
-                     "the checkpoint of step %" PRIu64
-                     " was replaced while this worker loaded it, so "
-                     "it begins again. If the worker cannot catch up, raise checkpoint_every, or "
-                     "give the server more memory",
-                     to->head.step);
+                     "this worker cannot catch up: the checkpoint was replaced %u times while it "
+                     "loaded it. Raise checkpoint_every, or give the server more memory",
+                     tries);
     if (code == GF_OK && to->head.exists) /* lets the server drop the pieces */
         code = ask_for_newest(job, true, &op, error);
     gf_op_free(op);

@@ -253,6 +253,16 @@ static bool load_newest(gf_loop *loop)
     return fetch_newest(loop) && take_checkpoint(loop, &loop->fetched);
 }
 
+/* After STEP_LOST. Means are only retired behind a checkpoint. Without a later one, the pull has met a
+ * server that had lost the job, and the step must begin again. */
+static bool fetch_later(gf_loop *loop)
+{
+    const gf_error missing = {GF_NOT_FOUND, "the job has lost a mean"};
+    return fetch_newest(loop) &&
+           (loop->fetched.run != loop->job.run || loop->fetched.head.step > loop->step ||
+            loop_fail_in_job(&loop->job, &missing));
+}
+
 /* -- A server that has lost the job, or refuses the worker ------------------------------------- */
 
 /* Has the server another run under the job's name, which is at least as far as this worker? */
@@ -270,7 +280,9 @@ static bool join_again(gf_loop *loop)
     bool created;
     while (job_join(job, &loop->args, &loop->work.layout, &created) &&
            checkpoint_ask(job, &head, &done)) {
-        if (job->run == 0 || (head.exists && done >= loop->step))
+        const bool has_step = head.exists && done >= loop->step &&
+                              head.step + loop->args.checkpoint_every >= loop->step;
+        if (job->run == 0 || has_step)
             return job_join_means(job, &loop->args, &loop->work.layout);
         if (loop_may_say(job, REMARK_PUT_BACK))
             loop_say(
@@ -611,7 +623,7 @@ static bool begin_step(gf_loop *loop)
         return false;
     say_if_behind(loop);
     if (loop->work.outcome == STEP_LOST)
-        return load_newest(loop);
+        return fetch_later(loop) && take_checkpoint(loop, &loop->fetched);
     if (rehearses)
         loop->update_rehearsal = REHEARSAL_FIRST_TIME;
     comparison_begin_step(&loop->comparison, &loop->work);
@@ -899,7 +911,7 @@ static bool go_on_with_step(gf_loop *loop)
             step_lose(work);
         else if (begins_again)
             step_begin(&loop->job, work, loop->step, has_checkpoint(loop) ? &loop->before : NULL);
-    } while (has_failed(loop) || (work->outcome == STEP_LOST && !fetch_newest(loop)));
+    } while (has_failed(loop) || (work->outcome == STEP_LOST && !fetch_later(loop)));
     return true;
 }
 

@@ -55,6 +55,16 @@ bool means_pull(struct loop_job *job, struct means *means, uint64_t step)
     return true;
 }
 
+bool means_arrive_by(struct loop_job *job, struct means *means, uint64_t until_ms)
+{
+    for (uint32_t i = 0; i < means->layout->n_chunks; i++) {
+        loop_wait_any(job, &means->pulls[i], 1, until_ms);
+        if (!gf_op_test(means->pulls[i]))
+            return false;
+    }
+    return true;
+}
+
 bool means_wait(struct loop_job *job, struct means *means, bool *are_gone)
 {
     const struct layout *layout = means->layout;

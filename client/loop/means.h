@@ -17,6 +17,9 @@ void means_free(struct means *means);
 
 bool means_pull(struct loop_job *job, struct means *means, uint64_t step);
 
+/* Waits until all pulls have ended, or until until_ms. */
+bool means_arrive_by(struct loop_job *job, struct means *means, uint64_t until_ms);
+
 /* Waits for all chunks. *are_gone: the server no longer has the step. */
 bool means_wait(struct loop_job *job, struct means *means, bool *are_gone);
 

@@ -14,8 +14,9 @@ enum {
     WAIT_MS_MAX = 1000,
     WAIT_MS_MIN = 50,
     REPORTS_IN_PUSH = 4,
-    STALLED_MS = 3000,    /* a worker that waits so long asks its links for the reason */
-    LONG_STEP_MS = 10000, /* a worker that waits so long says so */
+    MEANS_CHECK_MS = 3000, /* a worker that waits so long for a mean asks if it is still there */
+    STALLED_MS = 3000,     /* a worker that waits so long asks its links for the reason */
+    LONG_STEP_MS = 10000,  /* a worker that waits so long says so */
     IDLE_STEPS = 8 /* after so many steps without work, a worker's times may be out of date */
 };
 
@@ -297,10 +298,23 @@ static void forget_old_times(struct step *step)
     step->idle_steps_max *= 2;
 }
 
+/* A server with an old backup has the step open again. The pulls would wait for ever there. */
+static bool check_step_is_done(struct loop_job *job, const struct step *step)
+{
+    const gf_error lost = {GF_FUTURE_ROUND, "the job has lost a finished step"};
+    struct checkpoint_head head;
+    uint64_t done;
+    return checkpoint_ask(job, &head, &done) &&
+           (done > step->number || loop_fail_in_job(job, &lost));
+}
+
 /* Step 4. */
 static bool take_means(struct loop_job *job, struct step *step)
 {
     bool are_gone = false;
+    while (!means_arrive_by(job, &step->means, clock_now_ms() + MEANS_CHECK_MS))
+        if (!check_step_is_done(job, step))
+            return false;
     if (!means_wait(job, &step->means, &are_gone))
         return false;
     job->said &= ~(unsigned)(REMARK_NO_SERVER | REMARK_REFUSED | REMARK_PUT_BACK);

@@ -93,7 +93,8 @@ static bool has_checkpoint_for(const struct training *training, const struct wor
 {
     const struct checkpoint *current = &training->checkpoints.current;
     if (worker->state.run != 0)
-        return current->pieces != NULL && training_steps_done(training) >= worker->step;
+        return current->pieces != NULL && training_steps_done(training) >= worker->step &&
+               current->step + training->spec.checkpoint_every >= worker->step;
     return current->pieces != NULL && current->step >= worker->step && !is_sounder(worker, current);
 }
 
@@ -448,6 +449,7 @@ static void put_back(struct core *core, struct update *update, struct worker *wo
     if (means != NULL)
         remove_part_in_use(core, update, means, why);
     if (training->part->uid != worker->facts.state.run) {
+        training->replaced_run = training->part->uid;
         training->planned_steps = 0;
         training->has_finish = false;
     }

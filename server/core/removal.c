@@ -52,7 +52,7 @@ void remove_part_in_use(struct core *core, struct update *update, struct part *p
 {
     refuse_waiting(core, update, part, CODE_NOT_FOUND, why);
     if (part->training != NULL)
-        deleted_runs_note(core, part->job->name, part->uid);
+        deleted_runs_note(core, part->training);
     remove_part(core, part);
 }
 

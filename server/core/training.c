@@ -116,7 +116,7 @@ enum code training_admit_part(const struct job *job, const struct part *part, st
         job_main_part(job)->n_chunks == 0)
         return error_set(error, CODE_CONFLICT,
                          "it was made by gradfold 0.12, and cannot go on. `gradfoldctl export` "
-                         "saves its model, and `gradfoldctl delete` frees the name");
+                         "saves its model, and `gradfoldctl import` begins a new job with it");
     if (part->training != NULL && job != NULL && job_main_part(job)->n_chunks > 0)
         return error_set(error, CODE_CONFLICT,
                          "it has means, but no checkpoint. `gradfoldctl delete` frees the name");

@@ -30,6 +30,7 @@ struct training {
     bool has_finish;           /* a program has ended the training before finish_step */
     uint64_t finish_step;
     struct checkpoints checkpoints;
+    uint64_t replaced_run; /* the last one that a worker has replaced by its own; 0: none */
 
     struct worker_facts **workers; /* each is that of a struct worker, in the order of joining */
     struct held_share *scratch;    /* for struct dealing */

@@ -135,6 +135,9 @@ static void keep(struct record_store *store, const struct record *record)
         change->pieces = k->list = copy_of(change->pieces, change->n_pieces * sizeof(uint64_t));
         change->kept = NULL;
         change->n_kept = 0;
+        if (change->has_spec)
+            change->spec.settings = k->settings =
+                copy_of(change->spec.settings, strlen(change->spec.settings) + 1);
     } else if (record_kind_has_body(record->kind)) {
         k->list = copy_of(record->push.terms, record->push.n_terms * sizeof(struct term));
         k->bytes = record->push.n_terms == 0 ? 0 : record->push.key.print.body_bytes;

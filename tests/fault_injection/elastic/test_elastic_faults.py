@@ -3,7 +3,7 @@
 Real processes train over TLS, each through a proxy. Workers are killed, also between two chunks of
 a share. They are frozen and added, connections are cut at random bytes, and the server is killed,
 alone or with all workers. No worker may fail, find a finished step open again, or see a slice that
-is spliced from two pushes. One series also loses the server's disk, or replaces it by an old backup.
+is spliced from two pushes. One series also loses the server's disk, or gets an old backup.
 
 GRADFOLD_TEST_SEED repeats the plans, but not their timing. GRADFOLD_TEST_FAULTS sets their number.
 """
@@ -36,7 +36,7 @@ WORKERS_MAX = 6
 KINDS = ["kill"] * 3 + ["join"] * 4 + ["freeze"] * 2 + ["cut"] * 3 + ["server", "all"]
 KINDS += ["kill in a push"] * 3 + ["join"] * 2
 DISK_KINDS = ["empty disk", "old backup", "backup"] * 2
-ROUTINE = re.compile("waiting for the server|the server has lost job|now has another training")
+ROUTINE = re.compile("waiting for the server|has lost job|has another training|cannot catch up")
 CHUNK_BYTES_MIN = 32 << 10  # as in client/loop/layout.c
 FORKS = ForkServer(["numpy", "gradfold"], {"OPENBLAS_NUM_THREADS": "1"})
 

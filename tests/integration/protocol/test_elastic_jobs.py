@@ -215,6 +215,7 @@ class BadInput(ElasticCase):
             ({"shares": [share(3, 2**32 - 1)]}, wire.INVALID_ARGUMENT, "ends behind"),
             ({"shares": [share(0, 1)] * 3}, wire.INVALID_ARGUMENT, "at most 2 shares"),
             ({"shares": [share(0, 1)], "computing": 1}, wire.INVALID_ARGUMENT, "`computing`"),
+            ({"run": 7, "state_hash": 1}, wire.INVALID_ARGUMENT, "a claim with `run`"),
             ({"job": self.vector_job()}, wire.NOT_FOUND, "no checkpoint of an elastic loop"),
         ):
             fields = {"job": self.job, "want": wire.WANT_NOTHING, **fields}

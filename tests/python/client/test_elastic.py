@@ -556,7 +556,7 @@ def test_a_call_that_can_do_nothing_is_an_error_also_in_a_replay(client, name, p
 
 
 def fit(client, name, steps, *, rate=0.1, data=0, noise=0.0, frozen=False, weight=1, **options):
-    """Leaves after `steps` of 20 steps. Returns the micro-batches that it has computed in replays."""
+    """Leaves after `steps` of 20 steps. Returns how many micro-batches its replays had."""
     state, replayed = {"w": np.zeros(40), "b": np.zeros(())}, 0
     loop = gradfold.ElasticLoop(client, name, state, dict(state), 6, **options)
     for step in loop.steps(20):

@@ -4,6 +4,7 @@ import concurrent.futures
 import itertools
 import os
 import shutil
+import time
 import subprocess
 
 import numpy as np
@@ -91,6 +92,22 @@ def test_a_loss_within_a_step_changes_no_bit(machine):
     assert bits(worker.state) == expected(7)
 
 
+def test_a_pull_that_met_the_empty_server_does_not_lose_the_last_update(machine):
+    first, second = machine.worker(), machine.worker()
+    rest = paused(second, 9, 5)
+    for step in first.loop.steps(9):
+        for number, index in enumerate(first.loop.microbatches()):
+            if (step, number) == (5, 0):
+                machine.lose_disk()
+                time.sleep(1)  # the pulls are repeated, and refused
+                next(rest)
+            first.loop.push(index, gradient(first.state, step, index))
+        update(first.state, first.loop.mean())
+        if step == 5:
+            first.loop.finish()
+    assert bits(first.state) == expected(6)
+
+
 def test_a_new_worker_at_the_empty_server_mixes_nothing_in(machine, caplog):
     survivor = machine.worker()
     rest = paused(survivor, 20, 10)
@@ -122,6 +139,16 @@ def test_a_deleted_job_stays_deleted_after_a_restart(machine):
     with pytest.raises(gradfold.NotFound, match="it was deleted"):
         list(rest)
     assert gradfold.connect(machine.server.where).jobs() == []
+
+
+def test_a_deletion_also_ends_the_training_that_was_replaced(machine):
+    rest = paused(machine.worker(), 20, 8)
+    machine.lose_disk()
+    _, sleeper = other_training(machine, 2)
+    next(rest)
+    machine.delete_job()
+    with pytest.raises(gradfold.NotFound, match="it was deleted"):
+        list(sleeper)
 
 
 def test_a_backup_does_not_give_a_deleted_model_to_a_new_training(machine):

@@ -153,7 +153,9 @@ scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
 batch = lambda step, index: [torch.randn(8, 3)]
 loss_of = lambda model, x: model(x).square().mean()
 """
-    (tmp_path / "train.py").write_text(setup + pasted("docs/elastic.md", "scheduler.step()", "python"))
+    (tmp_path / "train.py").write_text(
+        setup + pasted("docs/elastic.md", "scheduler.step()", "python")
+    )
     said = run_script(tmp_path, "serve job\npython3 train.py\npython3 train.py")
     assert "goes on from step 40" in said and "computed twice" not in said, said
 

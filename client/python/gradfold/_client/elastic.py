@@ -312,7 +312,8 @@ class ElasticLoop:
         exception saves nothing. `count` is that of the whole training, not of one epoch.
 
         Raises:
-            InvalidArgument: The job has done more steps already, this loop has ended them, or the rehearsal has failed.
+            InvalidArgument: The job has done more steps already, this loop has ended them, or the
+                rehearsal has failed.
             NotFound: The job was deleted.
         """
         if self._is_in_step:

@@ -32,8 +32,8 @@ class _Holder(NamedTuple):
 
 
 def _load_module(module: Any, new: dict[str, Any]) -> None:
-    """The layers of bitsandbytes 0.51 save entries that they refuse to load. Such an entry must have
-    been filled in place, or be equal anyway."""
+    """The layers of bitsandbytes 0.51 save entries that they refuse to load. Such an entry must
+    have been filled in place, or be equal anyway."""
     try:
         module.load_state_dict(new)
     except RuntimeError as error:
