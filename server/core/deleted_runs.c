@@ -35,7 +35,7 @@ static struct record *append(struct deleted_runs *all, uint64_t name, uint64_t r
     return record;
 }
 
-static void note(struct core *core, const char *job, uint64_t run)
+void deleted_runs_note(struct core *core, const char *job, uint64_t run)
 {
     if (run == 0 || is_deleted(core, job, run))
         return;
@@ -44,16 +44,15 @@ static void note(struct core *core, const char *job, uint64_t run)
         list_append(&core->records, &record->link);
 }
 
-void deleted_runs_note(struct core *core, const struct training *training)
+void deleted_runs_note_rivals(struct core *core, const struct training *training)
 {
     const char *job = training->part->job->name;
     const uint64_t count_max = core->deleted_runs.count + LIMIT_NAMED_RUNS - 1;
-    if (!core->store_is_full) {
-        note(core, job, training->replaced_run);
-        for (size_t i = 0; i < training->n_workers && core->deleted_runs.count < count_max; i++)
-            note(core, job, training->workers[i]->state.run);
-    }
-    note(core, job, training->part->uid);
+    if (core->store_is_full)
+        return;
+    deleted_runs_note(core, job, training->replaced_run);
+    for (size_t i = 0; i < training->n_workers && core->deleted_runs.count < count_max; i++)
+        deleted_runs_note(core, job, training->workers[i]->state.run);
 }
 
 void deleted_runs_restore(struct core *core, const struct record *record)
@@ -87,7 +86,7 @@ enum code deleted_runs_meet(struct core *core, struct update *update, const stru
         is_current_deleted |=
             job != NULL && job->training != NULL && job->training->part->uid == run;
         if (!core->store_is_full)
-            note(core, spec->job, run);
+            deleted_runs_note(core, spec->job, run);
     }
     if (is_current_deleted)
         list_each (link, &job->parts)

@@ -1,8 +1,7 @@
 /* The runs of elastic jobs that were deleted. A worker puts back a job that its server lacks, so the
  * server must know the difference between a deletion and a loss.
  *
- * 1. The deletion of an elastic job notes its run, also in the store. So it does with the runs that
- *    workers are putting back, and with one that was replaced, whose workers may still come.
+ * 1. The deletion of an elastic job notes its run, also in the store.
  * 2. Each worker that joins a job hears of the last deleted runs of its name, and repeats them
  *    whenever it joins again. So a server with an empty disk or an old backup learns of them.
  * 3. A job whose run is deleted is deleted. A worker of such a run is refused. */
@@ -19,7 +18,11 @@ struct deleted_runs {
 };
 
 /* Step 1. */
-void deleted_runs_note(struct core *core, const struct training *training);
+void deleted_runs_note(struct core *core, const char *job, uint64_t run);
+
+/* Notes the runs that workers are putting back, and the one that was last replaced. Only a user's
+ * deletion means these: a worker that abandons its job must not end a trained model. */
+void deleted_runs_note_rivals(struct core *core, const struct training *training);
 
 void deleted_runs_restore(struct core *core, const struct record *record);
 

@@ -137,12 +137,18 @@ class Schema:
             field, value = fields[name], message._fields[name]
             if field.packed:
                 if value:
-                    yield bytes_field(field.number, b"".join(map(varint, value)))
+                    yield bytes_field(field.number, self._encode_packed(field, value))
             elif field.repeated:
                 for item in value:
                     yield self._encode_one(field, item)
             else:
                 yield self._encode_one(field, value)
+
+    @staticmethod
+    def _encode_packed(field, values):
+        if field.wire_type == FIXED64:
+            return b"".join(struct.pack(FORMATS[field.kind], value) for value in values)
+        return b"".join(map(varint, values))
 
     @staticmethod
     def _encode_one(field, value):
@@ -175,16 +181,16 @@ class Schema:
             value, at = read_varint(data, at)
             return bool(value) if field.kind == "bool" else value, at
         size = 8
-        if field.wire_type != FIXED64:
+        if field.wire_type != FIXED64 or field.packed:
             size, at = read_varint(data, at)
         end = at + size
         if end > len(data):
             raise DecodeError(f"{field.name}: cut short")
         piece = data[at:end]
+        if field.packed:
+            return self._decode_packed(field, piece), end
         if field.wire_type == FIXED64:
             return struct.unpack(FORMATS[field.kind], piece)[0], end
-        if field.packed:
-            return self._decode_packed(piece), end
         if field.kind == "string":
             return piece.decode(), end
         if field.kind == "bytes":
@@ -192,7 +198,9 @@ class Schema:
         return self.decode(field.kind, piece), end
 
     @staticmethod
-    def _decode_packed(piece):
+    def _decode_packed(field, piece):
+        if field.wire_type == FIXED64:
+            return [value for (value,) in struct.iter_unpack(FORMATS[field.kind], piece)]
         values, at = [], 0
         while at < len(piece):
             value, at = read_varint(piece, at)

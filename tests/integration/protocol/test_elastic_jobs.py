@@ -243,6 +243,15 @@ class BadInput(ElasticCase):
         self.push_chunk(0, 1, 1, 0, code=wire.INVALID_ARGUMENT)
 
 
+class Deletion(ElasticCase):
+    def test_only_a_user_ends_a_run_that_is_being_put_back(self):
+        for abandon, code in ((True, OK), (False, wire.NOT_FOUND)):
+            order = self.claim(50, wire.WANT_CHECKPOINT, state_hash=1, run=77).order
+            self.assertEqual(order, wire.SAVE)
+            self.expect(self.conn.call("delete_job", job=self.job, abandon=abandon), OK)
+            self.expect(self.conn.call("create_job", spec=training_spec(self.job), run=77), code)
+
+
 class Restarts(test_disk.Disk, ElasticCase):
     def test_the_checkpoint_the_finish_and_open_shares_survive(self):
         large = random.Random(0).randbytes(PIECE_BYTES)

@@ -4,8 +4,8 @@ import concurrent.futures
 import itertools
 import os
 import shutil
-import time
 import subprocess
+import time
 
 import numpy as np
 import pytest
