@@ -86,4 +86,5 @@ nav:
       - design/server.md
       - design/fold.md
       - design/client.md
+      - design/elastic.md
   - changelog.md
