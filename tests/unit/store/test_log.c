@@ -102,7 +102,7 @@ static void entries_with_any_contents_are_read_safely(void **state)
                     (unsigned char)(any_number(&count) % 3 ? any_number(&count) : 0xff);
             }
             bool good = entry_read(copy, &scratch, &record) == NULL;
-            if (good && record.kind == RECORD_PUSH && record.push.n_terms > 0 &&
+            if (good && record_kind_has_body(record.kind) && record.push.n_terms > 0 &&
                 record.push.key.print.body_bytes > PUSH_INLINE_BYTES)
                 free(record.push.body);
             if (good && (record.kind == RECORD_SUMS || record.kind == RECORD_RESIDUALS))
