@@ -78,7 +78,7 @@ static void small_created(struct rig *rig)
 /* A push has 32 KiB. The job fits, but not all of its 12 pushes at once. */
 static void little_memory(struct rig *rig)
 {
-    rig->options.job_bytes = 21 * (32 << 10);
+    rig->options.job_bytes = 21 * (32 << 10) + (4 << 10);
 }
 
 /* -- Pulls -- */
