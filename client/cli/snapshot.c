@@ -75,13 +75,28 @@ static long long job_rank(const json_t *job)
            (json_is_true(json_object_get(job, "internal")) ? 1LL << 32 : 0);
 }
 
+/* The home of an elastic job has its newest checkpoint. Of equal ones, it has the workers, or the
+ * means. */
+static bool job_is_better(const json_t *job, const json_t *known)
+{
+    static const char *const keys[] = {"checkpoint_step", "live_workers"};
+    if (json_object_get(job, "detail") != NULL || json_object_get(known, "detail") != NULL)
+        return job_rank(job) < job_rank(known);
+    for (size_t i = 0; i < sizeof keys / sizeof *keys; i++) {
+        const json_t *a = json_object_get(job, keys[i]), *b = json_object_get(known, keys[i]);
+        if ((a == NULL) != (b == NULL) || json_integer_value(a) != json_integer_value(b))
+            return b == NULL || (a != NULL && json_integer_value(a) > json_integer_value(b));
+    }
+    return job_rank(job) < job_rank(known);
+}
+
 void job_add(json_t *found, json_t *job, bool parts)
 {
     char key[600];
     snprintf(key, sizeof key, "%s/%s", member_text(job, "name"),
              parts ? member_text(job, "part") : "");
     const json_t *known = json_object_get(found, key);
-    if (known == NULL || job_rank(job) < job_rank(known))
+    if (known == NULL || job_is_better(job, known))
         json_object_set(found, key, job);
 }
 

@@ -2,12 +2,13 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "lib/op.h"
+#include "lib/call.h"
 #include "lib/spec.h"
 #include "link/report.h"
 #include "link/request_queue.h"
 
 enum {
+    NAMED_RUNS_MAX = 8,
     NAMES_MAX = 16384 /* most job names from one server; gradfoldd has at most 4,096 jobs */
 };
 
@@ -284,6 +285,58 @@ static void job_calls_free(struct gf_op *ops[static SERVERS_MAX])
         gf_op_free(ops[i]);
 }
 
+struct run_list {
+    uint64_t runs[NAMED_RUNS_MAX];
+    size_t n;
+};
+
+static void run_list_add(struct run_list *list, uint64_t run)
+{
+    size_t i = 0;
+    while (i < list->n && list->runs[i] != run)
+        i++;
+    if (i == list->n && i < NAMED_RUNS_MAX)
+        list->runs[list->n++] = run;
+}
+
+/* Tells the chosen servers of deleted runs of an elastic job. Returns the newest that they know. */
+static struct run_list exchange_deleted_runs(gf_client *client, const char *name,
+                                             const bool chosen[static SERVERS_MAX],
+                                             struct run_list told, uint32_t timeout_ms)
+{
+    Gradfold__V1__Request message = GRADFOLD__V1__REQUEST__INIT;
+    Gradfold__V1__Load load = GRADFOLD__V1__LOAD__INIT;
+    Gradfold__V1__Visit visit = GRADFOLD__V1__VISIT__INIT;
+    struct gf_op *ops[SERVERS_MAX] = {NULL};
+    struct run_list heard = {.n = 0};
+    visit.deleted_runs = told.runs;
+    visit.n_deleted_runs = told.n;
+    load.job = (char *)(uintptr_t)name;
+    load.visit = &visit;
+    message.op_case = GRADFOLD__V1__REQUEST__OP_LOAD;
+    message.load = &load;
+    for (size_t i = 0; i < client->n_links; i++)
+        if (chosen[i])
+            call_submit(client, &client->links[i], &message, timeout_ms, &ops[i], NULL);
+    for (size_t age = 0; age < NAMED_RUNS_MAX; age++)
+        for (size_t i = 0; i < client->n_links; i++)
+            if (ops[i] != NULL && gf_op_wait(ops[i], NULL) == GF_OK &&
+                age < call_response(ops[i])->load->n_deleted_runs)
+                run_list_add(&heard, call_response(ops[i])->load->deleted_runs[age]);
+    job_calls_free(ops);
+    return heard;
+}
+
+/* A worker could put its job back on a server that had no part of it. */
+static void spread_deletion(gf_client *client, const char *name,
+                            const bool answers[static SERVERS_MAX], uint32_t timeout_ms)
+{
+    const struct run_list deleted =
+        exchange_deleted_runs(client, name, answers, (struct run_list){.n = 0}, timeout_ms);
+    if (deleted.n > 0)
+        exchange_deleted_runs(client, name, answers, deleted, timeout_ms);
+}
+
 static gf_code job_remove(gf_client *client, const char *name, const gf_part *part,
                           bool when_needed, uint32_t timeout_ms, gf_error *error)
 {
@@ -307,15 +360,18 @@ static gf_code job_remove(gf_client *client, const char *name, const gf_part *pa
             code = job_call_start(client, &links[i], &delete_kind, &message, timeout_ms, &ops[i],
                                   error);
     }
-    bool found = false;
+    bool found = false, answers[SERVERS_MAX] = {false};
     for (size_t i = 0; i < n && ops[i] != NULL; i++) { /* a failure does not stop the others */
         gf_error reason;
         gf_code end = gf_op_wait(ops[i], &reason);
         found = found || end == GF_OK;
+        answers[i] = end == GF_OK || end == GF_NOT_FOUND;
         if (end != GF_OK && (code == GF_OK || code == GF_NOT_FOUND))
             code = report_copy(error, &reason);
     }
     job_calls_free(ops);
+    if (n > 1 && found && !when_needed)
+        spread_deletion(client, name, answers, timeout_ms);
     return code == GF_OK || (code == GF_NOT_FOUND && found) ? report_ok(error) : code;
 }
 

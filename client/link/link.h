@@ -107,6 +107,7 @@ struct link {
     /* Time since which the link waits for an answer and has received nothing. 0: no answer is
      * missing, or bytes have just come. */
     uint64_t silent_ms;
+    uint64_t heard_ms; /* when bytes last came on a connection that was READY */
     /* the server is stopping, and no new request is sent until this time; 0: it is not stopping */
     uint64_t hold_ms;
     struct backoff backoff;

@@ -12,6 +12,7 @@
 #include <errno.h>
 #include <string.h>
 
+#include "link/clock.h"
 #include "link/reply.h"
 #include "link/report.h"
 #include "link/request_queue.h"
@@ -121,6 +122,8 @@ void link_receive_end(struct link *link, const struct link_io *io)
     gf_error reason;
     if (io->has_received)
         link->silent_ms = 0;
+    if ((io->has_received || io->outcome > 0) && link->state == LINK_READY)
+        link->heard_ms = clock_now_ms();
     if (io->outcome == -EAGAIN)
         return;
     if (io->outcome == -EBADMSG) {

@@ -129,10 +129,11 @@ static bool push_missing(struct loop_job *job, struct uploads *uploads, struct u
         const Gradfold__V1__Piece piece = piece_message(&state->pieces[i]);
         const uint64_t words = piece.bytes / sizeof(int32_t);
         const gf_push_args push = {.part = &training_part,
+                                   .job_id = job->id,
                                    .tensors = &(gf_tensor){0, GF_I32, &words, 1, data},
                                    .n_tensors = 1};
         const struct push_options options = {.link = job->data, .piece = &piece};
-        if (!upload_push(job, uploads, upload, push, options, piece.bytes))
+        if (!upload_push(job, uploads, upload, HOME, push, options, piece.bytes))
             return false;
         k++;
     }
@@ -159,36 +160,43 @@ bool checkpoint_save(struct loop_job *job, struct uploads *uploads, uint64_t ste
 static bool claim_put_back(struct loop_job *job, struct uploads *uploads,
                            Gradfold__V1__Claim *claim, Gradfold__V1__Order *order)
 {
+    uint32_t servers[SERVERS_MAX];
     gf_op *op = NULL;
     gf_error error;
     if (!uploads_collect(job, uploads, false))
         return false;
+    claim->servers = servers;
+    claim->n_servers = placement_usable(job, servers);
     SET(claim, sending_ms, uploads_sending_ms(uploads));
     SET(claim, backlog_ms, uploads_backlog_ms(uploads));
     const gf_code code = loop_call(job, job->control, REQUEST(claim, CLAIM, claim), &op, &error);
+    claim->servers = NULL;
     if (code == GF_OK)
         *order = call_response(op)->claim->order;
     gf_op_free(op);
     return code == GF_OK || loop_fail_in_job(job, &error);
 }
 
-bool checkpoint_put_back(struct loop_job *job, struct uploads *uploads, uint64_t run, uint64_t step,
+bool checkpoint_put_back(struct loop_job *job, struct uploads *uploads, struct put_back put_back,
                          const struct packed_state *state)
 {
     Gradfold__V1__Claim claim = GRADFOLD__V1__CLAIM__INIT;
     Gradfold__V1__Order order = GRADFOLD__V1__ORDER__ORDER_CONTINUE;
     bool goes_on = true, is_listed = false;
     claim.job = job->name;
-    SET(&claim, step, step);
+    SET(&claim, step, put_back.step);
     SET(&claim, want, GRADFOLD__V1__WANT__WANT_CHECKPOINT);
     SET(&claim, wait_ms, PUT_BACK_WAIT_MS);
     SET(&claim, state_hash, state->hash);
     SET(&claim, non_finite, state->non_finite);
-    SET(&claim, run, run);
+    SET(&claim, run, put_back.run);
+    SET(&claim, replaces, put_back.replaces);
+    SET(&claim, planned_steps, put_back.planned_steps);
+    SET(&claim, finish, put_back.is_finish);
     while (goes_on && order != GRADFOLD__V1__ORDER__ORDER_DONE)
         goes_on = claim_put_back(job, uploads, &claim, &order) &&
                   (order != GRADFOLD__V1__ORDER__ORDER_SAVE ||
-                   checkpoint_save(job, uploads, step, state, &is_listed));
+                   checkpoint_save(job, uploads, put_back.step, state, &is_listed));
     uploads_cancel_checkpoint(uploads);
     return goes_on;
 }
@@ -352,14 +360,20 @@ bool checkpoint_load(struct loop_job *job, const struct packed_state *own,
     return load_newest(job, own, to, &error) == GF_OK || loop_fail_in_job(job, &error);
 }
 
-bool checkpoint_ask(struct loop_job *job, struct checkpoint_head *head, uint64_t *steps_done)
+gf_code checkpoint_ask_home(struct loop_job *job, gf_op **op, gf_error *error)
+{
+    return ask_for_newest(job, true, op, error);
+}
+
+bool checkpoint_ask(struct loop_job *job, struct job_progress *progress)
 {
     gf_op *op = NULL;
     gf_error error;
-    const gf_code code = ask_for_newest(job, true, &op, &error);
+    const gf_code code = checkpoint_ask_home(job, &op, &error);
     if (code == GF_OK) {
-        *head = checkpoint_head_of(call_response(op)->load->checkpoint);
-        *steps_done = call_response(op)->load->means;
+        const Gradfold__V1__LoadResult *result = call_response(op)->load;
+        *progress = (struct job_progress){checkpoint_head_of(result->checkpoint), result->means,
+                                          result->placement != NULL ? result->placement->id : 0};
     }
     gf_op_free(op);
     return code == GF_OK || loop_fail_in_job(job, &error);
@@ -372,17 +386,50 @@ struct owned_checkpoint {
     struct loaded_checkpoint loaded;
 };
 
+static void say_doubts(struct loop_job *job)
+{
+    const struct server_list *servers = job->servers;
+    const struct server_view *home = &servers->all[servers->home];
+    for (const struct server_view *s = servers->all; s < servers->all + servers->n; s++) {
+        gf_error trouble;
+        server_trouble(job, s, &trouble);
+        if (server_is_absent(s))
+            loop_say(job, true, "a server that may have a newer checkpoint is missing: %s",
+                     trouble.message);
+        else if (s->run != 0 && s->step == home->step && s->hash != home->hash)
+            loop_say(job, true,
+                     "%s and %s have different checkpoints of step %" PRIu64
+                     ". That of the first is read",
+                     home->control->text, s->control->text, s->step);
+    }
+}
+
+/* The job of a run that any server knows as deleted does not exist. */
+static gf_code load_from_home(struct loop_job *job, struct loaded_checkpoint *to, gf_error *error)
+{
+    if (!servers_open(job, job->client->n_links))
+        return report_copy(error, &job->failure);
+    job->servers->only_reads = true;
+    if (!servers_choose_home(job))
+        return report_copy(error, &job->failure);
+    if (job->servers->n > 1 && !servers_have_checkpoint(job))
+        return report(error, GF_NOT_FOUND, "no server has a checkpoint of job '%s'", job->name);
+    say_doubts(job);
+    return load_newest(job, &(struct packed_state){0}, to, error);
+}
+
 gf_code gf_checkpoint_read(gf_client *client, const char *name, gf_checkpoint **checkpoint,
                            gf_error *error)
 {
-    struct link *link = client_link(client, name, NULL);
-    struct loop_job job = {
-        .client = client, .data = link, .control = link, .name = (char *)(uintptr_t)name};
-    struct owned_checkpoint *made = calloc(1, sizeof *made);
+    struct loop_job job = {.client = client, .name = (char *)(uintptr_t)name};
     gf_error reason;
+    if (name == NULL)
+        return report(error, GF_INVALID_ARGUMENT, "cannot read a checkpoint: job is NULL");
+    struct owned_checkpoint *made = calloc(1, sizeof *made);
     if (made == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for a checkpoint");
-    gf_code code = load_newest(&job, &(struct packed_state){0}, &made->loaded, &reason);
+    gf_code code = load_from_home(&job, &made->loaded, &reason);
+    servers_close(&job);
     if (job.id == 0 && (code == GF_NOT_FOUND || code == GF_INVALID_ARGUMENT))
         code = old_checkpoint_load(client, name, &made->loaded, &reason);
     if (code == GF_OK && !made->loaded.head.exists)

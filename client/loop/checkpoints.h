@@ -29,11 +29,28 @@ struct loaded_checkpoint {
 bool checkpoint_load(struct loop_job *job, const struct packed_state *own,
                      struct loaded_checkpoint *to);
 
-/* Asks only for the head, and for the steps that the job has done. */
-bool checkpoint_ask(struct loop_job *job, struct checkpoint_head *head, uint64_t *steps_done);
+/* Asks the home for all but the pieces. Free *op after every code. Sets no failure. */
+gf_code checkpoint_ask_home(struct loop_job *job, gf_op **op, gf_error *error);
+
+/* How far the job is on its home. */
+struct job_progress {
+    struct checkpoint_head head;
+    uint64_t steps_done;
+    uint64_t placement; /* its id; 0: there is none */
+};
+
+bool checkpoint_ask(struct loop_job *job, struct job_progress *progress);
+
+struct put_back {
+    uint64_t run;
+    uint64_t step;
+    uint64_t replaces;      /* a placement that must end; 0: none */
+    uint64_t planned_steps; /* 0: the next claims tell them */
+    bool is_finish;
+};
 
 /* Puts the run back with this state, unless the job has got as far meanwhile. */
-bool checkpoint_put_back(struct loop_job *job, struct uploads *uploads, uint64_t run, uint64_t step,
+bool checkpoint_put_back(struct loop_job *job, struct uploads *uploads, struct put_back put_back,
                          const struct packed_state *state);
 
 /* The bytes of the state in pieces that have one of these names. */

@@ -7,13 +7,15 @@ static void import_packed(struct loop_job *job, gf_client *client, uint64_t step
                           const struct packed_state *packed)
 {
     struct uploads uploads;
-    if (!uploads_init(&uploads, 0))
+    if (!uploads_init(&uploads, NULL))
         loop_fail_for_memory(job);
     else if (job_connect(job, client) && job_create_for_import(job) &&
-             !checkpoint_put_back(job, &uploads, job->id, step, packed) && !job_has_checkpoint(job))
+             !checkpoint_put_back(job, &uploads, (struct put_back){.run = job->id, .step = step},
+                                  packed) &&
+             !job_has_checkpoint(job))
         job_abandon(job);
     uploads_free(&uploads);
-    gf_close(job->client);
+    job_disconnect(job);
 }
 
 gf_code gf_checkpoint_import(gf_client *client, const char *name, const gf_checkpoint *checkpoint,

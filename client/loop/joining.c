@@ -4,9 +4,11 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/param.h>
+#include <sys/random.h>
 
 #include "base/shape.h"
 #include "link/report.h"
+#include "loop/checkpoints.h"
 
 bool job_connect(struct loop_job *job, gf_client *given)
 {
@@ -14,20 +16,20 @@ bool job_connect(struct loop_job *job, gf_client *given)
     gf_error error;
     if (given == NULL && client_open(client_address(NULL), NULL, &like, &error) != GF_OK)
         return loop_fail_with(job, &error);
-    const size_t n = like->n_links,
-                 home = (size_t)(client_link(like, job->name, NULL) - like->links);
-    const struct job_address address = {like->links + home, job->name, TRAINING_PART};
-    gf_code code = known_jobs_ask_others(like, address, 0, &error);
-    if (code == GF_OK)
-        code = client_open_for_loop(like, &job->client, &error);
+    const size_t n = like->n_links;
+    const gf_code code = client_open_for_loop(like, &job->client, &error);
     if (given == NULL)
         gf_close(like);
     if (code != GF_OK)
         return loop_fail_with(job, &error);
     job->given = given;
-    job->control = &job->client->links[home];
-    job->data = &job->client->links[n + home];
-    return true;
+    return servers_open(job, n);
+}
+
+void job_disconnect(struct loop_job *job)
+{
+    servers_close(job);
+    gf_close(job->client);
 }
 
 static bool check_server(struct loop_job *job)
@@ -62,31 +64,22 @@ static bool check_server(struct loop_job *job)
 /* -- Creating the parts ------------------------------------------------------------------------ */
 
 /* Free *op after every code. */
-static gf_code create_part(struct loop_job *job, Gradfold__V1__JobSpec *spec, gf_op **op,
-                           gf_error *error)
+static gf_code create_part(struct loop_job *job, struct link *link, Gradfold__V1__JobSpec *spec,
+                           gf_op **op, gf_error *error)
 {
     Gradfold__V1__CreateJob create = GRADFOLD__V1__CREATE_JOB__INIT;
+    Gradfold__V1__Request *request = REQUEST(create_job, CREATE_JOB, &create);
+    request->has_job_id = link != job->control; /* only the home knows job.id */
     spec->name = job->name;
     SET(spec, elastic, true);
     create.spec = spec;
     SET(&create, run, job->run);
     create.deleted_runs = job->deleted_runs;
     create.n_deleted_runs = job->n_deleted_runs;
-    const gf_code code =
-        loop_call(job, job->control, REQUEST(create_job, CREATE_JOB, &create), op, error);
+    const gf_code code = loop_call(job, link, request, op, error);
     if (code == GF_OK && call_response(*op)->create_job->job == NULL)
         return report(error, GF_CLIENT_PROTOCOL, "create job: the answer describes no job");
     return code;
-}
-
-/* The server knows those that the worker has named, unless its disk is full. */
-static void note_deleted_runs(struct loop_job *job, const Gradfold__V1__CreateJobResult *result)
-{
-    if (result->n_deleted_runs == 0 || result->n_deleted_runs < job->n_deleted_runs)
-        return;
-    job->n_deleted_runs = MIN(result->n_deleted_runs, DELETED_RUNS_MAX);
-    memcpy(job->deleted_runs, result->deleted_runs,
-           job->n_deleted_runs * sizeof *job->deleted_runs);
 }
 
 static gf_code create_training(struct loop_job *job, const gf_loop_args *args,
@@ -104,11 +97,12 @@ static gf_code create_training(struct loop_job *job, const gf_loop_args *args,
     SET(&spec, internal, true);
     SET(&spec, world_size, 1);
     job->id = 0;
-    const gf_code code = create_part(job, &spec, &op, error);
+    const gf_code code = create_part(job, job->control, &spec, &op, error);
     if (code == GF_OK) {
-        *created = call_response(op)->create_job->created;
-        job->id = call_response(op)->create_job->job->job_id;
-        note_deleted_runs(job, call_response(op)->create_job);
+        const Gradfold__V1__CreateJobResult *result = call_response(op)->create_job;
+        *created = result->created;
+        job->id = result->job->job_id;
+        servers_note_deleted_runs(job, result->deleted_runs, result->n_deleted_runs);
     }
     gf_op_free(op);
     return code;
@@ -130,33 +124,89 @@ static void describe_node(const struct layout *layout, size_t index, Gradfold__V
     node->has_loss = node->loss = slice->array == layout_loss(layout);
 }
 
+/* Describes the chunks of one holder. The lists of the spec have room for all chunks, and two more.
+ * nodes: room for all slices */
+static void describe_chunks(const struct layout *layout, size_t n_holders, size_t holder,
+                            Gradfold__V1__Node *nodes, Gradfold__V1__JobSpec *spec)
+{
+    const bool has_marks = holder == HOME && n_holders > 1;
+    if (has_marks)
+        spec->chunks[spec->n_chunks++] = 0;
+    for (uint32_t chunk = 0; chunk < layout->n_chunks; chunk++) {
+        const uint32_t begin = layout->chunk_begins[chunk], end = layout->chunk_begins[chunk + 1];
+        if (holder_of_chunk(n_holders, layout, chunk) != holder)
+            continue;
+        spec->chunks[spec->n_chunks++] = end - begin;
+        for (uint32_t slice = begin; slice < end; slice++)
+            describe_node(layout, slice, spec->nodes[spec->n_nodes++] = &nodes[slice]);
+    }
+    if (has_marks)
+        spec->chunks[spec->n_chunks++] = 0;
+}
+
+/* The part of the means that one server has. */
+struct means_part {
+    struct link *link;
+    const char *name; /* NULL on the home */
+    Gradfold__V1__Placement *placement;
+    size_t n_holders;
+    size_t holder;
+};
+
 static gf_code create_means(struct loop_job *job, const gf_loop_args *args,
-                            const struct layout *layout, gf_error *error)
+                            const struct layout *layout, struct means_part part, uint64_t *part_id,
+                            gf_error *error)
 {
     Gradfold__V1__JobSpec spec = GRADFOLD__V1__JOB_SPEC__INIT;
     Gradfold__V1__Node *nodes = malloc(layout->n_slices * sizeof *nodes);
     gf_op *op = NULL;
     gf_code code = GF_OK;
     spec.nodes = malloc(layout->n_slices * sizeof *spec.nodes);
-    spec.chunks = malloc(layout->n_chunks * sizeof *spec.chunks);
+    spec.chunks = malloc((layout->n_chunks + 2) * sizeof *spec.chunks);
     if (nodes == NULL || spec.nodes == NULL || spec.chunks == NULL)
         code = report(error, GF_CLIENT_NO_MEMORY, "no memory for a spec");
-    for (; code == GF_OK && spec.n_nodes < layout->n_slices; spec.n_nodes++)
-        describe_node(layout, spec.n_nodes, spec.nodes[spec.n_nodes] = &nodes[spec.n_nodes]);
-    for (; code == GF_OK && spec.n_chunks < layout->n_chunks; spec.n_chunks++)
-        spec.chunks[spec.n_chunks] =
-            layout->chunk_begins[spec.n_chunks + 1] - layout->chunk_begins[spec.n_chunks];
+    else
+        describe_chunks(layout, part.n_holders, part.holder, nodes, &spec);
+    spec.part = (char *)(uintptr_t)part.name;
+    spec.placement = part.placement;
+    SET(&spec, internal, part.holder != HOME);
+    SET(&spec, number, part.holder != HOME);
     SET(&spec, world_size, args->microbatches);
     SET(&spec, reduction, GRADFOLD__V1__REDUCTION__REDUCTION_MEAN);
     SET(&spec, non_finite, (Gradfold__V1__NonFinite)args->non_finite);
     /* The means since the checkpoint, and that of the step whose checkpoint replaces it. */
     SET(&spec, retain_rounds, args->checkpoint_every + 1);
-    if (code == GF_OK)
-        code = create_part(job, &spec, &op, error);
+    if (code == GF_OK && (code = create_part(job, part.link, &spec, &op, error)) == GF_OK)
+        *part_id = call_response(op)->create_job->job->job_id;
     gf_op_free(op);
     free(spec.chunks);
     free(spec.nodes);
     free(nodes);
+    return code;
+}
+
+/* Takes the placement that the home has told of, or begins one. */
+static gf_code place_means(struct loop_job *job, const gf_loop_args *args,
+                           const struct layout *layout, const Gradfold__V1__LoadResult *home,
+                           gf_error *error)
+{
+    Gradfold__V1__Placement proposal = GRADFOLD__V1__PLACEMENT__INIT;
+    Gradfold__V1__Placement *placement = home->placement != NULL ? home->placement : &proposal;
+    uint32_t ids[SERVERS_MAX];
+    uint64_t id = 0, part_id = 0;
+    if (getrandom(&id, sizeof id, 0) != sizeof id)
+        return report(error, GF_CLIENT_SYSTEM, "the system gives no random numbers");
+    SET(&proposal, id, id | 1);
+    SET(&proposal, run, job->id);
+    SET(&proposal, first_step, home->means);
+    proposal.servers = ids;
+    proposal.n_servers = placement_propose(job, layout, ids);
+    if (placement->n_servers >= MIN(layout->n_chunks, SERVERS_MAX))
+        return report(error, GF_CLIENT_PROTOCOL, "the job has more servers than chunks");
+    const struct means_part part = {job->control, NULL, placement, 1 + placement->n_servers, HOME};
+    const gf_code code = create_means(job, args, layout, part, &part_id, error);
+    if (code == GF_OK)
+        placement_adopt(job, layout, placement, part_id);
     return code;
 }
 
@@ -181,6 +231,8 @@ static const char *first_other_gradient(struct loop_job *job, const struct layou
     const Gradfold__V1__JobStatus *status =
         code == GF_OK ? call_response(op)->describe_job->job : NULL;
     const Gradfold__V1__JobSpec *spec = status != NULL ? status->spec : NULL;
+    if (spec != NULL && spec->placement != NULL && spec->placement->n_servers > 0)
+        spec = NULL; /* the home has only some of the nodes */
     for (size_t i = 0; spec != NULL && i < spec->n_nodes && i < layout->n_slices && !name[0]; i++) {
         const Gradfold__V1__Node *is = spec->nodes[i];
         Gradfold__V1__Node own;
@@ -230,24 +282,65 @@ bool job_join(struct loop_job *job, const gf_loop_args *args, const struct layou
         return false;
     const gf_code code = create_training(job, args, layout, created, &error);
     if (code == GF_NOT_FOUND)
-        return loop_fail(job, code,
-                         "cannot go on with job '%s': it was deleted, by a user or by a worker "
-                         "that has failed its rehearsal",
-                         job->name);
+        return loop_fail_as_deleted(job);
     return code == GF_OK || fail_to_join(job, layout, &error);
 }
 
+/* Another worker may begin or replace the placement meanwhile. So only the second refusal of the same
+ * one counts. And a home that is too small by itself also gets the servers that are left out. */
 bool job_join_means(struct loop_job *job, const gf_loop_args *args, const struct layout *layout)
 {
-    gf_error error;
-    return create_means(job, args, layout, &error) == GF_OK || fail_to_join(job, layout, &error);
+    uint64_t refused_id = 0;
+    gf_code code = GF_OK;
+    for (;;) {
+        const gf_code before = code;
+        gf_op *op = NULL;
+        gf_error error;
+        uint64_t id = 0;
+        if ((code = checkpoint_ask_home(job, &op, &error)) == GF_OK) {
+            const Gradfold__V1__LoadResult *home = call_response(op)->load;
+            placement_hear(job, checkpoint_head_of(home->checkpoint).step, home->left_out,
+                           before == GF_RESOURCE_EXHAUSTED ? 0 : home->n_left_out);
+            id = home->placement != NULL ? home->placement->id : 0;
+            code = place_means(job, args, layout, home, &error);
+        }
+        gf_op_free(op);
+        if (code == GF_OK)
+            return true;
+        if (code == GF_ALREADY_EXISTS ? before == code && id == refused_id
+                                      : code != GF_RESOURCE_EXHAUSTED || before == code)
+            return fail_to_join(job, layout, &error);
+        refused_id = id;
+    }
+}
+
+bool job_join_holders(struct loop_job *job, const gf_loop_args *args, const struct layout *layout)
+{
+    struct placement *placement = job->placement;
+    Gradfold__V1__Placement message = GRADFOLD__V1__PLACEMENT__INIT;
+    SET(&message, id, placement->id);
+    SET(&message, run, placement->run);
+    SET(&message, first_step, placement->first_step);
+    for (size_t i = HOME + 1; i < placement->n_holders; i++) {
+        struct holder *holder = &placement->holders[i];
+        gf_error error;
+        if (holder->part_id != 0)
+            continue;
+        /* The placement before must give its memory back first. */
+        servers_visit_now(job, (size_t)(holder->server - job->servers->all));
+        const struct means_part part = {holder->server->control, placement->part_name, &message,
+                                        placement->n_holders, i};
+        if (create_means(job, args, layout, part, &holder->part_id, &error) != GF_OK)
+            return placement_fail(job, i, &error);
+    }
+    return true;
 }
 
 bool job_create_for_import(struct loop_job *job)
 {
     gf_error error;
     bool created = false;
-    if (!check_server(job))
+    if (!servers_choose_home(job) || !check_server(job))
         return false;
     const gf_code code =
         create_training(job, &(gf_loop_args){0}, &(struct layout){0}, &created, &error);
@@ -264,6 +357,7 @@ bool job_has_checkpoint(struct loop_job *job)
     load.job = job->name;
     SET(&load, without_pieces, true);
     job->is_patient = false;
+    job->watch = NULL;
     const bool has = loop_call(job, job->control, REQUEST(load, LOAD, &load), &op, NULL) != GF_OK ||
                      call_response(op)->load->checkpoint != NULL;
     gf_op_free(op);
@@ -277,8 +371,13 @@ bool job_abandon(struct loop_job *job)
     delete.job = job->name;
     SET(&delete, abandon, true);
     job->is_patient = false;
+    job->watch = NULL;
     const gf_code code =
         loop_call(job, job->control, REQUEST(delete_job, DELETE_JOB, &delete), &op, NULL);
     gf_op_free(op);
+    if (code == GF_OK && job->servers->n > 1) { /* the other servers drop their chunks */
+        servers_note_deleted_runs(job, &job->id, 1);
+        servers_survey(job);
+    }
     return code == GF_OK || code == GF_NOT_FOUND;
 }

@@ -6,7 +6,7 @@
  *    copy with the checkpoint that counts. If they differ, it goes back to 1.
  * 3. At the end, the first worker's state becomes a checkpoint, and the others take that one.
  *
- * A worker holds the whole state, so it outlives its server's disk: see recover().
+ * A worker holds the whole state, so it outlives any server and its disk: see recover().
  *
  * The rehearsal finds programs that a replay would change:
  *   - The first micro-batch is computed twice. It must give the same bytes, and leave the state.
@@ -235,7 +235,7 @@ static bool take_checkpoint(gf_loop *loop, struct loaded_checkpoint *loaded)
     loaded->packed = (struct packed_state){0};
     loop->job.run = loaded->run;
     loop->steps_at_load = loaded->steps_done;
-    loop->step = loaded->head.step;
+    loop->job.step = loop->step = loaded->head.step;
     loop->is_past_finish = loaded->head.is_finish;
     loop->is_as_loaded = true;
     return set_state(loop, &loop->before);
@@ -260,7 +260,7 @@ static bool fetch_later(gf_loop *loop)
     const gf_error missing = {GF_NOT_FOUND, "the job has lost a mean"};
     return fetch_newest(loop) &&
            (loop->fetched.run != loop->job.run || loop->fetched.head.step > loop->step ||
-            loop_fail_in_job(&loop->job, &missing));
+            placement_fail(&loop->job, loop->work.means.gone_from, &missing));
 }
 
 /* -- A server that has lost the job, or refuses the worker ------------------------------------- */
@@ -271,28 +271,44 @@ static bool has_other_run(const gf_loop *loop)
     return loop->job.id != loop->job.run;
 }
 
-/* Puts the job back if the worker is ahead of it. The program's state is that before `step`. */
+static void say_put_back(gf_loop *loop)
+{
+    struct loop_job *job = &loop->job;
+    if (job->servers->n == 1 && loop_may_say(job, REMARK_PUT_BACK))
+        loop_say(job, true,
+                 "the server has lost job '%s', or its last steps. The workers put it back; this "
+                 "one has step %" PRIu64,
+                 job->name, loop->step);
+    else if (loop_may_say(job, REMARK_PUT_BACK))
+        loop_say(job, true,
+                 "no server that answers has the last steps of job '%s'. The workers put it back "
+                 "on %s; this one has step %" PRIu64,
+                 job->name, job->control->text, loop->step);
+}
+
+/* Puts the job back if the worker is ahead of it, or cannot use its placement. The program's state is
+ * that before `step`. */
 static bool join_again(gf_loop *loop)
 {
     struct loop_job *job = &loop->job;
-    struct checkpoint_head head;
-    uint64_t done;
+    struct job_progress home;
+    uint64_t spoiled = job->placement->is_spoiled ? job->placement->id : 0;
     bool created;
-    while (job_join(job, &loop->args, &loop->work.layout, &created) &&
-           checkpoint_ask(job, &head, &done)) {
-        const bool has_step = head.exists && done >= loop->step &&
-                              head.step + loop->args.checkpoint_every >= loop->step;
-        if (job->run == 0 || has_step)
+    while (servers_choose_home(job) && job_join(job, &loop->args, &loop->work.layout, &created) &&
+           checkpoint_ask(job, &home)) {
+        const bool has_step = home.head.exists && home.steps_done >= loop->step &&
+                              home.head.step + loop->args.checkpoint_every >= loop->step;
+        const struct put_back put_back = {.run = job->run,
+                                          .step = loop->step,
+                                          .replaces = home.placement == spoiled ? spoiled : 0};
+        if (job->run == 0 || (has_step && put_back.replaces == 0))
             return job_join_means(job, &loop->args, &loop->work.layout);
-        if (loop_may_say(job, REMARK_PUT_BACK))
-            loop_say(
-                job, true,
-                "the server has lost job '%s', or its last steps. The workers put it back; this "
-                "one has step %" PRIu64,
-                job->name, loop->step);
+        if (!has_step)
+            say_put_back(loop);
         if (!copy_before(loop) ||
-            !checkpoint_put_back(job, &loop->work.uploads, job->run, loop->step, &loop->before))
+            !checkpoint_put_back(job, &loop->work.uploads, put_back, &loop->before))
             return false;
+        spoiled = 0; /* if it is still there, the job has a later checkpoint */
     }
     return false;
 }
@@ -328,6 +344,7 @@ static bool recover(gf_loop *loop)
                      job->failure.message);
         forget_failure(loop);
         step_cancel(&loop->work);
+        job->placement->is_in_use = false;
         if (loop->pause_ms > 0 && !loop_pause(job, loop->pause_ms))
             return false;
         loop->pause_ms = MIN(MAX(2 * loop->pause_ms, PAUSE_MS_MIN), PAUSE_MS_MAX);
@@ -404,7 +421,51 @@ static bool copy_last_state(gf_loop *loop)
     return true;
 }
 
-/* Leaves the state on the server, or takes the one that another worker has left. */
+/* A copy that fails costs only safety. */
+static void copy_result_to(gf_loop *loop, size_t server)
+{
+    struct loop_job *job = &loop->job;
+    const struct put_back result = {.run = job->run,
+                                    .step = loop->step,
+                                    .planned_steps = loop->work.planned_steps,
+                                    .is_finish = loop->work.newest.is_finish};
+    bool created;
+    servers_use(job, server);
+    if (job_join(job, &loop->args, &loop->work.layout, &created))
+        checkpoint_put_back(job, &loop->work.uploads, result, &loop->before);
+    if (job->cause == CAUSE_FINAL)
+        return;
+    loop_say(job, true, "%s gets no copy of the result: %s", job->control->text,
+             job->failure.message);
+    forget_failure(loop);
+}
+
+/* The workers are about to end, and then the home would have the only copy. So each server that
+ * answers gets one, and drops its chunks. */
+static bool spread_result(gf_loop *loop)
+{
+    struct loop_job *job = &loop->job;
+    struct server_list *servers = job->servers;
+    const size_t home = servers->home;
+    if (servers->n == 1 || loop->work.newest.step != loop->step ||
+        loop->work.newest.hash != loop->before.hash)
+        return true;
+    if (!servers_survey(job))
+        return false;
+    servers->has_home = false;
+    for (size_t i = 0; i < servers->n && !has_failed(loop); i++) {
+        const struct server_view *server = &servers->all[i];
+        if (i != home && !server_is_absent(server) &&
+            (server->run == 0 || server->step < loop->step))
+            copy_result_to(loop, i);
+    }
+    servers->has_home = true;
+    servers_use(job, home);
+    job->id = job->run;
+    return !has_failed(loop) && servers_drop_chunks(job);
+}
+
+/* Leaves the state on the servers, or takes the one that another worker has left. */
 static bool settle(gf_loop *loop)
 {
     bool was_repaired;
@@ -415,7 +476,7 @@ static bool settle(gf_loop *loop)
         !(is_known || repair_drift(loop, &was_repaired)))
         return false;
     loop->is_as_loaded = true;
-    return true;
+    return spread_result(loop);
 }
 
 static bool keep_first_pieces(gf_loop *loop)
@@ -508,18 +569,34 @@ static bool check_array_names(gf_loop *loop, const gf_state *state)
 /* The first worker loads its own checkpoint, too, so that all workers take one path. */
 static bool load_first(gf_loop *loop)
 {
-    struct checkpoint_head head;
-    uint64_t done;
-    return checkpoint_ask(&loop->job, &head, &done) &&
-           (head.exists || step_settle(&loop->job, &loop->work, 0, &loop->before)) &&
+    struct job_progress home;
+    return checkpoint_ask(&loop->job, &home) &&
+           (home.head.exists || step_settle(&loop->job, &loop->work, 0, &loop->before)) &&
            load_newest(loop);
 }
 
-static bool begin_or_resume(gf_loop *loop)
+static void say_if_server_is_absent(struct loop_job *job)
+{
+    const struct server_view *absent = servers_first_absent(job->servers);
+    gf_error trouble;
+    if (absent == NULL)
+        return;
+    server_trouble(job, absent, &trouble);
+    loop_say(
+        job, true,
+        "going on without a server. If it has a newer checkpoint of job '%s', the workers take "
+        "that when it is back: %s",
+        job->name, trouble.message);
+}
+
+/* created: the worker has created the job on its first home */
+static bool begin_or_resume(gf_loop *loop, bool *created)
 {
     struct loop_job *job = &loop->job;
     const uint64_t own_hash = loop->before.hash;
-    bool is_joined = job_join_means(job, &loop->args, &loop->work.layout);
+    bool is_joined = servers_choose_home(job) &&
+                     job_join(job, &loop->args, &loop->work.layout, created) &&
+                     job_join_means(job, &loop->args, &loop->work.layout);
     while (!(is_joined && load_first(loop)))
         if (!(is_joined = recover(loop)))
             return false;
@@ -530,6 +607,7 @@ static bool begin_or_resume(gf_loop *loop)
         loop_say(job, false,
                  "job '%s' goes on from step %" PRIu64 ", with the checkpoint of step %" PRIu64,
                  job->name, loop->steps_at_load, loop->step);
+    say_if_server_is_absent(job);
     return keep_first_pieces(loop);
 }
 
@@ -548,13 +626,17 @@ static bool loop_begin(gf_loop *loop, gf_client *client, const gf_loop_args *arg
     if (!args->no_rehearsal)
         loop->microbatch_rehearsal = loop->update_rehearsal = REHEARSAL_DUE;
     comparison_init(&loop->comparison, !args->no_rehearsal);
-    if (!check_arguments(job, args) || !step_init(job, &loop->work, args))
+    if (!check_arguments(job, args) || !step_init(job, &loop->work, &loop->args) ||
+        !placement_init(job, &loop->work.layout))
         return false;
+    job->checkpoint_every = args->checkpoint_every;
     if ((loop->pushed = calloc(loop->work.layout.n_arrays, sizeof *loop->pushed)) == NULL)
         return loop_fail_for_memory(job);
-    if (copy_before(loop) && check_array_names(loop, &loop->before.state) &&
-        job_connect(job, client) && job_join(job, args, &loop->work.layout, &created) &&
-        begin_or_resume(loop))
+    if (!copy_before(loop) || !check_array_names(loop, &loop->before.state) ||
+        !job_connect(job, client))
+        return false;
+    job->watch = job->servers->n > 1 ? placement_watch : NULL;
+    if (begin_or_resume(loop, &created))
         return true;
     if (created && job->failure.code != GF_CLIENT_CANCELLED &&
         (loop->has_contributed || !job_has_checkpoint(job)))
@@ -594,7 +676,8 @@ void gf_loop_close(gf_loop *loop)
     if (loop == NULL)
         return;
     step_free(&loop->work);
-    gf_close(loop->job.client);
+    job_disconnect(&loop->job);
+    placement_free(&loop->job);
     packed_state_free(&loop->before);
     packed_state_free(&loop->rehearsed);
     packed_state_free(&loop->first_gradient);
@@ -618,6 +701,7 @@ static bool begin_step(gf_loop *loop)
         return false;
     if (has_checkpoint(loop))
         say_if_mostly_constant(loop);
+    servers_set_patience(loop->job.servers, step_save_ms(&loop->work, &loop->before));
     if (!step_begin(&loop->job, &loop->work, loop->step,
                     has_checkpoint(loop) ? &loop->before : NULL))
         return false;
@@ -757,7 +841,7 @@ static bool end_step(gf_loop *loop, bool is_last)
     forget_failure(loop); /* the next step meets the server's trouble again, with the right state */
     loop->pause_ms = 0;
     loop->is_as_loaded = was_repaired;
-    loop->step += !was_repaired;
+    loop->job.step = loop->step += !was_repaired;
     return true;
 }
 

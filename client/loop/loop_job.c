@@ -9,8 +9,9 @@
 #include "link/request_queue.h"
 
 enum {
-    SILENT_MS = 3000, /* a restart of the server is over sooner */
-    SLICE_MS = 100,   /* a wait sees gf_shutdown() of the program's handle within this time */
+    SILENT_MS = 3000,          /* a restart of the server is over sooner */
+    SILENT_IN_LIST_MS = 10000, /* the worker has gone to another server sooner, if one answers */
+    SLICE_MS = 100, /* a wait sees gf_shutdown() of the program's handle within this time */
     LINE_BYTES = 1024
 };
 
@@ -31,7 +32,7 @@ bool loop_fail_with(struct loop_job *job, const gf_error *error)
     return loop_fail(job, error->code, "%s", error->message);
 }
 
-static enum cause cause_of(gf_code code)
+enum cause loop_cause_of(gf_code code)
 {
     if (code == GF_NOT_FOUND || code == GF_FUTURE_ROUND)
         return CAUSE_LOSS;
@@ -43,13 +44,21 @@ static enum cause cause_of(gf_code code)
 bool loop_fail_in_job(struct loop_job *job, const gf_error *error)
 {
     if (job->failure.code == GF_OK)
-        job->cause = cause_of(error->code);
+        job->cause = loop_cause_of(error->code);
     return loop_fail_with(job, error);
 }
 
 bool loop_fail_for_memory(struct loop_job *job)
 {
     return loop_fail(job, GF_CLIENT_NO_MEMORY, "no memory for the elastic loop");
+}
+
+bool loop_fail_as_deleted(struct loop_job *job)
+{
+    return loop_fail(job, GF_NOT_FOUND,
+                     "cannot go on with job '%s': it was deleted, by a user or by a worker that "
+                     "has failed its rehearsal",
+                     job->name);
 }
 
 void loop_say(struct loop_job *job, bool is_warning, const char *format, ...)
@@ -115,36 +124,44 @@ bool loop_pause(struct loop_job *job, uint32_t ms)
            loop_fail(job, GF_CLIENT_CANCELLED, "the wait for the server was cancelled");
 }
 
-void loop_wait_any(struct loop_job *job, gf_op *const *ops, size_t n, uint64_t until_ms)
+bool loop_wait_unwatched(struct loop_job *job, gf_op *const *ops, size_t n, uint32_t ms)
+{
+    size_t index;
+    if (job->given != NULL && is_shut_down(job->given))
+        gf_shutdown(job->client);
+    return gf_op_wait_any_for(ops, n, ms, &index, NULL) != GF_DEADLINE_EXCEEDED;
+}
+
+bool loop_wait_any(struct loop_job *job, gf_op *const *ops, size_t n, uint64_t until_ms)
 {
     const uint64_t since_ms = clock_now_ms();
-    size_t index;
     for (uint64_t now_ms = since_ms; now_ms < until_ms; now_ms = clock_now_ms()) {
-        if (job->given != NULL && is_shut_down(job->given))
-            gf_shutdown(job->client);
+        if (job->watch != NULL && !job->watch(job))
+            return false;
         /* A slice of just SLICE_MS would end before the wait asks for an interrupt. */
         const uint32_t slice_ms = (uint32_t)MIN(until_ms - now_ms, SLICE_MS + SLICE_MS / 4);
-        if (gf_op_wait_any_for(ops, n, slice_ms, &index, NULL) != GF_DEADLINE_EXCEEDED)
-            return;
-        if (now_ms >= since_ms + SILENT_MS)
+        if (loop_wait_unwatched(job, ops, n, slice_ms))
+            break;
+        if (now_ms >= since_ms + (job->watch != NULL ? SILENT_IN_LIST_MS : SILENT_MS))
             loop_say_if_stalled(job);
     }
+    return true;
 }
 
 gf_code loop_wait(struct loop_job *job, gf_code submitted, gf_op *op, gf_error *error)
 {
     if (submitted != GF_OK)
         return submitted;
-    if (!gf_op_test(op))
-        loop_wait_any(job, &op, 1, NEVER);
+    if (!gf_op_test(op) && !loop_wait_any(job, &op, 1, NEVER))
+        return report_copy(error, &job->failure);
     return gf_op_wait(op, error);
 }
 
 gf_code loop_submit(struct loop_job *job, struct link *link, Gradfold__V1__Request *message,
                     gf_op **op, gf_error *error)
 {
-    message->has_job_id = job->id != 0;
-    message->job_id = job->id;
+    if (!message->has_job_id && job->id != 0)
+        SET(message, job_id, job->id);
     return call_submit(job->client, link, message, loop_timeout_ms(job), op, error);
 }
 

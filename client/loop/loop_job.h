@@ -21,9 +21,11 @@ enum remark {
     REMARK_ROUNDING = 32,
     REMARK_SKIPS = 64,
     REMARK_SPOILED = 128,
-    REMARK_DRIFT = 256,     /* like REMARK_OTHER_STATE, for a difference that is rounding */
-    REMARK_REFUSED = 512,   /* once for each outage */
-    REMARK_PUT_BACK = 1024, /* once for each outage */
+    REMARK_DRIFT = 256,        /* like REMARK_OTHER_STATE, for a difference that is rounding */
+    REMARK_REFUSED = 512,      /* once for each outage */
+    REMARK_PUT_BACK = 1024,    /* once for each outage */
+    REMARK_LOST_SERVER = 2048, /* once for each outage */
+    REMARK_SILENT_SERVER = 4096,
 };
 
 enum {
@@ -40,11 +42,17 @@ enum cause {
 struct loop_job {
     gf_client *client;
     gf_client *given;     /* the program's handle, whose gf_shutdown() ends the waits; NULL: none */
-    struct link *data;    /* for tensors */
-    struct link *control; /* for claims */
+    struct link *data;    /* to the home, for tensors */
+    struct link *control; /* to the home, for claims */
+    struct server_list *servers; /* see loop/servers.h */
+    struct placement *placement; /* see loop/placement.h; NULL: the caller is no worker */
+    /* Is called during each wait, and ends it by a failure. NULL: nothing is watched. */
+    bool (*watch)(struct loop_job *job);
     char *name;
     uint64_t id;  /* of the part with the checkpoints; all requests carry it */
     uint64_t run; /* the id that the job had when the worker loaded its state; 0: it has none yet */
+    uint64_t step; /* the number of steps in the worker's state */
+    uint32_t checkpoint_every;
     uint64_t deleted_runs[DELETED_RUNS_MAX]; /* of jobs with this name, the newest first */
     size_t n_deleted_runs;
     bool is_patient; /* false: calls have the timeout of the client */
@@ -65,7 +73,10 @@ bool loop_fail_with(struct loop_job *job, const gf_error *error);
 /* Like loop_fail_with(), for a request about a job that the loop has joined. Sets the cause. */
 bool loop_fail_in_job(struct loop_job *job, const gf_error *error);
 
+enum cause loop_cause_of(gf_code code);
+
 bool loop_fail_for_memory(struct loop_job *job);
+bool loop_fail_as_deleted(struct loop_job *job);
 
 void loop_say(struct loop_job *job, bool is_warning, const char *format, ...)
     __attribute__((format(printf, 3, 4)));
@@ -82,13 +93,19 @@ bool loop_pause(struct loop_job *job, uint32_t ms);
 /* The timeout of operations for loop_wait(). */
 uint32_t loop_timeout_ms(const struct loop_job *job);
 
-/* Waits until one of the operations is complete, or until until_ms. NULLs are skipped. */
-void loop_wait_any(struct loop_job *job, gf_op *const *ops, size_t n, uint64_t until_ms);
+/* Waits until one of the operations is complete, or until until_ms. NULLs are skipped. Fails
+ * only by `watch`. */
+bool loop_wait_any(struct loop_job *job, gf_op *const *ops, size_t n, uint64_t until_ms);
 
-/* Waits for an operation whose submission has returned `submitted`, and returns its code. */
+/* Like loop_wait_any(), for at most a moment. Returns false, without a failure, if that is over. */
+bool loop_wait_unwatched(struct loop_job *job, gf_op *const *ops, size_t n, uint32_t ms);
+
+/* Waits for an operation whose submission has returned `submitted`, and returns its code. If
+ * `watch` has failed, that is the code, and the operation is not complete. */
 gf_code loop_wait(struct loop_job *job, gf_code submitted, gf_op *op, gf_error *error);
 
-/* Submits a request about the job: see call_submit(). Sets no `failure`. */
+/* Submits a request about the job: see call_submit(). It gets job.id, unless it has an id. Sets no
+ * `failure`. */
 gf_code loop_submit(struct loop_job *job, struct link *link, Gradfold__V1__Request *message,
                     gf_op **op, gf_error *error);
 

@@ -13,8 +13,7 @@ bool means_init(struct means *means, const struct layout *layout)
     for (size_t i = 0; i < layout->n_slices; i++) {
         const struct slice *slice = &layout->slices[i];
         means->slices[i] =
-            (gf_gradient){.node = i,
-                          .data = means->data + layout->offsets[slice->array] + slice->offset,
+            (gf_gradient){.data = means->data + layout->offsets[slice->array] + slice->offset,
                           .bytes = slice->bytes};
     }
     return true;
@@ -42,13 +41,17 @@ bool means_pull(struct loop_job *job, struct means *means, uint64_t step)
     gf_error error;
     means_cancel(means);
     for (uint32_t i = 0; i < means->layout->n_chunks; i++) {
+        const struct chunk_place place = placement_of_chunk(job, means->layout, i);
+        for (uint32_t slice = begins[i]; slice < begins[i + 1]; slice++)
+            means->slices[slice].node = slice - begins[i] + place.first_node;
         const gf_pull_args pull = {.job = job->name,
-                                   .job_id = job->id,
+                                   .part = &place.part,
+                                   .job_id = place.part_id,
                                    .round = step,
                                    .gradients = means->slices + begins[i],
                                    .n_gradients = begins[i + 1] - begins[i],
                                    .timeout_ms = GF_NO_TIMEOUT};
-        if (call_pull(job->client, &pull, (struct pull_options){.link = job->data},
+        if (call_pull(job->client, &pull, (struct pull_options){.link = place.link},
                       &means->pulls[i], &error) != GF_OK)
             return loop_fail_with(job, &error);
     }
@@ -58,8 +61,8 @@ bool means_pull(struct loop_job *job, struct means *means, uint64_t step)
 bool means_arrive_by(struct loop_job *job, struct means *means, uint64_t until_ms)
 {
     for (uint32_t i = 0; i < means->layout->n_chunks; i++) {
-        loop_wait_any(job, &means->pulls[i], 1, until_ms);
-        if (!gf_op_test(means->pulls[i]))
+        if (!gf_op_test(means->pulls[i]) &&
+            !(loop_wait_any(job, &means->pulls[i], 1, until_ms) && gf_op_test(means->pulls[i])))
             return false;
     }
     return true;
@@ -69,11 +72,13 @@ bool means_wait(struct loop_job *job, struct means *means, bool *are_gone)
 {
     const struct layout *layout = means->layout;
     gf_error error = {.code = GF_OK};
-    for (uint32_t i = 0; i < layout->n_chunks && error.code == GF_OK; i++)
+    for (uint32_t i = 0; i < layout->n_chunks && error.code == GF_OK; i++) {
         loop_wait(job, GF_OK, means->pulls[i], &error);
+        means->gone_from = holder_of_chunk(job->placement->n_holders, layout, i);
+    }
     means_cancel(means);
     *are_gone = error.code == GF_NOT_FOUND;
-    return error.code == GF_OK || *are_gone || loop_fail_in_job(job, &error);
+    return error.code == GF_OK || *are_gone || placement_fail(job, means->gone_from, &error);
 }
 
 uint32_t means_weight(const struct means *means, size_t array)

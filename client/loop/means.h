@@ -2,12 +2,13 @@
  * the server has it. */
 #pragma once
 
-#include "loop/layout.h"
+#include "loop/placement.h"
 
 struct means {
     const struct layout *layout;
     uint8_t *data;       /* all arrays, at layout.offsets */
     gf_gradient *slices; /* where each slice is received, and what it is made of */
+    size_t gone_from;    /* the holder that no longer has the step */
     gf_op **pulls;       /* one for each chunk; NULL: it is not being pulled */
 };
 
@@ -17,7 +18,7 @@ void means_free(struct means *means);
 
 bool means_pull(struct loop_job *job, struct means *means, uint64_t step);
 
-/* Waits until all pulls have ended, or until until_ms. */
+/* Waits until all pulls have ended. Returns false at until_ms, and after a failure. */
 bool means_arrive_by(struct loop_job *job, struct means *means, uint64_t until_ms);
 
 /* Waits for all chunks. *are_gone: the server no longer has the step. */

@@ -7,6 +7,7 @@
 #include <unistd.h>
 
 #include "link/clock.h"
+#include "loop/joining.h"
 
 enum {
     /* A claim waits for so long. A worker that sends reports more often, because a different one may
@@ -14,6 +15,7 @@ enum {
     WAIT_MS_MAX = 1000,
     WAIT_MS_MIN = 50,
     REPORTS_IN_PUSH = 4,
+    SAVE_PUSHES_MAX = 4,   /* the rest of a larger state is mostly frozen */
     MEANS_CHECK_MS = 3000, /* a worker that waits so long for a mean asks if it is still there */
     STALLED_MS = 3000,     /* a worker that waits so long asks its links for the reason */
     LONG_STEP_MS = 10000,  /* a worker that waits so long says so */
@@ -29,22 +31,36 @@ bool step_init(struct loop_job *job, struct step *step, const gf_loop_args *args
     char host[48] = "";
     gethostname(host, sizeof host - 1);
     snprintf(step->name, sizeof step->name, "%s:%ld", host, (long)getpid());
-    step->microbatches = args->microbatches;
+    step->args = args;
     step->idle_steps_max = IDLE_STEPS;
     if (!layout_init(job, &step->layout, args->gradients, args->n_gradients))
         return false;
     return (local_sum_init(&step->sum, &step->layout) && means_init(&step->means, &step->layout) &&
-            uploads_init(&step->uploads, step->layout.n_chunks)) ||
+            uploads_init(&step->uploads, &step->layout)) ||
            loop_fail_for_memory(job);
 }
 
 void step_free(struct step *step)
 {
     gf_op_free(step->claim);
+    gf_op_free(step->opening);
     uploads_free(&step->uploads);
     means_free(&step->means);
     local_sum_free(&step->sum);
     layout_free(&step->layout);
+}
+
+static void forget_share(struct step *step)
+{
+    gf_op_free(step->opening);
+    step->opening = NULL;
+    step->share = (struct share){0};
+}
+
+static void drop_share(struct step *step)
+{
+    local_sum_clear(&step->sum);
+    forget_share(step);
 }
 
 void step_cancel(struct step *step)
@@ -54,14 +70,19 @@ void step_cancel(struct step *step)
     step->has_claimed_work = false;
     uploads_cancel(&step->uploads);
     means_cancel(&step->means);
-    local_sum_clear(&step->sum);
-    step->share = (struct share){0};
+    drop_share(step);
 }
 
 void step_lose(struct step *step)
 {
     memset(step->means.data, 0, step->layout.offsets[step->layout.n_arrays]);
     step->outcome = STEP_LOST;
+}
+
+uint64_t step_save_ms(const struct step *step, const struct packed_state *state)
+{
+    const uint64_t pushes = state->bytes / step->layout.offsets[step->layout.n_arrays];
+    return whole_ms(recent_times_usual(&step->uploads.share_times)) * MIN(pushes, SAVE_PUSHES_MAX);
 }
 
 void step_release_checkpoint(struct step *step)
@@ -120,7 +141,9 @@ static bool claim_submit(struct loop_job *job, struct step *step, want_kind want
 {
     Gradfold__V1__Claim claim = GRADFOLD__V1__CLAIM__INIT;
     Gradfold__V1__Share shares[SHARE_UPLOADS], *list[SHARE_UPLOADS];
+    Gradfold__V1__Request *request = REQUEST(claim, CLAIM, &claim);
     struct share held[SHARE_UPLOADS];
+    uint32_t servers[SERVERS_MAX];
     gf_error error;
     gf_op_free(step->claim);
     step->claim = NULL;
@@ -145,23 +168,20 @@ static bool claim_submit(struct loop_job *job, struct step *step, want_kind want
         SET(list[i], microbatches, held[i].microbatches);
     }
     report_times(step, want, &claim);
-    return loop_submit(job, job->control, REQUEST(claim, CLAIM, &claim), &step->claim, &error) ==
-               GF_OK ||
+    claim.servers = servers;
+    claim.n_servers = placement_usable(job, servers);
+    SET(request, job_id, job->placement->holders[HOME].part_id);
+    return loop_submit(job, job->control, request, &step->claim, &error) == GF_OK ||
            loop_fail_with(job, &error);
-}
-
-static void drop_share(struct step *step)
-{
-    local_sum_clear(&step->sum);
-    step->share = (struct share){0};
 }
 
 static bool begin_share(struct loop_job *job, struct step *step,
                         const Gradfold__V1__ClaimResult *result)
 {
     const Gradfold__V1__Share *share = result->share;
-    if (share == NULL || share->microbatches == 0 || share->first >= step->microbatches ||
-        share->microbatches > step->microbatches - share->first || step->share.microbatches > 0)
+    if (share == NULL || share->microbatches == 0 || share->first >= step->args->microbatches ||
+        share->microbatches > step->args->microbatches - share->first ||
+        step->share.microbatches > 0)
         return loop_fail(job, GF_CLIENT_PROTOCOL, "the server has dealt an invalid share");
     step->share = (struct share){share->first, share->microbatches};
     step->n_added = 0;
@@ -198,6 +218,17 @@ static bool follow_order(struct loop_job *job, struct step *step,
     }
 }
 
+/* Means that exist are worth more than a better placement. So only an open step gives one up. */
+static bool hear_of_servers(struct loop_job *job, const struct step *step,
+                            const Gradfold__V1__ClaimResult *result)
+{
+    const struct placement *placement = job->placement;
+    placement_hear(job, step->newest.step, result->left_out, result->n_left_out);
+    job->servers->placed_steps = result->means > placement->first_step ? result->means : 0;
+    return !placement->is_in_use || result->means > step->number ||
+           placement_check_servers(job, &step->layout, false);
+}
+
 /* Waits for the answer, and follows it. */
 static bool claim_end(struct loop_job *job, struct step *step)
 {
@@ -209,7 +240,7 @@ static bool claim_end(struct loop_job *job, struct step *step)
         const Gradfold__V1__ClaimResult *result = call_response(op)->claim;
         step->steps_done = result->means;
         step->newest = checkpoint_head_of(result->checkpoint);
-        goes_on = follow_order(job, step, result);
+        goes_on = hear_of_servers(job, step, result) && follow_order(job, step, result);
     }
     gf_op_free(op);
     return goes_on;
@@ -230,8 +261,8 @@ static bool claim_is_answered(struct loop_job *job, struct step *step)
             if (ops[1 + i] != NULL && gf_op_test(ops[1 + i])) /* an earlier push is still missing */
                 ops[1 + i] = upload->pushes[upload->n_ended].op;
         }
-        loop_wait_any(job, ops, 1 + UPLOADS, NEVER);
-        if (!uploads_collect(job, &step->uploads, false))
+        if (!loop_wait_any(job, ops, 1 + UPLOADS, NEVER) ||
+            !uploads_collect(job, &step->uploads, false))
             return false;
     }
     return true;
@@ -302,10 +333,9 @@ static void forget_old_times(struct step *step)
 static bool check_step_is_done(struct loop_job *job, const struct step *step)
 {
     const gf_error lost = {GF_FUTURE_ROUND, "the job has lost a finished step"};
-    struct checkpoint_head head;
-    uint64_t done;
-    return checkpoint_ask(job, &head, &done) &&
-           (done > step->number || loop_fail_in_job(job, &lost));
+    struct job_progress progress;
+    return job->failure.code == GF_OK && checkpoint_ask(job, &progress) &&
+           (progress.steps_done > step->number || loop_fail_in_job(job, &lost));
 }
 
 /* Step 4. */
@@ -317,25 +347,63 @@ static bool take_means(struct loop_job *job, struct step *step)
             return false;
     if (!means_wait(job, &step->means, &are_gone))
         return false;
-    job->said &= ~(unsigned)(REMARK_NO_SERVER | REMARK_REFUSED | REMARK_PUT_BACK);
+    job->said &=
+        ~(unsigned)(REMARK_NO_SERVER | REMARK_REFUSED | REMARK_PUT_BACK | REMARK_LOST_SERVER);
+    job->placement->is_in_use = false;
     step->outcome = STEP_HAS_MEAN;
+    if (step->checkpoint != NULL)
+        step->non_finite = step->checkpoint->non_finite;
     if (are_gone)
         step_lose(step);
     return true;
 }
 
+/* Fails unless the worker can use all holders. */
+static bool use_placement(struct loop_job *job, struct step *step)
+{
+    const gf_error spoiled = {GF_NOT_FOUND, "a server of the job is lost"};
+    struct placement *placement = job->placement;
+    if (placement->is_spoiled)
+        return loop_fail_in_job(job, &spoiled);
+    placement->is_in_use = true;
+    return (!placement_is_spread(placement) || placement_watch(job)) &&
+           job_join_holders(job, step->args, &step->layout);
+}
+
+/* A checkpoint is due anyway, so a new placement costs least now. But that checkpoint counts before
+ * a push has shown that the state is sound. */
+static bool may_use_more_servers(const struct loop_job *job, const struct step *step)
+{
+    return step->checkpoint != NULL && step->number > job->placement->first_step &&
+           step->checkpoint->non_finite <= step->non_finite;
+}
+
 bool step_begin(struct loop_job *job, struct step *step, uint64_t number,
                 const struct packed_state *checkpoint)
 {
+    const struct placement *placement = job->placement;
     enter_step(step, number, checkpoint);
     step->outcome = STEP_OPEN;
-    if (!means_pull(job, &step->means, number) || !claim_submit(job, step, WANT(NOTHING)) ||
-        !claim_end(job, step))
+    if (number < (placement->is_spoiled ? placement->checkpoint_step : placement->first_step)) {
+        step->means.gone_from = HOME;
+        step_lose(step);
+        return true;
+    }
+    if (!use_placement(job, step) || !means_pull(job, &step->means, number) ||
+        !claim_submit(job, step, WANT(NOTHING)) || !claim_end(job, step))
         return false;
     if (step->steps_done > number)
         return claim_until_order(job, step, WANT(WORK)) && take_means(job, step);
     forget_old_times(step);
-    return true;
+    return placement_check_servers(job, &step->layout, may_use_more_servers(job, step));
+}
+
+/* An earlier opening would make the share indivisible if the worker dies. */
+static bool open_share_if_due(struct loop_job *job, struct step *step)
+{
+    return !placement_is_spread(job->placement) || step->opening != NULL ||
+           step->n_added + 1 < step->share.microbatches ||
+           uploads_open_share(job, &step->uploads, step->number, step->share, &step->opening);
 }
 
 bool step_next(struct loop_job *job, struct step *step, uint32_t *index)
@@ -358,7 +426,7 @@ bool step_next(struct loop_job *job, struct step *step, uint32_t *index)
                  " of step %" PRIu64 ". This worker computes it now. If it ends, too, look at the "
                  "data of that micro-batch",
                  step->deaths, *index, step->number);
-    return true;
+    return open_share_if_due(job, step);
 }
 
 bool step_repeat(struct loop_job *job, struct step *step)
@@ -373,6 +441,7 @@ bool step_settle(struct loop_job *job, struct step *step, uint64_t number,
                  const struct packed_state *state)
 {
     enter_step(step, number, state);
+    job->placement->is_in_use = false;
     const bool is_settled = claim_until_order(job, step, WANT(CHECKPOINT));
     step_release_checkpoint(step);
     step->done_us = 0;
@@ -380,26 +449,6 @@ bool step_settle(struct loop_job *job, struct step *step, uint64_t number,
 }
 
 /* -- Shares ------------------------------------------------------------------------------------ */
-
-/* Pushes the terms that step.sum has. factor: how often they are added. */
-static bool push_chunk(struct loop_job *job, struct step *step, struct upload *upload,
-                       uint32_t chunk, uint32_t factor)
-{
-    Gradfold__V1__PartialSum partial = GRADFOLD__V1__PARTIAL_SUM__INIT;
-    SET(&partial, microbatches, upload->share.microbatches);
-    SET(&partial, chunk, chunk);
-    SET(&partial, weight, (uint32_t)step->weights.all);
-    SET(&partial, loss_weight, (uint32_t)step->weights.with_loss);
-    SET(&partial, high_terms, (uint32_t)step->sum.n_high_terms);
-    SET(&partial, skipped, step->weights.skipped);
-    const gf_push_args push = {.round = step->number,
-                               .worker = upload->share.first,
-                               .tensors = step->sum.terms,
-                               .n_tensors = step->sum.n_terms,
-                               .weight = factor};
-    const struct push_options options = {.link = job->data, .partial_sum = &partial};
-    return upload_push(job, &step->uploads, upload, push, options, step->sum.bytes);
-}
 
 static bool claim_before_push(struct loop_job *job, struct step *step)
 {
@@ -417,19 +466,32 @@ static bool push_share(struct loop_job *job, struct step *step, const void *cons
     struct local_sum *sum = &step->sum;
     const bool is_alone = step->share.microbatches == 1;
     struct upload *upload = uploads_begin_share(job, &step->uploads, step->number, step->share);
-    step->share = (struct share){0};
+    forget_share(step);
+    if (upload != NULL)
+        upload->weights = step->weights;
     for (uint32_t chunk = 0; upload != NULL && chunk < step->layout.n_chunks; chunk++) {
         struct term_memory *memory = &upload->chunks[chunk];
         if (is_alone
                 ? !local_sum_copy(sum, chunk, arrays, memory)
                 : !local_sum_add(sum, chunk, arrays, weight) || !local_sum_take(sum, chunk, memory))
             return loop_fail_for_memory(job);
-        if (!push_chunk(job, step, upload, chunk, is_alone ? weight : 1) ||
+        if (!upload_push_chunk(job, &step->uploads, upload, chunk, sum, is_alone ? weight : 1) ||
             (chunk == 0 && !claim_before_push(job, step)))
             return false;
         call_send_now(job->client);
     }
     return upload != NULL;
+}
+
+/* Drops the share if the home has fixed other bounds, or has ended the step. */
+static bool wait_for_opening(struct loop_job *job, struct step *step)
+{
+    gf_error error;
+    const gf_code code = loop_wait(job, GF_OK, step->opening, &error);
+    if (code != GF_ALREADY_EXISTS && code != GF_STALE_ROUND)
+        return code == GF_OK || loop_fail_in_job(job, &error);
+    drop_share(step);
+    return true;
 }
 
 bool step_add(struct loop_job *job, struct step *step, const void *const *arrays, uint32_t weight)
@@ -444,6 +506,10 @@ bool step_add(struct loop_job *job, struct step *step, const void *const *arrays
                          ": the weights of its micro-batches may add "
                          "up to %" PRIu32 " at most",
                          step->number, UINT32_MAX);
+    if (step->opening != NULL && !wait_for_opening(job, step))
+        return false;
+    if (step->share.microbatches == 0)
+        return true;
     if (++step->n_added == step->share.microbatches)
         return push_share(job, step, arrays, weight);
     for (uint32_t chunk = 0; chunk < step->layout.n_chunks; chunk++)

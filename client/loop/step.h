@@ -3,7 +3,8 @@
  * 1. The worker pulls the means, and reports that it has begun the step.
  * 2. It claims work, and waits for an order.
  * 3. ORDER_COMPUTE: it adds the micro-batches of the share, and reports before each further one.
- *    After the last, it begins to push the sum, and goes back to 2.
+ *    After the last, it begins to push the sum, and goes back to 2. With several servers, it opens
+ *    the share before the last, and seals it later: see loop/placement.h.
  *    ORDER_SAVE: it lists its checkpoint, begins to push the missing pieces, and goes back to 2.
  * 4. ORDER_DONE: it waits for the rest of the means.
  *
@@ -27,10 +28,10 @@ struct step {
     struct local_sum sum;
     struct uploads uploads;
     struct means means;
-    uint32_t microbatches;
-    char name[64];          /* of this worker, for people */
-    uint64_t planned_steps; /* 0: unknown */
-    bool is_finish;         /* the program has ended the training before this step */
+    const gf_loop_args *args; /* borrowed */
+    char name[64];            /* of this worker, for people */
+    uint64_t planned_steps;   /* 0: unknown */
+    bool is_finish;           /* the program has ended the training before this step */
 
     uint64_t number;
     enum step_outcome outcome;
@@ -38,8 +39,11 @@ struct step {
         *checkpoint; /* the state before the step; NULL: it has no checkpoint */
     bool has_saved;  /* this worker was told to save that state */
 
+    uint64_t non_finite; /* elements of the last checkpoint whose step has got its mean */
+
     /* The share that the worker computes. */
     struct share share; /* empty: there is none */
+    gf_op *opening;     /* NULL: the share is not opened */
     uint32_t n_added;
     struct share_weights weights;
     uint32_t deaths; /* workers that were lost in micro-batch `fatal` */
@@ -82,6 +86,9 @@ bool step_add(struct loop_job *job, struct step *step, const void *const *arrays
  * one. Saves the state if the server asks for that. */
 bool step_settle(struct loop_job *job, struct step *step, uint64_t number,
                  const struct packed_state *state);
+
+/* About how long it takes to send this state, as far as the pushes of shares tell. */
+uint64_t step_save_ms(const struct step *step, const struct packed_state *state);
 
 void step_release_checkpoint(struct step *step);
 

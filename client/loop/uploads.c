@@ -13,9 +13,10 @@ enum {
     EARLIER_SPEED_SHARE = 8
 };
 
-bool uploads_init(struct uploads *uploads, uint32_t n_chunks)
+bool uploads_init(struct uploads *uploads, const struct layout *layout)
 {
-    *uploads = (struct uploads){.n_chunks = n_chunks};
+    const uint32_t n_chunks = layout != NULL ? layout->n_chunks : 0;
+    *uploads = (struct uploads){.layout = layout, .n_chunks = n_chunks};
     for (size_t i = 0; i < SHARE_UPLOADS; i++)
         if ((uploads->all[i].chunks = calloc(n_chunks + 1, sizeof(struct term_memory))) == NULL)
             return false;
@@ -54,6 +55,78 @@ gf_op *upload_last_op(const struct upload *upload)
     return upload_is_running(upload) ? upload->pushes[upload->n_pushes - 1].op : NULL;
 }
 
+/* -- The pushes of a share -- */
+
+static Gradfold__V1__PartialSum partial_sum_of(struct share share, struct share_weights weights,
+                                               struct chunk_place place)
+{
+    Gradfold__V1__PartialSum partial = GRADFOLD__V1__PARTIAL_SUM__INIT;
+    SET(&partial, microbatches, share.microbatches);
+    SET(&partial, chunk, place.chunk);
+    SET(&partial, weight, (uint32_t)weights.all);
+    SET(&partial, loss_weight, (uint32_t)weights.with_loss);
+    SET(&partial, skipped, weights.skipped);
+    return partial;
+}
+
+bool uploads_open_share(struct loop_job *job, const struct uploads *uploads, uint64_t step,
+                        struct share share, gf_op **op)
+{
+    const struct chunk_place place = placement_of_mark(job, uploads->layout, false);
+    const Gradfold__V1__PartialSum partial =
+        partial_sum_of(share, (struct share_weights){0}, place);
+    const gf_push_args push = {.job = job->name,
+                               .job_id = place.part_id,
+                               .round = step,
+                               .worker = share.first,
+                               .timeout_ms = GF_NO_TIMEOUT};
+    const struct push_options options = {.link = place.link, .partial_sum = &partial};
+    gf_error error;
+    if (call_push(job->client, &push, options, op, &error) != GF_OK)
+        return loop_fail_with(job, &error);
+    call_send_now(job->client);
+    return true;
+}
+
+/* sum: NULL for a chunk without nodes */
+static bool push_to_place(struct loop_job *job, struct uploads *uploads, struct upload *upload,
+                          struct chunk_place place, const struct local_sum *sum, uint32_t factor)
+{
+    Gradfold__V1__PartialSum partial = partial_sum_of(upload->share, upload->weights, place);
+    SET(&partial, high_terms, sum != NULL ? (uint32_t)sum->n_high_terms : 0);
+    const gf_push_args push = {.part = &place.part,
+                               .job_id = place.part_id,
+                               .round = upload->step,
+                               .worker = upload->share.first,
+                               .tensors = sum != NULL ? sum->terms : NULL,
+                               .n_tensors = sum != NULL ? sum->n_terms : 0,
+                               .weight = factor};
+    const struct push_options options = {.link = place.link, .partial_sum = &partial};
+    return upload_push(job, uploads, upload, place.holder, push, options,
+                       sum != NULL ? sum->bytes : 0);
+}
+
+bool upload_push_chunk(struct loop_job *job, struct uploads *uploads, struct upload *upload,
+                       uint32_t chunk, struct local_sum *sum, uint32_t factor)
+{
+    const struct chunk_place place = placement_of_chunk(job, uploads->layout, chunk);
+    for (size_t i = 0; i < sum->n_terms; i++)
+        sum->terms[i].node =
+            sum->terms[i].node - uploads->layout->chunk_begins[chunk] + place.first_node;
+    if (chunk + 1 == uploads->n_chunks && placement_is_spread(job->placement))
+        upload->seal = SEAL_DUE;
+    return push_to_place(job, uploads, upload, place, sum, factor);
+}
+
+static bool push_seal(struct loop_job *job, struct uploads *uploads, struct upload *upload)
+{
+    upload->seal = SEAL_PUSHED;
+    const bool is_pushed =
+        push_to_place(job, uploads, upload, placement_of_mark(job, uploads->layout, true), NULL, 1);
+    call_send_now(job->client);
+    return is_pushed;
+}
+
 /* -- Answers -- */
 
 static void upload_withdraw(struct upload *upload)
@@ -82,24 +155,28 @@ static void say_other_gradient(struct loop_job *job, const struct upload *upload
                  share.first, share.first + share.microbatches - 1, upload->step);
 }
 
-static bool fail_upload(struct loop_job *job, const struct upload *upload, const gf_error *error)
+static bool fail_upload(struct loop_job *job, const struct upload *upload, size_t holder,
+                        const gf_error *error)
 {
     gf_error named;
     report(&named, error->code, "cannot %s step %" PRIu64 ": %.400s",
            upload->share.microbatches > 0 ? "push to" : "save the checkpoint of", upload->step,
            error->message);
-    return loop_fail_in_job(job, &named);
+    return holder == HOME ? loop_fail_in_job(job, &named) : placement_fail(job, holder, &named);
 }
 
-/* Most refusals only mean that another worker was faster. */
-static bool take_refusal(struct loop_job *job, struct upload *upload, const gf_error *error)
+/* Most refusals only mean that another worker was faster. That worker may have died before its seal.
+ * So only the home can tell that a share is of no use. */
+static bool take_refusal(struct loop_job *job, struct upload *upload, size_t holder,
+                         const gf_error *error)
 {
+    const bool is_late = error->code == GF_STALE_ROUND;
     if (error->code == GF_CONFLICT)
         say_other_gradient(job, upload);
-    else if (error->code == GF_ALREADY_EXISTS || error->code == GF_STALE_ROUND)
+    else if (holder == HOME && (is_late || error->code == GF_ALREADY_EXISTS))
         upload_withdraw(upload);
-    else if (error->code != GF_CLIENT_CANCELLED || !upload->is_withdrawn)
-        return fail_upload(job, upload, error);
+    else if (!is_late && (error->code != GF_CLIENT_CANCELLED || !upload->is_withdrawn))
+        return fail_upload(job, upload, holder, error);
     return true;
 }
 
@@ -123,10 +200,15 @@ static bool upload_collect(struct loop_job *job, struct uploads *uploads, struct
         const gf_code code = loop_wait(job, GF_OK, push.op, &error);
         uploads->unanswered_bytes -= push.bytes;
         uploads->answered_bytes += code != GF_CLIENT_CANCELLED ? push.bytes : 0;
-        if (!upload_is_running(upload))
-            note_end(uploads, upload, push.op->ended_ms);
+        if (gf_op_test(push.op))
+            upload->answered_ms = MAX(upload->answered_ms, push.op->ended_ms);
+        if (!upload_is_running(upload) && upload->seal != SEAL_PUSHED && gf_op_test(push.op))
+            note_end(uploads, upload, upload->answered_ms);
         gf_op_free(push.op);
-        if (code != GF_OK && !take_refusal(job, upload, &error))
+        if (code != GF_OK && !take_refusal(job, upload, push.holder, &error))
+            return false;
+        if (!upload_is_running(upload) && upload->seal == SEAL_DUE && !upload->is_withdrawn &&
+            !push_seal(job, uploads, upload))
             return false;
     }
     return true;
@@ -165,7 +247,8 @@ static struct upload *upload_begin(struct uploads *uploads, struct upload *uploa
     upload->n_pushes = upload->n_ended = 0;
     upload->step = step;
     upload->is_withdrawn = false;
-    upload->begun_ms = clock_now_ms();
+    upload->seal = SEAL_NONE;
+    upload->answered_ms = upload->begun_ms = clock_now_ms();
     if (uploads->unanswered_bytes == 0) {
         uploads->sending_since_ms = upload->begun_ms;
         uploads->answered_bytes = 0;
@@ -202,7 +285,7 @@ struct upload *uploads_begin_checkpoint(struct uploads *uploads, uint64_t step)
 }
 
 bool upload_push(struct loop_job *job, struct uploads *uploads, struct upload *upload,
-                 gf_push_args args, struct push_options options, uint64_t bytes)
+                 size_t holder, gf_push_args args, struct push_options options, uint64_t bytes)
 {
     gf_error error;
     if (upload->n_pushes == upload->capacity) {
@@ -215,11 +298,11 @@ bool upload_push(struct loop_job *job, struct uploads *uploads, struct upload *u
     }
     struct upload_push *push = &upload->pushes[upload->n_pushes];
     args.job = job->name;
-    args.job_id = job->id;
     args.timeout_ms = GF_NO_TIMEOUT;
     if (call_push(job->client, &args, options, &push->op, &error) != GF_OK)
         return loop_fail_with(job, &error);
     push->bytes = bytes + PUSH_OWN_BYTES;
+    push->holder = holder;
     uploads->unanswered_bytes += push->bytes;
     upload->n_pushes++;
     return true;

@@ -3,6 +3,7 @@
 #pragma once
 
 #include "loop/local_sum.h"
+#include "loop/placement.h"
 #include "loop/times.h"
 
 enum {
@@ -21,6 +22,7 @@ struct upload {
     struct upload_push {
         gf_op *op;
         uint64_t bytes;
+        size_t holder;
     } * pushes;
     size_t n_pushes;
     size_t n_ended; /* the upload is over if that is n_pushes */
@@ -28,12 +30,20 @@ struct upload {
     uint64_t step;
     struct share share;         /* empty for a checkpoint */
     struct term_memory *chunks; /* the memory of each chunk of a share */
+    struct share_weights weights;
     uint64_t begun_ms;
+    uint64_t answered_ms; /* when the last answer came */
+    enum {
+        SEAL_NONE,
+        SEAL_DUE, /* when all pushes are accepted: see loop/placement.h */
+        SEAL_PUSHED
+    } seal;
     bool is_withdrawn; /* the pushes that were not sent yet are cancelled */
 };
 
 struct uploads {
-    struct upload all[UPLOADS]; /* the last one is for a checkpoint */
+    struct upload all[UPLOADS];  /* the last one is for a checkpoint */
+    const struct layout *layout; /* NULL: there are no shares */
     uint32_t n_chunks;
     struct recent_times share_times; /* for sending the sum of a share */
     uint64_t ended_ms;               /* when the last upload ended */
@@ -46,7 +56,7 @@ struct uploads {
 };
 
 /* Returns false without memory. Call uploads_free() in any case. */
-bool uploads_init(struct uploads *uploads, uint32_t n_chunks);
+bool uploads_init(struct uploads *uploads, const struct layout *layout);
 void uploads_free(struct uploads *uploads);
 
 static inline bool upload_is_running(const struct upload *upload)
@@ -69,7 +79,16 @@ struct upload *uploads_begin_checkpoint(struct uploads *uploads, uint64_t step);
 
 /* Adds a push to the upload. Its tensors are borrowed until the upload is over. */
 bool upload_push(struct loop_job *job, struct uploads *uploads, struct upload *upload,
-                 gf_push_args args, struct push_options options, uint64_t bytes);
+                 size_t holder, gf_push_args args, struct push_options options, uint64_t bytes);
+
+/* Adds the push of the terms that `sum` has, which are those of this chunk. Changes their nodes to
+ * those of the holder. factor: how often they are added */
+bool upload_push_chunk(struct loop_job *job, struct uploads *uploads, struct upload *upload,
+                       uint32_t chunk, struct local_sum *sum, uint32_t factor);
+
+/* Pushes the opening of a share: see loop/placement.h. */
+bool uploads_open_share(struct loop_job *job, const struct uploads *uploads, uint64_t step,
+                        struct share share, gf_op **op);
 
 /* Looks at the answers that have come. waits: for all that are missing. */
 bool uploads_collect(struct loop_job *job, struct uploads *uploads, bool waits);

@@ -11,6 +11,8 @@ enum {
     SILENCE_MS = 10000 /* a shorter silence is normal */
 };
 
+#define ON_OTHER_SERVER "dealt elsewhere" /* the home of an elastic job */
+
 /* The mean time of a round since the part was created or restored. 0: no round has closed. */
 static uint64_t usual_ms(const struct part *part)
 {
@@ -69,6 +71,8 @@ static struct activity training_activity(const struct training *training, uint64
     const uint64_t pushed_ms = open->pushes > 0 ? open->traces->pushed_ms : open->opened_ms;
     if (training_is_finished(training))
         return (struct activity){.state = "finished", .since_ms = pushed_ms};
+    if (training->is_outdated)
+        return (struct activity){.state = ON_OTHER_SERVER, .since_ms = training->left_ms};
     const bool lacks_space = store_is_full && part->rules.durability == DURABILITY_SERVER;
     const char *reason = lacks_space ? RECORD_STORE_IS_FULL : NULL;
     /* The silence begins with the last push, so that workers that crash in a loop do not end it. */
@@ -94,6 +98,8 @@ struct activity activity_of(const struct part *part, uint64_t now_ms, bool store
         return plain_activity(part, now_ms);
     if (part->job->training != NULL)
         return training_activity(part->job->training, now_ms, store_is_full);
+    if (part_is_placed(part))
+        return (struct activity){.state = ON_OTHER_SERVER, .since_ms = part->created_ms};
     return (struct activity){
         .state = "cannot resume",
         .reason = part->n_chunks > 0

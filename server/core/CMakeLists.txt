@@ -20,6 +20,7 @@ gradfold_layer(core
         memory.c
         offer.c
         piece_pushes.c
+        placements.c
         pulls.c
         reclaim.c
         record.c

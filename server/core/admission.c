@@ -105,11 +105,12 @@ void admission_plan(struct part *part)
     const uint64_t all = (declared > 0 ? declared : bytes) + capped_product(terms, TERM_BYTES) +
                          pushes * sizeof(struct push);
     const bool early = is_better_folded_early(part, all);
-    const bool is_small = all_accumulators(part) <= SMALL_ACCUMULATORS_BYTES && !part->internal &&
+    const bool begins_small = part->internal && !part_is_placed(part);
+    const bool is_small = all_accumulators(part) <= SMALL_ACCUMULATORS_BYTES && !begins_small &&
                           part->rules.quorum == part->rules.world_size && declared == 0;
     part->list_bytes += rounds_list_bytes(part);
     part->needs = (struct reservation){
-        .sums = part->internal ? part->grads_bytes + part->residuals_bytes : all_sums(part),
+        .sums = begins_small ? part->grads_bytes + part->residuals_bytes : all_sums(part),
         .staging =
             early ? least(one_push(part) + SPARE_CHUNKS * largest_chunk_bytes(part), all) : all,
         .accumulators = early || is_small ? all_accumulators(part) : 0,

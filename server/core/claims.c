@@ -13,6 +13,7 @@
  *    the workers that have not reached its step.
  * 6. A worker that is ahead of the job *puts it back*: its checkpoint replaces that of the job, the
  *    means are deleted, and the job becomes the worker's run. All other workers must join again.
+ *    The same replaces a placement that a worker cannot use. The furthest live worker does that.
  *
  * What can go wrong:
  *   any  the connection is lost    the worker is forgotten, so its shares are free
@@ -27,9 +28,10 @@
 #include "core/state.h"
 
 enum {
-    REVIEW_MS = 10,        /* after a report, claims that wait are looked at within this time */
-    SOUND_WAIT_MS = 60000, /* a silent worker with a better state delays checkpoints so long */
-    FRUITLESS_MAX = 8,     /* if the best workers get no work, the others would get none */
+    REVIEW_MS = 10,         /* after a report, claims that wait are looked at within this time */
+    SOUND_WAIT_MS = 60000,  /* a silent worker with a better state delays checkpoints so long */
+    FURTHER_WAIT_MS = 5000, /* a further worker that is so late does not delay a new placement */
+    FRUITLESS_MAX = 8,      /* if the best workers get no work, the others would get none */
     SMALL_PUSH_BYTES = 64 << 10, /* a smaller push takes as long as one of this size */
     SAVE_PUSHES_MAX = 1 << 20
 };
@@ -88,10 +90,19 @@ static bool pending_is_ready(const struct training *training)
     return false;
 }
 
+static bool replaces_placement(const struct training *training, const struct worker_facts *worker)
+{
+    const struct part *means = training_means_part(training);
+    return worker->state.replaces != 0 && means != NULL &&
+           means->placement.id == worker->state.replaces;
+}
+
 /* Has the job a checkpoint that makes this worker's state needless? */
 static bool has_checkpoint_for(const struct training *training, const struct worker_facts *worker)
 {
     const struct checkpoint *current = &training->checkpoints.current;
+    if (replaces_placement(training, worker))
+        return current->pieces != NULL && current->step > worker->step;
     if (worker->state.run != 0)
         return current->pieces != NULL && training_steps_done(training) >= worker->step &&
                current->step + training->spec.checkpoint_every >= worker->step;
@@ -155,13 +166,29 @@ static bool can_put_back(const struct training *training, const struct worker_fa
            has_state_of(worker, &all->pending) && !has_checkpoint_for(training, worker);
 }
 
+/* That worker hears at its next claim that a server is left out, and loses no step by the change. */
+static bool has_further_worker(const struct core *core, const struct training *training,
+                               const struct worker_facts *worker)
+{
+    for (size_t i = 0; i < training->n_workers; i++) {
+        const struct worker_facts *other = training->workers[i];
+        if (other->step > worker->step &&
+            core->now_ms < other->heard_ms + UINT64_C(2) * other->quiet_ms + FURTHER_WAIT_MS)
+            return true;
+    }
+    return false;
+}
+
 /* A checkpoint of the job would replace the pending one with which a worker puts the job back. */
 static bool may_save(const struct core *core, const struct training *training,
                      const struct worker_facts *worker)
 {
+    if (replaces_placement(training, worker) && has_further_worker(core, training, worker))
+        return false;
     for (size_t i = 0; worker->state.run == 0 && i < training->n_workers; i++) {
         const struct worker_facts *other = training->workers[i];
         if (other->state.run != 0 && lacks_checkpoint(training, other) &&
+            !(replaces_placement(training, other) && other->step < worker->step) &&
             core->now_ms < other->heard_ms + SOUND_WAIT_MS)
             return false;
     }
@@ -369,6 +396,13 @@ static void worker_leave(struct core *core, struct worker *worker)
     worker->facts.is_waiting = false;
 }
 
+void claims_dismiss(struct core *core, struct update *update, struct worker *worker)
+{
+    if (worker->facts.is_waiting)
+        answer_claim(core, update, worker, (struct deal){.order = ORDER_CONTINUE}, NULL);
+    worker_leave(core, worker);
+}
+
 /* Takes the entry of this micro-batch, or else the one that says least. */
 static void note_death(struct training *training, uint64_t step, uint32_t microbatch)
 {
@@ -421,12 +455,10 @@ static void worker_join(struct core *core, struct update *update, struct trainin
         worker_leave(core, worker);
     for (size_t i = training->n_workers; i-- > 0 && peer->client_id != 0;) {
         struct worker *older = worker_at(training, i);
-        if (peer_of_worker(older)->client_id != peer->client_id)
-            continue;
-        if (older->facts.is_waiting)
-            answer_claim(core, update, older, (struct deal){.order = ORDER_CONTINUE}, NULL);
-        worker_leave(core, older);
+        if (peer_of_worker(older)->client_id == peer->client_id)
+            claims_dismiss(core, update, older);
     }
+    training->is_outdated = false;
     worker->training = training;
     worker->planned_steps = 0;
     worker->dealt = worker->dealt_before = 0;
@@ -434,9 +466,10 @@ static void worker_join(struct core *core, struct update *update, struct trainin
 }
 
 /* Step 6. Only a request can do that: later in a step, actions may name the rounds of the means. */
-static void put_back(struct core *core, struct update *update, struct worker *worker)
+static void put_back(struct core *core, struct update *update, struct worker *worker,
+                     const struct claim_offer *claim)
 {
-    static const char why[] = "a worker has put the job back at a later step";
+    static const char why[] = "a worker has put the job back";
     struct training *training = worker->training;
     struct part *means = training_means_part(training);
     for (size_t i = training->n_workers; i-- > 0;) {
@@ -453,6 +486,12 @@ static void put_back(struct core *core, struct update *update, struct worker *wo
         training->planned_steps = 0;
         training->has_finish = false;
     }
+    if (claim->planned_steps != 0)
+        training->planned_steps = claim->planned_steps;
+    if (claim->is_finish) {
+        training->has_finish = true;
+        training->finish_step = claim->step;
+    }
     training->part->uid = worker->facts.state.run;
     memset(training->deaths, 0, sizeof training->deaths);
     checkpoints_commit(core, &training->checkpoints);
@@ -465,14 +504,17 @@ static enum code check_claim(const struct training *training, const struct claim
                              struct error *error)
 {
     const uint32_t n = training->spec.microbatches;
+    if (claim->n_servers >= LIMIT_SERVERS || (claim->state.replaces != 0 && claim->state.run == 0))
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "a claim lists fewer than %d servers, and has `replaces` only with `run`",
+                         LIMIT_SERVERS);
     if (claim->state.run != 0)
         return claim->want == WANT_CHECKPOINT && claim->state.is_known && claim->n_shares == 0 &&
-                       !claim->is_computing && claim->planned_steps == 0 && !claim->is_finish &&
-                       claim->step <= INT64_MAX / 2
+                       !claim->is_computing && claim->step <= INT64_MAX / 2
                    ? CODE_OK
                    : error_set(error, CODE_INVALID_ARGUMENT,
                                "a claim with `run` wants a checkpoint, and has a state, a step "
-                               "below 2^62, no shares and no plan");
+                               "below 2^62, and no shares");
     if (training_means_part(training) == NULL)
         return error_set(error, CODE_NOT_FOUND, "the job has no part for its means");
     if (claim->want < WANT_NOTHING || claim->want > WANT_CHECKPOINT)
@@ -518,7 +560,7 @@ static enum code take_plan(struct core *core, struct training *training, const s
     const struct claim_offer *claim = event->claim;
     const bool has_new_plan = changes_plan(training, &event->peer->worker, claim);
     const bool has_new_finish = changes_finish(training, claim);
-    if (!has_new_plan && !has_new_finish)
+    if (claim->state.run != 0 || (!has_new_plan && !has_new_finish))
         return CODE_OK;
     if (record_check_room(core, training->part, error) != CODE_OK)
         return error->code;
@@ -611,10 +653,11 @@ void claim_take(struct core *core, const struct event *event, struct update *upd
     if (worker->training != training)
         worker_join(core, update, training, event->peer);
     worker->request_id = event->request_id;
+    placement_hear(training, claim, core->now_ms);
     const bool is_of_use = take_facts(core, worker, claim);
     commit_if_due(core, training);
     if (can_put_back(training, &worker->facts))
-        put_back(core, update, worker);
+        put_back(core, update, worker, claim);
     struct deal deal = {.order = is_of_use ? ORDER_CONTINUE : ORDER_DROP};
     if (is_done(training, &worker->facts))
         deal.order = ORDER_DONE;

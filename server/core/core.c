@@ -115,6 +115,8 @@ static void answer_request(struct core *core, const struct event *event, struct 
         key_put(core, event, update, reply);
     else if (event->kind == EVENT_SAVE)
         claim_save(core, event, reply);
+    else if (event->kind == EVENT_LOAD && event->visit != NULL)
+        placement_visit(core, event, update, reply);
     else if (event->kind == EVENT_LOAD)
         claim_load(core, event, reply);
     reply_send(core, update, &update->action, reply);
@@ -239,6 +241,9 @@ uint64_t core_room_needed(const struct core *core, const struct event *event)
         part = record_part_of(core, part->job);
     } else if (event->kind == EVENT_PUT || event->kind == EVENT_TICK) {
         part = key_room_needed(core, event, &bytes);
+    } else if (event->kind == EVENT_LOAD && event->visit != NULL && core->config.records &&
+               event->visit->n_deleted_runs > 0) {
+        return core->kept_record_bytes + LIMIT_NAMED_RUNS * RECORD_OWN_BYTES;
     } else if (event->kind == EVENT_CLAIM || event->kind == EVENT_SAVE) {
         part = claim_room_needed(core, event, &bytes);
     }

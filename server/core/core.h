@@ -105,6 +105,8 @@ struct reply {
     uint64_t version;           /* PUT: the new version of the key; 0: the condition was not met */
     struct key_choice chosen;   /* READ: the answer has these keys of part.key_table */
     bool without_values;        /* READ, LOAD: the answer has no values, or no pieces */
+    bool is_visit;              /* LOAD: `part` is NULL */
+    uint64_t visited_placement; /* LOAD: visit.placement */
     struct claim_answer claim;  /* CLAIM. The answers to SAVE and LOAD are in part.training */
     char job_name[LIMIT_NAME + 1]; /* a copy, because the job can be gone; "": all jobs */
     struct error error;
@@ -256,7 +258,8 @@ struct event {
             const char *part; /* NULL: DESCRIBE_JOB the main part, DELETE_JOB all parts */
             bool when_needed; /* DELETE_JOB: delete only when other jobs need the job's memory */
             bool abandons;    /* DELETE_JOB: only an elastic job in its first steps */
-            bool without_pieces; /* LOAD */
+            bool without_pieces;       /* LOAD */
+            const struct visit *visit; /* LOAD; NULL: it is none */
         };
         const struct push_offer *offer;
         const struct pull_offer *ask;

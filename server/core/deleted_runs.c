@@ -18,7 +18,7 @@ static const struct record *noted_before(const struct deleted_runs *all, uint64_
                : NULL;
 }
 
-static bool is_deleted(const struct core *core, const char *job, uint64_t run)
+bool deleted_runs_have(const struct core *core, const char *job, uint64_t run)
 {
     const uint64_t name = name_hash(job);
     const struct record *noted;
@@ -37,7 +37,7 @@ static struct record *append(struct deleted_runs *all, uint64_t name, uint64_t r
 
 void deleted_runs_note(struct core *core, const char *job, uint64_t run)
 {
-    if (run == 0 || is_deleted(core, job, run))
+    if (run == 0 || deleted_runs_have(core, job, run))
         return;
     struct record *record = append(&core->deleted_runs, name_hash(job), run);
     if (core->config.records)
@@ -73,26 +73,39 @@ size_t deleted_runs_of(const struct core *core, const char *job,
     return n;
 }
 
+static void remove_run(struct core *core, struct update *update, struct job *job, uint64_t run)
+{
+    const bool is_home = job->training != NULL && job->training->part->uid == run;
+    list_each (link, &job->parts) {
+        struct part *part = list_entry(link, struct part, of_job);
+        if (part_is_placed(part) ? part->placement.run == run : is_home)
+            remove_part_in_use(core, update, part, "the job was deleted");
+    }
+}
+
+enum code deleted_runs_learn(struct core *core, struct update *update, const char *job,
+                             const uint64_t *runs, size_t n, struct error *error)
+{
+    if (n > LIMIT_NAMED_RUNS)
+        return error_set(error, CODE_INVALID_ARGUMENT, "a request names at most %d deleted runs",
+                         LIMIT_NAMED_RUNS);
+    for (size_t i = n; i-- > 0;) {
+        struct job *found = core_find_job(core, job);
+        if (!core->store_is_full)
+            deleted_runs_note(core, job, runs[i]);
+        if (found != NULL)
+            remove_run(core, update, found, runs[i]);
+    }
+    return CODE_OK;
+}
+
 enum code deleted_runs_meet(struct core *core, struct update *update, const struct part_spec *spec,
                             struct error *error)
 {
-    struct job *job = core_find_job(core, spec->job);
-    bool is_current_deleted = false;
-    if (spec->n_deleted_runs > LIMIT_NAMED_RUNS)
-        return error_set(error, CODE_INVALID_ARGUMENT, "a request names at most %d deleted runs",
-                         LIMIT_NAMED_RUNS);
-    for (size_t i = spec->n_deleted_runs; i-- > 0;) {
-        const uint64_t run = spec->deleted_runs[i];
-        is_current_deleted |=
-            job != NULL && job->training != NULL && job->training->part->uid == run;
-        if (!core->store_is_full)
-            deleted_runs_note(core, spec->job, run);
-    }
-    if (is_current_deleted)
-        list_each (link, &job->parts)
-            remove_part_in_use(core, update, list_entry(link, struct part, of_job),
-                               "the job was deleted");
-    if (spec->run != 0 && is_deleted(core, spec->job, spec->run))
+    if (deleted_runs_learn(core, update, spec->job, spec->deleted_runs, spec->n_deleted_runs,
+                           error) != CODE_OK)
+        return error->code;
+    if (deleted_runs_have(core, spec->job, spec->has_training ? spec->run : spec->placement.run))
         return error_set(error, CODE_NOT_FOUND, "job '%.200s' was deleted", spec->job);
     return CODE_OK;
 }

@@ -30,6 +30,12 @@ void deleted_runs_restore(struct core *core, const struct record *record);
 size_t deleted_runs_of(const struct core *core, const char *job,
                        uint64_t to[static LIMIT_NAMED_RUNS]);
 
-/* Steps 2 and 3, before a part with a training is created. */
+bool deleted_runs_have(const struct core *core, const char *job, uint64_t run);
+
+/* Step 2: notes the runs, the newest first, and deletes their parts. */
+MUST_USE enum code deleted_runs_learn(struct core *core, struct update *update, const char *job,
+                                      const uint64_t *runs, size_t n, struct error *error);
+
+/* Steps 2 and 3, before a part with a training or a placed part is created. */
 MUST_USE enum code deleted_runs_meet(struct core *core, struct update *update,
                                      const struct part_spec *spec, struct error *error);

@@ -276,6 +276,8 @@ static enum code check_counts(const struct core *core, const struct job *job, st
 /* The means of an elastic job begin with the step of its checkpoint. */
 static uint64_t first_round_of(const struct job *job, const struct part *part)
 {
+    if (part_is_placed(part))
+        return part->placement.first_step;
     return part->n_chunks > 0 ? job->training->checkpoints.current.step : 0;
 }
 
@@ -299,6 +301,8 @@ static enum code create_part(struct core *core, const struct event *event, const
                                .round = round_open(part)->number,
                                .spec = event->spec,
                                .uid = part->uid});
+    if (part->n_chunks > 0 && !part_is_placed(part))
+        placement_begin(part->job->training, &part->placement);
     admission_collect(core, part);
     job_use(core, event->peer, part->job);
     job_watch(core, part->job);
@@ -321,7 +325,7 @@ static enum code confirm_part(struct core *core, const struct event *event, stru
         return reply->error.code;
     if (part_compare(part, event->spec, &reply->error) != CODE_OK)
         return reply->error.code;
-    if (!part->internal)
+    if (!part->internal || part_is_placed(part))
         reservation = admission_reservation_for_round(part);
     if (admission_grow(core, part, &reservation, reply) != CODE_OK)
         return reply->error.code;
@@ -333,7 +337,7 @@ void jobs_create(struct core *core, const struct event *event, struct update *up
                  struct reply *reply)
 {
     const struct part_spec *spec = event->spec;
-    if (event->draft->part != NULL && spec->has_training &&
+    if (event->draft->part != NULL && (spec->has_training || part_is_placed(event->draft->part)) &&
         deleted_runs_meet(core, update, spec, &reply->error) != CODE_OK)
         return;
     struct job *job = core_find_job(core, spec->job);

@@ -82,7 +82,14 @@ static bool build_elastic(struct part *part, const struct part_spec *spec)
     part->list_bytes += (spec->n_chunks + 1) * sizeof *part->chunk_begins;
     for (size_t i = 0; part->chunk_begins != NULL && i < spec->n_chunks; i++)
         part->chunk_begins[i + 1] = part->chunk_begins[i] + spec->chunks[i];
-    return part->chunk_begins != NULL;
+    const size_t servers_bytes = spec->placement.n_servers * sizeof *spec->placement.servers;
+    uint32_t *servers = malloc(servers_bytes + 1);
+    if (servers != NULL && servers_bytes > 0)
+        memcpy(servers, spec->placement.servers, servers_bytes);
+    part->placement = spec->placement;
+    part->placement.servers = servers;
+    part->list_bytes += servers_bytes;
+    return part->chunk_begins != NULL && servers != NULL;
 }
 
 enum code part_create(const struct part_spec *spec, struct part **part, struct error *error)
@@ -186,6 +193,7 @@ enum code part_compare(const struct part *part, const struct part_spec *spec, st
         {"elastic", part->elastic, spec->elastic},
         {"round_bytes", part->round_bytes, spec->round_bytes},
         {"the number of the part", part->number, spec->number},
+        {"the placement", part->placement.id, spec->placement.id},
         {"the number of nodes", part->tape.size, spec->n_nodes},
         {"the number of chunks", part->n_chunks, spec->n_chunks},
         {"training", part->training != NULL, spec->has_training},
@@ -227,6 +235,7 @@ void part_unref(struct part *part)
     key_table_free(&part->key_table);
     training_free(part->training);
     free(part->chunk_begins);
+    free((void *)(uintptr_t)part->placement.servers);
     free(part->members);
     free(part->name);
     job_unref(part->job);

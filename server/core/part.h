@@ -78,10 +78,11 @@ struct part {
     struct key_table key_table;
 
     /* A part of an elastic job has one of these two. One of the release 0.12 has none. */
-    struct training *training; /* owned */
-    uint32_t n_chunks;         /* the part has the means: its workers are micro-batches */
-    uint32_t *chunk_begins;    /* the first node of each chunk, and then the number of nodes */
-    uint64_t skipped;          /* micro-batches with the weight 0 that this server has accepted */
+    struct training *training;  /* owned */
+    uint32_t n_chunks;          /* the part has the means: its workers are micro-batches */
+    uint32_t *chunk_begins;     /* the first node of each chunk, and then the number of nodes */
+    struct placement placement; /* of the means; owns `servers` */
+    uint64_t skipped;           /* micro-batches with the weight 0 that this server has accepted */
 
     /* Memory: see core/memory.h. */
     struct reservation needs;       /* the reservation with which the part begins */
@@ -103,6 +104,12 @@ struct part {
     uint32_t n_members;
     uint64_t next_norms_ms; /* the first round that begins from then on gets norms */
 };
+
+/* Has the part some means of a job whose home is another server? See core/placements.h. */
+static inline bool part_is_placed(const struct part *part)
+{
+    return part->n_chunks > 0 && part->name[0] != '\0';
+}
 
 /* The number of workers that part.members and the traces of a round have room for. */
 static inline uint32_t part_traced_workers(const struct part *part)

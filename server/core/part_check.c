@@ -207,12 +207,24 @@ static enum code check_chunks(const struct part_spec *s, struct error *error)
 {
     const struct part_rules *r = &s->rules;
     uint64_t nodes = 0;
-    if (!s->elastic || s->internal || s->name[0] != '\0' || r->error_feedback ||
+    const bool is_placed = s->name[0] != '\0';
+    if (s->placement.n_servers >= LIMIT_SERVERS || s->placement.first_step > INT64_MAX / 2 ||
+        (s->placement.id == 0 && s->placement.n_servers > 0))
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "a placement has an id, a first step below 2^62, and fewer than %d other "
+                         "servers",
+                         LIMIT_SERVERS);
+    if (is_placed && (s->placement.id == 0 || s->placement.run == 0 || !s->internal ||
+                      s->number == 0 || strcmp(s->name, TRAINING_PART) == 0))
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "a part with chunks has no name, unless it is internal, has a number, and "
+                         "has a placement with a run");
+    if (!s->elastic || s->internal != is_placed || r->error_feedback ||
         r->reduction != REDUCTION_MEAN || r->accumulation != ACCUMULATION_EXACT ||
         (r->quorum != 0 && r->quorum != r->world_size))
         return error_set(error, CODE_INVALID_ARGUMENT,
-                         "a part with chunks is elastic, has no name, and takes the exact mean of "
-                         "all workers, without error_feedback");
+                         "a part with chunks is elastic, and takes the exact mean of all workers, "
+                         "without error_feedback");
     if (s->n_chunks > LIMIT_CHUNKS)
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "%zu chunks; at most %d", s->n_chunks,
                          LIMIT_CHUNKS);

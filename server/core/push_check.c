@@ -74,7 +74,8 @@ enum code push_check_round(const struct part *part, const struct push *push, str
                          "round %" PRIu64 " has not begun; round %" PRIu64 " is open",
                          push->round_number, open->number);
     if (part->n_chunks > 0)
-        return training_admit_round(part->job, open->number, error) != CODE_OK
+        return !part_is_placed(part) &&
+                       training_admit_round(part->job, open->number, error) != CODE_OK
                    ? error->code
                    : shares_admit(open, push, error);
     if (round_worker_final(open, push->worker))

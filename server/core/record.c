@@ -41,6 +41,8 @@ enum code record_check_room(const struct core *core, const struct part *part, st
 uint64_t record_room_of_part(const struct part *part)
 {
     uint64_t bytes = RECORD_OWN_BYTES + LIMIT_NAME + part->n_chunks * sizeof(uint32_t);
+    if (part->placement.id != 0)
+        bytes += RECORD_OWN_BYTES + part->placement.n_servers * sizeof(uint32_t);
     if (part->training != NULL)
         bytes += (1 + LIMIT_NAMED_RUNS) * RECORD_OWN_BYTES + strlen(part->training->spec.settings);
     for (size_t i = 0; i < part->tape.size; i++) {

@@ -44,6 +44,15 @@ struct training_spec {
     uint64_t gradients_hash;
 };
 
+/* Which servers have the means of an elastic job: see core/placements.h. */
+struct placement {
+    uint64_t id; /* 0: the part has no placement */
+    uint64_t run;
+    uint64_t first_step;
+    const uint32_t *servers; /* the server_id of each besides the home */
+    size_t n_servers;
+};
+
 /* How the rounds of a part close, and how they are summed. In a request, the enums can have any
  * value. */
 struct part_rules {
@@ -72,6 +81,7 @@ struct part_spec {
     /* The number of nodes in each chunk, if the part has the means of an elastic job. */
     const uint32_t *chunks;
     size_t n_chunks;
+    struct placement placement;
     bool has_training; /* the part has the checkpoints of an elastic job */
     struct training_spec training;
     /* What a worker knows of the runs of the job: see core/deleted_runs.h. A store omits it. */
@@ -208,6 +218,7 @@ struct state_report {
     uint64_t hash;
     uint64_t non_finite; /* elements that are NaN or infinite */
     uint64_t run;        /* the worker puts this run back; 0: the state is of the job's run */
+    uint64_t replaces;   /* with `run`: the placement that the worker cannot use; 0: none */
 };
 
 /* The message Claim of proto/gradfold.proto explains the fields. */
@@ -231,6 +242,19 @@ struct claim_offer {
     uint32_t sending_ms;
     uint32_t backlog_ms;
     struct state_report state;
+    const uint32_t *servers;
+    size_t n_servers;
+};
+
+/* The message Visit of proto/gradfold.proto explains the fields. */
+struct visit {
+    uint64_t run;
+    const uint64_t *deleted_runs;
+    size_t n_deleted_runs;
+    uint64_t placement;
+    uint64_t replaced;
+    uint64_t behind;
+    bool is_home;
 };
 
 struct save_offer {

@@ -105,8 +105,21 @@ enum code training_compare(const struct training_spec *is, const struct training
     return CODE_OK;
 }
 
+static bool has_only_placed_parts(const struct job *job)
+{
+    list_each (link, &job->parts)
+        if (!part_is_placed(list_entry(link, struct part, of_job)))
+            return false;
+    return true;
+}
+
 enum code training_admit_part(const struct job *job, const struct part *part, struct error *error)
 {
+    if (job != NULL && has_only_placed_parts(job)) {
+        if (!part->elastic)
+            return error_set(error, CODE_ALREADY_EXISTS, "an elastic job has this name");
+        job = NULL;
+    }
     const struct training *training = job != NULL ? job->training : NULL;
     if (part->elastic && part->training == NULL && part->n_chunks == 0)
         return error_set(error, CODE_INVALID_ARGUMENT,
@@ -122,6 +135,10 @@ enum code training_admit_part(const struct job *job, const struct part *part, st
                          "it has means, but no checkpoint. `gradfoldctl delete` frees the name");
     if (part->training != NULL && job != NULL)
         return error_set(error, CODE_CONFLICT, "it is no elastic job. Take another name");
+    if (part_is_placed(part))
+        return job == NULL || training != NULL
+                   ? CODE_OK
+                   : error_set(error, CODE_CONFLICT, "it is no elastic job on this server");
     if (part->n_chunks == 0)
         return training == NULL || part->name[0] != '\0'
                    ? CODE_OK
@@ -133,6 +150,10 @@ enum code training_admit_part(const struct job *job, const struct part *part, st
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "the means need a worker for each micro-batch, and more retained rounds "
                          "than checkpoint_every");
+    if (part->placement.id != 0 && (part->placement.run != training->part->uid ||
+                                    part->placement.first_step != training_steps_done(training)))
+        return error_set(error, CODE_NOT_FOUND,
+                         "a placement begins with the checkpoint, which has been replaced");
     return CODE_OK;
 }
 

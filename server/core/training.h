@@ -8,6 +8,7 @@
 #include "core/checkpoint.h"
 #include "core/core.h"
 #include "core/dealing.h"
+#include "core/placements.h"
 
 #define TRAINING_PART "checkpoint"
 
@@ -40,7 +41,10 @@ struct training {
     unsigned save_takeovers; /* how often a saver was replaced since the last checkpoint */
     struct heap_node wake;   /* core.training_wakes: when claims that wait are looked at again */
 
+    struct server_uses server_uses;
+
     /* For people. */
+    bool is_outdated; /* a visitor has told of a newer checkpoint, and no worker has come since */
     struct death deaths[REMEMBERED_DEATHS];
     struct error refusal; /* the last refusal that keeps the training from going on; else CODE_OK */
     uint64_t refusal_ms;
@@ -122,6 +126,9 @@ void claims_serve(struct core *core, struct update *update);
 
 void claims_refuse(struct core *core, struct update *update, struct training *training,
                    enum code code, const char *why);
+
+/* The worker has taken another server for its home. */
+void claims_dismiss(struct core *core, struct update *update, struct worker *worker);
 
 /* The worker's connection is closed. */
 void claims_forget_worker(struct core *core, struct worker *worker);

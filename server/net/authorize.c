@@ -63,6 +63,12 @@ static bool is_named(const char *part)
     return part != NULL && part[0] != '\0';
 }
 
+static bool can_delete(const struct visit *visit)
+{
+    return visit != NULL &&
+           (visit->n_deleted_runs > 0 || visit->replaced != 0 || visit->behind > 0);
+}
+
 static struct access access_of(const struct event *event)
 {
     switch (event->kind) {
@@ -70,8 +76,9 @@ static struct access access_of(const struct event *event)
         return (struct access){VERB_CREATE, event->spec->job, 0};
     case EVENT_DESCRIBE_JOB:
     case EVENT_LIST_JOBS:
-    case EVENT_LOAD:
         return (struct access){VERB_READ, event->job, 0};
+    case EVENT_LOAD:
+        return (struct access){can_delete(event->visit) ? VERB_PART : VERB_READ, event->job, 0};
     case EVENT_DELETE_JOB:
         return (struct access){is_named(event->part) || event->when_needed || event->abandons
                                    ? VERB_PART

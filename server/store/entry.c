@@ -31,8 +31,16 @@ struct entry_part {
 
 enum {
     PART_ELASTIC = 2,
-    PART_HAS_CHUNKS = 4,  /* their number, and the number of nodes of each */
-    PART_HAS_TRAINING = 8 /* struct entry_training_spec */
+    PART_HAS_CHUNKS = 4,    /* their number, and the number of nodes of each */
+    PART_HAS_TRAINING = 8,  /* struct entry_training_spec */
+    PART_HAS_PLACEMENT = 16 /* struct entry_placement */
+};
+
+struct entry_placement { /* followed by the servers */
+    uint64_t id;
+    uint64_t run;
+    uint64_t first_step;
+    uint64_t n_servers;
 };
 
 struct entry_training_spec { /* followed by the settings */
@@ -193,7 +201,8 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
                               .internal = spec->internal,
                               .flags = (spec->elastic ? PART_ELASTIC : 0u) |
                                        (spec->n_chunks > 0 ? PART_HAS_CHUNKS : 0u) |
-                                       (spec->has_training ? PART_HAS_TRAINING : 0u),
+                                       (spec->has_training ? PART_HAS_TRAINING : 0u) |
+                                       (spec->placement.id != 0 ? PART_HAS_PLACEMENT : 0u),
                               .number = spec->number,
                               .n_nodes = spec->n_nodes};
     put_bytes(room, &part, sizeof part);
@@ -226,6 +235,12 @@ static void put_elastic(struct entry_room *room, const struct part_spec *spec)
     if (spec->n_chunks > 0) {
         put_bytes(room, &(uint64_t){spec->n_chunks}, sizeof(uint64_t));
         put_bytes(room, spec->chunks, spec->n_chunks * sizeof *spec->chunks);
+    }
+    if (spec->placement.id != 0) {
+        const struct placement *p = &spec->placement;
+        const struct entry_placement placement = {p->id, p->run, p->first_step, p->n_servers};
+        put_bytes(room, &placement, sizeof placement);
+        put_bytes(room, p->servers, p->n_servers * sizeof *p->servers);
     }
     if (spec->has_training)
         put_training_spec(room, &spec->training);
@@ -456,6 +471,8 @@ enum entry_role entry_part_role(const struct entry *entry)
     const uint32_t flags = entry->bytes >= sizeof *part ? part->flags : 0;
     if (flags & PART_HAS_TRAINING)
         return ENTRY_CHECKPOINTS;
+    if ((flags & PART_HAS_CHUNKS) && part->internal)
+        return ENTRY_PLACED_MEANS;
     return flags & PART_HAS_CHUNKS ? ENTRY_MEANS : ENTRY_PLAIN_PART;
 }
 
@@ -525,6 +542,13 @@ static const char *read_elastic(struct entry_rest *rest, uint32_t flags, struct 
         if (spec->chunks == NULL)
             return too_short;
         spec->n_chunks = *n;
+    }
+    if (flags & PART_HAS_PLACEMENT) {
+        const struct entry_placement *p = get_bytes(rest, sizeof *p);
+        const uint32_t *servers = p == NULL ? NULL : get_array(rest, p->n_servers, sizeof *servers);
+        if (servers == NULL)
+            return too_short;
+        spec->placement = (struct placement){p->id, p->run, p->first_step, servers, p->n_servers};
     }
     spec->has_training = (flags & PART_HAS_TRAINING) != 0;
     return !spec->has_training || get_training_spec(rest, &spec->training) ? NULL : too_short;

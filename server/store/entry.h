@@ -44,7 +44,8 @@ const char *entry_job(const struct entry *entry);
 enum entry_role {
     ENTRY_PLAIN_PART,
     ENTRY_CHECKPOINTS, /* the part has the checkpoints of an elastic job */
-    ENTRY_MEANS        /* the part has the means of an elastic job, and needs the checkpoints */
+    ENTRY_MEANS,       /* the part has the means of an elastic job, and needs the checkpoints */
+    ENTRY_PLACED_MEANS /* the part has some means of a job whose home is another server */
 };
 
 /* The role of a part's entry in its job. */

@@ -71,6 +71,12 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
             .settings = text_or_empty(from->training->settings),
             .gradients_hash = from->training->gradients_hash,
         };
+    if (from->placement && from->n_chunks > 0)
+        to->spec.placement = (struct placement){.id = from->placement->id,
+                                                .run = from->placement->run,
+                                                .first_step = from->placement->first_step,
+                                                .servers = from->placement->servers,
+                                                .n_servers = from->placement->n_servers};
     to->event.spec = &to->spec;
     return CODE_OK;
 }
@@ -309,10 +315,28 @@ static enum code decode_claim(struct arena *arena, const Gradfold__V1__Claim *fr
         .quiet_ms = from->quiet_ms,
         .sending_ms = from->sending_ms,
         .backlog_ms = from->backlog_ms,
-        .state = {from->has_state_hash, from->state_hash, from->non_finite, from->run},
+        .state = {from->has_state_hash, from->state_hash, from->non_finite, from->run,
+                  from->replaces},
+        .servers = from->servers,
+        .n_servers = from->n_servers,
     };
     to->event.claim = &to->claim;
     return CODE_OK;
+}
+
+static void decode_load(const Gradfold__V1__Load *from, struct decoded *to)
+{
+    to->event.job = text_or_empty(from->job);
+    to->event.without_pieces = from->without_pieces;
+    to->event.visit = from->visit ? &to->visit : NULL;
+    if (from->visit)
+        to->visit = (struct visit){.run = from->visit->run,
+                                   .deleted_runs = from->visit->deleted_runs,
+                                   .n_deleted_runs = from->visit->n_deleted_runs,
+                                   .placement = from->visit->placement,
+                                   .replaced = from->visit->replaced,
+                                   .behind = from->visit->behind,
+                                   .is_home = from->visit->is_home};
 }
 
 static enum code decode_save(struct arena *arena, const Gradfold__V1__Save *from,
@@ -385,8 +409,7 @@ enum code decode_request(struct arena *arena, const Gradfold__V1__Request *messa
         return decode_save(arena, message->save, to, error);
     case GRADFOLD__V1__REQUEST__OP_LOAD:
         event->kind = EVENT_LOAD;
-        event->job = text_or_empty(message->load->job);
-        event->without_pieces = message->load->without_pieces;
+        decode_load(message->load, to);
         return CODE_OK;
     default:
         return error_set(error, CODE_INVALID_ARGUMENT,

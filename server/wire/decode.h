@@ -17,6 +17,7 @@ struct decoded {
         struct read_offer read;
         struct claim_offer claim;
         struct save_offer save;
+        struct visit visit;
     };
 };
 

@@ -138,8 +138,29 @@ bool encode_nodes(struct arena *arena, const struct tape *tape, struct encoded *
     return add_messages(arena, start, end, &description->describe_job.job->spec->base);
 }
 
+/* Leaves *to NULL if the part has no placement. NULL is allowed. */
+static bool encode_placement(struct arena *arena, const struct part *part,
+                             Gradfold__V1__Placement **to)
+{
+    if (!part || part->placement.id == 0)
+        return true;
+    const struct placement *from = &part->placement;
+    uint32_t *servers = arena_alloc(arena, from->n_servers * sizeof *servers);
+    if (!servers || !(*to = arena_alloc(arena, sizeof **to)))
+        return false;
+    gradfold__v1__placement__init(*to);
+    SET(*to, id, from->id);
+    SET(*to, run, from->run);
+    SET(*to, first_step, from->first_step);
+    (*to)->servers = memcpy(servers, from->servers, from->n_servers * sizeof *servers);
+    (*to)->n_servers = from->n_servers;
+    return true;
+}
+
 static bool encode_elastic(struct arena *arena, const struct part *part, Gradfold__V1__JobSpec *to)
 {
+    if (!encode_placement(arena, part, &to->placement))
+        return false;
     to->n_chunks = part->n_chunks;
     to->chunks = arena_alloc(arena, part->n_chunks * sizeof *to->chunks);
     for (uint32_t i = 0; to->chunks && i < part->n_chunks; i++)
@@ -344,15 +365,22 @@ static bool encode_keys(struct arena *arena, const struct reply *reply,
 
 /* -- Elastic jobs: false when the arena is full -- */
 
-static bool encode_deleted_runs(struct arena *arena, const struct core *core,
-                                const struct part *part, Gradfold__V1__CreateJobResult *to)
+static bool encode_deleted_runs(struct arena *arena, const struct core *core, const char *job,
+                                uint64_t **to, size_t *n)
 {
-    if (!part->training)
+    if ((*to = arena_alloc(arena, LIMIT_NAMED_RUNS * sizeof **to)))
+        *n = deleted_runs_of(core, job, *to);
+    return *to;
+}
+
+static bool encode_left_out(struct arena *arena, const struct training *training, uint32_t **to,
+                            size_t *n)
+{
+    if (training->server_uses.n == 0)
         return true;
-    to->deleted_runs = arena_alloc(arena, LIMIT_NAMED_RUNS * sizeof *to->deleted_runs);
-    if (to->deleted_runs)
-        to->n_deleted_runs = deleted_runs_of(core, part->job->name, to->deleted_runs);
-    return to->deleted_runs;
+    if ((*to = arena_alloc(arena, LIMIT_SERVERS * sizeof **to)))
+        *n = placement_left_out(training, *to);
+    return *to;
 }
 
 /* Leaves *to NULL if there is no checkpoint. */
@@ -388,13 +416,14 @@ static bool encode_claim(struct arena *arena, const struct reply *reply,
         SET(to->share, first, answer->share.first);
         SET(to->share, microbatches, answer->share.microbatches);
     }
-    return encode_head(arena, reply->part->training, &to->checkpoint);
+    return encode_head(arena, reply->part->training, &to->checkpoint) &&
+           encode_left_out(arena, reply->part->training, &to->left_out, &to->n_left_out);
 }
 
-static bool encode_load(struct arena *arena, const struct reply *reply,
+/* part: that with the training */
+static bool encode_load(struct arena *arena, const struct reply *reply, const struct part *part,
                         Gradfold__V1__LoadResult *to)
 {
-    const struct part *part = reply->part;
     const struct checkpoint *current = &part->training->checkpoints.current;
     to->n_pieces = reply->without_values ? 0 : current->n_pieces;
     to->pieces = arena_alloc(arena, to->n_pieces * sizeof *to->pieces);
@@ -410,7 +439,21 @@ static bool encode_load(struct arena *arena, const struct reply *reply,
     }
     SET(to, means, training_steps_done(part->training));
     SET(to, job_id, part->uid);
-    return encode_head(arena, part->training, &to->checkpoint);
+    return encode_head(arena, part->training, &to->checkpoint) &&
+           encode_placement(arena, training_means_part(part->training), &to->placement) &&
+           encode_left_out(arena, part->training, &to->left_out, &to->n_left_out);
+}
+
+static bool encode_visit(struct arena *arena, const struct core *core, const struct reply *reply,
+                         Gradfold__V1__LoadResult *to)
+{
+    const struct job *job = core_find_job(core, reply->job_name);
+    const struct part *placed = job ? placement_find(job, reply->visited_placement) : NULL;
+    if (placed)
+        SET(to, placed_step, round_open(placed)->number);
+    return encode_deleted_runs(arena, core, reply->job_name, &to->deleted_runs,
+                               &to->n_deleted_runs) &&
+           (!job || !job->training || encode_load(arena, reply, job->training->part, to));
 }
 
 /* -- Responses -- */
@@ -434,7 +477,10 @@ static bool encode_result(struct arena *arena, const struct core *core, const st
         RESULT(to, create_job, CREATE_JOB, gradfold__v1__create_job_result__init);
         SET(&to->create_job, created, reply->created);
         to->create_job.job = encode_part(arena, reply->part, reply->now_ms);
-        return to->create_job.job && encode_deleted_runs(arena, core, reply->part, &to->create_job);
+        return to->create_job.job &&
+               (!reply->part->training ||
+                encode_deleted_runs(arena, core, reply->job_name, &to->create_job.deleted_runs,
+                                    &to->create_job.n_deleted_runs));
     case EVENT_DESCRIBE_JOB:
         RESULT(to, describe_job, DESCRIBE_JOB, gradfold__v1__describe_job_result__init);
         to->describe_job.job = encode_part(arena, reply->part, reply->now_ms);
@@ -476,7 +522,8 @@ static bool encode_result(struct arena *arena, const struct core *core, const st
         return true;
     case EVENT_LOAD:
         RESULT(to, load, LOAD, gradfold__v1__load_result__init);
-        return encode_load(arena, reply, &to->load);
+        return reply->is_visit ? encode_visit(arena, core, reply, &to->load)
+                               : encode_load(arena, reply, reply->part, &to->load);
     default: /* no request */
         break;
     }

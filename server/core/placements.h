@@ -1,0 +1,44 @@
+/* An elastic job on several servers. docs/design/elastic.md has the rules.
+ *
+ * The job's *home* has its training, and the means of some chunks in the part without a name. Each
+ * other server of the *placement* has the means of further chunks in a *placed part*. No server talks
+ * to another, so the workers carry all news:
+ *
+ * 1. Each claim lists the other servers that its worker can use. The home tells all workers which of
+ *    them some worker has lately not listed. Those are left out of the next placement.
+ * 2. Each worker *visits* all servers of its list now and then. It tells them of deleted runs, and
+ *    of means that are of no use any more. */
+#pragma once
+
+#include "core/core.h"
+#include "core/limits.h"
+
+/* Step 1. It is only advice, so it is not stored. */
+struct server_uses {
+    struct server_use {
+        uint32_t server_id;
+        uint64_t from_step; /* the server is left out before this step */
+        uint64_t listed_ms; /* when a worker last listed it */
+    } list[LIMIT_SERVERS];
+    size_t n;
+};
+
+struct training;
+
+/* Writes the servers that are left out, and returns their number. */
+size_t placement_left_out(const struct training *training, uint32_t to[static LIMIT_SERVERS]);
+
+/* The means of a placement that this server has of the job. NULL: it has none. */
+const struct part *placement_find(const struct job *job, uint64_t id);
+
+/* -- For the core's own files -- */
+
+/* Step 1. */
+void placement_hear(struct training *training, const struct claim_offer *claim, uint64_t now_ms);
+
+/* The home has got the means of a new placement. None of its servers is left out any more. */
+void placement_begin(struct training *training, const struct placement *placement);
+
+/* Step 2. */
+void placement_visit(struct core *core, const struct event *event, struct update *update,
+                     struct reply *reply);

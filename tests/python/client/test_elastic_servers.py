@@ -1,0 +1,277 @@
+"""An elastic job on a list of servers. tests/simulation/elastic has random histories."""
+
+import concurrent.futures
+import contextlib
+import itertools
+import json
+import os
+import shutil
+import signal
+import subprocess
+
+import numpy as np
+import pytest
+from harness import BUILD, Restartable
+from server import wait_until
+
+import gradfold
+
+N = 3
+SIZE = 100_000  # enough for a chunk on each server
+
+
+def gradient(weights, step, index):
+    """Small integers, so that NumPy's mean is exact."""
+    return (np.round(weights) + step + index) * np.float32(N)
+
+
+def first_weights():
+    return np.arange(SIZE, dtype=np.float32) % 1001
+
+
+def expected(steps):
+    weights = first_weights()
+    for step in range(steps):
+        weights -= sum(gradient(weights, step, i) for i in range(N)) / np.float32(N) / 16
+    return weights.tobytes()
+
+
+class Worker:
+    def __init__(self, address):
+        self.state, self.computed = {"w": first_weights()}, []
+        like = {"w": np.zeros(SIZE, np.float32)}
+        self.loop = gradfold.ElasticLoop(
+            gradfold.connect(address), "job", self.state, like, N, rehearse=False
+        )
+
+    def each_step(self, steps, after_push=lambda step, index: None):
+        for step in self.loop.steps(steps):
+            for index in self.loop.microbatches():
+                self.computed.append((step, index))
+                self.loop.push(index, {"w": gradient(self.state["w"], step, index)}, loss=1.0)
+                after_push(step, index)
+            self.state["w"] -= self.loop.mean()["w"] / 16
+            yield step
+
+    def paused(self, steps, after):
+        """Runs so many steps, and returns the rest."""
+        rest = self.each_step(steps)
+        list(itertools.islice(rest, after))
+        return rest
+
+    def run(self, steps):
+        list(self.each_step(steps))
+        return self.state["w"].tobytes()
+
+
+class Machine:
+    def __init__(self, server, folder):
+        self.server, self.where, self.is_up = server, server.where, True
+        self._state, self._backup = folder / "state", folder / "backup"
+
+    def parts(self):
+        with gradfold.connect(self.where) as client, contextlib.suppress(gradfold.NotFound):
+            return sorted(name.partition("-")[0] for name in client.parts("job"))
+        return []
+
+    def stop(self):
+        self.server.kill()
+        self.is_up = False
+
+    def start(self):
+        os.unlink(self.server.port_file)
+        self.server.start()
+        self.is_up = True
+
+    def back_up(self):
+        self.server.restart(meanwhile=lambda: shutil.copytree(self._state, self._backup))
+
+    def lose_disk(self):
+        """The new disk has the backup, if there is one."""
+        self.stop()
+        shutil.rmtree(self._state)
+        if self._backup.exists():
+            shutil.copytree(self._backup, self._state)
+        self.start()
+
+
+class Cluster:
+    def __init__(self, machines):
+        self.machines = machines
+        self.address = ",".join(machine.where for machine in machines)
+
+    def with_role(self, role):
+        part = {"home": "", "holder": "means"}[role]
+        return next(one for one in self.machines if one.is_up and part in one.parts())
+
+    def parts(self):
+        return sorted(machine.parts() for machine in self.machines if machine.is_up)
+
+    def control(self, *arguments):
+        command = [os.path.join(BUILD, "bin", "gradfoldctl"), *arguments]
+        return subprocess.run(command, capture_output=True, text=True, timeout=120)
+
+
+SPREAD = [["", "checkpoint"], ["means"], ["means"]]
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    with contextlib.ExitStack() as stack:
+        machines = []
+        for name in "abc":
+            (tmp_path / name).mkdir()
+            server = stack.enter_context(Restartable(state=tmp_path / name / "state"))
+            machines.append(Machine(server, tmp_path / name))
+        yield Cluster(machines)
+        for machine in machines:
+            if not machine.is_up:
+                machine.start()
+
+
+def test_the_chunks_are_spread_and_each_server_ends_with_the_result(cluster):
+    worker = Worker(cluster.address)
+    rest = worker.paused(10, 5)
+    assert cluster.parts() == SPREAD
+    list(rest)
+    assert cluster.parts() == [["", "checkpoint"], ["checkpoint"], ["checkpoint"]]
+    assert len(worker.computed) == 10 * N
+    for machine in cluster.machines:
+        late = Worker(machine.where)
+        assert (late.run(10), late.computed) == (expected(10), [])
+
+
+def test_lists_in_other_orders_make_one_training(cluster):
+    orders = [
+        ",".join(m.where for m in order) for order in itertools.permutations(cluster.machines)
+    ]
+    with concurrent.futures.ThreadPoolExecutor(3) as pool:
+        workers = list(pool.map(Worker, orders[::2]))
+        assert [machine.parts() for machine in cluster.machines].count([]) == 2
+        assert set(pool.map(lambda worker: worker.run(12), workers)) == {expected(12)}
+
+
+def test_a_worker_with_a_shorter_list_takes_part(cluster):
+    first = Worker(cluster.address)
+    rest = first.paused(12, 6)
+    second = Worker(cluster.with_role("home").where)
+    with concurrent.futures.ThreadPoolExecutor(1) as pool:
+        result = pool.submit(second.run, 12)
+        list(rest)
+        assert result.result() == first.state["w"].tobytes() == expected(12)
+
+
+@pytest.mark.parametrize("role", ["home", "holder"])
+def test_a_restart_with_the_disk_needs_no_new_placement(cluster, role):
+    worker = Worker(cluster.address)
+    rest = worker.paused(10, 6)
+    holder = gradfold.connect(cluster.with_role("holder").where)
+    before = holder.parts("job")
+    cluster.with_role(role).server.restart()
+    next(rest)
+    assert holder.parts("job") == before
+    list(rest)
+    assert worker.state["w"].tobytes() == expected(10)
+
+
+@pytest.mark.parametrize("has_backup", [False, True], ids=["empty", "backup"])
+@pytest.mark.parametrize("role", ["home", "holder"])
+def test_a_server_that_has_lost_its_disk_is_used_again(cluster, role, has_backup):
+    worker = Worker(cluster.address)
+    rest = worker.paused(24, 2)
+    victim = cluster.with_role(role)
+    if has_backup:
+        victim.back_up()
+    list(itertools.islice(rest, 4))
+    victim.lose_disk()
+    list(itertools.islice(rest, 15))
+    means = [[part for part in parts if part != "checkpoint"] for parts in cluster.parts()]
+    assert sorted(means) == [[""], ["means"], ["means"]]
+    list(rest)
+    assert worker.state["w"].tobytes() == expected(24)
+    assert len(worker.computed) <= 25 * N
+
+
+def test_a_holder_that_forgets_accepted_pushes_is_noticed(cluster):
+    worker, lost = Worker(cluster.address), []
+
+    def on_push(step, index):
+        if (step, index) == (5, 0) and not lost:
+            lost.append(cluster.with_role("holder"))
+            lost[0].back_up()
+        if (step, index) == (5, 2) and len(lost) == 1:
+            lost.append(lost[0].lose_disk())
+
+    list(worker.each_step(8, on_push))
+    assert worker.state["w"].tobytes() == expected(8)
+
+
+@pytest.mark.parametrize("role", ["home", "holder"])
+@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP], ids=["dead", "frozen"])
+def test_any_server_may_be_lost_for_good(cluster, caplog, role, how):
+    worker = Worker(cluster.address)
+    rest = worker.paused(12, 6)
+    victim = cluster.with_role(role)
+    victim.server.process.send_signal(how)
+    try:
+        list(rest)
+    finally:
+        victim.stop()
+    assert worker.state["w"].tobytes() == expected(12)
+    assert [step for step, _ in worker.computed].count(5) == N
+    assert caplog.text.count("going on without a server") == 1
+    assert victim.where in caplog.text
+
+
+def test_a_worker_that_finds_no_job_waits_for_the_silent_server(cluster, caplog):
+    Worker(cluster.address).paused(12, 6)
+    home = cluster.with_role("home")
+    home.stop()
+    with concurrent.futures.ThreadPoolExecutor(1) as pool:
+        late = pool.submit(Worker, cluster.address)
+        try:
+            wait_until(lambda: f"waiting for {home.where}" in caplog.text, "the warning")
+            assert "A list without that server begins a new training" in caplog.text
+            assert cluster.parts() == [["means"], ["means"]]
+        finally:
+            home.start()
+        assert late.result().run(12) == expected(12)
+    assert late.result().computed[0] == (6, 0)
+
+
+def test_a_deletion_that_the_home_has_missed_ends_its_run(cluster, tmp_path):
+    old = Worker(cluster.address)
+    rest = old.paused(20, 6)
+    home = cluster.with_role("home")
+    home.stop()
+    deleted = cluster.control("delete", "job", "--server", cluster.address, "--timeout", "2s")
+    assert deleted.returncode != 0 and home.where in deleted.stderr
+    home.start()
+    exported = cluster.control("export", "job", tmp_path / "a.npz", "--server", cluster.address)
+    assert exported.returncode != 0 and not (tmp_path / "a.npz").exists()
+    new = Worker(cluster.address)
+    with pytest.raises(gradfold.NotFound, match="it was deleted"):
+        list(rest)
+    assert new.run(3) == expected(3) and new.computed[0] == (0, 0)
+
+
+def test_status_export_and_delete_see_one_job(cluster, tmp_path):
+    worker = Worker(cluster.address)
+    rest = worker.paused(20, 2)
+    former = cluster.with_role("home")
+    former.stop()
+    list(itertools.islice(rest, 8))
+    former.start()
+    admin = ",".join("{}:{}".format(*one.server.admin) for one in cluster.machines)
+    (job,) = json.loads(cluster.control("status", "--json", "--admin", admin).stdout)["jobs"]
+    assert (job["step"], job["checkpoint_step"], job["state"]) == (10, 8, "running")
+    exported = cluster.control("export", "job", tmp_path / "a.npz", "--server", cluster.address)
+    assert "after 8 steps" in exported.stdout and not exported.stderr
+    assert np.load(tmp_path / "a.npz")["w"].tobytes() == expected(8)
+    taken = cluster.control("import", "job", tmp_path / "a.npz", "--server", cluster.address)
+    assert "job 'job' exists" in taken.stderr
+    assert cluster.control("delete", "job", "--server", cluster.address).returncode == 0
+    assert cluster.parts() == [[], [], []]
+    with pytest.raises(gradfold.NotFound, match="it was deleted"):
+        list(rest)
+    assert cluster.parts() == [[], [], []]
