@@ -4,6 +4,7 @@ Real processes train over TLS, each through a proxy. Workers are killed, also be
 a share. They are frozen and added, connections are cut at random bytes, and the server is killed,
 alone or with all workers. No worker may fail, find a finished step open again, or see a slice that
 is spliced from two pushes. One series also loses the server's disk, or gets an old backup.
+Another one does that to a list of servers, which also stop, freeze, and are cut off from a worker.
 
 GRADFOLD_TEST_SEED repeats the plans, but not their timing. GRADFOLD_TEST_FAULTS sets their number.
 """
@@ -36,7 +37,17 @@ WORKERS_MAX = 6
 KINDS = ["kill"] * 3 + ["join"] * 4 + ["freeze"] * 2 + ["cut"] * 3 + ["server", "all"]
 KINDS += ["kill in a push"] * 3 + ["join"] * 2
 DISK_KINDS = ["empty disk", "old backup", "backup"] * 2
-ROUTINE = re.compile("waiting for the server|has lost job|has another training|cannot catch up")
+LIST_KINDS = ["stop server", "freeze server", "cut link", "all disks"] + ["heal"] * 3
+SERIES = {
+    "exact": KINDS,
+    "drifting and large": KINDS,
+    "lost disks": KINDS + DISK_KINDS,
+    "a list of servers": KINDS + DISK_KINDS * 2 + LIST_KINDS * 2,
+}
+ROUTINE = re.compile(
+    "waiting for|has lost job|has another training|cannot catch up|going on without a server"
+    "|no server that answers|gets no copy"
+)
 CHUNK_BYTES_MIN = 32 << 10  # as in client/loop/layout.c
 FORKS = ForkServer(["numpy", "gradfold"], {"OPENBLAS_NUM_THREADS": "1"})
 
@@ -44,27 +55,30 @@ FORKS = ForkServer(["numpy", "gradfold"], {"OPENBLAS_NUM_THREADS": "1"})
 class Training:
     """One job, with its workers."""
 
-    def __init__(self, plan, draw, server, folder):
-        self._plan, self._draw, self._server, self._folder = plan, draw, server, folder
+    def __init__(self, plan, draw, servers, folder):
+        self._plan, self._draw, self._servers, self._folder = plan, draw, servers, folder
         self._finished = multiprocessing.get_context("forkserver").RawValue("q", 0)
         self._workers = []
-        self._proxies = {}  # by worker
+        self._proxies = {}  # by worker, one for each server
         self._thaw_at = {}
-        self.incomplete_shares = 0  # that the server had at a kill in a push
+        self._outages = {}  # functions that end them, by server or proxy
+        self.incomplete_shares = 0  # that a server had at a kill in a push
 
     def join(self):
         seconds = self._draw.choice([0, 0.002, 0.002, 0.03])
-        proxy = Proxy(self._server.address)
-        arguments = self._plan, proxy.address, self._server.token, seconds, self._finished
+        proxies = [Proxy(server.address) for server in self._servers]
+        address = ",".join(proxy.address for proxy in self._draw.sample(proxies, len(proxies)))
+        arguments = self._plan, address, self._servers[0].token, seconds, self._finished
         worker = FORKS.fork(elastic_training.work, *arguments, self._folder)
         self._workers.append(worker)
-        self._proxies[worker] = proxy
+        self._proxies[worker] = proxies
 
     def _kill(self, worker):
         worker.kill()
         worker.join()
         self._workers.remove(worker)
-        self._proxies.pop(worker).close()
+        for proxy in self._proxies.pop(worker):
+            proxy.close()
         self._thaw_at.pop(worker, None)
         assert worker.exitcode in (0, -signal.SIGKILL), self._log_of(worker)
         self._check_warnings(worker)
@@ -74,38 +88,40 @@ class Training:
         lines = log.read_text().splitlines() if log.exists() and not self._plan.drifts else []
         assert not [line for line in lines if "warning" in line and not ROUTINE.search(line)]
 
-    def _change_disk(self, kind):
-        state, backup = self._server.state, self._folder / "backup"
-        source, target = (state, backup) if kind == "backup" else (backup, state)
+    def _change_disk(self, server, kind):
+        backup = self._folder / f"backup of {server.state.name}"
+        source, target = (server.state, backup) if kind == "backup" else (backup, server.state)
         shutil.rmtree(target, ignore_errors=True)
         if kind != "empty disk" and source.exists():
             shutil.copytree(source, target)
 
-    def _kill_in_push(self):
+    def _kill_in_push(self, server):
         """Kills the first worker that sends more than a chunk. The rest of its push is lost."""
         n_bytes = CHUNK_BYTES_MIN + self._draw.randrange(8 * self._plan.elements)
-        for proxy in self._proxies.values():
+        proxies = {
+            worker: all[self._servers.index(server)] for worker, all in self._proxies.items()
+        }
+        for proxy in proxies.values():
             proxy.stall_after(n_bytes)
         victim, end = None, time.monotonic() + 1
         while victim is None and time.monotonic() < end:
             time.sleep(0.002)
-            stalled = (worker for worker, proxy in self._proxies.items() if proxy.is_stalled())
-            victim = next(stalled, None)
-        for worker, proxy in self._proxies.items():
+            victim = next((worker for worker, proxy in proxies.items() if proxy.is_stalled()), None)
+        for worker, proxy in proxies.items():
             if worker is not victim:
                 proxy.release()
         if victim is not None:
-            self.incomplete_shares += self._has_incomplete_share()
+            self.incomplete_shares += self._has_incomplete_share(server)
             self._kill(victim)
 
-    def _has_incomplete_share(self):
+    def _has_incomplete_share(self, server):
         """True if the open step has some chunks of a share, but not all. The share may also be
         one that a healthy worker is sending."""
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
-        with contextlib.closing(self._server.connect()) as connection:
+        with contextlib.closing(server.connect()) as connection:
             connection.sock = tls.wrap_socket(connection.sock)
-            connection.call("hello", protocol=1, token=self._server.token)
+            connection.call("hello", protocol=1, token=server.token)
             reply = connection.call("describe_job", job=self._plan.job)
         if reply.code == wire.NOT_FOUND:  # the first checkpoint comes before the first step
             return False
@@ -127,30 +143,61 @@ class Training:
             del self._thaw_at[worker]
             self._signal(worker, signal.SIGCONT)
 
+    def _begin_outage(self, kind, server, victim):
+        if kind == "stop server":
+            server.kill()
+            os.unlink(server.port_file)
+            self._outages[server] = server.start
+        elif kind == "freeze server":
+            server.process.send_signal(signal.SIGSTOP)
+            self._outages[server] = lambda: server.process.send_signal(signal.SIGCONT)
+        else:  # in one direction: the server still hears the worker
+            proxy = self._proxies[victim][self._servers.index(server)]
+            proxy.is_deaf = True
+            self._outages[proxy] = lambda: (setattr(proxy, "is_deaf", False), proxy.cut_all())
+
+    def heal(self, only=None):
+        for where in [where for where in self._outages if only in (None, where)]:
+            self._outages.pop(where)()
+
+    def _restart(self, server, kind):
+        self.heal(server)
+        server.restart(lambda: kind in DISK_KINDS and self._change_disk(server, kind))
+
     def disturb(self, kind):
-        victim = self._draw.choice(self._workers)
+        victim, server = self._draw.choice(self._workers), self._draw.choice(self._servers)
         self._thaw(time.monotonic())
+        if kind in ("kill in a push", "stop server", "freeze server"):
+            self.heal(server)
         if kind == "freeze":
             self._signal(victim, signal.SIGSTOP)
             self._thaw_at[victim] = time.monotonic() + self._draw.uniform(0, 2)
         elif kind == "cut":
-            self._proxies[victim].cut_after(self._draw.randrange(8 * self._plan.elements))
+            proxy = self._draw.choice(self._proxies[victim])
+            proxy.cut_after(self._draw.randrange(8 * self._plan.elements))
         elif kind == "kill in a push":
-            self._kill_in_push()
+            self._kill_in_push(server)
         elif kind == "kill" or (kind == "join" and len(self._workers) == WORKERS_MAX):
             self._kill(victim)
         elif kind == "all":
             self.kill_all()
-        if kind in ("server", "all"):
-            self._server.restart()
-        elif kind in DISK_KINDS:
-            self._server.restart(meanwhile=lambda: self._change_disk(kind))
+        elif kind == "heal":
+            self.heal()
+        elif kind == "all disks":
+            for each in self._servers:
+                self._restart(each, "empty disk")
+        elif kind in LIST_KINDS:
+            self._begin_outage(kind, server, victim)
+        if kind in ("server", "all", *DISK_KINDS):
+            self._restart(server, kind)
         if kind == "join" or not self._workers:
             self.join()
 
     def let_run(self):
-        """Often waits for a step. Otherwise, on a busy machine, all faults would hit the start."""
-        finished, end = self._finished.value, time.monotonic() + self._draw.choice([0, 0, 1])
+        """Often waits for a step. Otherwise, on a busy machine, all faults would hit the start, or
+        the seconds in which the workers wait for a silent server."""
+        seconds = self._draw.choice([0, 0, 7 if self._outages else 1])
+        finished, end = self._finished.value, time.monotonic() + seconds
         while self._finished.value == finished and time.monotonic() < end:
             time.sleep(0.005)
         time.sleep(self._draw.uniform(0, 0.1))
@@ -161,6 +208,7 @@ class Training:
     def results(self):
         """Waits for all workers, also for one that comes after the end."""
         self._thaw(float("inf"))
+        self.heal()
         self.join()
         for worker in self._workers:
             worker.join(120 * SCALE)
@@ -192,18 +240,23 @@ def draw_plan(draw, number, drifts, loses_disks):
 
 
 @pytest.fixture
-def server(tmp_path):
+def servers(tmp_path, series):
     variables = {**os.environ, "GRADFOLDD_IDENTITY": str(tmp_path / "identity")}
-    with Restartable("--local=token", state=tmp_path / "state", environment=variables) as started:
-        command = [f"{BUILD}/bin/gradfoldctl", "token", "new", "--quiet", "--job=elastic*"]
-        started.token = subprocess.check_output(command, env=variables, text=True).strip()
-        started.state = tmp_path / "state"
+    command = [f"{BUILD}/bin/gradfoldctl", "token", "new", "--quiet", "--job=elastic*"]
+    with contextlib.ExitStack() as stack:
+        started = []
+        for number in range(4 if series == "a list of servers" else 1):
+            state = tmp_path / f"state{number}"
+            server = Restartable("--local=token", state=state, environment=variables)
+            started.append(stack.enter_context(server))
+            server.token = subprocess.check_output(command, env=variables, text=True).strip()
+            server.state = state
         yield started
 
 
-@pytest.mark.parametrize("series", ["exact", "drifting and large", "lost disks"])
-def test_random_faults_change_no_bit(server, tmp_path, series):
-    drifts, loses_disks = series == "drifting and large", series == "lost disks"
+@pytest.mark.parametrize("series", SERIES)
+def test_random_faults_change_no_bit(servers, tmp_path, series):
+    drifts, loses_disks = series == "drifting and large", "empty disk" in SERIES[series]
     seed = int(os.environ.get("GRADFOLD_TEST_SEED") or random.randrange(2**32))
     print(f"GRADFOLD_TEST_SEED={seed}")
     draw, faults, jobs = random.Random(seed), collections.Counter(), 0
@@ -213,17 +266,18 @@ def test_random_faults_change_no_bit(server, tmp_path, series):
         plan = draw_plan(draw, jobs, drifts, loses_disks)
         folder = tmp_path / plan.job
         folder.mkdir()
-        training = Training(plan, draw, server, folder)
+        training = Training(plan, draw, servers, folder)
         try:
             for _ in range(3):
                 training.join()
             while not training.has_ended() and faults.total() < FAULTS:
                 training.let_run()
-                kind = draw.choice(KINDS + DISK_KINDS if loses_disks else KINDS)
+                kind = draw.choice(SERIES[series])
                 training.disturb(kind)
                 faults[kind] += 1
             results = training.results()
         finally:
+            training.heal()
             training.kill_all()
         incomplete_shares += training.incomplete_shares
         right = elastic_training.oracle(plan) | {"loose": results[0]["loose"]}
