@@ -1,45 +1,65 @@
-# A parameter server and any number of elastic workers in C. Run in the top folder:
+# Three parameter servers and any number of elastic workers in C. Run in the top folder:
 #
 #   export COMPOSE_FILE=deploy/compose.c.yaml
 #   docker compose up --build --scale worker=5 worker && docker compose run --rm worker
 #
 # `docker compose up` succeeds even if its workers fail. The second command starts one more worker,
-# which loads the result, and fails if the training has failed. The model stays on the server until
+# which loads the result, and fails if the training has failed. The model stays on the servers until
 # `docker compose down --volumes`. docs/elastic.md is the guide.
+#
+# All servers read one key from the volume "identity". A server's own volume has only its jobs. So
+# the workers' token is also valid for a server that starts again with an empty volume.
 name: gradfold-c
 
+x-server: &server
+  image: gradfoldd
+  pull_policy: never
+  depends_on:
+    token:
+      condition: service_completed_successfully
+  environment:
+    GRADFOLDD_IDENTITY: /identity
+    GRADFOLDD_STATE_DIR: /var/lib/gradfold/jobs # the model then survives a power failure
+    # For gradfoldctl in `docker compose exec`.
+    GRADFOLD_SERVER: &servers server{1..3}:7433
+    GRADFOLD_TOKEN_FILE: /identity/root.token
+  read_only: true
+  cap_drop: [ALL]
+
 services:
-  gradfoldd:
+  # The first start makes the servers' key. Each start makes a 30-day token for all jobs.
+  token:
     build:
       context: ..
       dockerfile: deploy/Dockerfile
     image: gradfoldd
     pull_policy: never # an image of this name in a registry is not ours
+    user: root # the key is for the user gradfold, and the token is for the workers' user 1000
     environment:
-      GRADFOLDD_STATE_DIR: /var/lib/gradfold/jobs # the model then survives a power failure
-    volumes:
-      - server:/var/lib/gradfold
-    read_only: true
-    cap_drop: [ALL]
-
-  # Over a network, a client needs a token. Each start makes one for all jobs, valid for 30 days.
-  token:
-    image: gradfoldd
-    pull_policy: never
-    depends_on:
-      gradfoldd:
-        condition: service_healthy
-    user: root # only root can read the secrets of another user
+      GRADFOLDD_IDENTITY: /identity
     entrypoint: [bash, -ec]
     command:
       - |
+        chmod 700 /identity
+        gradfoldctl token init /identity
+        chown -R gradfold: /identity
         install -m 400 -o 1000 /dev/null /token/new
         gradfoldctl token new --quiet --job '*' >/token/new
         mv /token/new /token/token
     network_mode: none
     volumes:
-      - server:/var/lib/gradfold:ro
+      - identity:/identity
       - token:/token
+
+  server1:
+    <<: *server
+    volumes: [identity:/identity:ro, server1:/var/lib/gradfold]
+  server2:
+    <<: *server
+    volumes: [identity:/identity:ro, server2:/var/lib/gradfold]
+  server3:
+    <<: *server
+    volumes: [identity:/identity:ro, server3:/var/lib/gradfold]
 
   worker:
     build:
@@ -48,16 +68,17 @@ services:
       target: c-worker
     command: [/digits.csv, "100"] # a micro-batch takes 100 ms, so you have time to kill a worker
     environment:
-      GRADFOLD_SERVER: gradfoldd:7433
+      GRADFOLD_SERVER: *servers
       GRADFOLD_TOKEN_FILE: /token/token
     volumes:
       - token:/token:ro
-    depends_on:
-      token:
-        condition: service_completed_successfully
+    depends_on: [server1, server2, server3]
     stop_signal: SIGKILL # a worker has nothing to save
     cap_drop: [ALL]
 
 volumes:
-  server:
+  identity:
   token:
+  server1:
+  server2:
+  server3:

@@ -257,6 +257,29 @@ def test_compose_with_workers_in_c_fails_for_an_error_but_not_for_a_killed_worke
     assert "status 2" in host.sh(f"set +e; {broken} echo status $?")
 
 
+def test_compose_with_workers_in_c_keeps_the_training_when_servers_lose_their_volumes(new_host):
+    host = new_host()
+    compose = "docker compose -f deploy/compose.c.yaml"
+    undisturbed = host.sh(f"{compose} run --rm worker /digits.csv && {compose} down --volumes")
+
+    # Slower micro-batches leave time for three losses.
+    host.sh("""sed -i 's/"100"]/"500"]/' deploy/compose.c.yaml""")
+    up = pasted("docs/elastic.md", "--scale worker=5").replace("--build", "")
+    host.sh(f"(set +e; {up} echo $? >/tmp/status) >/tmp/log 2>&1 &")
+    host.wait_for("grep 'step 20:' /tmp/log || test -e /tmp/status")
+    lose_server = pasted("docs/elastic.md", "docker volume rm")
+    for server in ("server1", "server2", "server3"):  # any of them may have the checkpoint
+        host.sh(lose_server.replace("server1", server))
+    assert weights_in(host.sh("cat /tmp/log")) == [], "the training has ended before the last loss"
+
+    host.wait_for("test -s /tmp/status")
+    log = host.sh("cat /tmp/log")
+    assert host.sh("cat /tmp/status") == "0", log
+    assert weights_in(log) == 6 * weights_in(undisturbed) != [], log
+    # A training that begins again has the same hash.
+    assert "step 0:" not in log.partition("step 20:")[2], log
+
+
 def test_a_program_of_the_user_trains_in_containers_and_its_model_is_exported(new_host):
     host = new_host()
     compose = shlex.quote(pasted("docs/elastic.md", "dockerfile_inline", "yaml"))
