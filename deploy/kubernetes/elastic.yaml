@@ -1,50 +1,74 @@
-# An example: five elastic workers in C. Delete any pod, or change `parallelism` while they train.
+# An example: five elastic workers in C. Delete any pod, or scale the Deployment while they train.
+# "Kubernetes" in docs/elastic.md tells why there are a Deployment and a Job.
 #
-# First start the server, as kustomization.yaml tells. The server keeps the model in the state
-# directory of servers.yaml, which is on a lasting volume. Then run in the top folder:
+# First start the server, as kustomization.yaml tells. Build the workers' image with
+# `docker build -f deploy/Dockerfile --target c-worker -t c-worker:1 .`, push it to your registry,
+# and write its name below. Then run in the top folder:
 #
-#   gradfoldctl token new --identity deploy/kubernetes/secrets --job c-digits --quiet |
-#     kubectl create secret generic c-digits --from-file token=/dev/stdin
+#   gradfoldctl token new --identity deploy/kubernetes/secrets --job c-digits --for 30d --quiet |
+#     kubectl create secret generic c-digits --from-file token=/dev/stdin --dry-run=client -o yaml |
+#     kubectl apply --server-side -f -
 #   kubectl apply -f deploy/kubernetes/elastic.yaml
 #
-# For the image, build the target "c-worker" of deploy/Dockerfile. docs/elastic.md is the guide.
-apiVersion: batch/v1
-kind: Job
-metadata:
-  name: c-digits
-spec:
-  parallelism: 5    # without `completions`, the Job is complete when its pods end, one with success
-  backoffLimit: 100 # a killed worker is replaced
-  podFailurePolicy:
-    rules:
-      - action: Ignore # an eviction does not count for backoffLimit
-        onPodConditions: [{type: DisruptionTarget}]
-      - action: FailJob # the program has reported an error, which a new pod would repeat
-        onExitCodes: {operator: In, values: [1, 2]}
-  template:
+# The token is valid for 30 days. To renew it, run the first command again. No worker restarts.
+#
+# When the Job is complete, run `kubectl delete -f deploy/kubernetes/elastic.yaml`. Until then, the
+# Deployment starts its finished workers again and again. The model stays on the server.
+apiVersion: v1
+kind: List
+items:
+  # Workers that may be evicted. A Deployment replaces an evicted pod at once.
+  - apiVersion: apps/v1
+    kind: Deployment
+    metadata:
+      name: c-digits
     spec:
-      restartPolicy: Never
-      terminationGracePeriodSeconds: 1 # a worker has nothing to save
-      automountServiceAccountToken: false
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 1000
-        fsGroup: 1000 # the workers may read the token
-        seccompProfile: {type: RuntimeDefault}
-      containers:
-        - name: worker
-          image: c-worker:1
-          args: [/digits.csv, "100"] # a micro-batch takes 100 ms
-          envFrom:
-            - configMapRef: {name: gradfold-workers} # GRADFOLD_SERVER
-          env:
-            - {name: GRADFOLD_TOKEN_FILE, value: /token/token}
+      replicas: 4
+      selector:
+        matchLabels: {app: c-digits}
+      template:
+        metadata:
+          labels: {app: c-digits}
+        spec: &worker
+          terminationGracePeriodSeconds: 1 # a worker has nothing to save
+          automountServiceAccountToken: false
           securityContext:
-            readOnlyRootFilesystem: true
-            allowPrivilegeEscalation: false
-            capabilities: {drop: [ALL]}
-          volumeMounts:
-            - {name: token, mountPath: /token, readOnly: true}
-      volumes:
-        - name: token
-          secret: {secretName: c-digits, defaultMode: 0440}
+            runAsNonRoot: true
+            runAsUser: 1000
+            fsGroup: 1000 # the workers may read the token
+            seccompProfile: {type: RuntimeDefault}
+          containers:
+            - name: worker
+              image: c-worker:1
+              args: [/digits.csv, "100"] # a micro-batch takes 100 ms
+              envFrom:
+                - configMapRef: {name: gradfold-workers} # GRADFOLD_SERVER
+              env:
+                - {name: GRADFOLD_TOKEN_FILE, value: /token/token}
+              resources: # an autoscaler adds a node only for pods that request something
+                requests: {cpu: 100m, memory: 64Mi}
+              securityContext:
+                readOnlyRootFilesystem: true
+                allowPrivilegeEscalation: false
+                capabilities: {drop: [ALL]}
+              volumeMounts:
+                - {name: token, mountPath: /token, readOnly: true}
+          volumes:
+            - name: token
+              secret: {secretName: c-digits, defaultMode: 0440}
+
+  # One more worker, whose exit status tells that the training has finished.
+  - apiVersion: batch/v1
+    kind: Job
+    metadata:
+      name: c-digits
+    spec:
+      backoffLimit: 6 # a program that always fails makes the Job fail
+      podFailurePolicy:
+        rules:
+          - action: Ignore # an eviction does not count for backoffLimit
+            onPodConditions: [{type: DisruptionTarget, status: "True"}]
+      template:
+        spec:
+          <<: *worker
+          restartPolicy: Never
