@@ -56,11 +56,12 @@ Node: name=1 string, dtype=2 enum, shape=3 packed uint64, requires_grad=4 bool (
 expected=5 uint32, auxiliary=6 bool, loss=7 bool
 Training: microbatches=1 uint32, checkpoint_every=2 uint32, settings=3 string, \
 gradients_hash=4 fixed64
+Placement: id=1 fixed64, run=2 fixed64, first_step=3 uint64, servers=4 packed uint32
 JobSpec: name=1 string, nodes=2 repeated Node, world_size=3 uint32, quorum=4 uint32, \
 grace_ms=5 uint64, reduction=6 enum (1), accumulation=7 enum (1), non_finite=8 enum (1), \
 retain_rounds=9 uint32 (2), durability=10 enum (1), error_feedback=20 bool, \
 part=21 string, number=22 uint32, internal=23 bool, round_bytes=25 uint64, elastic=26 bool, \
-chunks=27 packed uint32, training=28 Training
+chunks=27 packed uint32, training=28 Training, placement=29 Placement
 RoundStatus: round=1 uint64, state=2 enum, final_workers=3 packed uint32, pushes=4 uint64, \
 bytes=5 uint64, age_ms=6 uint64
 JobStatus: spec=1 JobSpec, rounds=2 repeated RoundStatus, job_id=3 fixed64
@@ -114,14 +115,19 @@ Claim: job=1 string, step=2 uint64, want=3 enum, wait_ms=4 uint32, planned_steps
 finish=6 bool, name=7 string, shares=8 repeated Share, computing=9 uint32, \
 microbatch_us=10 uint64, microbatch_max_ms=11 uint32, push_ms=12 uint32, busy_ms=13 uint32, \
 quiet_ms=14 uint32, sending_ms=15 uint32, backlog_ms=16 uint32, \
-state_hash=17 fixed64, non_finite=18 uint64, run=19 fixed64
+state_hash=17 fixed64, non_finite=18 uint64, run=19 fixed64, replaces=20 fixed64, \
+servers=21 packed uint32
 CheckpointHead: step=1 uint64, hash=2 fixed64, finish=3 bool
 ClaimResult: order=1 enum, share=2 Share, means=3 uint64, checkpoint=4 CheckpointHead, \
-deaths=5 uint32, fatal=6 uint32
+deaths=5 uint32, fatal=6 uint32, left_out=7 packed uint32
 Save: job=1 string, step=2 uint64, hash=3 fixed64, pieces=4 repeated Piece
 SaveResult: missing=1 packed uint32
-Load: job=1 string, without_pieces=2 bool
-LoadResult: checkpoint=1 CheckpointHead, pieces=2 repeated Piece, means=3 uint64, job_id=4 fixed64
+Visit: run=1 fixed64, deleted_runs=2 packed fixed64, placement=3 fixed64, replaced=4 fixed64, \
+behind=5 uint64, is_home=6 bool
+Load: job=1 string, without_pieces=2 bool, visit=3 Visit
+LoadResult: checkpoint=1 CheckpointHead, pieces=2 repeated Piece, means=3 uint64, \
+job_id=4 fixed64, placement=5 Placement, left_out=6 packed uint32, \
+deleted_runs=7 packed fixed64, placed_step=8 uint64
 AddBuffer: buffer=1 uint64, bytes=2 uint64
 AddBufferResult:
 DropBuffer: buffer=1 uint64

@@ -1,4 +1,4 @@
-# Tests claims.c, shares.c, checkpoint.c, piece_pushes.c, training.c.
+# Tests claims.c, shares.c, checkpoint.c, piece_pushes.c, training.c, placements.c.
 """The requests of elastic jobs. tests/unit/core/test_elastic.c tests the dealing and the faults."""
 
 import math
@@ -252,7 +252,100 @@ class Deletion(ElasticCase):
             self.expect(self.conn.call("create_job", spec=training_spec(self.job), run=77), code)
 
 
-class Restarts(test_disk.Disk, ElasticCase):
+class PlacementCase(ElasticCase):
+    def place(self, job, number, code=OK, run=7, first_step=0, **changes):
+        """Creates the part that a server has of a job whose home is another one."""
+        placement = new("Placement", id=number, run=run, first_step=first_step)
+        fields = {"part": f"m{number}", "internal": True, "number": 1, "placement": placement}
+        self.expect(self.conn.call("create_job", spec=means_spec(job, **fields | changes)), code)
+
+    def visit(self, job, **fields):
+        return self.expect(self.conn.call("load", job=job, visit=new("Visit", **fields)), OK).result
+
+    def parts(self, job):
+        return sorted(self.conn.call("list_jobs", job=job).result.jobs)
+
+    def spread(self, servers):
+        """Gives the job means with a placement, whose id is 5."""
+        self.expect(self.conn.call("delete_job", job=self.job, part=""), OK)
+        run = self.visit(self.job).job_id
+        placement = new("Placement", id=5, run=run, servers=servers)
+        self.expect(
+            self.conn.call("create_job", spec=means_spec(self.job, placement=placement)), OK
+        )
+        return run
+
+
+class Placements(PlacementCase):
+    def test_a_visit_deletes_only_means_that_are_replaced_or_behind(self):
+        job = self.name()
+        for number, first_step in ((1, 3), (2, 3), (3, 8), (4, 8), (5, 9)):
+            self.place(job, number, first_step=first_step)
+        self.assertEqual(self.visit(job, placement=2, replaced=5, behind=8).placed_step, 3)
+        self.assertEqual(self.parts(job), ["m2", "m3", "m4"])
+
+    def test_the_means_of_a_home_stay_while_it_has_workers(self):
+        self.spread([])
+        self.save(0)
+        self.visit(self.job, behind=9, is_home=True)
+        self.assertEqual(self.parts(self.job), ["", "checkpoint"])
+        self.visit(self.job, behind=9)
+        self.assertEqual(self.parts(self.job), ["checkpoint"])
+
+    def test_a_deleted_run_loses_its_means_and_deletes_no_others(self):
+        job = self.name()
+        self.place(job, 1, run=7)
+        self.place(job, 2, run=8)
+        self.assertEqual(self.visit(job, run=7, deleted_runs=[7], behind=9).deleted_runs, [7])
+        self.assertEqual(self.parts(job), ["m2"])
+        self.place(job, 3, wire.NOT_FOUND, run=7)
+        self.expect(self.conn.call("delete_job", job=job), OK)
+        self.assertEqual(self.visit(job).deleted_runs, [8, 7])
+
+    def test_a_server_is_left_out_for_checkpoint_every_steps(self):
+        self.spread([11, 12])
+        self.assertEqual(self.claim(0, wire.WANT_NOTHING, servers=[11, 12]).left_out, [])
+        self.assertEqual(self.claim(0, wire.WANT_NOTHING, servers=[12, 13]).left_out, [11, 13])
+        self.save(0)
+        self.run_step(0)
+        self.run_step(1)
+        self.assertEqual(self.claim(2, wire.WANT_NOTHING, servers=[11, 12]).left_out, [13])
+
+    def test_the_furthest_worker_replaces_a_placement(self):
+        run, behind = self.spread([11]), self.connect()
+        self.save(0)
+        self.run_step(0)
+        self.claim(1, wire.WANT_NOTHING)
+        move = {"run": run, "replaces": 5, "state_hash": 1, "wait_ms": 0}
+        self.assertEqual(self.claim(0, wire.WANT_CHECKPOINT, behind, **move).order, wire.CONTINUE)
+        self.assertEqual(self.claim(1, wire.WANT_CHECKPOINT, **move).order, wire.SAVE)
+
+    def test_wrong_placements_are_refused(self):
+        job = self.name()
+        for changes in (
+            {"run": 0},
+            {"internal": False},
+            {"first_step": 2**63},
+            {"part": "checkpoint"},
+        ):
+            self.place(job, 1, wire.INVALID_ARGUMENT, **changes)
+        self.place(job, 1)
+        plain = new("JobSpec", name=job, world_size=1)
+        self.expect(self.conn.call("create_job", spec=plain), wire.ALREADY_EXISTS)
+        many = self.conn.call("claim", job=self.job, want=wire.WANT_NOTHING, servers=[1] * 64)
+        self.expect(many, wire.INVALID_ARGUMENT)
+
+
+class Restarts(test_disk.Disk, PlacementCase):
+    def test_placements_survive(self):
+        other = self.name()
+        self.spread([11, 12])
+        self.place(other, 3, first_step=6)
+        self.run_restarts()
+        placement = self.visit(self.job).placement
+        self.assertEqual((placement.id, placement.servers), (5, [11, 12]))
+        self.assertEqual(self.visit(other, placement=3).placed_step, 6)
+
     def test_the_checkpoint_the_finish_and_open_shares_survive(self):
         large = random.Random(0).randbytes(PIECE_BYTES)
         self.save(0, [large, b"old."], planned_steps=9)
@@ -309,6 +402,14 @@ class Rights(test_tokens.TokenCase):
         ):
             ops = [op for op in ("claim", "save", "load") if self.is_allowed(rules, op, job="a")]
             self.assertEqual(ops, allowed, rules)
+
+    def test_a_reader_cannot_delete_by_a_visit(self):
+        for fields in ({}, {"behind": 1}, {"replaced": 1}, {"deleted_runs": [1]}):
+            visit = new("Visit", **fields)
+            self.assertEqual(
+                self.is_allowed(["role=reader"], "load", job="a", visit=visit), not fields
+            )
+            self.assertTrue(self.is_allowed(["role=worker"], "load", job="a", visit=visit))
 
     def test_a_token_for_some_workers_must_cover_the_whole_share(self):
         for first, microbatches, allowed in ((2, 2, True), (1, 2, False), (3, 2, False)):
