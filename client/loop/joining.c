@@ -10,6 +10,10 @@
 #include "link/report.h"
 #include "loop/checkpoints.h"
 
+enum {
+    REFUSALS_MAX = 8 /* of the means, in a row */
+};
+
 bool job_connect(struct loop_job *job, gf_client *given)
 {
     gf_client *like = given;
@@ -286,31 +290,36 @@ bool job_join(struct loop_job *job, const gf_loop_args *args, const struct layou
     return code == GF_OK || fail_to_join(job, layout, &error);
 }
 
-/* Another worker may begin or replace the placement meanwhile. So only the second refusal of the same
- * one counts. And a home that is too small by itself also gets the servers that are left out. */
+/* Another worker may begin or replace the placement meanwhile. So only repeated refusals count. And a
+ * home that is too small by itself also gets the servers that are left out. */
 bool job_join_means(struct loop_job *job, const gf_loop_args *args, const struct layout *layout)
 {
     uint64_t refused_id = 0;
-    gf_code code = GF_OK;
+    unsigned refusals = 0;
+    bool takes_all = false;
     for (;;) {
-        const gf_code before = code;
         gf_op *op = NULL;
         gf_error error;
         uint64_t id = 0;
-        if ((code = checkpoint_ask_home(job, &op, &error)) == GF_OK) {
+        gf_code code = checkpoint_ask_home(job, &op, &error);
+        if (code == GF_OK) {
             const Gradfold__V1__LoadResult *home = call_response(op)->load;
             placement_hear(job, checkpoint_head_of(home->checkpoint).step, home->left_out,
-                           before == GF_RESOURCE_EXHAUSTED ? 0 : home->n_left_out);
+                           takes_all ? 0 : home->n_left_out);
             id = home->placement != NULL ? home->placement->id : 0;
             code = place_means(job, args, layout, home, &error);
         }
         gf_op_free(op);
         if (code == GF_OK)
             return true;
-        if (code == GF_ALREADY_EXISTS ? before == code && id == refused_id
-                                      : code != GF_RESOURCE_EXHAUSTED || before == code)
-            return fail_to_join(job, layout, &error);
+        refusals = id == refused_id ? refusals + 1 : 1;
         refused_id = id;
+        if (code == GF_RESOURCE_EXHAUSTED && !takes_all && job->servers->n > 1) {
+            takes_all = true;
+            job->placement->blamed = 0;
+        } else if (code != GF_ALREADY_EXISTS || refusals >= REFUSALS_MAX) {
+            return fail_to_join(job, layout, &error);
+        }
     }
 }
 

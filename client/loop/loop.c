@@ -462,7 +462,7 @@ static bool spread_result(gf_loop *loop)
     servers->has_home = true;
     servers_use(job, home);
     job->id = job->run;
-    return !has_failed(loop) && servers_drop_chunks(job);
+    return !has_failed(loop) && (loop->work.steps_done > loop->step || servers_drop_chunks(job));
 }
 
 /* Leaves the state on the servers, or takes the one that another worker has left. */

@@ -134,9 +134,10 @@ void placement_adopt(struct loop_job *job, const struct layout *layout,
     if (placement->id != message->id) {
         /* A home has one placement. That of a different home may still be in use. */
         servers->replaced = has_same_home ? placement->id : 0;
-        placement->is_spoiled = false;
+        placement->is_unusable = false;
         placement->blamed = 0;
     }
+    placement->is_spoiled &= placement->is_unusable;
     servers->placement = placement->id = message->id;
     servers->placed_steps = 0;
     placement->run = message->run;
@@ -183,8 +184,15 @@ static void say_loss(struct loop_job *job, const char *why)
 
 static bool spoil(struct loop_job *job, const struct server_view *blamed, const char *why)
 {
-    job->placement->is_spoiled = true;
+    job->placement->is_spoiled = job->placement->is_unusable = true;
     job->placement->blamed |= bit_of(job, blamed);
+    return fail_as_loss(job, why);
+}
+
+/* If the job goes on meanwhile, the worker does, too. */
+static bool try_to_replace(struct loop_job *job, const char *why)
+{
+    job->placement->is_spoiled = true;
     return fail_as_loss(job, why);
 }
 
@@ -225,6 +233,8 @@ static bool check_home(struct loop_job *job)
     gf_error trouble;
     if (servers->is_run_deleted)
         return fail_as_loss(job, "the job was deleted");
+    if (!servers->has_home && home->stalled_ms >= servers->patience_ms)
+        return fail_as_loss(job, "it has no room on its disk");
     if (servers->has_home ? servers_best_home(job) == servers->home : !server_is_absent(home))
         return true;
     if (!server_is_absent(home))
@@ -252,7 +262,7 @@ bool placement_check_servers(struct loop_job *job, const struct layout *layout, 
     uint32_t ids[SERVERS_MAX];
     for (size_t i = HOME + 1; i < placement->n_holders; i++)
         if (has_id(placement->left_out, placement->n_left_out, placement->holders[i].server_id))
-            return spoil(job, NULL, "another worker cannot use a server");
+            return try_to_replace(job, "another worker cannot use a server");
     return !may_grow || 1 + placement_propose(job, layout, ids) <= placement->n_holders ||
-           spoil(job, NULL, "a server is back");
+           try_to_replace(job, "a server is back");
 }

@@ -33,6 +33,7 @@ struct placement {
 
     bool is_in_use; /* in a step: the loss of a holder ends the worker's waits */
     bool is_spoiled;
+    bool is_unusable;               /* and not only worse than it could be */
     uint64_t blamed;                /* a bit for each server of the list that has spoiled it */
     uint64_t checkpoint_step;       /* of the job, when the home last told it */
     uint32_t left_out[SERVERS_MAX]; /* servers that some worker cannot use */

@@ -164,7 +164,8 @@ static void count_silence(struct loop_job *job, struct server_view *server, uint
 {
     pthread_mutex_lock(&job->client->lock);
     const uint64_t heard_ms = MAX(server->control->heard_ms, server->data->heard_ms);
-    const bool is_stalled = link_stall_reason(server->data, clock_now_ms())[0] != '\0';
+    const bool is_stalled = link_stall_reason(server->data, clock_now_ms())[0] != '\0' ||
+                            link_stall_reason(server->control, clock_now_ms())[0] != '\0';
     pthread_mutex_unlock(&job->client->lock);
     server->stalled_ms = is_stalled ? MIN(server->stalled_ms + ms, 2 * PATIENCE_MS_MAX) : 0;
     if (heard_ms != server->heard_ms)
@@ -259,15 +260,11 @@ bool servers_survey(struct loop_job *job)
     }
 }
 
-/* Chunks of later steps can only be of use to a home that does not answer, or that is further. */
 bool servers_drop_chunks(struct loop_job *job)
 {
     struct server_list *servers = job->servers;
     const uint64_t behind = servers->behind;
-    servers->behind = UINT64_MAX;
-    for (size_t i = 0; i < servers->n; i++)
-        if (server_is_absent(&servers->all[i]) || servers->all[i].step > job->step)
-            servers->behind = job->step + 1;
+    servers->behind = job->step + 1;
     servers->has_ended = true;
     const bool goes_on = servers_survey(job);
     servers->has_ended = false;

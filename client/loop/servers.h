@@ -74,7 +74,7 @@ void servers_visit_now(struct loop_job *job, size_t server);
 /* Visits all servers, and waits until each has answered or is silent. */
 bool servers_survey(struct loop_job *job);
 
-/* The job has ended: tells the servers to drop all chunks but those of the home. */
+/* The job has ended: tells the servers to drop their chunks, unless those are further. */
 bool servers_drop_chunks(struct loop_job *job);
 
 /* Step 3. If no server answers, the home stays. */

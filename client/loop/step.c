@@ -445,7 +445,12 @@ bool step_settle(struct loop_job *job, struct step *step, uint64_t number,
     const bool is_settled = claim_until_order(job, step, WANT(CHECKPOINT));
     step_release_checkpoint(step);
     step->done_us = 0;
-    return is_settled && uploads_collect(job, &step->uploads, true);
+    /* A push to a holder that is lost would never end. */
+    const bool waits = !placement_is_spread(job->placement);
+    if (!is_settled || !uploads_collect(job, &step->uploads, waits))
+        return false;
+    uploads_cancel(&step->uploads);
+    return true;
 }
 
 /* -- Shares ------------------------------------------------------------------------------------ */

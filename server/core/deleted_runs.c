@@ -44,15 +44,22 @@ void deleted_runs_note(struct core *core, const char *job, uint64_t run)
         list_append(&core->records, &record->link);
 }
 
-void deleted_runs_note_rivals(struct core *core, const struct training *training)
+void deleted_runs_note_rivals(struct core *core, const struct job *job)
 {
-    const char *job = training->part->job->name;
+    const struct training *training = job->training;
     const uint64_t count_max = core->deleted_runs.count + LIMIT_NAMED_RUNS - 1;
     if (core->store_is_full)
         return;
-    deleted_runs_note(core, job, training->replaced_run);
-    for (size_t i = 0; i < training->n_workers && core->deleted_runs.count < count_max; i++)
-        deleted_runs_note(core, job, training->workers[i]->state.run);
+    if (training != NULL)
+        deleted_runs_note(core, job->name, training->replaced_run);
+    list_each (link, &job->parts) {
+        const struct part *part = list_entry(link, struct part, of_job);
+        if (part_is_placed(part) && core->deleted_runs.count < count_max)
+            deleted_runs_note(core, job->name, part->placement.run);
+    }
+    for (size_t i = 0;
+         training != NULL && i < training->n_workers && core->deleted_runs.count < count_max; i++)
+        deleted_runs_note(core, job->name, training->workers[i]->state.run);
 }
 
 void deleted_runs_restore(struct core *core, const struct record *record)

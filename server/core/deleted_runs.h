@@ -9,7 +9,7 @@
 
 #include "core/core.h"
 
-struct training;
+struct job;
 
 struct deleted_runs {
     /* A ring of RECORD_DELETED_RUN, in which `part` is the hash of the job's name. */
@@ -20,9 +20,9 @@ struct deleted_runs {
 /* Step 1. */
 void deleted_runs_note(struct core *core, const char *job, uint64_t run);
 
-/* Notes the runs that workers are putting back, and the one that was last replaced. Only a user's
- * deletion means these: a worker that abandons its job must not end a trained model. */
-void deleted_runs_note_rivals(struct core *core, const struct training *training);
+/* Notes the runs that workers are putting back, those of placed parts, and the one that was last
+ * replaced. Only a user's deletion means these: a worker that abandons its job must not end a trained model. */
+void deleted_runs_note_rivals(struct core *core, const struct job *job);
 
 void deleted_runs_restore(struct core *core, const struct record *record);
 

@@ -77,12 +77,10 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
     }
     if (event->part == NULL)
         job_forget_losses(core, named->job->name);
-    if (event->part == NULL && training != NULL && !event->abandons)
-        deleted_runs_note_rivals(core, training);
+    if (event->part == NULL && !event->abandons)
+        deleted_runs_note_rivals(core, named->job);
     list_each (link, &named->job->parts) {
         struct part *part = list_entry(link, struct part, of_job);
-        if (event->part == NULL && part_is_placed(part) && !event->abandons && !core->store_is_full)
-            deleted_runs_note(core, part->job->name, part->placement.run);
         if (event->part == NULL || part == named)
             remove_part_in_use(core, update, part, "the job was deleted");
     }

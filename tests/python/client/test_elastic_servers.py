@@ -11,8 +11,9 @@ import subprocess
 
 import numpy as np
 import pytest
-from harness import BUILD, Restartable
-from server import wait_until
+from harness import BUILD, Restartable, die_with_the_tests
+from server import Server, wait_until
+from small_disk import SmallDisk
 
 import gradfold
 
@@ -37,11 +38,11 @@ def expected(steps):
 
 
 class Worker:
-    def __init__(self, address):
+    def __init__(self, address, **options):
         self.state, self.computed = {"w": first_weights()}, []
         like = {"w": np.zeros(SIZE, np.float32)}
         self.loop = gradfold.ElasticLoop(
-            gradfold.connect(address), "job", self.state, like, N, rehearse=False
+            gradfold.connect(address), "job", self.state, like, N, rehearse=False, **options
         )
 
     def each_step(self, steps, after_push=lambda step, index: None):
@@ -221,6 +222,30 @@ def test_any_server_may_be_lost_for_good(cluster, caplog, role, how):
     assert [step for step, _ in worker.computed].count(5) == N
     assert caplog.text.count("going on without a server") == 1
     assert victim.where in caplog.text
+
+
+def test_a_server_with_a_full_disk_stops_neither_the_steps_nor_the_end(cluster, caplog):
+    home = cluster.machines[0].where
+    Worker(home).run(2)
+    with contextlib.closing(SmallDisk("tmpfs", "32M")) as disk:
+        options = "--state-dir", disk.state_dir, "--idle-timeout", "1s"
+        with disk.enter(Server(*options, preexec=die_with_the_tests)) as full:
+            disk.fill()
+            assert Worker("{},{}:{}".format(home, *full.address)).run(10) == expected(10)
+    assert "has no room on its disk" in caplog.text and "gets no copy" in caplog.text
+
+
+def test_a_job_that_fits_on_no_server_alone_survives_the_loss_of_a_disk():
+    with contextlib.ExitStack() as stack:
+        servers = [stack.enter_context(Restartable("--memory=36M")) for _ in range(2)]
+        with pytest.raises(gradfold.ResourceExhausted):
+            Worker(servers[0].where, checkpoint_every=100)
+        worker = Worker(",".join(one.where for one in servers), checkpoint_every=100)
+        rest = worker.paused(12, 6)
+        holder = next(one for one in servers if "" not in gradfold.connect(one.where).parts("job"))
+        holder.restart()
+        list(rest)
+    assert worker.state["w"].tobytes() == expected(12)
 
 
 def test_a_worker_that_finds_no_job_waits_for_the_silent_server(cluster, caplog):
