@@ -200,11 +200,10 @@ static void print_job(const gf_job *job, bool is_elastic)
     print_rounds(job, is_elastic);
 }
 
-/* After an import, the server describes the part "checkpoint", whose rules have no meaning. */
+/* After an import, and on a server with a copy of the result, the server describes the part "checkpoint", whose rules have no meaning. */
 static void print_job_without_means(const gf_job *job)
 {
-    printf("job %s: elastic, waits for its first worker to describe the gradients\n",
-           gf_job_name(job));
+    printf("job %s: elastic; this server has a checkpoint, but no gradients\n", gf_job_name(job));
     printf("`gradfoldctl status %s` shows the step of the checkpoint\n", gf_job_name(job));
 }
 

@@ -100,8 +100,9 @@ void job_add(json_t *found, json_t *job, bool parts)
         json_object_set(found, key, job);
 }
 
-/* Adds the jobs or parts of a server to `found`. Returns false if the server has not answered. */
-static bool find_jobs(json_t *found, struct http_clients *http, size_t server,
+/* Appends the jobs or parts of a server to `entries`, and makes its deleted runs keys of `deleted`.
+ * Returns false if the server has not answered. */
+static bool find_jobs(json_t *entries, json_t *deleted, struct http_clients *http, size_t server,
                       const struct snapshot_choice *choice)
 {
     size_t i;
@@ -113,7 +114,12 @@ static bool find_jobs(json_t *found, struct http_clients *http, size_t server,
         if (json_object_set_new(entry, "server", json_integer((json_int_t)server)) != 0)
             continue;
         if (choice->job == NULL || strcmp(member_text(entry, "name"), choice->job) == 0)
-            job_add(found, entry, choice->parts);
+            json_array_append(entries, entry);
+    }
+    json_array_foreach(json_object_get(answer, "deleted_runs"), i, entry)
+    {
+        if (json_is_string(entry))
+            json_object_set_new(deleted, json_string_value(entry), json_null());
     }
     return answer != NULL;
 }
@@ -175,6 +181,8 @@ bool snapshot_take(struct snapshot *snapshot, struct http_clients *http,
     const char *key;
     json_t *entry;
     json_auto_t *found = json_object();
+    json_auto_t *entries = json_array();
+    json_auto_t *deleted = json_object();
     *snapshot = (struct snapshot){.at_s = clock_seconds(),
                                   .parts = choice->parts,
                                   .servers = json_array(),
@@ -182,7 +190,7 @@ bool snapshot_take(struct snapshot *snapshot, struct http_clients *http,
                                   .runs = json_array()};
     for (size_t i = 0; i < http->n; i++) {
         json_t *server = read_server(&http->one[i]);
-        const bool done = server != NULL && find_jobs(found, http, i, choice);
+        const bool done = server != NULL && find_jobs(entries, deleted, http, i, choice);
         if (!done) {
             json_decref(server);
             server = json_pack("{s:s, s:s}", "address", http->one[i].address, "error",
@@ -191,6 +199,10 @@ bool snapshot_take(struct snapshot *snapshot, struct http_clients *http,
         json_array_append_new(snapshot->servers, server);
         answered = answered || done;
     }
+    for (size_t i = 0; (entry = json_array_get(entries, i)) != NULL; i++)
+        if (json_object_get(deleted, member_text(entry, "run")) ==
+            NULL) /* else it has missed that */
+            job_add(found, entry, choice->parts);
     snapshot->all_jobs = json_object_size(found);
     json_object_foreach(found, key, entry)
     {

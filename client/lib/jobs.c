@@ -372,6 +372,13 @@ static gf_code job_remove(gf_client *client, const char *name, const gf_part *pa
     job_calls_free(ops);
     if (n > 1 && found && !when_needed)
         spread_deletion(client, name, answers, timeout_ms);
+    if (found && !when_needed && code == GF_DEADLINE_EXCEEDED && error != NULL) {
+        const gf_error silence = *error;
+        return report(error, code,
+                      "it is deleted on the servers that answer, but not on all: %.300s. If that "
+                      "server comes back, delete the job again",
+                      silence.message);
+    }
     return code == GF_OK || (code == GF_NOT_FOUND && found) ? report_ok(error) : code;
 }
 

@@ -38,6 +38,7 @@ enum {
     CONSTANT_BYTES_MIN = 16 << 20, /* a smaller part of the state that never changes costs little */
     PAUSE_MS_MIN = 50,             /* between two attempts to join again */
     PAUSE_MS_MAX = 2000,
+    COPY_TRIES = 3,
     CONSTANT_UPDATES = 4, /* what so many updates have not changed counts as constant */
     BEHIND_MS = 5000      /* a worker that is behind for less may still catch up */
 };
@@ -431,8 +432,13 @@ static void copy_result_to(gf_loop *loop, size_t server)
                                     .is_finish = loop->work.newest.is_finish};
     bool created;
     servers_use(job, server);
-    if (job_join(job, &loop->args, &loop->work.layout, &created))
-        checkpoint_put_back(job, &loop->work.uploads, result, &loop->before);
+    /* The job gets another id when the copy of a different worker is whole. */
+    for (unsigned tries = 1;
+         job_join(job, &loop->args, &loop->work.layout, &created) &&
+         !checkpoint_put_back(job, &loop->work.uploads, result, &loop->before) &&
+         job->failure.code == GF_NOT_FOUND && tries < COPY_TRIES;
+         tries++)
+        forget_failure(loop);
     if (job->cause == CAUSE_FINAL)
         return;
     loop_say(job, true, "%s gets no copy of the result: %s", job->control->text,

@@ -331,9 +331,11 @@ static bool wait_for_absent(struct loop_job *job, const struct server_view *abse
     if (absent->state == SERVER_REFUSES)
         return loop_fail_in_job(job, &trouble);
     if (!job->is_patient)
-        return loop_fail(job, trouble.code,
-                         "no server that answers has job '%s', but a silent one may have it: %s",
-                         job->name, trouble.message);
+        return loop_fail(
+            job, GF_UNAVAILABLE,
+            "no server that answers has job '%s', but a silent one may have it (%s). If "
+            "that server is gone for good, take it out of the list",
+            job->name, trouble.message);
     if (loop_may_say(job, REMARK_SILENT_SERVER))
         loop_say(job, true,
                  "waiting for %s, without a limit: no server that answers has job '%s', and that "

@@ -1,8 +1,11 @@
 /* What people see of an elastic job: its progress, its workers, and what keeps it from finishing. */
+#include <inttypes.h>
 #include <math.h>
+#include <stdio.h>
 #include <string.h>
 
 #include "admin/http.h"
+#include "core/deleted_runs.h"
 #include "core/training.h"
 
 enum {
@@ -56,6 +59,24 @@ static void write_problems(struct text *out, const struct training *training, ui
     }
 }
 
+/* As a text, because many readers of JSON round large numbers. */
+static void write_run_id(struct text *out, uint64_t run)
+{
+    char text[24];
+    snprintf(text, sizeof text, "%016" PRIx64, run);
+    text_json(out, text);
+}
+
+void elastic_write_deleted_runs(struct text *out, const struct core *core)
+{
+    uint64_t age = 0;
+    for (uint64_t run; (run = deleted_runs_at(core, age)) != 0; age++) {
+        text_add(out, age == 0 ? "\"deleted_runs\":[" : ",");
+        write_run_id(out, run);
+    }
+    text_add(out, age > 0 ? "]," : "");
+}
+
 void elastic_write_summary(struct text *out, const struct part *part, uint64_t now_ms)
 {
     const struct training *training = part->job->training;
@@ -67,6 +88,8 @@ void elastic_write_summary(struct text *out, const struct part *part, uint64_t n
     text_number(out, "live_workers", training != NULL ? training->n_workers : 0);
     if (training == NULL)
         return;
+    text_key(out, "run");
+    write_run_id(out, training->part->uid);
     if (training->planned_steps > 0)
         text_number(out, "planned_steps", training->planned_steps);
     if (training->checkpoints.current.pieces != NULL)

@@ -324,8 +324,10 @@ struct MHD_Response *jobs_response(const struct admin *admin, bool parts)
     s->parts = parts;
     s->next = stream_list;
     s->separator = "\n";
-    text_add(&s->answer.text, "{\"jobs\":[");
+    text_add(&s->answer.text, "{");
     admin_lock(admin);
+    elastic_write_deleted_runs(&s->answer.text, admin->config.core);
+    text_add(&s->answer.text, "\"jobs\":[");
     for (const struct job *job = NULL; (job = core_next_job(admin->config.core, job)) != NULL;)
         if (visitor_sees(&admin->visitor, job->name))
             text_add_bytes(&s->names, job->name, strlen(job->name) + 1);

@@ -18,6 +18,12 @@ static const struct record *noted_before(const struct deleted_runs *all, uint64_
                : NULL;
 }
 
+uint64_t deleted_runs_at(const struct core *core, uint64_t age)
+{
+    const struct record *noted = noted_before(&core->deleted_runs, age);
+    return noted != NULL ? noted->round : 0;
+}
+
 bool deleted_runs_have(const struct core *core, const char *job, uint64_t run)
 {
     const uint64_t name = name_hash(job);

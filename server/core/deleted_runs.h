@@ -30,6 +30,9 @@ void deleted_runs_restore(struct core *core, const struct record *record);
 size_t deleted_runs_of(const struct core *core, const char *job,
                        uint64_t to[static LIMIT_NAMED_RUNS]);
 
+/* The run that was noted so many others ago, of any job. 0: there are not so many. */
+uint64_t deleted_runs_at(const struct core *core, uint64_t age);
+
 bool deleted_runs_have(const struct core *core, const char *job, uint64_t run);
 
 /* Step 2: notes the runs, the newest first, and deletes their parts. */

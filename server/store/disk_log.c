@@ -7,9 +7,10 @@
 #include "base/body_hash.h"
 
 struct disk_batch {
-    uint64_t hash;   /* XXH3-64 of the fields below, with the seed of the log */
-    uint64_t number; /* position of the batch in this file: 1, 2, 3 … */
-    uint64_t bytes;  /* size of the entries, which follow */
+    uint64_t hash;        /* XXH3-64 of the fields below, with the seed of the log */
+    uint32_t number;      /* position of the batch in this file: 1, 2, 3 … */
+    uint32_t safe_blocks; /* the file was at least so long at the sync before this batch */
+    uint64_t bytes;       /* size of the entries, which follow */
     uint64_t entries_hash;
 };
 
@@ -160,8 +161,11 @@ static void confirm_batch(const struct disk_log *log, struct disk *disk, enum di
 int disk_log_append(struct disk_log *log, struct disk *disk, enum disk_file file, uint64_t seed,
                     const void *entries, uint64_t bytes)
 {
-    struct disk_batch batch = {
-        .number = log->batches + 1, .bytes = bytes, .entries_hash = xxh3(entries, bytes, 0)};
+    const uint32_t blocks = (uint32_t)(log->zeroed / DISK_BLOCK) - 1; /* the last may be partial */
+    struct disk_batch batch = {.number = log->batches + 1,
+                               .safe_blocks = log->batches == 0 ? blocks : log->safe_blocks,
+                               .bytes = bytes,
+                               .entries_hash = xxh3(entries, bytes, 0)};
     batch.hash = batch_hash(&batch, seed);
     int error = write_batch(disk, file, log->end, seed, &batch, entries);
     if (error != 0)
@@ -170,6 +174,7 @@ int disk_log_append(struct disk_log *log, struct disk *disk, enum disk_file file
         return EIO; /* whatever the reason is, a second sync would not tell the truth */
     log->end = next_end(log, disk_log_batch_bytes(entries, bytes));
     log->batches++;
+    log->safe_blocks = blocks;
     confirm_batch(log, disk, file, seed);
     return 0;
 }
@@ -188,7 +193,9 @@ struct log_reading {
     struct state_log *copy;
     bool has_index;
     uint64_t at;      /* where the next batch begins */
-    uint64_t batches; /* number of the batch before that one */
+    uint32_t batches; /* number of the batch before that one */
+    /* As the last valid batch has told. 0 after confirm_batch(): that is the true end. */
+    uint32_t safe_blocks;
 };
 
 static int read_bytes(const struct log_reading *r, uint64_t at, void *to, uint64_t bytes)
@@ -232,6 +239,7 @@ static int read_valid_batches(struct log_reading *r)
             error = read_entries(r, r->at + sizeof batch, batch.bytes, batch.entries_hash);
         if (error != 0)
             return error;
+        r->safe_blocks = batch.safe_blocks;
         r->at += whole_blocks(r->has_index ? disk_log_batch_bytes(entries, batch.bytes)
                                            : sizeof batch + batch.bytes);
     }
@@ -292,6 +300,10 @@ static int read_all_batches(struct log_reading *r, struct disk_log_faults *fault
         const bool is_last = error == ENODATA;
         if (is_last && r->batches > 0) {
             faults->dropped = has_bytes;
+            if (r->file_bytes / DISK_BLOCK < r->safe_blocks && faults->damaged_at == 0) {
+                faults->is_cut = true;
+                faults->damaged_at = r->at;
+            }
             return 0;
         }
         if (faults->damaged_at == 0)

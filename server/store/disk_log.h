@@ -8,6 +8,8 @@
  *   - The first batch was safe before the file got its name.
  *   - A batch was safe if a valid one follows. So an empty batch is written behind each batch after
  *     its sync. The next real batch replaces the empty one.
+ *   - Each batch tells how long the file has been. The file is zeroed in advance, so one that has
+ *     lost its end is shorter than its last batch says.
  *
  * An index follows the entries of a batch. It tells which parts have entries in the batch, and has
  * a hash for each span of entries. So damage costs only the parts whose entries it hits. If the
@@ -22,9 +24,10 @@ enum {
 };
 
 struct disk_log {
-    uint64_t end;     /* where the next batch begins */
-    uint64_t zeroed;  /* length of the file; what lies behind `end` is zero */
-    uint64_t batches; /* number of batches in the file */
+    uint64_t end;         /* where the next batch begins */
+    uint64_t zeroed;      /* length of the file; what lies behind `end` is zero */
+    uint32_t batches;     /* number of batches in the file */
+    uint32_t safe_blocks; /* the last sync has made the file at least so long */
 };
 
 /* Begins a new log with the head of the copy in memory. Returns 0 or an errno. */
@@ -51,6 +54,7 @@ MUST_USE int disk_log_append(struct disk_log *log, struct disk *disk, enum disk_
 /* What disk_log_read() has left out. */
 struct disk_log_faults {
     bool dropped;        /* the last batch is incomplete */
+    bool is_cut;         /* the file has lost all from `damaged_at` on */
     uint64_t damaged_at; /* offset of the first damaged batch; 0: there is none */
 };
 

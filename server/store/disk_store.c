@@ -830,8 +830,10 @@ enum code disk_store_restore(struct store *store, struct core *core, uint64_t no
     if (error->code != CODE_OK)
         return error->code;
     if (faults.damaged_at != 0) {
-        error_set(error, CODE_INTERNAL, "the file 'log' is damaged at byte %" PRIu64,
-                  faults.damaged_at);
+        error_set(error, CODE_INTERNAL, "the file 'log' %s at byte %" PRIu64,
+                  faults.is_cut ? "has lost its end" : "is damaged", faults.damaged_at);
+        if (faults.is_cut)
+            snprintf(summary->lost, sizeof summary->lost, "the newest changes of any job");
         return delete_damaged(w, summary, error);
     }
     struct feeding feeding = {core, now_ms, restore_from_disk, w};

@@ -90,6 +90,21 @@ def test_a_flipped_bit_costs_at_most_one_job_and_is_reported(trained, tmp_path, 
     assert usual_loss in losses
 
 
+def test_a_log_that_has_lost_its_end_is_reported(tmp_path):
+    with start(tmp_path / "live") as running, connect(running) as client:
+        for job in SIZES:
+            train(client, job, LEFT_AFTER)
+        shutil.copytree(tmp_path / "live", tmp_path / "state")
+    whole = (tmp_path / "state/log").read_bytes()
+    used = len(whole.rstrip(b"\0"))
+    for size in (8192, used // 2, used // 2 // 4096 * 4096, used - 5000, used + 4096):
+        folder = shutil.copytree(tmp_path / "state", tmp_path / str(size))
+        (folder / "log").write_bytes(whole[:size])
+        with start(folder) as running:
+            is_reported = re.search(" error .*has lost its end", running.log())
+            assert bool(is_reported) == (folder / "log.damaged").exists() == (size < used)
+
+
 @pytest.mark.parametrize("lost", ["job", "the means of job"])
 def test_a_running_worker_continues_after_damage(trained, tmp_path, lost):
     folder = tmp_path / "state"

@@ -112,6 +112,10 @@ class Cluster:
         command = [os.path.join(BUILD, "bin", "gradfoldctl"), *arguments]
         return subprocess.run(command, capture_output=True, text=True, timeout=120)
 
+    def status(self):
+        admin = ",".join("{}:{}".format(*one.server.admin) for one in self.machines)
+        return json.loads(self.control("status", "--json", "--admin", admin).stdout)["jobs"]
+
 
 SPREAD = [["", "checkpoint"], ["means"], ["means"]]
 
@@ -142,7 +146,7 @@ def test_the_chunks_are_spread_and_each_server_ends_with_the_result(cluster):
         assert (late.run(10), late.computed) == (expected(10), [])
 
 
-def test_lists_in_other_orders_make_one_training(cluster):
+def test_lists_in_other_orders_make_one_training(cluster, caplog):
     orders = [
         ",".join(m.where for m in order) for order in itertools.permutations(cluster.machines)
     ]
@@ -150,6 +154,7 @@ def test_lists_in_other_orders_make_one_training(cluster):
         workers = list(pool.map(Worker, orders[::2]))
         assert [machine.parts() for machine in cluster.machines].count([]) == 2
         assert set(pool.map(lambda worker: worker.run(12), workers)) == {expected(12)}
+    assert "WARNING" not in caplog.text
 
 
 def test_a_worker_with_a_shorter_list_takes_part(cluster):
@@ -271,7 +276,9 @@ def test_a_deletion_that_the_home_has_missed_ends_its_run(cluster, tmp_path):
     home.stop()
     deleted = cluster.control("delete", "job", "--server", cluster.address, "--timeout", "2s")
     assert deleted.returncode != 0 and home.where in deleted.stderr
+    assert "deleted on the servers that answer" in deleted.stderr
     home.start()
+    assert cluster.status() == []
     exported = cluster.control("export", "job", tmp_path / "a.npz", "--server", cluster.address)
     assert exported.returncode != 0 and not (tmp_path / "a.npz").exists()
     new = Worker(cluster.address)
@@ -287,8 +294,7 @@ def test_status_export_and_delete_see_one_job(cluster, tmp_path):
     former.stop()
     list(itertools.islice(rest, 8))
     former.start()
-    admin = ",".join("{}:{}".format(*one.server.admin) for one in cluster.machines)
-    (job,) = json.loads(cluster.control("status", "--json", "--admin", admin).stdout)["jobs"]
+    (job,) = cluster.status()
     assert (job["step"], job["checkpoint_step"], job["state"]) == (10, 8, "running")
     exported = cluster.control("export", "job", tmp_path / "a.npz", "--server", cluster.address)
     assert "after 8 steps" in exported.stdout and not exported.stderr
