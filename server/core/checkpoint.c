@@ -43,7 +43,7 @@ struct piece *piece_find(const struct checkpoints *all, struct piece_name name)
     return find_among(all->table, all->n_table, name);
 }
 
-struct piece_name piece_name_of(const struct push *push)
+struct piece_name push_piece_name(const struct push *push)
 {
     return (struct piece_name){push->print.contributions[0], push->print.contributions[1],
                                (uint32_t)push->body_bytes};
@@ -360,7 +360,7 @@ const char *checkpoints_restore_piece(struct checkpoints *all, uint64_t serial, 
 {
     if (serial <= all->last_serial || serial == UINT64_MAX)
         return "the pieces of a checkpoint are not in their order";
-    struct piece *piece = table_reserve(all, 1) ? table_append(all, piece_name_of(push)) : NULL;
+    struct piece *piece = table_reserve(all, 1) ? table_append(all, push_piece_name(push)) : NULL;
     if (piece == NULL)
         return no_memory;
     all->last_serial = serial - 1;

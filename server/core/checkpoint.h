@@ -101,7 +101,7 @@ void piece_store(struct checkpoints *all, struct piece *piece, struct push *push
 void piece_unref(struct core *core, struct piece *piece); /* NULL is allowed */
 
 /* The name of the piece that a push brings. */
-struct piece_name piece_name_of(const struct push *push);
+struct piece_name push_piece_name(const struct push *push);
 
 /* -- Restoring -- */
 

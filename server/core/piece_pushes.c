@@ -68,7 +68,7 @@ static void commit_piece(struct core *core, struct peer *peer, struct piece *pie
 void piece_push_complete(struct core *core, struct update *update, struct peer *peer)
 {
     struct push *push = peer->intake.push;
-    struct piece *piece = piece_find(&push->part->training->checkpoints, piece_name_of(push));
+    struct piece *piece = piece_find(&push->part->training->checkpoints, push_piece_name(push));
     struct reply *reply = reply_to_push(peer, push);
     const bool is_stored = piece != NULL && piece->push != NULL;
     const bool counts =
