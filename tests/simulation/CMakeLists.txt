@@ -18,3 +18,4 @@ gradfold_test(test_sim SOURCES test_sim.c LINKS simulation)
 set_tests_properties(test_sim PROPERTIES TIMEOUT 300)
 
 add_subdirectory(stories)
+add_subdirectory(elastic)

@@ -12,7 +12,8 @@ struct kept_record {
     struct record record;
     struct part_spec spec; /* PART */
     void *list;            /* the nodes of a spec, the terms of a push, or the sums' nodes */
-    unsigned char *copy;   /* of the body or the sums */
+    size_t list_bytes;
+    unsigned char *copy; /* of the body or the sums */
     uint64_t bytes;
     uint32_t *chunks; /* of the spec */
     char *settings;   /* of the spec */
@@ -31,6 +32,12 @@ static void *copy_of(const void *from, size_t bytes)
     if (bytes > 0)
         memcpy(copy, from, bytes);
     return copy;
+}
+
+static void *keep_list(struct kept_record *k, const void *from, size_t bytes)
+{
+    k->list_bytes = bytes;
+    return k->list = copy_of(from, bytes);
 }
 
 void record_store_init(struct record_store *store)
@@ -123,7 +130,7 @@ static void keep(struct record_store *store, const struct record *record)
     list_append(&store->kept, &k->link);
     if (record->kind == RECORD_PART) {
         k->spec = *record->spec;
-        k->list = copy_of(k->spec.nodes, k->spec.n_nodes * sizeof *k->spec.nodes);
+        keep_list(k, k->spec.nodes, k->spec.n_nodes * sizeof *k->spec.nodes);
         k->spec.nodes = k->list;
         k->spec.chunks = k->chunks = copy_of(k->spec.chunks, k->spec.n_chunks * sizeof *k->chunks);
         if (k->spec.has_training)
@@ -132,24 +139,40 @@ static void keep(struct record_store *store, const struct record *record)
         k->record.spec = &k->spec;
     } else if (record->kind == RECORD_TRAINING) {
         struct training_change *change = &k->record.training;
-        change->pieces = k->list = copy_of(change->pieces, change->n_pieces * sizeof(uint64_t));
+        change->pieces = keep_list(k, change->pieces, change->n_pieces * sizeof(uint64_t));
         change->kept = NULL;
         change->n_kept = 0;
         if (change->has_spec)
             change->spec.settings = k->settings =
                 copy_of(change->spec.settings, strlen(change->spec.settings) + 1);
     } else if (record_kind_has_body(record->kind)) {
-        k->list = copy_of(record->push.terms, record->push.n_terms * sizeof(struct term));
+        keep_list(k, record->push.terms, record->push.n_terms * sizeof(struct term));
         k->bytes = record->push.n_terms == 0 ? 0 : record->push.key.print.body_bytes;
         k->copy = copy_of(record->push.body, k->bytes);
     } else if (record->kind == RECORD_SUMS && !record->sums.replace_pushes) {
         k->record.sums.fold_again = true;
     } else if (record->kind == RECORD_RESIDUALS ||
                (record->kind == RECORD_SUMS && record->sums.nodes != NULL)) {
-        k->list = copy_of(record->sums.nodes, record->sums.n_nodes * sizeof(struct node_sum));
+        keep_list(k, record->sums.nodes, record->sums.n_nodes * sizeof(struct node_sum));
         k->bytes = record->sums.bytes;
         const struct copied_sums *sums = (const void *)record->sums.stored;
         k->copy = copy_of(sums == NULL ? record->sums.data : sums->copy, k->bytes);
+    }
+}
+
+void record_store_copy(struct record_store *to, const struct record_store *from)
+{
+    list_each (link, &from->kept) {
+        const struct kept_record *original = list_entry(link, struct kept_record, link);
+        if (original->record.kind == RECORD_PART || original->record.kind == RECORD_TRAINING) {
+            keep(to, &original->record);
+            continue;
+        }
+        struct kept_record *k = copy_of(original, sizeof *k);
+        k->list = k->list != NULL ? copy_of(k->list, k->list_bytes) : NULL;
+        k->copy = k->copy != NULL ? copy_of(k->copy, k->bytes) : NULL;
+        list_init(&k->link);
+        list_append(&to->kept, &k->link);
     }
 }
 

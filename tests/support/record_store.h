@@ -13,6 +13,9 @@ struct record_store {
 void record_store_init(struct record_store *store);
 void record_store_free(struct record_store *store);
 
+/* Adds copies of all records of another store, as a backup has them. */
+void record_store_copy(struct record_store *to, const struct record_store *from);
+
 /* Writes the records of one step. */
 void record_store_write(struct record_store *store, const struct list *records);
 

@@ -1,0 +1,19 @@
+# ThreadSanitizer cannot follow coroutines.
+if(GRADFOLD_SANITIZE MATCHES thread)
+    return()
+endif()
+
+gradfold_test(test_elastic_sim
+    SOURCES cables.c chronicle.c hosts.c main.c promises.c system_calls.c tasks.c trainer.c
+        ../agenda.c
+    LINKS loop lib wire core_rig PkgConfig::XXHASH m)
+target_include_directories(test_elastic_sim PRIVATE .. ${fold_tests})
+set_source_files_properties(trainer.c PROPERTIES COMPILE_OPTIONS -O3) # vector instructions
+set_tests_properties(test_elastic_sim PROPERTIES TIMEOUT 300)
+
+# system_calls.c replaces these.
+foreach(symbol __poll_chk clock_gettime eventfd gethostname getpid getrandom getsockopt poll
+    pthread_cond_broadcast pthread_cond_signal pthread_cond_timedwait pthread_cond_wait
+    pthread_create pthread_join read transport_tcp write)
+    target_link_options(test_elastic_sim PRIVATE LINKER:--wrap=${symbol})
+endforeach()

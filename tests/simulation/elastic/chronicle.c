@@ -1,0 +1,377 @@
+/* One history.
+ *
+ * 1. The storm: faults begin at random, overlap, and end. A worker that has ended is replaced.
+ * 2. The lasting cuts: all faults have ended, but in half of the histories some paths stay cut. Each
+ *    worker keeps a server, and must reach the result. Only a worker that has found no job may wait.
+ * 3. The calm: all paths work. Each machine's worker must reach the result.
+ * 4. A last worker must load the result, and compute nothing. */
+#include <inttypes.h>
+#include <stdarg.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <sys/param.h>
+#include <unistd.h>
+
+#include "core/state.h"
+#include "world.h"
+
+struct world world;
+
+static struct {
+    uint64_t began;
+    unsigned running_faults;
+    bool is_busy[HOSTS_MAX]; /* a fault has stopped the server, or is about to */
+    struct backup old[HOSTS_MAX];
+} storm;
+
+/* -- The story -- */
+
+static void print_line(const char *format, va_list arguments) __attribute__((format(printf, 1, 0)));
+static void print_line(const char *format, va_list arguments)
+{
+    printf("seed %" PRIu64 ", %.3f s: ", world.seed,
+           (double)(virtual_now() - storm.began) / SECOND);
+    vprintf(format, arguments);
+    putchar('\n');
+    fflush(stdout);
+}
+
+void tell(const char *format, ...)
+{
+    va_list arguments;
+    va_start(arguments, format);
+    if (world.tells)
+        print_line(format, arguments);
+    va_end(arguments);
+}
+
+void broken(const char *format, ...)
+{
+    va_list arguments;
+    va_start(arguments, format);
+    print_line(format, arguments);
+    va_end(arguments);
+    _exit(1);
+}
+
+/* -- Faults. Each is a task, and has taken itself back when it returns. -- */
+
+/* Shorter or longer than the time after which a silent server is left out. */
+static void let_fault_last(void)
+{
+    static const uint64_t longest[] = {200 * MS, 3 * SECOND, 10 * SECOND, 40 * SECOND};
+    task_sleep(any_below(longest[any_below(4)]));
+}
+
+/* Half of the faults hit the server with the newest checkpoint. */
+static struct host *choose_host(void)
+{
+    struct host *chosen = &world.hosts[any_below(world.n_hosts)];
+    const bool wants_home = any_below(2) == 0;
+    for (struct host *host = world.hosts; wants_home && host < world.hosts + world.n_hosts;
+         host++) {
+        const struct training *its = host_training(host), *best = host_training(chosen);
+        if (its != NULL &&
+            (best == NULL || its->checkpoints.current.step > best->checkpoints.current.step))
+            chosen = host;
+    }
+    return chosen;
+}
+
+static void cut_both_ways(unsigned machine, const struct host *host, int change)
+{
+    path_cut(machine, host, UP, change);
+    path_cut(machine, host, DOWN, change);
+}
+
+static void isolate(const struct host *host, int change)
+{
+    tell("server %u %s", host->number, change > 0 ? "is silent" : "is no longer silent");
+    for (unsigned machine = 0; machine <= USER; machine++)
+        cut_both_ways(machine, host, change);
+}
+
+static void silence_host(void)
+{
+    const struct host *host = choose_host();
+    isolate(host, 1);
+    let_fault_last();
+    isolate(host, -1);
+}
+
+static void restart_host(void)
+{
+    static const char *const disks[] = {"its disk", "an empty disk", "an old backup",
+                                        "a recent backup"};
+    struct host *host = choose_host();
+    struct backup recent;
+    const struct backup *backups[] = {NULL, NULL, &storm.old[host->number], &recent};
+    const uint64_t disk = any_below(4);
+    const bool is_silent = any_below(3) == 0;
+    if (storm.is_busy[host->number])
+        return;
+    storm.is_busy[host->number] = true;
+    host_back_up(host, &recent);
+    task_sleep(any_below(2 * SECOND));
+    if (is_silent)
+        isolate(host, 1);
+    tell("server %u is killed", host->number);
+    host_kill(host);
+    let_fault_last();
+    tell("server %u starts with %s", host->number, disks[disk]);
+    if (disk > 0)
+        host_replace_disk(host, backups[disk]);
+    host_start(host);
+    if (is_silent)
+        isolate(host, -1);
+    storm.is_busy[host->number] = false;
+}
+
+static void back_up_host(void)
+{
+    const struct host *host = choose_host();
+    tell("server %u gets a backup", host->number);
+    host_back_up(host, &storm.old[host->number]);
+}
+
+/* ways: a bit for each enum way. */
+static void cut_ways(unsigned machine, const struct host *host, uint64_t ways, int change)
+{
+    static const char *const names[] = {"", "to", "from", "to and from"};
+    tell("machine %u %s its path %s server %u", machine, change > 0 ? "loses" : "has again",
+         names[ways], host->number);
+    for (enum way way = UP; way <= DOWN; way++)
+        if (ways >> way & 1)
+            path_cut(machine, host, way, change);
+}
+
+static void cut_one_path(void)
+{
+    const unsigned machine = (unsigned)any_below(world.n_trainers);
+    const struct host *host = choose_host();
+    const uint64_t ways = 1 + any_below(3);
+    cut_ways(machine, host, ways, 1);
+    let_fault_last();
+    cut_ways(machine, host, ways, -1);
+}
+
+/* Cuts paths at random, but leaves each machine a server. Returns after wait(). */
+static void partition_during(void (*wait)(void))
+{
+    uint64_t ways[TRAINERS_MAX][HOSTS_MAX] = {{0}};
+    const uint64_t percent = 20 + any_below(81);
+    for (unsigned machine = 0; machine < world.n_trainers; machine++)
+        for (uint64_t i = 0, kept = any_below(world.n_hosts); i < world.n_hosts; i++)
+            if (i != kept && any_below(100) < percent)
+                cut_ways(machine, &world.hosts[i], ways[machine][i] = 1 + any_below(3), 1);
+    wait();
+    for (unsigned machine = 0; machine < world.n_trainers; machine++)
+        for (unsigned i = 0; i < world.n_hosts; i++)
+            if (ways[machine][i] != 0)
+                cut_ways(machine, &world.hosts[i], ways[machine][i], -1);
+}
+
+static void partition(void)
+{
+    partition_during(let_fault_last);
+}
+
+static void reset_connections(void)
+{
+    tell("some connections are reset");
+    list_each (link, &world.cables) {
+        struct cable *cable = list_entry(link, struct cable, link);
+        if (cable->session != NULL && any_below(4) == 0)
+            session_close(cable->session);
+    }
+}
+
+static void kill_trainers(void)
+{
+    const uint64_t chosen = any_below(world.n_trainers);
+    const bool kills_all = any_below(6) == 0, is_noticed = any_below(4) != 0;
+    for (unsigned machine = 0; machine < world.n_trainers; machine++) {
+        struct trainer *trainer = world.trainers[machine];
+        if (trainer == NULL || trainer->process->is_dead || !(kills_all || machine == chosen))
+            continue;
+        tell("worker %u %s", trainer->process->number, is_noticed ? "is killed" : "vanishes");
+        trainer_kill(trainer, is_noticed);
+    }
+}
+
+static void freeze_trainer(void)
+{
+    struct trainer *trainer = world.trainers[any_below(world.n_trainers)];
+    if (trainer == NULL || trainer->process->is_frozen)
+        return;
+    tell("worker %u freezes", trainer->process->number);
+    trainer->process->is_frozen = true;
+    let_fault_last();
+    tell("worker %u thaws", trainer->process->number);
+    trainer->thawed = virtual_now();
+    process_thaw(trainer->process);
+}
+
+/* The workers that replace the old ones use the name again. */
+static void delete_job(void)
+{
+    gf_error error;
+    if (world.n_deletions == 2)
+        return;
+    world.n_deletions++;
+    gf_client *client = trainer_connect();
+    tell("the user deletes the job");
+    const gf_code code = gf_job_delete(client, JOB, NULL, 3000, &error);
+    tell("the deletion has ended: %s", code == GF_OK ? "ok" : error.message);
+    gf_close(client);
+}
+
+static void (*faults[])(void) = {restart_host,      restart_host,  restart_host,   back_up_host,
+                                 silence_host,      cut_one_path,  cut_one_path,   partition,
+                                 reset_connections, kill_trainers, freeze_trainer, delete_job};
+
+enum {
+    FAULTS = sizeof faults / sizeof *faults
+};
+
+static void *fault_main(void *data)
+{
+    void (**fault)(void) = data;
+    (*fault)();
+    storm.running_faults--;
+    return NULL;
+}
+
+/* -- Phases -- */
+
+static bool is_running(const struct trainer *trainer)
+{
+    return trainer != NULL && !trainer->process->is_dead;
+}
+
+static void pass_time(uint64_t time)
+{
+    task_sleep(time);
+    promise_deletions_spread();
+}
+
+/* Each history has only some kinds of faults, so that rare combinations of these become likely. */
+static void play_storm(void)
+{
+    const uint64_t end = virtual_now() + (5 + any_below(2 * world.steps)) * SECOND;
+    const uint64_t kinds = random_bits(&world.random) | random_bits(&world.random);
+    const uint64_t rarity = 2 + any_below(20);
+    while (virtual_now() < end || storm.running_faults > 0) {
+        const uint64_t kind = any_below(FAULTS);
+        for (unsigned machine = 0; machine < world.n_trainers; machine++) {
+            const struct trainer *trainer = world.trainers[machine];
+            if (!is_running(trainer) && any_below(trainer == NULL ? 2 : 25) == 0)
+                trainer_start(machine);
+        }
+        if (virtual_now() < end && (kinds >> kind & 1) && any_below(rarity) == 0) {
+            storm.running_faults++;
+            task_start(running_process(), fault_main, &faults[kind]);
+        }
+        pass_time(any_below(300 * MS));
+    }
+}
+
+/* An untrained worker that finds no job waits for all servers. */
+static bool may_wait(const struct trainer *trainer)
+{
+    bool misses_host = false;
+    for (const struct host *host = world.hosts; host < world.hosts + world.n_hosts; host++) {
+        const bool is_reached = path_open_time(trainer->process->machine, host) > 0;
+        if (is_reached && host_training(host) != NULL)
+            return false;
+        misses_host |= !is_reached;
+    }
+    return misses_host && trainer->step == 0;
+}
+
+/* The limit is twice the time that the slowest worker needs alone, and the longest timeout. */
+static void await_results(void)
+{
+    uint64_t step_time = 0;
+    for (unsigned machine = 0; machine < world.n_trainers; machine++) {
+        const uint64_t transfer = world.elements * 4 * SECOND / world.bytes_per_second[machine];
+        const uint64_t each = world.microbatch_time[machine] + transfer;
+        step_time = MAX(step_time, (world.microbatches + 4) * each + 20 * world.latency[machine]);
+    }
+    const uint64_t end = virtual_now() + 2 * world.steps * step_time + 150 * SECOND;
+    for (const struct trainer *late = NULL;; late = NULL) {
+        pass_time(500 * MS);
+        for (unsigned machine = 0; machine < world.n_trainers; machine++) {
+            const struct trainer *trainer = world.trainers[machine];
+            if (trainer == NULL || (!is_running(trainer) && !trainer->has_result))
+                trainer = trainer_start(machine);
+            if (is_running(trainer) && !may_wait(trainer))
+                late = trainer;
+        }
+        if (late == NULL)
+            return;
+        if (virtual_now() > end)
+            broken("no progress: worker %u is at step %" PRIu64 " of %" PRIu64,
+                   late->process->number, late->step, world.steps);
+    }
+}
+
+static void *chronicle_main(void *data)
+{
+    (void)data;
+    play_storm();
+    tell("the storm is over");
+    if (any_below(2) == 0)
+        partition_during(await_results);
+    tell("the calm begins");
+    if (!is_running(world.trainers[0])) /* the result may be lost with a disk */
+        trainer_start(0);
+    await_results();
+    tell("the last worker comes");
+    const struct trainer *last = trainer_start(0);
+    await_results();
+    if (!last->has_result || last->microbatches > 0)
+        broken("lost steps: worker %u has not found the result", last->process->number);
+    pass_time(SECOND);
+    promise_tidy_hosts();
+    tell("all checks have passed");
+    _exit(0);
+}
+
+static void world_plan(void)
+{
+    world.n_hosts = any_below(8) == 0 ? 1 : 2 + (unsigned)any_below(HOSTS_MAX - 1);
+    world.n_trainers = 1 + (unsigned)any_below(TRAINERS_MAX);
+    world.microbatches = 1 + (uint32_t)any_below(8);
+    world.checkpoint_every = 1 + (uint32_t)any_below(5);
+    world.steps = 10 + any_below(STEPS_MAX - 9);
+    world.elements = 17000 + any_below(17000); /* 3 to 5 chunks */
+    const uint64_t time = (300 + any_below(1500)) * MS * MIN(world.n_trainers, world.microbatches) /
+                          world.microbatches;
+    for (unsigned machine = 0; machine <= USER; machine++) {
+        world.latency[machine] = 50 + any_below(any_below(3) == 0 ? 40 * MS : MS);
+        world.bytes_per_second[machine] = any_below(4) == 0 ? 1000000 : 100000000;
+        if (machine < USER)
+            world.microbatch_time[machine] = time / 2 + any_below(time);
+    }
+    tell("%u servers, %u machines with workers, %" PRIu64 " steps of %" PRIu32
+         " micro-batches, a checkpoint every %" PRIu32,
+         world.n_hosts, world.n_trainers, world.steps, world.microbatches, world.checkpoint_every);
+}
+
+void chronicle_play(uint64_t seed, bool tells)
+{
+    world = (struct world){.seed = seed, .tells = tells, .random = random_seeded(seed)};
+    storm.began = virtual_now();
+    list_init(&world.cables);
+    world_plan();
+    for (unsigned i = 0; i < world.n_hosts; i++) {
+        world.hosts[i].number = i;
+        host_replace_disk(&world.hosts[i], NULL);
+        host_back_up(&world.hosts[i], &storm.old[i]);
+        host_start(&world.hosts[i]);
+    }
+    task_start(process_new(USER), chronicle_main, NULL);
+    for (;;)
+        timers_ring_next();
+}

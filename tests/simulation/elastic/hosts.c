@@ -1,0 +1,352 @@
+/* A server: the real core, with the real translation of requests and replies. This file does what
+ * server/net does around them. The disk is the rig's list of records, and is written at once. */
+#include <inttypes.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/param.h>
+
+#include "core/state.h"
+#include "proto/header.h"
+#include "wire/decode.h"
+#include "wire/encode.h"
+#include "world.h"
+
+#define HEARTBEAT  (3 * SECOND)
+#define SWEEP      (HEARTBEAT / 4)
+#define KEEP_ALIVE (120 * SECOND) /* the kernel ends a connection that is cut for so long */
+
+enum {
+    ARENA_BYTES = 16 << 20,
+    BODY_BYTES_MAX = 1 << 30
+};
+
+/* The server's side of a connection. */
+struct session {
+    struct peer peer;
+    struct cable *cable;
+    struct frame_reader reader;
+    uint64_t body_left;
+    uint64_t heard, spoken, acknowledged; /* times */
+    bool is_abandoned;
+};
+
+/* -- Responses -- */
+
+static void send_header(struct session *session, const struct encoded *parts, uint64_t body_bytes)
+{
+    const size_t n = gradfold__v1__response__get_packed_size(&parts->response);
+    uint8_t *frame = malloc(FRAME_PREFIX_BYTES + n);
+    must(frame != NULL);
+    frame_prefix_encode(frame, (uint32_t)n, body_bytes);
+    gradfold__v1__response__pack(&parts->response, frame + FRAME_PREFIX_BYTES);
+    cable_write(session->cable, DOWN, frame, FRAME_PREFIX_BYTES + n);
+    session->spoken = virtual_now();
+    free(frame);
+}
+
+static void send_sums(struct session *session, const struct pull *pull)
+{
+    uint64_t skip = pull->skip;
+    for (size_t i = 0; i < pull->n_nodes; i++) {
+        struct gradient sum;
+        pull_gradient(pull, i, &sum);
+        const uint64_t skipped = MIN(skip, sum.node->bytes), n = sum.node->bytes - skipped;
+        void *zeros = sum.data == NULL ? calloc(1, n + 1) : NULL;
+        if (n > 0)
+            cable_write(session->cable, DOWN, sum.data != NULL ? sum.data + skipped : zeros, n);
+        skip -= skipped;
+        free(zeros);
+    }
+}
+
+static void send_reply(const struct host *host, const struct reply *reply)
+{
+    struct session *session = list_entry(reply->peer, struct session, peer);
+    struct arena arena;
+    struct encoded parts;
+    struct error error;
+    uint64_t body_bytes = 0;
+    arena_init(&arena, ARENA_BYTES);
+    must(encode_reply(&arena, host->rig->core, reply, NULL, &parts, &body_bytes, &error) ==
+         CODE_OK);
+    if (reply->error.code != CODE_OK)
+        tell("server %u refuses worker %u: %s", host->number, session->cable->process->number,
+             reply->error.message);
+    else if (reply->request == EVENT_DESCRIBE_JOB)
+        must(encode_nodes(&arena, &reply->part->tape, &parts));
+    send_header(session, &parts, body_bytes);
+    if (body_bytes > 0)
+        send_sums(session, reply->pull);
+    arena_free(&arena);
+}
+
+/* -- Steps of the core -- */
+
+static void wake_session(struct peer *peer)
+{
+    timer_set(&list_entry(peer, struct session, peer)->cable->timer, virtual_now());
+}
+
+/* Returns false if the action leads to no event. */
+static bool perform(struct host *host, const struct action *action, struct event *next)
+{
+    switch (action->kind) {
+    case ACTION_REPLY:
+        send_reply(host, action->reply);
+        wake_session(action->reply->peer);
+        *next = (struct event){.kind = EVENT_SENT, .pull = action->reply->pull};
+        return action->reply->pull != NULL && action->reply->error.code == CODE_OK;
+    case ACTION_ABANDON:
+        list_entry(action->peer, struct session, peer)->is_abandoned = true;
+        wake_session(action->peer);
+        return false;
+    case ACTION_GRANT:
+        wake_session(action->peer);
+        return false;
+    case ACTION_FOLD:
+        fold_task_run(action->task);
+        *next = (struct event){.kind = EVENT_FOLDED, .task = action->task};
+        return true;
+    case ACTION_STORE:
+        record_store_keep_sums(&host->rig->records, action->copy);
+        *next = (struct event){.kind = EVENT_STORED, .copy = action->copy};
+        return true;
+    default:
+        return false;
+    }
+}
+
+static void host_step(struct host *host, struct event first)
+{
+    static struct event events[1024];
+    struct update update;
+    size_t n = 0;
+    host->rig->now_ms = virtual_now() / MS;
+    events[n++] = first;
+    for (size_t i = 0; i < n; i++) {
+        rig_decide(host->rig, events[i], &update);
+        list_each (link, &update.records) {
+            const struct record *record = list_entry(link, struct record, link);
+            if (record->kind == RECORD_DELETED_RUN)
+                deletions_add(&host->disk.deletions, record->round);
+        }
+        list_each (link, &update.actions) {
+            list_remove(link);
+            must(n < sizeof events / sizeof *events);
+            n += perform(host, list_entry(link, struct action, link), &events[n]);
+        }
+        promise_host(host);
+    }
+    if (update.wake_at_ms != NO_WAKE)
+        timer_set(&host->tick, MAX(update.wake_at_ms * MS, virtual_now() + 100));
+}
+
+/* -- Requests -- */
+
+static void greet(struct session *session, const Gradfold__V1__Request *message)
+{
+    const struct host *host = session->cable->host;
+    struct encoded parts;
+    session->peer.client_id = message->hello->client_id;
+    encode_done(&parts, message->id, GRADFOLD__V1__REQUEST__OP_HELLO);
+    SET(&parts.hello, protocol, PROTOCOL_VERSION);
+    SET(&parts.hello, max_header_bytes, LIMIT_HEADER_BYTES);
+    SET(&parts.hello, max_body_bytes, BODY_BYTES_MAX);
+    SET(&parts.hello, memory_left, core_memory_left(host->rig->core));
+    SET(&parts.hello, started_us, host->started);
+    SET(&parts.hello, server_id, host->disk.server_id);
+    SET(&parts.hello, deals, true);
+    SET(&parts.hello, survives, GRADFOLD__V1__SURVIVES__SURVIVES_MACHINE);
+    SET(&parts.hello, heartbeat_ms, HEARTBEAT / MS);
+    send_header(session, &parts, 0);
+}
+
+static void serve_request(struct session *session)
+{
+    struct host *host = session->cable->host;
+    const struct frame_reader *reader = &session->reader;
+    const struct training *training = host_training(host);
+    const uint64_t run = training != NULL ? training->part->uid : 0;
+    Gradfold__V1__Request *message;
+    struct decoded request = {.event.kind = EVENT_TICK};
+    struct arena arena;
+    struct error error;
+    arena_init(&arena, ARENA_BYTES);
+    session->body_left = reader->prefix.body_bytes;
+    must(header_unpack_request(&arena, reader->header, reader->prefix.header_bytes, &message,
+                               &error) == CODE_OK);
+    if (message->op_case == GRADFOLD__V1__REQUEST__OP_HELLO) {
+        greet(session, message);
+    } else if (decode_request(&arena, message, session->body_left, NULL, &request, &error) ==
+               CODE_OK) {
+        request.event.peer = &session->peer;
+        host_step(host, request.event);
+    } else {
+        broken("server %u cannot decode a request: %s", host->number, error.message);
+    }
+    if (request.event.kind == EVENT_DELETE_JOB && run != 0 && host_training(host) == NULL)
+        deletions_add(&host->disk.deletions, run); /* also if the core has made no record */
+    if (request.event.kind != EVENT_CREATE_JOB)    /* the records borrow the names of a spec */
+        arena_free(&arena);
+}
+
+/* Returns false if the session needs more bytes, or a decision of the core. */
+static bool session_advance(struct session *session)
+{
+    struct cable *cable = session->cable;
+    struct intake *intake = &session->peer.intake;
+    const struct packet *packet = cable_peek(cable, UP);
+    struct error error;
+    uint64_t room = session->body_left;
+    uint8_t *to = intake->state == INTAKE_GRANTED ? body_room(intake, &room) : NULL;
+    if (intake->state == INTAKE_REFUSED || (intake->state == INTAKE_GRANTED && to == NULL)) {
+        const enum event_kind kind =
+            intake->state == INTAKE_REFUSED ? EVENT_BODY_DROPPED : EVENT_BODY_COMPLETE;
+        host_step(cable->host, (struct event){.kind = kind, .peer = &session->peer});
+        return true;
+    }
+    if (intake->state == INTAKE_WAITING || packet == NULL || packet->n == 0)
+        return false;
+    const uint8_t *from = packet->bytes + packet->at;
+    size_t n = packet->n - packet->at;
+    if (session->body_left > 0) {
+        n = MIN(n, room);
+        session->body_left -= n;
+        if (to != NULL) {
+            memcpy(to, from, n);
+            body_received(intake, n);
+        }
+    } else if (frame_reader_feed(&session->reader, from, n, &n, &error) == FRAME_HEADER) {
+        serve_request(session);
+    }
+    session->heard = virtual_now();
+    cable_take(cable, UP, n);
+    return true;
+}
+
+void session_receive(struct session *session)
+{
+    while (session_advance(session))
+        ;
+    const struct packet *packet = cable_peek(session->cable, UP);
+    if (session->is_abandoned || (packet != NULL && packet->n == 0))
+        session_close(session);
+}
+
+void session_accept(struct cable *cable)
+{
+    struct session *session = cable->session = calloc(1, sizeof *session);
+    must(session != NULL);
+    session->cable = cable;
+    session->heard = session->spoken = session->acknowledged = virtual_now();
+    peer_init(&session->peer);
+    frame_reader_init(&session->reader, &(struct frame_limits){LIMIT_HEADER_BYTES, BODY_BYTES_MAX});
+}
+
+void session_close(struct session *session)
+{
+    struct cable *cable = session->cable;
+    if (cable->host->rig != NULL)
+        host_step(cable->host, (struct event){.kind = EVENT_PEER_LOST, .peer = &session->peer});
+    cable_end(cable, DOWN);
+    cable->session = NULL;
+}
+
+/* -- Timers -- */
+
+static void session_sweep(struct session *session)
+{
+    const struct peer *peer = &session->peer;
+    const struct cable *cable = session->cable;
+    const uint64_t now = virtual_now();
+    const bool is_in_frame = session->body_left > 0 || frame_reader_in_frame(&session->reader);
+    struct encoded parts;
+    if (!cable->process->is_dead && path_open_time(cable->process->machine, cable->host) > 0)
+        session->acknowledged = now;
+    if (now > session->acknowledged + KEEP_ALIVE ||
+        (is_in_frame && now > session->heard + DEFAULT_IDLE_MS * MS)) {
+        session_close(session);
+    } else if (now >= session->spoken + HEARTBEAT / 2 &&
+               (is_in_frame || peer->intake.state != INTAKE_NONE || peer_waits(peer) ||
+                peer->worker.facts.is_waiting)) {
+        encode_heartbeat(&parts, NULL);
+        send_header(session, &parts, 0);
+    }
+}
+
+static void each_session(const struct host *host, void (*act)(struct session *))
+{
+    list_each (link, &world.cables) {
+        struct cable *cable = list_entry(link, struct cable, link);
+        if (cable->host == host && cable->session != NULL)
+            act(cable->session);
+    }
+}
+
+static void host_on_sweep(struct timer *timer)
+{
+    each_session(list_entry(timer, struct host, sweep), session_sweep);
+    timer_set(timer, virtual_now() + SWEEP);
+}
+
+static void host_on_tick(struct timer *timer)
+{
+    struct host *host = list_entry(timer, struct host, tick);
+    if (host->rig != NULL)
+        host_step(host, (struct event){.kind = EVENT_TICK});
+}
+
+/* -- Processes and disks -- */
+
+void host_start(struct host *host)
+{
+    struct core_config config = rig_config_of(256 << 20);
+    struct rig *rig = host->rig = malloc(sizeof *rig);
+    struct error error;
+    config.records = true;
+    config.uid_seed = random_bits(&world.random);
+    must(rig != NULL && rig_init(rig, &config));
+    list_move(&rig->records.kept, &host->disk.records.kept);
+    if (record_store_restore(&rig->records, rig->core, virtual_now() / MS, &error) != CODE_OK)
+        broken("server %u cannot restore its state: %s", host->number, error.message);
+    host->started = virtual_now();
+    host->tick.ring = host_on_tick;
+    host->sweep.ring = host_on_sweep;
+    timer_set(&host->sweep, virtual_now() + SWEEP);
+    host_step(host, (struct event){.kind = EVENT_TICK});
+}
+
+void host_kill(struct host *host)
+{
+    list_move(&host->disk.records.kept, &host->rig->records.kept);
+    host->rig = NULL;
+    each_session(host, session_close);
+}
+
+static void backup_copy(struct backup *to, const struct backup *from,
+                        const struct record_store *records)
+{
+    *to = *from;
+    record_store_init(&to->records);
+    record_store_copy(&to->records, records);
+}
+
+void host_back_up(const struct host *host, struct backup *to)
+{
+    backup_copy(to, &host->disk, host->rig != NULL ? &host->rig->records : &host->disk.records);
+}
+
+void host_replace_disk(struct host *host, const struct backup *backup)
+{
+    struct backup empty = {.server_id = 1 + (uint32_t)any_below(UINT32_MAX)};
+    record_store_init(&empty.records);
+    backup = backup != NULL ? backup : &empty;
+    backup_copy(&host->disk, backup, &backup->records);
+}
+
+const struct training *host_training(const struct host *host)
+{
+    const struct job *job = host->rig != NULL ? core_find_job(host->rig->core, JOB) : NULL;
+    const struct training *training = job != NULL ? job->training : NULL;
+    return training != NULL && training->checkpoints.current.pieces != NULL ? training : NULL;
+}

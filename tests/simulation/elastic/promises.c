@@ -1,0 +1,158 @@
+/* What must hold in every history. chronicle.c adds progress.
+ *
+ * 1. One result for each run: a run has one origin, and each state that a worker begins a step with
+ *    has the bits of a plain loop from that origin.
+ * 2. No finished step is lost while a worker has it: a worker never goes back in its run, and changes
+ *    only to a run that is at least as far. Only a deletion ends a worker.
+ * 3. No run returns whose deletion is known: a server that knows of it never has the run. After
+ *    NEWS_TIME, neither do the workers that reach this server, nor the servers that they reach.
+ * 4. No stale part stays on a server that answers. */
+#include <inttypes.h>
+#include <string.h>
+#include <sys/param.h>
+
+#include "core/state.h"
+#include "loop/loop_job.h"
+#include "world.h"
+
+#define NEWS_TIME (30 * SECOND)
+
+enum {
+    RUNS_MAX = 1024
+};
+
+static struct run_facts {
+    uint64_t id;
+    uint64_t origin; /* 0: no worker has had the run yet */
+    uint64_t steps;  /* the most that a worker or a server has had */
+} runs[RUNS_MAX];
+
+static struct run_facts *facts_of(uint64_t run)
+{
+    struct run_facts *facts = runs;
+    while (facts->id != run && facts->id != 0)
+        must(++facts < runs + RUNS_MAX);
+    facts->id = run;
+    return facts;
+}
+
+/* Runs have short numbers in the story. */
+static int number_of(uint64_t run)
+{
+    return (int)(facts_of(run) - runs);
+}
+
+/* The loop's structure begins with its job. */
+static uint64_t run_of(const struct trainer *trainer)
+{
+    return ((const struct loop_job *)trainer->loop)->run;
+}
+
+/* 0: the deletion is not known. */
+static uint64_t known_since(const struct deletions *deletions, uint64_t run)
+{
+    for (size_t i = 0; i < deletions->n; i++)
+        if (deletions->runs[i] == run)
+            return deletions->since[i];
+    return 0;
+}
+
+void deletions_add(struct deletions *deletions, uint64_t run)
+{
+    if (known_since(deletions, run) != 0)
+        return;
+    must(deletions->n < DELETIONS_MAX);
+    deletions->runs[deletions->n] = run;
+    deletions->since[deletions->n++] = virtual_now();
+    tell("a server notes that run %d is deleted", number_of(run));
+}
+
+void promise_state(struct trainer *trainer, uint64_t step)
+{
+    const struct model_state *state = trainer->state;
+    const unsigned who = trainer->process->number;
+    const uint64_t run = run_of(trainer);
+    struct run_facts *facts = facts_of(run);
+    tell("worker %u has step %" PRIu64 " of run %d", who, step, number_of(run));
+    if (state->steps != step || weights_hash(state) != plain_loop_hash(state->origin, step))
+        broken("wrong model: worker %u has wrong weights at step %" PRIu64, who, step);
+    if (facts->origin != 0 && facts->origin != state->origin)
+        broken("two results: run %d has the weights of workers %" PRIu64 " and %" PRIu64,
+               number_of(run), facts->origin, state->origin);
+    facts->origin = state->origin;
+    facts->steps = MAX(facts->steps, step);
+    if ((run == trainer->run ? step : facts->steps) < trainer->step)
+        broken("lost steps: worker %u went from step %" PRIu64 " of run %d to step %" PRIu64
+               " of run %d",
+               who, trainer->step, number_of(trainer->run), step, number_of(run));
+    trainer->run = run;
+    trainer->step = step;
+}
+
+void promise_failure(const struct trainer *trainer, const gf_error *error)
+{
+    tell("worker %u ends: %s", trainer->process->number, error->message);
+    if (error->code != GF_NOT_FOUND || world.n_deletions == 0 ||
+        strstr(error->message, "deleted") == NULL)
+        broken("lost steps: worker %u has failed: %s", trainer->process->number, error->message);
+}
+
+void promise_host(const struct host *host)
+{
+    static uint64_t told[HOSTS_MAX];
+    const struct training *training = host_training(host);
+    if (training == NULL)
+        return;
+    const uint64_t run = training->part->uid, step = training->checkpoints.current.step;
+    struct run_facts *facts = facts_of(run);
+    facts->steps = MAX(facts->steps, MAX(step, training_steps_done(training)));
+    if (told[host->number] != run + step)
+        tell("server %u has checkpoint %" PRIu64 " of run %d", host->number, step, number_of(run));
+    told[host->number] = run + step;
+    if (known_since(&host->disk.deletions, run) != 0)
+        broken("deleted run: server %u has run %d again", host->number, number_of(run));
+}
+
+/* Could the worker have heard from this server for NEWS_TIME that the run is deleted? */
+static bool has_had_news(const struct trainer *trainer, const struct host *host, uint64_t run)
+{
+    const uint64_t since = known_since(&host->disk.deletions, run);
+    return since != 0 && virtual_now() > MAX(since, trainer->thawed) + NEWS_TIME &&
+           path_open_time(trainer->process->machine, host) > NEWS_TIME;
+}
+
+void promise_deletions_spread(void)
+{
+    const struct host *end = world.hosts + world.n_hosts;
+    for (unsigned machine = 0; machine < world.n_trainers; machine++) {
+        const struct trainer *trainer = world.trainers[machine];
+        if (trainer == NULL || trainer->loop == NULL || trainer->process->is_dead ||
+            trainer->process->is_frozen)
+            continue;
+        for (const struct host *source = world.hosts; source < end; source++) {
+            if (has_had_news(trainer, source, run_of(trainer)))
+                broken("deleted run: worker %u keeps run %d, of whose deletion server %u knows",
+                       trainer->process->number, number_of(run_of(trainer)), source->number);
+            for (const struct host *host = world.hosts; host < end; host++) {
+                const struct training *training = host_training(host);
+                if (training != NULL && path_open_time(machine, host) > NEWS_TIME &&
+                    has_had_news(trainer, source, training->part->uid))
+                    broken("deleted run: worker %u does not tell server %u what server %u knows",
+                           trainer->process->number, host->number, source->number);
+            }
+        }
+    }
+}
+
+void promise_tidy_hosts(void)
+{
+    for (const struct host *host = world.hosts; host < world.hosts + world.n_hosts; host++) {
+        const struct training *training = host_training(host);
+        if (training == NULL || training->checkpoints.current.step != world.steps)
+            broken("stale part: server %u lacks the last checkpoint", host->number);
+        const struct job *job = training->part->job;
+        for (const struct part *part = NULL; (part = job_next_part(job, part)) != NULL;)
+            if (part != training->part && part != training_means_part(training))
+                broken("stale part: server %u keeps '%s'", host->number, part->name);
+    }
+}

@@ -1,0 +1,191 @@
+/* The program of a worker, and the oracle for its results.
+ *
+ * Each process has other initial weights. Each bit of a mean changes the weights for good, so one
+ * wrong sum shows in all later states. Gradients are integers of 24 bits: their sums need two terms
+ * on the wire, and are exact in the oracle's int64_t. */
+#include <inttypes.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <xxhash.h>
+
+#include "lib/client.h"
+#include "world.h"
+
+enum {
+    ORIGINS_MAX = 1024
+};
+
+/* -- The model -- */
+
+static struct model_state *model_state_new(uint64_t origin)
+{
+    struct model_state *state = malloc(sizeof *state + world.elements * sizeof(uint32_t));
+    must(state != NULL);
+    *state = (struct model_state){.origin = origin};
+    for (uint64_t i = 0, n = world.elements; i < n; i++)
+        state->weights[i] = (uint32_t)((i + 1) * (2 * origin + 1) * 0x9e3779b1U);
+    return state;
+}
+
+static int32_t gradient_of(uint32_t weight, uint32_t index)
+{
+    return (int32_t)((weight ^ weight >> 15) * (2 * index + 0x85ebca6bU) >> 8) - (1 << 23);
+}
+
+static uint32_t samples_in(uint64_t step, uint32_t index)
+{
+    return 1 + (uint32_t)(step + index) % 3;
+}
+
+static void model_update(struct model_state *state, const float *means)
+{
+    for (uint64_t i = 0, n = world.elements; i < n; i++) {
+        uint32_t bits;
+        memcpy(&bits, &means[i], sizeof bits);
+        state->weights[i] = state->weights[i] * 0xc2b2ae35U + bits;
+    }
+    state->steps++;
+}
+
+uint64_t weights_hash(const struct model_state *state)
+{
+    return XXH3_64bits(state->weights, world.elements * sizeof(uint32_t));
+}
+
+/* -- The oracle -- */
+
+static void plain_step(struct model_state *state)
+{
+    int64_t *sums = calloc(world.elements, sizeof *sums), all_samples = 0;
+    float *means = malloc(world.elements * sizeof *means);
+    must(sums != NULL && means != NULL);
+    for (uint32_t index = 0; index < world.microbatches; index++) {
+        const int64_t samples = samples_in(state->steps, index);
+        for (uint64_t i = 0, n = world.elements; i < n; i++)
+            sums[i] += samples * gradient_of(state->weights[i], index);
+        all_samples += samples;
+    }
+    for (uint64_t i = 0, n = world.elements; i < n;
+         i++) /* too few bits for a fault by rounding twice */
+        means[i] = (float)((double)sums[i] / (double)all_samples);
+    model_update(state, means);
+    free(sums);
+    free(means);
+}
+
+uint64_t plain_loop_hash(uint64_t origin, uint64_t steps)
+{
+    static struct model_state *states[ORIGINS_MAX];
+    static uint64_t hashes[ORIGINS_MAX][STEPS_MAX + 1];
+    must(origin < ORIGINS_MAX && steps <= STEPS_MAX);
+    if (states[origin] == NULL)
+        hashes[origin][0] = weights_hash(states[origin] = model_state_new(origin));
+    for (struct model_state *state = states[origin]; state->steps < steps;) {
+        plain_step(state);
+        hashes[origin][state->steps] = weights_hash(state);
+    }
+    return hashes[origin][steps];
+}
+
+/* -- The worker -- */
+
+gf_client *trainer_connect(void)
+{
+    char list[HOSTS_MAX * 20] = "";
+    gf_client *client;
+    gf_error error;
+    for (unsigned i = 0; i < world.n_hosts; i++)
+        snprintf(list + strlen(list), 20, "%s10.0.0.1:%u", i > 0 ? "," : "", FIRST_PORT + i % 10);
+    const gf_options options = {.size = sizeof options, .insecure = true};
+    if (client_open(list, &options, &client, &error) != GF_OK)
+        broken("%s", error.message);
+    return client;
+}
+
+static void trainer_log(void *context, bool is_warning, const char *line)
+{
+    const struct trainer *trainer = context;
+    tell("worker %u %s: %s", trainer->process->number, is_warning ? "warns" : "says", line);
+}
+
+static void train(struct trainer *trainer, float *numbers)
+{
+    const uint64_t time = world.microbatch_time[trainer->process->machine];
+    uint64_t step;
+    uint32_t index;
+    while (gf_loop_next_step(trainer->loop, world.steps, &step)) {
+        promise_state(trainer, step);
+        while (gf_loop_next_microbatch(trainer->loop, &index)) {
+            for (uint64_t i = 0, n = world.elements; i < n; i++)
+                numbers[i] = (float)gradient_of(trainer->state->weights[i], index);
+            task_sleep(time + any_below(time / 4));
+            trainer->microbatches += !gf_loop_is_replay(trainer->loop);
+            gf_loop_push(trainer->loop, index, (const void *[]){numbers}, NULL,
+                         samples_in(step, index));
+        }
+        if (gf_loop_mean(trainer->loop, (void *[]){numbers}))
+            model_update(trainer->state, numbers);
+        task_sleep(time / 10);
+    }
+}
+
+static void *trainer_main(void *data)
+{
+    struct trainer *trainer = data;
+    struct model_state *state = trainer->state;
+    float *numbers = malloc(world.elements * sizeof *numbers);
+    const gf_array gradient = {"weights", GF_F32, &world.elements, 1, NULL, NULL, 0};
+    const gf_array arrays[] = {{"weights", GF_I32, &world.elements, 1, state->weights, NULL, 0},
+                               {"origin", GF_I64, NULL, 0, &state->origin, NULL, 0},
+                               {"steps", GF_I64, NULL, 0, &state->steps, NULL, 0}};
+    const gf_loop_args args = {.size = sizeof args,
+                               .job = JOB,
+                               .microbatches = world.microbatches,
+                               .checkpoint_every = world.checkpoint_every,
+                               .gradients = &gradient,
+                               .n_gradients = 1,
+                               .state = {arrays, sizeof arrays / sizeof *arrays, NULL},
+                               .no_rehearsal = any_below(2) == 0,
+                               .log = trainer_log,
+                               .context = trainer};
+    gf_client *client = trainer_connect();
+    gf_error error;
+    must(numbers != NULL);
+    if (gf_loop_open(client, &args, &trainer->loop, &error) == GF_OK) {
+        train(trainer, numbers);
+        trainer->has_result = gf_loop_error(trainer->loop, &error) == GF_OK;
+    }
+    if (trainer->has_result)
+        promise_state(trainer, world.steps);
+    else
+        promise_failure(trainer, &error);
+    gf_loop *loop = trainer->loop;
+    trainer->loop = NULL;
+    gf_loop_close(loop);
+    gf_close(client);
+    free(numbers);
+    trainer_kill(trainer, true);
+    return NULL;
+}
+
+struct trainer *trainer_start(unsigned machine)
+{
+    struct trainer *trainer = malloc(sizeof *trainer);
+    must(trainer != NULL);
+    *trainer = (struct trainer){.process = process_new(machine), .thawed = virtual_now()};
+    trainer->state = model_state_new(trainer->process->number);
+    task_start(trainer->process, trainer_main, trainer);
+    tell("worker %u starts on machine %u", trainer->process->number, machine);
+    return world.trainers[machine] = trainer;
+}
+
+void trainer_kill(struct trainer *trainer, bool is_noticed)
+{
+    trainer->process->is_dead = true;
+    list_each (link, &world.cables) {
+        struct cable *cable = list_entry(link, struct cable, link);
+        if (cable->process == trainer->process && is_noticed)
+            cable_close(cable);
+    }
+}

@@ -1,0 +1,202 @@
+/* A simulation of elastic jobs with several workers and servers. A seed gives one history.
+ *
+ * The whole client library runs unchanged, and so do the servers' cores. Simulated are the threads
+ * and clocks (tasks.h), the sockets (system_calls.c, cables.c), and what lies around a core
+ * (hosts.c). trainer.c is the program of a worker. chronicle.c tells the phases of a history, and
+ * promises.c lists what is checked.
+ *
+ * Each history runs in a process of its own, and frees nothing: a killed worker or server is only
+ * never run again. */
+#pragma once
+
+#include <sys/uio.h>
+
+#include "core_rig.h"
+#include "gradfold/elastic.h"
+#include "proto/frame.h"
+#include "random.h"
+#include "tasks.h"
+
+#define JOB "model"
+
+enum {
+    HOSTS_MAX = 4,
+    TRAINERS_MAX = 5,
+    USER = TRAINERS_MAX, /* the machine from which the job is deleted; no cut concerns it */
+    FIRST_PORT = 7000,
+    STEPS_MAX = 36,
+    DELETIONS_MAX = 32
+};
+
+/* -- cables.c: TCP connections -- */
+
+struct packet {
+    struct list link;
+    uint64_t arrives;
+    size_t at, n; /* n 0: the end of the stream */
+    uint8_t bytes[];
+};
+
+struct direction {
+    struct list packets;
+    size_t bytes;
+    uint64_t last_arrives;
+};
+
+enum way {
+    UP, /* to the server */
+    DOWN
+};
+
+struct cable {
+    struct list link; /* world.cables, until both sides have closed */
+    struct process *process;
+    struct host *host;
+    struct timer timer;
+    struct direction directions[2];
+    uint64_t connects; /* when the attempt to connect can end; 0: it has ended */
+    bool is_refused;
+    bool is_closed;          /* the client has closed its side */
+    struct session *session; /* NULL: the server has closed its side, or has not accepted yet */
+};
+
+/* The network between a machine with workers and a server. */
+struct path {
+    unsigned cuts[2]; /* faults that hold back the bytes of each way */
+    uint64_t open_since;
+};
+
+struct cable *cable_connect(struct process *process, struct host *host);
+void cable_write(struct cable *cable, enum way way, const void *bytes, size_t n);
+
+/* The next packet, if it has arrived. */
+struct packet *cable_peek(struct cable *cable, enum way way);
+void cable_take(struct cable *cable, enum way way, size_t n);
+
+/* Ends the stream. The bytes that have not arrived may be lost. */
+void cable_end(struct cable *cable, enum way way);
+void cable_close(struct cable *cable);
+
+/* Holds back the bytes of one way (change 1), or lets them pass again (change -1). */
+void path_cut(unsigned machine, const struct host *host, enum way way, int change);
+
+/* For how long both ways have worked and the server has run. 0: they do not. */
+uint64_t path_open_time(unsigned machine, const struct host *host);
+
+/* -- hosts.c: servers -- */
+
+/* The runs of which a server has been told that they are deleted. */
+struct deletions {
+    uint64_t runs[DELETIONS_MAX];
+    uint64_t since[DELETIONS_MAX];
+    size_t n;
+};
+
+struct backup {
+    struct record_store records;
+    struct deletions deletions;
+    uint32_t server_id;
+};
+
+struct host {
+    unsigned number;
+    struct rig *rig; /* NULL: the server is not running */
+    uint64_t started;
+    struct backup disk; /* `records` is in the rig while the server runs */
+    struct timer tick, sweep;
+};
+
+void host_start(struct host *host);
+void host_kill(struct host *host);
+void host_back_up(const struct host *host, struct backup *to);
+
+/* Replaces the disk of a server that is not running. NULL: by an empty one. */
+void host_replace_disk(struct host *host, const struct backup *backup);
+
+/* NULL: the server is not running, or has no checkpoint of the job. */
+const struct training *host_training(const struct host *host);
+
+void session_accept(struct cable *cable);
+void session_receive(struct session *session);
+void session_close(struct session *session);
+
+/* -- trainer.c: workers -- */
+
+struct model_state {
+    uint64_t origin; /* the number of the process whose initial weights the training began with */
+    uint64_t steps;
+    uint32_t weights[];
+};
+
+struct trainer {
+    struct process *process;
+    gf_loop *loop;   /* NULL: gf_loop_open() has not returned, or the loop is closed */
+    uint64_t run;    /* of the state; 0: the worker has not begun a step */
+    uint64_t step;   /* the last step that the worker has begun */
+    uint64_t thawed; /* when the worker last began to run */
+    uint64_t microbatches;
+    bool has_result;
+    struct model_state *state;
+};
+
+gf_client *trainer_connect(void);
+struct trainer *trainer_start(unsigned machine);
+
+/* is_noticed false: the machine vanishes, and no connection closes. */
+void trainer_kill(struct trainer *trainer, bool is_noticed);
+
+/* The oracle: the hash of the weights that a plain loop has after so many steps. */
+uint64_t plain_loop_hash(uint64_t origin, uint64_t steps);
+uint64_t weights_hash(const struct model_state *state);
+
+/* -- promises.c -- */
+
+void deletions_add(struct deletions *deletions, uint64_t run);
+
+/* A worker begins a step, or has the result. */
+void promise_state(struct trainer *trainer, uint64_t step);
+
+/* A worker's loop has failed. */
+void promise_failure(const struct trainer *trainer, const gf_error *error);
+
+/* A server's core has had an event. */
+void promise_host(const struct host *host);
+
+/* Call it about once a second. */
+void promise_deletions_spread(void);
+
+/* All workers have ended, and all servers have answered them. */
+void promise_tidy_hosts(void);
+
+/* -- chronicle.c -- */
+
+struct world {
+    uint64_t seed;
+    bool tells; /* print the story */
+    struct random random;
+
+    unsigned n_hosts, n_trainers;
+    uint32_t microbatches, checkpoint_every;
+    uint64_t steps, elements;
+    uint64_t microbatch_time[TRAINERS_MAX];
+    uint64_t latency[USER + 1], bytes_per_second[USER + 1];
+
+    struct host hosts[HOSTS_MAX];
+    struct trainer *trainers[TRAINERS_MAX]; /* the newest process of each machine */
+    struct path paths[USER + 1][HOSTS_MAX];
+    struct list cables;
+    unsigned n_deletions; /* that the user has begun */
+};
+
+extern struct world world;
+
+static inline uint64_t any_below(uint64_t n)
+{
+    return random_below(&world.random, n);
+}
+
+void tell(const char *format, ...) __attribute__((format(printf, 1, 2)));
+_Noreturn void broken(const char *format, ...) __attribute__((format(printf, 1, 2)));
+
+/* Plays the history, and ends the process: with 0 if all checks have passed. */
+_Noreturn void chronicle_play(uint64_t seed, bool tells);
