@@ -653,7 +653,7 @@ void claim_take(struct core *core, const struct event *event, struct update *upd
     if (worker->training != training)
         worker_join(core, update, training, event->peer);
     worker->request_id = event->request_id;
-    placement_hear(training, claim, core->now_ms);
+    placement_note_claim(training, claim, core->now_ms);
     const bool is_of_use = take_facts(core, worker, claim);
     commit_if_due(core, training);
     if (can_put_back(training, &worker->facts))

@@ -39,7 +39,8 @@ static bool claim_lists(const struct claim_offer *claim, uint32_t server_id)
 
 /* A server that comes later waits like one that has failed: it may have lost its disk, and may do so
  * again. And the other workers have not told yet whether they reach it. */
-void placement_hear(struct training *training, const struct claim_offer *claim, uint64_t now_ms)
+void placement_note_claim(struct training *training, const struct claim_offer *claim,
+                          uint64_t now_ms)
 {
     struct server_uses *uses = &training->server_uses;
     const struct part *means = training_means_part(training);

@@ -34,7 +34,8 @@ const struct part *placement_find(const struct job *job, uint64_t id);
 /* -- For the core's own files -- */
 
 /* Step 1. */
-void placement_hear(struct training *training, const struct claim_offer *claim, uint64_t now_ms);
+void placement_note_claim(struct training *training, const struct claim_offer *claim,
+                          uint64_t now_ms);
 
 /* The home has got the means of a new placement. None of its servers is left out any more. */
 void placement_begin(struct training *training, const struct placement *placement);
