@@ -261,6 +261,8 @@ void core_step(struct core *core, const struct event *event, struct update *upda
     core->steps++;
     if (has_leftovers(core))
         free_leftovers(core);
+    if (core->is_just_restored)
+        remove_unbegun_jobs(core);
     /* This comes first, because nothing may be answered to a lost peer. */
     if (event->kind == EVENT_PEER_LOST)
         remove_peer(core, event->peer, event->now_ms);

@@ -86,6 +86,25 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
     }
 }
 
+/* The state may be a backup, after which a worker has begun this run. A second first checkpoint would
+ * give the run two models. So the workers must create the job again, with a new run. */
+void remove_unbegun_jobs(struct core *core)
+{
+    core->is_just_restored = false;
+    list_each (link, &core->jobs) {
+        const struct training *training = list_entry(link, struct job, link)->training;
+        if (training == NULL || training->checkpoints.current.pieces != NULL ||
+            training->spec.microbatches == 0) /* an import goes on */
+            continue;
+        struct part *means = training_means_part(training);
+        if (means != NULL && (round_open(means)->number > 0 || round_open(means)->pushes > 0))
+            continue;
+        if (means != NULL)
+            remove_part(core, means);
+        remove_part(core, training->part);
+    }
+}
+
 void remove_peer(struct core *core, struct peer *peer, uint64_t now_ms)
 {
     interrupted_keep(core, peer, now_ms);

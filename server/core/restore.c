@@ -355,6 +355,7 @@ static void end_restore_of_training(struct core *core, struct part *part)
 
 enum code core_end_restore(struct core *core, uint64_t newest_part, struct error *error)
 {
+    core->is_just_restored = true;
     if (core->parts_made < newest_part)
         core->parts_made = newest_part;
     list_each (part_link, &core->parts) {

@@ -87,7 +87,8 @@ struct core {
     struct list retired_rounds; /* struct round.link */
     struct list deleted_parts;  /* struct part.link */
 
-    bool store_is_full; /* event.store_is_full of this step */
+    bool store_is_full;    /* event.store_is_full of this step */
+    bool is_just_restored; /* the next step is the first after core_end_restore() */
     bool stopping;
     unsigned closing;        /* number of rounds that are closing */
     struct core_stats stats; /* core_stats() adds the state of the memory */
@@ -388,6 +389,9 @@ void remove_part(struct core *core, struct part *part);
 /* Also refuses the requests that wait for the part, with CODE_NOT_FOUND. */
 void remove_part_in_use(struct core *core, struct update *update, struct part *part,
                         const char *why);
+
+/* Removes the restored elastic jobs that have no checkpoint. Call it in the first step. */
+void remove_unbegun_jobs(struct core *core);
 
 void remove_peer(struct core *core, struct peer *peer, uint64_t now_ms);
 

@@ -499,26 +499,6 @@ void sim_kill(struct elastic_sim *sim, int worker)
     sim->workers[worker].is_alive = false;
 }
 
-void sim_restart_server(struct elastic_sim *sim)
-{
-    const uint64_t step = training_of(sim)->checkpoints.current.step;
-    const uint64_t planned_steps = training_of(sim)->planned_steps;
-    const bool holds_folds = sim->rig.hold_folds;
-    struct error error = {.code = CODE_OK};
-    rig_kill(&sim->rig);
-    if (rig_revive(&sim->rig, &sim->config, &error) != CODE_OK)
-        require_ok(sim, &error);
-    rig_forget(&sim->rig);
-    sim->rig.hold_folds = holds_folds;
-    rig_advance(&sim->rig, 0);
-    for (int i = 0; i < SIM_WORKERS; i++)
-        forget_connections(&sim->workers[i]);
-    require(sim, training_of(sim)->checkpoints.current.step == step);
-    require(sim, training_of(sim)->planned_steps == planned_steps);
-    require(sim, training_steps_done(training_of(sim)) >= sim->steps_done);
-    check_what_a_new_worker_needs(sim);
-}
-
 static void create_parts(struct elastic_sim *sim)
 {
     static const uint32_t chunks[SIM_CHUNKS] = {1, 1, 2};
@@ -549,6 +529,32 @@ static void create_parts(struct elastic_sim *sim)
     require_ok(sim, &rig_last(&sim->rig)->error);
     rig_create(&sim->rig, 0, &means);
     require_ok(sim, &rig_last(&sim->rig)->error);
+}
+
+void sim_restart_server(struct elastic_sim *sim)
+{
+    const uint64_t step = training_of(sim)->checkpoints.current.step;
+    const uint64_t planned_steps = training_of(sim)->planned_steps;
+    const bool holds_folds = sim->rig.hold_folds;
+    const bool has_begun = training_of(sim)->checkpoints.current.pieces != NULL;
+    struct error error = {.code = CODE_OK};
+    rig_kill(&sim->rig);
+    if (rig_revive(&sim->rig, &sim->config, &error) != CODE_OK)
+        require_ok(sim, &error);
+    rig_forget(&sim->rig);
+    sim->rig.hold_folds = holds_folds;
+    rig_advance(&sim->rig, 0);
+    for (int i = 0; i < SIM_WORKERS; i++)
+        forget_connections(&sim->workers[i]);
+    require(sim, (core_find_job(sim->rig.core, "job") != NULL) == has_begun);
+    if (!has_begun) {
+        create_parts(sim);
+        return;
+    }
+    require(sim, training_of(sim)->checkpoints.current.step == step);
+    require(sim, training_of(sim)->planned_steps == planned_steps);
+    require(sim, training_steps_done(training_of(sim)) >= sim->steps_done);
+    check_what_a_new_worker_needs(sim);
 }
 
 void sim_begin(struct elastic_sim *sim, uint64_t seed, uint32_t microbatches,
