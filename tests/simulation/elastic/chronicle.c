@@ -1,10 +1,12 @@
 /* One history.
  *
- * 1. The storm: faults begin at random, overlap, and end. A worker that has ended is replaced.
- * 2. The lasting cuts: all faults have ended, but in half of the histories some paths stay cut. Each
- *    worker keeps a server, and must reach the result. Only a worker that has found no job may wait.
- * 3. The calm: all paths work. Each machine's worker must reach the result.
- * 4. A last worker must load the result, and compute nothing. */
+ * 1. The breeze, in some histories: a server restarts, or a worker's own link fails, but only for a
+ *    moment. The job must keep its placement.
+ * 2. The storm: faults begin at random, overlap, and end. A worker that has ended is replaced.
+ * 3. A lasting fault, in most histories: paths stay cut, but each worker keeps a server. Or one server
+ *    loses its disk again and again. Each worker must reach the result, unless it has found no job.
+ * 4. The calm: everything works. Each machine's worker must reach the result.
+ * 5. A last worker must load the result, and compute nothing. */
 #include <inttypes.h>
 #include <stdarg.h>
 #include <stdio.h>
@@ -20,6 +22,7 @@ struct world world;
 static struct {
     uint64_t began;
     unsigned running_faults;
+    bool is_flapping;
     bool is_busy[HOSTS_MAX]; /* a fault has stopped the server, or is about to */
     struct backup old[HOSTS_MAX];
 } storm;
@@ -255,10 +258,41 @@ static void pass_time(uint64_t time)
     promise_deletions_spread();
 }
 
+static void play_breeze(void)
+{
+    for (unsigned machine = 0; machine < world.n_trainers; machine++)
+        trainer_start(machine);
+    pass_time(2 * SECOND);
+    const unsigned n_placements = world.n_placements;
+    for (int faults_left = 2; faults_left > 0; faults_left--) {
+        const unsigned machine = (unsigned)any_below(world.n_trainers);
+        struct host *restarted = any_below(2) == 0 ? choose_host() : NULL;
+        if (restarted != NULL) {
+            tell("server %u restarts with its disk", restarted->number);
+            host_kill(restarted);
+            pass_time(any_below(2 * SECOND));
+            host_start(restarted);
+        } else {
+            for (unsigned i = 0; i < world.n_hosts; i++)
+                cut_ways(machine, &world.hosts[i], 3, 1);
+            pass_time(3 * SECOND);
+            for (unsigned i = 0; i < world.n_hosts; i++)
+                cut_ways(machine, &world.hosts[i], 3, -1);
+        }
+        pass_time(4 * SECOND);
+    }
+    for (unsigned machine = 0; machine < world.n_trainers; machine++)
+        if (world.trainers[machine]->step + 1 >= world.steps) /* the end replaces the placement */
+            return;
+    if (world.n_placements > n_placements)
+        broken("needless move: short faults have cost %u placements",
+               world.n_placements - n_placements);
+}
+
 /* Each history has only some kinds of faults, so that rare combinations of these become likely. */
 static void play_storm(void)
 {
-    const uint64_t end = virtual_now() + (5 + any_below(2 * world.steps)) * SECOND;
+    const uint64_t end = virtual_now() + (3 + any_below(1 + any_below(3 * world.steps))) * SECOND;
     const uint64_t kinds = random_bits(&world.random) | random_bits(&world.random);
     const uint64_t rarity = 2 + any_below(20);
     while (virtual_now() < end || storm.running_faults > 0) {
@@ -316,13 +350,41 @@ static void await_results(void)
     }
 }
 
+static void *flap(void *data)
+{
+    struct host *host = data;
+    const uint64_t period = 200 * MS + any_below(4 * SECOND);
+    while (storm.is_flapping) {
+        tell("server %u starts with an empty disk", host->number);
+        host_kill(host);
+        host_replace_disk(host, NULL);
+        host_start(host);
+        task_sleep(period / 2 + any_below(period));
+    }
+    return NULL;
+}
+
+static void play_lasting_fault(void)
+{
+    const uint64_t kind = any_below(4);
+    if (kind < 2) {
+        partition_during(await_results);
+    } else if (kind == 2 && world.n_hosts > 1) {
+        storm.is_flapping = true;
+        task_start(running_process(), flap, choose_host());
+        await_results();
+        storm.is_flapping = false;
+    }
+}
+
 static void *chronicle_main(void *data)
 {
     (void)data;
+    if (any_below(5) == 0)
+        play_breeze();
     play_storm();
     tell("the storm is over");
-    if (any_below(2) == 0)
-        partition_during(await_results);
+    play_lasting_fault();
     tell("the calm begins");
     if (!is_running(world.trainers[0])) /* the result may be lost with a disk */
         trainer_start(0);

@@ -129,6 +129,7 @@ static void host_step(struct host *host, struct event first)
             const struct record *record = list_entry(link, struct record, link);
             if (record->kind == RECORD_DELETED_RUN)
                 deletions_add(&host->disk.deletions, record->round);
+            world.n_placements += record->kind == RECORD_PART && record->spec->name[0] == '\0';
         }
         list_each (link, &update.actions) {
             list_remove(link);
@@ -320,6 +321,7 @@ void host_kill(struct host *host)
 {
     list_move(&host->disk.records.kept, &host->rig->records.kept);
     host->rig = NULL;
+    host->held_run = 0;
     each_session(host, session_close);
 }
 

@@ -3,7 +3,8 @@
  * 1. One result for each run: a run has one origin, and each state that a worker begins a step with
  *    has the bits of a plain loop from that origin.
  * 2. No finished step is lost while a worker has it: a worker never goes back in its run, and changes
- *    only to a run that is at least as far. Only a deletion ends a worker.
+ *    only to a run that is at least as far. Only a deletion ends a worker. A new worker begins no
+ *    run while a server has the model, even if that server is silent.
  * 3. No run returns whose deletion is known: a server that knows of it never has the run. After
  *    NEWS_TIME, neither do the workers that reach this server, nor the servers that they reach.
  * 4. No stale part stays on a server that answers. */
@@ -25,6 +26,7 @@ static struct run_facts {
     uint64_t id;
     uint64_t origin; /* 0: no worker has had the run yet */
     uint64_t steps;  /* the most that a worker or a server has had */
+    bool is_deleted;
 } runs[RUNS_MAX];
 
 static struct run_facts *facts_of(uint64_t run)
@@ -61,10 +63,20 @@ void deletions_add(struct deletions *deletions, uint64_t run)
 {
     if (known_since(deletions, run) != 0)
         return;
+    facts_of(run)->is_deleted = true;
     must(deletions->n < DELETIONS_MAX);
     deletions->runs[deletions->n] = run;
     deletions->since[deletions->n++] = virtual_now();
     tell("a server notes that run %d is deleted", number_of(run));
+}
+
+static void check_new_run(const struct trainer *trainer)
+{
+    for (const struct host *host = world.hosts; host < world.hosts + world.n_hosts; host++)
+        if (host->held_run != 0 && host->held_since < trainer->started &&
+            !facts_of(host->held_run)->is_deleted)
+            broken("lost steps: worker %u begins anew, but server %u has run %d",
+                   trainer->process->number, host->number, number_of(host->held_run));
 }
 
 void promise_state(struct trainer *trainer, uint64_t step)
@@ -85,6 +97,8 @@ void promise_state(struct trainer *trainer, uint64_t step)
         broken("lost steps: worker %u went from step %" PRIu64 " of run %d to step %" PRIu64
                " of run %d",
                who, trainer->step, number_of(trainer->run), step, number_of(run));
+    if (trainer->run == 0 && state->origin == who)
+        check_new_run(trainer);
     trainer->run = run;
     trainer->step = step;
 }
@@ -97,13 +111,17 @@ void promise_failure(const struct trainer *trainer, const gf_error *error)
         broken("lost steps: worker %u has failed: %s", trainer->process->number, error->message);
 }
 
-void promise_host(const struct host *host)
+void promise_host(struct host *host)
 {
     static uint64_t told[HOSTS_MAX];
     const struct training *training = host_training(host);
+    const uint64_t run = training != NULL ? training->part->uid : 0;
+    if (run != host->held_run)
+        host->held_since = virtual_now();
+    host->held_run = run;
     if (training == NULL)
         return;
-    const uint64_t run = training->part->uid, step = training->checkpoints.current.step;
+    const uint64_t step = training->checkpoints.current.step;
     struct run_facts *facts = facts_of(run);
     facts->steps = MAX(facts->steps, MAX(step, training_steps_done(training)));
     if (told[host->number] != run + step)

@@ -174,6 +174,7 @@ struct trainer *trainer_start(unsigned machine)
     struct trainer *trainer = malloc(sizeof *trainer);
     must(trainer != NULL);
     *trainer = (struct trainer){.process = process_new(machine), .thawed = virtual_now()};
+    trainer->started = virtual_now();
     trainer->state = model_state_new(trainer->process->number);
     task_start(trainer->process, trainer_main, trainer);
     tell("worker %u starts on machine %u", trainer->process->number, machine);

@@ -102,7 +102,8 @@ struct host {
     unsigned number;
     struct rig *rig; /* NULL: the server is not running */
     uint64_t started;
-    struct backup disk; /* `records` is in the rig while the server runs */
+    uint64_t held_run, held_since; /* the run of its checkpoint, and since when it has had that */
+    struct backup disk;            /* `records` is in the rig while the server runs */
     struct timer tick, sweep;
 };
 
@@ -134,6 +135,7 @@ struct trainer {
     uint64_t run;    /* of the state; 0: the worker has not begun a step */
     uint64_t step;   /* the last step that the worker has begun */
     uint64_t thawed; /* when the worker last began to run */
+    uint64_t started;
     uint64_t microbatches;
     bool has_result;
     struct model_state *state;
@@ -160,7 +162,7 @@ void promise_state(struct trainer *trainer, uint64_t step);
 void promise_failure(const struct trainer *trainer, const gf_error *error);
 
 /* A server's core has had an event. */
-void promise_host(const struct host *host);
+void promise_host(struct host *host);
 
 /* Call it about once a second. */
 void promise_deletions_spread(void);
@@ -185,7 +187,8 @@ struct world {
     struct trainer *trainers[TRAINERS_MAX]; /* the newest process of each machine */
     struct path paths[USER + 1][HOSTS_MAX];
     struct list cables;
-    unsigned n_deletions; /* that the user has begun */
+    unsigned n_deletions;  /* that the user has begun */
+    unsigned n_placements; /* that servers have begun as the home */
 };
 
 extern struct world world;
