@@ -575,9 +575,14 @@ static bool check_array_names(gf_loop *loop, const gf_state *state)
 /* The first worker loads its own checkpoint, too, so that all workers take one path. */
 static bool load_first(gf_loop *loop)
 {
+    const gf_error lost = {GF_NOT_FOUND, "the home has lost its checkpoint"};
+    struct loop_job *job = &loop->job;
     struct job_progress home;
-    return checkpoint_ask(&loop->job, &home) &&
-           (home.head.exists || step_settle(&loop->job, &loop->work, 0, &loop->before)) &&
+    if (!checkpoint_ask(job, &home))
+        return false;
+    if (!home.head.exists && job->servers->has_found_job) /* another server may have the model */
+        return loop_fail_in_job(job, &lost);
+    return (home.head.exists || step_settle(job, &loop->work, 0, &loop->before)) &&
            load_newest(loop);
 }
 

@@ -355,7 +355,8 @@ bool servers_choose_home(struct loop_job *job)
             return loop_fail_as_deleted(job);
         const struct server_view *absent = servers_first_absent(servers);
         servers_use(job, servers_best_home(job));
-        if (absent == NULL || job->step > 0 || servers_have_checkpoint(job))
+        servers->has_found_job = servers_have_checkpoint(job);
+        if (absent == NULL || job->step > 0 || servers->has_found_job)
             break;
         servers->has_home = false;
         if (!wait_for_absent(job, absent))

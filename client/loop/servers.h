@@ -46,6 +46,7 @@ struct server_list {
     size_t n;
     size_t home;
     bool has_home;        /* false: `home` is only the server that the name of the job gives */
+    bool has_found_job;   /* the home had a checkpoint when it was chosen */
     bool only_reads;      /* visits tell nothing */
     bool is_run_deleted;  /* a server has named the worker's run */
     uint32_t patience_ms; /* a longer silence counts */
