@@ -44,8 +44,9 @@ void placement_note_claim(struct training *training, const struct claim_offer *c
 {
     struct server_uses *uses = &training->server_uses;
     const struct part *means = training_means_part(training);
+    /* After one step, the server would be back before the worker can claim again. */
     const uint64_t later_step =
-        most(claim->step, training_steps_done(training)) + training->spec.checkpoint_every;
+        most(claim->step, training_steps_done(training)) + most(training->spec.checkpoint_every, 2);
     for (size_t i = 0; means != NULL && i < means->placement.n_servers; i++)
         use_need(uses, (struct server_use){means->placement.servers[i], 0, now_ms});
     const uint64_t from_step = uses->n == 0 && means == NULL ? 0 : later_step;
