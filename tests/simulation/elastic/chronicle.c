@@ -3,8 +3,11 @@
  * 1. The breeze, in some histories: a server restarts, or a worker's own link fails, but only for a
  *    moment. The job must keep its placement.
  * 2. The storm: faults begin at random, overlap, and end. A worker that has ended is replaced.
+ *    But a later fault can free a job that is stuck. So half of the histories have gusts instead: a
+ *    few faults, after which each worker must make steps.
  * 3. A lasting fault, in most histories: paths stay cut, but each worker keeps a server. Or one server
  *    loses its disk again and again. Each worker must reach the result, unless it has found no job.
+ *    If all keep their home, the number of new placements is limited, too.
  * 4. The calm: everything works. Each machine's worker must reach the result.
  * 5. A last worker must load the result, and compute nothing. */
 #include <inttypes.h>
@@ -22,6 +25,7 @@ struct world world;
 static struct {
     uint64_t began;
     unsigned running_faults;
+    uint64_t kinds; /* a bit for each of `faults` that this history has */
     bool is_flapping;
     bool is_busy[HOSTS_MAX]; /* a fault has stopped the server, or is about to */
     struct backup old[HOSTS_MAX];
@@ -66,19 +70,25 @@ static void let_fault_last(void)
     task_sleep(any_below(longest[any_below(4)]));
 }
 
-/* Half of the faults hit the server with the newest checkpoint. */
-static struct host *choose_host(void)
+/* The server with the newest checkpoint. Of equal ones, that with most workers. */
+static struct host *home_or(struct host *chosen)
 {
-    struct host *chosen = &world.hosts[any_below(world.n_hosts)];
-    const bool wants_home = any_below(2) == 0;
-    for (struct host *host = world.hosts; wants_home && host < world.hosts + world.n_hosts;
-         host++) {
-        const struct training *its = host_training(host), *best = host_training(chosen);
-        if (its != NULL &&
-            (best == NULL || its->checkpoints.current.step > best->checkpoints.current.step))
-            chosen = host;
+    uint64_t best = 0;
+    for (struct host *host = world.hosts; host < world.hosts + world.n_hosts; host++) {
+        const struct training *its = host_training(host);
+        const uint64_t rank =
+            its != NULL ? 1 + its->checkpoints.current.step * 100 + its->n_workers : 0;
+        chosen = rank > best ? host : chosen;
+        best = MAX(best, rank);
     }
     return chosen;
+}
+
+/* Half of the faults hit the home. */
+static struct host *choose_host(void)
+{
+    struct host *any = &world.hosts[any_below(world.n_hosts)];
+    return any_below(2) == 0 ? home_or(any) : any;
 }
 
 static void cut_both_ways(unsigned machine, const struct host *host, int change)
@@ -130,6 +140,40 @@ static void restart_host(void)
     storm.is_busy[host->number] = false;
 }
 
+static uint64_t steps_done_on(const struct host *host)
+{
+    return host_training(host) != NULL ? training_steps_done(host_training(host)) : 0;
+}
+
+/* Returns while the means of a step are on their way to the workers. */
+static void await_end_of_step(const struct host *host)
+{
+    const uint64_t before = steps_done_on(host), end = virtual_now() + 5 * SECOND;
+    while (before > 0 && steps_done_on(host) == before && virtual_now() < end)
+        task_sleep(2 * MS);
+    task_sleep(any_below(3 * world.latency[0]));
+}
+
+/* The server forgets only a part of a step, and is back before anybody leaves it out. */
+static void roll_back_host(void)
+{
+    struct host *host = choose_host();
+    struct backup recent;
+    if (storm.is_busy[host->number])
+        return;
+    storm.is_busy[host->number] = true;
+    host_back_up(host, &recent);
+    if (any_below(3) == 0)
+        await_end_of_step(host);
+    else
+        task_sleep(any_below(2 * SECOND));
+    tell("server %u restarts at once, with a recent backup", host->number);
+    host_kill(host);
+    host_replace_disk(host, &recent);
+    host_start(host);
+    storm.is_busy[host->number] = false;
+}
+
 static void back_up_host(void)
 {
     const struct host *host = choose_host();
@@ -158,14 +202,14 @@ static void cut_one_path(void)
     cut_ways(machine, host, ways, -1);
 }
 
-/* Cuts paths at random, but leaves each machine a server. Returns after wait(). */
-static void partition_during(void (*wait)(void))
+/* Cuts paths at random, but leaves each machine a server: `spared`, unless that is NULL. Returns after wait(). */
+static void partition_during(void (*wait)(void), const struct host *spared)
 {
     uint64_t ways[TRAINERS_MAX][HOSTS_MAX] = {{0}};
     const uint64_t percent = 20 + any_below(81);
     for (unsigned machine = 0; machine < world.n_trainers; machine++)
         for (uint64_t i = 0, kept = any_below(world.n_hosts); i < world.n_hosts; i++)
-            if (i != kept && any_below(100) < percent)
+            if (i != (spared != NULL ? spared->number : kept) && any_below(100) < percent)
                 cut_ways(machine, &world.hosts[i], ways[machine][i] = 1 + any_below(3), 1);
     wait();
     for (unsigned machine = 0; machine < world.n_trainers; machine++)
@@ -176,7 +220,7 @@ static void partition_during(void (*wait)(void))
 
 static void partition(void)
 {
-    partition_during(let_fault_last);
+    partition_during(let_fault_last, NULL);
 }
 
 static void reset_connections(void)
@@ -215,23 +259,37 @@ static void freeze_trainer(void)
     process_thaw(trainer->process);
 }
 
-/* The workers that replace the old ones use the name again. */
+/* The workers that replace the old ones use the name again. A server may miss the deletion. */
 static void delete_job(void)
 {
     gf_error error;
     if (world.n_deletions == 2)
         return;
     world.n_deletions++;
+    struct host *absent = choose_host();
+    const bool is_missed = !storm.is_busy[absent->number] && any_below(2) == 0;
+    if (is_missed) {
+        tell("server %u is killed", absent->number);
+        storm.is_busy[absent->number] = true;
+        host_kill(absent);
+    }
     gf_client *client = trainer_connect();
     tell("the user deletes the job");
     const gf_code code = gf_job_delete(client, JOB, NULL, 3000, &error);
     tell("the deletion has ended: %s", code == GF_OK ? "ok" : error.message);
     gf_close(client);
+    if (is_missed) {
+        let_fault_last();
+        tell("server %u starts with its disk", absent->number);
+        host_start(absent);
+        storm.is_busy[absent->number] = false;
+    }
 }
 
-static void (*faults[])(void) = {restart_host,      restart_host,  restart_host,   back_up_host,
-                                 silence_host,      cut_one_path,  cut_one_path,   partition,
-                                 reset_connections, kill_trainers, freeze_trainer, delete_job};
+static void (*faults[])(void) = {restart_host,   restart_host,   restart_host,   roll_back_host,
+                                 roll_back_host, roll_back_host, back_up_host,   silence_host,
+                                 cut_one_path,   cut_one_path,   partition,      reset_connections,
+                                 kill_trainers,  kill_trainers,  freeze_trainer, delete_job};
 
 enum {
     FAULTS = sizeof faults / sizeof *faults
@@ -289,25 +347,33 @@ static void play_breeze(void)
                world.n_placements - n_placements);
 }
 
-/* Each history has only some kinds of faults, so that rare combinations of these become likely. */
-static void play_storm(void)
+static void begin_fault(void)
 {
-    const uint64_t end = virtual_now() + (3 + any_below(1 + any_below(3 * world.steps))) * SECOND;
-    const uint64_t kinds = random_bits(&world.random) | random_bits(&world.random);
-    const uint64_t rarity = 2 + any_below(20);
-    while (virtual_now() < end || storm.running_faults > 0) {
-        const uint64_t kind = any_below(FAULTS);
-        for (unsigned machine = 0; machine < world.n_trainers; machine++) {
-            const struct trainer *trainer = world.trainers[machine];
-            if (!is_running(trainer) && any_below(trainer == NULL ? 2 : 25) == 0)
-                trainer_start(machine);
-        }
-        if (virtual_now() < end && (kinds >> kind & 1) && any_below(rarity) == 0) {
-            storm.running_faults++;
-            task_start(running_process(), fault_main, &faults[kind]);
-        }
-        pass_time(any_below(300 * MS));
+    uint64_t kind;
+    do
+        kind = any_below(FAULTS);
+    while ((storm.kinds >> kind & 1) == 0);
+    storm.running_faults++;
+    task_start(running_process(), fault_main, &faults[kind]);
+}
+
+static void pass_stormy_moment(void)
+{
+    for (unsigned machine = 0; machine < world.n_trainers; machine++) {
+        const struct trainer *trainer = world.trainers[machine];
+        if (!is_running(trainer) && any_below(trainer == NULL ? 2 : 25) == 0)
+            trainer_start(machine);
     }
+    pass_time(any_below(300 * MS));
+}
+
+static void play_storm(uint64_t time, uint64_t rarity)
+{
+    for (const uint64_t end = virtual_now() + time; virtual_now() < end; pass_stormy_moment())
+        if (any_below(rarity) == 0)
+            begin_fault();
+    while (storm.running_faults > 0)
+        pass_stormy_moment();
 }
 
 /* An untrained worker that finds no job waits for all servers. */
@@ -323,8 +389,9 @@ static bool may_wait(const struct trainer *trainer)
     return misses_host && trainer->step == 0;
 }
 
-/* The limit is twice the time that the slowest worker needs alone, and the longest timeout. */
-static void await_results(void)
+/* Waits until each worker has the step or the result. The limit is twice the time that the slowest
+ * worker needs alone for all steps, and the longest timeout. */
+static void await_step(uint64_t step)
 {
     uint64_t step_time = 0;
     for (unsigned machine = 0; machine < world.n_trainers; machine++) {
@@ -334,12 +401,12 @@ static void await_results(void)
     }
     const uint64_t end = virtual_now() + 2 * world.steps * step_time + 150 * SECOND;
     for (const struct trainer *late = NULL;; late = NULL) {
-        pass_time(500 * MS);
+        pass_time(any_below(500 * MS));
         for (unsigned machine = 0; machine < world.n_trainers; machine++) {
             const struct trainer *trainer = world.trainers[machine];
             if (trainer == NULL || (!is_running(trainer) && !trainer->has_result))
                 trainer = trainer_start(machine);
-            if (is_running(trainer) && !may_wait(trainer))
+            if (is_running(trainer) && trainer->step < step && !may_wait(trainer))
                 late = trainer;
         }
         if (late == NULL)
@@ -347,6 +414,23 @@ static void await_results(void)
         if (virtual_now() > end)
             broken("no progress: worker %u is at step %" PRIu64 " of %" PRIu64,
                    late->process->number, late->step, world.steps);
+    }
+}
+
+static void await_results(void)
+{
+    await_step(UINT64_MAX);
+}
+
+static void play_gusts(void)
+{
+    for (uint64_t furthest = 0, n = 1 + any_below(12); furthest + 4 < world.steps && n > 0; n--) {
+        begin_fault();
+        play_storm(any_below(2) * SECOND, 4);
+        for (unsigned machine = 0; machine < world.n_trainers; machine++)
+            if (is_running(world.trainers[machine]))
+                furthest = MAX(furthest, world.trainers[machine]->step);
+        await_step(furthest + 1 + any_below(2));
     }
 }
 
@@ -367,8 +451,14 @@ static void *flap(void *data)
 static void play_lasting_fault(void)
 {
     const uint64_t kind = any_below(4);
-    if (kind < 2) {
-        partition_during(await_results);
+    const unsigned n_placements = world.n_placements;
+    if (kind == 0) {
+        partition_during(await_results, NULL);
+    } else if (kind == 1) {
+        partition_during(await_results, home_or(world.hosts));
+        if (world.n_placements > n_placements + 2 * world.n_hosts + world.n_trainers + 2)
+            broken("needless move: cuts that leave all workers their home have cost %u placements",
+                   world.n_placements - n_placements);
     } else if (kind == 2 && world.n_hosts > 1) {
         storm.is_flapping = true;
         task_start(running_process(), flap, choose_host());
@@ -382,7 +472,12 @@ static void *chronicle_main(void *data)
     (void)data;
     if (any_below(5) == 0)
         play_breeze();
-    play_storm();
+    storm.kinds = random_bits(&world.random) | UINT64_C(1) << any_below(FAULTS);
+    const uint64_t seconds = 3 + any_below(1 + any_below(3 * world.steps));
+    if (any_below(2) == 0)
+        play_storm(seconds * SECOND, 2 + any_below(20));
+    else
+        play_gusts();
     tell("the storm is over");
     play_lasting_fault();
     tell("the calm begins");
@@ -404,7 +499,8 @@ static void world_plan(void)
 {
     world.n_hosts = any_below(8) == 0 ? 1 : 2 + (unsigned)any_below(HOSTS_MAX - 1);
     world.n_trainers = 1 + (unsigned)any_below(TRAINERS_MAX);
-    world.microbatches = 1 + (uint32_t)any_below(8);
+    const bool has_slow_links = any_below(3) == 0; /* then shares have several micro-batches */
+    world.microbatches = (has_slow_links ? 5 : 1) + (uint32_t)any_below(8);
     world.checkpoint_every = 1 + (uint32_t)any_below(5);
     world.steps = 10 + any_below(STEPS_MAX - 9);
     world.elements = 17000 + any_below(17000); /* 3 to 5 chunks */
@@ -413,6 +509,8 @@ static void world_plan(void)
     for (unsigned machine = 0; machine <= USER; machine++) {
         world.latency[machine] = 50 + any_below(any_below(3) == 0 ? 40 * MS : MS);
         world.bytes_per_second[machine] = any_below(4) == 0 ? 1000000 : 100000000;
+        if (has_slow_links)
+            world.bytes_per_second[machine] = 200000 + any_below(400000);
         if (machine < USER)
             world.microbatch_time[machine] = time / 2 + any_below(time);
     }

@@ -6,7 +6,7 @@
  *    only to a run that is at least as far. Only a deletion ends a worker. A new worker begins no
  *    run while a server has the model, even if that server is silent.
  * 3. No run returns whose deletion is known: a server that knows of it never has the run. After
- *    NEWS_TIME, neither do the workers that reach this server, nor the servers that they reach.
+ *    news_time(), neither do the workers that reach this server, nor the servers that they reach.
  * 4. No stale part stays on a server that answers. */
 #include <inttypes.h>
 #include <string.h>
@@ -15,8 +15,6 @@
 #include "core/state.h"
 #include "loop/loop_job.h"
 #include "world.h"
-
-#define NEWS_TIME (30 * SECOND)
 
 enum {
     RUNS_MAX = 1024
@@ -131,12 +129,18 @@ void promise_host(struct host *host)
         broken("deleted run: server %u has run %d again", host->number, number_of(run));
 }
 
-/* Could the worker have heard from this server for NEWS_TIME that the run is deleted? */
+/* A worker visits the servers only while it waits, and may first have to wait for silent ones. */
+static uint64_t news_time(const struct trainer *trainer)
+{
+    return 15 * SECOND + 2 * world.microbatches * world.microbatch_time[trainer->process->machine];
+}
+
+/* Could the worker have heard from this server for news_time() that the run is deleted? */
 static bool has_had_news(const struct trainer *trainer, const struct host *host, uint64_t run)
 {
     const uint64_t since = known_since(&host->disk.deletions, run);
-    return since != 0 && virtual_now() > MAX(since, trainer->thawed) + NEWS_TIME &&
-           path_open_time(trainer->process->machine, host) > NEWS_TIME;
+    return since != 0 && virtual_now() > MAX(since, trainer->thawed) + news_time(trainer) &&
+           path_open_time(trainer->process->machine, host) > news_time(trainer);
 }
 
 void promise_deletions_spread(void)
@@ -153,7 +157,7 @@ void promise_deletions_spread(void)
                        trainer->process->number, number_of(run_of(trainer)), source->number);
             for (const struct host *host = world.hosts; host < end; host++) {
                 const struct training *training = host_training(host);
-                if (training != NULL && path_open_time(machine, host) > NEWS_TIME &&
+                if (training != NULL && path_open_time(machine, host) > news_time(trainer) &&
                     has_had_news(trainer, source, training->part->uid))
                     broken("deleted run: worker %u does not tell server %u what server %u knows",
                            trainer->process->number, host->number, source->number);
