@@ -170,7 +170,8 @@ static void count_silence(struct loop_job *job, struct server_view *server, uint
     server->stalled_ms = is_stalled ? MIN(server->stalled_ms + ms, 2 * PATIENCE_MS_MAX) : 0;
     if (heard_ms != server->heard_ms)
         forgive_silence(job->servers, server);
-    if (heard_ms != server->heard_ms || server->visit == NULL)
+    /* With a full disk, heartbeats come although the visit waits behind an answer that is held. */
+    if ((heard_ms != server->heard_ms && !is_stalled) || server->visit == NULL)
         server->silent_ms = 0;
     else
         server->silent_ms = MIN(server->silent_ms + ms, PATIENCE_MS_MAX);

@@ -340,6 +340,7 @@ class Restarts(test_disk.Disk, PlacementCase):
     def test_placements_survive(self):
         other = self.name()
         self.spread([11, 12])
+        self.save(0, [b"old."])
         self.place(other, 3, first_step=6)
         self.run_restarts()
         placement = self.visit(self.job).placement
@@ -366,10 +367,17 @@ class Restarts(test_disk.Disk, PlacementCase):
         self.assertEqual(self.pull_closed(self.job, 0)[1], [[0.25], [0.25], [0]])
 
     def test_pieces_of_an_unfinished_checkpoint_are_not_sent_again(self):
-        self.list_pieces(0, [b"here", b"lost"])
+        self.save(0, [b"old."])
+        self.run_step(0)
+        self.list_pieces(1, [b"here", b"lost"])
         self.push_piece(b"here")
         self.run_restarts()
-        self.assertEqual(self.save(0, [b"here", b"lost"]), [1])
+        self.assertEqual(self.save(1, [b"here", b"lost"]), [1])
+
+    def test_a_job_without_a_checkpoint_is_dropped(self):
+        self.list_pieces(0, [b"here", b"lost"])
+        self.run_restarts()
+        self.assertFalse(self.visit(self.job).job_id)
 
     def test_the_space_of_old_pieces_is_used_again(self):
         generator, steps, pieces = random.Random(0), 16, 8
