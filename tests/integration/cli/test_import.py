@@ -161,7 +161,7 @@ class Import(Case):
         self.export()
         self.output("import", self.new, "a.npz")
         self.assertRegex(self.output("status", self.new), rf"{self.new} +step 5 +- +5 +0 ")
-        self.assertIn("first worker", self.output("describe", self.new))
+        self.assertIn("a checkpoint, but no gradients", self.output("describe", self.new))
         job = json.loads(self.server.http(f"/v1/jobs/{self.new}"))
         self.assertEqual((job["step"], job["checkpoint_step"], job["state"]), (5, 5, "no workers"))
         self.assertIn(self.new, self.server.http("/metrics"))

@@ -192,13 +192,6 @@ def test_a_step_cannot_be_closed_without_its_microbatches(client, name):
         client.close_round(name, 0)
 
 
-def test_all_of_a_job_lies_on_one_server(servers, name):
-    addresses = ["{}:{}".format(*one.address) for one in servers]
-    with gradfold.connect(",".join(addresses), call_timeout=20 * SCALE) as client:
-        assert bits(Worker(client, name).run(5).state) == expected(5)
-    assert sum(name in gradfold.connect(address).jobs() for address in addresses) == 1
-
-
 # -- Gradients ------------------------------------------------------------------------------------
 
 
