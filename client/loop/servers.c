@@ -128,8 +128,10 @@ static void take_answer(struct loop_job *job, struct server_view *server,
                         const Gradfold__V1__LoadResult *result)
 {
     const Gradfold__V1__CheckpointHead *head = result->checkpoint;
-    if (server->run != 0 && (head == NULL || head->step < server->step))
+    if (server->run != 0 && (head == NULL || head->step < server->step)) {
         server->suspect_until_step = job->step + job->checkpoint_every;
+        server->lost_ms = clock_now_ms();
+    }
     pthread_mutex_lock(&job->client->lock);
     server->id = server->control->server.server_id;
     pthread_mutex_unlock(&job->client->lock);
@@ -293,10 +295,11 @@ static struct home_rank rank_as_home(const struct loop_job *job, size_t index)
     const bool has_checkpoint = has_live_checkpoint(job, server);
     const bool is_trusted =
         job->step >= server->suspect_until_step || (has_checkpoint && server->step >= job->step);
-    return (struct home_rank){{is_trusted, has_checkpoint ? server->step + 1 : 0,
-                               servers->has_home && index == servers->home,
-                               has_checkpoint && server->has_placement,
-                               xxh3(job->name, strlen(job->name), server->id)}};
+    /* Of suspects, the one whose loss is longest ago comes first. */
+    return (struct home_rank){
+        {is_trusted ? NEVER : NEVER - server->lost_ms, has_checkpoint ? server->step + 1 : 0,
+         servers->has_home && index == servers->home, has_checkpoint && server->has_placement,
+         xxh3(job->name, strlen(job->name), server->id)}};
 }
 
 static bool ranks_higher(struct home_rank a, struct home_rank b)

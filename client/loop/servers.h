@@ -31,6 +31,7 @@ struct server_view {
     uint64_t hash;
     bool has_placement;
     uint64_t suspect_until_step; /* the server has lost a checkpoint */
+    uint64_t lost_ms;            /* when the worker last noticed such a loss */
     uint64_t lagging_placement;  /* the server lacks steps of it that the home has done; 0: none */
 
     gf_op *visit; /* NULL: the last one has its answer */
