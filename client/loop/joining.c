@@ -176,7 +176,7 @@ static gf_code create_means(struct loop_job *job, const gf_loop_args *args,
     SET(&spec, internal, part.holder != HOME);
     SET(&spec, number, part.holder != HOME);
     SET(&spec, world_size, args->microbatches);
-    SET(&spec, reduction, GRADFOLD__V1__REDUCTION__REDUCTION_MEAN);
+    SET(&spec, reduction, (Gradfold__V1__Reduction)args->reduction);
     SET(&spec, non_finite, (Gradfold__V1__NonFinite)args->non_finite);
     /* The means since the checkpoint, and that of the step whose checkpoint replaces it. */
     SET(&spec, retain_rounds, args->checkpoint_every + 1);
@@ -261,6 +261,8 @@ static bool fail_as_other_job(struct loop_job *job, const struct layout *layout,
     const char *name = first_other_gradient(job, layout);
     if (strstr(reason, "non_finite is") != NULL)
         reason = "it has the other value of non_finite";
+    if (strstr(reason, "reduction is") != NULL)
+        reason = "it has the other reduction";
     if (name[0] != '\0')
         return loop_fail(job, error->code,
                          "cannot join job '%s': %s; the first gradient that differs is "

@@ -33,7 +33,8 @@ static uint64_t elements_of(const gf_array *array)
 /* An empty typestr packs no data. */
 static bool keep_arrays(struct loop_job *job, struct layout *layout, const gf_array *gradients)
 {
-    static const uint64_t fingerprint_shape[] = {FINGERPRINT_WORDS};
+    static const uint64_t fingerprint_shape[] = {FINGERPRINT_WORDS},
+                          metrics_shape[] = {METRICS_WORDS};
     gf_array *arrays = layout->arrays;
     gf_error error;
     for (size_t i = 0; i < layout->n_gradients; i++) {
@@ -55,6 +56,9 @@ static bool keep_arrays(struct loop_job *job, struct layout *layout, const gf_ar
     for (unsigned i = 0; i < FINGERPRINTS; i++)
         arrays[layout_fingerprint(layout, i)] = (gf_array){
             .name = "fingerprint", .dtype = GF_F64, .shape = fingerprint_shape, .ndim = 1};
+    for (size_t i = layout_metrics(layout, 0); i < layout->n_arrays; i++)
+        arrays[i] =
+            (gf_array){.name = "metrics", .dtype = GF_F64, .shape = metrics_shape, .ndim = 1};
     for (size_t i = 0; i < layout->n_arrays; i++)
         layout->offsets[i + 1] = layout->offsets[i] + roundup(bytes_of(&arrays[i]), sizeof(double));
     return true;
@@ -110,9 +114,10 @@ static bool cut_chunks(struct layout *layout)
     return true;
 }
 
-bool layout_init(struct loop_job *job, struct layout *layout, const gf_array *gradients, size_t n)
+bool layout_init(struct loop_job *job, struct layout *layout, const gf_array *gradients, size_t n,
+                 uint32_t metric_rows)
 {
-    *layout = (struct layout){.n_gradients = n, .n_arrays = n + 2 + FINGERPRINTS};
+    *layout = (struct layout){.n_gradients = n, .n_arrays = n + 2 + FINGERPRINTS + metric_rows};
     if (layout->n_arrays > NODES_MAX)
         return loop_fail(job, GF_RESOURCE_EXHAUSTED,
                          "cannot begin an elastic loop with %zu gradients: the limit is %zu", n,

@@ -9,7 +9,8 @@
 
 enum {
     FINGERPRINTS = 3, /* micro-batches of a step that leave one: see loop/fingerprints.h */
-    FINGERPRINT_WORDS = 35
+    FINGERPRINT_WORDS = 35,
+    METRICS_WORDS = 1024 /* see loop/metrics.h */
 };
 
 struct slice {
@@ -34,7 +35,8 @@ struct layout {
 };
 
 /* gradients: valid arrays with dtypes; they are copied. Call layout_free() in any case. */
-bool layout_init(struct loop_job *job, struct layout *layout, const gf_array *gradients, size_t n);
+bool layout_init(struct loop_job *job, struct layout *layout, const gf_array *gradients, size_t n,
+                 uint32_t metric_rows);
 void layout_free(struct layout *layout);
 
 static inline size_t layout_loss(const struct layout *layout)
@@ -51,6 +53,12 @@ static inline size_t layout_presence(const struct layout *layout)
 static inline size_t layout_fingerprint(const struct layout *layout, unsigned number)
 {
     return layout->n_gradients + 2 + number;
+}
+
+/* There is one such array for each micro-batch, or none. */
+static inline size_t layout_metrics(const struct layout *layout, uint32_t microbatch)
+{
+    return layout_fingerprint(layout, FINGERPRINTS) + microbatch;
 }
 
 /* The node of a slice, as a tensor without data. */

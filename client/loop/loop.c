@@ -3,8 +3,10 @@
  * 1. A worker loads the newest checkpoint, and runs the steps from there. Those that have their
  *    mean are replays. This one path serves a start, a join, and a worker that was frozen.
  * 2. Before a step with a checkpoint, each worker copies its state. After the step, it compares the
- *    copy with the checkpoint that counts. If they differ, it goes back to 1.
+ *    copy with the checkpoint that counts. If they differ, it goes back to 1. With
+ *    no_repeated_steps, it compares before the update, and goes on with that checkpoint.
  * 3. At the end, the first worker's state becomes a checkpoint, and the others take that one.
+ *    After gf_loop_finish(), they do so wherever they are.
  *
  * A worker holds the whole state, so it outlives any server and its disk: see recover().
  *
@@ -27,6 +29,7 @@
 #include "link/report.h"
 #include "loop/comparison.h"
 #include "loop/joining.h"
+#include "loop/metrics.h"
 #include "loop/state_difference.h"
 
 enum {
@@ -74,11 +77,15 @@ struct gf_loop {
     uint64_t step;          /* the current step, or the next one */
     uint64_t steps_at_load; /* steps that the job had done when the state was loaded */
     bool is_as_loaded;      /* no step has ended since the state was loaded or saved */
-    bool is_past_finish;    /* gf_loop_finish() saved the loaded checkpoint; a warning is due */
-    bool has_begun;         /* gf_loop_next_step() was called */
+    bool is_result; /* the loaded checkpoint is the one with which a worker has ended the job */
+    bool has_missed_end;  /* the job has ended before this worker's step */
+    bool keeps_own_state; /* at the last comparison, because the checkpoint was spoiled */
+    bool has_begun;       /* gf_loop_next_step() was called */
     bool is_replay;
     bool has_ended;       /* gf_loop_next_step() has returned false at this step */
     bool has_passed;      /* gf_loop_next_microbatch() has returned false in this step */
+    bool has_asked;       /* gf_loop_next_microbatch() was called in this step */
+    bool has_compared;    /* the state was compared with the checkpoint of this step */
     bool has_taken_mean;  /* in this step */
     bool has_contributed; /* this worker has added a micro-batch, or saved the first checkpoint */
     uint32_t index;       /* of the last micro-batch that the program has got */
@@ -99,6 +106,7 @@ struct gf_loop {
     uint64_t updates; /* optimizer steps that this worker has made */
     enum rehearsal microbatch_rehearsal, update_rehearsal;
     struct comparison comparison;
+    struct metrics metrics;
     struct packed_state rehearsed;      /* the state before the micro-batch, or after the update */
     struct packed_state first_gradient; /* of the rehearsed micro-batch */
 };
@@ -235,9 +243,10 @@ static bool take_checkpoint(gf_loop *loop, struct loaded_checkpoint *loaded)
     loop->before = loaded->packed;
     loaded->packed = (struct packed_state){0};
     loop->job.run = loaded->run;
-    loop->steps_at_load = loaded->steps_done;
+    loop->steps_at_load = loaded->head.is_finish ? loaded->head.step : loaded->steps_done;
     loop->job.step = loop->step = loaded->head.step;
-    loop->is_past_finish = loaded->head.is_finish;
+    loop->is_result = loaded->head.is_finish;
+    loop->has_missed_end = false;
     loop->is_as_loaded = true;
     return set_state(loop, &loop->before);
 }
@@ -261,6 +270,7 @@ static bool fetch_later(gf_loop *loop)
     const gf_error missing = {GF_NOT_FOUND, "the job has lost a mean"};
     return fetch_newest(loop) &&
            (loop->fetched.run != loop->job.run || loop->fetched.head.step > loop->step ||
+            loop->fetched.head.is_finish ||
             placement_fail(&loop->job, loop->work.means.gone_from, &missing));
 }
 
@@ -270,6 +280,11 @@ static bool fetch_later(gf_loop *loop)
 static bool has_other_run(const gf_loop *loop)
 {
     return loop->job.id != loop->job.run;
+}
+
+static bool must_load(const gf_loop *loop)
+{
+    return has_other_run(loop) || loop->has_missed_end;
 }
 
 static void say_put_back(gf_loop *loop)
@@ -297,8 +312,11 @@ static bool join_again(gf_loop *loop)
     bool created;
     while (servers_choose_home(job) && job_join(job, &loop->args, &loop->work.layout, &created) &&
            checkpoint_ask(job, &home)) {
-        const bool has_step = home.head.exists && home.steps_done >= loop->step &&
-                              home.head.step + loop->args.checkpoint_every >= loop->step;
+        loop->has_missed_end =
+            home.head.is_finish && job->id == job->run && home.head.step <= loop->step;
+        const bool has_step =
+            loop->has_missed_end || (home.head.exists && home.steps_done >= loop->step &&
+                                     home.head.step + loop->args.checkpoint_every >= loop->step);
         const struct put_back put_back = {.run = job->run,
                                           .step = loop->step,
                                           .replaces = home.placement == spoiled ? spoiled : 0};
@@ -331,7 +349,7 @@ static void forget_failure(gf_loop *loop)
 }
 
 /* Takes back a failure that the server has caused, and joins the job again. Afterwards the step must
- * begin again, or with has_other_run() a checkpoint must be loaded. */
+ * begin again, or with must_load() a checkpoint must be loaded. */
 static bool recover(gf_loop *loop)
 {
     struct loop_job *job = &loop->job;
@@ -373,6 +391,7 @@ static bool takes_other_state(gf_loop *loop, const struct packed_state *theirs)
                  " has a NaN or an infinity in '%.100s', where this "
                  "worker has a finite value. So the worker keeps its own state",
                  loop->step, spoiled);
+    loop->keeps_own_state = spoiled != NULL;
     if (spoiled != NULL || !state_difference(&theirs->state, own, text))
         return false;
     if (loop->job.said & REMARK_OTHER_STATE)
@@ -400,6 +419,7 @@ static bool repair_drift(gf_loop *loop, bool *was_repaired)
     bool goes_on = true;
     if (head->exists && head->step == loop->step && head->hash != loop->before.hash)
         goes_on = checkpoint_load(&loop->job, &loop->before, &theirs);
+    loop->keeps_own_state = false;
     *was_repaired = goes_on && theirs.head.exists && theirs.head.step == loop->step &&
                     takes_other_state(loop, &theirs.packed);
     if (*was_repaired)
@@ -453,8 +473,7 @@ static bool spread_result(gf_loop *loop)
     struct loop_job *job = &loop->job;
     struct server_list *servers = job->servers;
     const size_t home = servers->home;
-    if (servers->n == 1 || loop->work.newest.step != loop->step ||
-        loop->work.newest.hash != loop->before.hash)
+    if (servers->n == 1 || loop->work.newest.step != loop->step || loop->keeps_own_state)
         return true;
     if (!servers_survey(job))
         return false;
@@ -468,7 +487,8 @@ static bool spread_result(gf_loop *loop)
     servers->has_home = true;
     servers_use(job, home);
     job->id = job->run;
-    return !has_failed(loop) && (loop->work.steps_done > loop->step || servers_drop_chunks(job));
+    return !has_failed(loop) &&
+           ((loop->work.steps_done > loop->step && !loop->is_result) || servers_drop_chunks(job));
 }
 
 /* Leaves the state on the servers, or takes the one that another worker has left. */
@@ -476,11 +496,14 @@ static bool settle(gf_loop *loop)
 {
     bool was_repaired;
     const bool is_known = loop->is_as_loaded;
-    loop->work.is_finish = loop->phase == PHASE_FINISHED;
+    loop->work.is_finish = loop->phase == PHASE_FINISHED || (is_known && loop->is_result);
     if (!(is_known || copy_last_state(loop)) ||
-        !step_settle(&loop->job, &loop->work, loop->step, &loop->before) ||
-        !(is_known || repair_drift(loop, &was_repaired)))
+        !step_settle(&loop->job, &loop->work, loop->step, &loop->before))
         return false;
+    const bool ends_elsewhere = loop->work.newest.is_finish && loop->work.newest.step != loop->step;
+    if (ends_elsewhere ? !load_newest(loop) : !(is_known || repair_drift(loop, &was_repaired)))
+        return false;
+    loop->is_result = loop->work.newest.is_finish;
     loop->is_as_loaded = true;
     return spread_result(loop);
 }
@@ -549,6 +572,10 @@ static bool check_arguments(struct loop_job *job, const gf_loop_args *args)
         wrong = "checkpoint_every must be 1 to 127";
     else if (args->non_finite != GF_REJECT && args->non_finite != GF_PROPAGATE)
         wrong = "non_finite must be GF_REJECT or GF_PROPAGATE";
+    else if (args->reduction != GF_SUM && args->reduction != GF_MEAN)
+        wrong = "reduction must be GF_SUM or GF_MEAN";
+    else if (args->has_metrics && args->microbatches > METRICS_MICROBATCHES_MAX)
+        wrong = "with metrics, microbatches must be at most 4,096";
     else if (args->n_gradients == 0 || args->gradients == NULL)
         wrong = "there is no gradient";
     else if ((args->get_state == NULL) != (args->set_state == NULL))
@@ -635,7 +662,9 @@ static bool loop_begin(gf_loop *loop, gf_client *client, const gf_loop_args *arg
     if ((loop->args.settings = strdup(args->settings != NULL ? args->settings : "")) == NULL)
         return loop_fail_for_memory(job);
     if (!args->no_rehearsal)
-        loop->microbatch_rehearsal = loop->update_rehearsal = REHEARSAL_DUE;
+        loop->microbatch_rehearsal = REHEARSAL_DUE;
+    if (!args->no_rehearsal && !args->no_repeated_steps)
+        loop->update_rehearsal = REHEARSAL_DUE;
     comparison_init(&loop->comparison, !args->no_rehearsal);
     if (!check_arguments(job, args) || !step_init(job, &loop->work, &loop->args) ||
         !placement_init(job, &loop->work.layout))
@@ -665,6 +694,8 @@ gf_code gf_loop_open(gf_client *client, const gf_loop_args *given, gf_loop **loo
         args.checkpoint_every = CHECKPOINT_EVERY_DEFAULT;
     if (args.non_finite == 0)
         args.non_finite = GF_REJECT;
+    if (args.reduction == 0)
+        args.reduction = GF_MEAN;
     gf_loop *made = calloc(1, sizeof *made);
     if (made == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for the elastic loop");
@@ -690,6 +721,7 @@ void gf_loop_close(gf_loop *loop)
     job_disconnect(&loop->job);
     placement_free(&loop->job);
     packed_state_free(&loop->before);
+    metrics_free(&loop->metrics);
     packed_state_free(&loop->rehearsed);
     packed_state_free(&loop->first_gradient);
     packed_state_free(&loop->fetched.packed);
@@ -724,6 +756,7 @@ static bool begin_step(gf_loop *loop)
     comparison_begin_step(&loop->comparison, &loop->work);
     loop->is_replay = loop->work.outcome != STEP_OPEN;
     loop->has_ended = loop->has_passed = loop->has_taken_mean = false;
+    loop->has_asked = loop->has_compared = false;
     loop->phase = PHASE_IN_STEP;
     return true;
 }
@@ -846,7 +879,7 @@ static bool end_step(gf_loop *loop, bool is_last)
         return fail_rehearsal(loop);
     loop->phase = PHASE_BETWEEN_STEPS;
     loop->updates++;
-    if (has_checkpoint(loop) && !loop->is_as_loaded && !is_last &&
+    if (has_checkpoint(loop) && !loop->is_as_loaded && !is_last && !loop->args.no_repeated_steps &&
         !repair_drift(loop, &was_repaired) && loop->job.cause == CAUSE_FINAL)
         return false;
     forget_failure(loop); /* the next step meets the server's trouble again, with the right state */
@@ -856,16 +889,29 @@ static bool end_step(gf_loop *loop, bool is_last)
     return true;
 }
 
+static bool has_result(const gf_loop *loop)
+{
+    return loop->is_as_loaded && loop->is_result;
+}
+
 static bool check_steps(gf_loop *loop, uint64_t steps)
 {
     const uint64_t done = loop->has_begun ? loop->step : loop->steps_at_load;
-    if (!loop->has_begun && done == steps && steps > 0)
+    if (!loop->has_begun && loop->is_result)
+        loop_say(
+            &loop->job, false,
+            "job '%s' has ended after %" PRIu64
+            " steps, so this worker only loads the result. For a new training, take a new job name",
+            loop->job.name, done);
+    else if (!loop->has_begun && done == steps && steps > 0)
         loop_say(
             &loop->job, false,
             "job '%s' has already done its %" PRIu64
             " steps, so this worker only loads the result. For a new training, take a new job name",
             loop->job.name, steps);
     loop->has_begun = true;
+    if (has_result(loop))
+        return true;
     if (done == steps && loop->has_ended && loop->updates > 0)
         return loop_fail(
             &loop->job, GF_INVALID_ARGUMENT,
@@ -906,10 +952,10 @@ bool gf_loop_next_step(gf_loop *loop, uint64_t steps, uint64_t *step)
     while (loop->phase == PHASE_BETWEEN_STEPS) {
         if (!check_steps(loop, steps))
             return false;
-        loop->work.planned_steps = steps;
-        if (has_other_run(loop))
+        loop->work.planned_steps = has_result(loop) ? 0 : steps;
+        if (must_load(loop))
             load_newest(loop);
-        else if (loop->step < steps)
+        else if (loop->step < steps && !has_result(loop))
             begin_step(loop);
         else if ((loop->has_ended = settle(loop)))
             return false;
@@ -924,6 +970,11 @@ bool gf_loop_finish(gf_loop *loop)
 {
     if (has_failed(loop) || loop->phase == PHASE_FINISHED)
         return !has_failed(loop);
+    if (loop->phase == PHASE_IN_STEP && !loop->has_asked &&
+        loop->update_rehearsal != REHEARSAL_SECOND_TIME) {
+        step_cancel(&loop->work);
+        loop->phase = PHASE_BETWEEN_STEPS;
+    }
     if (loop->phase != PHASE_BETWEEN_STEPS && !loop->has_taken_mean)
         return fail_in_order(loop, "finish() comes before the update, which the checkpoint would "
                                    "lack. Call it after mean() and the update. To leave at once, "
@@ -931,7 +982,7 @@ bool gf_loop_finish(gf_loop *loop)
     if (loop->phase != PHASE_BETWEEN_STEPS && !end_step(loop, true))
         return false;
     loop->phase = PHASE_FINISHED;
-    while (!(has_other_run(loop) ? load_newest(loop) : settle(loop)))
+    while (!((!must_load(loop) || load_newest(loop)) && settle(loop)))
         if (!recover(loop))
             return false;
     return true;
@@ -961,17 +1012,6 @@ static bool check_state_is_unchanged(gf_loop *loop)
                      loop->step, text);
 }
 
-static void say_if_past_finish(gf_loop *loop)
-{
-    if (loop->is_past_finish)
-        loop_say(&loop->job, true,
-                 "another worker has stopped job '%s' early with finish(), and this worker trains "
-                 "on. If the stop is meant to be final, keep it in the state, and leave the loop "
-                 "when a step begins with such a state",
-                 loop->job.name);
-    loop->is_past_finish = false;
-}
-
 /* Sets `index` to a micro-batch of a share, or sets the outcome of the step. */
 static bool next_of_share(gf_loop *loop)
 {
@@ -984,7 +1024,6 @@ static bool next_of_share(gf_loop *loop)
         return false;
     if (loop->work.outcome != STEP_OPEN)
         return true;
-    say_if_past_finish(loop);
     if (loop->microbatch_rehearsal != REHEARSAL_DUE)
         return true;
     loop->microbatch_rehearsal = REHEARSAL_FIRST_TIME;
@@ -1002,11 +1041,25 @@ static bool go_on_with_step(gf_loop *loop)
         const bool begins_again = has_failed(loop);
         if (begins_again && !recover(loop))
             return false;
-        if (has_other_run(loop))
+        if (must_load(loop))
             step_lose(work);
         else if (begins_again)
             step_begin(&loop->job, work, loop->step, has_checkpoint(loop) ? &loop->before : NULL);
     } while (has_failed(loop) || (work->outcome == STEP_LOST && !fetch_later(loop)));
+    return true;
+}
+
+/* The checkpoint is on the server before the mean is. */
+static bool repair_drift_in_step(gf_loop *loop)
+{
+    bool was_repaired;
+    const bool is_due = loop->args.no_repeated_steps && !loop->has_compared &&
+                        loop->work.outcome == STEP_HAS_MEAN && has_checkpoint(loop) &&
+                        !loop->is_as_loaded;
+    loop->has_compared = true;
+    if (is_due && !repair_drift(loop, &was_repaired) && loop->job.cause == CAUSE_FINAL)
+        return false;
+    forget_failure(loop); /* the next step meets the server's trouble again */
     return true;
 }
 
@@ -1026,12 +1079,15 @@ bool gf_loop_next_microbatch(gf_loop *loop, uint32_t *index)
             loop,
             "a step has one pass over its micro-batches, and this is a second one. Make a step of "
             "each pass in the same job, such as one for even steps and one for odd steps");
+    loop->has_asked = true;
     while (loop->work.outcome == STEP_OPEN &&
            !(next_of_share(loop) && loop->work.outcome != STEP_LOST))
         if (!go_on_with_step(loop))
             return false;
     if (loop->work.outcome != STEP_OPEN) {
         loop->is_replay |= loop->work.outcome == STEP_LOST;
+        if (!repair_drift_in_step(loop))
+            return false;
         loop->has_passed = !comparison_next(&loop->comparison, &loop->work);
         if (loop->has_passed)
             return false;
@@ -1142,6 +1198,19 @@ static bool add_pushed(gf_loop *loop, uint32_t weight)
     return step_add(&loop->job, &loop->work, loop->pushed, weight) || go_on_with_step(loop);
 }
 
+bool gf_loop_add_metric(gf_loop *loop, const char *name, double value)
+{
+    if (has_failed(loop))
+        return false;
+    if (!loop->args.has_metrics || loop->phase != PHASE_COMPUTING || name == NULL ||
+        name[0] == '\0')
+        return fail_in_order(loop,
+                             "a metric needs a name, a micro-batch that is not pushed yet, and "
+                             "a loop that was opened for metrics");
+    return metrics_add(&loop->metrics, name, value) ||
+           fail_in_order(loop, "the metrics of a micro-batch take more than 4,000 bytes");
+}
+
 bool gf_loop_push(gf_loop *loop, uint32_t index, const void *const *gradients, const double *loss,
                   uint32_t weight)
 {
@@ -1161,6 +1230,9 @@ bool gf_loop_push(gf_loop *loop, uint32_t index, const void *const *gradients, c
         loop->pushed[i] = gradients[i];
     loop->pushed[layout_loss(layout)] = weight > 0 ? loss : NULL;
     loop->pushed[layout_presence(layout)] = weight > 0 ? &one : NULL;
+    const double *metrics = metrics_take(&loop->metrics);
+    if (metrics != NULL && weight > 0)
+        loop->pushed[layout_metrics(layout, index)] = metrics;
     loop->phase = PHASE_IN_STEP;
     if (weight > 0)
         recent_times_add(&loop->work.microbatch_times, clock_now_us() - loop->computing_from_us);
@@ -1209,4 +1281,25 @@ bool gf_loop_loss(gf_loop *loop, double *loss)
         return false;
     memcpy(loss, means_array(&work->means, layout_loss(&work->layout)), sizeof *loss);
     return true;
+}
+
+bool gf_loop_metrics(gf_loop *loop, const gf_metric **metrics, size_t *n)
+{
+    if (has_failed(loop) || !check_has_outcome(loop, __func__))
+        return false;
+    if (!metrics_read(&loop->metrics,
+                      &loop->work.means)) /* a lost step has zeros, which name none */
+        return loop_fail_for_memory(&loop->job);
+    *metrics = loop->metrics.means;
+    *n = loop->metrics.n;
+    return true;
+}
+
+gf_loop_info gf_loop_get_info(const gf_loop *loop)
+{
+    const struct step *work = &loop->work;
+    return (gf_loop_info){.workers = work->n_workers,
+                          .is_reporter = work->is_reporter,
+                          .microbatch_us = recent_times_usual(&work->microbatch_times),
+                          .push_us = recent_times_usual(&work->uploads.share_times)};
 }

@@ -307,6 +307,25 @@ static void parse_array(struct parser *parser, const struct packed_state *packed
     array->data = packed->data + offset;
 }
 
+/* Leaves out the text that is not compared, and so the pieces of the index, whose offsets follow from
+ * the length of that text. */
+static uint64_t hash_without_later_lines(const struct packed_state *packed, uint64_t index_bytes)
+{
+    const char *text = packed->state.tree_definition;
+    size_t first = 0;
+    for (uint64_t at = 0; first < packed->n_pieces && at < index_bytes; first++)
+        at += packed->pieces[first].bytes;
+    uint64_t hash =
+        xxh3(packed->pieces + first, (packed->n_pieces - first) * sizeof *packed->pieces,
+             xxh3(text, strcspn(text, "\n"), 0));
+    for (size_t i = 0; i < packed->state.n_arrays; i++) {
+        const gf_array *array = &packed->state.arrays[i];
+        hash = xxh3(array->name, strlen(array->name), hash + array->dtype);
+        hash = xxh3(array->shape, array->ndim * WORD, hash);
+    }
+    return hash;
+}
+
 gf_code packed_state_parse(struct packed_state *packed, gf_error *error)
 {
     struct parser parser = {.at = packed->data, .left = packed->bytes};
@@ -326,6 +345,8 @@ gf_code packed_state_parse(struct packed_state *packed, gf_error *error)
     if (parser.is_wrong || (is_old && parser.left > 0))
         return report(error, GF_MALFORMED, "cannot read the checkpoint: it has an unknown format");
     packed->state.n_arrays = n;
+    if (!is_old && strchr(packed->state.tree_definition, '\n') != NULL)
+        packed->hash = hash_without_later_lines(packed, packed->bytes - parser.left);
     packed->non_finite = 0;
     for (size_t i = 0; i < n; i++)
         packed->non_finite += count_non_finite(&arrays[i]);

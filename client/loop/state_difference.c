@@ -43,6 +43,12 @@ static bool tells_more(double distance, double before)
     return before < 0 || (isfinite(distance) && (distance > before || !isfinite(before)));
 }
 
+static bool has_equal_first_line(const char *a, const char *b)
+{
+    const size_t bytes = strcspn(a, "\n");
+    return bytes == strcspn(b, "\n") && memcmp(a, b, bytes) == 0;
+}
+
 bool state_difference(const gf_state *a, const gf_state *b, char text[static DIFFERENCE_TEXT_MAX])
 {
     const gf_state *larger = a->n_arrays >= b->n_arrays ? a : b, *other = larger == a ? b : a;
@@ -61,8 +67,8 @@ bool state_difference(const gf_state *a, const gf_state *b, char text[static DIF
     if (n_different == 0) {
         snprintf(text, DIFFERENCE_TEXT_MAX,
                  "the arrays are equal, but a text or the structure differs");
-        return strcmp(a->tree_definition ? a->tree_definition : "",
-                      b->tree_definition ? b->tree_definition : "") != 0;
+        return !has_equal_first_line(a->tree_definition ? a->tree_definition : "",
+                                     b->tree_definition ? b->tree_definition : "");
     }
     char size[48] = "in its bytes or its type";
     if (isfinite(worst))

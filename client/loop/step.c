@@ -33,7 +33,8 @@ bool step_init(struct loop_job *job, struct step *step, const gf_loop_args *args
     snprintf(step->name, sizeof step->name, "%s:%ld", host, (long)getpid());
     step->args = args;
     step->idle_steps_max = IDLE_STEPS;
-    if (!layout_init(job, &step->layout, args->gradients, args->n_gradients))
+    if (!layout_init(job, &step->layout, args->gradients, args->n_gradients,
+                     args->has_metrics ? args->microbatches : 0))
         return false;
     return (local_sum_init(&step->sum, &step->layout) && means_init(&step->means, &step->layout) &&
             uploads_init(&step->uploads, &step->layout)) ||
@@ -225,7 +226,7 @@ static bool hear_of_servers(struct loop_job *job, const struct step *step,
     const struct placement *placement = job->placement;
     placement_hear(job, step->newest.step, result->left_out, result->n_left_out);
     job->servers->placed_steps = result->means > placement->first_step ? result->means : 0;
-    return !placement->is_in_use || result->means > step->number ||
+    return !placement->is_in_use || result->means > step->number || step->newest.is_finish ||
            placement_check_servers(job, &step->layout, false);
 }
 
@@ -239,6 +240,8 @@ static bool claim_end(struct loop_job *job, struct step *step)
     if (goes_on) {
         const Gradfold__V1__ClaimResult *result = call_response(op)->claim;
         step->steps_done = result->means;
+        step->n_workers = result->workers;
+        step->is_reporter = result->is_reporter;
         step->newest = checkpoint_head_of(result->checkpoint);
         goes_on = hear_of_servers(job, step, result) && follow_order(job, step, result);
     }
@@ -342,6 +345,12 @@ static bool check_step_is_done(struct loop_job *job, const struct step *step)
 static bool take_means(struct loop_job *job, struct step *step)
 {
     bool are_gone = false;
+    if (step->newest.is_finish && step->number >= step->newest.step) {
+        step_cancel(step);
+        job->placement->is_in_use = false;
+        step_lose(step);
+        return true;
+    }
     while (!means_arrive_by(job, &step->means, clock_now_ms() + MEANS_CHECK_MS))
         if (!check_step_is_done(job, step))
             return false;
@@ -392,7 +401,7 @@ bool step_begin(struct loop_job *job, struct step *step, uint64_t number,
     if (!use_placement(job, step) || !means_pull(job, &step->means, number) ||
         !claim_submit(job, step, WANT(NOTHING)) || !claim_end(job, step))
         return false;
-    if (step->steps_done > number)
+    if (step->steps_done > number || step->is_done)
         return claim_until_order(job, step, WANT(WORK)) && take_means(job, step);
     forget_old_times(step);
     return placement_check_servers(job, &step->layout, may_use_more_servers(job, step));

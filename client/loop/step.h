@@ -10,6 +10,7 @@
  *
  * What can go wrong:
  *   3   the share is of no use any more    the answer to a report says so, and it is dropped
+ *   any a worker has ended the job         the step is lost, too, unless it lies before that end
  *   4   the means are retired              the step is lost, and the worker needs a checkpoint */
 #pragma once
 
@@ -57,6 +58,8 @@ struct step {
     bool is_done;                  /* ORDER_DONE has come */
     uint64_t steps_done;           /* of the job, at the last answer */
     struct checkpoint_head newest; /* at the last answer */
+    uint32_t n_workers;            /* at the last answer */
+    bool is_reporter;              /* at the last answer */
     struct recent_times microbatch_times;
     struct recent_times pause_times; /* from ORDER_DONE to the next claim for work */
     uint64_t done_us;                /* when ORDER_DONE came; 0: the pause is measured */

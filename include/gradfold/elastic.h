@@ -53,7 +53,8 @@ typedef struct gf_array {
 typedef struct gf_state {
     const gf_array *arrays; /* the arrays, whose names must differ */
     size_t n_arrays;
-    /* Text to save with the arrays, such as their nesting. NULL: none. */
+    /* Text to save with the arrays, such as their nesting. NULL: none. What follows the first line
+     * break is saved, but may differ between workers, such as a log with times. */
     const char *tree_definition;
 } gf_state;
 
@@ -84,7 +85,31 @@ typedef struct gf_loop_args {
 
     /* GF_PROPAGATE: NaN and infinities reach the mean, as loss scaling needs. 0: GF_REJECT. */
     gf_non_finite non_finite;
+
+    /* GF_SUM: gf_loop_mean() and gf_loop_loss() do not divide by the weights. 0: GF_MEAN. */
+    gf_reduction reduction;
+    /* For a program that cannot make a step twice. The rehearsal then leaves out the update. And a
+     * state that has drifted is replaced when gf_loop_next_microbatch() is about to return false, so
+     * the update must read the state after that. */
+    bool no_repeated_steps;
+    bool has_metrics; /* the program calls gf_loop_add_metric(); at most 4,096 micro-batches */
 } gf_loop_args;
+
+/* A named number of a step, such as an accuracy. */
+typedef struct gf_metric {
+    const char *name;
+    double mean; /* weighted, of the micro-batches that have given the metric */
+} gf_metric;
+
+/* What the worker has heard of the job in its last step, and what it has measured. */
+typedef struct gf_loop_info {
+    uint32_t workers; /* live ones, with this one */
+    /* True for one live worker at a time, which may write a log that the workers share. The role
+     * passes on if that worker ends or falls behind. */
+    bool is_reporter;
+    uint64_t microbatch_us; /* usual time of a micro-batch; 0: unknown */
+    uint64_t push_us;       /* usual time for sending a gradient; 0: unknown */
+} gf_loop_info;
 
 typedef struct gf_loop gf_loop;
 
@@ -98,7 +123,7 @@ GF_API gf_code gf_loop_open(gf_client *client, const gf_loop_args *args, gf_loop
                             gf_error *error);
 
 /* Ends the step before, and sets the number of the next one, from 0. Returns false when the job has
- * done `steps` steps; the state is then the final one, and is on the server. It is an error if the
+ * done `steps` steps, or when any worker has called gf_loop_finish(); the state is then the final one, and is on the server. It is an error if the
  * job had done more steps at the first call. `steps` counts from the job's beginning, so it is also
  * an error to ask again for steps that this loop has ended. */
 GF_API bool gf_loop_next_step(gf_loop *loop, uint64_t steps, uint64_t *step);
@@ -106,6 +131,10 @@ GF_API bool gf_loop_next_step(gf_loop *loop, uint64_t steps, uint64_t *step);
 /* Sets the index of a micro-batch that this worker must compute and push. Returns false when the
  * step has its mean. A step has one such pass: a further call in the same step is an error. */
 GF_API bool gf_loop_next_microbatch(gf_loop *loop, uint32_t *index);
+
+/* Gives a number to the micro-batch that is pushed next. name: copied. The names of a micro-batch and
+ * 9 bytes for each may take 4,000 bytes. Metrics need not be equal if it is computed twice. */
+GF_API bool gf_loop_add_metric(gf_loop *loop, const char *name, double value);
 
 /* Adds the gradients to this worker's exact sum, which travels after the last micro-batch of its
  * share. gradients: one pointer for each of gf_loop_args.gradients, borrowed for the call; a NULL
@@ -126,12 +155,19 @@ GF_API bool gf_loop_has_gradient(gf_loop *loop, size_t gradient);
 /* Sets the weighted mean of the step's losses, once the step has its mean. false: there is none. */
 GF_API bool gf_loop_loss(gf_loop *loop, double *loss);
 
+/* Sets the metrics of a step that has its mean, also if this worker has computed nothing of it.
+ * *metrics: valid until the next call on the loop. */
+GF_API bool gf_loop_metrics(gf_loop *loop, const gf_metric **metrics, size_t *n);
+
+GF_API gf_loop_info gf_loop_get_info(const gf_loop *loop);
+
 /* Was the mean of this step complete before this worker began the step? Do not log such a step. */
 GF_API bool gf_loop_is_replay(const gf_loop *loop);
 
-/* Stops early: call it after gf_loop_mean() and the update. Leaves a checkpoint, and gf_loop_next_step() returns false.
- * A worker that loads that checkpoint later trains on, with a warning. To stop for good, keep the
- * decision in the state, and leave the loop when a step begins with such a state. */
+/* Ends the job for good, and for all workers. Call it after gf_loop_mean() and the update, or before
+ * the first gf_loop_next_microbatch() of a step. This state becomes the result, unless the job has a
+ * later checkpoint: then that one replaces the state. A worker that only wants to leave closes its
+ * loop. */
 GF_API bool gf_loop_finish(gf_loop *loop);
 
 /* The first error of the loop, or GF_OK. Beside those of gf_loop_open() and gf_push():

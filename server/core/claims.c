@@ -14,6 +14,8 @@
  * 6. A worker that is ahead of the job *puts it back*: its checkpoint replaces that of the job, the
  *    means are deleted, and the job becomes the worker's run. All other workers must join again.
  *    The same replaces a placement that a worker cannot use. The furthest live worker does that.
+ * 7. After a claim with `finish`, the first checkpoint of that step or of a later one is the last.
+ *    From then on, all claims get ORDER_DONE, and their workers load that checkpoint.
  *
  * What can go wrong:
  *   any  the connection is lost    the worker is forgotten, so its shares are free
@@ -101,6 +103,9 @@ static bool replaces_placement(const struct training *training, const struct wor
 static bool has_checkpoint_for(const struct training *training, const struct worker_facts *worker)
 {
     const struct checkpoint *current = &training->checkpoints.current;
+    if (training_has_ended(training) &&
+        (worker->state.run == 0 || worker->state.run == training->part->uid))
+        return worker->state.run != 0 || !is_sounder(worker, current);
     if (replaces_placement(training, worker))
         return current->pieces != NULL && current->step > worker->step;
     if (worker->state.run != 0)
@@ -121,7 +126,8 @@ static bool lacks_checkpoint(const struct training *training, const struct worke
 static bool is_done(const struct training *training, const struct worker_facts *worker)
 {
     return !lacks_checkpoint(training, worker) &&
-           (worker->is_leaving || worker->step < training_steps_done(training));
+           (worker->is_leaving || worker->step < training_steps_done(training) ||
+            training_has_ended(training));
 }
 
 /* Step 5: has the worker a sounder state than the pending checkpoint, or may it soon have one? */
@@ -139,7 +145,8 @@ static bool may_be_sounder(const struct checkpoints *all, const struct worker_fa
 static void commit_if_due(struct core *core, struct training *training)
 {
     struct checkpoints *all = &training->checkpoints;
-    if (!checkpoints_can_commit(all))
+    if (!checkpoints_can_commit(all) ||
+        (training_has_ended(training) && all->pending.step != all->current.step))
         return;
     if (training->saver != NULL && has_state_of(&training->saver->facts, &all->pending))
         training->saver = NULL;
@@ -276,13 +283,26 @@ static void follow_order(struct core *core, struct worker *worker, struct deal d
     }
 }
 
+/* A reporter that falls behind, as by a freeze, loses that role to one that keeps up. */
+static bool is_reporter(struct training *training, struct worker *worker)
+{
+    const uint64_t done = training_steps_done(training);
+    const struct worker *reporter = training->reporter;
+    if (worker->facts.step + 1 >= done &&
+        (reporter == NULL || reporter->facts.step + training->spec.checkpoint_every + 1 < done))
+        training->reporter = worker;
+    return training->reporter == worker;
+}
+
 /* dealing: NULL is allowed unless the order is ORDER_SAVE. */
 static void answer_claim(struct core *core, struct update *update, struct worker *worker,
                          struct deal deal, const struct dealing *dealing)
 {
     const struct death *death = training_worst_death(worker->training);
     struct reply *reply = reply_to_claim(core, worker, &worker->reply);
-    reply->claim = (struct claim_answer){.order = deal.order, .share = deal.share};
+    reply->claim = (struct claim_answer){.order = deal.order,
+                                         .share = deal.share,
+                                         .is_reporter = is_reporter(worker->training, worker)};
     reply->unrecorded = deal.order != ORDER_DONE;
     if (deal.order == ORDER_COMPUTE && death != NULL &&
         shares_overlap(deal.share, (struct share){death->microbatch, 1})) {
@@ -390,6 +410,8 @@ static void worker_leave(struct core *core, struct worker *worker)
             (--training->n_workers - i) * sizeof *training->workers);
     if (training->saver == worker)
         training->saver = NULL;
+    if (training->reporter == worker)
+        training->reporter = NULL;
     training->left_ms = core->now_ms;
     training_wake(core, training);
     worker->training = NULL;
@@ -520,7 +542,7 @@ static enum code check_claim(const struct training *training, const struct claim
     if (claim->want < WANT_NOTHING || claim->want > WANT_CHECKPOINT)
         return error_set(error, CODE_INVALID_ARGUMENT, "`want` is %d, which is unknown",
                          claim->want);
-    if (claim->step > training_steps_done(training))
+    if (claim->step > training_steps_done(training) && !training_has_ended(training))
         return error_set(error, CODE_FUTURE_ROUND,
                          "step %" PRIu64 " has not begun; %" PRIu64 " steps are done", claim->step,
                          training_steps_done(training));
@@ -551,7 +573,7 @@ static bool changes_plan(const struct training *training, const struct worker *w
 
 static bool changes_finish(const struct training *training, const struct claim_offer *claim)
 {
-    return claim->is_finish && (!training->has_finish || training->finish_step < claim->step);
+    return claim->is_finish && !training->has_finish;
 }
 
 static enum code take_plan(struct core *core, struct training *training, const struct event *event,
@@ -567,6 +589,7 @@ static enum code take_plan(struct core *core, struct training *training, const s
     if (has_new_plan)
         training->planned_steps = claim->planned_steps;
     if (has_new_finish) {
+        training_wake(core, training);
         training->has_finish = true;
         training->finish_step = claim->step;
     }

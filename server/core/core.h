@@ -78,6 +78,7 @@ enum lack {
 };
 
 struct claim_answer {
+    bool is_reporter;
     enum order order;
     struct share share; /* ORDER_COMPUTE */
     uint32_t deaths;    /* workers that were lost in micro-batch `fatal` of the share */

@@ -244,7 +244,10 @@ void part_unref(struct part *part)
 
 struct fold_rule part_rule(const struct part *part, size_t node)
 {
-    return (struct fold_rule){.dtype = part->tape.nodes[node].dtype,
+    /* Workers of an elastic job divide these nodes by their weights themselves. */
+    const struct node *own = &part->tape.nodes[node];
+    const bool is_always_mean = part->n_chunks > 0 && own->auxiliary && !own->is_loss;
+    return (struct fold_rule){.dtype = own->dtype,
                               .accumulation = part->rules.accumulation,
-                              .reduction = part->rules.reduction};
+                              .reduction = is_always_mean ? REDUCTION_MEAN : part->rules.reduction};
 }

@@ -220,10 +220,9 @@ static enum code check_chunks(const struct part_spec *s, struct error *error)
                          "a part with chunks has no name, unless it is internal, has a number, and "
                          "has a placement with a run");
     if (!s->elastic || s->internal != is_placed || r->error_feedback ||
-        r->reduction != REDUCTION_MEAN || r->accumulation != ACCUMULATION_EXACT ||
-        (r->quorum != 0 && r->quorum != r->world_size))
+        r->accumulation != ACCUMULATION_EXACT || (r->quorum != 0 && r->quorum != r->world_size))
         return error_set(error, CODE_INVALID_ARGUMENT,
-                         "a part with chunks is elastic, and takes the exact mean of all workers, "
+                         "a part with chunks is elastic, and takes the exact sum of all workers, "
                          "without error_feedback");
     if (s->n_chunks > LIMIT_CHUNKS)
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "%zu chunks; at most %d", s->n_chunks,

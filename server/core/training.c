@@ -70,19 +70,25 @@ enum code training_adopt(struct core *core, struct training *training,
     return CODE_OK;
 }
 
-/* Shows both texts from shortly before their first difference. */
+/* Shows both texts from the line of their first difference. Of a text with one line, the part before
+ * the difference may be long. */
 static enum code refuse_settings(const char *is, const char *asked, struct error *error)
 {
     enum {
-        CONTEXT = 40
+        CONTEXT = 40,
+        SHOWN = 100
     };
-    size_t equal = 0;
+    size_t equal = 0, line = 0;
     while (is[equal] == asked[equal])
-        equal++;
-    const size_t from = left_of(equal, CONTEXT);
-    const char *dots = from > 0 ? "..." : "";
-    error_set(error, CODE_ALREADY_EXISTS, "its settings are '%s%.100s', not '%s%.100s'", dots,
-              is + from, dots, asked + from);
+        line = is[equal++] == '\n' ? equal : line;
+    const size_t from = equal - line < SHOWN - CONTEXT / 2 && strchr(is, '\n') != NULL
+                            ? line
+                            : most(left_of(equal, CONTEXT), line);
+    const char *dots = from > line ? "..." : "";
+    error_set(error, CODE_ALREADY_EXISTS, "its settings %s '%s%.*s', not '%s%.*s'",
+              strchr(is, '\n') != NULL ? "have" : "are", dots,
+              (int)least(strcspn(is + from, "\n"), SHOWN), is + from, dots,
+              (int)least(strcspn(asked + from, "\n"), SHOWN), asked + from);
     utf8_clean(error->message);
     return CODE_ALREADY_EXISTS;
 }
@@ -90,6 +96,10 @@ static enum code refuse_settings(const char *is, const char *asked, struct error
 enum code training_compare(const struct training_spec *is, const struct training_spec *asked,
                            struct error *error)
 {
+    /* The settings come first, because they name the cause of the other differences. */
+    if (is->microbatches > 0 && asked->microbatches > 0 &&
+        strcmp(is->settings, asked->settings) != 0)
+        return refuse_settings(is->settings, asked->settings, error);
     if (is->microbatches != asked->microbatches)
         return error_set(error, CODE_ALREADY_EXISTS,
                          "it has %" PRIu32 " micro-batches, not %" PRIu32, is->microbatches,
@@ -100,8 +110,6 @@ enum code training_compare(const struct training_spec *is, const struct training
                          asked->checkpoint_every);
     if (is->gradients_hash != asked->gradients_hash)
         return error_set(error, CODE_ALREADY_EXISTS, "it has other gradients");
-    if (strcmp(is->settings, asked->settings) != 0)
-        return refuse_settings(is->settings, asked->settings, error);
     return CODE_OK;
 }
 
@@ -162,7 +170,7 @@ void training_end(struct core *core, struct training *training)
     for (size_t i = 0; i < training->n_workers; i++)
         list_entry(training->workers[i], struct worker, facts)->training = NULL;
     training->n_workers = 0;
-    training->saver = NULL;
+    training->saver = training->reporter = NULL;
     heap_remove(&core->training_wakes, &training->wake);
     checkpoints_end(core, &training->checkpoints);
 }
@@ -206,13 +214,20 @@ bool training_has_waiting_claim(const struct training *training)
     return false;
 }
 
+bool training_has_ended(const struct training *training)
+{
+    const struct checkpoint *current = &training->checkpoints.current;
+    return training->has_finish && current->pieces != NULL &&
+           current->step >= training->finish_step;
+}
+
 bool training_is_finished(const struct training *training)
 {
     const uint64_t done = training_steps_done(training);
     const struct checkpoint *current = &training->checkpoints.current;
-    return current->pieces != NULL && current->step >= done &&
-           ((training->has_finish && training->finish_step >= done) ||
-            (training->planned_steps > 0 && done >= training->planned_steps));
+    return training_has_ended(training) ||
+           (current->pieces != NULL && current->step >= done && training->planned_steps > 0 &&
+            done >= training->planned_steps);
 }
 
 const struct death *training_worst_death(const struct training *training)

@@ -28,7 +28,7 @@ struct training {
     struct training_spec spec; /* owns `settings` */
     bool has_adopted;          /* the part was imported, and a worker has set `spec` */
     uint64_t planned_steps;    /* 0: no worker has told them */
-    bool has_finish;           /* a program has ended the training before finish_step */
+    bool has_finish;           /* the first checkpoint from finish_step on is the last one */
     uint64_t finish_step;
     struct checkpoints checkpoints;
     uint64_t replaced_run; /* the last one that a worker has replaced by its own; 0: none */
@@ -38,6 +38,7 @@ struct training {
     size_t n_workers;
     size_t capacity;
     struct worker *saver;    /* the worker that was told to save a checkpoint; NULL: none */
+    struct worker *reporter; /* the worker that logs for the job; NULL: none */
     unsigned save_takeovers; /* how often a saver was replaced since the last checkpoint */
     struct heap_node wake;   /* core.training_wakes: when claims that wait are looked at again */
 
@@ -66,6 +67,9 @@ struct part *training_means_part(const struct training *training);
 
 /* The number of steps that have their mean. */
 uint64_t training_steps_done(const struct training *training);
+
+/* Has a program ended the training for good, with the checkpoint that the job has? */
+bool training_has_ended(const struct training *training);
 
 /* Are the planned steps done, or has a program ended the training? And is the result saved? */
 bool training_is_finished(const struct training *training);

@@ -395,7 +395,7 @@ static bool encode_head(struct arena *arena, const struct training *training,
     gradfold__v1__checkpoint_head__init(*to);
     SET(*to, step, current->step);
     SET(*to, hash, current->hash);
-    SET(*to, finish, training->has_finish && training->finish_step == current->step);
+    SET(*to, finish, training_has_ended(training));
     return true;
 }
 
@@ -405,6 +405,8 @@ static bool encode_claim(struct arena *arena, const struct reply *reply,
     const struct claim_answer *answer = &reply->claim;
     SET(to, order, (Gradfold__V1__Order)answer->order);
     SET(to, means, training_steps_done(reply->part->training));
+    SET(to, workers, (uint32_t)reply->part->training->n_workers);
+    SET(to, is_reporter, answer->is_reporter);
     if (answer->deaths > 0) {
         SET(to, deaths, answer->deaths);
         SET(to, fatal, answer->fatal);

@@ -119,7 +119,7 @@ state_hash=17 fixed64, non_finite=18 uint64, run=19 fixed64, replaces=20 fixed64
 servers=21 packed uint32
 CheckpointHead: step=1 uint64, hash=2 fixed64, finish=3 bool
 ClaimResult: order=1 enum, share=2 Share, means=3 uint64, checkpoint=4 CheckpointHead, \
-deaths=5 uint32, fatal=6 uint32, left_out=7 packed uint32
+deaths=5 uint32, fatal=6 uint32, left_out=7 packed uint32, workers=8 uint32, is_reporter=9 bool
 Save: job=1 string, step=2 uint64, hash=3 fixed64, pieces=4 repeated Piece
 SaveResult: missing=1 packed uint32
 Visit: run=1 fixed64, deleted_runs=2 packed fixed64, placement=3 fixed64, replaced=4 fixed64, \

@@ -404,6 +404,27 @@ TRAINER = Feature(
 )
 
 
+TRL_TOKENS = "_total_train_tokens"
+ELASTIC_TRAINER = Feature(
+    title="a Trainer as an elastic worker",
+    why="A callback can neither skip a step nor replace its gradients. One of the workers that "
+    "share a directory saves, and all need the best model. TRL keeps the numbers of its log in "
+    "private attributes.",
+    replaces=(
+        *_in(_TRAINER, "train", "get_batch_samples", "training_step", "log"),
+        *_in(_TRAINER, "_save_checkpoint", "_load_best_model"),
+        *_in("transformers.trainer_callback:CallbackHandler", "on_save"),
+    ),
+    reads=_in(f"{_TRAINER}()", "current_flos"),
+    may_replace=_in("wandb", "init"),
+    may_read=(
+        *_in("trl:SFTTrainer()", "_metrics", TRL_TOKENS),
+        *_in("trl.experimental.orpo:ORPOTrainer()", "_stored_metrics"),
+        *_in("torch.nn:Module()", "_buffers", "_parameters", "_modules"),
+    ),
+)
+
+
 def _lightning(package: str) -> Feature:
     connectors = f"{package}.trainer.connectors"
     checkpoints = f"{connectors}.checkpoint_connector:_CheckpointConnector"
@@ -493,6 +514,7 @@ FEATURES = (
     SHARDED_CHECKPOINTS,
     ACCELERATE,
     TRAINER,
+    ELASTIC_TRAINER,
     *LIGHTNING.values(),
     *LIGHTNING_LOGGERS.values(),
 )

@@ -21,7 +21,7 @@ from gradfold._version import VERSION as __version__
 if TYPE_CHECKING:
     from gradfold._client.client import Client, ServerInfo, connect, narrow
     from gradfold._client.communicator import Collective, Communicator, Member, ShardServer
-    from gradfold._client.elastic import ElasticCheckpoint, ElasticLoop, read_checkpoint
+    from gradfold._client.elastic import ElasticCheckpoint, ElasticLoop, LoopInfo, read_checkpoint
     from gradfold._client.job import Job, Node, Part, Round
     from gradfold._client.operation import Operation, wait_any
     from gradfold._client.quantization import Quantized, dequantize, quantize
@@ -78,6 +78,7 @@ __all__ = [
     "Malformed",
     "Member",
     "NoMemory",
+    "LoopInfo",
     "Node",
     "NonFinite",
     "NotFound",

@@ -1,10 +1,12 @@
 """A training loop whose workers come and go. This module binds elastic.h, and adds the trees."""
 
+import json
 import logging
 import math
 import operator
 import sys
-from collections.abc import Callable, Iterator
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import TracebackType
 from typing import Any, NamedTuple
 
@@ -24,6 +26,17 @@ logger = logging.getLogger("gradfold.elastic")
 logger.setLevel(logging.INFO)  # the loop logs little, and the user needs each line
 
 _NON_FINITE = {"reject": lib.GF_REJECT, "propagate": lib.GF_PROPAGATE}
+_REDUCTIONS = {"mean": lib.GF_MEAN, "sum": lib.GF_SUM}
+_SETTING_LENGTH = 50  # the server's error shows only the beginning of a longer value
+
+
+def say(line: str, is_warning: bool = False) -> None:
+    """Writes to the program's log, or to standard error if it has none."""
+    if logger.hasHandlers():
+        logger.log(logging.WARNING if is_warning else logging.INFO, "%s", line)
+    else:
+        prefix = "gradfold: warning:" if is_warning else "gradfold:"
+        print(prefix, line, file=sys.stderr, flush=True)
 
 
 def _c_arrays(entries: list[dict[str, Any]]) -> tuple[CData, object]:
@@ -58,10 +71,11 @@ def _array_of(entry: CData) -> NDArray[Any]:
 class _Callbacks:
     """What the library calls. An exception cannot pass through C, so it is kept for the caller."""
 
-    def __init__(self, state: dict[Any, Tree]):
+    def __init__(self, state: dict[Any, Tree], uncompared: Sequence[str], is_in_place: bool):
         self.exception: BaseException | None = None
         self.lent: object = None  # what the library borrows from the last get_state()
         self._state = state
+        self._uncompared, self._is_in_place = uncompared, is_in_place
         self._has_loaded = False
         self.functions = {
             "get_state": self._wrap("bool(void *, gf_state *)", self._get_state),
@@ -76,7 +90,12 @@ class _Callbacks:
         self.exception = error.with_traceback(traceback)
 
     def _get_state(self, _: CData, out: CData) -> bool:
-        saved = state_trees.SavedState(self._state)
+        saved = state_trees.SavedState(self._state, self._uncompared)
+        if self._is_in_place and saved.replaced:
+            raise TypeError(
+                f"cannot use repeat_steps=False: '{saved.replaced[0]}' of the state cannot be filled "
+                "in place, so it cannot be loaded within a step"
+            )
         entries = []
         for name, array in saved.arrays.items():
             dtype = NAME_OF_NUMPY.get(array.dtype)
@@ -117,11 +136,37 @@ class _Callbacks:
 
     @staticmethod
     def _log(_: CData, is_warning: bool, line: CData) -> None:
-        if logger.hasHandlers():
-            logger.log(logging.WARNING if is_warning else logging.INFO, "%s", to_str(line))
-        else:
-            prefix = "gradfold: warning:" if is_warning else "gradfold:"
-            print(prefix, to_str(line), file=sys.stderr, flush=True)
+        say(to_str(line), is_warning)
+
+
+def _settings_text(settings: str | Mapping[str, Any]) -> str:
+    """The server's error shows the first line that differs."""
+    if isinstance(settings, str):
+        return settings
+    lines = []
+    for key, value in settings.items():
+        text = json.dumps(value, sort_keys=True, default=str)
+        if len(text) > _SETTING_LENGTH:
+            text = f"#{zlib.crc32(text.encode()):08x} {text[:_SETTING_LENGTH]}..."
+        lines.append(f"{key}={text}\n")
+    return "".join(sorted(lines))
+
+
+class LoopInfo(NamedTuple):
+    """What a worker has heard of its job in the last step, and what it has measured.
+
+    Attributes:
+        workers: The number of live workers, with this one.
+        is_reporter: True for one live worker at a time, which may write a log that the workers
+            share. The role passes on if that worker ends or falls behind.
+        microbatch_seconds: The usual time of a micro-batch, or 0 if that is unknown.
+        push_seconds: The usual time for sending a gradient, or 0 if that is unknown.
+    """
+
+    workers: int
+    is_reporter: bool
+    microbatch_seconds: float
+    push_seconds: float
 
 
 class _Gradient(NamedTuple):
@@ -212,7 +257,16 @@ class ElasticLoop:
         like: A tree of arrays with the shapes and dtypes of the gradients.
         microbatches: The number of micro-batches in each step, 1 to 65,536.
         checkpoint_every: Steps from one checkpoint to the next, 1 to 127.
-        settings: A text that must be equal for all workers, such as the hyperparameters.
+        settings: What must be equal for all workers, such as the hyperparameters: a text, or a
+            dict. With a dict, the error names the key that differs.
+        reduction: With "sum", `mean()` and `loss()` do not divide by the weights.
+        metrics: Lets `push()` take metrics. Each micro-batch that has some sends 8 KiB more.
+        uncompared: Keys of `state` whose values are saved and loaded, but may differ between
+            workers, such as a log with times. Each is data for JSON, or an object whose
+            `state_dict()` is.
+        repeat_steps: With False, `steps()` never yields a number twice, for a program that cannot
+            go back. A state that has drifted is then filled in place at the end of
+            `microbatches()`, and the rehearsal leaves out the update.
         non_finite: "reject" makes a NaN or an infinity an error of `push()`. With "propagate", it
             reaches the mean, as GradScaler needs.
         rehearse: Compute this worker's first micro-batch and an early update twice, and compare up
@@ -235,7 +289,11 @@ class ElasticLoop:
         microbatches: int,
         *,
         checkpoint_every: int = 4,
-        settings: str = "",
+        settings: str | Mapping[str, Any] = "",
+        reduction: str = "mean",
+        metrics: bool = False,
+        uncompared: Sequence[str] = (),
+        repeat_steps: bool = True,
         non_finite: str = "reject",
         rehearse: bool = True,
     ):
@@ -245,11 +303,15 @@ class ElasticLoop:
             raise ValueError(f"checkpoint_every is {checkpoint_every}, but must be 1 to 127")
         if non_finite not in _NON_FINITE:
             raise ValueError(f'non_finite is {non_finite!r}, but must be "reject" or "propagate"')
+        if reduction not in _REDUCTIONS:
+            raise ValueError(f'reduction is {reduction!r}, but must be "mean" or "sum"')
+        if isinstance(uncompared, str) or any(key not in state for key in uncompared):
+            raise ValueError(f"uncompared is {uncompared!r}, but must list keys of the state")
         self._client = client if client is not None else Client(connect_timeout=math.inf)
         self._guard = self._client._guard
         self._slot = ffi.new("gf_loop **")
         self._close = lib.gf_loop_close  # `lib` is gone at the interpreter's exit
-        self._callbacks = _Callbacks(state)
+        self._callbacks = _Callbacks(state, uncompared, is_in_place=not repeat_steps)
         self._is_in_step = False
         like_leaves, self._structure = trees.flatten(like)
         self._gradients = []
@@ -271,7 +333,10 @@ class ElasticLoop:
             checkpoint_every=unsigned("checkpoint_every", checkpoint_every, 32),
             gradients=gradients,
             n_gradients=len(gradients),
-            settings=settings.encode(),
+            settings=_settings_text(settings).encode(),
+            reduction=_REDUCTIONS[reduction],
+            has_metrics=metrics,
+            no_repeated_steps=not repeat_steps,
             non_finite=_NON_FINITE[non_finite],
             no_rehearsal=not rehearse,
             keep_alive=borrowed,
@@ -305,7 +370,7 @@ class ElasticLoop:
         return bool(result)
 
     def steps(self, count: int) -> Iterator[int]:
-        """Yields numbers of steps until the job has done `count` steps.
+        """Yields steps until the job has done `count` steps, or a worker calls `finish()`.
 
         The numbers begin at the job's checkpoint, and can jump or repeat: see `is_replay`. At the
         end, all workers have the same state, and the server has it as a checkpoint. A `break` or an
@@ -340,7 +405,14 @@ class ElasticLoop:
         while self._call(lib.gf_loop_next_microbatch, index):
             yield int(index[0])
 
-    def push(self, index: int, gradients: Tree, loss: Any = None, weight: int = 1) -> None:
+    def push(
+        self,
+        index: int,
+        gradients: Tree,
+        loss: Any = None,
+        weight: int = 1,
+        metrics: Mapping[str, Any] | None = None,
+    ) -> None:
         """Adds the gradients of a micro-batch to this worker's exact sum, which travels later.
 
         Args:
@@ -350,6 +422,8 @@ class ElasticLoop:
             loss: A number, or an array with one element.
             weight: How often the gradients and the loss are added, such as the number of samples: 0
                 to 2**24. With 0, nothing is added.
+            metrics: Numbers for `metrics()`, such as an accuracy. Their names and 9 bytes for each
+                may take 4,000 bytes.
 
         Raises:
             ShapeMismatch: The tree or an array does not fit `like`.
@@ -364,6 +438,8 @@ class ElasticLoop:
         number = ffi.NULL
         if loss is not None:
             number = ffi.new("double *", float(loss.item() if hasattr(loss, "item") else loss))
+        for name, value in (metrics or {}).items():
+            self._call(lib.gf_loop_add_metric, name.encode(), float(value))
         pointers = ffi.new("void *[]", memories)
         self._call(lib.gf_loop_push, unsigned("index", index, 32), pointers, number, weight)
 
@@ -428,19 +504,36 @@ class ElasticLoop:
         loss = ffi.new("double *")
         return float(loss[0]) if self._call(lib.gf_loop_loss, loss) else None
 
+    def metrics(self) -> dict[str, float]:
+        """Returns for each name the weighted mean of the step's micro-batches that have pushed it.
+
+        That is the same for all workers, also for one that has computed nothing, and in a replay.
+        """
+        metrics, count = ffi.new("gf_metric **"), ffi.new("size_t *")
+        self._call(lib.gf_loop_metrics, metrics, count)
+        return {to_str(metrics[0][i].name): metrics[0][i].mean for i in range(count[0])}
+
+    @property
+    def info(self) -> LoopInfo:
+        """The number of workers, whether this one should report, and its times."""
+        info = lib.gf_loop_get_info(self._slot[0])
+        return LoopInfo(
+            info.workers, bool(info.is_reporter), info.microbatch_us / 1e6, info.push_us / 1e6
+        )
+
     @property
     def is_replay(self) -> bool:
         """True if the step had its mean before this worker began it. Do not log such a step."""
         return bool(lib.gf_loop_is_replay(self._slot[0]))
 
     def finish(self) -> None:
-        """Stops early. Call it after an update: it leaves a checkpoint, and `steps()` ends.
+        """Ends the job for good, and for all workers. A worker that only leaves uses `break`.
 
-        A worker that loads that checkpoint later trains on, with a warning. To stop for good, keep
-        the decision in the state, and `break` when a step begins with such a state.
+        Call it after an update, or before `microbatches()`. This state becomes the result, unless
+        the job has a later checkpoint: then that one replaces the state.
 
         Raises:
-            InvalidArgument: This step's `mean()` was not called, so its update is missing.
+            InvalidArgument: The step has begun, but `mean()` was not called, so its update is missing.
         """
         self._call(lib.gf_loop_finish)
         self._is_in_step = False

@@ -2,14 +2,14 @@
 
 The *tree definition* of a state tells in JSON how its arrays form the trees, and holds the values
 that are not arrays. So a checkpoint can have parts that the state of a new worker still lacks, such
-as the moments of Adam.
+as the moments of Adam. A second line, if there is one, has the values that are not compared.
 """
 
 import functools
 import inspect
 import json
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -81,21 +81,41 @@ def _is_function(tree: Any) -> bool:
     return is_wrapper or is_compiled or isinstance(tree, (type, functools.partial))
 
 
+def _plain_value(value: Any) -> Any:
+    if hasattr(value, "tolist"):
+        return value.tolist()
+    if holder := _open_holder(value):
+        return holder.read()
+    raise TypeError(f"it has a {type(value).__name__}")
+
+
+def _uncompared_text(values: dict[str, Any]) -> str:
+    try:
+        return json.dumps(values, separators=(",", ":"), default=_plain_value)
+    except (TypeError, ValueError) as error:
+        raise TypeError(f"cannot save {list(values)} of the state as JSON: {error}") from error
+
+
 class SavedState:
     """The arrays and the tree definition of a state, as they are now.
 
     Attributes:
         arrays: By name: the keys of the path, with dots. They may share memory with the state.
         are_bfloat16: The names of the arrays that have the bits of bfloat16.
+        replaced: The names of the arrays that a load cannot fill in place.
 
     Raises:
         TypeError: The state has something that cannot be saved.
     """
 
-    def __init__(self, state: dict[Any, Tree]):
+    def __init__(self, state: dict[Any, Tree], uncompared: Sequence[str] = ()):
         self.arrays: dict[str, NDArray[Any]] = {}
         self.are_bfloat16: set[str] = set()
-        self.definition = json.dumps(self._add(state, ()), separators=(",", ":"))
+        self.replaced: list[str] = []
+        compared = {key: tree for key, tree in state.items() if key not in uncompared}
+        self.definition = json.dumps(self._add(compared, ()), separators=(",", ":"))
+        if uncompared:
+            self.definition += "\n" + _uncompared_text({key: state[key] for key in uncompared})
 
     def _add(self, tree: Tree, path: Path) -> Definition:
         try:
@@ -139,6 +159,8 @@ class SavedState:
         self.arrays[name] = np.asarray(array, order="C")
         if leaf_type.detail == "bfloat16":
             self.are_bfloat16.add(name)
+        if leaf_type.library not in ("numpy", "torch", "scalar", "number"):
+            self.replaced.append(name)
         return ["array", name, *leaf_type]
 
 
@@ -164,7 +186,12 @@ class StateLoader:
 
     def load(self, state: dict[Any, Tree], definition: str) -> None:
         """Raises ValueError if the definition has a tree that cannot be made from the state."""
-        new = self._restore(state, json.loads(definition), ())
+        compared, _, uncompared = definition.partition("\n")
+        new = self._restore(state, json.loads(compared), ())
+        for key, value in json.loads(uncompared or "{}").items():
+            if holder := _open_holder(state.get(key)):
+                _write(holder, value, (key,))
+            new[key] = state[key] if holder else value
         state.clear()
         state.update(new)
 
@@ -233,4 +260,5 @@ def _bytes_of(leaf: Any) -> bytes:
 
 def top_keys(definition: str) -> list[Any]:
     """Returns the keys that the state had."""
-    return [key for key, _ in json.loads(definition)[1]]
+    compared, _, uncompared = definition.partition("\n")
+    return [key for key, _ in json.loads(compared)[1]] + list(json.loads(uncompared or "{}"))

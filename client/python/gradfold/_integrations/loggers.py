@@ -29,7 +29,7 @@ def _wandb_run() -> str | None:
 
 
 @contextlib.contextmanager
-def _continuing_wandb(run: str | None) -> Iterator[None]:
+def continuing_wandb(run: str | None) -> Iterator[None]:
     """A call of wandb.init() in this block continues the run, unless the script names one."""
     wandb = sys.modules.get("wandb")
     if not run or not wandb or os.environ.get("WANDB_RUN_ID"):
@@ -64,7 +64,7 @@ def continuing_trainer(trainer: Any, runs: Mapping[str, Any]) -> Iterator[None]:
         elif is_a(callback, "MLflowCallback") and not os.environ.get("MLFLOW_RUN_ID"):
             if trainer.is_world_process_zero():
                 logger.warning(_NEW_RUN, "MLflow")
-    with _continuing_wandb(runs.get("wandb")):
+    with continuing_wandb(runs.get("wandb")):
         yield
 
 

@@ -1,0 +1,92 @@
+"""Decides which worker writes to a directory, and which one reports to W&B or TensorBoard."""
+
+import copy
+import fcntl
+import functools
+import os
+import sys
+from collections.abc import Callable
+from typing import IO, Any
+
+from gradfold._checkpoint.state.data_position import is_a
+from gradfold._integrations.loggers import continuing_wandb
+
+_LOCK_FILE = ".gradfold-lock"
+_CHECKPOINTS_BYTE, _RESULTS_BYTE = 0, 1  # each is a lock of its own
+
+
+@functools.cache  # closing the file would end all locks of this process
+def _lock_file(directory: str) -> IO[bytes]:
+    os.makedirs(directory, exist_ok=True)
+    return open(os.path.join(directory, _LOCK_FILE), "ab")
+
+
+def _try_lock(directory: str, byte: int, flags: int) -> bool:
+    try:
+        fcntl.lockf(_lock_file(os.path.realpath(directory)), fcntl.LOCK_EX | flags, 1, byte)
+    except (BlockingIOError, PermissionError):  # POSIX allows both for a lock that is taken
+        return False
+    return True
+
+
+def may_save_checkpoints(directory: str) -> bool:
+    """Of the workers that share the directory, the first that asks may, until its process ends."""
+    return _try_lock(directory, _CHECKPOINTS_BYTE, fcntl.LOCK_NB)
+
+
+def wait_for_turn(directory: str, say: Callable[[str], None]) -> None:
+    """Workers that share the directory run the rest of their script one after the other.
+
+    Nothing else covers all that a script may write there.
+    """
+    if not _try_lock(directory, _RESULTS_BYTE, fcntl.LOCK_NB):
+        say(f"waiting for the end of another worker that writes its result to '{directory}'")
+        _try_lock(directory, _RESULTS_BYTE, 0)
+
+
+def _is_reporting(callback: Any) -> bool:
+    modules = [kind.__module__ for kind in type(callback).__mro__]
+    return any(module.startswith("transformers.integrations") for module in modules)
+
+
+class Reporters:
+    """The callbacks of `report_to`. The Trainer has them only while its worker is the reporter.
+
+    That also holds after train(), so that evaluate() begins no further runs.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._given = list(filter(_is_reporting, trainer.callback_handler.callbacks))
+        self._unused = [copy.copy(callback) for callback in self._given]
+        self._active: list[Any] = []
+        self._has_reported = False
+        for callback in self._given:
+            trainer.remove_callback(callback)
+
+    def update(self, is_reporter: bool, job: str, run_id: str) -> None:
+        if is_reporter and self._given and not self._active:
+            self._begin(f"{job}-{run_id}")
+        elif self._active and not is_reporter:
+            for callback in self._active:
+                self._trainer.remove_callback(callback)
+                if is_a(callback, "WandbCallback"):
+                    sys.modules["wandb"].finish()
+            self._active = []
+
+    def _begin(self, run: str) -> None:
+        trainer, handler = self._trainer, self._trainer.callback_handler
+        self._active = list(map(copy.copy, self._unused) if self._has_reported else self._given)
+        self._has_reported = True
+        arguments = trainer.args, trainer.state, trainer.control
+        names = "model", "processing_class", "optimizer", "lr_scheduler", "train_dataloader"
+        objects = {name: getattr(handler, name) for name in names}
+        for callback in self._active:
+            if is_a(callback, "TensorBoardCallback") and not getattr(callback, "logging_dir", ""):
+                callback.logging_dir = os.path.join(trainer.args.output_dir, "runs", run)
+            handler.callbacks.insert(-1, callback)
+            with continuing_wandb(run[-64:] if is_a(callback, "WandbCallback") else None):
+                callback.on_train_begin(*arguments, **objects)
+            for line in trainer.state.log_history if trainer.state.global_step == 0 else []:
+                logs = {key: value for key, value in line.items() if key != "step"}
+                callback.on_log(*arguments, logs=logs, **objects)  # that of eval_on_start

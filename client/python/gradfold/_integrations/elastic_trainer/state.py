@@ -1,0 +1,164 @@
+"""What the workers of a Trainer share besides the weights, the optimizer and its scheduler."""
+
+import contextlib
+import math
+import secrets
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from transformers.trainer_callback import ExportableState
+
+from _gradfold_startup import patches
+
+# Attributes in which the trainers of TRL collect lists of numbers until the next line of the log
+_TABLES = ("_metrics", "_stored_metrics")
+_TOKENS, _TRL_TOKENS = "tokens", "tokens of TRL"
+_METRICS_BYTES, _METRIC_OWN_BYTES = 4000, 9  # as in ElasticLoop.push()
+
+
+def callbacks_with_state(trainer: Any) -> list[Any]:
+    callbacks = trainer.callback_handler.callbacks
+    return [callback for callback in callbacks if isinstance(callback, ExportableState)]
+
+
+class Progress:
+    """The numbers on which the rest of the training depends. The loop compares them.
+
+    Attributes:
+        data: A step, and the checksum of all batches up to the last of that step.
+        best_step: The step of the best weights that a plain Trainer would have saved, or None.
+        run_id: Names the training for W&B and TensorBoard. That of the first worker is used.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self.data = [-1, 0]
+        self.best_step: int | None = None
+        self.run_id = secrets.token_hex(4)
+
+    def state_dict(self) -> dict[str, Any]:
+        state = self._trainer.state
+        callbacks = callbacks_with_state(self._trainer)
+        return {
+            "own": [list(self.data), self.best_step, self.run_id],
+            "global_step": state.global_step,
+            "best_global_step": state.best_global_step,
+            "best_metric": None if state.best_metric is None else float(state.best_metric),
+            "callbacks": [dict(callback.state().get("attributes", {})) for callback in callbacks],
+        }
+
+    def load_state_dict(self, saved: Mapping[str, Any]) -> None:
+        self.data, self.best_step, self.run_id = saved["own"]
+        for name in ("global_step", "best_global_step", "best_metric"):
+            vars(self._trainer.state)[name] = saved[name]
+        callbacks = callbacks_with_state(self._trainer)
+        for callback, attributes in zip(callbacks, saved["callbacks"], strict=True):
+            vars(callback).update(attributes)
+
+
+class Log:
+    """The log, and the sums for its next line. It has times, so the loop does not compare it.
+
+    Attributes:
+        losses: Of the steps since the last line.
+        loss_sum: Of all steps.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self.losses: list[float] = []
+        self.loss_sum = 0.0
+
+    def _tables(self) -> dict[str, Any]:
+        tables = {name: getattr(self._trainer, name, None) for name in _TABLES}
+        return {name: table["train"] for name, table in tables.items() if _has_train(table)}
+
+    def _tokens(self) -> dict[str, int]:
+        """The counters that a batch of TRL raises."""
+        return {
+            _TOKENS: int(self._trainer.state.num_input_tokens_seen),
+            _TRL_TOKENS: int(getattr(self._trainer, patches.TRL_TOKENS, 0)),
+        }
+
+    def _set_tokens(self, tokens: Mapping[str, int]) -> None:
+        self._trainer.state.num_input_tokens_seen = tokens[_TOKENS]
+        if hasattr(self._trainer, patches.TRL_TOKENS):
+            vars(self._trainer)[patches.TRL_TOKENS] = tokens[_TRL_TOKENS]
+
+    def state_dict(self) -> dict[str, Any]:
+        state = self._trainer.state
+        return {
+            "history": state.log_history,
+            "losses": self.losses,
+            "loss_sum": self.loss_sum,
+            "epoch": state.epoch,
+            "flos": state.total_flos + self._trainer.current_flos,
+            "tokens": self._tokens(),
+            "tables": self._tables(),
+        }
+
+    def load_state_dict(self, saved: Mapping[str, Any]) -> None:
+        state = self._trainer.state
+        state.log_history, state.epoch = saved["history"], saved["epoch"]
+        self.losses, self.loss_sum = saved["losses"], saved["loss_sum"]
+        state.total_flos, self._trainer.current_flos = saved["flos"], 0
+        self._set_tokens(saved["tokens"])
+        for name, table in self._tables().items():
+            table.clear()
+            table.update(saved["tables"].get(name, {}))
+
+    @contextlib.contextmanager
+    def diverted(self) -> Iterator[dict[str, float]]:
+        """At the end of the block, the dict gets what the block has added to the log's sums."""
+        tables, tokens = self._tables(), self._tokens()
+        kept = {name: dict(table) for name, table in tables.items()}
+        for table in tables.values():
+            table.clear()
+        metrics: dict[str, float] = {}
+        try:
+            yield metrics
+            metrics |= {name: count - tokens[name] for name, count in self._tokens().items()}
+            room = _METRICS_BYTES - sum(len(name) + _METRIC_OWN_BYTES for name in metrics)
+            for name, mean in _means_of(tables):
+                room -= len(name.encode()) + _METRIC_OWN_BYTES
+                if room >= 0:
+                    metrics[name] = mean
+        finally:
+            self._set_tokens(tokens)
+            for name, table in tables.items():
+                table.clear()
+                table.update(kept[name])
+
+    def add_step(self, loss: float, metrics: Mapping[str, float], batches: int) -> None:
+        """`metrics` are the means of those that `diverted()` has given for the batches."""
+        self.losses.append(loss)
+        self.loss_sum += loss
+        tokens = self._tokens()
+        for name in tokens:
+            tokens[name] += round(metrics.get(name, 0) * batches)
+        self._set_tokens(tokens)
+        for name, table in self._tables().items():
+            prefix = f"{_TABLES.index(name)}/"
+            for key, mean in metrics.items():
+                if key == f"{prefix}num_tokens":  # TRL keeps the total there
+                    table["num_tokens"] = [tokens[_TRL_TOKENS] or tokens[_TOKENS]]
+                elif key.startswith(prefix):
+                    table.setdefault(key.removeprefix(prefix), []).extend([mean] * batches)
+
+
+def _has_train(table: Any) -> bool:
+    """A defaultdict makes the entry."""
+    try:
+        return isinstance(table, dict) and isinstance(table["train"], dict)
+    except KeyError:
+        return False
+
+
+def _means_of(tables: Mapping[str, Any]) -> Iterator[tuple[str, float]]:
+    """Leaves out times, because two workers that compute one batch should send the same."""
+    for name, table in tables.items():
+        for key, values in table.items():
+            numbers = [float(value) for value in values if value is not None]
+            numbers = [number for number in numbers if math.isfinite(number)]
+            if numbers and "time" not in key:
+                yield f"{_TABLES.index(name)}/{key}", sum(numbers) / len(numbers)
