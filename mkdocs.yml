@@ -44,6 +44,7 @@ nav:
   - quickstart.md
   - The service:
       - elastic.md
+      - elastic-trainer.md
       - parameter-server.md
       - c-client.md
       - collectives.md

@@ -17,8 +17,8 @@ def make_elastic(trainer: Any, job: str) -> None:
     the `gradient_accumulation_steps` batches of each step, and all end with the model that one GPU
     would have trained. The server is that of `gradfold.connect()`. See docs/elastic-trainer.md.
 
-    `train()` raises TypeError for a training that workers cannot share, and `gradfold.AlreadyExists`
-    if the job has other arguments, data or frozen weights.
+    `train()` raises TypeError for a training that workers cannot share, and
+    `gradfold.AlreadyExists` if the job has other arguments, data or frozen weights.
 
     Example:
         ```python

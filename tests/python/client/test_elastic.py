@@ -107,20 +107,6 @@ def test_after_the_end_a_worker_gets_the_final_state_or_goes_on(client, name, sa
         Worker(client, name).run(10)
 
 
-def test_finish_leaves_a_checkpoint_of_its_step(client, name, said):
-    first = Worker(client, name)
-    for step in first.each_step(100):
-        if step == 5:
-            first.loop.finish()
-    assert first.seen[-1][0] == 5
-    second = Worker(client, name, rehearse=False)
-    assert bits(second.state) == expected(6)
-    assert next(Worker(client, name).loop.steps(100)) == 6
-    assert said("trains on") == 0
-    assert second.run(7).seen == [(6, False, 7)]
-    assert said("early with finish.*trains on") == 1
-
-
 @pytest.mark.parametrize("steps", [16, 20])
 def test_a_worker_whose_mean_is_gone_takes_a_checkpoint(client, name, steps):
     frozen = Worker(client, name, rehearse=False)

@@ -211,6 +211,19 @@ def trainer(feature):
             integration.train(lambda *_: "trained", plain)
 
 
+def elastic_trainer(feature):
+    import transformers
+
+    import gradfold.transformers
+
+    arguments = transformers.TrainingArguments("out", use_cpu=True, report_to=[])
+    plain = transformers.Trainer(torch.nn.Linear(1, 1), arguments)
+    gradfold.transformers.make_elastic(plain, "job")
+    for name in each_removed(feature):
+        with fails(name):
+            plain.train()
+
+
 def lightning_of(feature):
     module = feature.needs[0].module
     package = next(name for name in patches.LIGHTNING_PACKAGES if module.startswith(name))
@@ -269,6 +282,7 @@ TRIALS = {
     patches.SHARDED_CHECKPOINTS: checkpoints,
     patches.ACCELERATE: accelerate,
     patches.TRAINER: trainer,
+    patches.ELASTIC_TRAINER: elastic_trainer,
     **dict.fromkeys(patches.LIGHTNING.values(), lightning),
     **dict.fromkeys(patches.LIGHTNING_LOGGERS.values(), lightning_loggers),
 }

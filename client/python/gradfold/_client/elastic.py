@@ -93,8 +93,8 @@ class _Callbacks:
         saved = state_trees.SavedState(self._state, self._uncompared)
         if self._is_in_place and saved.replaced:
             raise TypeError(
-                f"cannot use repeat_steps=False: '{saved.replaced[0]}' of the state cannot be filled "
-                "in place, so it cannot be loaded within a step"
+                f"cannot use repeat_steps=False: '{saved.replaced[0]}' of the state cannot be "
+                "filled in place, so it cannot be loaded within a step"
             )
         entries = []
         for name, array in saved.arrays.items():
@@ -533,7 +533,7 @@ class ElasticLoop:
         the job has a later checkpoint: then that one replaces the state.
 
         Raises:
-            InvalidArgument: The step has begun, but `mean()` was not called, so its update is missing.
+            InvalidArgument: The step has begun, but `mean()` and so its update are missing.
         """
         self._call(lib.gf_loop_finish)
         self._is_in_step = False

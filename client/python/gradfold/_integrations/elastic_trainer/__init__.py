@@ -1,4 +1,4 @@
-"""The Trainer of transformers as a worker of the elastic loop. docs/elastic-trainer.md is the guide.
+"""The Trainer of transformers as an elastic worker. docs/elastic-trainer.md is the guide.
 
 worker.py has the story. checks.py finds what cannot be right, settings.py what differs between
 workers, state.py what they share, and outputs.py decides who writes files and reports.

@@ -1,7 +1,7 @@
 """Finds trainings that workers cannot share.
 
-A worker that joins has only the state and the data. So a gradient may depend on nothing else, and an
-update may change nothing else. Two general checks find most that breaks these rules:
+A worker that joins has only the state and the data. So a gradient may depend on nothing else, and
+an update may change nothing else. Two general checks find most that breaks these rules:
 
 1. `rehearse()` computes the batches 0, 0, 1 and 0. Batch 0 must give one result.
 2. `OutsideArrays` watches each array of floats that can be reached from the Trainer, and is not in
@@ -110,8 +110,8 @@ def rehearse(trainer: Any, batches: int, compute: Callable[[int], list[Any]]) ->
         if index == 0 and distance > rounding:
             raise refusal(
                 f"a batch was computed twice with the same seeds, and its results differ by "
-                f"{distance:.1e}. So they depend on earlier batches, as through a counter, a buffer "
-                f"or a generator of the script's own. {_USE_LAUNCHER}"
+                f"{distance:.1e}. So they depend on earlier batches, as through a counter, a "
+                f"buffer or a generator of the script's own. {_USE_LAUNCHER}"
             )
 
 

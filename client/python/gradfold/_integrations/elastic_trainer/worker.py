@@ -228,7 +228,8 @@ class Worker(transformers.TrainerCallback):
         if job_step < step:
             raise RuntimeError(
                 f"cannot go on with job '{self._job}': it has a different training now, whose "
-                f"checkpoint is of step {job_step}. A Trainer cannot go back. Start this worker again"
+                f"checkpoint is of step {job_step}. A Trainer cannot go back. Start this worker "
+                "again"
             )
         self._job_step = job_step
         if job_step > step:
@@ -243,7 +244,7 @@ class Worker(transformers.TrainerCallback):
             say(f"reading the data that the job has used: step {step:,} of {self._job_step:,}")
 
     def _end_skipping(self) -> None:
-        """Callbacks have seen the skipped epochs begin and end, which the checkpoint has already."""
+        """Undoes what callbacks have done in the skipped epochs: the checkpoint has that."""
         if self._loaded is not None:
             (options, *saved), self._loaded = self._loaded, None
             for group, loaded in zip(self._trainer.optimizer.param_groups, options):
@@ -284,8 +285,8 @@ class Worker(transformers.TrainerCallback):
         self._end_skipping()
         self._check_data(step)
         self._batches, items = self._prepare(step, raw, count, device)
-        # transformers 5.6 finds an epoch's short last step by its count of the epoch's batches, which
-        # lacks the skipped ones. It always updates after a whole step.
+        # transformers 5.6 finds an epoch's short last step by its count of the epoch's batches,
+        # which lacks the skipped ones. It always updates after a whole step.
         whole = self._trainer.args.gradient_accumulation_steps
         self._padding = whole - len(raw) if self._has_skipped_in_epoch else 0
         self._calls = 0
@@ -326,9 +327,9 @@ class Worker(transformers.TrainerCallback):
         if is_measured and info.push_seconds > step_seconds / 2:
             self._warn_once(
                 "link",
-                f"a gradient travels for {info.push_seconds:.1f} s, and this worker computes a whole "
-                f"step in {step_seconds:.1f} s. So further workers on such links gain nothing. Train "
-                "fewer weights, or raise gradient_accumulation_steps",
+                f"a gradient travels for {info.push_seconds:.1f} s, and this worker computes a "
+                f"whole step in {step_seconds:.1f} s. So further workers on such links gain "
+                "nothing. Train fewer weights, or raise gradient_accumulation_steps",
             )
 
     def _run_step(self, model: Any, items: Any) -> None:
@@ -437,11 +438,12 @@ class Worker(transformers.TrainerCallback):
             self._begin_job_step(self._job_step + 1)
             self._leaves_alone = True
         if self.has_finished:
-            trainer_state.log_history.pop()  # the result has this line already
             logs["total_flos"] = trainer_state.total_flos
         logs["train_loss"] = self._log.loss_sum / max(trainer_state.global_step, 1)
         self._original["log"](logs, *args, **kwargs)
-        if not self.has_finished:
+        if self.has_finished:
+            trainer_state.log_history.pop()  # the result has this line already
+        else:
             self._end(self._loop)
         self._leave()
         outputs.wait_for_turn(self._trainer.args.output_dir, say)

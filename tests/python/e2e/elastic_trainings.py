@@ -1,0 +1,168 @@
+"""Scripts for one GPU with tiny models, and what runs them in test_elastic_trainer.py."""
+
+import itertools
+import os
+import random
+import sys
+import time
+
+import datasets
+import peft
+import tokenizers
+import torch
+import transformers
+import trl
+
+import gradfold.transformers
+
+WORDS = [f"w{number}" for number in range(60)]
+ARGUMENTS = {  # 62 texts make five steps of six batches, and a sixth step of one
+    "per_device_train_batch_size": 2,
+    "gradient_accumulation_steps": 6,
+    "num_train_epochs": 3,
+    "learning_rate": 5e-3,
+    "warmup_steps": 2,
+    "weight_decay": 0.01,
+    "max_grad_norm": 0.5,
+    "logging_steps": 3,
+    "eval_strategy": "steps",
+    "eval_steps": 5,
+    "save_steps": 5,
+    "report_to": [],
+    "disable_tqdm": True,
+    "use_cpu": True,
+    "bf16": False,
+}
+
+
+def _tokenizer():
+    vocabulary = {word: number for number, word in enumerate(["<pad>", "<eos>", "<unk>", *WORDS])}
+    core = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, "<unk>"))
+    core.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+    return transformers.PreTrainedTokenizerFast(
+        tokenizer_object=core, pad_token="<pad>", eos_token="<eos>", unk_token="<unk>"
+    )
+
+
+def _llama():
+    torch.manual_seed(0)
+    sizes = {"vocab_size": 64, "hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1}
+    tokens = {"pad_token_id": 0, "eos_token_id": 1, "bos_token_id": None}
+    config = transformers.LlamaConfig(num_attention_heads=2, **sizes, **tokens)
+    return transformers.LlamaForCausalLM(config)
+
+
+def _texts(count, seed):
+    draw = random.Random(seed)
+    firsts = [draw.randrange(60) for _ in range(count)]
+    return [
+        " ".join(WORDS[(first + i) % 60] for i in range(draw.randint(4, 12))) for first in firsts
+    ]
+
+
+def sft(directory, patience=None, flaw=None, **changes):
+    datasets.disable_progress_bars()
+    model, texts = _llama(), _texts(62, 0)
+    if flaw == "one other text":
+        texts[40] = "w1 w1 w1"
+    if flaw == "one other frozen weight":
+        model.lm_head.weight.data[5, 7] += 1e-3
+    trainer = trl.SFTTrainer(
+        model,
+        trl.SFTConfig(directory, **ARGUMENTS | changes),
+        train_dataset=datasets.Dataset.from_dict({"text": texts}),
+        eval_dataset=datasets.Dataset.from_dict({"text": _texts(8, 1)}),
+        processing_class=_tokenizer(),
+        peft_config=peft.LoraConfig(r=4, target_modules="all-linear", task_type="CAUSAL_LM"),
+        callbacks=[transformers.EarlyStoppingCallback(patience)] if patience else [],
+    )
+    if flaw in FLAWS:
+        FLAWS[flaw](trainer)
+    return trainer
+
+
+def _add_counter(trainer):
+    calls, compute_loss = itertools.count(1), trainer.compute_loss
+    trainer.compute_loss = lambda *args, **kwargs: compute_loss(*args, **kwargs) * next(calls)
+
+
+def _add_batch_norm(trainer):
+    trainer.model.statistics = norm = torch.nn.BatchNorm1d(16, affine=False)
+    embeddings = trainer.model.get_input_embeddings()
+    embeddings.register_forward_hook(lambda _, __, out: norm(out.transpose(1, 2)).transpose(1, 2))
+
+
+class _Average(transformers.TrainerCallback):
+    def __init__(self, model):
+        self.weight = next(weight for weight in model.parameters() if weight.requires_grad)
+        self.average = self.weight.detach().clone()
+
+    def on_step_end(self, *_, **__):
+        self.average.lerp_(self.weight.detach(), 0.1)
+
+
+class _Unfreeze(transformers.TrainerCallback):
+    def on_step_end(self, *_, model, **__):
+        model.requires_grad_(True)
+
+
+def _add_foreign_weight(trainer):
+    weights = [weight for weight in trainer.model.parameters() if weight.requires_grad]
+    trainer.optimizer = torch.optim.SGD([*weights, torch.nn.Parameter(torch.ones(3))], 0.1)
+
+
+FLAWS = {
+    "a counter": _add_counter,
+    "BatchNorm": _add_batch_norm,
+    "a moving average": lambda trainer: trainer.add_callback(_Average(trainer.model)),
+    "unfreezing": lambda trainer: trainer.add_callback(_Unfreeze()),
+    "a weight of the loss": _add_foreign_weight,
+}
+
+
+class _Pace(transformers.TrainerCallback):
+    """Tells the test of each step, and waits at the limit that the test has set."""
+
+    def __init__(self, step, limit, leaves_at):
+        self._step, self._limit, self._leaves_at = step, limit, leaves_at
+
+    def on_step_end(self, args, state, control, **_):
+        self._step.value = state.global_step
+        control.should_training_stop |= state.global_step == self._leaves_at
+        while state.global_step >= self._limit.value:
+            time.sleep(0.01)
+
+
+def work(path, address, job, step, limit, options):
+    """Writes path.log and path.pt. Without a job, it is the plain script."""
+    with open(f"{path}.log", "w", encoding="utf-8") as log:
+        os.dup2(log.fileno(), sys.stderr.fileno())
+        os.dup2(log.fileno(), sys.stdout.fileno())
+    os.environ |= {
+        "GRADFOLD_SERVER": address,
+        "WANDB_MODE": "offline",
+        "WANDB_DIR": str(path.parent),
+    }
+    torch.set_num_threads(1)
+    pace = _Pace(step, limit, options.pop("leaves_at", None))
+    trainer = sft(options.pop("directory", str(path)), **options)
+    trainer.add_callback(pace)
+    weights = [weight for weight in trainer.model.parameters() if weight.requires_grad]
+    first, computed = torch.nn.utils.parameters_to_vector(weights).detach(), []
+    if job:
+        trainer.model.register_forward_pre_hook(
+            lambda model, _: computed.append(time.sleep(0.02)) if model.training else None
+        )
+        gradfold.transformers.make_elastic(trainer, job)
+    output = trainer.train()
+    trainer.save_model()
+    result = {
+        "update": (torch.nn.utils.parameters_to_vector(weights).detach() - first).tolist(),
+        "log": [
+            {key: value for key, value in line.items() if "time" not in key and "second" not in key}
+            for line in trainer.state.log_history
+        ],
+        "output": [output.global_step, output.training_loss],
+        "computed": len(computed),
+    }
+    torch.save(result, f"{path}.pt")
