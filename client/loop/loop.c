@@ -319,7 +319,9 @@ static bool join_again(gf_loop *loop)
                                      home.head.step + loop->args.checkpoint_every >= loop->step);
         const struct put_back put_back = {.run = job->run,
                                           .step = loop->step,
-                                          .replaces = home.placement == spoiled ? spoiled : 0};
+                                          .replaces = home.placement == spoiled ? spoiled : 0,
+                                          .is_finish = loop->phase == PHASE_FINISHED ||
+                                                       (loop->is_as_loaded && loop->is_result)};
         if (job->run == 0 || (has_step && put_back.replaces == 0))
             return job_join_means(job, &loop->args, &loop->work.layout);
         if (!has_step)
@@ -966,6 +968,16 @@ bool gf_loop_next_step(gf_loop *loop, uint64_t steps, uint64_t *step)
     return true;
 }
 
+/* The job may have got another run, whose checkpoint is older than the program's decision to end. */
+static bool check_has_reached(gf_loop *loop, uint64_t step)
+{
+    return loop->step >= step || has_result(loop) ||
+           loop_fail(&loop->job, GF_CONFLICT,
+                     "cannot finish job '%s' after %" PRIu64 " steps: it has a different training "
+                     "now, whose checkpoint is of step %" PRIu64 ". Start this worker again",
+                     loop->job.name, step, loop->step);
+}
+
 bool gf_loop_finish(gf_loop *loop)
 {
     if (has_failed(loop) || loop->phase == PHASE_FINISHED)
@@ -979,10 +991,12 @@ bool gf_loop_finish(gf_loop *loop)
         return fail_in_order(loop, "finish() comes before the update, which the checkpoint would "
                                    "lack. Call it after mean() and the update. To leave at once, "
                                    "just leave the loop: no finished step is lost");
+    const uint64_t step = loop->step + (loop->phase != PHASE_BETWEEN_STEPS);
     if (loop->phase != PHASE_BETWEEN_STEPS && !end_step(loop, true))
         return false;
     loop->phase = PHASE_FINISHED;
-    while (!((!must_load(loop) || load_newest(loop)) && settle(loop)))
+    while (
+        !((!must_load(loop) || load_newest(loop)) && check_has_reached(loop, step) && settle(loop)))
         if (!recover(loop))
             return false;
     return true;

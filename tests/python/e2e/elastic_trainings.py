@@ -60,7 +60,7 @@ def _texts(count, seed):
     ]
 
 
-def sft(directory, patience=None, flaw=None, **changes):
+def sft(directory, patience=None, flaw=None, logs_train_loss=False, **changes):
     datasets.disable_progress_bars()
     model, texts = _llama(), _texts(62, 0)
     if flaw == "one other text":
@@ -76,6 +76,8 @@ def sft(directory, patience=None, flaw=None, **changes):
         peft_config=peft.LoraConfig(r=4, target_modules="all-linear", task_type="CAUSAL_LM"),
         callbacks=[transformers.EarlyStoppingCallback(patience)] if patience else [],
     )
+    if logs_train_loss:
+        trainer.add_callback(_EvaluateTrainingData(trainer))
     if flaw in FLAWS:
         FLAWS[flaw](trainer)
     return trainer
@@ -104,6 +106,15 @@ class _Average(transformers.TrainerCallback):
 class _Unfreeze(transformers.TrainerCallback):
     def on_step_end(self, *_, model, **__):
         model.requires_grad_(True)
+
+
+class _EvaluateTrainingData(transformers.TrainerCallback):
+    def __init__(self, trainer):
+        self._trainer = trainer
+
+    def on_evaluate(self, args, state, control, metrics, **_):
+        if "eval_loss" in metrics:
+            self._trainer.evaluate(self._trainer.eval_dataset, metric_key_prefix="train")
 
 
 def _add_foreign_weight(trainer):

@@ -7,13 +7,13 @@ import signal
 
 import numpy as np
 import pytest
-from forkserver import ForkServer
+from forkserver import FRAMEWORK_MODULES, ForkServer
 from server import SCALE, wait_until
 
 torch = pytest.importorskip("torch")
 elastic_trainings = pytest.importorskip("elastic_trainings")
 
-FORKS = ForkServer(["trl.trainer.sft_trainer", "deepspeed", "gradfold.transformers"])
+FORKS = ForkServer([*FRAMEWORK_MODULES, "trl.trainer.sft_trainer", "gradfold.transformers"])
 NO_LIMIT = 10**6
 
 
@@ -77,7 +77,7 @@ def without_work(result):
 EARLY = {"patience": 7, "eval_steps": 2, "save_steps": 2, "load_best_model_at_end": True}
 EARLY |= {"metric_for_best_model": "loss", "greater_is_better": True, "save_total_limit": 1}
 EPOCHS = {"eval_strategy": "epoch", "logging_strategy": "epoch", "eval_on_start": True}
-EPOCHS |= {"include_num_input_tokens_seen": "non_padding"}
+EPOCHS |= {"include_num_input_tokens_seen": "non_padding", "logs_train_loss": True}
 
 
 @pytest.mark.parametrize(

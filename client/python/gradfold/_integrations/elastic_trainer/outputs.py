@@ -1,14 +1,15 @@
 """Decides which worker writes to a directory, and which one reports to W&B or TensorBoard."""
 
 import copy
+import errno
 import fcntl
 import functools
 import os
 import sys
-from collections.abc import Callable
 from typing import IO, Any
 
 from gradfold._checkpoint.state.data_position import is_a
+from gradfold._client.elastic import say
 from gradfold._integrations.loggers import continuing_wandb
 
 _LOCK_FILE = ".gradfold-lock"
@@ -21,11 +22,20 @@ def _lock_file(directory: str) -> IO[bytes]:
     return open(os.path.join(directory, _LOCK_FILE), "ab")
 
 
+@functools.cache  # once for each directory
+def _warn_of_no_locks(directory: str) -> None:
+    say(f"'{directory}' has no file locks. Give each worker its own output_dir", is_warning=True)
+
+
 def _try_lock(directory: str, byte: int, flags: int) -> bool:
     try:
         fcntl.lockf(_lock_file(os.path.realpath(directory)), fcntl.LOCK_EX | flags, 1, byte)
     except (BlockingIOError, PermissionError):  # POSIX allows both for a lock that is taken
         return False
+    except OSError as error:
+        if error.errno not in (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP):
+            raise
+        _warn_of_no_locks(directory)
     return True
 
 
@@ -34,14 +44,16 @@ def may_save_checkpoints(directory: str) -> bool:
     return _try_lock(directory, _CHECKPOINTS_BYTE, fcntl.LOCK_NB)
 
 
-def wait_for_turn(directory: str, say: Callable[[str], None]) -> None:
+def wait_for_turn(directory: str, has_finished: bool) -> None:
     """Workers that share the directory run the rest of their script one after the other.
 
-    Nothing else covers all that a script may write there.
+    Nothing else covers all that a script may write there. If the job has finished, the worker that
+    saves is the first, because its last checkpoint may not be whole yet.
     """
-    if not _try_lock(directory, _RESULTS_BYTE, fcntl.LOCK_NB):
-        say(f"waiting for the end of another worker that writes its result to '{directory}'")
-        _try_lock(directory, _RESULTS_BYTE, 0)
+    for byte in (_CHECKPOINTS_BYTE, _RESULTS_BYTE) if has_finished else (_RESULTS_BYTE,):
+        if not _try_lock(directory, byte, fcntl.LOCK_NB):
+            say(f"waiting for the end of another worker that writes to '{directory}'")
+            _try_lock(directory, byte, 0)
 
 
 def _is_reporting(callback: Any) -> bool:

@@ -30,10 +30,14 @@ def _plain(value: Any) -> Any:
 
 
 def _entries(prefix: str, values: Mapping[str, Any]) -> dict[str, Any]:
+    """Without a prefix, the values are the Trainer's arguments."""
+    local = (
+        ("_", "gradient_checkpointing", "activation_checkpointing") if prefix else _LOCAL_BEGINNINGS
+    )
     return {
         f"{prefix}{name}": json.loads(json.dumps(value, default=_plain, skipkeys=True))
         for name, value in values.items()
-        if not (name.startswith(_LOCAL_BEGINNINGS) or name.endswith(_LOCAL_ENDS))
+        if not (name.startswith(local) or name.endswith(_LOCAL_ENDS))
     }
 
 

@@ -21,6 +21,7 @@ import contextlib
 import copy
 import functools
 import math
+import os
 import time
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -40,6 +41,11 @@ _SKIPPING_SECONDS = 10  # between two lines about that
 _PUSH_SECONDS_MIN = 0.2  # a shorter time is mostly that of the scheduler
 _HOOKS = ("get_batch_samples", "training_step", "log", "_save_checkpoint", "_load_best_model")
 _END = object()
+
+
+def _is_last_line(logs: dict[str, Any]) -> bool:
+    """An evaluation of the training data logs "train_loss", too."""
+    return "train_loss" in logs and "total_flos" in logs
 
 
 class Worker(transformers.TrainerCallback):
@@ -172,9 +178,10 @@ class Worker(transformers.TrainerCallback):
         self._epoch += 1
         self._epoch_batches, self._has_skipped_in_epoch = 0, False
         try:
-            self._epoch_length = len(objects["train_dataloader"])
+            self._epoch_length, self._is_stream = len(objects["train_dataloader"]), False
         except TypeError:  # as the Trainer counts a stream
             self._epoch_length = state.max_steps * args.gradient_accumulation_steps
+            self._is_stream = True
         self._seed("epoch", self._epoch)
 
     def _read(self, iterator: Iterator[Any], count: int) -> list[Any]:
@@ -286,9 +293,9 @@ class Worker(transformers.TrainerCallback):
         self._check_data(step)
         self._batches, items = self._prepare(step, raw, count, device)
         # transformers 5.6 finds an epoch's short last step by its count of the epoch's batches,
-        # which lacks the skipped ones. It always updates after a whole step.
+        # which lacks the skipped ones, and it misses that of a stream. A whole step always works.
         whole = self._trainer.args.gradient_accumulation_steps
-        self._padding = whole - len(raw) if self._has_skipped_in_epoch else 0
+        self._padding = whole - len(raw) if self._has_skipped_in_epoch or self._is_stream else 0
         self._calls = 0
         return [self._batches[0]] * self._padding + list(self._batches), items
 
@@ -417,33 +424,39 @@ class Worker(transformers.TrainerCallback):
     def _load_best_model(self) -> None:
         """The model has these weights already."""
 
-    def _end(self, loop: ElasticLoop) -> None:
-        self._check_steps()
+    def _take_best_weights(self) -> None:
         if self._progress.best_step is not None:
             for name, weight in self._weights.items():
                 weight.detach().copy_(self._state["best"][name])
-        if not self._leaves_alone:
-            loop.finish()
-            self.has_finished = True
 
-    def log(self, logs: dict[str, Any], *args: Any, **kwargs: Any) -> None:
-        """Takes the losses from the state, because the Trainer's sums lack the skipped steps."""
-        if "loss" in logs and (losses := self._log.losses):
-            logs["loss"], self._log.losses = sum(losses) / len(losses), []
-        if "train_loss" not in logs or self._loop is None:
-            self._original["log"](logs, *args, **kwargs)
-            return
-        trainer_state = self._trainer.state
+    def _end(self, loop: ElasticLoop, logs: dict[str, Any], *args: Any, **kwargs: Any) -> None:
+        trainer, directory = self._trainer, self._trainer.args.output_dir
         if self._is_lost:
             self._begin_job_step(self._job_step + 1)
             self._leaves_alone = True
-        if self.has_finished:
-            logs["total_flos"] = trainer_state.total_flos
-        logs["train_loss"] = self._log.loss_sum / max(trainer_state.global_step, 1)
+        has_line = self.has_finished and any(map(_is_last_line, trainer.state.log_history[-1:]))
+        logs["total_flos"] = trainer.state.total_flos
+        logs["train_loss"] = self._log.loss_sum / max(trainer.state.global_step, 1)
         self._original["log"](logs, *args, **kwargs)
-        if self.has_finished:
-            trainer_state.log_history.pop()  # the result has this line already
-        else:
-            self._end(self._loop)
+        if has_line:
+            trainer.state.log_history.pop()
+        if not (self.has_finished or self._leaves_alone):
+            self._check_steps()
+            self._take_best_weights()
+            loop.finish()
+            self.has_finished = True
+        self._take_best_weights()  # the result may be a checkpoint of a worker that had not stopped
         self._leave()
-        outputs.wait_for_turn(self._trainer.args.output_dir, say)
+        outputs.wait_for_turn(directory, self.has_finished)
+        best = os.path.join(directory, f"checkpoint-{self._progress.best_step}")
+        if os.path.isdir(best):
+            trainer.state.best_model_checkpoint = best
+
+    def log(self, logs: dict[str, Any], *args: Any, **kwargs: Any) -> None:
+        """Takes the losses from the state, because the Trainer's sums lack the skipped steps."""
+        if self._loop is not None and _is_last_line(logs):
+            self._end(self._loop, logs, *args, **kwargs)
+            return
+        if "loss" in logs and "learning_rate" in logs and (losses := self._log.losses):
+            logs["loss"], self._log.losses = sum(losses) / len(losses), []
+        self._original["log"](logs, *args, **kwargs)
