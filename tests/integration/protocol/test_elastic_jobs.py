@@ -347,15 +347,24 @@ class Restarts(test_disk.Disk, PlacementCase):
         self.assertEqual((placement.id, placement.servers), (5, [11, 12]))
         self.assertEqual(self.visit(other, placement=3).placed_step, 6)
 
-    def test_the_checkpoint_the_finish_and_open_shares_survive(self):
+    def test_the_finish_survives_and_ends_each_claim(self):
+        self.save(0)
+        self.run_step(0)
+        self.save(1, finish=True)
+        self.run_restarts()
+        for step in (0, 1, 9):
+            result = self.claim(step)
+            self.assertEqual((result.order, result.checkpoint.finish), (wire.DONE, True))
+
+    def test_the_checkpoint_and_open_shares_survive(self):
         large = random.Random(0).randbytes(PIECE_BYTES)
         self.save(0, [large, b"old."], planned_steps=9)
         self.run_step(0)
-        self.save(1, [large, b"new."], finish=True)
+        self.save(1, [large, b"new."])
         self.push_chunk(1, 1, 3, 0, [1, -(2**32), 4], high_terms=1, weight=7)
         self.run_restarts()
         result, state = self.load()
-        self.assertEqual((result.checkpoint.step, result.checkpoint.finish), (1, True))
+        self.assertEqual((result.checkpoint.step, result.checkpoint.finish), (1, False))
         self.assertEqual(state, [large, b"new."])
         self.push_chunk(1, 0, 2, 1, code=wire.ALREADY_EXISTS)
         again = self.claim(1).share

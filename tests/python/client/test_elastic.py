@@ -528,7 +528,9 @@ def test_a_call_that_can_do_nothing_is_an_error_also_in_a_replay(client, name, p
     Worker(client, name).run(9, leave_after=6)
     with pytest.raises(gradfold.InvalidArgument, match=text):
         program(Worker(client, name, rehearse=False))
-    assert bits(Worker(client, name).run(9).state) == expected(9)
+    assert bits(Worker(client, name).run(9).state) == expected(
+        5 if program is steps_after_finish else 9
+    )
 
 
 # -- A worker is compared with the job ------------------------------------------------------------
