@@ -1,8 +1,8 @@
 """Runs at the start of each Python process of a worker, and at the end of each `import torch`.
 
 An error here would stop every program that uses PyTorch. So this package needs only the standard
-library. Without `gradfold run`, it only makes the name of the backend known. It is outside the
-package gradfold, whose import loads NumPy and the C library.
+library. Without `gradfold run` or `gradfold worker`, it only makes the name of the backend known.
+It is outside the package gradfold, whose import loads NumPy and the C library.
 """
 
 import functools
@@ -11,6 +11,7 @@ import os
 import sys
 
 _ATTEMPT_ID = "GRADFOLD_ATTEMPT_ID"
+_WORKER_REPORTS = "GRADFOLD_WORKER_REPORTS"
 
 
 def on_start_of_python() -> None:
@@ -21,6 +22,12 @@ def on_start_of_python() -> None:
         _print_whole_lines()
         _watch_script()
         seeds.set_initial_seeds()
+    elif _WORKER_REPORTS in os.environ:
+        from _gradfold_startup import worker_command
+
+        _print_whole_lines()
+        worker_command.install()
+        worker_command.set_initial_seeds()
 
 
 def _print_whole_lines() -> None:
@@ -52,3 +59,7 @@ def on_import_of_torch() -> None:
 
         _watch_script()  # a wrapper may have replaced PYTHONPATH. For seeds, it is too late
         _worker.prepare()
+    elif _WORKER_REPORTS in os.environ:
+        from _gradfold_startup import worker_command
+
+        worker_command.install()  # a wrapper may have replaced PYTHONPATH

@@ -23,7 +23,12 @@ def set_initial_seeds() -> None:
     # A shell script may run one training several times, to measure the variance.
     script = sys.orig_argv[-len(sys.argv)][:200]  # unlike sys.argv, this has the name of a module
     repetition = messages.count(messages.CountStarts(script))
-    source = random.Random(f"{os.environ[VARIABLE]} {os.environ.get('RANK')} {repetition}")
+    seed_libraries(f"{os.environ[VARIABLE]} {os.environ.get('RANK')} {repetition}")
+
+
+def seed_libraries(text: str) -> None:
+    """Seeds Python, NumPy and PyTorch in this process, with numbers that follow from the text."""
+    source = random.Random(text)
     python_seed, numpy_seed, torch_seed = (source.getrandbits(32) for _ in range(3))
     process = os.getpid()
 

@@ -10,8 +10,8 @@ from tool import TOP, Case, binary, node
 
 COMPLETION = os.path.join(TOP, "deploy", "completion.bash")
 COMMANDS = (
-    "run logs stop check checkpoints export describe close delete import jobs ping status top "
-    "dashboard token"
+    "run worker logs stop check checkpoints export describe close delete import jobs ping status "
+    "top dashboard token"
 ).split()
 
 
@@ -30,7 +30,7 @@ def options_of_help(command):
 
 @pytest.mark.parametrize(
     "program, section, commands",
-    [("gradfold", "1", COMMANDS), ("gradfoldctl", "1", COMMANDS[5:]), ("gradfoldd", "8", [])],
+    [("gradfold", "1", COMMANDS), ("gradfoldctl", "1", COMMANDS[6:]), ("gradfoldd", "8", [])],
 )
 def test_a_manual_page_has_the_whole_help(program, section, commands, monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")

@@ -1,4 +1,6 @@
-"""`gradfold run` puts this directory first in PYTHONPATH, so Python runs this file at its start."""
+"""`gradfold run` and `gradfold worker` put this directory first in PYTHONPATH, so Python runs this
+file at its start.
+"""
 
 import importlib.machinery
 import importlib.util

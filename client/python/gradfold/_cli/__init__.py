@@ -20,6 +20,10 @@ COMMANDS = {
         "gradfold._cli.run:main",
         "run a PyTorch training script with fault tolerance",
     ),
+    "worker": (
+        "gradfold._cli.worker:main",
+        "run a script with transformers' Trainer as elastic workers",
+    ),
     "logs": ("gradfold._cli.logs_and_stop:logs", "print the log of a run"),
     "stop": ("gradfold._cli.logs_and_stop:stop", "stop a run on all its machines"),
     "check": (

@@ -258,7 +258,7 @@ def _momentum(string: str) -> float:
     return float(string)
 
 
-def _job_name(string: str) -> str:
+def job_name(string: str) -> str:
     if not re.fullmatch(r"\w[\w.-]{0,127}", string, re.ASCII):
         raise argparse.ArgumentTypeError("needs a name of letters, digits, '.', '_' and '-'")
     return string
@@ -366,7 +366,7 @@ def _add_job_options(parser: Parser) -> None:
     parser.add(
         "-j --job",
         env.JOB,
-        type=_job_name,
+        type=job_name,
         metavar="NAME",
         help="name of the training run, the same on all machines "
         "[default: from the command and its directory]",

@@ -1,0 +1,98 @@
+"""Makes the Trainer of an unchanged script a worker of `gradfold worker`, and reports to it.
+
+The Trainer may be in any descendant of the command's child: `trl sft` starts a further Python, and
+so does a shell script. So each report is an empty file, in a private directory of the command.
+"""
+
+import enum
+import functools
+import hashlib
+import itertools
+import os
+import pkgutil
+import sys
+from types import ModuleType
+from typing import Any
+
+from _gradfold_startup import patches, seeds
+from _gradfold_startup.imports import after_import
+
+DIRECTORY = "GRADFOLD_WORKER_REPORTS"  # the variable with the directory of the reports
+NUMBER = "GRADFOLD_WORKER_NUMBER"  # the variable that tells the workers of one command apart
+_JOB = "GRADFOLD_JOB"
+# The first words of the programs with which pools of processes start their children
+_POOL_PROGRAMS = ("from multiprocess", "joblib.externals.loky")
+
+
+class Report(enum.Enum):
+    BEGUN = "begun"  # the script has called train()
+    FINISHED = "finished"  # the job has finished, and this worker has the result
+    REPEATED = "repeated"  # the script has called train() a second time
+
+
+def has_reported(directory: str, number: int, report: Report) -> bool:
+    return os.path.exists(os.path.join(directory, f"{number}.{report.value}"))
+
+
+def _create(name: str) -> bool:
+    """Creates a file of this worker. Returns False if the file exists."""
+    try:
+        with open(os.path.join(os.environ[DIRECTORY], f"{os.environ[NUMBER]}.{name}"), "xb"):
+            return True
+    except FileExistsError:
+        return False
+
+
+def report_begin(job: str) -> None:
+    """Is called at the start of an elastic train(). Does nothing without `gradfold worker`.
+
+    Raises:
+        RuntimeError: The command cannot train this job, or has called train() before.
+    """
+    if DIRECTORY not in os.environ:
+        return
+    if not _create(Report.BEGUN.value):
+        _create(Report.REPEATED.value)
+        raise RuntimeError(
+            f"cannot call train() a second time for job '{job}': a job is one training, so this "
+            "call would get the model of the first one. Give each training its own "
+            "`gradfold worker --job NAME`, or use `gradfold run`"
+        )
+    if job != os.environ[_JOB]:
+        raise RuntimeError(
+            f"cannot train job '{job}' of make_elastic(): `gradfold worker` has "
+            f"--job {os.environ[_JOB]}. Use one name for both"
+        )
+
+
+def report_finish() -> None:
+    """Is called when this worker has the job's result. Does nothing without `gradfold worker`."""
+    if DIRECTORY in os.environ:
+        _create(Report.FINISHED.value)
+
+
+def set_initial_seeds() -> None:
+    """Gives the script the same seeds on all workers, so an unseeded split is the same on all.
+
+    The children of a pool stay unseeded, and each start of one script gets different seeds. Equal
+    random numbers would be a silent mistake there.
+    """
+    script = sys.orig_argv[-len(sys.argv)]  # unlike sys.argv, this has the name of a module
+    if script.startswith(_POOL_PROGRAMS):
+        return
+    digest = hashlib.sha256(os.fsencode(script)).hexdigest()
+    repetition = next(count for count in itertools.count() if _create(f"start.{digest}.{count}"))
+    seeds.seed_libraries(f"{os.environ[_JOB]} {repetition}")
+
+
+@functools.cache  # once in a process
+def install() -> None:
+    after_import("transformers.trainer", _wrap_train)
+
+
+def _wrap_train(library: ModuleType) -> None:
+    def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        elastic_train = pkgutil.resolve_name("gradfold._integrations.elastic_trainer:train")
+        return elastic_train(original, trainer, os.environ[_JOB], *args, **kwargs)
+
+    original = patches.wrap(library.Trainer, "train", train)

@@ -1,0 +1,271 @@
+"""`gradfold worker` runs an unchanged script with a Trainer as elastic workers.
+
+1. Unless the user has named a server, it starts one: see worker_server.py.
+2. It runs the user's command once for each GPU. In each Python of that command,
+   _gradfold_startup/worker_command.py makes Trainer.train() elastic, and reports how far it came.
+3. It waits for the workers, and restarts none: the others take over the work of one that fails.
+4. It ends what the workers have left behind. After SIGKILL of this command, the reaper does that.
+
+The status is 0 if a worker has the result of the finished job, and has then ended with status 0.
+"""
+
+import argparse
+import contextlib
+import logging
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import _gradfold_startup
+from _gradfold_startup import worker_command
+from _gradfold_startup.worker_command import Report
+from gradfold._cli import worker_server
+from gradfold._launcher.errors import LaunchError
+from gradfold._launcher.options import Parser, job_name
+from gradfold._launcher.workers import leftovers
+from gradfold._util import env
+from gradfold._util.exit_status import ExitStatus
+
+logger = logging.getLogger(__name__)
+
+_POLL_SECONDS = 0.5
+_STOP_SECONDS = 5.0  # time from SIGTERM to SIGKILL
+_COUNT_GPUS = "import torch; print(torch.cuda.device_count() if torch.cuda.is_available() else 0)"
+
+
+@dataclass(frozen=True)
+class Worker:
+    """One run of the user's command."""
+
+    name: str  # for messages
+    number: int
+    reports: str  # the directory
+    process: "subprocess.Popen[bytes]"
+
+    def has_reported(self, report: Report) -> bool:
+        return worker_command.has_reported(self.reports, self.number, report)
+
+    def failure(self) -> str | None:
+        """Returns what has gone wrong in a worker that has ended, or None."""
+        status = self.process.returncode
+        if self.has_reported(Report.REPEATED):
+            return "has called train() a second time, which was refused"
+        if status < 0:
+            return f"was ended by signal {-status} ({signal.strsignal(-status)})"
+        if status > 0:
+            return f"has ended with status {status}"
+        if not self.has_reported(Report.BEGUN):
+            return (
+                "has ended, and gradfold has seen no call of train() of transformers' Trainer. "
+                "The command must call it, in a Python that has gradfold installed. For any "
+                "other training, use `gradfold run`"
+            )
+        if not self.has_reported(Report.FINISHED):
+            return "has left before the end of the job. The same command joins the job again"
+        return None
+
+
+def _parse(argv: Sequence[str]) -> argparse.Namespace:
+    parser = Parser(
+        "worker",
+        "COMMAND [ARGUMENT]...",
+        "Runs a command that trains with transformers' Trainer or TRL on one GPU, once for each "
+        "GPU of this machine. All workers of a job, on any machines, share the batches of each "
+        "step. Kill any of them, or add others. The exit status is 0 only if the job has finished.",
+    )
+    parser.add(
+        "-j --job", env.JOB, type=job_name, metavar="NAME", help="name of the training; required"
+    )
+    parser.add(
+        "--server",
+        env.SERVER,
+        metavar="ADDRESS",
+        help="server, or list of servers, to use [default: start one on this machine]",
+    )
+    parser.add(
+        "--listen",
+        metavar="ADDRESS",
+        help="let other machines join at this address, such as 0.0.0.0:7433, and print their "
+        "command [default: only this machine]",
+    )
+    parser.add(
+        "--state-dir",
+        type=Path,
+        metavar="DIR",
+        help="where the server of this machine keeps the job "
+        "[default: ~/.local/state/gradfold-workers/NAME]",
+    )
+    parser.add_argument("command", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
+    args = parser.parse_args(argv)
+    if args.command[:1] == ["--"]:
+        del args.command[0]
+    if not args.job:
+        parser.error("--job is missing: gradfold worker --job NAME python train.py")
+    if not args.command:
+        parser.error(f"COMMAND is missing: gradfold worker --job {args.job} python train.py")
+    if args.server and (args.listen or args.state_dir):
+        parser.error(
+            f"cannot use {'--listen' if args.listen else '--state-dir'}: this command starts no "
+            f"server, because --server or {env.SERVER} names '{args.server}'"
+        )
+    program = args.command[0]
+    if not shutil.which(program):
+        hint = f". Write `python {program}`" if program.endswith(".py") else ""
+        parser.error(f"cannot run '{program}': there is no such program{hint}")
+    return args
+
+
+def _announce(server: worker_server.JobServer, directory: Path, args: argparse.Namespace) -> None:
+    action = "started a server" if server.is_own else "using the running server"
+    logger.info("%s at %s, which keeps the job in %s", action, server.local_address, directory)
+    logger.info("to see the progress: gradfold status --admin %s", server.admin_address)
+    if not server.public_address:
+        logger.info("no other machine can join. To allow that, add --listen 0.0.0.0:7433")
+        return
+    words = [
+        f"{env.SERVER}={shlex.quote(server.public_address)}",
+        f"{env.TOKEN}={shlex.quote(worker_server.new_token(args.job))}",
+        shlex.join(["gradfold", "worker", "--job", args.job, *args.command]),
+    ]
+    logger.info("to add a machine, run this line there. Keep its token secret:")
+    print("   ", *words, file=sys.stderr, flush=True)
+
+
+def _places() -> dict[str, dict[str, str]]:
+    """Returns for the name of each worker the variables that give it its GPU."""
+    # With AMD's GPUs, the first variable overrides the second.
+    variable = (
+        "HIP_VISIBLE_DEVICES" if "HIP_VISIBLE_DEVICES" in os.environ else "CUDA_VISIBLE_DEVICES"
+    )
+    visible = os.environ.get(variable)
+    count = 0 if visible == "" else _count_gpus()
+    if count == 0:
+        return {"the worker": {}}
+    gpus = visible.split(",")[:count] if visible else map(str, range(count))
+    return {f"the worker on GPU {gpu.strip()}": {variable: gpu.strip()} for gpu in gpus}
+
+
+def _count_gpus() -> int:
+    """Asks another process, so that this one keeps neither PyTorch nor the driver in memory."""
+    result = subprocess.run(
+        [sys.executable, "-c", _COUNT_GPUS], capture_output=True, text=True, errors="replace"
+    )
+    if result.returncode:
+        reason = result.stderr.strip().rpartition("\n")[2]
+        logger.warning("cannot count the GPUs, so one worker starts: %s", reason)
+        return 0
+    return int(result.stdout.split()[-1])
+
+
+@contextlib.contextmanager
+def _started(job: str, command: list[str]) -> Iterator[list[Worker]]:
+    """Starts the workers. No process of theirs outlives the block."""
+    places = _places()
+    site = os.path.join(os.path.dirname(_gradfold_startup.__file__), "site")
+    workers: list[Worker] = []
+    with (
+        tempfile.TemporaryDirectory(prefix="gradfold-") as reports,
+        subprocess.Popen(
+            [sys.executable, "-I", "-S", leftovers.__file__],
+            stdin=subprocess.PIPE,
+            bufsize=0,
+            start_new_session=True,  # a signal to the command's group must not reach the reaper
+        ) as reaper,
+    ):
+        mark = f"{worker_command.DIRECTORY}={reports}"
+        assert reaper.stdin
+        reaper.stdin.write(mark.encode())
+        variables = {
+            "PYTHONHASHSEED": "0",  # the order of a set of strings must be the same on all workers
+            **os.environ,
+            "PYTHONPATH": os.pathsep.join(filter(None, [site, os.environ.get("PYTHONPATH")])),
+            env.JOB: job,
+            worker_command.DIRECTORY: reports,
+        }
+        try:
+            for number, (name, gpu) in enumerate(places.items()):
+                logger.info("starting %s", name)
+                process = subprocess.Popen(
+                    command,
+                    env={**variables, **gpu, worker_command.NUMBER: str(number)},
+                    start_new_session=True,
+                )
+                workers.append(Worker(name, number, reports, process))
+            yield workers
+        finally:
+            sessions = [worker.process.pid for worker in workers]
+            remaining = leftovers.find(mark, sessions)
+            leftovers.send(remaining, signal.SIGTERM)
+            leftovers.wait(remaining, _STOP_SECONDS)
+            leftovers.kill(mark, sessions)
+            for worker in workers:
+                worker.process.kill()
+                worker.process.wait()
+
+
+def _run_workers(job: str, command: list[str], tend_server: Callable[[list[Worker]], None]) -> int:
+    """Returns the exit status.
+
+    Args:
+        tend_server: Is called regularly, with the workers that still run.
+    """
+    has_result = False
+    with _started(job, command) as workers:
+        running = list(workers)
+        while running:
+            tend_server(running)
+            time.sleep(_POLL_SECONDS)
+            for worker in [worker for worker in running if worker.process.poll() is not None]:
+                running.remove(worker)
+                if failure := worker.failure():
+                    logger.error("%s %s", worker.name, failure)
+                else:
+                    has_result = True
+    if not has_result:
+        return ExitStatus.FAILED
+    logger.info("job '%s' has finished", job)
+    return 0
+
+
+def _run_with_named_server(args: argparse.Namespace) -> int:
+    os.environ[env.SERVER] = args.server
+    with contextlib.closing(worker_server.Presence()) as presence:
+        presence.renew()
+        return _run_workers(args.job, args.command, lambda _: presence.renew())
+
+
+def _run_with_local_server(args: argparse.Namespace) -> int:
+    for name in env.CREDENTIALS:  # they are meant for a different server
+        os.environ.pop(name, None)
+    directory = (args.state_dir or worker_server.default_directory(args.job)).absolute()
+    server = worker_server.JobServer(directory, args.listen)
+
+    def check_server(running: list[Worker]) -> None:
+        is_saving = any(worker.has_reported(Report.FINISHED) for worker in running)
+        if not is_saving and not server.is_running():
+            raise LaunchError(
+                f"cannot go on with job '{args.job}': its server has ended, see '{server.log}'. "
+                "The same command starts the server again"
+            )
+
+    try:
+        _announce(server, directory, args)
+        os.environ[env.SERVER] = server.local_address
+        status = _run_workers(args.job, args.command, check_server)
+    finally:
+        server.disconnect()
+    server.wait()
+    return status
+
+
+def main(argv: Sequence[str]) -> int:
+    args = _parse(argv)
+    return _run_with_named_server(args) if args.server else _run_with_local_server(args)

@@ -1,0 +1,188 @@
+"""The server of `gradfold worker`, if the user has named none.
+
+1. The command locks a file in the job's state directory, and starts gradfoldd, which inherits the
+   lock. So the file is locked exactly as long as the server runs.
+2. A further command for the job finds the file locked, and uses that server.
+3. Each command keeps a connection while its workers run, also on other machines. A worker has none
+   of its own while it loads its model.
+4. The server stops by itself when nobody is connected. It does not end with the command, because
+   workers on other machines may need it.
+
+The server's key is in gradfoldd's default directory, so a lost state directory keeps tokens valid.
+"""
+
+import contextlib
+import fcntl
+import ipaddress
+import logging
+import subprocess
+import time
+from pathlib import Path
+
+from gradfold import errors
+from gradfold._client.client import Client
+from gradfold._launcher.errors import LaunchError
+from gradfold._launcher.network import addresses
+from gradfold._launcher.network.machine_server import find_gradfoldd
+from gradfold._util import files, gradfoldctl
+
+logger = logging.getLogger(__name__)
+
+_ANY_LOCAL_PORT = f"{addresses.LOOPBACK}:0"
+_IDLE_SECONDS = 2  # time without a connection until the server stops
+_IDLE_SECONDS_WITH_LISTEN = 10  # a worker on another machine needs time to connect again
+_POLL_SECONDS = 0.05
+_FIND_SECONDS = 60.0  # time for the server of another command to restore its state, and answer
+_PING_SECONDS = 2.0
+
+
+def default_directory(job: str) -> Path:
+    return files.state_home() / "gradfold-workers" / job
+
+
+class Presence:
+    """A connection to the server of $GRADFOLD_SERVER, which keeps that server from stopping."""
+
+    def __init__(self) -> None:
+        self._client: Client | None = None
+
+    def renew(self) -> None:
+        """Connects again if necessary. Ignores errors, because the workers report them."""
+        with contextlib.suppress(errors.Error):
+            self._client = self._client or Client(shared_memory=False)
+            self._client.ping(_PING_SECONDS)
+
+    def close(self) -> None:
+        if self._client:
+            self._client.close()
+
+
+class JobServer:
+    """Starts the server of a state directory, or finds it running. Raises LaunchError or OSError.
+
+    Args:
+        listen: The address for other machines, as for gradfoldd.
+
+    Attributes:
+        local_address: HOST:PORT for the workers of this machine, which need no token.
+        public_address: HOST:PORT for other machines, or None if the server accepts none.
+        admin_address: HOST:PORT for `gradfold status`.
+    """
+
+    def __init__(self, directory: Path, listen: str | None) -> None:
+        self.log = directory / "server.log"
+        self._directory = directory
+        self._port_file = directory / "server.ports"
+        self._process: subprocess.Popen[bytes] | None = None
+        directory.mkdir(0o700, parents=True, exist_ok=True)
+        self._lock_path = directory / "server.lock"
+        self._lock = open(self._lock_path, "a+b")  # stays open: the directory may be deleted
+
+        deadline = time.monotonic() + _FIND_SECONDS
+        while True:
+            if not self._process:
+                self._start_unless_running(listen)
+            if self._answers():
+                break
+            if self._process and self._process.poll() is not None:
+                reason = " ".join(self.log.read_text("utf-8", "replace").split())
+                raise LaunchError(f"cannot start the server: {reason}")
+            if not self._process and time.monotonic() > deadline:
+                raise LaunchError(
+                    f"cannot use '{directory}': its server runs, but does not answer on this "
+                    "machine. If that server is on another machine, set GRADFOLD_SERVER"
+                )
+            time.sleep(_POLL_SECONDS)
+        if listen and not self._process and not self.public_address:
+            raise LaunchError(
+                f"cannot listen on '{listen}': the server of '{directory}' already runs, without "
+                "--listen. Stop the other `gradfold worker` of this job first"
+            )
+
+    @property
+    def is_own(self) -> bool:
+        """True if this command has started the server."""
+        return self._process is not None
+
+    def is_running(self) -> bool:
+        is_locked = files.is_locked(self._lock)
+        fcntl.flock(self._lock, fcntl.LOCK_UN)  # the test has taken a free lock
+        return bool(is_locked)
+
+    def wait(self) -> None:
+        """Waits for the end of a server that this command has started.
+
+        In a container, or under a scheduler, the end of the command would kill the server.
+        """
+        if not self._process:
+            return
+        try:
+            self._process.wait(_IDLE_SECONDS + 2)
+        except subprocess.TimeoutExpired:
+            logger.info("waiting until no other worker needs the server. Ctrl-C leaves it running")
+            self._process.wait()
+
+    def _start_unless_running(self, listen: str | None) -> None:
+        with open(self._lock_path, "ab") as lock:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return
+            self._port_file.unlink(missing_ok=True)
+            gradfoldd = find_gradfoldd()
+            if not gradfoldd:
+                raise LaunchError("cannot start the server: gradfoldd is not in PATH")
+            command = [
+                gradfoldd,
+                f"--listen={','.join(filter(None, [_ANY_LOCAL_PORT, listen]))}",
+                f"--admin={_ANY_LOCAL_PORT}",
+                f"--state-dir={self._directory / 'state'}",
+                f"--port-file={self._port_file}",
+                "--log-level=warn",
+                f"--idle-exit={_IDLE_SECONDS_WITH_LISTEN if listen else _IDLE_SECONDS}s",
+            ]
+            with open(self.log, "wb") as log:
+                self._process = subprocess.Popen(
+                    command,
+                    stdin=subprocess.DEVNULL,
+                    stdout=log,
+                    stderr=log,
+                    pass_fds=[lock.fileno()],
+                    start_new_session=True,  # Ctrl-C must not reach the server
+                )
+
+    def _answers(self) -> bool:
+        """Reads the server's addresses, and connects to it."""
+        try:
+            lines = [line.split(" ", 1) for line in self._port_file.read_text("utf-8").splitlines()]
+            self.local_address, *others = (value for kind, value in lines if kind == "listen")
+            self._client = Client(self.local_address, shared_memory=False)
+        except (FileNotFoundError, errors.Unreachable):
+            return False
+        self.admin_address = dict(lines)["admin"]
+        self.public_address = next(filter(None, map(_for_other_machines, others)), None)
+        return True
+
+    def disconnect(self) -> None:
+        """From now on, this command does not keep the server from stopping."""
+        self._client.close()
+
+
+def _for_other_machines(address: str) -> str | None:
+    """Returns how other machines reach a listening address, or None for a loopback address."""
+    host, port = addresses.split(address)
+    numeric = ipaddress.ip_address(host)
+    if numeric.is_loopback:
+        return None
+    if numeric.is_unspecified:
+        host = addresses.of_this_machine()[0]
+    return addresses.joined(host, port)
+
+
+def new_token(job: str) -> str:
+    """Returns a token for the workers of one job. Raises LaunchError."""
+    result = gradfoldctl.run(["token", "new", "--quiet", f"--job={job}"])
+    if result.returncode:
+        reason = " ".join(result.stderr.split())
+        raise LaunchError(f"cannot make a token for the other machines: {reason}")
+    return result.stdout.strip()

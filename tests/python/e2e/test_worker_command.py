@@ -1,0 +1,223 @@
+"""`gradfold worker`: its server, its processes, its seeds and its exit status.
+
+The import of transformers takes many seconds. So most scripts here only send the reports of a
+Trainer, and one test has a real one.
+"""
+
+import contextlib
+import os
+import re
+import shlex
+import signal
+import socket
+import sys
+from pathlib import Path
+
+import gpus
+import network
+import pytest
+from server import wait_until
+
+# Trains until the file of its first argument exists.
+PRETENDS = """
+import os, sys, time
+from _gradfold_startup import worker_command
+
+worker_command.report_begin("chat")
+print("trains on", repr(os.environ["CUDA_VISIBLE_DEVICES"]), flush=True)
+while not os.path.exists(sys.argv[1]):
+    time.sleep(0.02)
+worker_command.report_finish()
+"""
+
+# Has no seed for its weights or its data. Each step waits for the file of its second argument.
+TRAINS = """
+import hashlib, os, random, sys, time
+import numpy, torch, transformers
+
+class Model(torch.nn.Linear):
+    def forward(self, x, labels):
+        return {"loss": (super().forward(x) - labels).square().mean()}
+
+class Wait(transformers.TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        print("step", state.global_step, flush=True)
+        while state.global_step == 3 and not os.path.exists(sys.argv[2]):
+            time.sleep(0.02)
+
+model = Model(4, 1)
+data = [
+    {"x": numpy.random.rand(4).astype("f"), "labels": torch.tensor([random.random()])}
+    for _ in range(32)
+]
+arguments = transformers.TrainingArguments(
+    sys.argv[1], per_device_train_batch_size=2, gradient_accumulation_steps=4, max_steps=8,
+    learning_rate=0.1, report_to=[], disable_tqdm=True, use_cpu=True, save_strategy="no",
+)
+trainer = transformers.Trainer(model, arguments, train_dataset=data, callbacks=[Wait()])
+trainer.train()
+print("weights", hashlib.sha256(model.weight.detach().numpy().tobytes()).hexdigest())
+if sys.argv[1] == "twice":
+    trainer.train()
+"""
+
+
+def processes_with(word):
+    """The ids of the processes that have the word in their command line."""
+    process_ids = []
+    for path in Path("/proc").glob("[0-9]*/cmdline"):
+        with contextlib.suppress(OSError):
+            if os.fsencode(word) in path.read_bytes():
+                process_ids.append(int(path.parent.name))
+    return process_ids
+
+
+@pytest.fixture
+def start(tmp_path):
+    """Starts `gradfold worker --job chat` with further words. `home` stands for a machine."""
+    (tmp_path / "pretends.py").write_text(PRETENDS, "utf-8")
+    (tmp_path / "trains.py").write_text(TRAINS, "utf-8")
+    commands = []
+
+    def start_command(*words, home="home", **variables):
+        (tmp_path / home).mkdir(exist_ok=True)
+        command = network.Command(tmp_path / f"{len(commands)}.log")
+        command.execute(
+            ["gradfold", "worker", "--job", "chat", *words],
+            tmp_path,
+            network.environment(tmp_path / home) | variables,
+        )
+        commands.append(command)
+        return command
+
+    yield start_command
+    for command in commands:
+        command.kill()
+    for process_id in processes_with(f"--state-dir={tmp_path}/"):
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(process_id, signal.SIGKILL)
+
+
+@pytest.mark.parametrize(
+    "script, message",
+    [
+        ("true", "has seen no call of train()"),
+        ("python pretends.py . && python pretends.py .; true", "train() a second time, which was"),
+        ("python pretends.py . && exit 7", "has ended with status 7"),
+        ("timeout 1 python pretends.py never; true", "has left before the end of the job"),
+    ],
+)
+def test_the_status_is_0_only_after_one_finished_training(start, running, script, message):
+    command = start("--server", running.unix, "sh", "-c", script)
+    assert command.status() == 1
+    assert message in command.output()
+
+
+def test_listen_is_refused_with_a_named_server(start):
+    command = start("--listen", "0.0.0.0:7433", "true", GRADFOLD_SERVER="elsewhere")
+    assert command.status() == 2
+    assert "cannot use --listen" in command.output()
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
+def test_all_descendants_end_with_the_command(start, running, tmp_path, number):
+    never = str(tmp_path / "never")
+    command = start(
+        "--server", running.unix, "sh", "-c", f"setsid python pretends.py {never} & wait"
+    )
+    command.wait_for("trains on")
+    command.process.send_signal(number)
+    assert command.status() != 0
+    wait_until(lambda: not processes_with(never), "the end of the workers")
+
+
+def test_a_second_command_uses_the_server_which_outlives_the_first(start, tmp_path):
+    first = start("python", "pretends.py", "first")
+    address = first.wait_for(r"started a server at (\S+),")[1]
+    first.wait_for("no other machine can join")
+    second = start("python", "pretends.py", "second")
+    second.wait_for(f"using the running server at {address},")
+    second.wait_for("trains on")
+    (tmp_path / "first").touch()
+    first.wait_for("waiting until no other worker needs the server")
+    (tmp_path / "second").touch()
+    assert (first.status(), second.status()) == (0, 0)
+    assert not processes_with(f"--state-dir={tmp_path}/")
+
+
+def test_the_command_fails_if_its_server_dies(start):
+    command = start("python", "pretends.py", "never")
+    command.wait_for("trains on")
+    os.kill(*command.servers(), signal.SIGKILL)
+    assert command.status() == 1
+    assert "its server has ended" in command.output()
+
+
+def test_a_port_in_use_is_named(start):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        address = "{}:{}".format(*taken.getsockname())
+        command = start("--listen", address, "true")
+        assert command.status() == 1
+    assert re.search(f"cannot start the server: .*{address}", command.output())
+
+
+def test_seeds_are_equal_on_all_workers_but_not_in_a_pool_or_a_repetition(start, running, tmp_path):
+    (tmp_path / "draws.py").write_text(
+        """
+import multiprocessing, random
+
+def draw(name):
+    print(name, random.random(), hash("text"), flush=True)
+
+if __name__ == "__main__":
+    draw("script")
+    child = multiprocessing.get_context("spawn").Process(target=draw, args=["child"])
+    child.start()
+    child.join()
+""",
+        "utf-8",
+    )
+    words = ["--server", running.unix, "sh", "-c", "python draws.py; python draws.py"]
+    commands = [start(*words), start(*words)]
+    assert [command.status() for command in commands] == [1, 1]
+    first, second = (re.findall(r"script .*", command.output()) for command in commands)
+    assert first == second and len(set(first)) == 2
+    assert len(set(re.findall(r"child .*", commands[0].output() + commands[1].output()))) == 4
+
+
+@pytest.mark.slow
+def test_each_visible_gpu_gets_a_worker_and_one_may_fail(start, running, tmp_path):
+    variables = gpus.variables(tmp_path, gpus=2) | {"CUDA_VISIBLE_DEVICES": "1,0"}
+    script = 'python pretends.py . && test "$CUDA_VISIBLE_DEVICES" = 0'
+    command = start("--server", running.unix, "sh", "-c", script, **variables)
+    assert command.status() == 0
+    assert sorted(re.findall(r"trains on '(.*)'", command.output())) == ["0", "1"]
+    assert "the worker on GPU 1 has ended with status 1" in command.output()
+
+
+@pytest.mark.slow
+def test_another_machine_finishes_an_unseeded_trainer_with_the_printed_line(start, tmp_path):
+    pytest.importorskip("transformers")
+    (tmp_path / "at-once").touch()
+    with network.Network(tmp_path, machines=1, start_server=False) as hosts:
+        first, second = hosts.server, hosts.machines[0]
+        for host in (first, second):
+            (host.folder / "trains.py").write_text(TRAINS, "utf-8")
+        (second.folder / "go").touch()
+        words = ["gradfold", "worker", "--job", "chat", "--listen", f"{network.SERVER}:7433"]
+        words += [sys.executable, "trains.py", "out", "go"]
+        first.execute([*first.enter, *words], first.folder, network.environment(first.folder))
+        line = shlex.split(first.wait_for(r"GRADFOLD_SERVER=.*\n")[0])
+        first.wait_for("step 3")
+        second.execute(
+            [*second.enter, "env", *line], second.folder, network.environment(second.folder)
+        )
+        wait_until(second.workers, "the start of the second machine's worker")
+        first.kill()
+        assert second.status() == 0, second.output()
+        weights = second.wait_for(r"weights \w+")[0]
+
+    alone = start(sys.executable, "trains.py", "twice", "at-once")
+    assert alone.status() == 1
+    assert weights in alone.output()
+    assert "cannot call train() a second time" in alone.output()
