@@ -47,7 +47,7 @@ def report_begin(job: str) -> None:
     """Is called at the start of an elastic train(). Does nothing without `gradfold worker`.
 
     Raises:
-        RuntimeError: The command cannot train this job, or has called train() before.
+        RuntimeError: A process of this worker has called train() before.
     """
     if DIRECTORY not in os.environ:
         return
@@ -57,11 +57,6 @@ def report_begin(job: str) -> None:
             f"cannot call train() a second time for job '{job}': a job is one training, so this "
             "call would get the model of the first one. Give each training its own "
             "`gradfold worker --job NAME`, or use `gradfold run`"
-        )
-    if job != os.environ[_JOB]:
-        raise RuntimeError(
-            f"cannot train job '{job}' of make_elastic(): `gradfold worker` has "
-            f"--job {os.environ[_JOB]}. Use one name for both"
         )
 
 

@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-from _gradfold_startup import patches
+from _gradfold_startup import patches, worker_command
 from gradfold import errors
 from gradfold._client.client import Client
 from gradfold._client.elastic import read_checkpoint, say
@@ -55,6 +55,7 @@ def train(
         return original(trainer, None, None, *args, **kwargs)
     if env.ATTEMPT_ID in os.environ:
         raise checks.refusal("it runs under `gradfold run`. Start it with Python alone")
+    worker_command.report_begin(job)
     patches.ELASTIC_TRAINER.require()
     checks.check_arguments(trainer, is_trial=trial is not None)
     with contextlib.ExitStack() as stack:
@@ -72,7 +73,9 @@ def train(
         else:
             output = original(trainer, **kwargs)
         worker.check_has_trained()
-    if not worker.has_finished:
+    if worker.has_finished:
+        worker_command.report_finish()
+    else:
         say(
             f"this worker has left job '{job}' before its end, so its model is not the result", True
         )
