@@ -8,6 +8,7 @@ import signal
 import numpy as np
 import pytest
 from forkserver import FRAMEWORK_MODULES, ForkServer
+from proxy import Proxy
 from server import SCALE, wait_until
 
 torch = pytest.importorskip("torch")
@@ -129,6 +130,22 @@ def test_a_stop_at_the_end_of_a_step_ends_only_its_worker_and_one_worker_reports
     assert sorted(event.step for event in losses) == list(range(1, 11))
     runs = [path.name.split("-", 3)[3] for path in many.folder.glob("wandb/offline-run-*")]
     assert runs == [run.name] * 2
+
+
+def test_more_workers_than_batches_get_a_warning(training, name):
+    many = training(name, gradient_accumulation_steps=1, max_steps=3)
+    many.go_to(1)
+    many.start("A").start("B").go_to(1, "AB")
+    many.go_to(2, "AB")
+    assert "has 2 workers, but gradient_accumulation_steps is 1" in many.log("A")
+
+
+@pytest.mark.slow
+def test_a_link_that_makes_further_workers_useless_gets_a_warning(tmp_path, far, name):
+    with Proxy(far.address, bytes_a_second=10_000) as proxy:
+        alone = Training(tmp_path, proxy.address, name, gradient_accumulation_steps=1, max_steps=6)
+        alone.start("A").result("A")
+    assert alone.log("A").count("further workers on such links gain nothing") == 1
 
 
 def test_a_worker_that_differs_is_refused_and_the_difference_is_named(training, name):

@@ -24,8 +24,10 @@ _SAMPLES = 1024  # elements of each array. A moving average changes all of them
 # Parts of a gradient by which kernels that are not deterministic can differ
 _ROUNDING, _ROUNDING_OF_16_BITS = 1e-3, 5e-2
 # The objects of these packages have no weights, but many attributes.
-_OPAQUE = ("accelerate", "datasets", "logging", "pyarrow", "threading", "tokenizers", "tqdm")
-_OPAQUE += ("torch.optim", "torch.utils", "gradfold", "wandb")
+_OPAQUE = (
+    *("accelerate", "datasets", "gradfold", "logging", "pyarrow", "threading", "tokenizers"),
+    *("torch.optim", "torch.utils", "tqdm", "wandb"),
+)
 _NO_CONTAINERS = (type, types.ModuleType, types.FunctionType, types.MethodType)
 
 

@@ -70,7 +70,7 @@ class Log:
         self.loss_sum = 0.0
 
     def _tables(self) -> dict[str, Any]:
-        tables = {name: getattr(self._trainer, name, None) for name in _TABLES}
+        tables: dict[str, Any] = {name: getattr(self._trainer, name, None) for name in _TABLES}
         return {name: table["train"] for name, table in tables.items() if _has_train(table)}
 
     def _tokens(self) -> dict[str, int]:

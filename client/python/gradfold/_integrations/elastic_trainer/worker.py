@@ -38,7 +38,8 @@ from gradfold._integrations.elastic_trainer import checks, outputs, settings, st
 _CHECKPOINT_EVERY = 4
 _EARLY_STEPS = 3  # check 2 follows each of these. With a warm-up, the first update changes nothing
 _SKIPPING_SECONDS = 10  # between two lines about that
-_PUSH_SECONDS_MIN = 0.2  # a shorter time is mostly that of the scheduler
+_PUSH_SECONDS_MIN = 0.5  # a busy machine can delay any push for so long
+_SLOW_STEPS = 4  # in a row, before a warning of the link
 _HOOKS = ("get_batch_samples", "training_step", "log", "_save_checkpoint", "_load_best_model")
 _END = object()
 
@@ -61,6 +62,7 @@ class Worker(transformers.TrainerCallback):
         self._progress, self._log = state.Progress(trainer), state.Log(trainer)
         self._loop: ElasticLoop | None = None
         self._said: set[str] = set()
+        self._slow_steps = 0
         self.has_finished = False
 
         # Reading
@@ -145,7 +147,7 @@ class Worker(transformers.TrainerCallback):
         checks.check_trained_weights(trainer, self._weights.values())
         same = settings.of_trainer(trainer, self._weights.values(), self._checksum.intdigest())
         self._rehearse(raw, count, device)
-        self._state = {
+        self._state: dict[str, Any] = {
             "weights": self._weights,
             "optimizer": trainer.optimizer,
             "scheduler": trainer.lr_scheduler,
@@ -330,8 +332,9 @@ class Worker(transformers.TrainerCallback):
                 f"{batches}. Only so many can compute. Raise it, and lower the batch size",
             )
         step_seconds = info.microbatch_seconds * batches
-        is_measured = self._job_step >= _EARLY_STEPS and info.push_seconds > _PUSH_SECONDS_MIN
-        if is_measured and info.push_seconds > step_seconds / 2:
+        is_slow = info.push_seconds > max(step_seconds / 2, _PUSH_SECONDS_MIN)
+        self._slow_steps = self._slow_steps + 1 if is_slow else 0
+        if self._slow_steps == _SLOW_STEPS:
             self._warn_once(
                 "link",
                 f"a gradient travels for {info.push_seconds:.1f} s, and this worker computes a "
