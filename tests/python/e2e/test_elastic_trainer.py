@@ -132,6 +132,19 @@ def test_a_stop_at_the_end_of_a_step_ends_only_its_worker_and_one_worker_reports
     assert runs == [run.name] * 2
 
 
+@pytest.mark.slow
+def test_a_worker_that_has_left_does_not_overwrite_the_result(training, name):
+    many = training(name, max_steps=6)
+    shared = str(many.folder / "shared")
+    many.go_to(2)
+    many.start("A", directory=shared, leaves_at=2).go_to(2, "A")
+    os.kill(many.processes["A"].pid, signal.SIGSTOP)
+    many.go_to(NO_LIMIT)
+    many.start("B", directory=shared).result("B")
+    os.kill(many.processes["A"].pid, signal.SIGCONT)
+    assert "must not save its model" in many.refusal("A")
+
+
 def test_more_workers_than_batches_get_a_warning(training, name):
     many = training(name, gradient_accumulation_steps=1, max_steps=3)
     many.go_to(1)

@@ -201,7 +201,8 @@ def _started(job: str, command: list[str]) -> Iterator[list[Worker]]:
                 workers.append(Worker(name, number, reports, process))
             yield workers
         finally:
-            sessions = [worker.process.pid for worker in workers]
+            # Another process may have got the id of a worker that has ended long ago.
+            sessions = [each.process.pid for each in workers if each.process.returncode is None]
             remaining = leftovers.find(mark, sessions)
             leftovers.send(remaining, signal.SIGTERM)
             leftovers.wait(remaining, _STOP_SECONDS)
@@ -221,7 +222,12 @@ def _run_workers(job: str, command: list[str], tend_server: Callable[[list[Worke
     with _started(job, command) as workers:
         running = list(workers)
         while running:
-            tend_server(running)
+            try:
+                tend_server(running)
+            except LaunchError:
+                if has_result:
+                    break
+                raise
             time.sleep(_POLL_SECONDS)
             for worker in [worker for worker in running if worker.process.poll() is not None]:
                 running.remove(worker)
@@ -262,7 +268,8 @@ def _run_with_local_server(args: argparse.Namespace) -> int:
         status = _run_workers(args.job, args.command, check_server)
     finally:
         server.disconnect()
-    server.wait()
+    with contextlib.suppress(KeyboardInterrupt):
+        server.wait()
     return status
 
 

@@ -6,20 +6,23 @@ import fcntl
 import functools
 import os
 import sys
+import time
 from typing import IO, Any
 
 from gradfold._checkpoint.state.data_position import is_a
 from gradfold._client.elastic import say
 from gradfold._integrations.loggers import continuing_wandb
 
-_LOCK_FILE = ".gradfold-lock"
+_LOCK_FILE = ".gradfold-lock"  # lists the trainings whose result the directory has
 _CHECKPOINTS_BYTE, _RESULTS_BYTE = 0, 1  # each is a lock of its own
+_SAVER_SECONDS = 30.0  # a worker that saves for longer after the end may be frozen
+_POLL_SECONDS = 0.1
 
 
 @functools.cache  # closing the file would end all locks of this process
 def _lock_file(directory: str) -> IO[bytes]:
     os.makedirs(directory, exist_ok=True)
-    return open(os.path.join(directory, _LOCK_FILE), "ab")
+    return open(os.path.join(directory, _LOCK_FILE), "a+b")
 
 
 @functools.cache  # once for each directory
@@ -44,16 +47,32 @@ def may_save_checkpoints(directory: str) -> bool:
     return _try_lock(directory, _CHECKPOINTS_BYTE, fcntl.LOCK_NB)
 
 
-def wait_for_turn(directory: str, has_finished: bool) -> None:
+def wait_for_turn(directory: str, run_id: str, has_finished: bool) -> None:
     """Workers that share the directory run the rest of their script one after the other.
 
     Nothing else covers all that a script may write there. If the job has finished, the worker that
-    saves is the first, because its last checkpoint may not be whole yet.
+    saves should be the first, because its last checkpoint may not be whole yet.
+
+    Raises:
+        RuntimeError: This worker has left early, and would overwrite the job's result.
     """
-    for byte in (_CHECKPOINTS_BYTE, _RESULTS_BYTE) if has_finished else (_RESULTS_BYTE,):
-        if not _try_lock(directory, byte, fcntl.LOCK_NB):
-            say(f"waiting for the end of another worker that writes to '{directory}'")
-            _try_lock(directory, byte, 0)
+    deadline = time.monotonic() + _SAVER_SECONDS
+    while has_finished and not may_save_checkpoints(directory) and time.monotonic() < deadline:
+        time.sleep(_POLL_SECONDS)
+    if not _try_lock(directory, _RESULTS_BYTE, fcntl.LOCK_NB):
+        say(f"waiting for the end of another worker that writes to '{directory}'")
+        _try_lock(directory, _RESULTS_BYTE, 0)
+    file = _lock_file(os.path.realpath(directory))
+    file.seek(0)
+    has_result = run_id.encode() in file.read().split()
+    if has_finished and not has_result:
+        file.write(f"{run_id}\n".encode())
+        file.flush()
+    elif has_result and not has_finished:
+        raise RuntimeError(
+            f"this worker has left before the end, and must not save its model in '{directory}': "
+            "another worker has written the job's result there"
+        )
 
 
 def _is_reporting(callback: Any) -> bool:

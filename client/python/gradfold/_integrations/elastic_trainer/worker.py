@@ -450,9 +450,9 @@ class Worker(transformers.TrainerCallback):
             self.has_finished = True
         self._take_best_weights()  # the result may be a checkpoint of a worker that had not stopped
         self._leave()
-        outputs.wait_for_turn(directory, self.has_finished)
+        outputs.wait_for_turn(directory, self._progress.run_id, self.has_finished)
         best = os.path.join(directory, f"checkpoint-{self._progress.best_step}")
-        if os.path.isdir(best):
+        if self.has_finished and os.path.isdir(best):  # the Trainer may then delete the others
             trainer.state.best_model_checkpoint = best
 
     def log(self, logs: dict[str, Any], *args: Any, **kwargs: Any) -> None:

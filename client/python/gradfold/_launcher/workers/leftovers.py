@@ -106,4 +106,5 @@ def kill(variable: str, workers: Collection[int] = ()) -> None:
 
 
 if __name__ == "__main__":
-    kill(sys.stdin.read())  # only the launcher has the other end of this pipe
+    if given_mark := sys.stdin.read():  # an empty one would match each process
+        kill(given_mark)  # only the launcher has the other end of this pipe
