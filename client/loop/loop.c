@@ -1315,5 +1315,5 @@ gf_loop_info gf_loop_get_info(const gf_loop *loop)
     return (gf_loop_info){.workers = work->n_workers,
                           .is_reporter = work->is_reporter,
                           .microbatch_us = recent_times_usual(&work->microbatch_times),
-                          .push_us = recent_times_usual(&work->uploads.share_times)};
+                          .push_us = recent_times_usual(&work->uploads.whole_times)};
 }

@@ -185,6 +185,8 @@ static void note_end(struct uploads *uploads, const struct upload *upload, uint6
     const uint64_t begun_ms = MAX(upload->begun_ms, MIN(uploads->ended_ms, ended_ms));
     if (upload->share.microbatches > 0 && !upload->is_withdrawn)
         recent_times_add(&uploads->share_times, (ended_ms - begun_ms) * 1000);
+    if (upload->share.microbatches > 0 && !upload->is_cut)
+        recent_times_add(&uploads->whole_times, (ended_ms - begun_ms) * 1000);
     uploads->ended_ms = MAX(uploads->ended_ms, ended_ms);
     if (uploads->unanswered_bytes == 0 && uploads->answered_bytes > 0)
         uploads->ms_per_byte = (double)(uploads->ended_ms - uploads->sending_since_ms) /
@@ -198,6 +200,7 @@ static bool upload_collect(struct loop_job *job, struct uploads *uploads, struct
         const struct upload_push push = upload->pushes[upload->n_ended++];
         gf_error error;
         const gf_code code = loop_wait(job, GF_OK, push.op, &error);
+        upload->is_cut |= code != GF_OK;
         uploads->unanswered_bytes -= push.bytes;
         uploads->answered_bytes += code != GF_CLIENT_CANCELLED ? push.bytes : 0;
         if (gf_op_test(push.op))
@@ -246,7 +249,7 @@ static struct upload *upload_begin(struct uploads *uploads, struct upload *uploa
 {
     upload->n_pushes = upload->n_ended = 0;
     upload->step = step;
-    upload->is_withdrawn = false;
+    upload->is_withdrawn = upload->is_cut = false;
     upload->seal = SEAL_NONE;
     upload->answered_ms = upload->begun_ms = clock_now_ms();
     if (uploads->unanswered_bytes == 0) {

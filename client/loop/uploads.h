@@ -39,6 +39,7 @@ struct upload {
         SEAL_PUSHED
     } seal;
     bool is_withdrawn; /* the pushes that were not sent yet are cancelled */
+    bool is_cut;       /* a push was cancelled or refused */
 };
 
 struct uploads {
@@ -46,7 +47,9 @@ struct uploads {
     const struct layout *layout; /* NULL: there are no shares */
     uint32_t n_chunks;
     struct recent_times share_times; /* for sending the sum of a share */
-    uint64_t ended_ms;               /* when the last upload ended */
+    struct recent_times
+        whole_times;   /* also of shares whose answers came after the end of the step */
+    uint64_t ended_ms; /* when the last upload ended */
 
     /* Since the worker has last had nothing to send. */
     uint64_t sending_since_ms;

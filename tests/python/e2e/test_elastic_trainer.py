@@ -8,6 +8,7 @@ import signal
 import numpy as np
 import pytest
 from forkserver import FRAMEWORK_MODULES, ForkServer
+from harness import list_of
 from proxy import Proxy
 from server import SCALE, wait_until
 
@@ -61,8 +62,11 @@ class Training:
 
 
 @pytest.fixture
-def training(tmp_path, address):
+def training(tmp_path, address, request):
+    """The epochs also serve to test a list of servers."""
     made = []
+    if "epochs" in request.node.name:
+        address = list_of(request.getfixturevalue("servers"))
     yield (
         lambda job, **options: made.append(Training(tmp_path, address, job, **options)) or made[-1]
     )

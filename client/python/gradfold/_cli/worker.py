@@ -127,6 +127,13 @@ def _announce(server: worker_server.JobServer, directory: Path, args: argparse.N
     action = "started a server" if server.is_own else "using the running server"
     logger.info("%s at %s, which keeps the job in %s", action, server.local_address, directory)
     logger.info("to see the progress: gradfold status --admin %s", server.admin_address)
+    if not server.public_address and args.listen:
+        logger.info(
+            "only this machine or a tunnel reaches %s. Workers there need %s, and no token",
+            args.listen,
+            env.SERVER,
+        )
+        return
     if not server.public_address:
         logger.info("no other machine can join. To allow that, add --listen 0.0.0.0:7433")
         return

@@ -33,8 +33,9 @@ def _ignore_resume(client: Client, job: str) -> None:
         read_checkpoint(client, job)
     except errors.NotFound:
         raise checks.refusal(
-            f"job '{job}' is new, and cannot begin with resume_from_checkpoint. Load these weights "
-            "as the model, or take an empty output directory"
+            f"job '{job}' is new, and cannot begin with resume_from_checkpoint. To train from step "
+            "0, take an empty output directory, with the saved weights as the model if you like. "
+            "To continue the optimizer and the steps, too, run the script without gradfold"
         ) from None
     say(f"resume_from_checkpoint is ignored, because job '{job}' has its own checkpoint")
 
@@ -51,7 +52,10 @@ def train(
     """Calls `original`, which is Trainer.train, as a worker of the job."""
     if trainer in _jobs:  # the script calls make_elastic() under `gradfold worker`
         if _jobs[trainer] != job:
-            raise checks.refusal(f"it is a worker of two jobs, '{_jobs[trainer]}' and '{job}'")
+            raise checks.refusal(
+                f"make_elastic() names the job '{_jobs[trainer]}', and `gradfold worker` names "
+                f"'{job}'. Give both the same name"
+            )
         return original(trainer, None, None, *args, **kwargs)
     if env.ATTEMPT_ID in os.environ:
         raise checks.refusal("it runs under `gradfold run`. Start it with Python alone")

@@ -61,6 +61,7 @@ class Worker(transformers.TrainerCallback):
         self._original = {name: getattr(trainer, name) for name in _HOOKS}
         self._progress, self._log = state.Progress(trainer), state.Log(trainer)
         self._loop: ElasticLoop | None = None
+        self._steps: Iterator[int] = iter(())
         self._said: set[str] = set()
         self._slow_steps = 0
         self.has_finished = False

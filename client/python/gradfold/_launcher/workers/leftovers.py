@@ -106,5 +106,6 @@ def kill(variable: str, workers: Collection[int] = ()) -> None:
 
 
 if __name__ == "__main__":
-    if given_mark := sys.stdin.read():  # an empty one would match each process
-        kill(given_mark)  # only the launcher has the other end of this pipe
+    # Only the launcher has the other end of this pipe. An empty mark would match each process.
+    if given_mark := sys.stdin.read():
+        kill(given_mark)
