@@ -444,6 +444,8 @@ def _lightning(package: str) -> Feature:
             *_in(fit_loop, "on_run_end"),
             *_in(epoch_loop, "on_run_start", "advance"),
             *_in(f"{package}.callbacks:ModelCheckpoint", "file_exists"),
+            *_in(f"{package}:Callback", "on_save_checkpoint"),
+            *_in(f"{package}:LightningModule", "on_save_checkpoint"),
         ),
         reads=(
             *_in(

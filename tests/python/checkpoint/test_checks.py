@@ -110,6 +110,24 @@ def test_the_error_of_pytorch_about_an_unused_parameter_appears(address, name):
 # -- Differences ----------------------------------------------------------------------------------
 
 
+def unfrozen_later(again):
+    def with_frozen_layer():
+        model = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 1))
+        model[0].requires_grad_(False)
+        return model
+
+    model, optimizer = begin(with_frozen_layer)
+    for step in steps(4, model, optimizer, every=1):
+        if step == 1:
+            model.requires_grad_(True)
+        learn(model, optimizer)
+
+
+def test_the_error_about_different_ranks_names_a_parameter_that_was_frozen(address, name):
+    with pytest.raises(Failure, match=r"0\.weight was frozen when DDP was built"):
+        start(address, name, 2, unfrozen_later)
+
+
 def differing(again, what):
     is_odd = os.environ["RANK"] == "1"
     if what == "version" and is_odd:

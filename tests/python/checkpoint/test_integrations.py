@@ -368,6 +368,7 @@ def unsaved_state_on_one_rank(model):
     trainer, module = recorded.make_lightning(model)
     if os.environ["RANK"] == "1":
         module.on_save_checkpoint = lambda checkpoint: checkpoint.update(thing=object())
+        module.on_load_checkpoint = lambda checkpoint: None
     trainer.fit(module, recorded.loader())
     return trainer.global_step
 

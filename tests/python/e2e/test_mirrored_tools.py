@@ -97,6 +97,33 @@ def test_a_fabric_script_resumes_by_its_own_code(tmp_path):
         assert network.results()[0] == (shared / "result.0").read_text()
 
 
+# The Trainer's own checkpoints are the same with and without an engine, which would need a GPU.
+FOLDS = """
+import os, recorded
+from gradfold._integrations import trainer_mirror
+
+trainer_mirror.is_needed = lambda trainer: True
+for fold in range(2):
+    model = recorded.Model()
+    recorded.make_trainer(model, max_steps=4, save_strategy="steps", save_steps=4).train()
+os._exit(os.environ["TORCHELASTIC_RESTART_COUNT"] == "0")
+"""
+
+
+@pytest.mark.slow
+def test_a_fold_never_resumes_from_the_checkpoint_of_another(tmp_path):
+    pytest.importorskip("transformers")
+    networks.needs_launcher()
+    (tmp_path / "train.py").write_text(FOLDS)
+    command = networks.Command(tmp_path / "log")
+    command.execute(["gradfold", "run", "train.py"], tmp_path, environment(tmp_path))
+    try:
+        assert command.status() != 0
+    finally:
+        command.kill()
+    assert "another training of this script has replaced it" in command.output()
+
+
 def zero(stage):
     sizes = {"reduce_bucket_size": 1e4, "allgather_bucket_size": 1e4}
     config = {

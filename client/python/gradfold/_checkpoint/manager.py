@@ -299,7 +299,7 @@ class CheckpointManager:
         totals = set(self._unchecked_totals)
         self._common_steps = math.inf if len(totals) == 1 else min(totals)
         self._last_step = min(totals) - 1
-        self._total = total or 0
+        self._total = self._planned_steps = total or 0  # replan() changes only the first
 
         self._loop = loop = _loop_count
         number = take_loop_number()
@@ -429,6 +429,7 @@ class CheckpointManager:
             warn_of_prepared_scheduler(self._state.objects)
         elif not self._overrides:
             self._watch_next_step()
+            self._compare_plans(state.get("planned_steps", self._planned_steps))
         loaded_rates = set(self._hyperparameters.loaded_rates)
         if os.environ.get(env.IS_RESUME_GIVEN) and loaded_rates - set(learning_rates(self._state)):
             logger.warning(
@@ -439,6 +440,18 @@ class CheckpointManager:
         warn_of_shuffle_buffer(self._state.objects)
         if self._variables:
             self._variables.warn_of_lost(state["variables"])
+
+    def _compare_plans(self, saved: object) -> None:
+        """The command is the same, so another number of steps comes from files or from data."""
+        if type(saved) is int and saved != self._planned_steps:
+            logger.warning(
+                "this loop plans %d steps, but it planned %d before the restart, so its data or "
+                "its settings have changed. The first %d steps stay as they were made. To begin "
+                "anew, use `gradfold run --fresh`",
+                self._planned_steps,
+                saved,
+                self.step,
+            )
 
     def _check_finished(self, ending: StateDict, saved: Hyperparameters) -> None:
         """No step is repeated, so only the data can show that the checkpoint is another loop's."""
@@ -674,6 +687,7 @@ class CheckpointManager:
             state["options"] = vars(self._hyperparameters)
             state["variables"] = self._variables.changed() if self._variables else {}
             state["ending"] = self._ending
+            state["planned_steps"] = self._planned_steps
             return HashedState(state, replica)
 
     @not_compiled
@@ -686,6 +700,8 @@ class CheckpointManager:
             self.load()  # undoes what the hooks at the start of a training have done
         self._finish_loading()
         meter.on_loop_step(step, self._total)
+        if step < self._total and self._kind is LoopKind.LIBRARY and self.ranks.rank == 0:
+            logger.info("this training has ended after %d of its %d steps", step, self._total)
         if not (is_averaged or self.is_finished):
             registry.finish()
         saves = self._common_steps == math.inf and not self.is_finished
@@ -694,6 +710,9 @@ class CheckpointManager:
                 data = self._describe_data() if self.ranks.rank == 0 else None
                 self._ending = {"is_cut_short": self._was_terminated(), "data": data}
             self.save(step, is_final=True, to_file=True)
+            if self._kind is LoopKind.LIBRARY:
+                with contextlib.suppress(OSError):  # the checkpoint has reported a full disk
+                    self._store.mark_last(self._number)
         self.close()
 
     @contextlib.contextmanager

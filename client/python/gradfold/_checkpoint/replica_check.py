@@ -2,6 +2,7 @@
 
 import itertools
 import logging
+import weakref
 import zlib
 from collections.abc import Mapping
 
@@ -24,6 +25,28 @@ _PASSES = 4  # this many forward passes with equal inputs are no coincidence
 _ROUNDINGS = 8  # units in the last place by which a step may move replicas apart
 # Limit of drift, as a share of a parameter's largest element; rounding never causes more.
 _DRIFT = 1e-3
+
+_frozen_names: "weakref.WeakKeyDictionary[DistributedDataParallel, set[str]]"
+_frozen_names = weakref.WeakKeyDictionary()
+
+
+def note_frozen_parameters(ddp: DistributedDataParallel) -> None:
+    """Call this for a new model. DDP never averages the gradients of what is frozen then."""
+    parameters = ddp.module.named_parameters()
+    _frozen_names[ddp] = {name for name, parameter in parameters if not parameter.requires_grad}
+
+
+def _cause_of_difference(ddp: DistributedDataParallel, name: str) -> str:
+    if name in _frozen_names.get(ddp, ()):
+        return (
+            f"{name} was frozen when DDP was built, so DDP does not average its gradients. Build "
+            "DDP again after unfreezing it, or leave it trainable and begin its learning rate at 0"
+        )
+    return (
+        "All ranks must load the same checkpoint, need the same learning rate, and must change "
+        "weights and gradients alike. Call the DDP model, not its `module`, and make the last "
+        "backward pass of a step outside of no_sync()"
+    )
 
 
 def _replicated(module: torch.nn.Module, size: int) -> list[DistributedDataParallel]:
@@ -118,10 +141,8 @@ def compare_replicas(
             if distance != 0 and not distance <= limit:  # also if one of them is NaN
                 raise DivergedReplicas(
                     f"the ranks do not train the same model: {moment}, {name} of rank {rank} "
-                    f"differs from that of rank {ranks[0]} by {distance:.3g}. All ranks "
-                    "must load the same checkpoint, need the same learning rate, and must change "
-                    "weights and gradients alike. Call the DDP model, not its `module`, and make "
-                    "the last backward pass of a step outside of no_sync()"
+                    f"differs from that of rank {ranks[0]} by {distance:.3g}. "
+                    + _cause_of_difference(ddp, name)
                 )
         if repair:
             weight.copy_(first)

@@ -16,6 +16,7 @@ from pathlib import Path
 from gradfold._checkpoint.storage.archive import OlderFormat, UnknownFormat
 from gradfold._checkpoint.storage.local_store import (
     CHANGED_MARK,
+    LAST_MARK,
     ArchiveSet,
     LocalStore,
     position_of,
@@ -248,7 +249,13 @@ def _newest_first(archives: ArchiveSet) -> list[Manifest]:
     present = {manifest.generation for manifest in archives.manifests}
     generation = max(recorded & present or present, default=0)
     manifests = [m for m in archives.manifests if m.generation == generation]
-    manifests = [m for m in manifests if m.loop == max(other.loop for other in manifests)]
+    marked = [
+        manifest.loop
+        for manifest in manifests
+        if any((path.parent / LAST_MARK).exists() for path in _paths_of(archives, manifest))
+    ]
+    loop = min(marked) if marked else max((m.loop for m in manifests), default=0)
+    manifests = [m for m in manifests if m.loop == loop]
     return sorted(manifests, key=lambda manifest: manifest.progress, reverse=True)
 
 

@@ -26,12 +26,13 @@ from gradfold._checkpoint.manager import (
     storage_of_next_loop,
 )
 from gradfold._checkpoint.resume_checks import describe_samples
-from gradfold._checkpoint.state.callbacks import CallbackAttributes
+from gradfold._checkpoint.state.callbacks import CallbackAttributes, modules_by_name
 from gradfold._checkpoint.state.data_position import is_a, is_stream, skip
 from gradfold._checkpoint.state.rng import Epoch, batch_size_of
 from gradfold._checkpoint.state.state_dict import restored
 from gradfold._checkpoint.state.variables import hashes
 from gradfold._integrations import best_model, loggers, support
+from gradfold._integrations.save_hooks import SaveHooks, has_both_hooks
 from gradfold._torch_utils.devices import is_stateful, tensors_in
 from gradfold._util.log import once_per_machine
 from gradfold.torch import average_weights, log
@@ -40,7 +41,7 @@ logger = logging.getLogger(__name__)
 logger.addFilter(once_per_machine)
 
 _END = object()  # no iterator yields it
-# Attributes of a Trainer that scripts read after fit().
+# Attributes of a Trainer that schedulers and callbacks read, and scripts after fit().
 _METRICS = ("callback_metrics", "logged_metrics")
 
 
@@ -147,7 +148,7 @@ class _Checkpoint:
         attributes: The plain attributes of the callbacks.
         first_batch: The hashes of the first batch of this epoch, if the script may position the
             data itself.
-        metrics: The Trainer's last metrics, once the training has ended.
+        metrics: The Trainer's own dicts of the last metrics.
     """
 
     # Lightning copies these weights into models, so the device needs no further copy of them.
@@ -158,17 +159,24 @@ class _Checkpoint:
         with_state = [callback for callback in trainer.callbacks if _saves_state(callback)]
         module = trainer.lightning_module
         self.attributes = CallbackAttributes(trainer.callbacks, with_state, module)
+        self.attributes.watch_objects_of({"trainer": trainer, **modules_by_name(module)})
         self.first_batch: list[list[int]] = []
-        self.metrics: dict[str, dict[str, torch.Tensor]] = {}
+        self._save_hooks = SaveHooks(trainer)
+        # Lightning fills these dicts in place. To read its properties again would compute metrics.
+        self.metrics: dict[str, dict[str, Any]] = {
+            name: getattr(trainer, name) for name in _METRICS
+        }
 
     def state_dict(self) -> dict[str, Any]:
         loggers.flush_lightning(self._trainer)
-        checkpoint = self._connector.dump_checkpoint(weights_only=False)
+        checkpoint = self._save_hooks.checkpoint(
+            lambda: self._connector.dump_checkpoint(weights_only=False)
+        )
         checkpoint["gradfold"] = {
             "attributes": self.attributes.state(),
             "first_batch": self.first_batch,
             "loggers": loggers.of_lightning(self._trainer),
-            "metrics": self.metrics,
+            "metrics": {name: _tensors_of(metrics) for name, metrics in self.metrics.items()},
         }
         return {
             key: value
@@ -182,13 +190,15 @@ class _Checkpoint:
         own = checkpoint.get("gradfold", {})
         self.attributes.load(own.get("attributes", {}))
         self.first_batch = own.get("first_batch", [])
-        self.metrics = own.get("metrics", {})
+        for name, metrics in self.metrics.items():
+            saved = own.get("metrics", {}).get(name, {})
+            metrics.update({key: value.clone() for key, value in saved.items()})
 
 
 def _saves_state(callback: object) -> bool:
-    """True if the callback has its own state_dict() or on_save_checkpoint()."""
+    """True if the callback has its own state_dict(), or hooks that save and load."""
     own = [kind for kind in type(callback).__mro__ if kind.__name__ != "Callback"]
-    return any({"state_dict", "on_save_checkpoint"} & vars(kind).keys() for kind in own)
+    return any("state_dict" in vars(kind) for kind in own) or has_both_hooks(callback)
 
 
 def _restore(trainer: Any, checkpoint: dict[str, Any], *parts: str) -> None:
@@ -327,6 +337,14 @@ class Hooks:
         if is_due and isinstance(loss, torch.Tensor) and loss.numel() == 1:
             log(loss=loss * trainer.accumulate_grad_batches)  # Lightning has divided it
 
+    def on_validation_end(self, trainer: Any, module: object) -> None:
+        if self._loop:
+            self._loop.note_metrics()
+
+    def on_train_epoch_end(self, trainer: Any, module: object) -> None:
+        if self._loop:
+            self._loop.warn_of_partial_metrics()
+
     def on_fit_end(self, trainer: Any, module: object) -> None:
         if self._is_pending:  # Lightning makes no loop after a checkpoint of its last epoch
             skip_loop()
@@ -355,6 +373,8 @@ class _Loop:
         self._is_stopped = False
         self._cleanup = contextlib.ExitStack()
         self._checkpoint = _Checkpoint(trainer)
+        self._lacks_batches = False  # this epoch has begun in another process
+        self._metrics_before_end: dict[str, torch.Tensor] = {}
         # StochasticWeightAveraging removes the module's schedulers when it has loaded a state.
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         self.stateful = [
@@ -426,6 +446,8 @@ class _Loop:
             best_model.forget_lost_files(trainer)
             trainer.fit_loop._combined_loader_states_to_load = []
             self._plan_remaining_steps()
+            self._lacks_batches = epoch.completed > 0
+            self.note_metrics()
         else:
             self._checkpoint.first_batch = _first_batch(trainer, fetcher)
 
@@ -493,6 +515,31 @@ class _Loop:
                 manager.save(trainer.global_step)
                 raise SystemExit(128 + signal.SIGTERM)
         self._original_advance(fetcher)
+        self.note_metrics()
+
+    def note_metrics(self) -> None:
+        """Notes the metrics of steps and validations, to tell them from those of the epoch."""
+        if self._lacks_batches:
+            self._metrics_before_end = _tensors_of(self._checkpoint.metrics["callback_metrics"])
+
+    def warn_of_partial_metrics(self) -> None:
+        """Names what the end of a resumed epoch reduces. Lightning's running sums are private."""
+        if not self._lacks_batches:
+            return
+        self._lacks_batches, before = False, self._metrics_before_end
+        names = [
+            name
+            for name, value in _tensors_of(self._trainer.callback_metrics).items()
+            if name not in before or hashes(value) != hashes(before[name])
+        ]
+        if names:
+            logger.warning(
+                "in epoch %d, the metrics with on_epoch=True cover only the batches since the "
+                "restart: %s. A scheduler, a ModelCheckpoint or an EarlyStopping that monitors "
+                "one of them may decide otherwise than in an undisturbed run",
+                self._trainer.current_epoch,
+                ", ".join(names),
+            )
 
     def _save_checkpoint(self, filepath: Any, *args: object, **kwargs: object) -> None:
         trainer = self._trainer
@@ -505,15 +552,10 @@ class _Loop:
     def _end(self) -> None:
         """Saves the final checkpoint before other callbacks can replace the weights."""
         trainer, manager, checkpoint = self._trainer, self._manager, self._checkpoint
-        if not manager.is_finished:
-            checkpoint.metrics = {name: _tensors_of(getattr(trainer, name)) for name in _METRICS}
         manager.finish(trainer.global_step)
         if manager.is_finished:
             checkpoint.attributes.apply()
             trainer.fit_loop._combined_loader_states_to_load = []
-            for name in _METRICS:
-                saved = checkpoint.metrics.get(name, {})
-                getattr(trainer, name).update({key: saved[key].clone() for key in saved})
         self.close()
         with manager.watching_weights():
             trainer.fit_loop.on_run_end()

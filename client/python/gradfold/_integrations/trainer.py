@@ -21,6 +21,7 @@ from gradfold._checkpoint.state.callbacks import (
     CallbackAttributes,
     extra_attributes,
     load_extra_attributes,
+    modules_by_name,
 )
 from gradfold._checkpoint.state.data_position import is_stream
 from gradfold._checkpoint.state.rng import Epoch, start_persistent_workers
@@ -134,7 +135,7 @@ class _Progress:
     Attributes:
         extra_steps: The steps that were made, minus those that the same samples would take now.
             It is 0 until the number of samples in a step changes.
-        attributes: The plain attributes of the callbacks, once the training has begun.
+        attributes: Those of the callbacks and of plain objects, once the training has begun.
     """
 
     def __init__(self, trainer: Any):
@@ -158,6 +159,9 @@ class _Progress:
             models.append(reference)
         callbacks = trainer.callback_handler.callbacks
         self.attributes = CallbackAttributes(callbacks, self._callbacks, models)
+        self.attributes.watch_object("trainer", trainer)
+        holders = {"trainer": trainer, **modules_by_name(trainer.model)}
+        self.attributes.watch_objects_of(holders)
 
     def freeze(self) -> None:
         """Keeps the counters of the last step. The Trainer's summary changes them, and is made

@@ -33,6 +33,8 @@ _Callback: Any = importlib.import_module("transformers").TrainerCallback
 _STATE_FILE = "trainer_state.json"  # the last file that rank 0 writes in a save
 # File in a checkpoint that names the runs of TensorBoard and W&B.
 _LOGGERS_FILE = "gradfold_loggers.json"
+# File in a checkpoint with the number of its train() in the script. The first one writes none.
+_LOOP_FILE = "gradfold_loop"
 _TIMED_STEPS = 3  # steps after the first one that are timed, to estimate the work that is at risk
 
 
@@ -114,9 +116,14 @@ class Mirrored(_Callback):  # type: ignore[misc]
         noted = {path for paths in Ranks().gather(own, str) for path in json.loads(paths)}
         paths = [str(self._directory / f"checkpoint-{step}"), *sorted(noted, key=_step_of)]
         for path in paths:
-            if _step_of(path) >= step and _is_complete(path):
+            if _step_of(path) >= step and _is_complete(path) and _loop_of(path) == self._loop:
                 logger.info("the Trainer resumes from '%s'", path)
                 return Path(path)
+        if _is_complete(paths[-1]) and _loop_of(paths[-1]) != self._loop:
+            raise _refusal(
+                f"cannot resume from '{paths[-1]}': another training of this script has replaced "
+                "it. Give each training an output_dir of its own, and use `gradfold run --fresh`"
+            )
         raise _refusal(f"cannot resume from '{paths[-1]}': it is no longer there")
 
     def _note_save(self, path: Path, step: int) -> None:
@@ -192,6 +199,10 @@ class Mirrored(_Callback):  # type: ignore[misc]
         if os.environ.get("LOCAL_RANK", "0") == "0":
             _remove_hard_links(path)
             self._note_save(path, step)
+        if self._trainer.is_world_process_zero():
+            (path / _LOOP_FILE).unlink(missing_ok=True)
+            if self._loop:
+                (path / _LOOP_FILE).write_text(str(self._loop), "ascii")
         runs = loggers.of_trainer(self._trainer)
         if self._trainer.is_world_process_zero() and any(runs.values()):
             (path / _LOGGERS_FILE).write_text(json.dumps(runs), "utf-8")
@@ -234,6 +245,13 @@ def _remove_hard_links(checkpoint: Path) -> None:
 
 def _is_complete(checkpoint: "str | os.PathLike[str]") -> bool:
     return Path(checkpoint, _STATE_FILE).is_file()
+
+
+def _loop_of(checkpoint: str) -> int:
+    try:
+        return int(Path(checkpoint, _LOOP_FILE).read_text("ascii"))
+    except FileNotFoundError:
+        return 0
 
 
 def _time_of(checkpoint: "str | os.PathLike[str]") -> float:

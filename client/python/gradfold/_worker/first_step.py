@@ -71,8 +71,11 @@ def install() -> None:
 
 
 def _on_new_model(ddp: DistributedDataParallel) -> None:
-    from gradfold.distributed import _meeting  # this module is loaded during `import torch`
+    # This module is loaded during `import torch`.
+    from gradfold._checkpoint.replica_check import note_frozen_parameters
+    from gradfold.distributed import _meeting
 
+    note_frozen_parameters(ddp)
     is_checked = patches.REPLICA_CHECK.is_available()
     if is_checked:
         _unchecked.append(_Unchecked(ddp))

@@ -175,7 +175,7 @@ def _places_of(name: str, part: torch.nn.Module) -> list[AttributeLocation]:
     ]
 
 
-def _sample(value: object) -> object:
+def sample_of(value: object) -> object:
     """Returns something that probably changes with the content of a large array, tensor or list."""
     if isinstance(value, np.ndarray):
         return value[tuple(slice(None, None, size // 8 + 1) for size in value.shape)].tobytes()
@@ -252,7 +252,7 @@ class Attributes:
         elif size < math.inf:
             # A new tensor often has the address of the one that it replaces.
             is_new = i in self._large and isinstance(value, torch.Tensor)
-            self._large[i] = None if is_new else self._large.get(i, _sample(value))
+            self._large[i] = None if is_new else self._large.get(i, sample_of(value))
 
     def _refresh(self) -> None:
         """Reads the current values."""
@@ -304,7 +304,7 @@ class Attributes:
     def _warn_of_large(self) -> None:
         """Warns once of a large array or list that changes."""
         for i, sample in self._large.items():
-            if not self._warned and sample != _sample(self._objects[i]):
+            if not self._warned and sample != sample_of(self._objects[i]):
                 self._warned = True
                 name = f"{self._places[i].module}.{self._places[i].key}".lstrip(".")
                 logger.warning(

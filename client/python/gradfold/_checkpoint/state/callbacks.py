@@ -6,19 +6,27 @@ to its process, and so does a reading of the clock.
 
 A callback may make an object at its first use, such as a file, and note that in a flag. If a
 restarted process lacks such an object, the callback keeps all of its initial attributes.
+
+The same holds for the public attributes of plain objects that hang on the trainer or the model,
+such as AdaLoRA's scores. Such an object often has large constants, so a restart names a large
+attribute only if the loop has changed it, and nothing else has loaded it.
 """
 
 import collections
 import logging
 import math
+import sys
 import time
-from collections.abc import Collection, Iterable, Mapping
-from typing import Any
+import types
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sized
+from typing import Any, cast
 
+import numpy as np
 import torch
 
 from gradfold._checkpoint.serialization import pack, unpack
-from gradfold._checkpoint.state.attributes import MAX_BYTES, replace_content, size_of
+from gradfold._checkpoint.state.attributes import MAX_BYTES, replace_content, sample_of, size_of
+from gradfold._checkpoint.state.data_position import is_a
 from gradfold._torch_utils.devices import device_of, placed, tensors_in
 from gradfold._util.log import once_per_machine
 
@@ -29,6 +37,20 @@ logger.addFilter(once_per_machine)
 # bars and files.
 _LIBRARIES = ("gradfold", "transformers", "lightning", "pytorch_lightning")
 _BASES = ("Callback", "TrainerCallback", "ExportableState")
+# Objects of these packages and classes are no plain ones. Other parts of a checkpoint have their
+# state, or it belongs to the process.
+_MACHINERY_PACKAGES = frozenset(
+    (*_LIBRARIES, *sys.stdlib_module_names, "lightning_fabric", "torch", "torchao", "accelerate")
+) | {"bitsandbytes", "datasets", "deepspeed", "tokenizers", "omegaconf", "tqdm", "wandb"}
+_MACHINERY_CLASSES = (
+    *_BASES,
+    *("type", "Enum", "Tensor", "Module", "Optimizer", "LRScheduler", "Logger"),
+    *("Dataset", "DataLoader", "Sampler", "LightningDataModule", "Trainer"),
+)
+# A trainer reads ahead, so the state of these does not belong to the step of a checkpoint. The
+# scheduler is saved by itself, whatever its class.
+_NOT_WATCHED = ("data_collator", "train_dataset", "eval_dataset", "lr_scheduler")
+_MAX_ITEMS = 64  # a longer list or dict is data, and is not searched for objects
 
 
 def _is_of_library(kind: type) -> bool:
@@ -80,6 +102,8 @@ def load_extra_attributes(obj: object, saved: Mapping[str, Any], device: torch.d
 class _Callback:
     """The attributes of one callback."""
 
+    noun = "callback"
+
     def __init__(self, callback: object, model: torch.nn.Module):
         self._callback, self._model = callback, model
         self._extends_library = any(map(_is_of_library, type(callback).__mro__))
@@ -121,6 +145,10 @@ class _Callback:
             return self._initial.get(key, b"") is not None
         return bool(tensors) and not any(tensors[0] is own for own in self._model.parameters())
 
+    def lost(self, state: Mapping[str, Any]) -> list[str]:
+        """The attributes that a restart has reset."""
+        return list(state["lost"])
+
     def missing(self, state: Mapping[str, Any]) -> list[str]:
         """The objects that the callback had in the checkpoint's process, but has not made here."""
         own = self._attributes()
@@ -146,6 +174,80 @@ class _Callback:
         return unsupported_reasons
 
 
+class _PlainObject(_Callback):
+    """The public attributes of one object that hangs on the trainer or the model."""
+
+    noun = "object"
+
+    def __init__(self, obj: object, model: torch.nn.Module):
+        super().__init__(obj, model)
+        self._samples = {key: _large_sample(value) for key, value in self._attributes().items()}
+
+    def _attributes(self) -> dict[str, Any]:
+        return {key: value for key, value in vars(self._callback).items() if _is_watched(key)}
+
+    def _has_changed(self, key: str) -> bool:
+        return _large_sample(self._attributes().get(key)) != self._samples.get(key)
+
+    def _is_lost(self, key: str, value: object) -> bool:
+        tensor = _last_leaf(value)
+        return self._has_changed(key) and not any(tensor is own for own in self._model.parameters())
+
+    def lost(self, state: Mapping[str, Any]) -> list[str]:
+        return [key for key in state["lost"] if not self._has_changed(key)]
+
+
+def _is_watched(key: str) -> bool:
+    return not key.startswith("_") and key not in _NOT_WATCHED
+
+
+def _last_leaf(value: object, depth: int = 4) -> object:
+    """The last item of nested containers, or the last trained weight of a module."""
+    if isinstance(value, torch.nn.Module):
+        weights = list(value.parameters())
+        value = [weight for weight in weights if weight.requires_grad] or weights
+    if isinstance(value, dict):
+        value = list(value.values())
+    if isinstance(value, (list, tuple, collections.deque)) and value and depth:
+        return _last_leaf(value[-1], depth - 1)
+    return value
+
+
+def _large_sample(value: object) -> object:
+    """Returns something that probably changes with a container, an array or a module, or None."""
+    is_container = isinstance(value, (dict, list, tuple, collections.deque))
+    leaf = _last_leaf(value)
+    if type(leaf) in (torch.Tensor, torch.nn.Parameter, np.ndarray):
+        sample = sample_of(leaf)
+    else:
+        sample = id(leaf) if is_container else None
+    return (len(cast(Sized, value)), sample) if is_container else sample
+
+
+def _is_plain_object(value: object) -> bool:
+    if type(value) is types.SimpleNamespace:
+        return True
+    package = type(value).__module__.partition(".")[0]
+    is_machinery = package in _MACHINERY_PACKAGES or is_a(value, *_MACHINERY_CLASSES)
+    return not is_machinery and type(value).__dictoffset__ != 0
+
+
+def _objects_in(name: str, holder: object) -> Iterator[tuple[str, object]]:
+    """The plain objects in the public attributes of the holder, also within a list or a dict."""
+    for key, value in vars(holder).items():
+        if not _is_watched(key):
+            continue
+        items = {f"{name}.{key}": value}
+        if type(value) in (dict, list, tuple) and len(value) <= _MAX_ITEMS:
+            pairs = value.items() if type(value) is dict else enumerate(value)
+            items = {f"{name}.{key}[{index!r}]": item for index, item in pairs}
+        yield from ((path, item) for path, item in items.items() if _is_plain_object(item))
+
+
+def modules_by_name(model: torch.nn.Module) -> dict[str, torch.nn.Module]:
+    return dict(model.named_modules(prefix="model"))
+
+
 class CallbackAttributes:
     """The attributes of a trainer's callbacks, as a stateful object.
 
@@ -160,6 +262,7 @@ class CallbackAttributes:
         self, callbacks: Iterable[object], with_state: Iterable[object], model: torch.nn.Module
     ):
         self._callbacks: dict[str, _Callback] = {}
+        self._model = model
         self._silent: set[str] = set()
         self._saved: Mapping[str, Any] = {}
         counts: collections.Counter[str] = collections.Counter()
@@ -172,6 +275,18 @@ class CallbackAttributes:
                 self._callbacks[name] = _Callback(callback, model)
                 if id(callback) in has_state:
                     self._silent.add(name)
+
+    def watch_object(self, name: str, obj: object) -> None:
+        self._callbacks[name] = _PlainObject(obj, self._model)
+
+    def watch_objects_of(self, holders: Mapping[str, object]) -> None:
+        """Also saves the plain objects that hang on these, each under its first name."""
+        found: dict[int, tuple[str, object]] = {}
+        for name, holder in holders.items():
+            for path, obj in _objects_in(name, holder):
+                found.setdefault(id(obj), (path, obj))
+        for path, obj in found.values():
+            self.watch_object(path, obj)
 
     def state(self) -> dict[str, Any]:
         return {name: callback.state() for name, callback in self._callbacks.items()}
@@ -192,15 +307,17 @@ class CallbackAttributes:
                 continue
             if missing and saved[name]["values"]:
                 logger.warning(
-                    "the callback %s starts from scratch, because no checkpoint can have its "
+                    "the %s %s starts from scratch, because no checkpoint can have its "
                     "attribute %s",
+                    callback.noun,
                     name,
                     missing[0],
                 )
-            elif saved[name]["lost"]:
+            elif lost := callback.lost(saved[name]):
                 logger.warning(
-                    "the checkpoint lacks the attribute %s of the callback %s, which is a model or "
+                    "the checkpoint lacks the attribute %s of the %s %s, which is a model or "
                     "larger than 1 MiB. If the training depends on it, make it a part of the model",
-                    saved[name]["lost"][0],
+                    lost[0],
+                    callback.noun,
                     name,
                 )

@@ -34,6 +34,7 @@ UNCOMMITTED = "uncommitted"
 _COMPLETE_MARK = "complete"  # a file that says: this loop must not start from scratch
 _BEGUN_MARK = "begun"  # a file that says: all earlier loops have finished
 CHANGED_MARK = "changed"  # a file that says: the weights have changed after the final checkpoint
+LAST_MARK = "last"  # a file that says: later loops belong to an attempt that went another way
 _LOCK_POLL_SECONDS = 0.01
 
 
@@ -279,6 +280,16 @@ class LocalStore:
         self.loop_directory(loop).mkdir(exist_ok=True)
         if loop > 0:
             (self.loop_directory(loop) / _BEGUN_MARK).touch()
+            (self.loop_directory(loop - 1) / LAST_MARK).unlink(missing_ok=True)
+
+    def mark_last(self, loop: int) -> None:
+        """Notes that a training has only now come to its end. Raises OSError.
+
+        An earlier attempt may have left it by an error, and begun another, as auto_find_batch_size
+        does. The mark stays until this attempt or a later one begins the next loop.
+        """
+        if self.has_begun_later_loop(loop):
+            (self.loop_directory(loop) / LAST_MARK).touch()
 
     def has_begun_later_loop(self, loop: int) -> bool:
         marks = self._glob(f"generation{self.generation}-loop*/{_BEGUN_MARK}")
