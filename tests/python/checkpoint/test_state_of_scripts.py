@@ -173,7 +173,7 @@ def test_a_large_attribute_is_named_only_if_a_restart_has_reset_it(
 
     (old, saving), (new, loading) = watched(), watched()
     if is_changed:
-        old += 1
+        old.data.add_(1)  # as in most moving averages
     loading.load(saving.state())
     if is_loaded:
         new.copy_(old)
@@ -181,15 +181,34 @@ def test_a_large_attribute_is_named_only_if_a_restart_has_reset_it(
     assert ("attribute weights of the object model.average" in caplog.text) == is_named
 
 
+def test_a_flag_is_named_and_unusual_tensors_do_no_harm(caplog):
+    def watched():
+        model = torch.nn.Linear(1, 1)
+        with torch.inference_mode():
+            scores = torch.zeros(3)
+        graph = torch.eye(2).to_sparse()
+        model.probe = types.SimpleNamespace(is_hooked=False, scores=scores, graph=graph, calls=0)
+        attributes = CallbackAttributes([], [], model)
+        attributes.watch_objects_of({"model": model})
+        return model.probe, attributes
+
+    (old, saving), (new, loading) = watched(), watched()
+    old.is_hooked, old.calls = True, 3
+    loading.load(saving.state())
+    loading.apply()
+    assert (new.is_hooked, new.calls) == (False, 3)
+    assert "has reset the flag model.probe.is_hooked" in caplog.text
+
+
 # -- The plan -------------------------------------------------------------------------------------
 
 
-def with_samples(again, count, stops=None):
+def with_samples(again, count, stops=None, first=0):
     def before_batch(batch):
         if batch == stops:
             raise InterruptedError
 
-    data = recorded.samples()[:count]
+    data = recorded.samples()[first : first + count]
     trainer = recorded.make_trainer(Model(before_batch=before_batch), data=data, num_train_epochs=1)
     importlib.import_module("gradfold.transformers").resume(trainer, 4)
     try:
@@ -199,10 +218,12 @@ def with_samples(again, count, stops=None):
 
 
 def test_a_changed_plan_is_named(address, name):
-    start(address, name, 1, with_samples, count=48, stops=9)
-    assert "plans" not in start(address, name, 1, with_samples, count=48, stops=13).said
+    start(address, name, 1, with_samples, count=40, stops=5)
+    assert "changed" not in start(address, name, 1, with_samples, count=40, stops=5).said
+    said = start(address, name, 1, with_samples, count=40, first=8, stops=5).said
+    assert "the data of this loop has changed" in said
     said = start(address, name, 1, with_samples, count=32).said
-    assert "plans 16 steps, but it planned 24 before the restart" in said
+    assert "plans 16 steps, but it planned 20 before the restart" in said
 
 
 class StopsEarly:

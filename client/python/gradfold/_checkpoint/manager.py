@@ -143,6 +143,11 @@ def has_checkpoint() -> bool:
     return storage.manifest is not None
 
 
+def tell_of_early_end(step: int, total: int) -> None:
+    if step < total:
+        logger.info("this training has ended after %d of its %d steps", step, total)
+
+
 def check_interval(every: int | None) -> None:
     if every is not None and every < 1:
         raise ValueError(f"every is {every}, but must be at least 1")
@@ -243,6 +248,7 @@ class CheckpointManager:
         every: Steps between two checkpoints, or None to adapt the interval.
         variables: Those of the function that has the loop, unless that is a library's.
         describe_data: For a library's loop. Tells its data from that of the script's other loops.
+        stored_data: A hash of the data, if that is known at the start. A restart compares it.
 
     Attributes:
         step: The step of the loaded checkpoint, or 0.
@@ -265,6 +271,7 @@ class CheckpointManager:
         kind: LoopKind,
         variables: LoopVariables | None = None,
         describe_data: Callable[[], str | None] = lambda: None,
+        stored_data: str | None = None,
     ):
         if _open_managers:
             raise RuntimeError(
@@ -279,6 +286,7 @@ class CheckpointManager:
         self._state = TrainingState(stateful)
         self._fingerprint = Fingerprint.of(self._state)
         self._kind, self._variables, self._describe_data = kind, variables, describe_data
+        self._stored_data = stored_data
         self._ending: StateDict = {}  # state that only a final checkpoint has
         if self._state.is_sharded:
             has_shards = any(map(is_sharded, self._state.parameters().values()))
@@ -429,7 +437,7 @@ class CheckpointManager:
             warn_of_prepared_scheduler(self._state.objects)
         elif not self._overrides:
             self._watch_next_step()
-            self._compare_plans(state.get("planned_steps", self._planned_steps))
+            self._compare_plans(state)
         loaded_rates = set(self._hyperparameters.loaded_rates)
         if os.environ.get(env.IS_RESUME_GIVEN) and loaded_rates - set(learning_rates(self._state)):
             logger.warning(
@@ -441,17 +449,24 @@ class CheckpointManager:
         if self._variables:
             self._variables.warn_of_lost(state["variables"])
 
-    def _compare_plans(self, saved: object) -> None:
-        """The command is the same, so another number of steps comes from files or from data."""
-        if type(saved) is int and saved != self._planned_steps:
-            logger.warning(
-                "this loop plans %d steps, but it planned %d before the restart, so its data or "
-                "its settings have changed. The first %d steps stay as they were made. To begin "
-                "anew, use `gradfold run --fresh`",
-                self._planned_steps,
-                saved,
-                self.step,
+    def _compare_plans(self, state: StateDict) -> None:
+        """The command is the same, but the files that it reads may not be."""
+        steps, data = state.get("planned_steps"), state.get("stored_data")
+        if type(steps) is int and steps != self._planned_steps:
+            change = (
+                f"this loop plans {self._planned_steps} steps, but it planned {steps} before the "
+                "restart, so its data or its settings have changed"
             )
+        elif type(data) is str and self._stored_data not in (data, None):
+            change = "the data of this loop has changed since the checkpoint"
+        else:
+            return
+        logger.warning(
+            "%s. The first %d steps stay as they were made. To begin anew, use "
+            "`gradfold run --fresh`",
+            change,
+            self.step,
+        )
 
     def _check_finished(self, ending: StateDict, saved: Hyperparameters) -> None:
         """No step is repeated, so only the data can show that the checkpoint is another loop's."""
@@ -688,6 +703,7 @@ class CheckpointManager:
             state["variables"] = self._variables.changed() if self._variables else {}
             state["ending"] = self._ending
             state["planned_steps"] = self._planned_steps
+            state["stored_data"] = self._stored_data
             return HashedState(state, replica)
 
     @not_compiled
@@ -700,8 +716,8 @@ class CheckpointManager:
             self.load()  # undoes what the hooks at the start of a training have done
         self._finish_loading()
         meter.on_loop_step(step, self._total)
-        if step < self._total and self._kind is LoopKind.LIBRARY and self.ranks.rank == 0:
-            logger.info("this training has ended after %d of its %d steps", step, self._total)
+        if self._kind is LoopKind.LIBRARY:
+            tell_of_early_end(step, self._total)
         if not (is_averaged or self.is_finished):
             registry.finish()
         saves = self._common_steps == math.inf and not self.is_finished

@@ -168,6 +168,17 @@ def describe_samples(dataset: Any) -> str | None:
     return descriptions.pop() if len(descriptions) == 1 else None
 
 
+def describe_stored_samples(dataset: Any) -> str | None:
+    """Like describe_samples(), but only if reading runs no code of the script.
+
+    So this may be called before the training: a dataset's own generator does not advance.
+    """
+    kind = type(dataset)
+    is_table = kind.__module__ == "datasets.arrow_dataset" and dataset.format["type"] != "custom"
+    is_stored = is_table or kind in (list, tuple, torch.Tensor, torch.utils.data.TensorDataset)
+    return describe_samples(dataset) if is_stored else None
+
+
 def _numbers_in(sample: object) -> object:
     """Leaves out strings, which may be temporary paths, and the last bits of floats."""
     if isinstance(sample, Mapping):

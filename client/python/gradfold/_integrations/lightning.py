@@ -25,7 +25,7 @@ from gradfold._checkpoint.manager import (
     skip_loop,
     storage_of_next_loop,
 )
-from gradfold._checkpoint.resume_checks import describe_samples
+from gradfold._checkpoint.resume_checks import describe_samples, describe_stored_samples
 from gradfold._checkpoint.state.callbacks import CallbackAttributes, modules_by_name
 from gradfold._checkpoint.state.data_position import is_a, is_stream, skip
 from gradfold._checkpoint.state.rng import Epoch, batch_size_of
@@ -394,6 +394,7 @@ class _Loop:
             every,
             LoopKind.LIBRARY,
             describe_data=self._describe_data,
+            stored_data=describe_stored_samples(getattr(self._first_loader(), "dataset", None)),
         )
         self._cleanup.callback(self._manager.close)
         self._must_skip = self._manager.is_resuming and not self._manager.is_finished
@@ -417,8 +418,11 @@ class _Loop:
         if threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, self._on_sigterm)
 
+    def _first_loader(self) -> Any:
+        return self._trainer.fit_loop._combined_loader.flattened[0]
+
     def _describe_data(self) -> str | None:
-        loader = self._trainer.fit_loop._combined_loader.flattened[0]
+        loader = self._first_loader()
         samples = describe_samples(getattr(loader, "dataset", None))
         sampler = getattr(loader, "sampler", None)
         # The sampler of a cross-validation fold.
@@ -552,6 +556,8 @@ class _Loop:
     def _end(self) -> None:
         """Saves the final checkpoint before other callbacks can replace the weights."""
         trainer, manager, checkpoint = self._trainer, self._manager, self._checkpoint
+        if not trainer.should_stop:  # Lightning's number of steps was only an estimate
+            manager.replan(trainer.global_step)
         manager.finish(trainer.global_step)
         if manager.is_finished:
             checkpoint.attributes.apply()

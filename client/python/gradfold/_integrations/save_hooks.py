@@ -5,6 +5,7 @@ there, or cut the checkpoint down. So it runs only if the same object has an on_
 which may need what it adds. It then gets a copy, and can change only the weights in the checkpoint.
 """
 
+import collections
 import contextlib
 import copy
 import logging
@@ -19,6 +20,7 @@ logger = logging.getLogger(__name__)
 logger.addFilter(once_per_machine)
 
 _SAVE, _LOAD = "on_save_checkpoint", "on_load_checkpoint"
+_EMPTY_LOAD_HOOKS = (f"Callback.{_LOAD}", f"CheckpointHooks.{_LOAD}")
 _WEIGHTS = "state_dict"  # a script's two hooks may rename or leave out weights, in step
 
 
@@ -29,7 +31,9 @@ def _has_own(owner: object, hook: str) -> bool:
 
 
 def has_both_hooks(owner: object) -> bool:
-    return _has_own(owner, _SAVE) and _has_own(owner, _LOAD)
+    """A subclass of Lightning's WeightAveraging, for example, inherits a load hook that counts."""
+    load = getattr(getattr(owner, _LOAD), "__qualname__", "")
+    return _has_own(owner, _SAVE) and load not in _EMPTY_LOAD_HOOKS
 
 
 class SaveHooks:
@@ -76,7 +80,7 @@ class SaveHooks:
 
 def _copied(value: Any) -> Any:
     """Copies dicts and lists at any depth, but no tensor."""
-    if isinstance(value, dict):
+    if type(value) in (dict, collections.OrderedDict):
         result = copy.copy(value)
         result.update({key: _copied(item) for key, item in value.items()})
         return result

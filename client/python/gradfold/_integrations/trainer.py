@@ -16,7 +16,7 @@ import torch
 from _gradfold_startup.patches import TRAINER, TRAINER_LOOP_METHODS, replaced
 from gradfold._checkpoint.early_load import EarlyLoad
 from gradfold._checkpoint.manager import CheckpointManager, LoopKind, skip_loop
-from gradfold._checkpoint.resume_checks import describe_samples
+from gradfold._checkpoint.resume_checks import describe_samples, describe_stored_samples
 from gradfold._checkpoint.state.callbacks import (
     CallbackAttributes,
     extra_attributes,
@@ -311,7 +311,12 @@ class _Resume(_Callback):  # type: ignore[misc]
             return
         every = getattr(trainer, _EVERY, None)
         self._manager = CheckpointManager(
-            stateful, state.max_steps, every, LoopKind.LIBRARY, describe_data=self._describe_data
+            stateful,
+            state.max_steps,
+            every,
+            LoopKind.LIBRARY,
+            describe_data=self._describe_data,
+            stored_data=describe_stored_samples(trainer.train_dataset),
         )
         self._must_skip = self._manager.is_resuming
         if self._must_skip:

@@ -15,7 +15,7 @@ from typing import Any
 
 from _gradfold_startup import messages
 from _gradfold_startup.patches import replaced
-from gradfold._checkpoint.manager import take_loop_number
+from gradfold._checkpoint.manager import take_loop_number, tell_of_early_end
 from gradfold._checkpoint.ranks import Ranks
 from gradfold._checkpoint.storage.local_store import LocalStore
 from gradfold._integrations import loggers, support
@@ -33,7 +33,7 @@ _Callback: Any = importlib.import_module("transformers").TrainerCallback
 _STATE_FILE = "trainer_state.json"  # the last file that rank 0 writes in a save
 # File in a checkpoint that names the runs of TensorBoard and W&B.
 _LOGGERS_FILE = "gradfold_loggers.json"
-# File in a checkpoint with the number of its train() in the script. The first one writes none.
+# File in a checkpoint with the number of its train() in the script.
 _LOOP_FILE = "gradfold_loop"
 _TIMED_STEPS = 3  # steps after the first one that are timed, to estimate the work that is at risk
 
@@ -116,15 +116,22 @@ class Mirrored(_Callback):  # type: ignore[misc]
         noted = {path for paths in Ranks().gather(own, str) for path in json.loads(paths)}
         paths = [str(self._directory / f"checkpoint-{step}"), *sorted(noted, key=_step_of)]
         for path in paths:
-            if _step_of(path) >= step and _is_complete(path) and _loop_of(path) == self._loop:
+            if _step_of(path) >= step and _is_complete(path) and self._has_saved(path):
                 logger.info("the Trainer resumes from '%s'", path)
                 return Path(path)
-        if _is_complete(paths[-1]) and _loop_of(paths[-1]) != self._loop:
+        if _is_complete(paths[-1]) and not self._has_saved(paths[-1]):
             raise _refusal(
                 f"cannot resume from '{paths[-1]}': another training of this script has replaced "
                 "it. Give each training an output_dir of its own, and use `gradfold run --fresh`"
             )
         raise _refusal(f"cannot resume from '{paths[-1]}': it is no longer there")
+
+    def _has_saved(self, checkpoint: str) -> bool:
+        """False if another train() of the script has saved the checkpoint."""
+        try:
+            return Path(checkpoint, _LOOP_FILE).read_text("ascii") == str(self._loop)
+        except FileNotFoundError:  # 0.12.0 wrote no such file
+            return True
 
     def _note_save(self, path: Path, step: int) -> None:
         try:
@@ -200,9 +207,7 @@ class Mirrored(_Callback):  # type: ignore[misc]
             _remove_hard_links(path)
             self._note_save(path, step)
         if self._trainer.is_world_process_zero():
-            (path / _LOOP_FILE).unlink(missing_ok=True)
-            if self._loop:
-                (path / _LOOP_FILE).write_text(str(self._loop), "ascii")
+            (path / _LOOP_FILE).write_text(str(self._loop), "ascii")
         runs = loggers.of_trainer(self._trainer)
         if self._trainer.is_world_process_zero() and any(runs.values()):
             (path / _LOGGERS_FILE).write_text(json.dumps(runs), "utf-8")
@@ -225,6 +230,7 @@ class Mirrored(_Callback):  # type: ignore[misc]
         """Afterwards each machine has all shards, which load_best_model_at_end needs."""
         state = self._trainer.state
         meter.on_loop_step(state.global_step, state.max_steps)
+        tell_of_early_end(state.global_step, state.max_steps)
         if self._is_open:
             self._is_open = False
             if mirrored_step := messages.ask(messages.CloseMirror(self._loop)):
@@ -245,13 +251,6 @@ def _remove_hard_links(checkpoint: Path) -> None:
 
 def _is_complete(checkpoint: "str | os.PathLike[str]") -> bool:
     return Path(checkpoint, _STATE_FILE).is_file()
-
-
-def _loop_of(checkpoint: str) -> int:
-    try:
-        return int(Path(checkpoint, _LOOP_FILE).read_text("ascii"))
-    except FileNotFoundError:
-        return 0
 
 
 def _time_of(checkpoint: "str | os.PathLike[str]") -> float:

@@ -27,7 +27,7 @@ from pathlib import Path
 import _gradfold_startup
 from _gradfold_startup import patches, seeds
 from gradfold import errors
-from gradfold._checkpoint.storage.local_store import LocalStore
+from gradfold._checkpoint.storage.local_store import LAST_MARK, LocalStore
 from gradfold._client.client import Client
 from gradfold._launcher import run_log
 from gradfold._launcher.core import events
@@ -179,7 +179,8 @@ class Launcher:
             text = f"giving up: {end.reason}" if end.is_of_job else end.reason
             raise LaunchError(text, end.status or ExitStatus.FAILED)
         last_loop = state.workers.last_loop
-        if last_loop >= 0 and self._store.loop_directory(last_loop + 1).exists():
+        has_fewer_loops = last_loop >= 0 and self._store.loop_directory(last_loop + 1).exists()
+        if has_fewer_loops and not (self._store.loop_directory(last_loop) / LAST_MARK).exists():
             logger.warning(
                 "the script has had fewer checkpointed loops than in an earlier attempt. If it "
                 "skips finished loops, later ones have got their checkpoints, and are wrong"

@@ -118,7 +118,8 @@ class Storm:
         is_whole = not (world.checks.cuts or world.checks.faults)
         has_loss = any("is lost: " in text for text in ends)  # each machine tells of its own
         # With a range of machines, one that arrives just after the end can begin a second run.
-        is_once = 1 <= len(ends) <= max(1, len(world.checks.ended_runs))
+        runs = len(world.checks.ended_runs) if self._nodes[0] < self._nodes[1] else 1
+        is_once = 1 <= len(ends) <= max(1, runs)
         assert is_once or has_loss or not is_whole, f"the end is reported {len(ends)} times"
         # Who was away at the end cannot tell that from a lost machine, and waits for it.
         for launcher in world.living:

@@ -27,6 +27,7 @@ import torch
 from gradfold._checkpoint.serialization import pack, unpack
 from gradfold._checkpoint.state.attributes import MAX_BYTES, replace_content, sample_of, size_of
 from gradfold._checkpoint.state.data_position import is_a
+from gradfold._checkpoint.state.variables import hashes
 from gradfold._torch_utils.devices import device_of, placed, tensors_in
 from gradfold._util.log import once_per_machine
 
@@ -47,9 +48,12 @@ _MACHINERY_CLASSES = (
     *("type", "Enum", "Tensor", "Module", "Optimizer", "LRScheduler", "Logger"),
     *("Dataset", "DataLoader", "Sampler", "LightningDataModule", "Trainer"),
 )
-# A trainer reads ahead, so the state of these does not belong to the step of a checkpoint. The
-# scheduler is saved by itself, whatever its class.
-_NOT_WATCHED = ("data_collator", "train_dataset", "eval_dataset", "lr_scheduler")
+# Attributes of transformers' Trainer and of TRL.
+_NOT_WATCHED = (
+    *("data_collator", "train_dataset", "eval_dataset"),  # these are read ahead of the step
+    *("lr_scheduler", "current_flos"),  # these are saved by themselves
+    *("push_in_progress", "environments"),  # these belong to the process
+)
 _MAX_ITEMS = 64  # a longer list or dict is data, and is not searched for objects
 
 
@@ -149,6 +153,10 @@ class _Callback:
         """The attributes that a restart has reset."""
         return list(state["lost"])
 
+    def reset_flags(self, state: Mapping[str, Any]) -> list[str]:
+        """The booleans that the loop had changed, and that a restart does not load."""
+        return []
+
     def missing(self, state: Mapping[str, Any]) -> list[str]:
         """The objects that the callback had in the checkpoint's process, but has not made here."""
         own = self._attributes()
@@ -175,16 +183,33 @@ class _Callback:
 
 
 class _PlainObject(_Callback):
-    """The public attributes of one object that hangs on the trainer or the model."""
+    """The public attributes of one object that hangs on the trainer or the model.
+
+    A flag is never loaded: it may stand for something that the process has done, such as a hook
+    that it has registered.
+    """
 
     noun = "object"
 
     def __init__(self, obj: object, model: torch.nn.Module):
         super().__init__(obj, model)
         self._samples = {key: _large_sample(value) for key, value in self._attributes().items()}
+        self._initial_flags = self._flags()
 
     def _attributes(self) -> dict[str, Any]:
-        return {key: value for key, value in vars(self._callback).items() if _is_watched(key)}
+        own = vars(self._callback).items()
+        return {key: value for key, value in own if _is_watched(key) and type(value) is not bool}
+
+    def _flags(self) -> dict[str, bool]:
+        own = vars(self._callback).items()
+        return {key: value for key, value in own if _is_watched(key) and type(value) is bool}
+
+    def state(self) -> dict[str, Any]:
+        flags = dict(self._flags().items() - self._initial_flags.items())
+        return super().state() | {"flags": flags}
+
+    def reset_flags(self, state: Mapping[str, Any]) -> list[str]:
+        return sorted(key for key, _ in state["flags"].items() - self._flags().items())
 
     def _has_changed(self, key: str) -> bool:
         return _large_sample(self._attributes().get(key)) != self._samples.get(key)
@@ -217,11 +242,30 @@ def _large_sample(value: object) -> object:
     """Returns something that probably changes with a container, an array or a module, or None."""
     is_container = isinstance(value, (dict, list, tuple, collections.deque))
     leaf = _last_leaf(value)
-    if type(leaf) in (torch.Tensor, torch.nn.Parameter, np.ndarray):
+    if isinstance(leaf, np.ndarray):
         sample = sample_of(leaf)
+    elif isinstance(leaf, torch.Tensor):
+        sample = _sample_of_tensor(leaf)
     else:
         sample = id(leaf) if is_container else None
     return (len(cast(Sized, value)), sample) if is_container else sample
+
+
+def _sample_of_tensor(tensor: torch.Tensor) -> object:
+    """An update through `data` leaves the version as it is, so some elements are read, too."""
+    is_ordinary = (
+        type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
+    )
+    if (
+        not is_ordinary
+        or tensor.is_meta
+        or tensor.is_quantized
+        or tensor.is_nested
+        or not tensor.numel()
+    ):
+        return None
+    some = tensor.detach()[tuple(slice(None, None, size // 8 + 1) for size in tensor.shape)]
+    return hashes(some.contiguous()), None if tensor.is_inference() else sample_of(tensor)
 
 
 def _is_plain_object(value: object) -> bool:
@@ -305,6 +349,14 @@ class CallbackAttributes:
             missing = callback.load(saved[name])
             if name in self._silent:
                 continue
+            if flags := callback.reset_flags(saved[name]):
+                logger.warning(
+                    "the restart has reset the flag %s.%s, because it may stand for something "
+                    "that only the former process has done. If it belongs to the training, derive "
+                    "it from the step",
+                    name,
+                    flags[0],
+                )
             if missing and saved[name]["values"]:
                 logger.warning(
                     "the %s %s starts from scratch, because no checkpoint can have its "
