@@ -333,26 +333,50 @@ def test_a_killed_launcher_leaves_no_process(held):
     wait_until(lambda: not home.processes(), "the end of all processes", SECONDS)
 
 
+WITH_SHORT_WAITS = """
+import sys
+from gradfold import _cli
+from gradfold._launcher.workers import elastic_agent
+elastic_agent._SAVE_SECONDS = 2
+elastic_agent.last_copy.LIMIT_SECONDS = int(sys.argv.pop(1))
+sys.exit(_cli.main())
+"""
+WRITES = "for i in $(seq 50); do head -c 100000 /dev/zero; sleep 0.1; done >model; touch result"
+COMPUTES = "timeout 6 sh -c 'while :; do :; done'; touch result"
+
+
+def run_with_short_waits(home, command, limit_seconds=3600):
+    words = [sys.executable, "-c", WITH_SHORT_WAITS, str(limit_seconds), "run", "--no-python"]
+    options = {"cwd": home.folder, "env": home.variables, "timeout": SECONDS}
+    return subprocess.run([*words, "sh", "-c", command], **options).returncode
+
+
 @pytest.mark.slow
-def test_success_waits_for_a_process_that_writes_and_ends_an_idle_one(held):
-    copy = "for i in $(seq 50); do head -c 100000 /dev/zero; sleep 0.1; done >model"
-    program = (
-        "from gradfold._launcher.workers import elastic_agent as agent; from gradfold import _cli"
-    )
-    program += "; agent._SAVE_SECONDS = 2; exit(_cli.main())"
-    words = [
-        sys.executable,
-        "-c",
-        program,
-        "run",
-        "--no-python",
-        "sh",
-        "-c",
-        f"{copy} & sleep 999 &",
-    ]
-    subprocess.run(words, cwd=held.folder, env=held.variables, check=True, timeout=SECONDS)
-    assert (held.folder / "model").stat().st_size == 5_000_000
+@pytest.mark.parametrize("work", [WRITES, COMPUTES], ids=["writes", "computes"])
+def test_success_waits_for_a_process_that_works_and_ends_an_idle_one(held, work):
+    assert run_with_short_waits(held, f"({work}) & sleep 999 &") == 0
+    assert (held.folder / "result").exists()
     assert "ending sleep (process" in held.text("log") and not held.processes()
+
+
+@pytest.mark.slow
+def test_it_is_no_success_if_a_process_that_works_is_ended(held):
+    assert run_with_short_waits(held, "while :; do :; done &", limit_seconds=3) == 3
+    assert "sending SIGTERM to sh (process" in held.text("log") and not held.processes()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["SIGUSR1", "SIGALRM"])
+def test_the_warning_of_a_scheduler_keeps_the_newest_checkpoint(held, name):
+    words = ["gradfold", "run", "train.py"]
+    options = {"cwd": held.folder, "env": held.variables, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen(words, **options) as launcher:
+        next(line for line in launcher.stdout if line.startswith("step 3"))
+        launcher.send_signal(signal.Signals[name])
+        assert launcher.wait(SECONDS) == 130
+    assert f"sending {name} to python" in held.text("log")
+    (held.folder / "hold").unlink()
+    assert subprocess.run(words, check=True, **options).stdout.startswith("step 3")
 
 
 ON_A_SMALL_DISK = """

@@ -10,6 +10,7 @@ from gradfold._hosts.ssh import HostError
 from gradfold._launcher.errors import LaunchError
 from gradfold._util.exit_status import ExitStatus
 from gradfold._util.log import log_to_stderr
+from gradfold._util.processes import ENDING_SIGNALS
 
 logger = logging.getLogger(__name__)
 
@@ -17,7 +18,7 @@ logger = logging.getLogger(__name__)
 def run_command(name: str, main: Callable[[Sequence[str]], int], arguments: Sequence[str]) -> int:
     """Returns the exit status."""
     log_to_stderr(f"gradfold {name}")
-    for number in (signal.SIGTERM, signal.SIGHUP):
+    for number in ENDING_SIGNALS:
         if signal.getsignal(number) is signal.SIG_DFL:
             signal.signal(number, signal.default_int_handler)
     try:

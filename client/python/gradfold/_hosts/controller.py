@@ -18,6 +18,7 @@ from gradfold._hosts.record import Job, Record
 from gradfold._hosts.setup import CONSENT_BYTES, RemoteClient, Setup
 from gradfold._hosts.ssh import HostError, in_threads, log_problem, on_all
 from gradfold._util.exit_status import ExitStatus
+from gradfold._util.processes import ENDING_SIGNALS
 
 logger = logging.getLogger("gradfold.hosts")
 
@@ -53,7 +54,7 @@ def _leave(*_: object) -> None:
 
 def main(request: Request) -> int:
     """Returns the exit status. Raises HostError and OSError."""
-    for number in (signal.SIGTERM, signal.SIGHUP):
+    for number in ENDING_SIGNALS:
         if signal.getsignal(number) is not signal.SIG_IGN:
             signal.signal(number, _leave)
     # A shell starts a command in the background with SIGINT ignored. The launcher obeys it, too.

@@ -29,6 +29,7 @@ from gradfold._runs import crontab, notify, run_directory
 from gradfold._runs.run_directory import LogFile, Redactor, RunDirectory
 from gradfold._runs.tunnels import Tunnels
 from gradfold._util.exit_status import ExitStatus
+from gradfold._util.processes import ENDING_SIGNALS
 
 PAUSES = (2, 10, 30, 60)  # seconds after each short life of a launcher in a row; the last repeats
 SILENCE_SECONDS = 90.0  # a part of the launcher that is silent for this long is replaced
@@ -156,7 +157,7 @@ class _Daemon:
         self._has_signal = False
 
     def run(self) -> int:
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        for number in (signal.SIGINT, *ENDING_SIGNALS):
             signal.signal(number, self._on_signal)
         try:
             Tunnels(self._files.directory).keep_open(self._say)

@@ -1,7 +1,20 @@
-"""Starts programs that end with their parent."""
+"""The signals that end a command, and programs that end with their parent."""
 
 import os
+import signal
 import sys
+
+# Terminals, users and schedulers send these signals, and each kills a process without a handler.
+# SIGINT is not among them, because Python has a handler for it.
+ENDING_SIGNALS = (
+    signal.SIGTERM,
+    signal.SIGHUP,
+    signal.SIGQUIT,
+    signal.SIGUSR1,
+    signal.SIGUSR2,
+    signal.SIGALRM,
+    signal.SIGXCPU,
+)
 
 _DIE_WITH_PARENT = """import ctypes, os, sys
 ctypes.CDLL(None).prctl(1, 9)

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 from logging import DEBUG, INFO, WARNING
-from signal import SIGINT
+from signal import SIGINT, Signals
 
 from _gradfold_startup import messages
 from gradfold._launcher.core import coordinator, events, log_messages, notifications
@@ -93,6 +93,8 @@ def _handle_worker_event(state: State, event: events.Event) -> None:
             state.hang_detector.on_sampled(state.now, usages)
         case events.StacksTaken(attempt, stacks) if attempt == state.attempt.id:
             state.hang_detector.on_stacks(stacks)
+        case events.ProcessesSignalled(number, names):
+            state.log(INFO, f"sending {Signals(number).name} to {names}")
         case events.OutputLost(path):
             state.start.has_dead_output = state.start.is_ordered
             state.log(WARNING, f"the terminal or pipe is closed. The output goes to '{path}'")

@@ -54,6 +54,14 @@ class SignalReceived:
 
 
 @dataclass(frozen=True)
+class ProcessesSignalled:
+    """The launcher sends a signal to the processes of an attempt, to end them."""
+
+    number: int
+    names: str  # such as "python (process 71), sleep (process 75)"
+
+
+@dataclass(frozen=True)
 class OutputLost:
     """The terminal or pipe is closed. Workers that start from now on write to a file."""
 
@@ -217,6 +225,7 @@ class FilesDeleted:
 Event = (
     Tick
     | SignalReceived
+    | ProcessesSignalled
     | OutputLost
     | Crashed
     | ServersSeen

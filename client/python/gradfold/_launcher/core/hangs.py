@@ -33,6 +33,13 @@ _STARTUP_SECONDS = 600.0  # the least value of --hang-timeout before the first s
 _WARNING_SECONDS = 5.0  # all machines take stack traces this long before --hang-timeout expires
 
 
+def has_worked(first: Usage, last: Usage, seconds: float) -> bool:
+    """Returns whether processes have worked between two samples that are `seconds` apart."""
+    # The counters fall if a child ends whose parent does not wait for it.
+    has_computed = abs(last.cpu_seconds - first.cpu_seconds) >= _CORES * seconds
+    return has_computed or abs(last.moved_bytes - first.moved_bytes) >= _BYTES_PER_SECOND * seconds
+
+
 @dataclass
 class _Rank:
     samples: collections.deque[tuple[float, Usage]] = field(default_factory=collections.deque)
@@ -51,9 +58,7 @@ class _Rank:
             return Activity.WORKING
         if self.wait_time > end - WINDOW_SECONDS / 2 and not last.is_stopped:
             return Activity.WAITING
-        # The counters fall if a child ends whose parent does not wait for it.
-        has_computed = abs(last.cpu_seconds - first.cpu_seconds) >= _CORES * seconds
-        if has_computed or abs(last.moved_bytes - first.moved_bytes) >= _BYTES_PER_SECOND * seconds:
+        if has_worked(first, last, seconds):
             return Activity.WORKING
         return Activity.STOPPED if last.is_stopped else Activity.IDLE
 

@@ -5,7 +5,9 @@
    watches the workers.
 3. It returns when they have ended. To stop them before, the handler raises torchrun's exception for
    a signal, when torchrun asks whether machines wait.
-4. All processes of the attempt get the signal, and SIGKILL if they outlast their time.
+4. After a success, the agent waits while a process that the script has left still works.
+5. All processes of the attempt get the signal, and SIGKILL if they outlast their time. The log
+   names each of them.
 """
 
 import contextlib
@@ -35,7 +37,7 @@ from gradfold._checkpoint.storage.local_store import LocalStore, locked
 from gradfold._client import job_keys
 from gradfold._client.client import Client
 from gradfold._launcher import threads
-from gradfold._launcher.core import events, last_copy
+from gradfold._launcher.core import events, hangs, last_copy
 from gradfold._launcher.errors import AttemptAborted, LaunchError
 from gradfold._launcher.network import links, master_address, session
 from gradfold._launcher.network.rendezvous import Rendezvous
@@ -45,13 +47,14 @@ from gradfold._launcher.run_log import RunLog
 from gradfold._launcher.storage import disk
 from gradfold._launcher.storage.mirror_threads import Mirrors
 from gradfold._launcher.workers import leftovers
+from gradfold._launcher.workers.processes import usage_of
 from gradfold._launcher.workers.worker_socket import Inbox
 from gradfold._monitoring.history import History
 from gradfold._runs.run_directory import STOP_SIGNAL
 from gradfold._torch_utils import compat, gpus, internals
 from gradfold._util import env
 from gradfold._util.exit_status import ExitStatus
-from gradfold._util.processes import dying_with_parent
+from gradfold._util.processes import ENDING_SIGNALS, dying_with_parent
 from gradfold.distributed._store import Store
 
 logger = logging.getLogger(__name__)
@@ -60,7 +63,6 @@ _SAVE_SECONDS = 30  # time from an external signal to SIGKILL, as under torchrun
 # Time from SIGTERM to SIGKILL before a restart. Lightning catches SIGTERM, and waits for dead
 # ranks.
 _RESTART_SECONDS = 5
-_IDLE_BYTES = 30_000  # a process that writes at most this much to its log during the wait is idle
 _HAS_HASH_SEED = os.environ.get("PYTHONHASHSEED", "").isdecimal()  # the user's
 _CONNECT_SECONDS = 5.0  # timeout of one attempt to connect
 _POLL_SECONDS = 0.05  # a signal that another thread gets does not wake the main thread
@@ -183,7 +185,7 @@ class ElasticAgent:
             self._inbox.post_after_messages(ended)
 
     def _handle_signals(self) -> None:
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, STOP_SIGNAL):
+        for number in (signal.SIGINT, *ENDING_SIGNALS, STOP_SIGNAL):
             if signal.getsignal(number) is not signal.SIG_IGN:
                 signal.signal(number, self._on_signal)
 
@@ -225,7 +227,10 @@ class ElasticAgent:
         if not leftovers.find(self._mark, launch.workers):
             return
         with locked(self._store.snapshots, disk.LOCK_SECONDS, shared=True):
-            leftovers.send(leftovers.find(self._mark, launch.workers), launch.stop_signal)
+            processes = leftovers.find(self._mark, launch.workers)
+            if names := leftovers.describe(processes):
+                self._post(events.ProcessesSignalled(launch.stop_signal, names))
+            leftovers.send(processes, launch.stop_signal)
         seconds = self._seconds_to_stop(launch)
         deadline = time.monotonic() + seconds
         while processes := leftovers.find(self._mark, launch.workers):  # a handler may start more
@@ -241,34 +246,40 @@ class ElasticAgent:
                 return
 
     def _await_helpers(self, launch: _Launch) -> None:
-        """After a success, a process that the script has started may still write its results.
+        """After a success, a process that the script has started may still compute or write.
 
-        Raises LaunchError if such a process still writes after an hour.
+        Returns when all such processes have ended or are idle. Raises LaunchError if they still
+        work after an hour.
         """
-        if not (helpers := leftovers.wait(leftovers.find(self._mark, launch.workers), 1.0)):
+        leftovers.wait(leftovers.find(self._mark, launch.workers), 1.0)
+        if not (helpers := leftovers.find(self._mark, launch.workers)):
             return
-        seconds = max(self._options.shutdown_timeout or 0, _SAVE_SECONDS)
-        deadline = time.monotonic() + last_copy.LIMIT_SECONDS
         logger.info("the script has ended. Waiting for %s", leftovers.describe(helpers))
-        while helpers := leftovers.find(self._mark, launch.workers):
-            written = leftovers.written_bytes(helpers)
-            survivors = leftovers.wait(helpers, seconds, launch.stop.is_set)
-            names = leftovers.describe(survivors)
-            has_written = leftovers.written_bytes(helpers) > written + _IDLE_BYTES
-            if launch.stop.is_set():
+        idle_limit = max(self._options.shutdown_timeout or 0, _SAVE_SECONDS)
+        window = min(hangs.WINDOW_SECONDS, idle_limit)
+        start_time = work_time = time.monotonic()
+        while True:
+            earlier_helpers, earlier_usage = helpers, usage_of(helpers)
+            leftovers.wait(helpers, window, launch.stop.is_set)
+            helpers, now = leftovers.find(self._mark, launch.workers), time.monotonic()
+            if not helpers or launch.stop.is_set():
                 return
-            if survivors == helpers and not has_written:
+            has_worked = hangs.has_worked(earlier_usage, usage_of(helpers), window)
+            if has_worked or helpers != earlier_helpers:
+                work_time = now
+            if now >= work_time + idle_limit:
                 logger.warning(
-                    "ending %s, which the script has left: nothing was written for %d s. If that "
-                    "leaves a file incomplete, raise --shutdown-timeout",
-                    names,
-                    seconds,
+                    "ending %s, which the script has left: nothing was computed or written for "
+                    "%d s. To wait longer, raise --shutdown-timeout",
+                    leftovers.describe(helpers),
+                    idle_limit,
                 )
                 return
-            if survivors and time.monotonic() > deadline:
+            if work_time > start_time + last_copy.LIMIT_SECONDS:
                 raise LaunchError(
-                    f"the script has ended, but {names} still writes after an hour, and is "
-                    "stopped. Its files may be incomplete",
+                    f"the script has ended, but {leftovers.describe(helpers)} still works after an "
+                    "hour, and is stopped. Its results may be incomplete. Let the script wait for "
+                    "that process",
                     ExitStatus.FILE,
                 )
 

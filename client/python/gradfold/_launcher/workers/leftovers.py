@@ -69,15 +69,6 @@ def describe(processes: Iterable[int]) -> str:
     return ", ".join(names)
 
 
-def written_bytes(processes: Iterable[int]) -> int:
-    """Returns what the processes and their ended children have written, also to sockets."""
-    total = 0
-    for process_id in processes:
-        with contextlib.suppress(IndexError, OSError, ValueError):
-            total += int(_read(process_id, "io").partition(b"wchar:")[2].split()[0])
-    return total
-
-
 def send(processes: Iterable[int], number: int) -> None:
     for process_id in processes:
         with contextlib.suppress(OSError):  # the process has ended, or belongs to a different user

@@ -6,7 +6,7 @@ import dataclasses
 import os
 import re
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -49,10 +49,8 @@ class WorkerProcesses:
     def sample(self, action: events.SampleWorkers) -> events.WorkersSampled:
         usages = {}
         for rank, tree in self._trees(action.attempt).items():
-            cpu_seconds = sum(process.cpu_seconds for process in tree)
-            moved_bytes = sum(map(_moved_bytes, tree)) - self._own_bytes[rank]
-            is_stopped = any(process.state in "Tt" for process in tree)
-            usages[rank] = events.Usage(cpu_seconds, moved_bytes, is_stopped)
+            usage = _usage(tree)
+            usages[rank] = usage._replace(moved_bytes=usage.moved_bytes - self._own_bytes[rank])
         return events.WorkersSampled(action.attempt, usages)
 
     def take_stacks(self, action: events.TakeStacks) -> events.StacksTaken:
@@ -82,6 +80,23 @@ class WorkerProcesses:
             for worker in workers
             if self._ranks.get(worker.id, ("", 0))[0] == attempt and worker.state != "Z"
         }
+
+
+def usage_of(process_ids: Iterable[int]) -> events.Usage:
+    """Returns the sum of the counters of these processes."""
+    processes = []
+    for process_id in process_ids:
+        with contextlib.suppress(OSError, IndexError):  # the process has just ended
+            processes.append(_Process.read(process_id))
+    return _usage(processes)
+
+
+def _usage(processes: list[_Process]) -> events.Usage:
+    return events.Usage(
+        cpu_seconds=sum(process.cpu_seconds for process in processes),
+        moved_bytes=sum(map(_moved_bytes, processes)),
+        is_stopped=any(process.state in "Tt" for process in processes),
+    )
 
 
 def stack_of(process_id: int, is_last: bool = False) -> Stack | None:
