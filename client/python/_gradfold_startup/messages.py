@@ -53,6 +53,9 @@ class GroupCreated(NamedTuple):
 class LoopBegun(NamedTuple):
     number: int  # number of the checkpointed loop
     model_bytes: int = 0  # the room that the script needs to save its model
+    continues_from_final: bool = (
+        False  # with more steps, the loop resumes from its final checkpoint
+    )
 
 
 class LoopEnded(NamedTuple):

@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import logging
 import os
 import re
 
@@ -12,8 +13,13 @@ from ranks import dist, torch
 from torch.distributed.fsdp import fully_shard
 
 import gradfold.torch
+from _gradfold_startup import messages
 from gradfold._cli.checkpoints import checkpoints, export
+from gradfold._launcher.core.checkpoints import Checkpoints
+from gradfold._launcher.core.workers import Workers
 from gradfold._launcher.errors import LaunchError
+from gradfold._launcher.identity import Identity
+from gradfold._launcher.storage import checkpoint_directory
 from gradfold._launcher.storage.checkpoint_directory import MachineDirectory
 
 
@@ -135,8 +141,60 @@ def test_a_job_is_listed_and_deleted_unless_it_runs(far, name, capsys):
         with pytest.raises(LaunchError, match="cannot delete a running job"):
             checkpoints([*root, "--delete", name])
     checkpoints(root)
-    assert re.search(rf"\n{name} +2 +unfinished +3\d\.\d MB .* {job}\n", capsys.readouterr().out)
+    assert re.search(rf"\n{name} +2 +unfinished +3\d\.\d MB ", capsys.readouterr().out)
     checkpoints([*root, "--delete", name])
     assert not job.exists()
     with pytest.raises(LaunchError, match="cannot find job"):
         checkpoints([*root, name])
+
+
+def stopped_job(job, size_bytes, *arguments):
+    with contextlib.closing(checkpoint_directory.claim(job, True)) as directory:
+        directory.record.identity = Identity("train.py", list(arguments), "/project")
+        directory.save(directory.record)
+    file = directory.path / "generation1-loop0/mirror/blobs/1"
+    file.parent.mkdir(parents=True)
+    file.touch()
+    os.truncate(file, size_bytes)
+
+
+def test_the_list_and_the_notice_count_all_jobs(tmp_path, monkeypatch, capsys, caplog):
+    monkeypatch.setattr(checkpoint_directory, "state_home", lambda: tmp_path)
+    monkeypatch.delenv("GRADFOLD_CHECKPOINT_DIR", raising=False)
+    caplog.set_level(logging.INFO, "gradfold")
+    home, volume = checkpoint_directory.default_root(), tmp_path / "volume"
+    stopped_job(home / "first", 600_000_000, "--lr", "0.1")
+    stopped_job(home / "first.previous", 100_000_000)
+    stopped_job(volume / "second", 500_000_000, "--name", "a b")
+    for root in (volume, volume, home, tmp_path / "deleted"):
+        checkpoint_directory.remember_root(root)
+    checkpoints([])
+    listed = capsys.readouterr().out
+    assert re.search(r"\nfirst .* 600.0 MB .* /project +train.py --lr 0.1\n", listed)
+    assert re.search(rf"--checkpoint-dir {volume}:\n.*\nsecond .* --name 'a b'\n", listed)
+    assert listed.endswith("Total: 1,200.0 MB\n")
+
+    checkpoint_directory.report_other_jobs(volume / "second")
+    assert " GB" not in caplog.text
+    checkpoint_directory.report_other_jobs(volume / "third")
+    assert "3 other jobs take 1.2 GB" in caplog.text
+    checkpoints(["--delete", "first"])
+    assert "set aside stay: first.previous" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "continues_from_final, failed_loop, kept",
+    [(True, None, []), (False, None, ["1-before"]), (True, 0, ["0-before"])],
+)
+def test_a_finished_job_keeps_only_what_a_resume_needs(continues_from_final, failed_loop, kept):
+    files = {"other run": messages.Checkpoint("other", 7, 0, 1, 1, False)}
+    workers = Workers("host")
+    for loop in range(2):
+        files[f"{loop}-before"] = messages.Checkpoint(f"before{loop}", 1, loop, 4, 4, False)
+        files[f"{loop}-final"] = messages.Checkpoint(f"final{loop}", 1, loop, 5, 5, True)
+        workers.handle("0", messages.LoopBegun(loop, 0, continues_from_final), 0)
+        if loop == failed_loop:  # this machine has its shard, but another machine has none
+            workers.handle("0", messages.SaveFailed("no space", loop, 5, True), 0)
+    deletions = Checkpoints(None, dict(files)).finish(1, workers.loops_that_need_two_checkpoints)
+    deleted = {path for deletion in deletions for path in deletion.files}
+    assert files.keys() - deleted == {"other run", "0-final", "1-final", *kept}

@@ -304,6 +304,9 @@ def test_sigterm_writes_the_snapshot_for_a_second_command(run, tmp_path):
     assert "wrote the checkpoint of step 3" in said(first, 130)
     (tmp_path / "hold").unlink()
     assert re.findall(r"^step (\d)", said(run(STEPS, "train.py"), 0), re.M) == ["3", "4"]
+    [file] = tmp_path.rglob("*.ckpt")
+    assert file.name.startswith("step5-final")
+    assert "only its final checkpoint is left" in said(run(STEPS, "--resume", "train.py"), 0)
     assert "it has finished. Add --resume" in said(run(STEPS, "train.py"), 1)
     other = run(STEPS.replace("Linear(1, 1)", "Linear(2, 1)"), "--resume", "train.py")
     assert other.status() == 1 and other.output().count("gradfold run: attempt ") == 1

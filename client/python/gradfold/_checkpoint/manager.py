@@ -331,7 +331,7 @@ class CheckpointManager:
         self._number = number
         parameters = self._state.parameters().values()
         model_bytes = sum(tensor.numel() * tensor.element_size() for tensor in parameters)
-        messages.tell(messages.LoopBegun(number, model_bytes))
+        messages.tell(messages.LoopBegun(number, model_bytes, kind is LoopKind.STEPS))
 
         start_time = time.monotonic()
         self._storage = CheckpointStorage(self.ranks, store, number)

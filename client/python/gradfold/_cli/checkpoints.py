@@ -6,9 +6,11 @@ on its server, so `gradfold export` leaves that to gradfoldctl.
 
 import argparse
 import contextlib
+import glob
 import importlib.util
 import logging
 import os
+import shlex
 import time
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -25,14 +27,19 @@ from gradfold._checkpoint.storage.manifest import Manifest
 from gradfold._hosts import export as hosts
 from gradfold._hosts.record import Record
 from gradfold._launcher.errors import LaunchError
+from gradfold._launcher.identity import Identity
 from gradfold._launcher.options import Parser, integer_from
 from gradfold._launcher.storage.checkpoint_directory import (
+    PREVIOUS,
     MachineDirectory,
     check_release,
     choose_generation,
     default_root,
+    known_roots,
     machine_directories,
+    mirrored_files,
     read_record,
+    stat_files,
 )
 from gradfold._runs.run_directory import AGENT_VARIABLE
 from gradfold._util import env, gradfoldctl
@@ -69,12 +76,11 @@ def checkpoints(argv: Sequence[str]) -> int:
     jobs = [_job_directory(args.checkpoint_dir, name) for name in args.jobs]
     if args.delete:
         _delete(jobs)
-    elif rows := [
-        row for job in jobs or sorted(args.checkpoint_dir.glob("*")) if (row := _row(job))
-    ]:
-        _print_table([("JOB", "STEP", "STATE", "SIZE", "WRITTEN", "DIRECTORY"), *rows])
+    elif jobs:
+        _list({args.checkpoint_dir: jobs})
     else:
-        logger.info("there is no checkpoint file in '%s'", args.checkpoint_dir)
+        roots = known_roots() if args.checkpoint_dir == default_root() else [args.checkpoint_dir]
+        _list({root: sorted(root.glob("*")) for root in roots})
     return 0
 
 
@@ -158,7 +164,7 @@ def _export_from_files(args: argparse.Namespace) -> int:
         for name in args.sources
     ]
     archives = _open(directories)
-    if not archives.archives and any(map(_mirrored_files, directories)):
+    if not archives.archives and any(map(mirrored_files, directories)):
         raise LaunchError(
             "cannot export this job: gradfold has only copies of the files that the script has "
             "saved itself. Use these files, with DeepSpeed's zero_to_fp32.py if they are shards",
@@ -229,10 +235,6 @@ def _files(directory: Path) -> list[Path]:
     return [path for pattern in patterns for path in sorted(directory.glob(pattern))]
 
 
-def _mirrored_files(job: Path) -> list[Path]:
-    return list(job.glob("machine-*/generation*/mirror*/blobs/*"))
-
-
 def _open(directories: Iterable[Path]) -> ArchiveSet:
     archives = ArchiveSet()
     for directory in directories:
@@ -259,13 +261,28 @@ def _newest_first(archives: ArchiveSet) -> list[Manifest]:
     return sorted(manifests, key=lambda manifest: manifest.progress, reverse=True)
 
 
-def _row(job: Path) -> tuple[str, ...] | None:
-    stats = []
-    for path in (*_files(job), *_mirrored_files(job)):
-        with contextlib.suppress(FileNotFoundError):  # a running job has replaced it
-            stats.append(path.stat())
-    if not stats:
-        return None
+def _list(jobs_by_root: dict[Path, list[Path]]) -> None:
+    """Prints a table for each root that has checkpoint files, and their total size."""
+    sizes = []
+    for root, jobs in jobs_by_root.items():
+        files = {job: stats for job in jobs if (stats := stat_files(job))}
+        if files:
+            option = "" if root == default_root() else "--checkpoint-dir "
+            print(f"In {option}{root}:")
+            heading = "JOB", "STEP", "STATE", "SIZE", "WRITTEN", "STARTED IN", "COMMAND"
+            _print_table([heading, *(_row(job, stats) for job, stats in files.items())])
+            print()
+            sizes += [stat.st_size for stats in files.values() for stat in stats]
+    if sizes:
+        print(f"Total: {sum(sizes) / 1e6:,.1f} MB")
+    else:
+        logger.info("there is no checkpoint file in '%s'", next(iter(jobs_by_root)))
+
+
+def _row(job: Path, stats: list[os.stat_result]) -> tuple[str, ...]:
+    records = [read_record(path) for path in machine_directories(job)]
+    identity = next((record.identity for record in records if record.identity.script), Identity())
+    command = f"{identity.script} {shlex.join(identity.arguments)}"
     archives, refusal = None, ""
     try:
         archives = _open([job])
@@ -280,7 +297,7 @@ def _row(job: Path) -> tuple[str, ...] | None:
         state = "damaged"
     elif archives.unreadable:
         state = "unreadable"
-    elif any(read_record(path).finished_at for path in machine_directories(job)):
+    elif any(record.finished_at for record in records):
         state = "finished"
     else:
         state = "unfinished"
@@ -290,7 +307,8 @@ def _row(job: Path) -> tuple[str, ...] | None:
         state,
         f"{sum(stat.st_size for stat in stats) / 1e6:,.1f} MB",
         time.strftime("%Y-%m-%d %H:%M", time.localtime(max(stat.st_mtime for stat in stats))),
-        str(job),
+        identity.directory or "-",
+        command.replace("\n", " ").strip() or "-",
     )
 
 
@@ -314,3 +332,6 @@ def _delete(jobs: list[Path]) -> None:
         if _files(job):
             raise LaunchError(f"cannot delete all files in '{job}'", ExitStatus.FILE)
         logger.info("deleted the checkpoints of job '%s'", job.name)
+        set_aside = sorted(job.parent.glob(f"{glob.escape(job.name)}{PREVIOUS}*"))
+        if names := [path.name for path in set_aside if stat_files(path)]:
+            logger.info("the runs that --fresh has set aside stay: %s", " ".join(names))

@@ -185,6 +185,10 @@ class Launcher:
                 "the script has had fewer checkpointed loops than in an earlier attempt. If it "
                 "skips finished loops, later ones have got their checkpoints, and are wrong"
             )
+        if state.record.finished_at:  # the record is on the disk, so no restart follows by itself
+            kept_loops = state.workers.loops_that_need_two_checkpoints
+            for deletion in state.checkpoints.finish(state.record.generation, kept_loops):
+                Disk(self._store).delete(deletion)
         # The secret was printed to the log, so the next run gets a new one.
         self._secret_file.unlink(missing_ok=True)
 
@@ -337,7 +341,9 @@ class Launcher:
                 f"cannot keep checkpoints in '{job}': {error.strerror}. Change --checkpoint-dir",
                 ExitStatus.FILE,
             ) from None
-        checkpoint_directory.report_finished_jobs(self._name)
+        if self._options.checkpoint_dir:
+            checkpoint_directory.remember_root(self._root)
+        checkpoint_directory.report_other_jobs(job)
         return directory
 
     def _start_network(self) -> None:

@@ -6,8 +6,9 @@
 3. Files are deleted only when a complete checkpoint replaces them. If each machine has only a part,
    the workers say when all machines have committed theirs.
 
-A loop that has ended keeps two checkpoints: that before its last step, and the final one. It keeps
-only the final one if the script's model would not fit on the disk otherwise.
+A loop that has ended keeps two checkpoints: that before its last step, for a restart, and the final
+one. It keeps only the final one when the job has finished, or if the script's model would not fit
+on the disk otherwise.
 """
 
 import collections
@@ -182,6 +183,23 @@ class Checkpoints:
         self.files = {path: old for path, old in self.files.items() if path not in replaced}
         self._deletions.append(reply_to)
         return [DeleteFiles(replaced, checkpoint)]
+
+    def finish(self, generation: int, kept_loops: set[int]) -> list[DeleteFiles]:
+        """Deletes the checkpoints before the last steps, which a finished run does not need.
+
+        kept_loops: these loops keep all of their files"""
+        deletions = []
+        for final in dict.fromkeys(self._of_run(generation, with_snapshot=False)):
+            if final.is_final and final.id and final.loop not in kept_loops:
+                as_ordinary = final._replace(is_final=False)
+                replaced = {
+                    path: old
+                    for path, old in self.files.items()
+                    if old.rank_steps > 0 and not old.is_final and replaces(as_ordinary, old)
+                }
+                self.files = {path: old for path, old in self.files.items() if path not in replaced}
+                deletions.append(DeleteFiles(replaced, final))
+        return deletions
 
     def on_deleted(self) -> list[Action]:
         reply_to = self._deletions.popleft()

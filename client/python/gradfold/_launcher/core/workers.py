@@ -23,6 +23,8 @@ class Workers:
     # Set if the final save of the newest loop has failed.
     failed_final_save: messages.SaveFailed | None = None
     progress: dict[int, Progress] = field(default_factory=dict)  # progress of each local rank
+    _continues_from_final: bool = False  # LoopBegun.continues_from_final of the newest loop
+    _unsaved_loops: set[int] = field(default_factory=set)  # loops whose final save has failed
     # Errors of the workers, each with its rank.
     _errors: list[tuple[str, Cause]] = field(default_factory=list)
     _refusal: Cause | None = None
@@ -32,6 +34,16 @@ class Workers:
     _loops: collections.Counter[str] = field(default_factory=collections.Counter)
     # The rank that a collective has last waited for, and when.
     _last_stall: tuple[str, float] = ("", 0.0)
+
+    @property
+    def loops_that_need_two_checkpoints(self) -> set[int]:
+        """The loops that need their checkpoint before the last step even after the job's end.
+
+        A Trainer that gets more steps by --resume cannot continue from its final checkpoint.
+        """
+        if self._continues_from_final:
+            return self._unsaved_loops
+        return self._unsaved_loops | {self.last_loop}
 
     def on_progress(self, local_rank: int, progress: Progress, now: float) -> None:
         self.progress[local_rank] = progress
@@ -45,8 +57,9 @@ class Workers:
                 self.is_past_loop = True
             case messages.SaveFailed(is_final=True):
                 self.failed_final_save = message
-            case messages.LoopBegun(number, model_bytes):
-                self.model_bytes = model_bytes
+                self._unsaved_loops.add(message.loop)
+            case messages.LoopBegun(number, model_bytes, continues_from_final):
+                self.model_bytes, self._continues_from_final = model_bytes, continues_from_final
                 self.is_past_loop, self.failed_final_save = False, None
                 self._loops[rank] += 1
                 self.last_loop = max(self.last_loop, number)

@@ -4,9 +4,9 @@ A launcher locks one machine directory for as long as it runs. So launchers that
 home directory or a volume never write to the same one.
 """
 
-import collections
 import contextlib
 import fcntl
+import hashlib
 import itertools
 import json
 import logging
@@ -36,6 +36,25 @@ _HISTORY_FILE = "history.json"  # file in the directory of a run's first loop
 
 def default_root() -> Path:
     return state_home() / "gradfold-checkpoints"
+
+
+def _root_links() -> Path:
+    """Returns the directory that has a link to each root that --checkpoint-dir has named."""
+    return state_home() / "gradfold-checkpoint-dirs"
+
+
+def remember_root(root: Path) -> None:
+    """Lets `gradfold checkpoints` find the jobs in a root other than the default one."""
+    with contextlib.suppress(OSError):  # the link exists, or there is no home directory
+        root = root.resolve()
+        _root_links().mkdir(0o700, parents=True, exist_ok=True)
+        (_root_links() / hashlib.sha256(bytes(root)).hexdigest()[:16]).symlink_to(root)
+
+
+def known_roots() -> list[Path]:
+    """Returns the default root, and then the remembered roots that can be read now."""
+    roots = {link.resolve() for link in _root_links().glob("*") if os.access(link, os.R_OK)}
+    return [default_root(), *sorted(roots - {default_root().resolve()})]
 
 
 def encode_record(record: MachineRecord) -> str:
@@ -230,19 +249,34 @@ def find_run(root: Path, default_name: str, resumed: Identity | None) -> str | N
     return max(runs)[-1] if runs else None
 
 
-def report_finished_jobs(own_job: str) -> None:
-    """Says how much room finished jobs take. Only the user knows whether they are still needed."""
-    sizes: collections.Counter[str] = collections.Counter()
-    for path in default_root().glob("*/machine-*"):
-        is_done = PREVIOUS in path.parent.name or read_record(path).finished_at
-        if is_done and path.parent.name != own_job:
-            with contextlib.suppress(OSError):
-                files = path.glob("generation*/*.ckpt")
-                sizes[path.parent.name] += sum(file.stat().st_size for file in files)
-    if sizes.total() > _NOTABLE_BYTES:
+def mirrored_files(job: Path) -> list[Path]:
+    return list(job.glob("machine-*/generation*/mirror*/blobs/*"))
+
+
+def stat_files(job: Path) -> list[os.stat_result]:
+    """Returns the sizes and times of a job's checkpoint files, and of its mirror's copies."""
+    stats = []
+    with contextlib.suppress(OSError):  # a shared root has directories of other users
+        for path in (*job.glob("machine-*/generation*/*.ckpt"), *mirrored_files(job)):
+            with contextlib.suppress(FileNotFoundError):  # a running job has replaced the file
+                stats.append(path.stat())
+    return stats
+
+
+def report_other_jobs(own_job: Path) -> None:
+    """Says how much room other jobs take. Only the user knows whether they are still needed.
+
+    Only the default root and that of the job are read: a dead file server of an earlier job must
+    not block this start.
+    """
+    own_root = own_job.parent.resolve()
+    jobs = {job for root in (default_root().resolve(), own_root) for job in root.glob("*")}
+    jobs.discard(own_root / own_job.name)
+    sizes = [sum(stat.st_size for stat in stats) for stats in map(stat_files, jobs) if stats]
+    if sum(sizes) > _NOTABLE_BYTES:
         logger.info(
-            "the checkpoints of %d earlier jobs take %.1f GB. `gradfold checkpoints` lists them, "
-            "and deletes them with --delete",
-            len(sizes),
-            sizes.total() / 1e9,
+            "the checkpoints of %s take %.1f GB. `gradfold checkpoints` lists them, and deletes "
+            "them with --delete",
+            "1 other job" if len(sizes) == 1 else f"{len(sizes)} other jobs",
+            sum(sizes) / 1e9,
         )
