@@ -356,6 +356,20 @@ def test_a_late_machine_does_not_give_its_run_up_for_one_with_a_range_from_scrat
     assert ranks_in_attempt(2, early, world.launch(late, (1, 2), fresh=True)) == [0, 1]
 
 
+def test_a_checkpoint_that_comes_too_late_is_named_and_can_still_be_resumed(world):
+    c, d = (world.launch(name, 2, resume=True) for name in "cd")
+    ranks_in_attempt(1, c, d)
+    assert has_said(c, "--resume finds no checkpoint of gradfold on c, d")
+    late = world.launch(with_checkpoint(world, "a", 5), 2, resume=True)
+    wait_for(late, "a has a checkpoint of step 50, but c, d have begun a different run")
+    c.stop_job()
+    for launcher in (c, d, late):
+        ending(launcher)
+    a, e = (world.launch(name, 2, resume=True) for name in "ae")
+    wait(world, lambda: a.starts and e.starts)
+    assert a.state.attempt.generation == 5 and not has_said(e, "finds no checkpoint")
+
+
 # -- Disks and the history ------------------------------------------------------------------------
 
 

@@ -42,6 +42,9 @@ def announce_attempt(state: State, view: View) -> None:
         state.log(INFO, "the job starts from scratch, because of --fresh")
     elif attempt.saved_steps and is_first and not command.resume:
         state.log(INFO, "the job has a checkpoint. Use --fresh to start from scratch")
+    elif command.resume and is_first and not (attempt.saved_steps or has_checkpoints):
+        hosts = ", ".join(attempt.member_hosts)
+        state.log(INFO, f"--resume finds no checkpoint of gradfold on {hosts}")
     elif me.last.has_trained and not has_checkpoints:
         state.log(
             WARNING,
@@ -60,6 +63,20 @@ def announce_attempt(state: State, view: View) -> None:
             WARNING,
             f"PyTorch finds no GPU on {', '.join(without)}, unlike on {with_gpus[0]}. All machines "
             "wait for the one that trains on its CPU. Check `nvidia-smi` there",
+        )
+
+
+def warn_of_unused_checkpoint(state: State, view: View) -> None:
+    """Is called when this machine becomes a spare. The job may have begun anew without it."""
+    last = state.me.last
+    is_other_run = last.saved_steps > 0 and last.generation != view.attempt.generation
+    if is_other_run and not state.command.fresh:
+        hosts = ", ".join(view.attempt.member_hosts)
+        state.log(
+            WARNING,
+            f"{state.me.host} has a checkpoint of step {last.saved_steps}, but {hosts} have begun "
+            "a different run without it. To resume that checkpoint, use `gradfold stop`, then "
+            f"`gradfold checkpoints --delete` on {hosts}, and start {state.me.host} first",
         )
 
 

@@ -143,6 +143,7 @@ def _waiting(state: State) -> Phase:
         state.end = End(Phase.FAILED, refusal, ExitStatus.FAILED, may_pass=may_pass)
         return _end(state, state.end)
     if not me.last.is_spare and admission.is_one_too_many(view, me):
+        log_messages.warn_of_unused_checkpoint(state, view)
         _become_spare(state)
     broken = restart_policy.broken_member(view, me.command)
     if broken and broken.id == me.id:
