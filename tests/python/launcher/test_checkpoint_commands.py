@@ -195,6 +195,7 @@ def test_a_finished_job_keeps_only_what_a_resume_needs(continues_from_final, fai
         workers.handle("0", messages.LoopBegun(loop, 0, continues_from_final), 0)
         if loop == failed_loop:  # this machine has its shard, but another machine has none
             workers.handle("0", messages.SaveFailed("no space", loop, 5, True), 0)
-    deletions = Checkpoints(None, dict(files)).finish(1, workers.loops_that_need_two_checkpoints)
+    assert not Workers("host").loops_that_need_one_checkpoint  # a command that only evaluates
+    deletions = Checkpoints(None, dict(files)).finish(1, workers.loops_that_need_one_checkpoint)
     deleted = {path for deletion in deletions for path in deletion.files}
     assert files.keys() - deleted == {"other run", "0-final", "1-final", *kept}

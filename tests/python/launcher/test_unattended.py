@@ -374,7 +374,7 @@ def test_the_warning_of_a_scheduler_keeps_the_newest_checkpoint(held, name):
         next(line for line in launcher.stdout if line.startswith("step 3"))
         launcher.send_signal(signal.Signals[name])
         assert launcher.wait(SECONDS) == 130
-    assert f"sending {name} to python" in held.text("log")
+    assert "sending SIGTERM to python" in held.text("log")
     (held.folder / "hold").unlink()
     assert subprocess.run(words, check=True, **options).stdout.startswith("step 3")
 

@@ -388,13 +388,15 @@ class _Loop:
 
     def open(self, every: int | None) -> None:
         trainer, fit_loop = self._trainer, self._trainer.fit_loop
+        dataset = getattr(self._first_loader(), "dataset", None)
+        may_change = trainer.reload_dataloaders_every_n_epochs > 0
         self._manager = CheckpointManager(
             self.stateful,
             _planned_steps(trainer),
             every,
             LoopKind.LIBRARY,
             describe_data=self._describe_data,
-            stored_data=describe_stored_samples(getattr(self._first_loader(), "dataset", None)),
+            stored_data=None if may_change else describe_stored_samples(dataset),
         )
         self._cleanup.callback(self._manager.close)
         self._must_skip = self._manager.is_resuming and not self._manager.is_finished

@@ -4,10 +4,15 @@ from gradfold._util.exit_status import ExitStatus
 
 
 class LaunchError(Exception):
-    """Ends the command with a message and without a traceback."""
+    """Ends the command with a message and without a traceback.
 
-    def __init__(self, message: str, status: ExitStatus = ExitStatus.FAILED) -> None:
+    may_pass: a detached run starts another launcher, which may have more luck"""
+
+    def __init__(
+        self, message: str, status: ExitStatus = ExitStatus.FAILED, may_pass: bool = True
+    ) -> None:
         super().__init__(message)
+        self.may_pass = may_pass
         self.status = status
 
 

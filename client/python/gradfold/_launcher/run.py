@@ -186,8 +186,8 @@ class Launcher:
                 "skips finished loops, later ones have got their checkpoints, and are wrong"
             )
         if state.record.finished_at:  # the record is on the disk, so no restart follows by itself
-            kept_loops = state.workers.loops_that_need_two_checkpoints
-            for deletion in state.checkpoints.finish(state.record.generation, kept_loops):
+            loops = state.workers.loops_that_need_one_checkpoint
+            for deletion in state.checkpoints.finish(state.record.generation, loops):
                 Disk(self._store).delete(deletion)
         # The secret was printed to the log, so the next run gets a new one.
         self._secret_file.unlink(missing_ok=True)

@@ -18,7 +18,7 @@ Task = Callable[[], Event | None]
 
 def crash_of(error: Exception) -> Crashed:
     if isinstance(error, LaunchError):
-        return Crashed(str(error), error.status)
+        return Crashed(str(error), error.status, error.may_pass)
     if isinstance(error, (errors.Error, OSError)):
         return Crashed(str(error))
     logger.error("the launcher has a bug. Please report it", exc_info=error)

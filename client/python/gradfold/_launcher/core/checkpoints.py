@@ -184,13 +184,11 @@ class Checkpoints:
         self._deletions.append(reply_to)
         return [DeleteFiles(replaced, checkpoint)]
 
-    def finish(self, generation: int, kept_loops: set[int]) -> list[DeleteFiles]:
-        """Deletes the checkpoints before the last steps, which a finished run does not need.
-
-        kept_loops: these loops keep all of their files"""
+    def finish(self, generation: int, loops: set[int]) -> list[DeleteFiles]:
+        """Deletes the checkpoints before the last steps of these loops, at the run's end."""
         deletions = []
         for final in dict.fromkeys(self._of_run(generation, with_snapshot=False)):
-            if final.is_final and final.id and final.loop not in kept_loops:
+            if final.is_final and final.id and final.loop in loops:
                 as_ordinary = final._replace(is_final=False)
                 replaced = {
                     path: old

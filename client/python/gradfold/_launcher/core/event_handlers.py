@@ -24,8 +24,8 @@ def handle(state: State, event: events.Event) -> None:
         case events.Tick():
             _consider_moving(state)
             log_messages.explain_how_to_join(state)
-        case events.Crashed(text, status):
-            state.end = state.end or End(Phase.FAILED, text, status, may_pass=True)
+        case events.Crashed(text, status, may_pass):
+            state.end = state.end or End(Phase.FAILED, text, status, may_pass=may_pass)
         case events.SignalReceived():
             _handle_signal(state, event)
         case _:

@@ -74,6 +74,7 @@ class Crashed:
 
     text: str
     status: ExitStatus = ExitStatus.FAILED
+    may_pass: bool = True
 
 
 # -- Events: servers. `connection` is the number from Connect -------------------------------------

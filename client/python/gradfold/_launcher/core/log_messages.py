@@ -70,13 +70,14 @@ def warn_of_unused_checkpoint(state: State, view: View) -> None:
     """Is called when this machine becomes a spare. The job may have begun anew without it."""
     last = state.me.last
     is_other_run = last.saved_steps > 0 and last.generation != view.attempt.generation
-    if is_other_run and not state.command.fresh:
+    if is_other_run and not (state.command.fresh or view.attempt.fresh):
         hosts = ", ".join(view.attempt.member_hosts)
         state.log(
             WARNING,
             f"{state.me.host} has a checkpoint of step {last.saved_steps}, but {hosts} have begun "
-            "a different run without it. To resume that checkpoint, use `gradfold stop`, then "
-            f"`gradfold checkpoints --delete` on {hosts}, and start {state.me.host} first",
+            "a different run without it. To give that run up for this checkpoint, use "
+            f"`gradfold stop`, then `gradfold checkpoints --delete JOB` on {hosts}, and start "
+            f"{state.me.host} first",
         )
 
 

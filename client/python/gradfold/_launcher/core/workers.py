@@ -36,14 +36,12 @@ class Workers:
     _last_stall: tuple[str, float] = ("", 0.0)
 
     @property
-    def loops_that_need_two_checkpoints(self) -> set[int]:
-        """The loops that need their checkpoint before the last step even after the job's end.
+    def loops_that_need_one_checkpoint(self) -> set[int]:
+        """The loops of this attempt for which the final checkpoint is enough after the job's end.
 
         A Trainer that gets more steps by --resume cannot continue from its final checkpoint.
         """
-        if self._continues_from_final:
-            return self._unsaved_loops
-        return self._unsaved_loops | {self.last_loop}
+        return set(range(self.last_loop + self._continues_from_final)) - self._unsaved_loops
 
     def on_progress(self, local_rank: int, progress: Progress, now: float) -> None:
         self.progress[local_rank] = progress

@@ -63,6 +63,7 @@ _SAVE_SECONDS = 30  # time from an external signal to SIGKILL, as under torchrun
 # Time from SIGTERM to SIGKILL before a restart. Lightning catches SIGTERM, and waits for dead
 # ranks.
 _RESTART_SECONDS = 5
+_SIGNALS_OF_TORCHRUN = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 _HAS_HASH_SEED = os.environ.get("PYTHONHASHSEED", "").isdecimal()  # the user's
 _CONNECT_SECONDS = 5.0  # timeout of one attempt to connect
 _POLL_SECONDS = 0.05  # a signal that another thread gets does not wake the main thread
@@ -198,8 +199,9 @@ class ElasticAgent:
             times.append(time.monotonic())
             if len(times) > 2:
                 raise KeyboardInterrupt
-        is_for_job = number == STOP_SIGNAL
-        self._post(events.SignalReceived(signal.SIGTERM if is_for_job else number, is_for_job))
+        # Scripts save on SIGTERM. To them, a scheduler's warning means something else, or death.
+        passed_on = number if number in _SIGNALS_OF_TORCHRUN else signal.SIGTERM
+        self._post(events.SignalReceived(passed_on, is_for_job=number == STOP_SIGNAL))
 
     def _stop_workers(self, workers: list[int]) -> int:
         """Is called by torchrun at each end of its workers. Returns the time that they get."""
@@ -281,6 +283,7 @@ class ElasticAgent:
                     "hour, and is stopped. Its results may be incomplete. Let the script wait for "
                     "that process",
                     ExitStatus.FILE,
+                    may_pass=False,
                 )
 
     def _run(self, launch: _Launch, supervisor: threading.Thread) -> events.WorkersEnded:
