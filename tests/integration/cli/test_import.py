@@ -93,7 +93,7 @@ class Import(Case):
         for _ in range(2):
             with Server("--state-dir", self.path("state")) as self.server:
                 with self.assertRaisesRegex(gradfold.AlreadyExists, "7 micro-batches, not 4"):
-                    self.train(self.new, 12)
+                    self.train(self.new, 12, **options | {"microbatches": 4})
                 self.assertEqual(bits(self.train(self.new, 12, **options)[0]), bits(expected))
 
     def test_a_round_trip_keeps_each_name_and_type(self):

@@ -190,7 +190,9 @@ def frozen_by_a_hook(model, every):
 def test_callbacks_end_as_in_an_undisturbed_run(address, name, options):
     run = start(address, name, 2, killed, **options)
     assert_same(run, start(address, None, 2, killed, dies=None, **options))
-    assert "resumed from step 15" in run.said and notices(run) == []
+    early_end = ["gradfold: this training has ended after 20 of its 24 steps"]
+    assert "resumed from step 15" in run.said
+    assert notices(run) == (early_end if options["script"] is early_stopping else [])
 
 
 class Plain:

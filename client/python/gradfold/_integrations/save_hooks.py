@@ -60,9 +60,8 @@ class SaveHooks:
             owner.on_save_checkpoint(*([] if owner is module else [trainer, module]), edited)
             if before != self._hashes_of_weights():
                 self._warn_of_changed_weights(owner)
-        return _with_additions(original, edited) | {
-            _WEIGHTS: edited.get(_WEIGHTS, original[_WEIGHTS])
-        }
+        weights = edited.get(_WEIGHTS, original[_WEIGHTS])
+        return {**_with_additions(original, edited), _WEIGHTS: weights}
 
     def _hashes_of_weights(self) -> list[list[int]]:
         weights = () if self._has_warned else self._trainer.lightning_module.parameters()
