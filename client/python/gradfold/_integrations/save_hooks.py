@@ -2,7 +2,7 @@
 
 Scripts take that hook to mean that their own ModelCheckpoint saves. They write their best model
 there, or cut the checkpoint down. So it runs only if the same object has an on_load_checkpoint(),
-which may need what it adds. It then gets a copy, and can change only the weights in the checkpoint.
+which may need what it adds. It then gets a copy, in which it may add keys and edit `state_dict`.
 """
 
 import collections
@@ -21,7 +21,7 @@ logger.addFilter(once_per_machine)
 
 _SAVE, _LOAD = "on_save_checkpoint", "on_load_checkpoint"
 _EMPTY_LOAD_HOOKS = (f"Callback.{_LOAD}", f"CheckpointHooks.{_LOAD}")
-_WEIGHTS = "state_dict"  # a script's two hooks may rename or leave out weights, in step
+_WEIGHTS = "state_dict"  # the save hook may rename weights, which the load hook then undoes
 
 
 def _has_own(owner: object, hook: str) -> bool:
@@ -31,7 +31,10 @@ def _has_own(owner: object, hook: str) -> bool:
 
 
 def has_both_hooks(owner: object) -> bool:
-    """A subclass of Lightning's WeightAveraging, for example, inherits a load hook that counts."""
+    """True if the script has written a save hook, and the load hook does something.
+
+    The load hook may be inherited, as from Lightning's WeightAveraging.
+    """
     load = getattr(getattr(owner, _LOAD), "__qualname__", "")
     return _has_own(owner, _SAVE) and load not in _EMPTY_LOAD_HOOKS
 
