@@ -144,6 +144,30 @@ def test_any_machine_may_lose_its_disk_at_any_moment(address, tmp_path, monkeypa
         generator.shuffle(folders)
 
 
+@pytest.mark.parametrize("count", [1, 2])
+def test_what_is_written_while_the_job_is_stopped_stays_and_a_torn_save_does_not(
+    address, two, count, caplog
+):
+    folders, last = two[:count], two[count - 1] / "out"
+    with Attempt(address, folders) as attempt:
+        attempt.restore()
+        write(last / "own.pt", b"whole")
+        write(last / "other/model.pt", b"epoch 1")
+        attempt.commit()
+        write(last / "own.pt", b"torn")
+        attempt.each(Mirror.note_end_of_workers)
+    write(last / "other/model.pt", b"epoch 100")
+    write(last / "notes", b"new")
+    wanted = {"own.pt": b"whole", "other": None, "other/model.pt": b"epoch 100", "notes": b"new"}
+    for _ in range(2):  # the second start follows a killed launcher
+        with Attempt(address, folders) as attempt:
+            attempt.restore()
+            assert [contents(folder / "out") for folder in folders] == [wanted] * count
+            write(last / "own.pt", b"torn")
+    assert set_aside(last.parent) == {"own.pt": b"torn"}
+    assert caplog.text.count("keeps 2 files that changed") == 1
+
+
 def change_in_place(path, data):
     """Keeps the size and the time, as a damaged block does."""
     status = path.stat()

@@ -11,5 +11,6 @@ The launchers do the work, in the background. They know no format of a checkpoin
 4. When all files have two copies, each launcher writes the manifest. When all have done that, they
    delete the one before. So a complete manifest remains if any one machine is lost at any moment.
 5. Before a restart, each launcher makes its directory equal to the newest complete manifest
-   (`mirror`). It compares contents by their hashes, and sets aside what it does not know.
+   (`mirror`). It compares contents by their hashes, and sets aside what it does not know. Only
+   a file that was written after the workers' end stays, and is copied to the other machines.
 """

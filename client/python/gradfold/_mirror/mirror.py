@@ -12,6 +12,7 @@ from gradfold._mirror.directory import PROBE_PREFIX, Directory, Scan, Version
 from gradfold._mirror.manifest import Changes, File, Manifest, next_manifest, parents_of
 from gradfold._mirror.store import Store
 from gradfold._mirror.transfer import MirrorError, Pair, Transfer
+from gradfold._util import formatting
 
 logger = logging.getLogger(__name__)
 
@@ -66,11 +67,16 @@ class Mirror:
         self._removed_directories: set[str] = set()
         self._foreign: dict[str, Version] = {}  # files that the workers have found at their start
         self._has_named_loss = False
+        self._is_restored = False
 
     # -- Before the workers read the directory ----------------------------------------------------
 
     def restore(self) -> None:
-        """Makes the directory equal to the newest complete manifest. Raises PartlyShared, too."""
+        """Makes the directory equal to the newest complete manifest. Raises PartlyShared, too.
+
+        A file that was written while no worker ran is no part of an interrupted save. It stays, and
+        is added to the manifest.
+        """
         machines, store = self._machines, self._store
         was_deleted = not self.directory.path.exists() and store.is_resumable
         self.is_shared = self._find_sharing() if machines.count > 1 else not self._covers_all_files
@@ -107,11 +113,49 @@ class Mirror:
                 f"had them. This machine has '{store.path}'"
             )
         self.manifest = replace(manifest, number=number)
+        may_set_aside = is_first or is_followed
+        left = None if is_first else store.left_files()
         if not self.is_shared:
-            may_set_aside = is_first or is_followed
-            machines.together(lambda: self._replace_files(own_manifests, copies, may_set_aside))
+            machines.together(
+                lambda: self._replace_files(own_manifests, copies, may_set_aside, left)
+            )
         with contextlib.suppress(MirrorError):  # the next manifest reports a full disk
             self._commit_manifest(self.manifest)
+        if self._covers_all_files:
+            if may_set_aside:
+                self._adopt_foreign_files()
+            machines.together(store.forget_left_files)
+            self._is_restored = True
+
+    def _adopt_foreign_files(self) -> None:
+        """Gives all machines the files that were written while no worker ran.
+
+        Otherwise the ranks could resume from different versions of one checkpoint.
+        """
+        machines, before, paths = self._machines, self.manifest, sorted(self._foreign)
+        if not any(offer.names for offer in machines.gather(_Names(paths[:1]))):
+            return
+        if paths:
+            logger.warning(
+                "the mirror keeps %s that changed in '%s' while the job was stopped, such as '%s'. "
+                "If the script resumes from such a file, it does not continue its own run",
+                formatting.counted(len(paths), "file"),
+                self.directory.path,
+                paths[0],
+            )
+        scans: list[Scan] = []
+        machines.together(lambda: scans.append(self.scan(is_pause=False)))
+        try:
+            if manifest := self.propose(0, scans[0]):
+                self.commit(manifest, scans[0])
+        except MirrorError:
+            if machines.count > 1:
+                raise
+            return  # the first scan point tries again
+        copies = self._fetch(self.manifest)
+        if copies is None:
+            raise MirrorError("its files change while they are copied")
+        machines.together(lambda: self._replace_files([before], copies, True, None))
 
     def _begin(self) -> None:
         self._begun_ns = self._store.begin()
@@ -212,10 +256,20 @@ class Mirror:
         return None
 
     def _replace_files(
-        self, own_manifests: list[Manifest], copies: set[str], may_set_aside: bool
+        self,
+        own_manifests: list[Manifest],
+        copies: set[str],
+        may_set_aside: bool,
+        left: list[File] | None,
     ) -> None:
-        """copies: the paths that are right already"""
+        """Makes the directory equal to the manifest, except for the files in `_foreign`.
+
+        Args:
+            copies: The paths that are right already.
+            left: What the last workers have left, if that is known. Different files stay.
+        """
         directory, scan = self.directory, self.directory.scan()
+        leftovers = {(file.path, file.size, file.modified_ns) for file in left or []}
         wanted = {file.path: file for file in self.manifest.files}
         written = collections.defaultdict(set)
         for file in itertools.chain(
@@ -227,9 +281,12 @@ class Mirror:
         for path, version in scan.files.items():
             if path in copies:
                 continue
+            is_later = (
+                left is not None and (path, version.size, version.modified_ns) not in leftovers
+            )
             if any(map(self._copy_in_directory, written[path])):
                 (directory.path / path).unlink()
-            elif not may_set_aside:
+            elif is_later or not may_set_aside:
                 self._foreign[path] = version
             elif self._covers_all_files or path in wanted or version.modified_ns >= self._begun_ns:
                 directory.set_aside(path)
@@ -394,6 +451,19 @@ class Mirror:
             (self.directory.path / file.path).unlink()
 
     # -- After the last scan point ----------------------------------------------------------------
+
+    def note_end_of_workers(self) -> None:
+        """Lists the files, so that the next restore() can tell who has written them.
+
+        Raises OSError.
+        """
+        if self._is_restored:
+            adopted = {file.path for file in self._base_files.values()}
+            self._store.write_left_files(
+                File(path, secrets.token_hex(8), version.size, version.modified_ns, version.mode, 0)
+                for path, version in self.directory.scan().files.items()
+                if path in adopted or not version.is_same(self._foreign.get(path))
+            )
 
     def complete_directories(self) -> None:
         """Gives each machine the files of the others, such as the final model."""

@@ -4,6 +4,7 @@ STORE/state-N.json  a manifest
 STORE/blobs/NAME    a version of a file, with that file's time of change
 STORE/local.json    the versions that this machine's directory has, also outdated ones
 STORE/begun         has the time at which the run has first used the directory on this machine
+STORE/left.json     the directory of --mirror after the workers' end. Is missing while they run
 STORE/resumable     has the step of the newest manifest. Is missing while all manifests are empty
 STORE/unfollowed    exists until the workers of --mirror have paused at a scan point
 STORE/save-STEP     has the path at which a Trainer has begun to save. Its worker writes this file
@@ -25,6 +26,7 @@ from gradfold._util.files import digest_of, fsync_path, write_atomically
 logger = logging.getLogger(__name__)
 
 RESUMABLE = "resumable"
+LEFT_FILES = "left.json"
 _COPY_BYTES = 8 << 20
 # Most growth of a log file. A file that grows more is a save that has not ended.
 _MAX_GROWTH_BYTES = 4 << 20
@@ -78,6 +80,18 @@ class Store:
 
     def write_local_files(self, files: Iterable[File]) -> None:
         self._write_file("local.json", records.encode(Manifest(files=list(files))))
+
+    def left_files(self) -> list[File] | None:
+        """Returns what the last workers have left, or None if nobody has seen their end."""
+        manifests = self._read(LEFT_FILES)
+        return manifests[0].files if manifests else None
+
+    def write_left_files(self, files: Iterable[File]) -> None:
+        self._write_file(LEFT_FILES, records.encode(Manifest(files=list(files))))
+
+    def forget_left_files(self) -> None:
+        (self.path / LEFT_FILES).unlink(missing_ok=True)
+        fsync_path(self.path)
 
     def _read(self, pattern: str) -> list[Manifest]:
         manifests = []

@@ -144,12 +144,14 @@ class Mirrors:
         while not event.wait(_POLL_SECONDS):
             self.rendezvous.raise_if_aborted()
 
-    def close(self) -> None:
+    def close(self, have_workers_ended: bool) -> None:
         """Waits for the threads, so that none touches the files in the next attempt."""
         with self._lock:
             self.stop.set()
         for runner in self._runners.values():
             runner.copier.join()
+            if have_workers_ended and runner.opened.is_set() and not runner.refusal:
+                runner.note_end_of_workers()
 
     def connect(self, loop: int) -> Communicator | None:
         rendezvous = self.rendezvous
@@ -200,6 +202,10 @@ class _Runner:
         self._frequent_changes = 0
         self.copier = threads.start(mirrors.post, "mirror", self._run_copier)
         threads.start(mirrors.post, "scan points", self._serve_workers)
+
+    def note_end_of_workers(self) -> None:
+        with contextlib.suppress(OSError):  # a restart then sets all new files aside
+            self._mirror.note_end_of_workers()
 
     # -- The thread that answers the workers ------------------------------------------------------
 

@@ -314,7 +314,8 @@ class ElasticAgent:
         finally:
             self._handle_signals()
             if launch.mirrors:
-                launch.mirrors.close()
+                is_third_ctrl_c = isinstance(sys.exc_info()[1], KeyboardInterrupt)
+                launch.mirrors.close(have_workers_ended=not is_third_ctrl_c)
             self._servers.stop_probing()
 
     def _connect(self, launch: _Launch) -> Client:
