@@ -8,7 +8,6 @@ import os
 import re
 import resource
 import shutil
-import socket
 import subprocess
 import tempfile
 import threading
@@ -22,6 +21,7 @@ import urllib.request
 import pytest
 import server
 from case import push_message, tensor
+from ports import reserve_port
 from raw_training import RawTraining
 from server import wait_until
 from test_files import HERE, metric_names, run, text_of
@@ -45,12 +45,6 @@ def impatient(rules):
     return rules
 
 
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
-
-
 class Prometheus:
     """Prometheus with deploy/prometheus.yml, other addresses, and less patience."""
 
@@ -63,7 +57,7 @@ class Prometheus:
             file.write(text.replace("_interval: 5s", "_interval: 1s"))
         with open(os.path.join(folder, "alerts.yml"), "w", encoding="utf-8") as file:
             file.write(impatient(text_of("alerts.yml")))
-        self.url = f"http://127.0.0.1:{free_port()}"
+        self.url = f"http://127.0.0.1:{reserve_port()}"
         self.log_path = os.path.join(folder, "prometheus.log")
         with open(self.log_path, "wb") as log:
             self.process = subprocess.Popen(
@@ -339,7 +333,7 @@ class Faults(unittest.TestCase):
         busy = self.start("--max-connections", "10", state=True)
         small = self.start("--memory", "96MiB")
         short = self.start(preexec=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (FEW, FEW)))
-        crashing = self.start("--admin", f"127.0.0.1:{free_port()}")
+        crashing = self.start("--admin", f"127.0.0.1:{reserve_port()}")
         tokens(self.folder, busy.identity)
         shutil.copy(f"{self.folder}/gradfoldd.crt", f"{self.folder}/server.crt")
         self.prometheus = Prometheus(self.folder, [busy, small, short, crashing])

@@ -3,9 +3,9 @@
 import ctypes
 import os
 import signal
-import socket
 
 import server
+from ports import reserve_port
 
 SUPPORT = os.path.dirname(os.path.abspath(__file__))
 ROOT = os.path.dirname(os.path.dirname(SUPPORT))
@@ -32,8 +32,7 @@ class Restartable(server.Server):
     """A server that comes back on the same port, by default without a state directory."""
 
     def __init__(self, *options, state="off", environment=None):
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            self.where = "{}:{}".format(*probe.getsockname())
+        self.where = f"127.0.0.1:{reserve_port()}"
         super().__init__(
             f"--state-dir={state}",
             *options,

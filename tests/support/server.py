@@ -9,6 +9,7 @@ import tempfile
 import time
 import urllib.request
 
+from ports import reserve_port
 from wire import SCALE, Connection
 
 BIN = [os.environ.get("GRADFOLD_BIN", "")]  # set by tests/conftest.py
@@ -175,6 +176,7 @@ class Server:
             raise AssertionError(
                 f"no exit within {EXIT_SECONDS:g} s:\n{self.log()[-3000:]}"
             ) from None
+        self._keep_ports()
         log = self.log()
         self.folder.cleanup()
         if code != 0 or any(word in log for word in SANITIZER_WORDS):
@@ -189,6 +191,13 @@ class Server:
         if self.process and self.process.poll() is None:
             self.process.kill()
             self.process.wait()
+        self._keep_ports()
+
+    def _keep_ports(self):
+        """The server may come back, and its clients may still try to connect."""
+        for address in [*self.listeners, *filter(None, [self.admin])]:
+            with contextlib.suppress(OSError):  # its successor is listening already
+                reserve_port(*address)
 
     def __enter__(self):
         return self.start()

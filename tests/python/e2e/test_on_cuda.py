@@ -6,7 +6,6 @@ its own home and checkpoints."""
 import contextlib
 import dataclasses
 import re
-import socket
 from pathlib import Path
 
 import gpus
@@ -14,6 +13,7 @@ import pytest
 from harness import SUPPORT
 from network import SECONDS, Command, needs_launcher
 from pages import pasted
+from ports import reserve_port
 
 KINDS = ("readme", "ddp", "ddp_without_name", "fsdp2", "fsdp2_from_mesh", "trainer", "lightning")
 PACKAGES = {"trainer": "transformers", "lightning": "pytorch_lightning"}
@@ -41,11 +41,6 @@ def marked(rows, default=(), slow=()):
     return parameters
 
 
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return probe.getsockname()[1]
-
-
 def train(row, directory, killed_step=0):
     """Returns the hash of the weights, which all ranks must share, and the output of machine 0."""
     gpus.require()
@@ -63,7 +58,7 @@ def train(row, directory, killed_step=0):
         # Lightning builds DDP in a side stream, and never waits for that stream.
         stack.enter_context(gpus.watching(directory, row.gpus, may_race=row.kind == "lightning"))
         for machine in range(row.machines):
-            words = ["gradfold", "run", "--listen", f"127.0.0.1:{free_port()}"]
+            words = ["gradfold", "run", "--listen", f"127.0.0.1:{reserve_port()}"]
             words += ["--checkpoint-dir", directory / f"checkpoints{machine}"]
             if row.machines > 1:
                 words += ["--nnodes", str(row.machines), "--node-rank", str(machine)]
