@@ -16,7 +16,7 @@ from gradfold._mirror.directory import SMALL_BYTES, Directory
 from gradfold._mirror.manifest import Manifest
 from gradfold._mirror.mirror import Mirror, PartlyShared
 from gradfold._mirror.scan_points import ScanPoints
-from gradfold._mirror.store import Store
+from gradfold._mirror.store import FileChanged, Store
 from gradfold._mirror.transfer import MirrorError, Stopped, Transfer
 from gradfold._util import records
 
@@ -155,7 +155,11 @@ def test_what_is_written_while_the_job_is_stopped_stays_and_a_torn_save_does_not
         write(last / "other/model.pt", b"epoch 1")
         attempt.commit()
         write(last / "own.pt", b"torn")
+        write(last / "unsynced.pt", b"lost in a power failure")
+        os.utime(last / "unsynced.pt", (1, 1))
         attempt.each(Mirror.note_end_of_workers)
+    write(last / "unsynced.pt", b"")
+    os.utime(last / "unsynced.pt", (1, 1))
     write(last / "other/model.pt", b"epoch 100")
     write(last / "notes", b"new")
     wanted = {"own.pt": b"whole", "other": None, "other/model.pt": b"epoch 100", "notes": b"new"}
@@ -164,8 +168,27 @@ def test_what_is_written_while_the_job_is_stopped_stays_and_a_torn_save_does_not
             attempt.restore()
             assert [contents(folder / "out") for folder in folders] == [wanted] * count
             write(last / "own.pt", b"torn")
-    assert set_aside(last.parent) == {"own.pt": b"torn"}
-    assert caplog.text.count("keeps 2 files that changed") == 1
+    assert set_aside(last.parent) == {"own.pt": b"torn", "unsynced.pt": b"", "model.pt": b"epoch 1"}
+    assert caplog.text.count("keeps 2 files that changed") == count
+
+
+def test_later_files_that_cannot_be_copied_are_set_aside(address, two, monkeypatch, caplog):
+    with Attempt(address, two) as attempt:
+        attempt.restore()
+        write(two[0] / "out/last.pt", b"own")
+        attempt.commit()
+        attempt.each(Mirror.note_end_of_workers)
+    write(two[1] / "out/last.pt", b"foreign")
+
+    def take(_store, file, *_):
+        raise FileChanged(file.path)
+
+    monkeypatch.setattr(Store, "take", take)
+    with Attempt(address, two) as attempt:
+        attempt.restore()
+    assert [contents(folder / "out") for folder in two] == [{"last.pt": b"own"}] * 2
+    assert b"foreign" in {path.read_bytes() for path in two[1].glob("out.set-aside-*/last.pt")}
+    assert "so it is set aside" in caplog.text
 
 
 def change_in_place(path, data):

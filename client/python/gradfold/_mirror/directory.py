@@ -188,14 +188,18 @@ class Directory:
 
     def set_aside(self, path: str) -> None:
         """Moves a file out of the tool's sight. Call report_set_aside() after the last one."""
+        shutil.move(self.path / path, self.path_aside(path, os.lstat(self.path / path).st_size))
+
+    def path_aside(self, path: str, size: int) -> Path:
+        """Returns where to put a file of `size` bytes that is set aside."""
         if self._aside is None:
             prefix = f"{self.path.name}.set-aside-{time.strftime('%Y%m%d-%H%M%S')}-"
             is_writable = os.access(self.path.parent, os.W_OK) and not self.path.is_mount()
             parent = self.path.parent if is_writable else self._refuge
             self._aside = Path(tempfile.mkdtemp(prefix=prefix, dir=parent))
         (self._aside / path).parent.mkdir(parents=True, exist_ok=True)
-        self._aside_bytes += os.lstat(self.path / path).st_size
-        shutil.move(self.path / path, self._aside / path)
+        self._aside_bytes += size
+        return self._aside / path
 
     def report_set_aside(self) -> None:
         if self._aside:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 
 from gradfold._mirror.directory import PROBE_PREFIX, Directory, Scan, Version
 from gradfold._mirror.manifest import Changes, File, Manifest, next_manifest, parents_of
-from gradfold._mirror.store import Store
+from gradfold._mirror.store import Listing, Store
 from gradfold._mirror.transfer import MirrorError, Pair, Transfer
 from gradfold._util import formatting
 
@@ -114,44 +114,58 @@ class Mirror:
             )
         self.manifest = replace(manifest, number=number)
         may_set_aside = is_first or is_followed
-        left = None if is_first else store.left_files()
+        left = None if is_first else store.listing()
+        if self._covers_all_files:  # the files that the mirror writes from now on are not foreign
+            machines.together(store.forget_listing)
         if not self.is_shared:
             machines.together(
                 lambda: self._replace_files(own_manifests, copies, may_set_aside, left)
             )
         with contextlib.suppress(MirrorError):  # the next manifest reports a full disk
             self._commit_manifest(self.manifest)
-        if self._covers_all_files:
-            if may_set_aside:
-                self._adopt_foreign_files()
-            machines.together(store.forget_left_files)
-            self._is_restored = True
+        if self._covers_all_files and may_set_aside:
+            self._adopt_foreign_files()
+        self._is_restored = self._covers_all_files
 
     def _adopt_foreign_files(self) -> None:
         """Gives all machines the files that were written while no worker ran.
 
-        Otherwise the ranks could resume from different versions of one checkpoint.
+        Otherwise the ranks could resume from different versions of one checkpoint. The versions
+        that the run itself has left under these names are set aside.
         """
-        machines, before, paths = self._machines, self.manifest, sorted(self._foreign)
-        if not any(offer.names for offer in machines.gather(_Names(paths[:1]))):
+        machines, directory, before = self._machines, self.directory, self.manifest
+        offers = machines.gather(_Names(sorted(self._foreign)))
+        paths = {name for offer in offers for name in offer.names}
+        if not paths:
             return
-        if paths:
+        scans: list[Scan] = []
+
+        def keep_own_versions() -> None:
+            for file in before.files:
+                if file.path in paths and self._store.has(file):
+                    self._store.place(file, directory.path_aside(file.path, file.size))
+            directory.report_set_aside()
+            scans.append(self.scan(is_pause=False))
+
+        try:
+            machines.together(keep_own_versions)
+            if manifest := self.propose(0, scans[0]):
+                self.commit(manifest, scans[0])
+        except MirrorError as error:
+            logger.warning(
+                "cannot copy what has changed in '%s' while the job was stopped, so it is set "
+                "aside: %s",
+                directory.path,
+                error,
+            )
+        else:
             logger.warning(
                 "the mirror keeps %s that changed in '%s' while the job was stopped, such as '%s'. "
                 "If the script resumes from such a file, it does not continue its own run",
                 formatting.counted(len(paths), "file"),
-                self.directory.path,
-                paths[0],
+                directory.path,
+                min(paths),
             )
-        scans: list[Scan] = []
-        machines.together(lambda: scans.append(self.scan(is_pause=False)))
-        try:
-            if manifest := self.propose(0, scans[0]):
-                self.commit(manifest, scans[0])
-        except MirrorError:
-            if machines.count > 1:
-                raise
-            return  # the first scan point tries again
         copies = self._fetch(self.manifest)
         if copies is None:
             raise MirrorError("its files change while they are copied")
@@ -260,16 +274,15 @@ class Mirror:
         own_manifests: list[Manifest],
         copies: set[str],
         may_set_aside: bool,
-        left: list[File] | None,
+        left: Listing | None,
     ) -> None:
         """Makes the directory equal to the manifest, except for the files in `_foreign`.
 
         Args:
             copies: The paths that are right already.
-            left: What the last workers have left, if that is known. Different files stay.
+            left: What the last workers have left, if that is known. Later files stay.
         """
         directory, scan = self.directory, self.directory.scan()
-        leftovers = {(file.path, file.size, file.modified_ns) for file in left or []}
         wanted = {file.path: file for file in self.manifest.files}
         written = collections.defaultdict(set)
         for file in itertools.chain(
@@ -281,9 +294,7 @@ class Mirror:
         for path, version in scan.files.items():
             if path in copies:
                 continue
-            is_later = (
-                left is not None and (path, version.size, version.modified_ns) not in leftovers
-            )
+            is_later = left is not None and left.is_before(path, version)
             if any(map(self._copy_in_directory, written[path])):
                 (directory.path / path).unlink()
             elif is_later or not may_set_aside:
@@ -458,11 +469,9 @@ class Mirror:
         Raises OSError.
         """
         if self._is_restored:
-            adopted = {file.path for file in self._base_files.values()}
-            self._store.write_left_files(
+            self._store.write_listing(
                 File(path, secrets.token_hex(8), version.size, version.modified_ns, version.mode, 0)
                 for path, version in self.directory.scan().files.items()
-                if path in adopted or not version.is_same(self._foreign.get(path))
             )
 
     def complete_directories(self) -> None:

@@ -16,6 +16,7 @@ import logging
 import os
 import shutil
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from pathlib import Path
 
 from gradfold._mirror.directory import SMALL_BYTES, Directory, Version, read_edges
@@ -26,7 +27,7 @@ from gradfold._util.files import digest_of, fsync_path, write_atomically
 logger = logging.getLogger(__name__)
 
 RESUMABLE = "resumable"
-LEFT_FILES = "left.json"
+LISTING = "left.json"
 _COPY_BYTES = 8 << 20
 # Most growth of a log file. A file that grows more is a save that has not ended.
 _MAX_GROWTH_BYTES = 4 << 20
@@ -35,6 +36,24 @@ _MAX_GROWTH_BYTES = 4 << 20
 class FileChanged(OSError):
     def __init__(self, path: Path) -> None:
         super().__init__(f"'{path}' has changed before it was copied")
+
+
+@dataclass(frozen=True)
+class Listing:
+    """The files that the workers have left at their end, by their paths."""
+
+    files: dict[str, File]
+    time_ns: int
+
+    def is_before(self, path: str, version: Version) -> bool:
+        """Returns True if the file was written after the listing.
+
+        A difference alone can be a write that a power failure has lost, and a later time alone can
+        be the clock of a file server.
+        """
+        file = self.files.get(path)
+        is_listed = file is not None and version.has_size_and_time_of(file)
+        return not is_listed and version.modified_ns >= self.time_ns
 
 
 class Store:
@@ -81,16 +100,19 @@ class Store:
     def write_local_files(self, files: Iterable[File]) -> None:
         self._write_file("local.json", records.encode(Manifest(files=list(files))))
 
-    def left_files(self) -> list[File] | None:
+    def listing(self) -> Listing | None:
         """Returns what the last workers have left, or None if nobody has seen their end."""
-        manifests = self._read(LEFT_FILES)
-        return manifests[0].files if manifests else None
+        for manifest in self._read(LISTING):
+            with contextlib.suppress(OSError):
+                time_ns = (self.path / LISTING).stat().st_mtime_ns
+                return Listing({file.path: file for file in manifest.files}, time_ns)
+        return None
 
-    def write_left_files(self, files: Iterable[File]) -> None:
-        self._write_file(LEFT_FILES, records.encode(Manifest(files=list(files))))
+    def write_listing(self, files: Iterable[File]) -> None:
+        self._write_file(LISTING, records.encode(Manifest(files=list(files))))
 
-    def forget_left_files(self) -> None:
-        (self.path / LEFT_FILES).unlink(missing_ok=True)
+    def forget_listing(self) -> None:
+        (self.path / LISTING).unlink(missing_ok=True)
         fsync_path(self.path)
 
     def _read(self, pattern: str) -> list[Manifest]:

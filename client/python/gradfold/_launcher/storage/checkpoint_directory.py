@@ -20,7 +20,7 @@ from gradfold._checkpoint.storage.archive import Archive, DamagedArchive, OlderF
 from gradfold._checkpoint.storage.local_store import LocalStore, NewFile, saved_files
 from gradfold._launcher.core.machine_record import MachineRecord
 from gradfold._launcher.identity import Identity
-from gradfold._mirror.store import LEFT_FILES
+from gradfold._mirror.store import LISTING
 from gradfold._monitoring.history import History
 from gradfold._util import records
 from gradfold._util.files import state_home
@@ -132,7 +132,7 @@ class MachineDirectory:
             with contextlib.closing(MachineDirectory(target)) as previous:
                 for path in runs:
                     # What the new run writes into the directory of --mirror is not for this one.
-                    for listing in path.glob(f"*/{LEFT_FILES}"):
+                    for listing in path.glob(f"*/{LISTING}"):
                         listing.unlink()
                     path.rename(target / path.name)
                 previous.save(record)
