@@ -7,6 +7,7 @@ import logging
 import os
 import secrets
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 
 from gradfold._mirror.directory import PROBE_PREFIX, Directory, Scan, Version
 from gradfold._mirror.manifest import Changes, File, Manifest, next_manifest, parents_of
@@ -139,12 +140,13 @@ class Mirror:
         if not paths:
             return
         scans: list[Scan] = []
+        own_versions: list[Path] = []
 
         def keep_own_versions() -> None:
             for file in before.files:
                 if file.path in paths and self._store.has(file):
-                    self._store.place(file, directory.path_aside(file.path, file.size))
-            directory.report_set_aside()
+                    own_versions.append(directory.path_aside(file.path, file.size))
+                    self._store.place(file, own_versions[-1])
             scans.append(self.scan(is_pause=False))
 
         try:
@@ -152,6 +154,9 @@ class Mirror:
             if manifest := self.propose(0, scans[0]):
                 self.commit(manifest, scans[0])
         except MirrorError as error:
+            for path in own_versions:  # the store keeps them, and the disk may be full
+                with contextlib.suppress(OSError):
+                    path.unlink()
             logger.warning(
                 "cannot copy what has changed in '%s' while the job was stopped, so it is set "
                 "aside: %s",
