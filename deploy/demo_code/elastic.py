@@ -4,18 +4,19 @@ usage: elastic.py BUILD/bin
 
 1. One undisturbed worker of client/examples/worker.c trains on a server of its own.
 2. Three workers train on a new server. After each row of the drawing, FAULTS may kill or start some
-   processes.
+   processes, or delete the server's state directory.
 3. The part fails unless all workers end with the same weights.
 """
 
 import collections
 import os
 import re
+import shutil
 import string
 import sys
 from pathlib import Path
 
-from processes import LOOPBACK, Cluster, Process, check_identical, run_part
+from processes import LOOPBACK, Cluster, Process, check_identical, reserve_port, run_part
 
 DATA = Path(__file__).resolve().parents[2] / "tests/support/data/digits.csv"
 STEPS = 60  # as in worker.c
@@ -23,12 +24,13 @@ MICROBATCHES = 12  # as in worker.c
 STEPS_IN_ROW = 4
 PAUSE_MS = 40  # in each micro-batch, so that people can watch
 SERVER = "the server"
+DISK = "the server's disk"
 
-# Before this step: whom to kill, and whom to start.
+# Before this step: what to kill or delete, and whom to start.
 FAULTS = {
     8: (["B"], []),
     16: ([], ["D", "E"]),
-    24: ([SERVER], [SERVER]),
+    24: ([SERVER, DISK], [SERVER]),
     32: (["A", "C", "D"], []),
     36: ([], ["F", "G"]),
     48: (["E", "F", "G", SERVER], [SERVER, "H", "I", "J"]),
@@ -44,7 +46,7 @@ class Training:
         self.directory = cluster.directory / name
         self.directory.mkdir()
         self.pause_ms = pause_ms
-        self.address = f"{LOOPBACK}:0"
+        self.address = f"{LOOPBACK}:{reserve_port()}"
         self.workers: dict[str, Process] = {}  # also the killed ones
         self.start_server()
 
@@ -61,7 +63,6 @@ class Training:
             f"--state-dir={self.directory}/state",
         )
         self.cluster.wait_until(ports.exists, SERVER)
-        self.address = ports.read_text("utf-8").split()[1]
 
     def start(self, name: str) -> None:
         if name == SERVER:
@@ -119,10 +120,14 @@ def draw_row(training: Training, steps: range) -> None:
 
 
 def cause_faults(training: Training, victims: list[str], newcomers: list[str]) -> None:
-    for name in victims:
+    processes = [name for name in victims if name != DISK]
+    for name in processes:
         training.kill(name)
-    if victims:
-        print(f"    kill -9 {', '.join(victims)}")
+    if processes:
+        print(f"    kill -9 {', '.join(processes)}")
+    if DISK in victims:
+        shutil.rmtree(training.directory / "state")
+        print(f"    delete {DISK}")
     for name in newcomers:
         training.start(name)
     if newcomers:

@@ -5,6 +5,7 @@ import ctypes
 import itertools
 import os
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -23,6 +24,19 @@ class DemoError(Exception):
 
 def die_with_parent() -> None:
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+
+
+def reserve_port() -> int:
+    """Returns a port that the kernel gives to no stranger, also while its server is down.
+
+    A socket stays bound to the port until the demo ends. A server can listen beside it.
+    """
+    holder = socket.socket()
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    holder.bind((LOOPBACK, 0))
+    port: int = holder.getsockname()[1]
+    holder.detach()
+    return port
 
 
 class Process:

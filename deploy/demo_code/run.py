@@ -7,7 +7,6 @@ killed, loses its disk, and is replaced. A machine is a `gradfold run` on this c
 directory as its disk. The part fails unless all its workers end with the same weights.
 """
 
-import contextlib
 import json
 import re
 import secrets
@@ -18,7 +17,7 @@ import sys
 from pathlib import Path
 
 import draw
-from processes import LOOPBACK, Cluster, Process, check_identical, run_part
+from processes import LOOPBACK, Cluster, Process, check_identical, reserve_port, run_part
 
 HERE = Path(__file__).resolve().parent
 MACHINES = 3
@@ -35,19 +34,13 @@ def steps_of(machine: Process) -> list[draw.Step]:
     return [draw.Step(**record) for record in records_of(machine, "loss")]
 
 
-def free_ports(count: int) -> list[int]:
-    with contextlib.ExitStack() as stack:
-        probes = [stack.enter_context(socket.create_server((LOOPBACK, 0))) for _ in range(count)]
-        return [probe.getsockname()[1] for probe in probes]
-
-
 def is_listening(port: int) -> bool:
     with socket.socket() as probe:
         return probe.connect_ex((LOOPBACK, port)) == 0
 
 
 def start_machines(cluster: Cluster, job: str) -> list[Process]:
-    ports = free_ports(MACHINES)
+    ports = [reserve_port() for _ in range(MACHINES)]
     hosts = ",".join(f"{LOOPBACK}:{port}" for port in ports)
     join = f"{secrets.token_hex(16)}@{hosts}"
     print(f"  GRADFOLD_JOIN=SECRET@HOSTS gradfold run --nnodes {MACHINES} train.py")

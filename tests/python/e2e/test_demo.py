@@ -30,6 +30,7 @@ def test_killed_workers_in_c_end_with_the_weights_of_one_undisturbed_worker(tmp_
     # The demo must ignore the settings of the user.
     demo = run_demo(GRADFOLDD_LOCAL="token", TMPDIR=str(temporary))
     assert demo.returncode == 0 and demo.stdout.endswith("deploy/demo --pytorch\n"), demo.stdout
+    assert "delete the server's disk" in demo.stdout
     hashes = re.findall(r"weights (\w{16})", demo.stdout)
     assert hashes == 4 * hashes[:1] != []
     drawn = "".join(re.findall(r" ([A-Z*]{12})(?= |$)", demo.stdout, re.M))
