@@ -2,7 +2,6 @@
 
     <!-- help: PROGRAM -->     the help of a program and of its commands
     <!-- source: PATH -->      a source file
-    <!-- readme: HEADING -->   a section of README.md
 
 A link that leaves docs/ leads to a generated page that shows the file or directory.
 """
@@ -37,15 +36,8 @@ def source(name):
     return f"````{path.suffix[1:] or 'text'}\n{path.read_text('utf-8')}````"
 
 
-def readme_section(heading):
-    readme = (ROOT / "README.md").read_text("utf-8")
-    start = readme.index(f"\n## {heading}\n")
-    section = readme[start : readme.index("\n## ", start + 1)]
-    return LINK.sub(r"](../\1\2)", section).replace("](../docs/", "](")
-
-
 def expand(directive):
-    handlers = {"help": help_texts, "source": source, "readme": readme_section}
+    handlers = {"help": help_texts, "source": source}
     return handlers[directive[1]](directive[2])
 
 

@@ -175,12 +175,12 @@ def test_gradfold_run_passes_the_arguments_on(tmp_path):
     assert "['--epochs', '3']" in said
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_two_machines_print_the_weights_of_one_machine_with_two_workers(tmp_path):
     pytest.importorskip("torch", minversion="2.9")
     (tmp_path / "client").symlink_to(TOP / "client")
     shutil.copy(TOP / "client/examples/ddp.py", tmp_path)
-    alone = pasted("README.md", "examples/ddp.py")
+    alone = pasted("docs/quickstart.md", "examples/ddp.py")
     first = pasted("docs/fault-tolerance.md", "gradfold run --nnodes")
     script = f"""
         {alone}

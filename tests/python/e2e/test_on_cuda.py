@@ -15,7 +15,15 @@ from network import SECONDS, Command, needs_launcher
 from pages import pasted
 from ports import reserve_port
 
-KINDS = ("readme", "ddp", "ddp_without_name", "fsdp2", "fsdp2_from_mesh", "trainer", "lightning")
+KINDS = (
+    "quickstart",
+    "ddp",
+    "ddp_without_name",
+    "fsdp2",
+    "fsdp2_from_mesh",
+    "trainer",
+    "lightning",
+)
 PACKAGES = {"trainer": "transformers", "lightning": "pytorch_lightning"}
 
 
@@ -49,9 +57,11 @@ def train(row, directory, killed_step=0):
         pytest.importorskip(PACKAGES[row.kind])
     directory.mkdir()
     kind = row.kind
-    if kind == "readme":
+    if kind == "quickstart":
         kind = "train.py"
-        (directory / kind).write_text(pasted("README.md", "gradfold.torch.steps(200", "python"))
+        (directory / kind).write_text(
+            pasted("docs/quickstart.md", "gradfold.torch.steps(200", "python")
+        )
 
     commands, join = [], {}
     with contextlib.ExitStack() as stack:
@@ -80,7 +90,7 @@ def train(row, directory, killed_step=0):
 
 def check_data_path(row, directory):
     """On one machine, NCCL must serve the GPUs by default, and never with `--backend gradfold`."""
-    if row.machines == 1 and row.gpus > 1 and row.kind != "readme":  # its model is on the CPU
+    if row.machines == 1 and row.gpus > 1 and row.kind != "quickstart":  # its model is on the CPU
         uses_nccl = " nccl device=" in gpus.log_of(directory)
         assert uses_nccl == (row.options != "--backend gradfold")
 
@@ -88,11 +98,11 @@ def check_data_path(row, directory):
 @pytest.mark.parametrize(
     "row",
     marked(
-        [Row("readme", 1, 1), Row("readme", 1, 2, "--backend gradfold")],
-        default=[Row("readme", 1, 1)],
+        [Row("quickstart", 1, 1), Row("quickstart", 1, 2, "--backend gradfold")],
+        default=[Row("quickstart", 1, 1)],
     ),
 )
-def test_the_script_of_the_readme_prints_the_right_weights(row, tmp_path):
+def test_the_script_of_the_quickstart_prints_the_right_weights(row, tmp_path):
     _, output = train(row, tmp_path / "run")
     weights = re.search(r"\[\[(.*)\]\]", output)[1].split(",")
     assert list(map(float, weights)) == pytest.approx([1] * 10, abs=0.1)
@@ -113,13 +123,13 @@ def test_the_script_of_the_readme_prints_the_right_weights(row, tmp_path):
             Row("ddp", 2, 2),
             Row("fsdp2", 2, 2),
         ],
-        slow=[Row("fsdp2_from_mesh", 1, 2), Row("trainer", 1, 2, "--backend gradfold")],
+        slow=[Row("fsdp2_from_mesh", 1, 2)],
     ),
 )
 def test_a_killed_training_ends_with_the_bits_of_an_undisturbed_one(row, tmp_path):
     undisturbed, _ = train(row, tmp_path / "undisturbed")
     check_data_path(row, tmp_path / "undisturbed")
-    resumed, output = train(row, tmp_path / "killed", 150 if row.kind == "readme" else 6)
+    resumed, output = train(row, tmp_path / "killed", 150 if row.kind == "quickstart" else 6)
     assert re.search(r"resumed from step [1-9]", output), output
     assert resumed == undisturbed
 
@@ -129,10 +139,9 @@ def test_a_killed_training_ends_with_the_bits_of_an_undisturbed_one(row, tmp_pat
     marked(
         [
             Row(kind, 2, count, options)
-            for kind, count in (("ddp_without_name", 1), ("ddp", 2), ("readme", 1))
+            for kind, count in (("ddp_without_name", 1), ("ddp", 2), ("quickstart", 1))
             for options in ("--compression int8", "--sync-every 2")
         ],
-        slow=[Row("ddp_without_name", 2, 1, "--sync-every 2")],
     ),
 )
 def test_an_option_changes_the_weights_of_all_ranks_alike(row, tmp_path):

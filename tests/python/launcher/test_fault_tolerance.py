@@ -41,7 +41,7 @@ def first_steps(machine):
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_ddp_goes_on_with_fewer_machines(tmp_path):
     with Network(tmp_path, machines=2, start_server=False) as network:
         first, second = network.machines
@@ -56,7 +56,7 @@ def test_ddp_goes_on_with_fewer_machines(tmp_path):
         assert 0 < first_steps(second)[-1] <= 22 and list(network.results()) == [0]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_coordinator_that_returns_with_another_secret_does_not_end_the_run(tmp_path):
     """A first machine that has lost its disk makes a new secret, if it gets its old command."""
     with Network(tmp_path, machines=2, start_server=False) as network:
@@ -165,11 +165,11 @@ def is_running(pid):
         return False
 
 
-def test_the_commands_of_the_readme_survive_a_killed_machine(tmp_path):
-    readme = text_of("README.md")
-    [program] = re.findall(r"```python\n([^`]*gradfold.torch.steps[^`]*)```", readme)
-    alone = pasted("README.md", "gradfold run --nproc-per-node 3")
-    train = pasted("README.md", "gradfold run --nnodes").splitlines()[0]
+def test_the_commands_of_the_quickstart_survive_a_killed_machine(tmp_path):
+    page = text_of("docs/quickstart.md")
+    [program] = re.findall(r"```python\n([^`]*gradfold.torch.steps[^`]*)```", page)
+    alone = pasted("docs/quickstart.md", "gradfold run --nproc-per-node 3")
+    train = pasted("docs/quickstart.md", "gradfold run --nnodes").splitlines()[0]
     with Network(tmp_path, machines=3, start_server=False) as network:
         first, second, third = network.machines
         network.connect_machines()
