@@ -171,8 +171,8 @@ def status(home, *words):
     [
         ("pass", None, "finished at step 7"),
         ("1 / 0", None, "failed at step 7: .*ZeroDivisionError"),
-        pytest.param("time.sleep(600)", 15, "stopped at step 7", marks=pytest.mark.slow),
-        pytest.param("time.sleep(600)", 9, "unknown ", marks=pytest.mark.slow),
+        pytest.param("time.sleep(600)", 15, "stopped at step 7", marks=pytest.mark.exhaustive),
+        pytest.param("time.sleep(600)", 9, "unknown ", marks=pytest.mark.exhaustive),
     ],
 )
 def test_the_end_is_reported_and_never_guessed(launch, tmp_path, ending, signal, said):

@@ -117,6 +117,7 @@ def two_builds_work_together(first, second):
             first.run_cases("after", server.address)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(not OTHER_TREE, reason="needs GRADFOLD_TEST_OTHER_TREE")
 def test_upgrade_and_downgrade_with_another_tree(build):
     two_builds_work_together(Build.of_tree(OTHER_TREE), build)

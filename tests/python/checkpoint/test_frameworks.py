@@ -142,17 +142,8 @@ def test_machines_with_a_shared_directory_end_with_the_best_model(address, name)
     assert found.results[1][1] == ["checkpoint-2"]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "tool",
-    [
-        "fsdp2",
-        *(
-            pytest.param(tool, marks=pytest.mark.exhaustive)
-            for tool in ("trainer", "accelerate", "lightning")
-        ),
-    ],
-)
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("tool", ["fsdp2", "trainer", "accelerate", "lightning"])
 def test_a_killed_worker_and_a_lost_machine_change_no_bit(tmp_path, tool):
     program = f"""
 import held, resumed

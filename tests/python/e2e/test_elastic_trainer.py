@@ -87,7 +87,11 @@ EPOCHS |= {"include_num_input_tokens_seen": "non_padding", "logs_train_loss": Tr
 
 @pytest.mark.parametrize(
     "options",
-    [{}, *(pytest.param(options, marks=pytest.mark.slow) for options in (EARLY, EPOCHS))],
+    [
+        {},
+        pytest.param(EARLY, marks=pytest.mark.slow),
+        pytest.param(EPOCHS, marks=pytest.mark.exhaustive),
+    ],
     ids=["steps", "early stopping", "epochs"],
 )
 def test_kills_joins_and_a_freeze_change_neither_the_bits_nor_the_log(training, name, options):
@@ -157,7 +161,7 @@ def test_more_workers_than_batches_get_a_warning(training, name):
     assert "has 2 workers, but gradient_accumulation_steps is 1" in many.log("A")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_link_that_makes_further_workers_useless_gets_a_warning(tmp_path, far, name):
     with Proxy(far.address, bytes_a_second=10_000) as proxy:
         alone = Training(tmp_path, proxy.address, name, gradient_accumulation_steps=1, max_steps=6)

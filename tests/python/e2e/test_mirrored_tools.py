@@ -81,7 +81,7 @@ def under_torchrun(folder, *command):
     assert done.returncode == 0, done.stderr[-4000:]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_fabric_script_resumes_by_its_own_code(tmp_path):
     pytest.importorskip("lightning")
     *options, script = pasted("docs/mirror.md", "--mirror").split()[4:]

@@ -126,7 +126,8 @@ def cases():
                 if script is Buffers and mode != "ddp":
                     marks.append(pytest.mark.slow)
                 elif script is not Buffers:
-                    marks.append(pytest.mark.slow if mode == "ddp" else pytest.mark.exhaustive)
+                    is_quick = mode == "ddp" and script.__name__ != "Compiled"
+                    marks.append(pytest.mark.slow if is_quick else pytest.mark.exhaustive)
                 title = f"{script.__name__}-{name}-{mode}"
                 yield pytest.param(script, failure, mode, id=title, marks=marks)
 

@@ -107,7 +107,7 @@ def test_one_command_trains_on_bare_hosts_and_brings_the_results_home():
         assert [path.read_text() for path in results] == ["rank 0, step 8"] * 2 + ["mine"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_ctrl_c_stops_all_hosts_and_the_same_command_resumes():
     with Hosts(2) as hosts:
         laptop = hosts.laptop
@@ -132,7 +132,7 @@ def test_ctrl_c_stops_all_hosts_and_the_same_command_resumes():
         assert not list(hosts.folder.glob("host*/.cache/gradfold/environments/*/venv"))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_spare_replaces_a_host_of_a_detached_run():
     with Hosts(3) as hosts:
         write(hosts.project, {"train.py": PROGRAM})
@@ -157,7 +157,7 @@ def test_a_spare_replaces_a_host_of_a_detached_run():
         assert len(messages) == 1 and "finished" in messages[0]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_containers_with_only_ssh_and_one_lasting_directory_train_together():
     with Hosts(2) as hosts:
         laptop, (first, second) = hosts.laptop, hosts.machines

@@ -122,12 +122,11 @@ def network(tmp_path):
             "own ranks and addresses",
             "spawn(2 * RANK, 2 * SIZE)\n" * 2 + OWN_ADDRESSES,
             ["4"] * 4 + ["2"] * 3,
-            mark=slow,
         ),
         row("own ranks with checkpoints", SPAWNED_STEPS, ["4, resumed: True"] * 2),
         row("own file", 'spawn(0, 2, init_method=f"file://{os.getcwd()}/a")', ["2"] * 2, "apart"),
         row("own size", 'os.environ.update(RANK="0", WORLD_SIZE="1"); count()', ["1"], "apart"),
-        row("no group", "step(); step()", [], "works alone", slow),
+        row("no group", "step(); step()", [], "works alone"),
         row("no group and no step", "", [], "works alone"),
     ],
 )

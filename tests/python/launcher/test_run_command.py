@@ -201,7 +201,7 @@ def test_every_option_of_torchrun_is_accepted_or_names_its_replacement():
     assert not torchrun.get_args_parser()._option_string_actions.keys() - known
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_restarts_and_log_files_are_those_of_torchrun(run, tmp_path):
     needs_launcher()
     script = "echo $RANK $TORCHELASTIC_RESTART_COUNT/$TORCHELASTIC_MAX_RESTARTS; exit 3"
@@ -226,7 +226,7 @@ time.sleep(1000)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_signals_end_the_command_and_workers_that_ignore_them(run, address, name, client):
     needs_launcher()
     first = run(

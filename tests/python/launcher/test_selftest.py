@@ -90,20 +90,14 @@ def test_a_training_that_hangs_is_stopped(tmp_path):
     assert status == 1 and "has not ended within 0.2 s" in text, text
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "gpu_count, fault, status, sentence",
     [
-        pytest.param(0, "", 0, "PyTorch sees NO GPU", marks=pytest.mark.exhaustive),
-        pytest.param(1, "", 0, "gradfold is right", marks=pytest.mark.exhaustive),
+        (0, "", 0, "PyTorch sees NO GPU"),
+        (1, "", 0, "gradfold is right"),
         (2, "", 0, "NCCL     right"),
-        pytest.param(
-            1,
-            "torch.cuda.set_rng_state = lambda *_: None",
-            1,
-            "weights  WRONG",
-            marks=pytest.mark.exhaustive,
-        ),
+        (1, "torch.cuda.set_rng_state = lambda *_: None", 1, "weights  WRONG"),
     ],
 )
 def test_a_device_is_judged(tmp_path, gpu_count, fault, status, sentence):

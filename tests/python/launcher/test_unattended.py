@@ -158,7 +158,7 @@ for step in gradfold.torch.steps(12, model, optimizer):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_an_evaluation_goes_on_and_a_stuck_data_loader_is_named_and_restarted(home):
     needs_launcher()
     (home.folder / "train.py").write_text(STUCK_LOADER)
@@ -311,7 +311,7 @@ for step in gradfold.torch.steps(10**6, torch.nn.Linear(1, 1), every=1):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_an_orphan_is_killed_and_a_slow_save_is_not(held):
     home = held
     (home.folder / "train.py").write_text(SAVES_SLOWLY)
@@ -366,7 +366,7 @@ def test_it_is_no_success_if_a_process_that_works_is_ended(held):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["SIGUSR1", "SIGALRM"])
+@pytest.mark.parametrize("name", ["SIGUSR1", pytest.param("SIGALRM", marks=pytest.mark.exhaustive)])
 def test_the_warning_of_a_scheduler_keeps_the_newest_checkpoint(held, name):
     words = ["gradfold", "run", "train.py"]
     options = {"cwd": held.folder, "env": held.variables, "stdout": subprocess.PIPE, "text": True}
@@ -428,7 +428,7 @@ sys.exit(_cli.main())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_launcher_that_cannot_patch_torchrun_still_stops_and_resumes(held):
     home = held
     words = [sys.executable, "-c", WITHOUT_A_NAME_OF_TORCHRUN, "run", "train.py"]
@@ -509,7 +509,7 @@ def test_a_log_keeps_the_newest_lines_and_no_secret(tmp_path, monkeypatch):
     assert "999 SECRET" in older + newer and newer.endswith(" no end\n") and "hunter" not in older
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_closed_pipe_uses_no_attempt(held):
     home = held
     words = ["gradfold", "run", "--max-restarts", "0", "train.py"]

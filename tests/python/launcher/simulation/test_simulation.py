@@ -17,14 +17,7 @@ from gradfold._launcher.core.checkpoints import Checkpoints
 from gradfold._launcher.core.workers import Workers
 
 
-@pytest.mark.parametrize(
-    "count",
-    [
-        100,
-        pytest.param(500, marks=pytest.mark.slow),
-        pytest.param(20_000, marks=pytest.mark.exhaustive),
-    ],
-)
+@pytest.mark.parametrize("count", [100, pytest.param(20_000, marks=pytest.mark.exhaustive)])
 def test_the_invariants_hold_and_the_run_ends(count):
     finished = stopped = 0
     for seed in range(count):
