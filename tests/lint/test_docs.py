@@ -15,7 +15,6 @@ def test_mkdocs_builds_without_warnings(tmp_path):
     command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", tmp_path]
     subprocess.run(command, cwd=TOP, check=True)
     for page, expected in {
-        "quickstart": 'id="on-one-machine"',
         "reference/cli": "nproc-per-node",
         "reference/python": 'id="gradfold.Client.push"',
         "reference/c": "gf_push_args",

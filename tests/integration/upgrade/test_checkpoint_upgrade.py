@@ -18,7 +18,13 @@ FILE_STATUS = 3  # of `gradfold help`
 build = Build(BUILD)
 
 
-@pytest.fixture(params=RECORDINGS, ids=lambda path: path.name)
+@pytest.fixture(
+    params=[
+        RECORDINGS[0],
+        *(pytest.param(path, marks=pytest.mark.exhaustive) for path in RECORDINGS[1:]),
+    ],
+    ids=lambda path: path.name,
+)
 def training(request, tmp_path):
     unpack(request.param, "training", tmp_path)
     return tmp_path

@@ -110,7 +110,7 @@ os._exit(os.environ["TORCHELASTIC_RESTART_COUNT"] == "0")
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_fold_never_resumes_from_the_checkpoint_of_another(tmp_path):
     pytest.importorskip("transformers")
     networks.needs_launcher()

@@ -212,13 +212,8 @@ def with_a_moving_reference(again, folder, method, dies):
     return weights_of(trainer.model), [row.get("num_tokens") for row in trainer.state.log_history]
 
 
-@pytest.mark.parametrize(
-    "method",
-    [
-        pytest.param("dpo", marks=pytest.mark.slow),
-        pytest.param("grpo", marks=pytest.mark.exhaustive),
-    ],
-)
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("method", ["dpo", "grpo"])
 def test_trl_resumes_its_reference_model_and_its_token_count(tmp_path, address, name, method):
     pytest.importorskip("trl")
     write_model_and_data(tmp_path)

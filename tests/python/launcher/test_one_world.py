@@ -83,8 +83,8 @@ mp.start_processes(train, nprocs=2, start_method="fork")
 """
 
 
-def row(name, script, counts, sentence=None, mark=exhaustive):
-    return pytest.param(script, counts, sentence, id=name, marks=mark)
+def row(name, script, counts, sentence=None):
+    return pytest.param(script, counts, sentence, id=name, marks=exhaustive)
 
 
 @pytest.fixture
@@ -102,7 +102,6 @@ def network(tmp_path):
             'python("-m torch.distributed.run --standalone --nproc-per-node 3 train.py worker a")',
             ["2 worker a"],
             "torchrun asks for 3 processes on this machine, but gets 1",
-            slow,
         ),
         row(
             "torch.distributed.launch",

@@ -49,7 +49,7 @@ def _is_last_line(logs: dict[str, Any]) -> bool:
     return "train_loss" in logs and "total_flos" in logs
 
 
-class Worker(transformers.TrainerCallback):
+class Worker(transformers.TrainerCallback):  # type: ignore[misc]
     """One call of train().
 
     Attributes:
