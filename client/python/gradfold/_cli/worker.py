@@ -59,7 +59,10 @@ class Worker:
         if self.has_reported(Report.REPEATED):
             return "has called train() a second time, which was refused"
         if status < 0:
-            return f"was ended by signal {-status} ({signal.strsignal(-status)})"
+            return (
+                f"was ended by signal {-status} ({signal.strsignal(-status)}). To join the job "
+                "again, run the same command"
+            )
         if status > 0:
             return f"has ended with status {status}"
         if not self.has_reported(Report.BEGUN):
