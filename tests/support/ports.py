@@ -9,7 +9,7 @@ until then a connection is refused.
 import collections
 import socket
 
-_HELD_MAX = 256  # more than one test uses
+_HELD_MAX = 256  # must exceed the number of ports that any single test uses
 _held = collections.deque()
 
 

@@ -48,8 +48,8 @@ class Listing:
     def is_before(self, path: str, version: Version) -> bool:
         """Returns True if the file was written after the listing.
 
-        A difference alone can be a write that a power failure has lost, and a later time alone can
-        be the clock of a file server.
+        The file must differ from the listing, and also have a later time. A power failure can cut
+        a listed file short, and a file server's clock can give a listed file a later time.
         """
         file = self.files.get(path)
         is_listed = file is not None and version.has_size_and_time_of(file)

@@ -131,7 +131,7 @@ class MachineDirectory:
             target.mkdir(parents=True, exist_ok=True)
             with contextlib.closing(MachineDirectory(target)) as previous:
                 for path in runs:
-                    # What the new run writes into the directory of --mirror is not for this one.
+                    # The old run must not adopt what the new run writes with --mirror.
                     for listing in path.glob(f"*/{LISTING}"):
                         listing.unlink()
                     path.rename(target / path.name)
