@@ -62,6 +62,7 @@ def test_a_client_without_a_timeout_says_why_it_waits(tmp_path, caplog):
 
     threading.Thread(target=connect, daemon=True).start()
     server.wait_until(lambda: re.search(f"waits for its server.*{link}", caplog.text), "a warning")
+    assert "Start gradfoldd there" in caplog.text and "`gradfold worker`" in caplog.text
     with server.Server(unix=True, preexec=die_with_the_tests) as started:
         link.symlink_to(started.unix)
         with server.wait_until(lambda: clients, "the connection")[0] as client:

@@ -216,7 +216,11 @@ class Client:
             )
             if not is_unlimited:
                 raise errors.Unreachable(reason) from None
-            logger.warning("gradfold waits for its server: %s", printable(reason))
+            logger.warning(
+                "gradfold waits for its server: %s. If `gradfold worker` had started that server, "
+                "run the same command there again instead, also if the job has finished",
+                printable(reason),
+            )
             status = connect_within(math.inf)
         self._guard = Guard(slot[0])
         self._pushes = AsyncPushes(self._guard)
