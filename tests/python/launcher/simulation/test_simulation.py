@@ -16,11 +16,16 @@ from gradfold._launcher.core import (
 from gradfold._launcher.core.checkpoints import Checkpoints
 from gradfold._launcher.core.workers import Workers
 
+# 20,000 seeds take up to an hour, which is more than the timeout of one test.
+LONG_SERIES = [
+    pytest.param(first, 1000, marks=pytest.mark.exhaustive) for first in range(0, 20_000, 1000)
+]
 
-@pytest.mark.parametrize("count", [100, pytest.param(20_000, marks=pytest.mark.exhaustive)])
-def test_the_invariants_hold_and_the_run_ends(count):
+
+@pytest.mark.parametrize("first, count", [(0, 100), *LONG_SERIES])
+def test_the_invariants_hold_and_the_run_ends(first, count):
     finished = stopped = 0
-    for seed in range(count):
+    for seed in range(first, first + count):
         endings = {launcher.ending or "" for launcher in run_seed(seed).world.launchers}
         if "finished" in endings:
             finished += 1
