@@ -8,7 +8,7 @@ from harness import ROOT
 from rules import layers, registered, source, version
 
 OF_A_FILE = (layers.include_direction, registered.registered_cases)
-OF_THE_TREE = (registered.registered_tests, version.version_copies)
+OF_THE_TREE = (registered.registered_tests, registered.unique_test_modules, version.version_copies)
 
 
 @pytest.fixture(scope="module")

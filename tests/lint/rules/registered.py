@@ -1,4 +1,4 @@
-"""Finds tests that never run, because CMakeLists.txt or a table does not name them."""
+"""Finds tests that never run, because no list has them, or because their name is taken."""
 
 import re
 
@@ -22,7 +22,16 @@ def registered_tests(sources):
             yield source.at(1, "registered", f"{TESTS_CMAKE} does not add tests/unit/{area}")
 
 
-_CASE = re.compile(r"cmocka_unit_test\w*\(\s*(\w+)")
+def unique_test_modules(sources):
+    """pytest cannot collect two files with one name. tests/run may have them in different steps."""
+    first_paths = {}
+    for source in sources:
+        if re.fullmatch(r"test_\w+\.py", source.name):
+            first = first_paths.setdefault(source.name, source.path)
+            if first != source.path:
+                yield source.at(1, "registered", f"{first} has the same name")
+
+
 _TEST_FUNCTION = re.compile(r"^static void (\w+)\(void \*\*\w*\)", re.MULTILINE)
 
 
