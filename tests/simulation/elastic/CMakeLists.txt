@@ -10,6 +10,9 @@ gradfold_test(test_elastic_sim
 target_include_directories(test_elastic_sim PRIVATE .. ${fold_tests})
 set_source_files_properties(trainer.c PROPERTIES COMPILE_OPTIONS -O3) # vector instructions
 set_tests_properties(test_elastic_sim PROPERTIES TIMEOUT 300)
+if(CMAKE_C_FLAGS MATCHES "--coverage")
+    target_compile_definitions(test_elastic_sim PRIVATE WITH_COVERAGE)
+endif()
 
 # system_calls.c replaces these.
 foreach(symbol __poll_chk clock_gettime eventfd gethostname getpid getrandom getsockopt poll

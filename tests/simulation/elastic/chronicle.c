@@ -492,7 +492,11 @@ static void *chronicle_main(void *data)
     pass_time(SECOND);
     promise_tidy_hosts();
     tell("all checks have passed");
-    _exit(0);
+#ifdef WITH_COVERAGE
+    exit(0); /* writes the counters of gcov */
+#else
+    _exit(0); /* skips LeakSanitizer, because killed workers free nothing */
+#endif
 }
 
 static void world_plan(void)

@@ -60,9 +60,11 @@ WRAP(ssize_t, getrandom, void *to, size_t n, unsigned flags)
     return (ssize_t)n;
 }
 
+/* gcov also calls getpid(), outside of all tasks. */
 WRAP(pid_t, getpid, void)
 {
-    return (pid_t)running_process()->number;
+    const struct process *process = running_process();
+    return process != NULL ? (pid_t)process->number : 0;
 }
 
 WRAP(int, gethostname, char *to, size_t room)

@@ -107,7 +107,7 @@ struct task *task_start(struct process *process, void *(*run)(void *), void *dat
 
 struct process *running_process(void)
 {
-    return scheduler.running->process;
+    return scheduler.running != NULL ? scheduler.running->process : NULL;
 }
 
 void task_wait(const void *awaited, uint64_t until)
