@@ -18,24 +18,17 @@ LONG_MS = int(wire.DEADLINE * 1000)
 PIECE_BYTES = 16 * 1024  # the hash of a body up to this size is its XXH3-64
 
 
-def training_spec(job, microbatches=4, every=2, settings="lr=1"):
+def training_spec(job, microbatches=4, every=2, settings="lr=1", **changes):
     training = new("Training", microbatches=microbatches, checkpoint_every=every, settings=settings)
-    return new(
-        "JobSpec",
-        name=job,
-        part="checkpoint",
-        world_size=1,
-        elastic=True,
-        internal=True,
-        training=training,
-    )
+    fields = {"part": "checkpoint", "world_size": 1, "elastic": True, "internal": True}
+    return new("JobSpec", name=job, training=training, **fields | changes)
 
 
 def means_spec(job, **changes):
     """Chunk 0 has a gradient of bf16. Chunk 1 has one of f32, and the loss."""
     nodes = [wire.node(wire.BF16, [1]), wire.node(F32, [1]), wire.node(F64, [], loss=True)]
     fields = {"world_size": 4, "reduction": wire.MEAN, "retain_rounds": 3, "chunks": [1, 2]}
-    return new("JobSpec", name=job, nodes=nodes, elastic=True, **{**fields, **changes})
+    return new("JobSpec", name=job, **{"nodes": nodes, "elastic": True, **fields, **changes})
 
 
 def piece_of(data):
@@ -201,21 +194,84 @@ class BadInput(ElasticCase):
             (training_spec(new_job, every=0), wire.INVALID_ARGUMENT, "checkpoint_every"),
             (training_spec(self.job, microbatches=5), wire.ALREADY_EXISTS, "4 micro-batches"),
             (training_spec(self.job, settings="lr=2"), wire.ALREADY_EXISTS, "'lr=1',not 'lr=2'"),
+            (training_spec(self.job, every=3), wire.ALREADY_EXISTS, "checkpoint"),
+            (training_spec(self.vector_job()), wire.CONFLICT, "no elastic job"),
         ):
             self.expect(self.conn.call("create_job", spec=spec), code, words)
+
+    def test_a_wrong_training_creates_no_job(self):
+        job = self.name()
+        for changes, code, words in (
+            ({"elastic": False}, wire.INVALID_ARGUMENT, "with `training`"),
+            ({"internal": False}, wire.INVALID_ARGUMENT, "with `training`"),
+            ({"nodes": [wire.node()]}, wire.INVALID_ARGUMENT, "with `training`"),
+            ({"chunks": [0]}, wire.INVALID_ARGUMENT, "with `training`"),
+            ({"part": "state"}, wire.INVALID_ARGUMENT, "with `training`"),
+            ({"microbatches": 0, "every": 0}, wire.INVALID_ARGUMENT, "a step has 1 to"),
+            ({"microbatches": 2**16 + 1}, wire.INVALID_ARGUMENT, "a step has 1 to"),
+            ({"settings": "x" * (2**20 + 1)}, wire.RESOURCE_EXHAUSTED, "the settings"),
+        ):
+            reply = self.conn.call("create_job", spec=training_spec(job, **changes))
+            self.expect(reply, code, words)
+        reply = self.conn.call("create_job", spec=training_spec(job), deleted_runs=[1] * 9)
+        self.expect(reply, wire.INVALID_ARGUMENT, "at most 8 deleted runs")
+        self.assertNotIn(job, self.conn.call("list_jobs").result.jobs)
+
+    def test_wrong_means_leave_room_for_the_right_ones(self):
+        job = self.name()
+        self.expect(self.conn.call("create_job", spec=training_spec(job)), OK)
+
+        def create(**changes):
+            return self.conn.call("create_job", spec=means_spec(job, **changes))
+
+        for changes, words in (
+            ({"elastic": False}, "exact sum"),
+            ({"internal": True}, "exact sum"),
+            ({"quorum": 3}, "exact sum"),
+            ({"accumulation": wire.IN_ORDER}, "exact sum"),
+            ({"nodes": [wire.node(requires_grad=False)] * 3}, "node 0: a node in a chunk"),
+            ({"nodes": [wire.node(expected=1)] * 3}, "node 0: a node in a chunk"),
+            ({"nodes": [wire.node(wire.I8_BLOCK, [256])] * 3}, "node 0: a node in a chunk"),
+            ({"world_size": 5}, "a worker for each micro-batch"),
+            ({"retain_rounds": 2}, "more retained rounds"),
+            ({"placement": new("Placement", servers=[1])}, "a placement has an id"),
+            ({"placement": new("Placement", id=1, servers=[1] * 64)}, "fewer than 64"),
+        ):
+            self.expect(create(**changes), wire.INVALID_ARGUMENT, words)
+        self.expect(create(chunks=[3] + [0] * 1024), wire.RESOURCE_EXHAUSTED, "1025 chunks")
+        self.expect(create(elastic=False, chunks=[]), wire.ALREADY_EXISTS, "an elastic job has")
+        run = self.conn.call("load", job=job, visit=new("Visit")).result.job_id
+        for stale in ({"run": run ^ 1}, {"run": run, "first_step": 1}):
+            reply = create(placement=new("Placement", id=1, **stale))
+            self.expect(reply, wire.NOT_FOUND, "has been replaced")
+        reply = self.conn.call("claim", job=job, want=wire.WANT_WORK)
+        self.expect(reply, wire.NOT_FOUND, "no part for its means")
+        self.expect(create(quorum=4), OK)
 
     def test_a_worker_of_the_old_loop_is_told_to_upgrade_also_if_the_job_exists(self):
         reply = self.conn.call("create_job", spec=means_spec(self.job, chunks=[]))
         self.expect(reply, wire.INVALID_ARGUMENT, "0.12. Upgrade")
 
     def test_claims_and_lists(self):
+        put_back = {"run": 7, "state_hash": 1, "want": wire.WANT_CHECKPOINT}
+        computing = {"shares": [share(0, 1)], "computing": 0}
         for fields, code, words in (
             ({"want": None}, wire.INVALID_ARGUMENT, "`want`"),
             ({"step": 1}, wire.FUTURE_ROUND, "step 1 has not begun"),
             ({"shares": [share(3, 2**32 - 1)]}, wire.INVALID_ARGUMENT, "ends behind"),
             ({"shares": [share(0, 1)] * 3}, wire.INVALID_ARGUMENT, "at most 2 shares"),
-            ({"shares": [share(0, 1)], "computing": 1}, wire.INVALID_ARGUMENT, "`computing`"),
-            ({"run": 7, "state_hash": 1}, wire.INVALID_ARGUMENT, "a claim with `run`"),
+            ({"shares": [share(0, 0)]}, wire.INVALID_ARGUMENT, "is empty"),
+            ({"shares": [share(4, 1)]}, wire.INVALID_ARGUMENT, "ends behind"),
+            (computing | {"computing": 1}, wire.INVALID_ARGUMENT, "`computing`"),
+            (computing | {"computing": 4}, wire.INVALID_ARGUMENT, "`computing`"),
+            (computing | {"shares": []}, wire.INVALID_ARGUMENT, "`computing`"),
+            (computing | {"want": wire.WANT_WORK}, wire.INVALID_ARGUMENT, "`computing`"),
+            ({"replaces": 5}, wire.INVALID_ARGUMENT, "only with `run`"),
+            (put_back | {"want": wire.WANT_NOTHING}, wire.INVALID_ARGUMENT, "a claim with `run`"),
+            (put_back | {"state_hash": None}, wire.INVALID_ARGUMENT, "a claim with `run`"),
+            (put_back | {"shares": [share(0, 1)]}, wire.INVALID_ARGUMENT, "a claim with `run`"),
+            (put_back | {"computing": 0}, wire.INVALID_ARGUMENT, "a claim with `run`"),
+            (put_back | {"step": 2**62}, wire.INVALID_ARGUMENT, "a claim with `run`"),
             ({"job": self.vector_job()}, wire.NOT_FOUND, "no checkpoint of an elastic loop"),
         ):
             fields = {"job": self.job, "want": wire.WANT_NOTHING, **fields}
@@ -224,6 +280,7 @@ class BadInput(ElasticCase):
         self.claim(0, wire.WANT_CHECKPOINT)
         for pieces, code in (
             ([], wire.INVALID_ARGUMENT),
+            ([piece_of(b"")], wire.INVALID_ARGUMENT),
             ([piece_of(b"odd")], wire.INVALID_ARGUMENT),
             ([new("Piece", hash=i, bytes=2**31) for i in range(9999)], wire.RESOURCE_EXHAUSTED),
         ):
@@ -241,6 +298,41 @@ class BadInput(ElasticCase):
         self.push_chunk(0, 0, 1, 0, [math.nan], wire.NON_FINITE)
         self.push_chunk(0, 0, 1, 0, weight=2**32 - 1)
         self.push_chunk(0, 1, 1, 0, code=wire.INVALID_ARGUMENT)
+        self.push_chunk(0, 0, 1, 1, loss_weight=2**32 - 1)
+        self.push_chunk(0, 1, 1, 1, code=wire.INVALID_ARGUMENT, loss_weight=1)
+
+    def test_a_refused_partial_sum_leaves_its_share_open(self):
+        self.save(0)
+        for sums, fields, code, words in (
+            ({"skipped": 5}, {}, wire.INVALID_ARGUMENT, "cannot skip more"),
+            ({}, {"final": True}, wire.INVALID_ARGUMENT, "`final`"),
+            ({}, {"any_round": True, "round": None}, wire.INVALID_ARGUMENT, "`any_round`"),
+            ({"high_terms": 1}, {"weight": 2}, wire.INVALID_ARGUMENT, "high terms"),
+            ({"chunk": 1}, {}, wire.UNKNOWN_NODE, "not in chunk 1"),
+        ):
+            partial = new("PartialSum", microbatches=4, weight=4, **sums)
+            push = push_message(self.job, [tensor(0, [9])], partial_sum=partial, **fields)
+            self.expect(self.conn.call("push", *push), code, words)
+        self.run_step(0)
+
+    def test_a_refused_piece_is_still_missing(self):
+        data = b"1234"
+        self.list_pieces(0, [data])
+        right = tensor(0, dtype=I32, data=data)
+        for tensors, changes in (
+            ([right, right], {}),
+            ([tensor(0, dtype=F32, data=data)], {}),
+            ([tensor(0, dtype=I32, data=2 * data)], {}),
+            ([right], {"final": True}),
+            ([right], {"any_round": True, "round": None}),
+            ([right], {"scalars": [new("Scalar", name="loss", value=1.0)]}),
+            ([right], {"piece": None}),
+        ):
+            fields = {"part": "checkpoint", "piece": piece_of(data), **changes}
+            reply = self.conn.call("push", *push_message(self.job, tensors, **fields))
+            self.expect(reply, wire.INVALID_ARGUMENT, "piece")
+        self.assertEqual(self.save(0, [data]), [0])
+        self.assertEqual(self.load()[1], [data])
 
 
 class Deletion(ElasticCase):
@@ -329,7 +421,11 @@ class Placements(PlacementCase):
             {"part": "checkpoint"},
         ):
             self.place(job, 1, wire.INVALID_ARGUMENT, **changes)
+        self.place(job, 0, wire.INVALID_ARGUMENT)
+        self.place(self.vector_job(), 1, wire.CONFLICT)
         self.place(job, 1)
+        visit = new("Visit", deleted_runs=[7] * 9)
+        self.expect(self.conn.call("load", job=job, visit=visit), wire.INVALID_ARGUMENT)
         plain = new("JobSpec", name=job, world_size=1)
         self.expect(self.conn.call("create_job", spec=plain), wire.ALREADY_EXISTS)
         many = self.conn.call("claim", job=self.job, want=wire.WANT_NOTHING, servers=[1] * 64)
