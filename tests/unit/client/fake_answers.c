@@ -55,8 +55,8 @@ void fake_on_hello(struct fake_wire *wire, uint64_t id, const Gradfold__V1__Hell
     hello.server_version = version;
     hello.max_header_bytes = 4u << 20;
     hello.max_body_bytes = faults->max_body_bytes;
-    hello.has_heartbeat_ms = faults->heartbeat_ms != 0;
-    hello.heartbeat_ms = faults->heartbeat_ms;
+    hello.has_heartbeat_ms = wire->faults.heartbeat_ms != 0;
+    hello.heartbeat_ms = wire->faults.heartbeat_ms;
     copy_path(wire->server, path);
     if (path[0] != '\0') {
         hello.unix_path = path;

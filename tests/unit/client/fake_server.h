@@ -23,11 +23,12 @@ enum {
 #define NO_FAULT UINT64_MAX
 
 struct fake_faults {
-    uint64_t cut_read;    /* hang up after so many bytes received; NO_FAULT: never */
-    uint64_t cut_write;   /* hang up in the middle of what is sent, after so many bytes */
-    uint64_t stall_read;  /* receive no more after so many bytes, until the client hangs up */
-    uint64_t stall_write; /* send no more after so many bytes, until the client hangs up */
-    unsigned connections; /* the next so many connections have the four faults above */
+    uint64_t cut_read;     /* hang up after so many bytes received; NO_FAULT: never */
+    uint64_t cut_write;    /* hang up in the middle of what is sent, after so many bytes */
+    uint64_t stall_read;   /* receive no more after so many bytes, until the client hangs up */
+    uint64_t stall_write;  /* send no more after so many bytes, until the client hangs up */
+    uint32_t heartbeat_ms; /* promised in greetings, and never sent; 0: none */
+    unsigned connections;  /* the next so many connections have the five faults above */
 
     unsigned lose_replies;   /* apply so many pushes, but hang up instead of answering */
     unsigned unavailable;    /* answer so many requests UNAVAILABLE */
@@ -42,7 +43,6 @@ struct fake_faults {
     int refuse_hello;    /* the code of every greeting; 0: OK */
     bool is_before_0_12; /* greetings have no server_id */
     uint64_t max_body_bytes;
-    uint32_t heartbeat_ms; /* promised in greetings, and never sent; 0: none */
 
     bool wrong_proof;    /* the Unix socket is that of another server */
     bool odd_ticket;     /* the ticket is a command for the program at the Unix socket */
