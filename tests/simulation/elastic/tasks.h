@@ -52,7 +52,7 @@ void process_wake(struct process *process, const void *awaited);
 
 struct task *task_start(struct process *process, void *(*run)(void *), void *data);
 
-/* NULL: the caller is no task. */
+/* NULL: no task has run yet. */
 struct process *running_process(void);
 
 /* Waits for process_wake(), or until that time. UINT64_MAX: without a limit. */
