@@ -326,11 +326,11 @@ class BadInput(ElasticCase):
             ([right], {"final": True}),
             ([right], {"any_round": True, "round": None}),
             ([right], {"scalars": [new("Scalar", name="loss", value=1.0)]}),
-            ([right], {"piece": None}),
         ):
             fields = {"part": "checkpoint", "piece": piece_of(data), **changes}
             reply = self.conn.call("push", *push_message(self.job, tensors, **fields))
-            self.expect(reply, wire.INVALID_ARGUMENT, "piece")
+            self.expect(reply, wire.INVALID_ARGUMENT, "a piece is one tensor of i32")
+        self.push(self.job, [right], wire.INVALID_ARGUMENT, part="checkpoint")  # names no piece
         self.assertEqual(self.save(0, [data]), [0])
         self.assertEqual(self.load()[1], [data])
 

@@ -23,7 +23,7 @@ def registered_tests(sources):
 
 
 def unique_test_modules(sources):
-    """pytest cannot collect two files with one name. tests/run may have them in different steps."""
+    """Finds test files with the same name, which one call of pytest cannot collect."""
     first_paths = {}
     for source in sources:
         if re.fullmatch(r"test_\w+\.py", source.name):

@@ -60,7 +60,7 @@ WRAP(ssize_t, getrandom, void *to, size_t n, unsigned flags)
     return (ssize_t)n;
 }
 
-/* gcov also calls getpid() in the parent of the histories, which has no tasks. */
+/* gcov also calls getpid() in the parent process, which has no tasks. */
 WRAP(pid_t, getpid, void)
 {
     const struct process *process = running_process();
