@@ -243,7 +243,8 @@ def exact_mean(arrays, weights):
 def test_shares_have_the_bits_of_single_pushes(client, name, dtype):
     """The values cancel, are subnormal, and have partial sums that overflow."""
     limits, draw, n = np.finfo(dtype), np.random.default_rng(0), 48
-    sizes = np.array([limits.max, limits.smallest_subnormal * 9, 1, limits.eps, 0], dtype)
+    subnormal = limits.tiny * limits.eps  # NumPy 1.21 has no finfo.smallest_subnormal
+    sizes = np.array([limits.max, subnormal * 9, 1, limits.eps, 0], dtype)
     arrays = [
         draw.choice(sizes, 20_000) * draw.uniform(-1, 1, 20_000).astype(dtype) for _ in range(n)
     ]
