@@ -16,7 +16,7 @@ import string
 import sys
 from pathlib import Path
 
-from processes import LOOPBACK, Cluster, Process, check_identical, reserve_port, run_part
+from processes import LOOPBACK, Cluster, Process, check_identical, reserve_port, run_demo
 
 DATA = Path(__file__).resolve().parents[2] / "tests/support/data/digits.csv"
 STEPS = 60  # as in worker.c
@@ -161,4 +161,4 @@ def show_elastic_workers(cluster: Cluster, programs: Path) -> None:
 if __name__ == "__main__":
     if len(sys.argv) != 2:
         sys.exit(__doc__)
-    run_part(lambda cluster: show_elastic_workers(cluster, Path(sys.argv[1])))
+    run_demo(lambda cluster: show_elastic_workers(cluster, Path(sys.argv[1])))

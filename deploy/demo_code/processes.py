@@ -1,4 +1,4 @@
-"""Starts and stops the processes of a part of deploy/demo."""
+"""Starts and stops the processes of deploy/demo."""
 
 import contextlib
 import ctypes
@@ -68,7 +68,7 @@ class Process:
 
 
 class Cluster:
-    """The processes of a part. Closing the stack stops them and deletes their files."""
+    """The processes of the demo. Closing the stack stops them and deletes their files."""
 
     def __init__(self, stack: contextlib.ExitStack) -> None:
         self.stack = stack
@@ -76,10 +76,10 @@ class Cluster:
         self.processes: list[Process] = []
         self.numbers = itertools.count()
 
-    def start(self, *command: str, **variables: str) -> Process:
-        # A killed machine cannot delete its temporary files, so they must lie in our directory.
+    def start(self, *command: str) -> Process:
+        # A killed process cannot delete its temporary files, so they must lie in our directory.
         log = self.directory / f"{next(self.numbers)}.log"
-        process = Process(list(command), variables | {"TMPDIR": str(self.directory)}, log)
+        process = Process(list(command), {"TMPDIR": str(self.directory)}, log)
         self.processes.append(process)
         self.stack.callback(process.stop)
         return process
@@ -111,8 +111,8 @@ def check_identical(hashes: list[str]) -> None:
     print("  All weights are bitwise identical.")
 
 
-def run_part(show: Callable[[Cluster], None]) -> None:
-    """Runs a part, and cleans up also after an error, Ctrl-C or SIGTERM."""
+def run_demo(show: Callable[[Cluster], None]) -> None:
+    """Runs the demo, and cleans up also after an error, Ctrl-C or SIGTERM."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         with contextlib.ExitStack() as stack:

@@ -15,8 +15,9 @@ PR_SET_PDEATHSIG = 1
 def _find_build():
     if os.environ.get("GRADFOLD_BUILD"):
         return os.path.abspath(os.environ["GRADFOLD_BUILD"])
-    if os.path.exists(f"{ROOT}/build/release/bin/gradfoldd"):
-        return f"{ROOT}/build/release"
+    for preset in ("dev", "release"):
+        if os.path.exists(f"{ROOT}/build/{preset}/bin/gradfoldd"):
+            return f"{ROOT}/build/{preset}"
     return f"{ROOT}/build/wheel"  # of `pip install -e .`
 
 
