@@ -1,11 +1,11 @@
-"""The first part of deploy/demo. It needs only the standard library and a build's programs.
+"""The trainings of deploy/demo. It needs only the standard library and a build's programs.
 
 usage: elastic.py BUILD/bin
 
 1. One undisturbed worker of client/examples/worker.c trains on a server of its own.
 2. Three workers train on a new server. After each row of the drawing, FAULTS may kill or start some
    processes, or delete the server's state directory.
-3. The part fails unless all workers end with the same weights.
+3. The demo fails unless all workers end with the same weights.
 """
 
 import collections

@@ -76,10 +76,10 @@ class Cluster:
         self.processes: list[Process] = []
         self.numbers = itertools.count()
 
-    def start(self, *command: str) -> Process:
+    def start(self, *command: str, **variables: str) -> Process:
         # A killed process cannot delete its temporary files, so they must lie in our directory.
         log = self.directory / f"{next(self.numbers)}.log"
-        process = Process(list(command), {"TMPDIR": str(self.directory)}, log)
+        process = Process(list(command), variables | {"TMPDIR": str(self.directory)}, log)
         self.processes.append(process)
         self.stack.callback(process.stop)
         return process
