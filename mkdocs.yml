@@ -1,5 +1,5 @@
 site_name: gradfold
-site_description: A parameter server with exact sums, and fault-tolerant training for PyTorch
+site_description: A gradient accumulation service with exact sums, for distributed training
 site_dir: build/docs
 strict: true
 exclude_docs: |
@@ -50,29 +50,16 @@ nav:
       - collectives.md
       - operations.md
       - security.md
-  - gradfold run:
-      - launcher.md
-      - fault-tolerance.md
-      - hosts.md
-      - unattended.md
-      - checkpointing.md
-      - frameworks.md
-      - mirror.md
-      - compression.md
-      - diloco.md
-      - clusters.md
-      - backend.md
       - dashboard.md
-      - troubleshooting.md
+  - The backend for PyTorch:
+      - backend.md
+      - compression.md
+      - clusters.md
+  - troubleshooting.md
   - benchmarks.md
   - Reference:
       - reference/cli.md
       - reference/commands.md
-      - reference/launcher.md
-      - reference/recovery.md
-      - reference/checkpoints.md
-      - reference/deletions.md
-      - reference/frameworks.md
       - reference/compression.md
       - reference/backend.md
       - reference/patches.md

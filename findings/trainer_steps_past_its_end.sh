@@ -5,8 +5,7 @@
 # Seen: if max_steps ends within an epoch, the resumed Trainer trains on one more batch, changes the
 # weights, and saves checkpoint-7 for max_steps=6. A failure after train(), as in the last
 # evaluation, so leads to other weights. A schedule that ends at 0 hides the change.
-# Remedy: do not call train() if the checkpoint's step has reached max_steps. gradfold skips that
-# step when it resumes a Trainer.
+# Remedy: do not call train() if the checkpoint's step has reached max_steps.
 set -euo pipefail
 "$(dirname "$0")/with" torch==2.16.0 numpy==2.4.0 transformers==5.27.1 accelerate==1.16.0 \
     deepspeed==0.20.4 <<'END'

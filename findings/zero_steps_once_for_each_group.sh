@@ -6,8 +6,7 @@
 # Seen: with the usual two groups, with and without weight decay, three steps make six calls. So a
 # step hook, or an optimizer that counts its calls or takes a norm over all groups, sees another
 # training than without ZeRO.
-# Remedy: count steps with engine.global_steps. gradfold counts the steps of a Trainer with its
-# global_step.
+# Remedy: count steps with engine.global_steps.
 set -euo pipefail
 "$(dirname "$0")/with" torch==2.16.0 numpy==2.4.0 transformers==5.27.1 accelerate==1.16.0 \
     deepspeed==0.20.4 <<'END'
