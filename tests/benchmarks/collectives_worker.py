@@ -138,11 +138,12 @@ def measure(calls: Calls, name: str, benchmark_pid: int) -> Cost:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("rows", nargs="+", choices=ROWS)
+    parser.add_argument("--backend", required=True, choices=("gloo", "gradfold"))
     parser.add_argument("--pid", type=int, required=True, help="its descendants' CPU time counts")
     parser.add_argument("--model", help="the directory of the pretrained model")
     parser.add_argument("--layers", type=int, help="of the pretrained model")
     options = parser.parse_args()
-    dist.init_process_group("gloo")
+    dist.init_process_group(options.backend)
     calls = Calls(options)
     costs = {name: measure(calls, name, options.pid) for name in options.rows}
     if dist.get_rank() == 0:

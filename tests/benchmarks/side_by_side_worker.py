@@ -39,11 +39,12 @@ def all_reduce(rows: torch.Tensor, wire: str) -> None:
 
 
 def main() -> None:
-    dist.init_process_group("gloo")
+    _, backend, control_path = sys.argv
+    dist.init_process_group(backend)
     torch.manual_seed(dist.get_rank())
     wire, rows = "exact", torch.empty(0)
     with socket.socket(socket.AF_UNIX) as control:
-        control.connect(sys.argv[1])
+        control.connect(control_path)
         for line in control.makefile():
             order, *words = line.split()
             answer = "done"

@@ -3,14 +3,11 @@
 
 usage: training_step.py exchange=none|ddp|ddp16|gradfold parameters=small|medium|large|real
                         steps=N [warm-up=N] [autocast=1]
-                        [workers=N] [address=ADDRESS] [library=PATH]
 
-With `workers`, starts so many workers on this machine, and worker 0 prints its report. Without it,
-this process is one worker with the variables of torchrun, and each worker prints its report.
+Start it with torchrun. Each worker prints its report.
 
 A report has the median time of a step, the largest memory, and the bytes that eth0 sends in a step.
 ddp16: DDP with PyTorch's float16 hook. gradfold: DDP on the backend "gradfold".
-library: libgradfold.
 """
 
 import hashlib
@@ -18,12 +15,9 @@ import json
 import os
 import resource
 import statistics
-import subprocess
 import sys
-import tempfile
 import time
 
-HERE = os.path.dirname(os.path.abspath(__file__))
 SIZES = {  # width, layers, length of a text, texts in a batch
     "small": (64, 2, 32, 8),
     "medium": (256, 4, 32, 4),
@@ -48,8 +42,8 @@ def sent_bytes():
         return sum(int(line.split()[9]) for line in file if line.split()[0] == "eth0:")
 
 
-def work(bench, rank, workers, rendezvous):
-    """Returns the report. rendezvous: arguments of init_process_group()"""
+def work(bench, rank):
+    """Returns the report."""
     import torch  # pylint: disable=import-outside-toplevel
 
     torch.set_num_threads(1)
@@ -57,17 +51,12 @@ def work(bench, rank, workers, rendezvous):
     model = trained = model_of(torch, width, layers)
     opt = torch.optim.AdamW(model.parameters(), 1e-4)
     if bench["exchange"] == "gradfold":
-        sys.path.insert(0, os.path.join(HERE, "..", "..", "client", "python"))
-        import gradfold.distributed  # pylint: disable=import-outside-toplevel
-
-        gradfold.distributed.register()
-        os.environ.update(GRADFOLD_SERVER=bench["address"], GROUP_RANK="0")  # one machine
-        torch.distributed.init_process_group("gradfold", **rendezvous)
+        torch.distributed.init_process_group("gradfold")
         trained = torch.nn.parallel.DistributedDataParallel(model)
     elif bench["exchange"] != "none":
-        torch.distributed.init_process_group("gloo", **rendezvous)
+        torch.distributed.init_process_group("gloo")
         trained = torch.nn.parallel.DistributedDataParallel(model)
-    elif not rendezvous:  # machines that share CPUs must compute at the same time
+    else:  # workers that share CPUs must compute at the same time
         torch.distributed.init_process_group("gloo")
         torch.distributed.barrier()
     if bench["exchange"] == "ddp16":
@@ -108,28 +97,9 @@ def main():
     bench = dict(word.split("=", 1) for word in sys.argv[1:] if "=" in word)
     if not {"exchange", "parameters", "steps"} <= bench.keys():
         sys.exit(__doc__)
-    if "workers" not in bench:
-        print(json.dumps(work(bench, int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]), {})))
-        return 0
-    if "rank" in bench:
-        os.environ.update(GLOO_SOCKET_IFNAME="lo", GRADFOLD_LIBRARY=bench.get("library", ""))
-        rank, workers = int(bench["rank"]), int(bench["workers"])
-        report = work(
-            bench,
-            rank,
-            workers,
-            {"init_method": f"file://{bench['store']}", "rank": rank, "world_size": workers},
-        )
-        if rank == 0:
-            print(json.dumps(report))
-        return 0
-    with tempfile.TemporaryDirectory(prefix="gradfold-bench-") as folder:
-        workers = [
-            subprocess.Popen([sys.executable, *sys.argv, f"rank={rank}", f"store={folder}/store"])
-            for rank in range(int(bench["workers"]))
-        ]
-        return max(abs(worker.wait()) for worker in workers)
+    # One write, so that the lines of the workers do not mix.
+    sys.stdout.write(json.dumps(work(bench, int(os.environ["RANK"]))) + "\n")
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()
