@@ -3,7 +3,7 @@
 #   docker build -f deploy/Dockerfile -t gradfoldd .
 #
 # The first stage builds the Debian packages, the others install them. With `--target worker`, the
-# image has PyTorch and `gradfold run` instead. deploy/compose.yaml runs both images.
+# image has PyTorch and starts torchrun instead. deploy/compose.yaml runs both images.
 
 FROM debian:trixie-slim AS build
 COPY deploy/install-deps /source/deploy/install-deps
@@ -37,10 +37,9 @@ RUN sed '1c#!/opt/venv/bin/python3' /usr/bin/gradfold >/opt/venv/bin/gradfold &&
 # A new volume gets the owner of the directory on which it is mounted.
 RUN install -d -m 0700 -o worker -g worker /checkpoints && \
     install -d -o worker -g worker /results /var/lib/worker
-ENV GRADFOLD_CHECKPOINT_DIR=/checkpoints
 USER 1000:1000
 WORKDIR /var/lib/worker
-ENTRYPOINT ["gradfold", "run"]
+ENTRYPOINT ["torchrun"]
 
 # The worker in C of docs/elastic.md, for deploy/compose.c.yaml and deploy/kubernetes/elastic.yaml.
 FROM debian:trixie-slim AS c-worker

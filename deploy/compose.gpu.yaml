@@ -2,12 +2,13 @@
 #
 #   docker compose -f deploy/compose.yaml -f deploy/compose.gpu.yaml up --build
 #
-# The host needs the NVIDIA Container Toolkit. Docker gives all workers the same GPU. To use several
-# GPUs of one host, set `count: all` here, and --nnodes and replicas to 1 in compose.yaml.
+# The host needs the NVIDIA Container Toolkit. Docker gives all workers the same GPU. Your program
+# must move its model there: client/examples/ddp.py stays on the CPU.
 services:
-  worker:
+  worker0: &gpu
     deploy:
       resources:
         reservations:
           devices:
             - {driver: nvidia, count: 1, capabilities: [gpu]}
+  worker1: *gpu

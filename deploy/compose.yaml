@@ -1,9 +1,5 @@
-# Three workers that train. They need no server. Run in the top folder:
-#
-#   export GRADFOLD_JOIN="$(openssl rand -hex 16)@gradfold-worker-{1..3}"
-#   docker compose -f deploy/compose.yaml up --build --no-deps worker
-#
-# Without GRADFOLD_JOIN, the workers use a dedicated server, with Prometheus and Grafana:
+# Two workers that train under torchrun, and a dedicated server with Prometheus and Grafana. Run in
+# the top folder:
 #
 #   docker compose -f deploy/compose.yaml up --build
 #
@@ -15,8 +11,8 @@
 #    a new container.
 # 2. The service "tokens" makes two tokens: that of the workers allows only their job, and that of
 #    Prometheus only /metrics. Both end after an hour, and are replaced every 20 minutes.
-# 3. The workers train. If one dies, the others wait until Docker has started its container again.
-#    Then all resume from the last checkpoint. Its files are in the volume "checkpoints".
+# 3. The workers train. If one dies, the other fails, too, and Docker restarts both containers.
+#    The program then resumes from its own checkpoint, in the volume "checkpoints".
 # 4. Prometheus starts, and checks the certificate of the server.
 name: gradfold
 
@@ -39,23 +35,22 @@ services:
     security_opt: ["no-new-privileges:true"]
     mem_limit: 3g # the server uses nine tenths of this memory for jobs
 
-  worker:
+  worker0: &worker
     build:
       context: ..
       dockerfile: deploy/Dockerfile
       target: worker
       args:
         PIP_PACKAGES: torch==2.16.0 # add the libraries of your program
-    image: gradfold-worker
-    pull_policy: never
-    # The arguments of `gradfold run`. --nnodes and replicas must be equal.
-    command: [--resume, --nnodes, "3", train.py, "${STEPS:-10000}"]
-    deploy:
-      replicas: 3
-    environment:
+    command: # the arguments of torchrun
+      - --nnodes=2
+      - --master-addr=worker0
+      - train.py
+      - ${STEPS:-10000}
+      - --checkpoint=/checkpoints/train.pt
+    environment: &environment
+      PET_NODE_RANK: 0 # torchrun's --node-rank
       GRADFOLD_JOB: training
-      GRADFOLD_DASHBOARD: 0.0.0.0:7435
-      GRADFOLD_JOIN: ${GRADFOLD_JOIN:-} # if it is set, the next two variables are ignored
       GRADFOLD_SERVER: gradfoldd:7433
       GRADFOLD_TOKEN_FILE: /worker-token/token
     volumes:
@@ -64,8 +59,6 @@ services:
       - results:/results # for what your program saves
       - worker-token:/worker-token:ro
     networks: [workers]
-    ports:
-      - 127.0.0.1::7435 # `docker compose port worker 7435` prints the port of the dashboard
     depends_on:
       tokens:
         condition: service_healthy
@@ -74,6 +67,12 @@ services:
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
     shm_size: 1g # for the processes of a DataLoader
+
+  worker1:
+    <<: *worker
+    environment:
+      <<: *environment
+      PET_NODE_RANK: 1
 
   tokens:
     image: gradfoldd

@@ -99,11 +99,6 @@ set(CPACK_DEBIAN_PYTHON_PACKAGE_RECOMMENDS "gradfoldctl (${this})")
 gradfold_package(gradfoldctl gradfoldctl net "command-line tool of the gradfold parameter server"
     "Shows the state of jobs, deletes them, and makes tokens.")
 set(CPACK_DEBIAN_GRADFOLDCTL_PACKAGE_SUGGESTS gradfoldd)
-# Up to 0.10.0, the package gradfold had the tool, as /usr/bin/gradfold.
-foreach(key GRADFOLDCTL PYTHON)
-    set(CPACK_DEBIAN_${key}_PACKAGE_CONFLICTS gradfold)
-    set(CPACK_DEBIAN_${key}_PACKAGE_REPLACES gradfold)
-endforeach()
 
 set(CPACK_DEBIAN_GRADFOLDD_PACKAGE_CONTROL_EXTRA
     ${CMAKE_SOURCE_DIR}/deploy/debian/conffiles

@@ -1,20 +1,17 @@
 #!/bin/sh
-# Runs a command once on each node. The nodes need no server. In a shared directory, run:
+# Runs torchrun once on each node, with the arguments of this script. A program that calls
+# init_process_group("gradfold") needs no server. In a shared directory, run:
 #
-#   sbatch deploy/slurm.sbatch gradfold run --job first --resume --nnodes 2 train.py
+#   sbatch deploy/slurm.sbatch --nproc-per-node 1 train.py
 #
-# A requeued job resumes from ./checkpoints, also on other nodes. So does a new Slurm job with the
-# same --job. Without that option, each Slurm job is a training run of its own.
+# A requeued job resumes if the program loads its own checkpoint, as client/examples/ddp.py does.
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=1
 #SBATCH --requeue
 #SBATCH --open-mode=append
 set -eu
-export GRADFOLD_JOB="${GRADFOLD_JOB:-slurm-$SLURM_JOB_ID}"
-export GRADFOLD_CHECKPOINT_DIR="${GRADFOLD_CHECKPOINT_DIR:-$PWD/checkpoints}"
-
-secret=$(openssl rand -hex 16)
+first=$(scontrol show hostnames | head -n 1)
 port=$((20000 + SLURM_JOB_ID % 10000)) # jobs that share a node need different ports
-hosts=$(scontrol show hostnames | sed "s/$/:$port/" | paste -s -d ,)
-export GRADFOLD_JOIN="$secret@$hosts"
-srun "$@"
+# shellcheck disable=SC2016 # each node expands its own SLURM_NODEID
+srun --kill-on-bad-exit sh -c 'exec torchrun --node-rank "$SLURM_NODEID" "$@"' sh \
+    --nnodes "$SLURM_JOB_NUM_NODES" --master-addr "$first" --master-port "$port" "$@"

@@ -1,11 +1,9 @@
-# An example: four workers of one training. They need no server.
+# An example: four workers of one training under torchrun. The backend starts its own servers.
 #
-#   openssl rand -hex 16 | tr -d '\n' |
-#     kubectl create secret generic digits-1 --from-file secret=/dev/stdin
 #   kubectl apply -f deploy/kubernetes/training.yaml
 #
 # For the image, build the target "worker" of deploy/Dockerfile, and add your program as train.py.
-# Any program for torchrun works: see docs/launcher.md.
+# The program must save and load its own checkpoint, as client/examples/ddp.py does.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -14,7 +12,7 @@ spec:
   completions: 4
   parallelism: 4
   completionMode: Indexed # a new pod has the host name of the one that it replaces
-  backoffLimit: 100       # a worker that fails starts again, and the training continues
+  backoffLimit: 100       # if one worker fails, all four fail and restart
   template:
     spec:
       subdomain: digits-1
@@ -28,13 +26,14 @@ spec:
       containers:
         - name: worker
           image: training:1
-          command: [gradfold, run, --job, digits-1, --resume, --nnodes, "4", train.py]
+          command:
+            - torchrun
+            - --nnodes=4
+            - --node-rank=$(JOB_COMPLETION_INDEX)
+            - --master-addr=digits-1-0.digits-1
+            - train.py
+            - --checkpoint=/checkpoints/train.pt
           env:
-            - name: JOIN_SECRET
-              valueFrom:
-                secretKeyRef: {name: digits-1, key: secret}
-            - {name: GRADFOLD_JOIN, value: "$(JOIN_SECRET)@digits-1-{0..3}.digits-1"}
-            - {name: GRADFOLD_CHECKPOINT_DIR, value: /checkpoints}
             - {name: HOME, value: /tmp}
           # To ask for a GPU, remove the next "#". Untried: no pod has run with a GPU.
           # resources: {limits: {nvidia.com/gpu: 1}}
@@ -50,7 +49,7 @@ spec:
         - name: shm # the default of 64 MB is too small for the processes of a DataLoader
           emptyDir: {medium: Memory, sizeLimit: 1Gi}
 ---
-# Gives the pods the names that GRADFOLD_JOIN lists.
+# Gives the first pod the name in --master-addr.
 apiVersion: v1
 kind: Service
 metadata: {name: digits-1}
@@ -59,11 +58,23 @@ spec:
   publishNotReadyAddresses: true
   selector: {job-name: digits-1}
 ---
-# The file system of the volume needs flock between machines, as NFS 4 has.
+# Whoever reaches the store of torchrun can join the training. So only its own pods may connect.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: digits-1}
+spec:
+  podSelector:
+    matchLabels: {job-name: digits-1}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels: {job-name: digits-1}
+---
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: digits-1}
 spec:
   accessModes: [ReadWriteMany]
   resources:
-    requests: {storage: 10Gi} # two checkpoints for each pod
+    requests: {storage: 10Gi} # two checkpoints

@@ -158,6 +158,7 @@ def images(engine):
             run("bash", "-c", copy)
             builder.sh(f"{COMPOSE} build && docker compose -f deploy/compose.c.yaml build")
             builder.sh("docker build -f deploy/Dockerfile --target c-dev -t gradfold-c-dev .")
+            builder.sh("docker build -f deploy/Dockerfile --target worker -t gradfold-worker .")
             builder.sh("docker image prune --force")
         yield
 
@@ -189,11 +190,9 @@ def dashboard_jobs(host, log, address):
     return [job["name"] for job in json.loads(answer)["jobs"]]
 
 
-def start_training(host, join, docker_options="--network host", launcher_options=""):
-    recipe = pasted("docs/clusters.md", "--name training")
-    recipe = recipe.replace("--network host", docker_options)
-    recipe = recipe.replace("train.py 10000", f"{launcher_options} train.py {STEPS}")
-    host.sh(f"GRADFOLD_JOIN={join}\n{recipe}")
+def start_training(hosts, node):
+    recipe = pasted("docs/clusters.md", "--name training").replace("10000", str(STEPS))
+    hosts[node].sh(f"NODE={node} FIRST={hosts[0].address}\n{recipe}")
 
 
 def wait_for_step(hosts, step):
@@ -202,12 +201,10 @@ def wait_for_step(hosts, step):
 
 
 def finish_training(host):
-    """Returns the log. The host must have summed a shard, at an address that the other reaches."""
+    """Returns the log."""
     host.wait_for("docker ps -a --filter status=exited | grep training")
     assert host.sh("docker wait training") == "0"
-    log = host.sh("docker logs training")
-    assert f"with a server at {host.address}:7433" in log and "all gradients go through" not in log
-    return log
+    return host.sh("docker logs training")
 
 
 def test_the_server_keeps_a_push_through_a_restart_of_its_host_and_a_new_container(new_host):
@@ -296,66 +293,48 @@ def test_a_program_of_the_user_trains_in_containers_and_its_model_is_exported(ne
 
 def test_a_training_on_two_hosts_survives_a_killed_container_and_a_restarted_host(new_host):
     first, second = hosts = new_host(), new_host()
-    join = f"{secrets.token_hex(16)}@{first.address},{second.address}"
-    start_training(first, join)
+    start_training(hosts, 0)
     compiles = "\nassert torch.compile(lambda x: x * 2 + 1)(torch.ones(8)).sum() == 24"
     first.sh(f"docker exec training python -c {shlex.quote(LOAD_AND_SAVE + compiles)}")
     first.sh("docker cp training:/results /tmp && test -s /tmp/results/sum.pt")
-    start_training(second, join)
+    start_training(hosts, 1)
 
     wait_for_step(hosts, 100)
     first.sh("kill -9 $(docker inspect -f '{{.State.Pid}}' training)")
     wait_for_step(hosts, 700)
     second.restart()
     logs = "\n".join(finish_training(host) for host in hosts)
-    assert "attempt 3" in logs and logs.count("step 0:") == 1
+    assert logs.count("rank 0 resumes") >= 2 and logs.count("step 0:") == 1
 
-    # The undisturbed training has no host network, as the page describes below the recipe.
-    join = f"{secrets.token_hex(16)}@{first.address},{second.address}"
-    for host in hosts:
+    for node, host in enumerate(hosts):
         host.sh("docker rm training && docker volume rm checkpoints")
-        ports = "-p 7433:7433 -p 127.0.0.1:7435:7435"
-        start_training(host, join, ports, f"--listen {host.address}:7433 --dashboard 0.0.0.0:7435")
-    wait_for_step(hosts, 100)
-    assert "training" in dashboard_jobs(first, first.sh("docker logs training"), "127.0.0.1:7435")
+        start_training(hosts, node)
     undisturbed = "\n".join(finish_training(host) for host in hosts)
     assert weights_in(logs) == weights_in(undisturbed) == 2 * weights_in(logs)[:1] != []
 
 
-def test_containers_with_the_same_bridge_address_are_told_what_to_change(new_host):
-    first, second = hosts = new_host(), new_host()
-    join = f"{secrets.token_hex(16)}@{first.address},{second.address}"
-    for host in hosts:
-        start_training(host, join, "-p 7433:7433")
-    first.wait_for("docker logs training 2>&1 | grep -E 'go through|sums a shard'")
-    assert "--listen sets the address" in first.sh("docker logs training")
-    wait_for_step(hosts, 100)
-
-
-def test_compose_resumes_after_a_killed_worker_with_the_weights_of_a_dedicated_server(new_host):
+def test_compose_resumes_after_a_killed_worker_with_the_undisturbed_weights(new_host):
     host = new_host()
-    up = pasted("docs/clusters.md", "up --build --no-deps worker")
+    up = pasted("docs/clusters.md", "up --build worker0")
     host.sh(f"export STEPS={STEPS}; (set +e; {up} touch /tmp/done) >/tmp/log 2>&1 &")
     host.wait_for("grep 'step 100:' /tmp/log || test -e /tmp/done")
     host.sh("cat /tmp/log; test ! -e /tmp/done")
-    address = host.sh(f"{COMPOSE} port --index 1 worker 7435")
-    assert "training" in dashboard_jobs(host, host.sh("docker logs gradfold-worker-1"), address)
     host.sh(f"{{ {pasted('docs/clusters.md', 'kill -9 -1')} }} || true")
     host.wait_for("test -e /tmp/done")
     log = host.sh(f"{COMPOSE} logs")
-    assert "attempt 2" in log and log.count("step 0:") == 1
+    assert "rank 0 resumes" in log and log.count("step 0:") == 1
     program = shlex.quote(LOAD_AND_SAVE)
-    host.sh(f"{COMPOSE} run --rm --no-deps --entrypoint python worker -c {program}")
+    host.sh(f"{COMPOSE} run --rm --no-deps --entrypoint python worker0 -c {program}")
 
-    host.sh(f"{COMPOSE} down --volumes && docker rmi gradfoldd gradfold-worker")
-    undisturbed = host.sh(f"STEPS={STEPS} {COMPOSE} up worker")
+    host.sh(f"{COMPOSE} down --volumes && docker rmi gradfoldd gradfold-worker{{0,1}}")
+    undisturbed = host.sh(f"STEPS={STEPS} {COMPOSE} up worker0 worker1")
     assert "Pulling" not in undisturbed
-    assert weights_in(log) == weights_in(undisturbed) == 3 * weights_in(log)[:1] != []
+    assert weights_in(log) == weights_in(undisturbed) == 2 * weights_in(log)[:1] != []
 
     host.restart()
     host.wait_for("test $(docker ps | grep -cE 'healthy\\).*gradfold-(gradfoldd|tokens)') = 2")
 
 
 def test_the_variant_for_gpus_asks_the_engine_for_one(new_host):
-    said = new_host().sh(f"! {COMPOSE} -f deploy/compose.gpu.yaml up --no-deps worker")
+    said = new_host().sh(f"! {COMPOSE} -f deploy/compose.gpu.yaml up --no-deps worker0")
     assert 'could not select device driver "nvidia"' in said

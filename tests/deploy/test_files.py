@@ -177,7 +177,6 @@ class Documentation(unittest.TestCase):
             self.assertIn(f"`{package}`", readme)
         tool = os.path.join(server.BIN[0], "gradfoldctl")
         helps = run(server.binary(), "--help").stdout + run(tool, "help", "token").stdout
-        helps += run(os.path.join(server.BIN[0], "gradfold"), "help", "run").stdout
         known = re.findall(r"^ +(?:-\w, )?(--[\w-]+)", helps, re.M)
         for option in set(re.findall(r"`(--[a-z-]+)`", readme)) - {"--help", "--shm-size", "--ipc"}:
             self.assertIn(option, known)
@@ -226,9 +225,10 @@ class Containers(unittest.TestCase):
                 if any(entry.startswith(start) for entry in service.get(key, []))
             }
 
-        self.assertEqual(having("networks", "workers"), {"gradfoldd", "worker"})
-        self.assertEqual(self.services["worker"]["networks"], ["workers"])
-        self.assertEqual(having("volumes", "worker-token:"), {"tokens", "worker"})
+        self.assertEqual(having("networks", "workers"), {"gradfoldd", "worker0", "worker1"})
+        for worker in ("worker0", "worker1"):
+            self.assertEqual(self.services[worker]["networks"], ["workers"])
+        self.assertEqual(having("volumes", "worker-token:"), {"tokens", "worker0", "worker1"})
         self.assertEqual(having("volumes", "secrets:"), {"gradfoldd", "tokens"})
         self.assertEqual(having("volumes", "tokens:"), {"tokens", "prometheus"})
         self.assertIn("--role metrics --for 1h", self.services["tokens"]["command"][0])
@@ -279,15 +279,16 @@ class Kubernetes(unittest.TestCase):
         [container] = self.objects("servers.yaml")[0]["spec"]["template"]["spec"]["containers"]
         self.assertIn({"name": "GRADFOLDD_LOCAL", "value": "token"}, container["env"])
 
-    def test_workers_have_the_names_of_gradfold_join_and_a_lasting_volume(self):
-        job, service, claim = self.objects("training.yaml")
+    def test_workers_meet_at_the_first_pod_and_have_a_lasting_volume(self):
+        job, service, _, claim = self.objects("training.yaml")
         pod = job["spec"]["template"]["spec"]
         [container], [volume, _] = pod["containers"], pod["volumes"]
-        variables = {variable["name"]: variable.get("value") for variable in container["env"]}
-        hosts = f"{job['metadata']['name']}-{{0..{job['spec']['completions'] - 1}}}"
-        self.assertEqual(variables["GRADFOLD_JOIN"], f"$(JOIN_SECRET)@{hosts}.{pod['subdomain']}")
+        options = dict(word.split("=") for word in container["command"] if "=" in word)
+        self.assertEqual(int(options["--nnodes"]), job["spec"]["completions"])
+        first_pod = f"{job['metadata']['name']}-0.{pod['subdomain']}"
+        self.assertEqual(options["--master-addr"], first_pod)
         self.assertEqual(pod["subdomain"], service["metadata"]["name"])
-        mount = {"name": volume["name"], "mountPath": variables["GRADFOLD_CHECKPOINT_DIR"]}
+        mount = {"name": volume["name"], "mountPath": os.path.dirname(options["--checkpoint"])}
         self.assertIn(mount, container["volumeMounts"])
         self.assertEqual(volume["persistentVolumeClaim"]["claimName"], claim["metadata"]["name"])
 
@@ -305,12 +306,11 @@ class Kubernetes(unittest.TestCase):
         self.assertEqual(policy["spec"]["podSelector"], servers["spec"]["selector"])
         self.assertTrue(all(rule["from"] and rule["ports"] for rule in policy["spec"]["ingress"]))
 
-    def test_a_network_policy_covers_the_nodes_of_kubeflow(self):
-        runtime, _, policy, _ = self.objects("kubeflow.yaml")
-        pod = runtime["spec"]["template"]["spec"]["replicatedJobs"][0]["template"]["spec"]
-        self.assertEqual(
-            policy["spec"]["podSelector"]["matchLabels"], pod["template"]["metadata"]["labels"]
-        )
+    def test_only_the_workers_reach_each_other(self):
+        job, _, policy, _ = self.objects("training.yaml")
+        workers = {"matchLabels": {"job-name": job["metadata"]["name"]}}
+        self.assertEqual(policy["spec"]["podSelector"], workers)
+        self.assertEqual(policy["spec"]["ingress"], [{"from": [{"podSelector": workers}]}])
 
     def test_the_image_has_the_version_of_the_server(self):
         image = self.objects("kustomization.yaml")[0]["images"][0]

@@ -1,7 +1,6 @@
 """Each block of commands on the user's pages is run by a test, or checked here."""
 
 import importlib.util
-import json
 import os
 import re
 import shutil
@@ -14,7 +13,7 @@ from pages import PAGES, TOP, blocks, pasted
 
 # A block with one of these programs needs a cluster, or installs something on the machine.
 CANNOT_RUN = re.compile(
-    r"(?m)^[^#\n]*?(?<![\w/.-])(docker|kubectl|srun|sbatch|sky|ray|systemctl|"
+    r"(?m)^[^#\n]*?(?<![\w/.-])(docker|kubectl|srun|sbatch|systemctl|"
     r"apt|apt-get|pip|deploy/install-deps|deploy/wheels)\s"
 )
 
@@ -168,74 +167,8 @@ def test_the_numpy_program_takes_a_mean(tmp_path):
 
 
 @pytest.mark.slow
-def test_gradfold_run_passes_the_arguments_on(tmp_path):
-    pytest.importorskip("torch", minversion="2.9")
-    (tmp_path / "train.py").write_text("import sys; print(sys.argv[1:])")
-    said = run_script(tmp_path, pasted("docs/launcher.md", "train.py --epochs"))
-    assert "['--epochs', '3']" in said
-
-
-@pytest.mark.exhaustive
-def test_two_machines_print_the_weights_of_one_machine_with_two_workers(tmp_path):
-    pytest.importorskip("torch", minversion="2.9")
-    (tmp_path / "client").symlink_to(TOP / "client")
-    shutil.copy(TOP / "client/examples/ddp.py", tmp_path)
-    alone = pasted("docs/quickstart.md", "examples/ddp.py")
-    first = pasted("docs/fault-tolerance.md", "gradfold run --nnodes")
-    script = f"""
-        {alone}
-        ip address add 10.9.0.1/32 dev lo
-        {first.strip()} >first 2>&1 &
-        await grep -q GRADFOLD_JOIN= first
-        HOME=$PWD/second XDG_STATE_HOME= bash -c "$(grep -m1 GRADFOLD_JOIN= first)"
-        wait $!
-        cat first"""
-    hashes = re.findall(r"weights (\w{16})", run_script(tmp_path, script.replace("2000", "20")))
-    assert hashes == 4 * hashes[:1] != []
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    "command, expected",
-    [
-        (pasted("docs/diloco.md", "--sync-every 10 train.py"), "GRADFOLD_SYNC_EVERY=10"),
-        (pasted("docs/compression.md", "--compression int8"), "GRADFOLD_COMPRESSION=int8"),
-    ],
-    ids=["sync-every", "compression"],
-)
-def test_the_option_for_a_slow_network_reaches_the_script(tmp_path, command, expected):
-    pytest.importorskip("torch", minversion="2.9")
-    (tmp_path / "train.py").write_text("import os; os.system('env')")
-    assert expected in run_script(tmp_path, command)
-
-
-@pytest.mark.exhaustive
-def test_the_run_of_the_guide_is_exported(tmp_path):
-    pytest.importorskip("torch", minversion="2.9")
-    shutil.copy(TOP / "client/examples/ddp.py", tmp_path)
-    train = pasted("docs/fault-tolerance.md", "--job first").replace("3000", "20")
-    said = run_script(tmp_path, train + pasted("docs/checkpointing.md", "gradfold export"))
-    assert pasted("docs/checkpointing.md", "wrote 4", "text").replace("3000", "20") in said
-
-
-@pytest.mark.exhaustive
 def test_the_backend_adds_exactly_under_torchrun(tmp_path):
     pytest.importorskip("torch", minversion="2.9")
     (tmp_path / "sum.py").write_text(pasted("docs/backend.md", "all_reduce", "python"))
-    command = pasted("docs/backend.md", "torchrun")
-    said = run_script(tmp_path, f"serve sum\nexport GRADFOLD_JOB=sum\n{command}")
+    said = run_script(tmp_path, pasted("docs/backend.md", "sum.py"))
     assert pasted("docs/backend.md", "tensor(", "text") in said
-
-
-@pytest.mark.exhaustive
-def test_trl_trains_with_a_configuration_file(tmp_path):
-    pytest.importorskip("trl")
-    from test_tools import trainer_options, write_model_and_data
-
-    write_model_and_data(tmp_path)
-    options = trainer_options(tmp_path) | {"dataset_name": "data"}
-    (tmp_path / "sft.yaml").write_text(json.dumps(options))
-    command = pasted("docs/frameworks.md", "trl sft")
-    said = run_script(tmp_path, f"export HF_HUB_OFFLINE=1\n{command}")
-    assert "saves checkpoints automatically" in said
-    assert (tmp_path / "out/model.safetensors").exists()

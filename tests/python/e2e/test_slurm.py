@@ -1,4 +1,4 @@
-"""deploy/slurm.sbatch, with a real Slurm of two nodes."""
+"""deploy/slurm.sbatch and plain srun, with a real Slurm of two nodes."""
 
 import os
 import re
@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 from cluster import run_script, text_of
-from network import needs_launcher
+from test_recipes import weights_in, write_interrupted_example
 
 pytest.importorskip("torch")
 pytestmark = pytest.mark.skipif(
@@ -36,39 +36,45 @@ echo 127.0.0.1 localhost a b >hosts
 mount --bind hosts /etc/hosts
 mkdir state a b
 slurmctld -D 2>slurmctld.log &
-slurmd -D -N a 2>a.log &
-slurmd -D -N b 2>b.log &
+for node in a b; do  # with its own host name, each node is a machine for the backend
+    unshare --uts sh -c "hostname $node; exec slurmd -D -N $node" 2>$node.log &
+done
 is() { test "$(squeue --noheader --format %T)" = "$1"; }
+no_server_runs() { ! pgrep --runstates D,R,S gradfoldd >/dev/null; }
 """
 
 
 @pytest.mark.exhaustive
-def test_gradfold_run_resumes_after_a_requeue(tmp_path_factory):
-    needs_launcher()
+def test_the_recipe_resumes_after_a_requeue(tmp_path_factory):
     folder = tmp_path_factory.mktemp("s")
-    (folder / "train.py").write_text(
-        "import os, signal\n"
-        + text_of("client/examples/ddp.py").replace(
-            "    opt.step()\n",
-            """    opt.step()
-    if (rank, step) == (1, 40) and not os.path.exists("waits"):
-        os.mkdir("waits")
-        signal.pause()
-""",
-        )
-    )
+    write_interrupted_example(folder / "train.py", "signal.pause()")
     [command] = re.findall(r"^#   sbatch (.*)", text_of("deploy/slurm.sbatch"), re.M)
     said = run_script(
         folder,
         f"""{SLURM}
         sbatch "$TOP"/{command}
-        await test -e waits
+        await test -e interrupted
         scontrol requeue 1
         await is PENDING
         scontrol update JobId=1 StartTime=now+3  # instead of two minutes
         await is ''
+        await no_server_runs
         """,
     )
-    assert list(folder.glob("checkpoints/first/*/*/*.ckpt")), said
-    zero, one = re.findall(r"^weights \w+$", said, re.M)
+    zero, one = weights_in(said)
     assert zero == one and said.count("step 0:") == 1, said
+    assert "rank 1 resumes from step 101" in said, said
+
+
+@pytest.mark.exhaustive
+def test_srun_starts_the_ranks_without_torchrun(tmp_path_factory):
+    said = run_script(
+        tmp_path_factory.mktemp("s"),
+        f"""{SLURM}
+        export MASTER_ADDR=a MASTER_PORT=29500 WORLD_SIZE=4
+        srun --nodes 2 --ntasks 4 --overcommit \\
+            sh -c 'RANK=$SLURM_PROCID exec python3 "$TOP/client/examples/ddp.py"'
+        await no_server_runs
+        """,
+    )
+    assert weights_in(said) == 4 * weights_in(said)[:1] != [], said
