@@ -18,5 +18,5 @@ target_include_directories(gradfold_server PUBLIC ${CMAKE_CURRENT_SOURCE_DIR})
 target_link_libraries(gradfold_server PUBLIC net admin store access tls core fold log options base
     PkgConfig::UV Threads::Threads)
 
-add_executable(gradfoldd main.c)
+add_executable(gradfoldd main.c private.c)
 target_link_libraries(gradfoldd PRIVATE gradfold_server m)

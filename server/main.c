@@ -3,11 +3,13 @@
  *   1. Read the options. A wrong option ends the process with status 2.
  *   2. Check what the whole process needs: exact floating point, CPU instructions, descriptors.
  *   3. Run the server until SIGTERM or SIGINT. SIGHUP reads certificates again, and continues a
- *      rotated log in a new file. Remove the port file.
+ *      rotated log in a new file. Remove the port file. With --private, the server runs until its
+ *      ranks have ended instead: see private.h.
  *
  * What can go wrong:
  *   3  the state is damaged: step 3 begins again without it, or without the damaged job
  *   3  an I/O loop is stuck: systemd gets no more signs of life, and restarts the process */
+#include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <fenv.h>
@@ -30,6 +32,7 @@
 #endif
 
 #include "fold/fold.h"
+#include "private.h"
 #include "server.h"
 #include "store/store.h"
 
@@ -42,6 +45,9 @@ struct process {
     uv_loop_t loop;
     uv_poll_t signals;
     uv_timer_t watchdog;
+    uv_timer_t ranks_timer;
+    struct private_ranks *ranks; /* NULL: no --private */
+    const struct server_options *options;
     int signals_fd;
     struct server *server;
     struct log *log;
@@ -89,6 +95,18 @@ static void raise_descriptor_limit(struct server_options *options, struct log *l
     options->max_connections = possible;
 }
 
+/* Deletes a folder of choose_socket(), with the files that a private server keeps there. */
+static void delete_socket_folder(int fd, const char *path)
+{
+    DIR *entries = fdopendir(dup(fd));
+    if (entries == NULL)
+        return;
+    for (const struct dirent *entry; (entry = readdir(entries)) != NULL;)
+        unlinkat(fd, entry->d_name, 0);
+    closedir(entries);
+    rmdir(path);
+}
+
 /* Deletes what killed servers of this user have left: folders with a socket and without a lock. */
 static void delete_old_sockets(void)
 {
@@ -102,7 +120,7 @@ static void delete_old_sockets(void)
             continue;
         if (fstat(fd, &folder) == 0 && folder.st_uid == geteuid() &&
             flock(fd, LOCK_EX | LOCK_NB) == 0 && unlinkat(fd, "socket", 0) == 0)
-            rmdir(found.gl_pathv[i]);
+            delete_socket_folder(fd, found.gl_pathv[i]);
         close(fd);
     }
     globfree(&found);
@@ -110,27 +128,35 @@ static void delete_old_sockets(void)
 
 /* Without --unix, the socket lies in a new folder that only this user can enter. The folder is
  * locked until the process ends. Without a folder, there is no socket, and workers on this host
- * send their tensors. */
-static void choose_socket(struct server_options *options, char *folder)
+ * send their tensors. Returns the descriptor of the folder, or -1. */
+static int choose_socket(struct server_options *options, char *folder)
 {
-    if (!options->unix_is_default || mkdtemp(folder) == NULL) {
-        folder[0] = '\0';
-        return;
-    }
-    flock(open(folder, O_RDONLY | O_DIRECTORY | O_CLOEXEC), LOCK_EX);
+    if (!options->unix_is_default || mkdtemp(folder) == NULL)
+        return -1;
+    const int fd = open(folder, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
+    flock(fd, LOCK_EX);
     delete_old_sockets();
     snprintf(options->unix_path, sizeof options->unix_path, "%s/socket", folder);
+    if (options->is_private) {
+        snprintf(options->identity, sizeof options->identity, "%s", folder);
+        snprintf(options->port_file, sizeof options->port_file, "%s/ports", folder);
+    }
+    return fd;
 }
 
 /* Returns a descriptor from which the signals for the server can be read, or -1. They interrupt no
  * thread any more, because all threads that start later inherit the mask. */
-static int process_open_signals(void)
+static int process_open_signals(bool is_private)
 {
     sigset_t set;
     sigemptyset(&set);
     sigaddset(&set, SIGTERM);
     sigaddset(&set, SIGINT);
     sigaddset(&set, SIGHUP);
+    if (is_private) { /* schedulers also warn with these signals */
+        signal(SIGUSR1, SIG_IGN);
+        signal(SIGUSR2, SIG_IGN);
+    }
     pthread_sigmask(SIG_BLOCK, &set, NULL);
     signal(SIGPIPE, SIG_IGN); /* writing to a closed connection is an ordinary error */
     signal(SIGXFSZ, SIG_IGN); /* a limit of file sizes is like a full disk */
@@ -196,6 +222,7 @@ static void process_stop(struct process *p)
 {
     notify_systemd("STOPPING=1");
     uv_timer_stop(&p->watchdog);
+    uv_timer_stop(&p->ranks_timer);
     server_stop(p->server);
 }
 
@@ -209,7 +236,7 @@ static void process_on_signals(uv_poll_t *handle, int status, int events)
         if (info.ssi_signo == SIGHUP) {
             process_reopen_log(p);
             server_refresh(p->server);
-        } else {
+        } else if (p->ranks == NULL) {
             process_stop(p);
         }
     }
@@ -222,11 +249,31 @@ static void process_on_watchdog(uv_timer_t *timer)
         notify_systemd("WATCHDOG=1");
 }
 
+static void process_on_ranks_timer(uv_timer_t *timer)
+{
+    struct process *p = timer->data;
+    const bool has_remote_clients = p->options->n_listen > 0 && server_has_clients(p->server);
+    if (private_ranks_poll(p->ranks, has_remote_clients, uv_now(&p->loop)))
+        server_set_dead_rank(p->server, p->ranks->dead_rank);
+    else
+        process_stop(p);
+}
+
+/* Tells the parent where the folder is. If nobody reads that, the parent has died already. */
+static void process_watch_ranks(struct process *p)
+{
+    if (printf("%s\n", p->options->identity) < 0 || fflush(stdout) != 0)
+        process_stop(p);
+    else
+        uv_timer_start(&p->ranks_timer, process_on_ranks_timer, PRIVATE_POLL_MS, PRIVATE_POLL_MS);
+}
+
 static void process_on_stopped(void *ctx)
 {
     struct process *p = ctx;
     uv_close((uv_handle_t *)&p->signals, NULL);
     uv_close((uv_handle_t *)&p->watchdog, NULL);
+    uv_close((uv_handle_t *)&p->ranks_timer, NULL);
 }
 
 /* systemd waits for READY=1 without a limit, because a large state needs time. */
@@ -237,11 +284,17 @@ static void process_report(struct process *p)
     notify_systemd("READY=1");
     if (watchdog_ms > 0)
         uv_timer_start(&p->watchdog, process_on_watchdog, watchdog_ms / 3, watchdog_ms / 3);
+    if (p->ranks != NULL)
+        process_watch_ranks(p);
 }
 
-static enum code process_run(struct server_options *options, const char *kernels, struct log *log)
+static enum code process_run(struct server_options *options, const char *kernels,
+                             struct private_ranks *ranks, struct log *log)
 {
-    struct process p = {.signals_fd = process_open_signals(), .log = log};
+    struct process p = {.ranks = options->is_private ? ranks : NULL,
+                        .options = options,
+                        .signals_fd = process_open_signals(options->is_private),
+                        .log = log};
     struct error error;
     int failure = p.signals_fd < 0 ? -errno : uv_loop_init(&p.loop);
     if (failure == 0)
@@ -252,12 +305,13 @@ static enum code process_run(struct server_options *options, const char *kernels
     }
     process_find_log(&p);
     uv_timer_init(&p.loop, &p.watchdog);
+    uv_timer_init(&p.loop, &p.ranks_timer);
     p.server = server_new(&p.loop, options, kernels, log, process_on_stopped, &p);
     if (!p.server) {
         log_error(log, LOG_GROUP_SERVER, "cannot start: not enough memory", LOG_NONE);
         return CODE_RESOURCE_EXHAUSTED;
     }
-    p.signals.data = p.watchdog.data = &p;
+    p.signals.data = p.watchdog.data = p.ranks_timer.data = &p;
     uv_poll_start(&p.signals, UV_READABLE, process_on_signals);
     enum code code = server_start(p.server, &error);
     if (code == CODE_OK)
@@ -298,12 +352,18 @@ static int prepare_and_run(struct server_options *options)
     raise_descriptor_limit(options, &log);
     if (options->state_is_default)
         default_state_choose(options, &log);
-    choose_socket(options, folder);
-    enum code code = process_run(options, kernels, &log);
+    const int folder_fd = choose_socket(options, folder);
+    struct private_ranks ranks;
+    if (options->is_private && (folder_fd < 0 || !private_ranks_open(&ranks, folder_fd))) {
+        log_error(&log, LOG_GROUP_SERVER, "cannot start: --private needs a new folder in /tmp",
+                  LOG_TEXT("reason", strerror(errno)));
+        return EXIT_FAILURE;
+    }
+    enum code code = process_run(options, kernels, &ranks, &log);
     for (unsigned n = 0; code == CODE_INTERNAL && n <= LIMIT_JOBS; n++) /* a damaged state */
-        code = process_run(options, kernels, &log);
-    if (folder[0])
-        rmdir(folder);
+        code = process_run(options, kernels, &ranks, &log);
+    if (folder_fd >= 0)
+        delete_socket_folder(folder_fd, folder);
     return code == CODE_OK                 ? EXIT_SUCCESS
            : code == CODE_INVALID_ARGUMENT ? EXIT_USAGE
                                            : EXIT_FAILURE;

@@ -66,6 +66,7 @@ static bool make_core(struct server *s)
         hash_seed;
     s->buffers.bytes_max = o->shared_bytes;
     s->headers.bytes_max = o->connection_bytes;
+    s->dead_rank = -1;
     s->started_us = microseconds_since_1970();
     struct rlimit descriptors = {0};
     getrlimit(RLIMIT_NOFILE, &descriptors);
@@ -289,13 +290,23 @@ static void check_store(struct server *s)
               LOG_TEXT("dir", s->options->state_dir));
 }
 
-/* Stops the server when no worker has been connected for the time of --idle-exit. */
-static void check_idle(struct server *s)
+bool server_has_clients(struct server *s)
 {
     unsigned open = 0;
     for (unsigned i = 0; i < s->n_loops; i++)
         open += atomic_load(&s->loops[i].counters.connections_open);
-    if (open > 0)
+    return open > 0;
+}
+
+void server_set_dead_rank(struct server *s, int rank)
+{
+    atomic_store(&s->dead_rank, rank);
+}
+
+/* Stops the server when no worker has been connected for the time of --idle-exit. */
+static void check_idle(struct server *s)
+{
+    if (server_has_clients(s))
         s->connected_ms = server_now_ms();
     else if (server_now_ms() - s->connected_ms >= s->options->idle_exit_ms)
         server_stop(s);

@@ -33,6 +33,12 @@ void server_refresh(struct server *server);
  * most once a second. */
 bool server_turns(struct server *server);
 
+/* Is any client connected? */
+bool server_has_clients(struct server *server);
+
+/* Sets the rank that answers to Hello report as dead; -1: none. */
+void server_set_dead_rank(struct server *server, int rank);
+
 /* Refuses new connections and waiting requests, sends the replies to accepted pushes, and closes
  * all connections. That takes about three seconds at most, unless a fold takes longer. A second
  * call does nothing. */

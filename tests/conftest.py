@@ -20,7 +20,7 @@ def pytest_configure():
     os.environ["GRADFOLD_LIBRARY"] = f"{BUILD}/client/libgradfold.so.0"
     sys.path.append(f"{BUILD}/python")  # has the entry points
     prepend("PYTHONPATH", f"{ROOT}/client/python", f"{BUILD}/python")
-    prepend("PATH", os.path.dirname(sys.executable))
+    prepend("PATH", f"{BUILD}/bin", os.path.dirname(sys.executable))
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(MIN_OPEN_FILES, hard)), hard))
     if not os.path.exists(server.binary()):

@@ -67,19 +67,24 @@ const char *client_address(const char *given)
 
 static struct link_options options_for_link(const gf_options *o)
 {
-    return (struct link_options){
+    struct link_options options = {
         .retry_min_ms = o->retry_min_ms,
         .retry_max_ms = o->retry_max_ms,
         .name = o->name,
-        .token = or_variable(o->token, "GRADFOLD_TOKEN"),
-        .token_file = o->token == NULL ? or_variable(NULL, "GRADFOLD_TOKEN_FILE") : NULL,
+        .token = o->token,
         .traced = is_yes(getenv("GRADFOLD_TRACE")),
         .no_shared_memory = o->no_shared_memory,
-        .insecure = o->insecure || is_yes(getenv("GRADFOLD_INSECURE")),
-        .ca_file = or_variable(o->ca_file, "GRADFOLD_CA"),
-        .cert_file = or_variable(o->cert_file, "GRADFOLD_CERT"),
-        .key_file = or_variable(o->key_file, "GRADFOLD_KEY"),
+        .private_server = o->private_server,
     };
+    if (o->private_server) /* the credentials of the environment are for other servers */
+        return options;
+    options.token = or_variable(o->token, "GRADFOLD_TOKEN");
+    options.token_file = o->token == NULL ? or_variable(NULL, "GRADFOLD_TOKEN_FILE") : NULL;
+    options.insecure = o->insecure || is_yes(getenv("GRADFOLD_INSECURE"));
+    options.ca_file = or_variable(o->ca_file, "GRADFOLD_CA");
+    options.cert_file = or_variable(o->cert_file, "GRADFOLD_CERT");
+    options.key_file = or_variable(o->key_file, "GRADFOLD_KEY");
+    return options;
 }
 
 /* Makes a handle without links. There is room for n of them. */
@@ -352,6 +357,8 @@ static void info_add(gf_server_info *info, const struct hello_answer *answer)
                              .max_body_bytes = answer->max_body_bytes,
                              .memory_left = answer->memory_left,
                              .started_us = answer->started_us,
+                             .has_dead_rank = answer->has_dead_rank,
+                             .dead_rank = answer->dead_rank,
                              .shared_memory = answer->shared,
                              .survives = (gf_survives)answer->survives};
     memcpy(info->version, answer->version, sizeof info->version);

@@ -25,6 +25,7 @@ static enum dial_progress dial_next(struct dial *dial, int failure, gf_error *er
             return DIAL_WAITS;
     }
     dial->host_is_missing = failure == EHOSTUNREACH;
+    dial->is_refused = failure == ECONNREFUSED;
     report(error, GF_CLIENT_UNREACHABLE, "%s", strerror(failure));
     return DIAL_FAILED;
 }
@@ -44,6 +45,7 @@ enum dial_progress dial_begin(struct dial *dial, const struct address *address,
         int failure = dial_unix(address->path, stream);
         if (failure == 0)
             return DIAL_CONNECTED;
+        dial->is_refused = failure == ECONNREFUSED || failure == ENOENT;
         dial_unix_failed(address->path, failure, GF_CLIENT_UNREACHABLE, error);
         return DIAL_FAILED;
     }

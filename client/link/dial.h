@@ -25,6 +25,7 @@ struct dial {
     /* The last attempt has found no address for the name, or no host at the address. dial_end()
      * keeps this field. */
     bool host_is_missing;
+    bool is_refused; /* the attempt has failed because no program listens at the address */
 };
 
 /* If the connection succeeds, it is moved to *stream. DIAL_FAILED: `error` has the reason. */

@@ -6,6 +6,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/random.h>
+#include <unistd.h>
 
 #include "link/clock.h"
 #include "link/receive.h"
@@ -46,6 +47,7 @@ bool link_init(struct link *link, const struct address *address, const char *tex
                           .epoch = 1,
                           .traced = options->traced,
                           .no_shared_memory = options->no_shared_memory,
+                          .private_pid = options->private_server ? getpid() : 0,
                           .lossless = lossless_setting(),
                           .dial.stream = stream_of(&transport_tcp, -1),
                           .stream = stream_of(&transport_tcp, -1),
@@ -92,6 +94,9 @@ static void link_reset(struct link *link)
 
 void link_free(struct link *link)
 {
+    /* A private server stops after its last connection, which a fork would keep open. */
+    if (link->private_pid == getpid() && link->stream.fd >= 0)
+        shutdown(link->stream.fd, SHUT_RDWR);
     link_reset(link);
     compressor_free(&link->compressor);
     trust_free(link->trust);
@@ -261,6 +266,11 @@ static void link_dialled(struct link *link, enum dial_progress progress, const g
 {
     link->state = LINK_DIALLING;
     link->timer_ms = now_ms + (link->dial.next != NULL ? NEXT_ADDRESS_MS : ATTEMPT_MS);
+    if (progress == DIAL_FAILED && link->dial.is_refused && link->private_pid != 0) {
+        gf_error ended;
+        report(&ended, GF_CLIENT_UNREACHABLE, "the private server '%s' is not running", link->text);
+        requests_fail(link, false, &ended);
+    }
     if (progress == DIAL_FAILED)
         link_broke(link, error);
     if (progress != DIAL_CONNECTED)

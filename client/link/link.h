@@ -83,6 +83,7 @@ struct link {
     char *token;        /* NULL: none */
     char *token_file;   /* file that is read again when the server refuses the token; NULL: none */
     bool traced;        /* GRADFOLD_TRACE is set */
+    pid_t private_pid;  /* the process that has made a link to a private server; else 0 */
     bool no_shared_memory;
     enum link_lossless lossless;
     bool insecure;       /* never use TLS, and never send the token */
@@ -160,6 +161,7 @@ struct link_options {
     bool traced;            /* GRADFOLD_TRACE is set */
     /* gf_options explains the remaining fields. */
     bool no_shared_memory;
+    bool private_server;
     bool insecure;
     const char *ca_file;
     const char *cert_file;

@@ -85,6 +85,9 @@ typedef struct gf_options {
     const char *ca_file;
     const char *cert_file; /* certificate of this client; NULL: $GRADFOLD_CERT, else none */
     const char *key_file;  /* private key of cert_file; NULL: $GRADFOLD_KEY, else cert_file */
+    /* The server is a `gradfoldd --private`, which never restarts. If it refuses a connection, all
+     * calls fail with GF_CLIENT_UNREACHABLE. Of the credentials, only `token` is used. */
+    bool private_server;
 } gf_options;
 
 /* Connects to a server. address: "host:port", "1.2.3.4:port", "[::1]:port" or "unix:/path", copied.
@@ -148,6 +151,8 @@ typedef struct gf_server_info {
     uint64_t servers;     /* the number of servers in the client's address */
     uint64_t memory_left; /* bytes that a new job can reserve */
     uint64_t started_us;  /* the server's start, in microseconds since 1970; shows a restart */
+    bool has_dead_rank;   /* the server is private, and a rank of its machine has died */
+    uint32_t dead_rank;   /* the first rank that has died */
 } gf_server_info;
 
 /* Gets the server's version and limits. Of several servers, all must answer, and the smallest

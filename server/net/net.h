@@ -51,6 +51,7 @@ struct net_config {
     const char *unix_path;           /* NULL: the server has no Unix socket */
     Gradfold__V1__Survives survives; /* which failures jobs survive, as reported in Hello */
     uint64_t started_us;             /* when the server was started, for Hello */
+    const atomic_int *dead_rank;     /* HelloResult.dead_rank; NULL or -1: none */
     /* The id that Hello reports; is set before the first connection. */
     const uint32_t *server_id;
     unsigned max_connections; /* limit for all nets together */

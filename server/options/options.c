@@ -138,6 +138,12 @@ const struct command_option options_table[] = {
              "time, such as 500ms, 60s or 5m",
      .default_number = DEFAULT_IDLE_MS,
      .variable = "GRADFOLDD_IDLE_TIMEOUT"},
+    {.name = "private",
+     .kind = OPTION_SWITCH,
+     .help = "serve one training, with a new token and without state or HTTP, and stop\n"
+             "when its ranks have ended. The backend of torch.distributed uses this",
+     .default_text = "off",
+     .variable = "GRADFOLDD_PRIVATE"},
     {.name = "idle-exit",
      .value = "TIME",
      .kind = OPTION_TIME,
@@ -350,7 +356,7 @@ static enum command_line_outcome read_addresses(struct command_line *line, struc
         if (strcmp(list, "off") != 0 && add_listeners(line, list, o) != COMMAND_LINE_READ)
             return COMMAND_LINE_WRONG;
     }
-    o->has_admin = strcmp(admin, "off") != 0;
+    o->has_admin = !o->is_private && strcmp(admin, "off") != 0;
     if (o->has_admin && !ip_address_parse(admin, &o->admin))
         return command_line_refuse(line, "admin", admin, address_expected);
     for (unsigned i = 0; i < o->n_listen; i++) {
@@ -372,7 +378,7 @@ static enum command_line_outcome read_texts(struct command_line *line, struct se
     if (!copy_path(line, "unix", o->unix_path, sizeof o->unix_path))
         return command_line_refuse(line, "unix", command_line_text(line, "unix"),
                                    "expected a path of at most 107 bytes without line feeds");
-    o->unix_is_default = command_line_text(line, "unix") == NULL;
+    o->unix_is_default = o->is_private || command_line_text(line, "unix") == NULL;
     if (strcmp(o->unix_path, "off") == 0)
         o->unix_path[0] = '\0';
     const struct {
@@ -389,8 +395,8 @@ static enum command_line_outcome read_texts(struct command_line *line, struct se
         o->admin_key[strspn(o->admin_key, "0123456789abcdef")] != '\0' ||
         (o->admin_key[0] && strlen(o->admin_key) < 32)) /* a short key could be guessed */
         return command_line_refuse(line, "admin-key", "...", "expected 32 to 64 of 0-9 and a-f");
-    o->state_is_default = o->state_dir[0] == '\0';
-    if (strcmp(o->state_dir, "off") == 0)
+    o->state_is_default = !o->is_private && o->state_dir[0] == '\0';
+    if (o->is_private || strcmp(o->state_dir, "off") == 0)
         o->state_dir[0] = '\0';
     if (o->tls_key[0] && !o->tls_cert[0])
         return command_line_refuse(line, "tls-key", o->tls_key, "--tls-cert is missing");
@@ -414,8 +420,9 @@ enum options_outcome options_read(int argc, char *const *argv, const struct mach
         outcome = command_line_unexpected(&line, 0);
     } else if (outcome == COMMAND_LINE_READ) {
         const uint64_t kernels = command_line_number(&line, "kernels");
-        o.insecure = command_line_on(&line, "insecure");
-        o.local_needs_token = command_line_number(&line, "local") == 1;
+        o.is_private = command_line_on(&line, "private");
+        o.insecure = !o.is_private && command_line_on(&line, "insecure");
+        o.local_needs_token = o.is_private || command_line_number(&line, "local") == 1;
         divide_memory(&o, command_line_number(&line, "memory"), machine->memory_bytes);
         o.min_rate = command_line_number(&line, "min-rate");
         o.max_body_bytes = command_line_number(&line, "max-body-bytes");

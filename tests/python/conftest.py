@@ -2,7 +2,6 @@
 
 import contextlib
 import itertools
-import os
 
 import pytest
 import server
@@ -51,9 +50,3 @@ def client(address):
 @pytest.fixture
 def name():
     return f"job-{next(numbers)}"
-
-
-@pytest.fixture(scope="session", autouse=True)
-def checkpoint_stores(tmp_path_factory):
-    """The directory for stores.py. The process from which ranks are forked inherits it."""
-    os.environ["GRADFOLD_TEST_STORES"] = str(tmp_path_factory.mktemp("stores"))

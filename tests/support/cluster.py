@@ -31,7 +31,7 @@ serve() {
     gradfoldd --port-file ports --log-level warn &
     await test -e ports
     export GRADFOLD_SERVER=127.0.0.1:7433
-    eval "$(gradfold token new --job "$1")"
+    eval "$(gradfoldctl token new --job "$1")"
 }
 """
 

@@ -15,7 +15,6 @@ PYTORCH_MODULES = [
     "torch._dynamo",
     "torch.distributed.fsdp",
     "torch.distributed.tensor",
-    "gradfold.torch",
     "gradfold.distributed._backend",
 ]
 FRAMEWORK_MODULES = [
@@ -23,7 +22,6 @@ FRAMEWORK_MODULES = [
     "transformers.models.llama.modeling_llama",
     "peft",
     "pytorch_lightning",
-    "deepspeed",  # Accelerate imports it in each Trainer, if it is installed
 ]
 
 _patching = threading.Lock()

@@ -9,6 +9,9 @@ have no tensors of a GPU. Within the function, the module fakecuda counts and in
     with fakecuda.counting() as count:
         train_one_step()
     assert count.waits <= 3
+
+With GRADFOLD_TEST_REAL_GPU=1, the processes get the machine's real GPUs, and share them if there
+are too few. Mark a test with `gpu` if it can run so: it must then not use the module fakecuda.
 """
 
 import contextlib
@@ -16,7 +19,6 @@ import functools
 import os
 import pickle
 import re
-import signal
 import tempfile
 import traceback
 from pathlib import Path
@@ -29,16 +31,16 @@ from fakecuda import compiler
 from ranks import torch
 
 DEVICE = "cuda"
+IS_REAL = bool(os.environ.get("GRADFOLD_TEST_REAL_GPU"))
 
 
-def require():
-    """Skips the test if PyTorch cannot run on the stand-in."""
-    if reason := compiler.why_unavailable():
+def require(gpus=1):
+    """Skips the test if PyTorch cannot run on the stand-in, or has too few real GPUs."""
+    if IS_REAL:
+        if torch.cuda.device_count() < gpus:
+            pytest.skip(f"needs {gpus} GPUs")
+    elif reason := compiler.why_unavailable():
         pytest.skip(f"cannot use the stand-in for CUDA: {reason}")
-
-
-def die():
-    os.kill(os.getpid(), signal.SIGKILL)
 
 
 # -- The stand-in's log ----------------------------------------------------------------------------
@@ -52,7 +54,7 @@ def log_of(directory):
 
 def check_log(directory, gpus, may_race=False):
     """Fails if the log has a race, or a context that is not on the GPU `LOCAL_RANK % gpus`. A
-    process without LOCAL_RANK, such as the launcher, must have no context."""
+    process without LOCAL_RANK, such as torchrun, must have no context."""
     log = log_of(directory)
     faults = [] if may_race else re.findall(r".* race .*", log)
     for context in re.finditer(r".* local_rank=(\S+) \S+ context device=(\d+) .*", log):
@@ -62,7 +64,14 @@ def check_log(directory, gpus, may_race=False):
     assert not faults, "the stand-in for CUDA has reported:\n" + "\n".join(faults)
 
 
+def _preload(inherited):
+    return {} if IS_REAL else compiler.environment(inherited)
+
+
 def _settings(directory, gpus):
+    if IS_REAL:
+        everything = ",".join(map(str, range(torch.cuda.device_count())))
+        return {"CUDA_VISIBLE_DEVICES": os.environ.get("CUDA_VISIBLE_DEVICES", everything)}
     return {
         "FAKECUDA_DIRECTORY": str(directory),
         "FAKECUDA_LOG": str(Path(directory, "cuda.log")),
@@ -75,17 +84,17 @@ def _settings(directory, gpus):
 
 
 def variables(directory, gpus=1, machine=0):
-    """Returns the whole environment for a command such as `gradfold run` on one machine.
+    """Returns the whole environment for a command such as torchrun on one machine.
 
     All machines of a training get the same directory. Each has its home in a folder of it. Run the
     commands within watching(), or call check_log() after them."""
-    require()
+    require(gpus)
     home = Path(directory, f"home{machine}")
     home.mkdir(parents=True, exist_ok=True)
     inherited = network.environment(home)
     return {
         **inherited,
-        **compiler.environment(inherited),
+        **_preload(inherited),
         **_settings(directory, gpus),
         "FAKECUDA_MACHINE": str(machine),
         "GLOO_SOCKET_IFNAME": "lo",
@@ -109,7 +118,7 @@ def _fork_server():
     """Compiles the stand-in, so that the deadlines of a test do not include that time. The server
     must not import a module that starts CUDA's driver, because its forks could not use CUDA."""
     require()
-    return forkserver.ForkServer(forkserver.PYTORCH_MODULES, compiler.environment(os.environ))
+    return forkserver.ForkServer(forkserver.PYTORCH_MODULES, _preload(os.environ))
 
 
 def _process(directory, environment, body, arguments):
@@ -125,7 +134,7 @@ def _process(directory, environment, body, arguments):
 
 
 def call(body, *arguments, gpus=1, may_race=False, **environment):
-    """Returns body(*arguments) of one process, or None after die(). An exception becomes an
+    """Returns body(*arguments) of one process. An exception becomes an
     AssertionError. The process has LOCAL_RANK=0, unless `environment` has another value."""
     server = _fork_server()
     with tempfile.TemporaryDirectory() as directory, watching(directory, gpus, may_race):
@@ -137,8 +146,6 @@ def call(body, *arguments, gpus=1, may_race=False, **environment):
         finally:
             process.kill()
             process.join()
-        if status == -signal.SIGKILL:
-            return None
         assert status is not None, "the process has not ended"
         assert status == 0, f"the exit status is {status}"
         result = pickle.loads(Path(directory, "result").read_bytes())
@@ -150,7 +157,7 @@ def call(body, *arguments, gpus=1, may_race=False, **environment):
 def _rank(body, gpus, backend, seconds, rank):
     os.environ["FAKECUDA_MACHINE"] = os.environ["GROUP_RANK"]
     if gpus:
-        torch.cuda.set_device(int(os.environ["LOCAL_RANK"]) % gpus)
+        torch.cuda.set_device(int(os.environ["LOCAL_RANK"]) % torch.cuda.device_count())
     if backend:
         ranks.join(backend, seconds=seconds)
     return body(rank)

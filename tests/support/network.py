@@ -1,33 +1,15 @@
-"""Machines with `gradfold run` that reach only the server, with TLS and a worker's token.
+"""Machines in network namespaces. Each has its own network, host name and folder.
 
-After network.connect_machines(), they also reach each other.
-
-Each machine has its own network, host name and folder. A test disturbs a training like this:
-
-    with Network(tmp_path, machines=3) as network:
-        network.hold(10)                   # the program calls held.before(step) in each step
-        network.run("job", PROGRAM)        # the text of train.py
-        network.wait_until_held(10)
-        network.machines[0].vanish()
-        network.machines[1].wait_for("waiting for host0")
-        network.machines[0].start()
-        network.release(10)
-        network.finish()                   # all commands end with status 0
-        results = network.results()        # what each rank gave to held.result()
+They reach only the server's host. After network.connect_machines(), they also reach each other.
 
 Needs root. All processes end with the tests, and their networks with them.
 """
 
 import contextlib
-import ctypes
 import os
 import re
-import shutil
-import signal
-import socket
 import subprocess
 import sys
-import threading
 from pathlib import Path
 
 import pytest
@@ -35,19 +17,7 @@ from harness import ROOT, SUPPORT, die_with_the_tests
 from server import SCALE, wait_until
 
 SERVER = "10.9.0.1"
-SECRET = "the-secret-of-the-test-network"
 SECONDS = 60 * SCALE  # the longest wait; a start imports PyTorch several times
-
-
-def needs_launcher():
-    """Skips the test if PyTorch is too old for `gradfold run`."""
-    pytest.importorskip("torch")
-    from gradfold.distributed import check_pytorch
-
-    try:
-        check_pytorch()
-    except RuntimeError as error:
-        pytest.skip(str(error))
 
 
 def environment(home):
@@ -90,10 +60,6 @@ class Command:
                 preexec_fn=die_with_the_tests,
             )
 
-    def clear(self):
-        self.log.write_bytes(b"")
-        self._seen = 0
-
     def output(self):
         return self.log.read_text("utf-8", errors="replace")
 
@@ -127,18 +93,6 @@ class Command:
                     workers.append(int(child))
         return workers
 
-    def servers(self):
-        """The process ids of the servers that threads of the command have started."""
-        found = []
-        for children in Path(f"/proc/{self.process.pid}/task").glob("*/children"):
-            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-                found += [
-                    int(pid)
-                    for pid in children.read_text("ascii").split()
-                    if Path(f"/proc/{pid}/comm").read_text("ascii") == "gradfoldd\n"
-                ]
-        return found
-
     def kill(self):
         """Kills only the command. Its workers must die with it."""
         if self.process:
@@ -153,7 +107,6 @@ class Host(Command):
         super().__init__(folder / f"{name}.log")
         self.name, self.folder = name, folder / name
         self.folder.mkdir()
-        self._sockets = contextlib.ExitStack()
         self.keeper = subprocess.Popen(
             ["unshare", "--net", "--uts", "sleep", "1d"], preexec_fn=die_with_the_tests
         )
@@ -173,33 +126,7 @@ class Host(Command):
             timeout=SECONDS,
         ).stdout
 
-    def forward(self, port):
-        """Like `ssh -L`: returns a port of the tests that leads to this host's loopback."""
-        listener = self._sockets.enter_context(socket.create_server(("127.0.0.1", 0)))
-        self._sockets.callback(listener.shutdown, socket.SHUT_RDWR)
-
-        def copy(source, target):
-            with contextlib.suppress(OSError):
-                while data := source.recv(65536):
-                    target.sendall(data)
-            with contextlib.suppress(OSError):
-                target.shutdown(socket.SHUT_RDWR)
-
-        def accept():
-            with open(f"/proc/{self.keeper.pid}/ns/net", "rb") as network:
-                assert ctypes.CDLL(None).setns(network.fileno(), 0) == 0  # of this thread only
-            with contextlib.suppress(OSError):
-                while near := listener.accept()[0]:
-                    far = socket.socket()
-                    far.connect_ex(("127.0.0.1", port))
-                    for ends in ((near, far), (far, near)):
-                        threading.Thread(target=copy, args=ends, daemon=True).start()
-
-        threading.Thread(target=accept, daemon=True).start()
-        return listener.getsockname()[1]
-
     def close(self):
-        self._sockets.close()
         self.kill()
         self.keeper.kill()
         self.keeper.wait()
@@ -208,7 +135,6 @@ class Host(Command):
 class Machine(Host):
     def __init__(self, network, number):
         super().__init__(network.folder, f"host{number}")
-        self._network, self._number, self.command = network, number, []
         near, far = f"10.9.{number + 1}.1", f"10.9.{number + 1}.2"
         self.address = far
         network.server.shell(
@@ -220,54 +146,9 @@ class Machine(Host):
             f"ip route add {SERVER} via {near}"
         )  # and no route to the other machines
 
-    def start(self, name=None):
-        """Plugs the cable in, and runs the command. name: a new host name"""
-        self.name = name or self.name
-        self.shell(f"hostname {self.name}")
-        self.cable("up")
-        self.folder.mkdir(exist_ok=True)
-        (self.folder / "train.py").write_text(self._network.program, "utf-8")
-        self.execute(
-            [*self.enter, *self.command],
-            self.folder,
-            {
-                **environment(self.folder),
-                **self._network.variables,
-                "HELD_FOLDER": str(self._network.held),
-            },
-        )
-
-    def set_address(self, last_byte):
-        subnet = f"10.9.{self._number + 1}"
-        self.address = f"{subnet}.{last_byte}"
-        self.shell(
-            f"ip address flush dev eth0; ip address add {self.address}/24 dev eth0\n"
-            f"ip route replace 10.9.0.0/16 via {subnet}.1"
-        )
-
-    def cable(self, state):
-        """state: "up" or "down" """
-        self._network.server.shell(f"ip link set cable{self._number} {state}")
-
-    def kill_worker(self):
-        os.kill(self.workers()[0], signal.SIGKILL)
-
-    def vanish(self):
-        """The machine fails with its disk. No packet tells the server of it."""
-        self.cable("down")
-        self.kill()
-        shutil.rmtree(self.folder, ignore_errors=True)
-
-    def starts(self):
-        """The number of this machine in each start so far."""
-        return [int(rank) for rank in re.findall(r"this is machine (\d+)", self.output())]
-
 
 class Network:
-    """variables: more environment variables of the machines"""
-
     def __init__(self, folder, machines, start_server=True):
-        needs_launcher()
         if subprocess.run(
             "unshare --net --uts ip link add type veth",
             shell=True,
@@ -275,8 +156,7 @@ class Network:
             capture_output=True,
         ).returncode:
             pytest.skip("needs root and iproute2 to make networks")
-        self.folder, self.held, self.program, self.variables = folder, folder / "held", "", {}
-        self.held.mkdir()
+        self.folder = folder
         with contextlib.ExitStack() as stack:
             self.server = stack.enter_context(contextlib.closing(Host(folder, "server")))
             self.server.shell(f"ip address add {SERVER}/32 dev lo")
@@ -322,110 +202,3 @@ class Network:
         self.server.shell("echo 1 > /proc/sys/net/ipv4/ip_forward")
         for number, machine in enumerate(self.machines):
             machine.shell(f"ip route replace 10.9.0.0/16 via 10.9.{number + 1}.1")
-
-    def run(
-        self,
-        job,
-        program,
-        *arguments,
-        machines=None,
-        processes=None,
-        options=(),
-        command=("train.py",),
-    ):
-        """Starts a training on all machines, and forgets the output of earlier ones.
-
-        machines: the value of --nnodes;  processes: a number for each machine"""
-        self.program = program
-        self.variables["GRADFOLD_TOKEN"] = self.server.shell(
-            f"gradfold token new --quiet --job {job}"
-        ).strip()
-        for path in self.held.glob("result.*"):
-            path.unlink()
-        for machine, count in zip(self.machines, processes or [1] * len(self.machines)):
-            machine.clear()
-            machine.command = [
-                "gradfold",
-                "run",
-                "--server",
-                SERVER,
-                "--job",
-                job,
-                "--nnodes",
-                str(machines or len(self.machines)),
-                "--nproc-per-node",
-                str(count),
-                *options,
-                *command,
-                *arguments,
-            ]
-            machine.start()
-
-    def join(self, program, *arguments, machines=None, options=()):
-        """Like run(), but without a dedicated server. All machines get the same variable."""
-        self.program = program
-        self.connect_machines()
-        self.list_all_hosts()
-        for path in self.held.glob("result.*"):
-            path.unlink()
-        for machine in self.machines:
-            machine.clear()
-            nnodes = str(machines or len(self.machines))
-            machine.command = [
-                "gradfold",
-                "run",
-                "--nnodes",
-                nnodes,
-                *options,
-                "train.py",
-                *arguments,
-            ]
-            machine.start()
-
-    def list_all_hosts(self):
-        hosts = ",".join(machine.address for machine in self.machines)
-        self.variables["GRADFOLD_JOIN"] = f"{SECRET}@{hosts}"
-
-    def partition(self, first, second, action="add"):
-        """Drops all packets between two machines, without a notice. The action "del" ends that."""
-        for source, target in ((first, second), (second, first)):
-            self.server.shell(
-                f"ip rule {action} from {source.address} to {target.address} blackhole"
-            )
-
-    def hold(self, *steps):
-        """The last rank will wait before these steps, and so the others in a collective."""
-        for step in steps:
-            (self.held / f"hold.{step}").touch()
-
-    def wait_until_held(self, step):
-        self.wait((self.held / f"reached.{step}").exists, f"step {step}")
-
-    def release(self, step):
-        (self.held / f"hold.{step}").unlink()
-        (self.held / f"reached.{step}").unlink(missing_ok=True)
-
-    def finish(self, machines=None):
-        """Waits until the commands of all machines, or of the given ones, have ended well."""
-        self.wait(
-            lambda: all(one.process.poll() == 0 for one in machines or self.machines),
-            "the end of the training",
-        )
-
-    def results(self):
-        """{rank: text}"""
-        return {
-            int(path.suffix[1:]): path.read_text("utf-8") for path in self.held.glob("result.*")
-        }
-
-    def wait(self, condition, what):
-        def has_failed():
-            return any((one.process.poll() or 0) > 0 for one in self.machines)
-
-        with contextlib.suppress(AssertionError):
-            wait_until(lambda: condition() or has_failed(), what, SECONDS, 0.05)
-        assert condition(), f"waited in vain for {what}\n{self.outputs()}"
-
-    def outputs(self):
-        hosts = [self.server, *self.machines]
-        return "\n".join(f"-- {host.name}\n{host.output()[-4000:]}" for host in hosts)

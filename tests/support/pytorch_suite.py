@@ -33,6 +33,7 @@ from torch.testing._internal.distributed import distributed_test  # noqa: E402
 
 import gradfold.distributed  # noqa: E402
 import gradfold.distributed._backend  # noqa: E402
+from gradfold._torch_utils import internals  # noqa: E402
 
 
 class Tests(distributed_test.TestDistBackend, distributed_test.DistributedTest._DistTestBase):
@@ -83,7 +84,9 @@ def verdict_of(name):
 
 def main():
     torch.set_num_threads(1)
-    gradfold.distributed.register("gloo")
+    gradfold.distributed.register()
+    gradfold.distributed._backend._EVENT_PREFIX = "gloo"
+    internals.redirect_new_groups(lambda name, _: ("gradfold", "") if name == "gloo" else None)
     counts = collections.Counter()
     for name in unittest.defaultTestLoader.getTestCaseNames(Tests):
         if re.search("".join(sys.argv[1:2]), name):

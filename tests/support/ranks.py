@@ -76,7 +76,7 @@ def run(
     """Returns the results of body(rank), with None for a rank that has ended without one.
 
     machines:  the number of ranks of each machine, whose hosts are host0, host1, ...
-    server:    an address, or one for each machine, or None
+    server:    an address, or one for each machine, or None for private servers
     meanwhile: called again and again while ranks run
     fork:      starts the process of a rank"""
     places = [(machine, local) for machine, size in enumerate(machines) for local in range(size)]

@@ -14,9 +14,9 @@ def register_on_first_use() -> None:
 
     def new(cls: type, name: object) -> object:
         if "gradfold" in str(name).lower():
-            from gradfold import _worker
+            from gradfold import distributed
 
-            _worker.register_backend()
+            distributed.register()
         return original(cls, name)
 
     original = patches.wrap(backend, "__new__", new)

@@ -1,29 +1,14 @@
-"""Gives a rank the same initial random seeds in all attempts, so an unseeded split stays the same.
+"""Gives all workers the same initial random seeds, so an unseeded split is the same on all.
 
 Each generator is seeded when its library is imported, so every seed of the script comes later.
-Processes that the worker starts stay unseeded: equal random numbers would be a silent mistake.
+Forks of the worker stay unseeded: equal random numbers would be a silent mistake.
 """
 
 import os
 import random
-import sys
 from types import ModuleType
 
-from _gradfold_startup import messages
 from _gradfold_startup.imports import after_import
-
-VARIABLE = "GRADFOLD_RUN_SEED"  # a number that the launchers choose for each training run
-_IS_USED = "GRADFOLD_RUN_SEED_USED"
-
-
-def set_initial_seeds() -> None:
-    if VARIABLE not in os.environ or _IS_USED in os.environ:
-        return
-    os.environ[_IS_USED] = "1"
-    # A shell script may run one training several times, to measure the variance.
-    script = sys.orig_argv[-len(sys.argv)][:200]  # unlike sys.argv, this has the name of a module
-    repetition = messages.count(messages.CountStarts(script))
-    seed_libraries(f"{os.environ[VARIABLE]} {os.environ.get('RANK')} {repetition}")
 
 
 def seed_libraries(text: str) -> None:
@@ -43,8 +28,3 @@ def seed_libraries(text: str) -> None:
     random.seed(python_seed)
     after_import("numpy.random", seed_numpy)
     after_import("torch", seed_torch)
-
-
-def pass_to_child() -> None:
-    """The next Python that this process starts is the real worker, and gets the rank's seeds."""
-    os.environ.pop(_IS_USED, None)

@@ -56,7 +56,7 @@ def report_begin(job: str) -> None:
         raise RuntimeError(
             f"cannot call train() a second time for job '{job}': a job is one training, so this "
             "call would get the model of the first one. Give each training its own "
-            "`gradfold worker --job NAME`, or use `gradfold run`"
+            "`gradfold worker --job NAME`"
         )
 
 
@@ -87,7 +87,7 @@ def install() -> None:
 
 def _wrap_train(library: ModuleType) -> None:
     def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        elastic_train = pkgutil.resolve_name("gradfold._integrations.elastic_trainer:train")
+        elastic_train = pkgutil.resolve_name("gradfold._trainer:train")
         return elastic_train(original, trainer, os.environ[_JOB], *args, **kwargs)
 
     original = patches.wrap(library.Trainer, "train", train)

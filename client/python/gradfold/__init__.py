@@ -9,8 +9,10 @@
                                         tensors={"weight": np.ones((2, 3), np.float32)})
         print(sums["weight"], sums.contributions["weight"])
 
-The call of push_pull() returns when worker 1 has pushed as well. All times are in seconds. For
-PyTorch, see `gradfold.torch` and the command `gradfold run`.
+The call of push_pull() returns when worker 1 has pushed as well. All times are in seconds.
+
+There are two more ways in: `ElasticLoop`, for workers that come and go, and
+`init_process_group("gradfold")`, for a script with torch.distributed.
 """
 
 import importlib

@@ -14,30 +14,21 @@ _HEAD = """\
 
 <!-- Made from client/python/_gradfold_startup/patches.py by tests/lint/rules/patches.py. -->
 
-gradfold replaces some functions of other libraries in memory, and reads some of their private
+gradfold changes other libraries only under `gradfold worker`, after `make_elastic()`, and for the
+backend of `torch.distributed`. There it replaces some functions in memory, and reads some private
 names. Any release of a library may rename these, so each feature first checks its names. If one is
-missing:
-
-- A feature that you have not asked for turns itself off, with one warning. The script continues.
-- What you have asked for, such as `--sync-every` or `resume()`, fails at the start.
-- A job that has a checkpoint to resume fails at the start, and keeps the checkpoint.
-
-Then upgrade gradfold, or install an earlier version of the library. `gradfold check` tests the
-names against the installed versions. It finds a missing name, but not a changed meaning.
+missing, upgrade gradfold, or install an earlier version of the library. The check finds a missing
+name, but not a changed meaning.
 
 `Trainer()` stands for an instance of `Trainer`. Names that are *not checked* exist or matter only
-in some versions or objects, or each class has them. `pytorch_lightning` has the names that this
-page lists for `lightning.pytorch`.
+in some versions or objects, or each class has them.
 """
 
 
 def page():
     from _gradfold_startup import patches
 
-    features = {}
-    for feature in patches.FEATURES:
-        features.setdefault(feature.title, feature)  # Lightning's two packages have one section
-    return "\n".join([_HEAD, *map(_section, features.values())])
+    return "\n".join([_HEAD, *map(_section, patches.FEATURES)])
 
 
 def _section(feature):
@@ -46,9 +37,7 @@ def _section(feature):
         text += f" **If a name is missing:** {feature.loss}."
     elif feature.needs:
         text += " **A missing name is an error.**"
-    title = feature.title
-    if not title.startswith("gradfold"):
-        title = title[0].upper() + title[1:]
+    title = feature.title[0].upper() + feature.title[1:]
     lines = [
         f"## {title}",
         "",

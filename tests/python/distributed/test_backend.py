@@ -148,14 +148,18 @@ def everything(folder, rank):
     messages(rank)
     groups(rank)
     dist.destroy_process_group()
-    os.environ.pop("GROUP_RANK")  # as with multiprocessing.spawn()
+    os.environ["GROUP_RANK"] = str(rank)  # only the sum of machines is exact
     ranks.join("gradfold", "again")
     special_numbers(rank)
     return True
 
 
-def test_sparse_tensors_futures_messages_groups_and_special_numbers(far, name, tmp_path):
-    assert ranks.run(functools.partial(everything, tmp_path), [2, 1], far.where, name) == [True] * 3
+@pytest.mark.parametrize("is_private", [False, True])
+def test_sparse_tensors_futures_messages_groups_and_special_numbers(
+    far, name, tmp_path, is_private
+):
+    server = None if is_private else far.where
+    assert ranks.run(functools.partial(everything, tmp_path), [2, 1], server, name) == [True] * 3
 
 
 def abandon(_):
@@ -245,7 +249,7 @@ print(f"the sum is {total.item()}\\n", end="")
 """
 
 
-def test_plain_torchrun_needs_no_import(tmp_path, address):
+def test_plain_torchrun_needs_no_import_and_no_server(tmp_path):
     (tmp_path / "train.py").write_text(PROGRAM)
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
     done = subprocess.run(
@@ -254,6 +258,6 @@ def test_plain_torchrun_needs_no_import(tmp_path, address):
         text=True,
         check=False,
         timeout=5 * ranks.SECONDS,
-        env={**os.environ, "GRADFOLD_SERVER": address, "PYTHONPATH": PATH},
+        env={**os.environ, "GRADFOLD_SERVER": "", "PYTHONPATH": PATH},
     )
     assert done.returncode == 0 and done.stdout == "the sum is 1.0\n" * 3, done.stderr

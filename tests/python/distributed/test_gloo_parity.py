@@ -14,8 +14,6 @@ from ranks import dist, torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-import gradfold.distributed
-
 
 def batch(step, rank):
     return torch.randn(6, 8, generator=torch.Generator().manual_seed(2 * step + rank))
@@ -232,9 +230,7 @@ def cached_loss(_):
 def twice(programs, rank):
     results = {}
     for backend in ("gloo", "gradfold"):
-        if backend == "gradfold":
-            gradfold.distributed.register("gloo")
-        ranks.join("gloo", backend)
+        ranks.join(backend, backend)
         assert dist.group.WORLD._get_backend(torch.device("cpu")).name() == backend
         for program in programs:
             torch.manual_seed(0)

@@ -191,11 +191,6 @@ def test_a_rank_that_never_comes_is_named(far, name):
     assert error.endswith("s for rank 1 in the creation of a process group")
 
 
-def test_the_backend_needs_a_server():
-    with pytest.raises(AssertionError, match="(?s)Set GRADFOLD_SERVER.*Set GRADFOLD_SERVER"):
-        ranks.run(print, [1, 1], None)
-
-
 def lose_a_server(folder, is_first, rank):
     """Rank 2 comes after the restart. No rank ends before all have their error."""
     if not is_first:
@@ -213,6 +208,10 @@ def lose_a_server(folder, is_first, rank):
 @pytest.mark.parametrize("lost, is_first", [("main", True), ("main", False), ("shard", False)])
 def test_a_restarted_server_is_named_on_all_ranks(tmp_path, lost, is_first):
     with ranks.Restartable() as main, ranks.Restartable() as shard:
+        both = f"{main.where},{shard.where}"
+        with gradfold.connect(both) as client, gradfold.connect(shard.where) as second:
+            if client.ping(part=gradfold.Part("job", "", 0)).started_us == second.ping().started_us:
+                main, shard = shard, main  # the name of the job decides
         server = main if lost == "main" else shard
 
         def restart():
@@ -226,11 +225,8 @@ def test_a_restarted_server_is_named_on_all_ranks(tmp_path, lost, is_first):
         errors = ranks.run(
             functools.partial(lose_a_server, tmp_path, is_first),
             [2, 1],
-            main.where,
+            both,
             meanwhile=restart,
-            GRADFOLD_SHARD_SERVERS=json.dumps(
-                [{"address": shard.where, "token": None, "machine": None}]
-            ),
         )
         for error in errors:
             assert f"the server {server.where} has lost the data" in error

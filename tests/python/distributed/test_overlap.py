@@ -64,7 +64,7 @@ def overlapping_calls(folder, device, rank):
     assert many.view(-1).tolist() == [6] + 99 * [3]
 
 
-@pytest.mark.parametrize("device", ["cpu", gpus.DEVICE])
+@pytest.mark.parametrize("device", ["cpu", pytest.param(gpus.DEVICE, marks=pytest.mark.gpu)])
 def test_calls_overlap_unless_one_writes_memory_of_another(address, name, tmp_path, device):
     run = ranks.run if device == "cpu" else gpus.run
     run(functools.partial(overlapping_calls, tmp_path, device), [1, 1], address, name)
@@ -99,7 +99,7 @@ def prefetching_step(gate, device, rank):
         assert layer.weight.grad.to_local().cpu().equal(weight.grad.cpu().chunk(2)[rank])
 
 
-@pytest.mark.parametrize("device", ["cpu", gpus.DEVICE])
+@pytest.mark.parametrize("device", ["cpu", pytest.param(gpus.DEVICE, marks=pytest.mark.gpu)])
 def test_fsdp2_computes_during_its_prefetch(address, name, tmp_path, device):
     run = ranks.run if device == "cpu" else gpus.run
     run(functools.partial(prefetching_step, tmp_path / "gate", device), [1, 1], address, name)

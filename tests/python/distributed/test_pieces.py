@@ -17,6 +17,14 @@ BUFFER_BYTES, SIZE = 512 << 10, 3
 LENGTH = 300_001  # float32 elements: three pieces for one such tensor
 
 
+pytestmark = pytest.mark.gpu
+
+
+def pinned():
+    """Only the stand-in counts the bytes of pinned memory."""
+    return 0 if gpus.IS_REAL else fakecuda.counters()["pinned_bytes"]
+
+
 def values(rank, length=LENGTH):
     """Integers, so that each order of additions gives the same sum."""
     generator = torch.Generator().manual_seed(rank)
@@ -69,13 +77,13 @@ def all_collectives(rank):
     nearly_equal = wide[0].to(device, copy=True)
     nearly_equal[:, ::100_000] += rank
     check("broadcast", lambda x: dist.broadcast(x, 0), nearly_equal, wide[0])
-    return [name for name, is_right in results.items() if not is_right], fakecuda.counters()
+    return [name for name, is_right in results.items() if not is_right], pinned()
 
 
 def test_each_collective_is_right_and_pins_few_buffers(far, name):
-    for wrong, counters in gpus.run(all_collectives, [2, 1], far.where, name):
+    for wrong, pinned_bytes in gpus.run(all_collectives, [2, 1], far.where, name):
         assert wrong == []
-        assert counters["pinned_bytes"] <= 4 * BUFFER_BYTES
+        assert pinned_bytes <= 4 * BUFFER_BYTES
 
 
 def train(buffer_bytes, rank):
@@ -98,7 +106,7 @@ def train(buffer_bytes, rank):
     limit = (8 << 20) // buffer_bytes + 4  # each later bucket may need one more piece
     wait_until(lambda: len(quantized_parts()) <= limit, "the end of the first step's residuals")
     dist.barrier()
-    return layers[0].weight.cpu().sum().item(), fakecuda.counters()["pinned_bytes"]
+    return layers[0].weight.cpu().sum().item(), pinned()
 
 
 @pytest.mark.parametrize("compression", ["none", "int8"])

@@ -3,7 +3,6 @@
 import contextlib
 import copy
 import functools
-import json
 import math
 import random
 import time
@@ -25,21 +24,13 @@ def large_mean(rank):
     return values.unique().tolist()
 
 
-def test_each_server_sums_its_shard(far, servers, name):
+def test_each_server_sums_its_shard(servers, name):
     with contextlib.ExitStack() as stack:
         proxies = [stack.enter_context(Proxy(one.address)) for one in servers]
-        listed = [
-            {"address": proxy.address, "token": None, "machine": machine, "share": share}
-            for proxy, machine, share in zip(proxies, [0, 1, 2, None], [0, 1, 1, 3])
-        ]
-        assert (
-            ranks.run(
-                large_mean, [1, 1, 1], far.where, name, GRADFOLD_SHARD_SERVERS=json.dumps(listed)
-            )
-            == [[1.0]] * 3
-        )
+        listed = ",".join(proxy.address for proxy in proxies)
+        assert ranks.run(large_mean, [1, 1, 1], listed, name) == [[1.0]] * 3
     total = sum(proxy.bytes for proxy in proxies)
-    assert [proxy.bytes / total for proxy in proxies] == pytest.approx([0, 0.2, 0.2, 0.6], abs=0.01)
+    assert [proxy.bytes / total for proxy in proxies] == pytest.approx([0.25] * 4, abs=0.01)
 
 
 @pytest.mark.parametrize(
@@ -106,7 +97,7 @@ def few_bits(steps, length, rank):
         scaler.step(opt)
         scaler.update()
     assert sha_of(model) != before and model.module.weight.isfinite().all()
-    with pytest.raises(RuntimeError, match="--compression"):
+    with pytest.raises(RuntimeError, match="GRADFOLD_COMPRESSION"):
         model.register_comm_hook(None, lambda state, bucket: None)
     return mean, last, metric, sha_of(model)
 

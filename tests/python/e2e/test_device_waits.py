@@ -1,15 +1,15 @@
 """What gradfold costs on a stand-in GPU: waits of the host, pageable copies, memory."""
 
+import contextlib
 import functools
 import time
 
 import fakecuda
 import gpus
+import pytest
 from gpus import DEVICE, torch
 from tensors import batch
 from torch.distributed.fsdp import fully_shard
-
-from gradfold._checkpoint.serialization import hash_of
 
 nn, dist = torch.nn, torch.distributed
 STEPS = 15  # DDP's timers wait for the device in the first 10 steps
@@ -96,11 +96,11 @@ def in_streams(rank):
     works = [dist.isend(late(rank + 1), 1 - rank), dist.irecv(x, 1 - rank)]
     assert read(x, lambda: [work.wait() for work in works]) == [2 - rank]
     inputs = [late(rank + 1), late(rank + 3)]
-    with fakecuda.counting() as count:
+    with contextlib.nullcontext() if gpus.IS_REAL else fakecuda.counting() as count:
         dist.all_to_all(rows, inputs)
         dist.reduce_scatter(x, rows)
         dist.all_gather(rows, x)
-    assert (count.waits, count.pageable_bytes) == (9, 0)
+    assert gpus.IS_REAL or (count.waits, count.pageable_bytes) == (9, 0)
     assert [row.cpu().unique().tolist() for row in rows] == [[4], [6]]
 
     dist.all_reduce(late(1, 5000), async_op=True)  # the program frees this output
@@ -110,20 +110,6 @@ def in_streams(rank):
     return other.cpu().unique().tolist()
 
 
+@pytest.mark.gpu
 def test_the_backend_is_right_with_the_streams_of_its_callers(address, name):
     assert gpus.run(in_streams, [1, 1], address, name) == [[7]] * 2
-
-
-def hashes():
-    values = torch.randint(-128, 128, (70 * 2**16 + 5,), dtype=torch.int8)
-    there = values.to(DEVICE)
-    with fakecuda.counting() as count:
-        hash_of(there)
-    return count.kernels, [
-        hash_of(there[:length]) == hash_of(values[:length]) for length in (0, 5, 2**16, len(values))
-    ]
-
-
-def test_a_hash_needs_few_kernels_and_is_that_of_the_cpu():
-    kernels, equal = gpus.call(hashes)
-    assert kernels <= 8 and all(equal)

@@ -1,7 +1,8 @@
 """Trainings on a stand-in GPU end with the bits of the same trainings on the CPU.
 
 A row of the table names a training and its options. A missing wait of the host changes the bits,
-and the stand-in reports a missing wait of a stream as a race.
+and the stand-in reports a missing wait of a stream as a race. A real GPU rounds differently
+than the CPU, so there the reference is a training in which each kernel blocks the host.
 """
 
 import contextlib
@@ -11,23 +12,19 @@ import os
 import fakecuda
 import gpus
 import pytest
-import stores
-from gpus import DEVICE, die, torch
+from gpus import DEVICE, torch
 from tensors import batch, sha_of
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
-import gradfold.torch
+import gradfold
 from gradfold._torch_utils import streams
 from gradfold.distributed._work import Work
 
 nn, optim, dist = torch.nn, torch.optim, torch.distributed
-OPTIMIZERS = "SGD Adam NAdam RAdam Adamax ASGD Adagrad Adadelta RMSprop Rprop Adafactor".split()
 WORDS = {
     "bf16": ("dtype", torch.bfloat16),
-    "f64": ("dtype", torch.float64),
     **{name: ("wire", name) for name in ("int4", "int8")},
-    **{name: ("optimizer", name) for name in OPTIMIZERS},
 }
 # Mistakes that a row can make on purpose: the method that then does nothing
 MISTAKES = {
@@ -45,8 +42,9 @@ class Convolution(nn.Conv2d):
 
 
 def build(device, o):
-    # MPS has no float64. PyTorch's GradScaler needs it.
-    fakecuda.refuse_float64(o.get("dtype") != torch.float64 and "scaler" not in o)
+    if not gpus.IS_REAL:
+        fakecuda.refuse_float64()  # as MPS does
+    torch.backends.cudnn.deterministic = True
     torch.manual_seed(0)
     middle = [
         nn.Unflatten(1, (4, 7, 7)),
@@ -68,12 +66,7 @@ def build(device, o):
         model.to(memory_format=torch.channels_last)
     if "default_device" in o:
         torch.set_default_device(device)
-    lr = torch.tensor(0.01, device=device) if "tensor_lr" in o else 0.01
-    return model, getattr(optim, o.get("optimizer", "AdamW"))(
-        [p for p in model.parameters() if p.requires_grad],
-        lr,
-        **{"fused" if "fused" in o else "foreach": True},
-    )
+    return model
 
 
 def loss_of(model, step, part, device, o):
@@ -113,7 +106,7 @@ def step_of(model, opt, step, rank, device, o):
 
 
 def parallel(device, o):
-    model, _ = build(device, o)
+    model = build(device, o)
     if "fsdp2" in o:
         mesh = init_device_mesh(device, (2,))
         for part in model[0], model[-3], model:
@@ -138,79 +131,64 @@ def backend(device, o, rank):
     return hash_of(model)
 
 
-def resumed(device, address, job, o, last_step):
-    """One rank with steps(), which is killed in `last_step`."""
-    os.environ.update(GRADFOLD_SERVER=address, GRADFOLD_JOB=job)
-    stores.use(job)
-    model, opt = build(device, o)
-    scheduler = optim.lr_scheduler.StepLR(opt, 2, 0.9)
-    scaler = torch.amp.GradScaler(device, growth_interval=2, enabled="scaler" in o)
-    for step in gradfold.torch.steps(8, model, opt, scheduler, scaler, every=3):
-        if step == last_step:
-            die()
-        opt.zero_grad()
+def elastic(device, o, _):
+    """Two elastic workers share the micro-batches."""
+    model = build(device, o)
+    weights = [weight for weight in model.parameters() if weight.requires_grad]
+    opt = optim.AdamW(weights, 0.01, foreach=True)
+    state = {"model": model, "optimizer": opt}
+    loop = gradfold.ElasticLoop(None, os.environ["GRADFOLD_JOB"], state, weights, microbatches=4)
+    for step in loop.steps(6):
         with in_stream(device, o):
-            scaler.scale(loss_of(model, step, 0, device, o)).backward()
-        scaler.step(opt)
-        scaler.update()
-        scheduler.step()
+            for index in loop.microbatches():
+                loss = loss_of(model, step, index, device, o)
+                loop.push(index, list(torch.autograd.grad(loss, weights)), loss)
+            for weight, mean in zip(weights, loop.mean()):
+                weight.grad = mean
+        opt.step()
     return hash_of(model)
 
 
-def hashes(row, device, address, name):
+def hashes(row, device, address, job, **variables):
     """The hashes of the trained models."""
     kind, *words = row.split()
     o = dict(WORDS.get(word, (word, True)) for word in words)
-    job = f"{name}-{device}"
-    if kind == "backend":
-        return gpus.run(
-            functools.partial(backend, device, o),
-            [2] if "local" in o else [1, 1],
-            address,
-            job,
-            GRADFOLD_COMPRESSION=o.get("wire", "none"),
-        )
-    if device == DEVICE:
-        assert gpus.call(resumed, device, address, job, o, 4) is None
-    return [gpus.call(resumed, device, address, job, o, None)]
+    return gpus.run(
+        functools.partial(backend if kind == "backend" else elastic, device, o),
+        [2] if "local" in o else [1, 1],
+        address,
+        f"{job}-{device}",
+        backend="gradfold" if kind == "backend" else None,
+        GRADFOLD_COMPRESSION=o.get("wire", "none"),
+        **variables,
+    )
 
 
-SAMPLE = ["backend buffers stream", "backend fsdp2", "resumed buffers stream"]
+SAMPLE = ["backend buffers stream", "backend fsdp2", "loop stream"]
 OTHERS = [
-    *(
-        f"resumed {words}"
-        for words in (
-            "buffers channels_last fused",
-            "scaler",
-            "bf16 frozen",
-            "f64",
-            "default_device",
-            "tensor_lr fused",
-            *OPTIMIZERS,
-        )
-    ),
-    *(
-        f"backend {words}"
-        for words in (
-            "plain",
-            "local buffers channels_last",
-            "view bf16 frozen",
-            "hook",
-            "default_device",
-            "int8",
-            "fsdp2 local stream",
-        )
-    ),
+    "backend plain",
+    "backend local buffers channels_last",
+    "backend view bf16 frozen",
+    "backend hook",
+    "backend default_device",
+    "backend int8",
+    "backend fsdp2 local stream",
+    "loop bf16 frozen",
+    "loop default_device",
 ]
 
 
+@pytest.mark.gpu
 @pytest.mark.parametrize(
     "row", [*SAMPLE, *(pytest.param(row, marks=pytest.mark.exhaustive) for row in OTHERS)]
 )
-def test_the_device_is_bitwise_identical_to_the_cpu(row, address, name):
+def test_the_device_is_bitwise_identical_to_the_reference(row, address, name):
     found = hashes(row, DEVICE, address, name)
-    found += hashes(row, "cpu", address, name)
-    assert len(set(found)) == 1, found
+    if gpus.IS_REAL:
+        found += hashes(row, DEVICE, address, f"{name}-blocking", CUDA_LAUNCH_BLOCKING="1")
+    else:
+        found += hashes(row, "cpu", address, name)
+    assert len(set(found)) == 1 and None not in found, found
 
 
 @pytest.mark.exhaustive

@@ -46,7 +46,7 @@ def test_bytes_on_a_slow_link(tmp_path, setting, least, most):
         machine = network.machines[0]
         network.server.shell(f"tc qdisc add dev cable0 {SHAPER}")
         machine.shell(f"tc qdisc add dev eth0 {SHAPER}")
-        token = network.server.shell("gradfold token new --quiet --job slow").strip()
+        token = network.server.shell("gradfoldctl token new --quiet --job slow").strip()
         assert run_client(machine, f"GRADFOLD_TOKEN='{token}' GRADFOLD_LOSSLESS={setting}") == ""
         counters = machine.shell("grep eth0: /proc/net/dev").split(":")[1].split()
         assert least < int(counters[0]) / BYTES < most  # received

@@ -1,8 +1,6 @@
 """PyTorch still has the private names that the package uses, and they do what the package needs."""
 
-import importlib
 import re
-import socket
 import warnings
 from pathlib import Path
 
@@ -12,13 +10,10 @@ from ranks import dist, torch
 from torch.nn.parallel import DistributedDataParallel
 
 import gradfold.distributed
-from _gradfold_startup import patches
 from gradfold._torch_utils import internals
 
 
-def replaced(rank):
-    gradfold.distributed.register("gloo")
-    ranks.join("gloo")
+def backends(rank):
     groups = [dist.group.WORLD, dist.new_group([0, 1])]
     if rank == 2:
         groups.pop()
@@ -29,8 +24,8 @@ def replaced(rank):
     return [group._get_backend(torch.device("cpu")).name() for group in groups]
 
 
-def test_a_replaced_backend_still_serves_the_groups_of_one_machine(far, name):
-    assert ranks.run(replaced, [2, 1], far.where, name, backend=None) == [
+def test_gloo_serves_the_groups_of_one_machine(far, name):
+    assert ranks.run(backends, [2, 1], far.where, name) == [
         ["gradfold", "gloo"],
         ["gradfold", "gloo"],
         ["gradfold"],
@@ -50,50 +45,12 @@ def test_the_compiler_does_not_trace_the_backend(far, name):
     assert ranks.run(compiled, [1, 1], far.where, name) == [[], []]
 
 
-def test_the_insides_of_tensors_and_modules():
-    model = torch.nn.Sequential(inner := torch.nn.BatchNorm1d(2))
-    inner.register_buffer("cache", torch.ones(1), persistent=False)
-    assert list(internals.own_modules(model).values()) == [inner]
-    assert not internals.own_parameters(model) and not internals.own_buffers(model)
-    assert internals.own_parameters(inner)["bias"] is inner.bias
-    assert internals.own_buffers(inner)["cache"] is inner.cache
-    assert internals.unsaved_buffers(inner) == {"cache"}
-    assert internals.version_of(inner.cache) < internals.version_of(inner.cache.add_(1))
-
-
 def test_an_event_of_the_profiler_has_its_title_and_shapes():
     with torch.autograd.profiler.profile(record_shapes=True) as profile:
         internals.begin_event("title", [torch.empty(2, 3)])()
     assert [event.input_shapes for event in profile.function_events if event.name == "title"] == [
         [[2, 3]]
     ]
-
-
-def test_the_handler_of_an_address_can_be_wrapped(monkeypatch):
-    handlers = importlib.import_module("torch.distributed.rendezvous")._rendezvous_handlers
-    original = handlers["env"]
-    monkeypatch.setitem(handlers, "env", original)
-    internals.wrap_rendezvous_handler("env", lambda inner, url, **_: (inner, url))
-    assert dist.rendezvous("env://") == (original, "env://")
-
-
-def test_the_wait_for_stopped_workers_can_be_limited(monkeypatch):
-    context = importlib.import_module("torch.distributed.elastic.multiprocessing").PContext
-    for name in patches.LAUNCHER.replaces:  # so that the patches end with this test
-        owner = name.find_owner()
-        monkeypatch.setattr(owner, name.attribute, getattr(owner, name.attribute))
-    monkeypatch.setattr(socket, "getfqdn", socket.getfqdn)
-    internals.take_over_from_torchrun(print, lambda _: 7)
-    closed = {}
-
-    class Workers:
-        filtered_stdout = filtered_stderr = _stdout_tail = _stderr_tail = None
-        _tail_logs = ()
-        pids = dict
-        _close = staticmethod(closed.update)
-
-    context.close(Workers())
-    assert closed["timeout"] == 7
 
 
 def test_no_other_file_has_a_private_name_of_a_module_of_pytorch():

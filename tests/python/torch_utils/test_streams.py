@@ -4,8 +4,6 @@ import fakecuda
 import gpus
 from gpus import DEVICE, torch
 
-from gradfold._checkpoint.serialization import to_blobs
-from gradfold._checkpoint.storage import replication
 from gradfold._torch_utils import streams
 
 
@@ -18,9 +16,7 @@ def there_and_back():
             for target, source in zip(there, sources):
                 staging.copy(target, source)
         back = streams.on_host(there)
-        names = replication.names_of(to_blobs(there)[1:])
     assert all(map(torch.equal, back, sources))
-    assert names == replication.names_of(to_blobs(sources)[1:])
     return count.pinned_peak, count.pageable_bytes, count.spinning_waits + count.stream_waits
 
 

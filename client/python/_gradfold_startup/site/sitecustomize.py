@@ -1,6 +1,4 @@
-"""`gradfold run` and `gradfold worker` put this directory first in PYTHONPATH, so Python runs this
-file at its start.
-"""
+"""`gradfold worker` puts this directory first in PYTHONPATH, so Python runs this file first."""
 
 import importlib.machinery
 import importlib.util

@@ -13,6 +13,7 @@ import argparse
 import contextlib
 import logging
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -23,16 +24,14 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NoReturn
 
 import _gradfold_startup
 from _gradfold_startup import worker_command
 from _gradfold_startup.worker_command import Report
-from gradfold._cli import worker_server
-from gradfold._launcher.errors import LaunchError
-from gradfold._launcher.options import Parser, job_name
-from gradfold._launcher.workers import leftovers
+from gradfold._cli import leftovers, worker_server
+from gradfold._cli.errors import CommandError, ExitStatus
 from gradfold._util import env
-from gradfold._util.exit_status import ExitStatus
 
 logger = logging.getLogger(__name__)
 
@@ -69,37 +68,56 @@ class Worker:
             return (
                 "has ended, and gradfold has seen no call of train() of transformers' Trainer. "
                 "The command must call it, in a Python that has gradfold installed. For any "
-                "other training, use `gradfold run`"
+                "other training, use gradfold.ElasticLoop, or torchrun"
             )
         if not self.has_reported(Report.FINISHED):
             return "has left before the end of the job. The same command joins the job again"
         return None
 
 
+class _Parser(argparse.ArgumentParser):
+    def error(self, message: str) -> NoReturn:
+        raise CommandError(message, ExitStatus.USAGE)
+
+
+def _job_name(text: str) -> str:
+    if not re.fullmatch(r"\w[\w.-]{0,127}", text, re.ASCII):
+        raise argparse.ArgumentTypeError("needs a name of letters, digits, '.', '_' and '-'")
+    return text
+
+
 def _parse(argv: Sequence[str]) -> argparse.Namespace:
-    parser = Parser(
-        "worker",
-        "COMMAND [ARGUMENT]...",
-        "Runs a command that trains with transformers' Trainer or TRL on one GPU, once for each "
-        "GPU of this machine. All workers of a job, on any machines, share the batches of each "
-        "step. Kill any of them, or add others. The exit status is 0 only if the job has finished.",
+    parser = _Parser(
+        prog="gradfold worker",
+        usage="%(prog)s [OPTION]... COMMAND [ARGUMENT]...",
+        allow_abbrev=False,
+        description="Runs a command that trains with transformers' Trainer or TRL on one GPU, once "
+        "for each GPU of this machine. All workers of a job, on any machines, share the batches of "
+        "each step. Kill any of them, or add others. The exit status is 0 only if the job has "
+        "finished.",
     )
-    parser.add(
-        "-j --job", env.JOB, type=job_name, metavar="NAME", help="name of the training; required"
+    parser.add_argument(
+        "-j",
+        "--job",
+        default=os.environ.get(env.JOB) or None,
+        type=_job_name,
+        metavar="NAME",
+        help=f"name of the training; required [environment: {env.JOB}]",
     )
-    parser.add(
+    parser.add_argument(
         "--server",
-        env.SERVER,
+        default=os.environ.get(env.SERVER),
         metavar="ADDRESS",
-        help="server, or list of servers, to use [default: start one on this machine]",
+        help="server, or list of servers, to use [default: start one on this machine] "
+        f"[environment: {env.SERVER}]",
     )
-    parser.add(
+    parser.add_argument(
         "--listen",
         metavar="ADDRESS",
         help="let other machines join at this address, such as 0.0.0.0:7433, and print their "
         "command [default: only this machine]",
     )
-    parser.add(
+    parser.add_argument(
         "--state-dir",
         type=Path,
         metavar="DIR",
@@ -129,7 +147,7 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
 def _announce(server: worker_server.JobServer, directory: Path, args: argparse.Namespace) -> None:
     action = "started a server" if server.is_own else "using the running server"
     logger.info("%s at %s, which keeps the job in %s", action, server.local_address, directory)
-    logger.info("to see the progress: gradfold status --admin %s", server.admin_address)
+    logger.info("to see the progress: gradfoldctl status --admin %s", server.admin_address)
     if not server.public_address and args.listen:
         logger.info(
             "only this machine or a tunnel reaches %s. Workers there need %s, and no token",
@@ -234,7 +252,7 @@ def _run_workers(job: str, command: list[str], tend_server: Callable[[list[Worke
         while running:
             try:
                 tend_server(running)
-            except LaunchError:
+            except CommandError:
                 if has_result:
                     break
                 raise
@@ -267,7 +285,7 @@ def _run_with_local_server(args: argparse.Namespace) -> int:
     def check_server(running: list[Worker]) -> None:
         is_saving = any(worker.has_reported(Report.FINISHED) for worker in running)
         if not is_saving and not server.is_running():
-            raise LaunchError(
+            raise CommandError(
                 f"cannot go on with job '{args.job}': its server has ended, see '{server.log}'. "
                 "The same command starts the server again"
             )

@@ -15,16 +15,16 @@ import contextlib
 import fcntl
 import ipaddress
 import logging
+import os
+import socket
 import subprocess
 import time
 from pathlib import Path
 
 from gradfold import errors
+from gradfold._cli.errors import CommandError
 from gradfold._client.client import Client
-from gradfold._launcher.errors import LaunchError
-from gradfold._launcher.network import addresses
-from gradfold._launcher.network.machine_server import find_gradfoldd
-from gradfold._util import files, gradfoldctl
+from gradfold._util import addresses, programs
 
 logger = logging.getLogger(__name__)
 
@@ -37,7 +37,8 @@ _PING_SECONDS = 2.0
 
 
 def default_directory(job: str) -> Path:
-    return files.state_home() / "gradfold-workers" / job
+    state_home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+    return Path(state_home) / "gradfold-workers" / job
 
 
 class Presence:
@@ -58,7 +59,7 @@ class Presence:
 
 
 class JobServer:
-    """Starts the server of a state directory, or finds it running. Raises LaunchError or OSError.
+    """Starts the server of a state directory, or finds it running. Raises CommandError or OSError.
 
     Args:
         listen: The address for other machines, as for gradfoldd.
@@ -66,7 +67,7 @@ class JobServer:
     Attributes:
         local_address: HOST:PORT for the workers of this machine, which need no token.
         public_address: HOST:PORT for other machines, or None if the server accepts none.
-        admin_address: HOST:PORT for `gradfold status`.
+        admin_address: HOST:PORT for `gradfoldctl status`.
     """
 
     def __init__(self, directory: Path, listen: str | None) -> None:
@@ -86,15 +87,15 @@ class JobServer:
                 break
             if self._process and self._process.poll() is not None:
                 reason = " ".join(self.log.read_text("utf-8", "replace").split())
-                raise LaunchError(f"cannot start the server: {reason}")
+                raise CommandError(f"cannot start the server: {reason}")
             if not self._process and time.monotonic() > deadline:
-                raise LaunchError(
+                raise CommandError(
                     f"cannot use '{directory}': its server runs, but does not answer on this "
                     "machine. If that server is on another machine, set GRADFOLD_SERVER"
                 )
             time.sleep(_POLL_SECONDS)
         if listen and not self._process and not self.public_address:
-            raise LaunchError(
+            raise CommandError(
                 f"cannot listen on '{listen}': the server of '{directory}' already runs, without "
                 "--listen. Stop the other `gradfold worker` of this job first"
             )
@@ -105,9 +106,12 @@ class JobServer:
         return self._process is not None
 
     def is_running(self) -> bool:
-        is_locked = files.is_locked(self._lock)
-        fcntl.flock(self._lock, fcntl.LOCK_UN)  # the test has taken a free lock
-        return bool(is_locked)
+        try:
+            fcntl.flock(self._lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+        fcntl.flock(self._lock, fcntl.LOCK_UN)
+        return False
 
     def wait(self) -> None:
         """Waits for the end of a server that this command has started.
@@ -129,11 +133,8 @@ class JobServer:
             except BlockingIOError:
                 return
             self._port_file.unlink(missing_ok=True)
-            gradfoldd = find_gradfoldd()
-            if not gradfoldd:
-                raise LaunchError("cannot start the server: gradfoldd is not in PATH")
             command = [
-                gradfoldd,
+                programs.find("gradfoldd"),
                 f"--listen={','.join(filter(None, [_ANY_LOCAL_PORT, listen]))}",
                 f"--admin={_ANY_LOCAL_PORT}",
                 f"--state-dir={self._directory / 'state'}",
@@ -175,14 +176,19 @@ def _for_other_machines(address: str) -> str | None:
     if numeric.is_loopback:
         return None
     if numeric.is_unspecified:
-        host = addresses.of_this_machine()[0]
+        host = next(iter(addresses.of_this_machine()), socket.gethostname())
     return addresses.joined(host, port)
 
 
 def new_token(job: str) -> str:
-    """Returns a token for the workers of one job. Raises LaunchError."""
-    result = gradfoldctl.run(["token", "new", "--quiet", f"--job={job}"])
+    """Returns a token for the workers of one job. Raises CommandError."""
+    result = subprocess.run(
+        [programs.find("gradfoldctl"), "token", "new", "--quiet", f"--job={job}"],
+        capture_output=True,
+        encoding="utf-8",
+        errors="replace",
+    )
     if result.returncode:
         reason = " ".join(result.stderr.split())
-        raise LaunchError(f"cannot make a token for the other machines: {reason}")
+        raise CommandError(f"cannot make a token for the other machines: {reason}")
     return result.stdout.strip()

@@ -52,6 +52,7 @@ class ServerInfo:
         shared_memory: True if buffers and views share memory with the server, without copies.
         memory_left: Bytes that a new job can reserve.
         started_us: When the server was started, in microseconds since 1970; shows a restart.
+        dead_rank: For `gradfoldd --private`, the first rank of its machine that has died.
     """
 
     version: str
@@ -61,6 +62,7 @@ class ServerInfo:
     servers: int = 1
     memory_left: int = 0
     started_us: int = 0
+    dead_rank: int | None = None
 
 
 def _place(job: AnyJob) -> JobAndPart:
@@ -168,6 +170,8 @@ class Client:
         ca: PEM file of your own certificate authority; by default $GRADFOLD_CA.
         cert: PEM file with the client certificate; by default $GRADFOLD_CERT.
         key: PEM file with the private key; by default $GRADFOLD_KEY.
+        private_server: The server is a `gradfoldd --private`, which never restarts. A refused
+            connection raises Unreachable at once, and the environment gives no credentials.
     """
 
     def __init__(
@@ -183,6 +187,7 @@ class Client:
         ca: str | None = None,
         cert: str | None = None,
         key: str | None = None,
+        private_server: bool = False,
     ):
         if address is None:
             address = os.environ.get(env.SERVER) or DEFAULT_ADDRESS
@@ -202,6 +207,7 @@ class Client:
                 call_timeout_ms=milliseconds(call_timeout),
                 no_shared_memory=not shared_memory,
                 insecure=bool(insecure),
+                private_server=private_server,
                 **{field: os.fsencode(text) for field, text in strings.items() if text},
             )
             return interrupt.call(lib.gf_connect, self.address.encode(), options, slot)
@@ -210,6 +216,8 @@ class Client:
         try:
             status = connect_within(None if is_unlimited else connect_timeout)
         except errors.Unreachable as error:
+            if private_server:
+                raise
             reason = (
                 f"{error}. Start gradfoldd there, or use its address. For clients on other "
                 "machines, gradfoldd needs --listen 0.0.0.0:7433"
@@ -318,6 +326,7 @@ class Client:
             info.servers,
             info.memory_left,
             info.started_us,
+            info.dead_rank if info.has_dead_rank else None,
         )
 
     def create_job(

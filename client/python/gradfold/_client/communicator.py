@@ -175,6 +175,7 @@ class Communicator:
             parent has also left this one.
         timeout: Seconds for which a collective may make no progress. By default 30 minutes.
         shown: The dashboard shows a round for each collective, or for a burst of them.
+        private_server: As for `Client`, for all servers.
 
     Raises:
         Unreachable: A server does not answer within 30 seconds.
@@ -195,6 +196,7 @@ class Communicator:
         parent: str | None = None,
         timeout: float | None = None,
         shown: bool = False,
+        private_server: bool = False,
     ) -> None:
         if members is not None and len(members) != world_size:
             raise ValueError(f"cannot use {len(members)} members for {world_size} ranks")
@@ -223,6 +225,7 @@ class Communicator:
                 size=ffi.sizeof("gf_options"),
                 connect_timeout_ms=milliseconds(_CONNECT_SECONDS),
                 token=c_string(token),
+                private_server=private_server,
             ),
             job=c_string(job),
             name=c_string(name),

@@ -4,11 +4,8 @@ Before 2.14, Python cannot subclass Backend. There, a subclass of ProcessGroup p
 to gradfold's backend.
 """
 
-import argparse
 import contextlib
 import functools
-import importlib
-import signal
 import threading
 import weakref
 from collections.abc import Callable, Sequence
@@ -22,8 +19,6 @@ from _gradfold_startup import patches
 from _gradfold_startup.imports import after_import
 
 if TYPE_CHECKING:
-    from torch.distributed.fsdp._fully_shard._fsdp_state import FSDPState
-
     BackendOptions = c10d._DistributedBackendOptions
 else:  # only annotations use this private name
     BackendOptions = Any
@@ -275,46 +270,3 @@ class ProcessGroup(_ProcessGroup):  # type: ignore[misc]
 
     def _get_sequence_number_for_group(self) -> int:
         return self.backend.calls_made()
-
-
-# -- FSDP2 ----------------------------------------------------------------------------------------
-
-
-def fsdp_parameter_groups(state: "FSDPState") -> list[Any]:
-    """Before 2.12, a sharded module has at most one group."""
-    if hasattr(state, "_fsdp_param_groups"):
-        return state._fsdp_param_groups
-    return [state._fsdp_param_group] if state._fsdp_param_group else []
-
-
-# -- torchrun -------------------------------------------------------------------------------------
-
-
-def parse_torchrun_options(options: Sequence[str], script: str) -> argparse.Namespace:
-    """Raises ValueError for an option that only a newer torchrun has."""
-    from torch.distributed import run
-
-    parser = run.get_args_parser()
-    for option in options:
-        if (name := option.partition("=")[0]) not in parser._option_string_actions:
-            raise ValueError(f"PyTorch {_VERSION} has no {name}. Remove it, or upgrade PyTorch")
-    before_2_10 = argparse.Namespace(duplicate_stdout_filters=[], duplicate_stderr_filters=[])
-    args: argparse.Namespace = parser.parse_args([*options, "--", script])
-    return argparse.Namespace(**vars(before_2_10) | vars(args))
-
-
-def keep_ignoring_sighup(config: Any) -> None:
-    """Before 2.10, torchrun sets its handler for SIGHUP whenever it starts workers."""
-    if hasattr(config, "signals_to_handle"):
-        names = config.signals_to_handle.split(",")
-        config.signals_to_handle = ",".join(name for name in names if name != "SIGHUP")
-        return
-    context = importlib.import_module(
-        "torch.distributed.elastic.multiprocessing.api"
-    ).SubprocessContext
-
-    def start(self: object) -> None:
-        signal.signal(signal.SIGHUP, signal.SIG_IGN)
-        original(self)
-
-    original = patches.wrap(context, "_start", start)

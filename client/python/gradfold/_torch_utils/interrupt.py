@@ -8,14 +8,9 @@ buckets of DDP, or for the thread in which a device runs its backward pass.
 3. If it stays there for some seconds, calls that wait for other ranks fail. backward() then ends,
    and Python raises KeyboardInterrupt.
 
-The thread also reports signals such as SIGTERM to the launcher: a script that stops after one
-has not finished.
-
 A script with its own handler for SIGINT, or with its own pipe, as in asyncio, is left alone.
 """
 
-import atexit
-import contextlib
 import os
 import signal
 import sys
@@ -23,10 +18,6 @@ import threading
 import time
 from types import FrameType
 
-from _gradfold_startup import messages
-
-_STOP_SIGNALS = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2}
-_END = b"\0"  # no signal has this number
 _SECONDS = 2.0  # a backward pass that ends in this time leaves the process groups usable
 
 
@@ -60,21 +51,9 @@ class Interrupt:
             signal.set_wakeup_fd(other)
         thread = threading.Thread(target=self._read, args=(reader,), name="gradfold", daemon=True)
         thread.start()
-        atexit.register(self._finish, thread)
-
-    def _finish(self, thread: threading.Thread) -> None:
-        """A script may exit at once after a signal, which must still be reported."""
-        if thread.is_alive():  # not in a fork
-            with contextlib.suppress(OSError):
-                os.write(self._writer, _END)
-            thread.join(_SECONDS)
 
     def _read(self, reader: int) -> None:
         while numbers := os.read(reader, 256):
-            for number in _STOP_SIGNALS.intersection(numbers):
-                messages.tell(messages.Signalled(int(number)))
-            if _END in numbers:
-                return
             if (
                 signal.SIGINT in numbers
                 and signal.getsignal(signal.SIGINT) is signal.default_int_handler

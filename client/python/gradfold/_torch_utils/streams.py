@@ -82,13 +82,6 @@ class QueuedWork:
     def __init__(self, devices: Iterable[torch.device]):
         self._events = [compat.record_blocking_event(device) for device in devices]
 
-    def is_pending(self) -> bool:
-        """True if a device has not finished the work. Does not block."""
-        try:
-            return not all(event.query() for event in self._events)
-        except RuntimeError:  # a failed device raises again in the next wait, which reports it
-            return False
-
     def wait(self) -> None:
         """Sleeps until the work is complete."""
         for event in self._events:

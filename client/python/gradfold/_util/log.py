@@ -11,18 +11,13 @@ def printable(text: str) -> str:
     return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text[:2000])
 
 
-def once_per_machine(record: logging.LogRecord) -> bool:
-    """A filter for loggers whose messages are the same on all ranks."""
-    return os.environ.get("LOCAL_RANK", "0") == "0"
-
-
 class _EscapingFormatter(logging.Formatter):
     def formatMessage(self, record: logging.LogRecord) -> str:
         return printable(super().formatMessage(record))
 
 
 def log_to_stderr(prefix: str) -> None:
-    """Prints the package's log in a process of `gradfold run`, by default from level INFO on."""
+    """Prints the package's log, by default from level INFO on."""
     handler = logging.StreamHandler()
     handler.setFormatter(_EscapingFormatter(f"{prefix}: %(message)s"))
     logger = logging.getLogger("gradfold")

@@ -2,14 +2,13 @@
 
 Scripts need not import this package. PyTorch finds it through entry points.
 
-`_names` decides which groups get this backend. A bucket of DDP then takes this way: `_backend` gets
-the call, `_work` queues it, `_collectives` describes it, `_pieces` copies it to the host, and
-`_group` submits it to the communicator of the C library. client/comm/engine.h tells the rest.
-`_comm_hook` takes part only with gradient compression.
+The ranks meet in `_bootstrap`, and start their servers in `_private_servers`. A bucket of DDP then
+takes this way: `_backend` gets the call, `_work` queues it, `_collectives` describes it, `_pieces`
+copies it to the host, and `_group` submits it to the communicator of the C library.
+client/comm/engine.h tells the rest. `_comm_hook` takes part only with gradient compression.
 """
 
 import re
-from collections.abc import Callable
 from typing import Any
 
 from _gradfold_startup import patches
@@ -29,12 +28,8 @@ def check_pytorch() -> None:
         )
 
 
-def register(name: str = "gradfold", *, before_new_group: Callable[[], None] | None = None) -> None:
+def register() -> None:
     """Registers the backend with torch.distributed. An installed gradfold needs no such call.
-
-    Args:
-        name: The name for `init_process_group()`. It may replace "gloo" or "nccl".
-        before_new_group: Is called before each process group is created.
 
     Raises:
         RuntimeError: PyTorch is too old, or lacks a private name that the backend needs.
@@ -44,16 +39,14 @@ def register(name: str = "gradfold", *, before_new_group: Callable[[], None] | N
     import torch
 
     from gradfold._torch_utils import compat
-    from gradfold.distributed import _backend_choice
+    from gradfold.distributed import _subgroups
 
     def create(options: compat.BackendOptions) -> Any:
         # Imported late, because register() may run during `import torch`.
         from gradfold.distributed import _backend
 
-        if before_new_group is not None:
-            before_new_group()
-        return _backend.create(_backend_choice.asked_name(), options)
+        return _backend.create(options)
 
     device = torch.accelerator.current_accelerator()
     compat.register_backend(create, ["cpu", device.type] if device else ["cpu"])
-    _backend_choice.replace(name)
+    _subgroups.install()

@@ -4,6 +4,8 @@ import atexit
 import datetime
 import functools
 import itertools
+import logging
+import multiprocessing.util
 import os
 import sys
 import threading
@@ -14,42 +16,57 @@ import torch
 import torch.distributed as dist
 
 from _gradfold_startup.imports import after_import
-from gradfold._client.communicator import OuterStep
 from gradfold._torch_utils import compat, internals
 from gradfold._torch_utils.devices import RECORDING, check_device
 from gradfold._torch_utils.interrupt import interrupt
 from gradfold._util import env
 from gradfold.distributed import _collectives as collectives
-from gradfold.distributed import _own_group
-from gradfold.distributed._bootstrap import Members, rendezvous
+from gradfold.distributed import _private_servers
+from gradfold.distributed._bootstrap import GroupKind, Members, rendezvous
 from gradfold.distributed._collectives import Operation, Tensors
-from gradfold.distributed._comm_hook import watch_ddp
+from gradfold.distributed._comm_hook import watch_ddp, why_nothing_is_compressed
 from gradfold.distributed._compression import Bucket, chosen_compression
 from gradfold.distributed._group import Group
 from gradfold.distributed._p2p import PointToPoint
 from gradfold.distributed._pieces import Finish
 from gradfold.distributed._work import Coalesced, Work, WorkQueue
 
+logger = logging.getLogger(__name__)
+
 T = TypeVar("T")
 
+_EVENT_PREFIX = "gradfold"  # begins the names of the profiler's events
 _WITH_SEVERAL_COLLECTIVES = ("all_to_all", "barrier", "sparse_all_reduce")
 
 _open_backends: list["Backend"] = []
 
 
-def create(name: str, options: compat.BackendOptions) -> "Backend":
-    """Returns the backend of a new group. name: that for which the script has asked"""
+def create(options: compat.BackendOptions) -> "Backend":
+    """Returns the backend of a new group."""
     for device in RECORDING:
         internals.refuse_collectives(device, check_device)
-    is_default = not (options.global_ranks_in_group or dist.is_initialized())
+    if options.global_ranks_in_group:
+        kind = GroupKind.SUBGROUP
+    else:
+        kind = GroupKind.SEPARATE if dist.is_initialized() else GroupKind.DEFAULT
     ranks = options.global_ranks_in_group or range(options.group_size)
     seconds = options.timeout.total_seconds()
-    # With --sync-every, compression applies to pseudo-gradients instead of DDP's buckets.
-    if not os.environ.get(env.SYNC_EVERY) and chosen_compression() != "none":
+    if chosen_compression() != "none":
         watch_ddp()
     _watch_fsdp2()
-    members = rendezvous(options.store, options.group_rank, ranks, is_default, seconds)
-    return Backend(name, members, seconds, is_default)
+    if multiprocessing.parent_process():  # a rank that multiprocessing has forked skips atexit
+        multiprocessing.util.Finalize(None, _shutdown_all, exitpriority=0)
+    world = _members_of_world() if kind is GroupKind.SUBGROUP else None
+    members = rendezvous(options.store, options.group_rank, ranks, seconds, kind, world)
+    return Backend(members, seconds, kind, owns_servers=world is None)
+
+
+def _members_of_world() -> Members | None:
+    """Returns None if the default group has a different backend."""
+    backends = (backend for backend in _open_backends if backend.process == os.getpid())
+    return next(
+        (backend.members for backend in backends if backend.kind is GroupKind.DEFAULT), None
+    )
 
 
 @functools.cache  # once
@@ -71,6 +88,13 @@ def _shutdown_all() -> None:
         backend.begin_shutdown()
     for backend in reversed(backends):
         backend.shutdown()
+    if not _is_failing():
+        _private_servers.wait_for_other_machines()
+
+
+def _is_failing() -> bool:
+    """True while an exception is being handled, or has ended the script."""
+    return bool(sys.exc_info()[0] or getattr(sys, "last_value", None))
 
 
 def _operation(options: internals.ReduceOptions, tensors: Tensors) -> Operation:
@@ -114,14 +138,14 @@ def _only(tensors: Sequence[T]) -> T:
 class Backend(compat.Backend):
     """One process group. The names of the methods are those of c10d's Backend."""
 
-    def __init__(self, name: str, members: Members, seconds: float, is_default: bool):
+    def __init__(self, members: Members, seconds: float, kind: GroupKind, owns_servers: bool):
         super().__init__(members.me, len(members.ranks))
         self.members = members
         self.process = os.getpid()
         self.models = itertools.count(1)  # numbers for those that get a hook
-        self._name, self._size = name, len(members.ranks)
-        self._is_default = is_default
-        self._group = Group(members, seconds, is_shown=is_default)
+        self._size = len(members.ranks)
+        self.kind, self._owns_servers = kind, owns_servers
+        self._group = Group(members, seconds, is_shown=kind is GroupKind.DEFAULT)
         self._queue = WorkQueue(self._leave)
         self._p2p = PointToPoint(self._group)
         self._is_ending = False
@@ -136,34 +160,13 @@ class Backend(compat.Backend):
 
     def set_timeout(self, timeout: datetime.timedelta) -> None:
         self._group.seconds = timeout.total_seconds()
-        if self._is_default:
-            _own_group.set_timeout(timeout.total_seconds())
-
-    @property
-    def timeout(self) -> datetime.timedelta:
-        return datetime.timedelta(seconds=self._group.seconds)
-
-    @property
-    def machines(self) -> list[list[int]]:
-        """The global ranks of each machine."""
-        members = self.members
-        ranks: dict[str, list[int]] = {}
-        for rank, machine in zip(members.ranks, members.machines):
-            ranks.setdefault(machine, []).append(rank)
-        return list(ranks.values())
-
-    def run_async(self, title: str, function: Callable[[], None]) -> Work:
-        """Calls a function in the thread of this group. It may wait for the group's collectives."""
-        work = self._work(title, [], [])
-        work.is_compound = True
-        return self._queue.submit(work, function)
 
     def calls_made(self) -> int:
         return self._group.calls
 
     def begin_shutdown(self) -> None:
         """Calls in progress are completed, unless the script ends because of an exception."""
-        if sys.exc_info()[0] or getattr(sys, "last_value", None):
+        if _is_failing():
             self._group.stop.set()
         if not self._is_ending:
             self._is_ending = True
@@ -181,10 +184,17 @@ class Backend(compat.Backend):
             _open_backends.remove(self)
             self.begin_shutdown()
             self._queue.join()
-            if self._is_default:
-                _own_group.leave()
-                if env.ATTEMPT_ID not in os.environ:
-                    self._group.end_job()
+            if self.kind is GroupKind.DEFAULT:
+                self._end_job()
+            if self.members.servers and self._owns_servers:
+                self.members.servers.close()
+
+    def _end_job(self) -> None:
+        if not self.members.servers:
+            self._group.end_job()
+        if self.members.me == 0 and chosen_compression() != "none" and not _is_failing():
+            if reason := why_nothing_is_compressed():
+                logger.warning("%s has had no effect: %s", env.COMPRESSION, reason)
 
     def abort(self) -> None:
         self._group.stop.set()
@@ -198,8 +208,7 @@ class Backend(compat.Backend):
         return Coalesced(works)
 
     def _work(self, title: str, inputs: Tensors, outputs: Tensors) -> Work:
-        work = Work(f"{self._name}:{title}", inputs, outputs)
-        work.is_message = title.startswith(("send", "recv"))
+        work = Work(f"{_EVENT_PREFIX}:{title}", inputs, outputs)
         if self._coalesced is not None:
             self._coalesced.append(work)
         return work
@@ -266,12 +275,6 @@ class Backend(compat.Backend):
         arguments = tensor, bucket or Operation("AVG")
         title = "sparse_all_reduce" if tensor.is_sparse else "all_reduce"
         return self._start(title, [tensor], [tensor], None, collective, arguments, is_bucket=True)
-
-    def outer_step(self, step: OuterStep, bucket: Bucket) -> Work:
-        """DiLoCo's outer step, with compression. Each rank must have a machine of its own."""
-        weights = [torch.from_numpy(step.weights)]
-        arguments = step, bucket
-        return self._start("all_reduce", weights, weights, None, collectives.outer_step, arguments)
 
     def reduce(self, tensors: Tensors, options: internals.RootedReduceOptions) -> Work:
         arguments = _only(tensors), _operation(options, tensors), self._root(options)

@@ -1,12 +1,21 @@
 """The ranks of a new group tell each other where they are, through the Store of PyTorch.
 
-1. Each rank writes its host and its machine. A machine is what one torchrun has started. Without
-   torchrun, each rank is a machine.
-2. The first rank chooses the job and a random name for the group.
-3. For the default group, the first rank deletes the parts and the notice of earlier attempts.
+1. The first rank publishes a random prefix for the keys. Under that prefix, each rank writes its
+   host and its machine. The ranks of a machine share a kernel, a network namespace, /tmp and, if
+   there is one, a torchrun.
+2. The first rank chooses the job and a random name for the group. For a default group on the server
+   of $GRADFOLD_SERVER, it deletes what the job has left there before a restart.
+3. Without that variable, each machine starts a private server, and all ranks connect to each. A
+   subgroup uses the servers of the default group.
+
+What can go wrong:
+1. torchrun keeps its store after a restart, and its restart counts differ between machines. So a
+   rank uses a prefix only after the first rank has echoed that rank's random nonce under it.
+2. and 3. A rank that fails writes its error to the store, and all others raise that error.
 """
 
 import contextlib
+import enum
 import functools
 import hashlib
 import json
@@ -15,24 +24,30 @@ import secrets
 import socket
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from _gradfold_startup import world
 from gradfold import errors
 from gradfold._client.client import Client
 from gradfold._client.deadline import POLL
 from gradfold._client.job import Part
 from gradfold._torch_utils.internals import Store
 from gradfold._util import env
+from gradfold.distributed._private_servers import Offer, PrivateServer, PrivateServers
 from gradfold.distributed._watchdog import CALL_SECONDS, TICK, Failure, Wait
 
 PREFIX = "c10d."  # prefix of the names of all parts
 _CONNECT_SECONDS = 30.0
 _NOTICE = "notice"  # the key that the dashboard shows
-_default: dict[str, Any] = {}  # the job and the server of the default group
+_LATEST_PREFIX = "gradfold/prefix"  # a key of the store
+
+
+class GroupKind(enum.Enum):
+    DEFAULT = enum.auto()  # of init_process_group()
+    SUBGROUP = enum.auto()  # of new_group()
+    SEPARATE = enum.auto()  # a further world with its own ranks, as tools for RL create
 
 
 class Members(NamedTuple):
@@ -42,6 +57,8 @@ class Members(NamedTuple):
         ranks: The numbers in the default group.
         machines: Equal for the ranks of one machine.
         is_colocated: All ranks and the servers are on one host, and share memory.
+        servers: The private servers, or None with $GRADFOLD_SERVER.
+        main: The private server of the first rank, which has the keys of the group.
     """
 
     me: int
@@ -51,6 +68,8 @@ class Members(NamedTuple):
     name: str
     job: str
     is_colocated: bool
+    servers: PrivateServers | None = None
+    main: PrivateServer | None = None
 
     def subset(self, ranks: Sequence[int], suffix: str) -> "Members":
         """Returns the members of a child group. Takes ranks of this group, among them `me`."""
@@ -88,87 +107,196 @@ class Members(NamedTuple):
         )
 
     def client(self) -> Client:
-        return client_of(os.environ.get(env.SERVER))
+        return self.main.client if self.main else _named_client()
+
+
+class _Hello(NamedTuple):
+    """What each rank tells the first one."""
+
+    host: str
+    machine: str
+    network: str
+    nonce: str
+    has_named_server: bool
+
+
+class _Exchange:
+    """The keys of one rendezvous in the store, with values in JSON."""
+
+    def __init__(self, store: Store, me: int, ranks: Sequence[int], seconds: float) -> None:
+        self._store, self._me, self._ranks = store, me, ranks
+        self._prefix = f"gradfold/{secrets.token_hex(8)}/"
+        who = f"rank {ranks[me]} on {socket.gethostname()}"
+        self._wait = Wait(who, "the creation of a process group", seconds, threading.Event())
+        self.find_death: Callable[[], str | None] = lambda: None
+
+    def invite(self, hello: _Hello) -> list[_Hello]:
+        """Step 1 of the first rank. Returns the hellos of all ranks."""
+        self.put("hello", hello)
+        self._store.set(_LATEST_PREFIX, self._prefix)
+        hellos = [_Hello(*self.get("hello", rank)) for rank in range(len(self._ranks))]
+        self.put("nonces", [hello.nonce for hello in hellos])
+        return hellos
+
+    def join(self, hello: _Hello) -> None:
+        """Step 1 of the other ranks. Answers each prefix until one has the echo of the nonce."""
+
+        def is_echoed() -> bool:
+            latest = self._prefix
+            if self._store.check([_LATEST_PREFIX]):
+                latest = self._store.get(_LATEST_PREFIX).decode()
+            if self._has("nonces/0") and hello.nonce in self._read("nonces/0"):
+                return True
+            if latest != self._prefix:
+                self._prefix = latest
+                self.put("hello", hello)
+            return False
+
+        self._wait_until(is_echoed, 0)
+
+    def put(self, key: str, value: object) -> None:
+        self._store.set(f"{self._prefix}{key}/{self._me}", json.dumps(value))
+
+    def get(self, key: str, rank: int) -> Any:
+        """Waits for the value of a rank of the group. Raises Failure."""
+
+        def has_arrived() -> bool:
+            if self._has(f"{key}/{rank}"):
+                return True
+            if self._has("error"):
+                raise Failure(self._read("error"))
+            return False
+
+        self._wait_until(has_arrived, rank)
+        return self._read(f"{key}/{rank}")
+
+    def fail(self, reason: object) -> Failure:
+        """Tells the other ranks, and returns the exception for this one."""
+        message = f"{self._wait.who} cannot create the process group: {reason}"
+        with contextlib.suppress(RuntimeError):  # the store may have ended with its rank
+            self._store.set(f"{self._prefix}error", json.dumps(message))
+        return Failure(message)
+
+    def _has(self, key: str) -> bool:
+        return self._store.check([self._prefix + key])
+
+    def _read(self, key: str) -> Any:
+        return json.loads(self._store.get(self._prefix + key))
+
+    def _wait_until(self, condition: Callable[[], bool], awaited: int) -> None:
+        def missing() -> str:
+            absent = [rank for i, rank in enumerate(self._ranks) if not self._has(f"hello/{i}")]
+            if not absent or not self._has("hello/0"):
+                absent = [self._ranks[awaited]]
+            return "rank " + ", ".join(map(str, absent))
+
+        pause = POLL / 4
+        while not condition():
+            if pause == TICK and (death := self.find_death()):
+                raise self.fail(death)
+            self._wait.tick(missing)
+            time.sleep(pause := min(1.2 * pause, TICK))
 
 
 def rendezvous(
-    store: Store, me: int, ranks: Sequence[int], is_default: bool, seconds: float
+    store: Store,
+    me: int,
+    ranks: Sequence[int],
+    seconds: float,
+    kind: GroupKind,
+    world: Members | None,
 ) -> Members:
-    """Waits for all ranks of the group. Raises Failure after `seconds`."""
-    # The store may have the keys of an earlier attempt, or of an earlier group with the same name.
-    attempt = os.environ.get(env.ATTEMPT_ID) or os.environ.get("TORCHELASTIC_RESTART_COUNT")
-    prefix = f"gradfold/{attempt}/{store.add(f'gradfold/{attempt}/count/{me}', 1)}/"
-    host, node = socket.gethostname(), os.environ.get("GROUP_RANK")
-    store.set(
-        f"{prefix}{me}", json.dumps([host, f"{host}/{node}" if node else str(me), _network_id()])
+    """Waits for all ranks of the group. Raises Failure, at the latest after `seconds`.
+
+    Args:
+        world: For a subgroup, the members of the default group, if that has this backend.
+    """
+    exchange = _Exchange(store, me, ranks, seconds)
+    servers = world.servers if world else None
+    if world and servers:
+        machines = [world.machines[rank] for rank in ranks]
+        exchange.find_death = functools.partial(servers.find_death, machines)
+    hello = _Hello(
+        socket.gethostname(),
+        world.machines[ranks[me]] if world else _machine_id(),
+        _network_id(),
+        secrets.token_hex(8),
+        has_named_server=not servers and bool(os.environ.get(env.SERVER)),
     )
-    call = "the creation of a process group"
-    if is_default and (place := world.place()) and len(ranks) > place.world_size:
-        call += (
-            f". The script asks for {len(ranks)} ranks, but `gradfold run` has started "
-            f"{place.world_size}: use WORLD_SIZE, or change --nproc-per-node or --nnodes"
-        )
-    wait = Wait(f"rank {ranks[me]} on {host}", call, seconds, threading.Event())
-
-    def missing() -> str:
-        absent = [rank for i, rank in enumerate(ranks) if not store.check([f"{prefix}{i}"])]
-        return "rank " + ", ".join(map(str, absent or ranks[:1]))
-
-    def get(key: int | str) -> Any:
-        pause = POLL / 4
-        while not store.check([f"{prefix}{key}"]):
-            wait.tick(missing)
-            time.sleep(pause := min(1.2 * pause, TICK))
-        return json.loads(store.get(f"{prefix}{key}"))
-
-    if me == 0:
-        hosts, machines, networks = zip(*map(get, range(len(ranks))))
-        is_one_host = len(set(hosts)) == len(set(networks)) == 1
-        try:
-            store.set(f"{prefix}all", json.dumps(_choose(hosts, machines, is_one_host, is_default)))
-        except (errors.Error, OSError, ValueError) as error:
-            store.set(f"{prefix}all", json.dumps({"error": str(error)}))
-            raise
-    chosen = get("all")
-    if "error" in chosen:
-        raise Failure(f"rank {ranks[0]} cannot create the process group: {chosen['error']}")
-    if is_default:
-        _default.update(job=chosen["job"])
-        world.note_group(len(ranks), len(set(chosen["machines"])))
-    return Members(me, list(ranks), **chosen)
+    try:
+        if me == 0:
+            exchange.put("choice", _choose(exchange.invite(hello), kind, world))
+        else:
+            exchange.join(hello)
+        members = Members(me, list(ranks), **exchange.get("choice", 0))
+        if not (servers or hello.has_named_server):
+            servers = _start_private_servers(exchange, members)
+    except (errors.Error, OSError, ValueError) as error:
+        raise exchange.fail(error) from error
+    main = servers.of_machine[members.machines[0]] if servers else None
+    return members._replace(servers=servers, main=main)
 
 
-def _choose(
-    hosts: Sequence[str], machines: Sequence[str], is_one_host: bool, is_default: bool
-) -> dict[str, Any]:
-    attempt = _attempt_tag(os.getpid())
-    name = attempt + secrets.token_hex(4)
-    run = os.environ.get("TORCHELASTIC_RUN_ID", "none")  # stays the same after a restart
-    job = os.environ.get(env.JOB) or (f"torch-{name}" if run == "none" else run)
-    if _default and not is_default:
-        job = _default["job"]
-    if not os.environ.get(env.SERVER):
+def _choose(hellos: list[_Hello], kind: GroupKind, world: Members | None) -> dict[str, Any]:
+    """Step 2. Returns the fields of `Members` that are equal on all ranks."""
+    without_server = [hello.host for hello in hellos if not hello.has_named_server]
+    if 0 < len(without_server) < len(hellos):
         raise ValueError(
-            "cannot determine the server of the backend. Set GRADFOLD_SERVER to the address of a "
-            "gradfoldd, the same on all machines, or start the script with `gradfold run`"
+            f"{env.SERVER} is set for some ranks, but not on {without_server[0]}. Set it on all "
+            "machines, or on none"
         )
-    client = client_of(os.environ[env.SERVER])
-    if is_default:
-        _delete_earlier_parts(client, job, attempt)
-        with contextlib.suppress(errors.NotFound):
-            client.put(job, _NOTICE, None, exact=True)
+    name = _process_tag(os.getpid()) + secrets.token_hex(4)
+    is_colocated = len({(hello.host, hello.network) for hello in hellos}) == 1
+    job = "torch"
+    if not without_server:
+        run = os.environ.get("TORCHELASTIC_RUN_ID", "none")  # stays the same after a restart
+        job = os.environ.get(env.JOB) or (f"torch-{name}" if run == "none" else run)
+        is_colocated = is_colocated and _named_client().ping().shared_memory
+        if kind is GroupKind.DEFAULT:
+            _delete_earlier_parts(_named_client(), job)
     return {
-        "hosts": hosts,
-        "machines": machines,
+        "hosts": [hello.host for hello in hellos],
+        "machines": [hello.machine for hello in hellos],
         "name": name,
-        "job": job,
-        "is_colocated": is_one_host and client.ping().shared_memory,
+        "job": world.job if world else job,
+        "is_colocated": is_colocated,
     }
 
 
-def client_of(address: str | None) -> Client:
-    """All groups of a process share a connection for their keys."""
-    return _client(address, os.getpid())
+def _start_private_servers(exchange: _Exchange, members: Members) -> PrivateServers:
+    """Step 3."""
+    first_ranks = [members.machines.index(machine) for machine in dict.fromkeys(members.machines)]
+    own_first_rank = members.machines.index(members.machines[members.me])
+    servers = PrivateServers(members.ranks[members.me])
+    exchange.find_death = functools.partial(servers.find_death, members.machines)
+    try:
+        if members.me == own_first_rank:
+            exchange.put("offer", servers.start(members.job, needs_tcp=len(first_ranks) > 1))
+        for rank in first_ranks:
+            offer = Offer(*exchange.get("offer", rank))
+            servers.connect(
+                members.machines[rank], members.hosts[rank], offer, rank == own_first_rank
+            )
+        exchange.put("connected", True)
+        if members.me == own_first_rank:
+            for rank in range(len(members.ranks)):
+                exchange.get("connected", rank)
+            exchange.put("offer", None)  # whoever reaches the store later gets no token
+            exchange.put("ready", True)
+        exchange.get("ready", own_first_rank)
+        exchange.put("done", True)
+        if members.me == 0:  # the store may be in this process, which may end at once
+            for rank in range(len(members.ranks)):
+                exchange.get("done", rank)
+    except BaseException:
+        servers.close()
+        raise
+    return servers
+
+
+def _named_client() -> Client:
+    """All groups of a process share a connection to the server of $GRADFOLD_SERVER."""
+    return _client(os.environ.get(env.SERVER), os.getpid())
 
 
 @functools.cache
@@ -176,41 +304,37 @@ def _client(address: str | None, _process: int) -> Client:
     return Client(address, connect_timeout=_CONNECT_SECONDS)
 
 
-def _delete_earlier_parts(main: Client, job: str, attempt: str) -> None:
+def _delete_earlier_parts(client: Client, job: str) -> None:
     """Many requests are in flight together, because the servers may be far away."""
 
-    def delete(client: Client, part: Part) -> None:
+    def delete(part: Part) -> None:
         with contextlib.suppress(errors.NotFound):
             client.delete_job(part, CALL_SECONDS)
 
-    with contextlib.ExitStack() as stack:
-        places = [(main, number) for number in range(main.ping().servers)]
-        for entry in json.loads(os.environ.get(env.SHARD_SERVERS) or "[]"):
-            client = Client(
-                entry["address"], token=entry["token"], connect_timeout=_CONNECT_SECONDS
-            )
-            places.append((stack.enter_context(client), 0))
-        pool = stack.enter_context(ThreadPoolExecutor(16))
-        for client, number in places:
+    own_prefix = PREFIX + _process_tag(os.getpid())
+    with ThreadPoolExecutor(16) as pool:
+        for number in range(client.ping().servers):
             with contextlib.suppress(errors.NotFound):
                 parts = [
                     Part(job, name, number)
                     for name in client.parts(Part(job, "", number), CALL_SECONDS)
-                    if name.startswith(PREFIX) and not name.startswith(PREFIX + attempt)
+                    if name.startswith(PREFIX) and not name.startswith(own_prefix)
                 ]
-                list(pool.map(functools.partial(delete, client), parts))
+                list(pool.map(delete, parts))
+    with contextlib.suppress(errors.NotFound):
+        client.put(job, _NOTICE, None, exact=True)
 
 
 @functools.cache
-def _attempt_tag(_process: int) -> str:
-    """Begins the names of groups. An attempt can have several default backends at a time."""
-    attempt = os.environ.get(env.ATTEMPT_ID) or secrets.token_hex()
-    return prefix_of_attempt(attempt).removeprefix(PREFIX)
+def _process_tag(_process: int) -> str:
+    """Begins the names of groups. A process can have several default backends at a time."""
+    return secrets.token_hex(4)
 
 
-def prefix_of_attempt(attempt_id: str) -> str:
-    """Parts whose names begin so stay during this attempt, and the next one deletes them."""
-    return PREFIX + hashlib.sha256(attempt_id.encode()).hexdigest()[:8]
+def _machine_id() -> str:
+    tmp = os.stat("/tmp")
+    facts = socket.gethostname(), _network_id(), tmp.st_dev, tmp.st_ino, os.getuid()
+    return hashlib.sha256(repr((facts, os.environ.get("GROUP_RANK"))).encode()).hexdigest()[:16]
 
 
 def _network_id() -> str:

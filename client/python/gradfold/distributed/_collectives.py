@@ -14,13 +14,13 @@ from typing import NamedTuple
 import torch
 import xxhash
 
-from gradfold._client.communicator import ALL_RANKS, OuterStep, Reduction
+from gradfold._client.communicator import ALL_RANKS, Reduction
 from gradfold._torch_utils import streams
 from gradfold._torch_utils.memory import memory_of, read_in_pieces
 from gradfold.distributed import _arithmetic
 from gradfold.distributed._compression import Bucket
 from gradfold.distributed._group import Group
-from gradfold.distributed._pieces import Finish, Part, piece_slices, transfer
+from gradfold.distributed._pieces import Finish, Part, transfer
 from gradfold.distributed._watchdog import Failure
 
 Tensors = Sequence[torch.Tensor]
@@ -208,22 +208,6 @@ def average(group: Group, tensor: torch.Tensor, bucket: Bucket) -> Finish:
     call, mean = _call("all_reduce", [tensor], name, bucket.compression), flat(tensor)
     parts = [Part(ALL_RANKS, ALL_RANKS, mean.nbytes, mean, mean)]
     return _writing(transfer(group, call, parts, (mean.dtype, "mean"), bucket), [(tensor, mean)])
-
-
-def outer_step(group: Group, step: OuterStep, bucket: Bucket) -> Finish:
-    """Has the pieces of average(), so that both use the same residuals."""
-    name = f"{bucket.name}.{bucket.first_piece}.{bucket.version}"
-    call = _call("outer_step", [torch.from_numpy(step.weights)], name, bucket.compression)
-    pieces = [
-        group.outer_step(call, bucket.of_piece(index), step.of_elements(elements))
-        for index, elements in enumerate(piece_slices(len(step.weights), step.weights.itemsize))
-    ]
-
-    def finish() -> None:
-        for piece in pieces:
-            piece.wait()
-
-    return finish
 
 
 def reduce(group: Group, tensor: torch.Tensor, operation: Operation, root: int) -> Finish:

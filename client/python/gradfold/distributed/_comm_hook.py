@@ -5,7 +5,6 @@ Only DDP knows which of its collectives carry gradients. All others stay exact.
 
 import functools
 import itertools
-import sys
 import weakref
 from typing import Literal, cast
 
@@ -38,7 +37,7 @@ class _Hook:
     ) -> torch.futures.Future[torch.Tensor]:
         if internals.divides_by_active_ranks(self._ddp):
             raise RuntimeError(
-                "cannot use --compression with join(divide_by_initial_world_size=False): "
+                "cannot use GRADFOLD_COMPRESSION with join(divide_by_initial_world_size=False): "
                 "remove one of them"
             )
         gradients = bucket.buffer()
@@ -87,8 +86,8 @@ def _add_hook(ddp: DistributedDataParallel) -> None:
 def _reject_other_hook(ddp: DistributedDataParallel) -> None:
     if _needs_hook(ddp):
         raise RuntimeError(
-            "cannot register a communication hook: the option --compression needs that "
-            "of gradfold. Remove the option, or the script's hook"
+            "cannot register a communication hook: GRADFOLD_COMPRESSION needs that "
+            "of gradfold. Unset the variable, or remove the script's hook"
         )
 
 
@@ -102,11 +101,9 @@ def why_nothing_is_compressed() -> str | None:
         return "the process group of DDP lies within one machine, or has a backend of its own"
     if "bypassed" in _seen:
         return "DDP all-reduces without its reducer, which calls gradfold's hook"
-    deepspeed = sys.modules.get("deepspeed.comm")
-    tool = "DeepSpeed" if deepspeed and deepspeed.is_initialized() else "FSDP or all_reduce()"
     return (
         "no DistributedDataParallel model has all-reduced gradients, and gradfold cannot compress "
-        f"those of {tool}"
+        "those of FSDP, DeepSpeed or all_reduce()"
     )
 
 

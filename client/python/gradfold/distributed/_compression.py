@@ -1,4 +1,4 @@
-"""The option --compression. client/comm/buckets.h tells how gradients are quantized."""
+"""$GRADFOLD_COMPRESSION. client/comm/buckets.h tells how gradients are quantized."""
 
 import os
 from typing import NamedTuple
@@ -25,9 +25,9 @@ class Bucket(NamedTuple):
         return f"{self.name}.{self.first_piece}", self.version, DTYPES[self.compression]
 
 
-def chosen_compression(default: str = "none") -> str:
+def chosen_compression() -> str:
     """Returns the value of $GRADFOLD_COMPRESSION. Raises ValueError for unknown ones."""
-    compression = os.environ.get(env.COMPRESSION) or default
+    compression = os.environ.get(env.COMPRESSION) or "none"
     if compression != "none" and compression not in DTYPES:
         raise ValueError(
             f"cannot use the compression {compression!r}: choose none, {', '.join(DTYPES)}"

@@ -5,11 +5,10 @@ This file only submits collectives, warns of stragglers, and turns errors into t
 
 import collections
 import contextlib
-import json
 import logging
 import math
-import os
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 
 import torch
@@ -20,14 +19,11 @@ from gradfold._client.communicator import (
     Collective,
     Communicator,
     Member,
-    OuterStep,
     Reduction,
     Segment,
     ShardServer,
 )
-from gradfold._monitoring.meter import meter
 from gradfold._torch_utils.streams import SharedBuffer
-from gradfold._util import env
 from gradfold.distributed import _arithmetic
 from gradfold.distributed._bootstrap import PREFIX, Members
 from gradfold.distributed._compression import Bucket
@@ -35,6 +31,7 @@ from gradfold.distributed._watchdog import CALL_SECONDS, TICK, Failure, Wait
 
 logger = logging.getLogger(__name__)
 
+_CHECK_SECONDS = 1.0  # how often a rank that waits asks the private servers who has died
 _CALL_CHARACTERS = 200  # most characters of a call's description in a warning
 
 
@@ -66,6 +63,8 @@ class Group:
                 self.me,
                 len(self.all),
                 address=members.client().address,
+                token=members.main.token if members.main else None,
+                private_server=members.main is not None,
                 members=[
                     Member(worker_of[r], members.ranks[r], members.hosts[r]) for r in self.all
                 ],
@@ -74,6 +73,7 @@ class Group:
                 shown=is_shown,
             )
         except errors.Error as error:
+            self._check_alive("the creation of a process group")
             who = members.describe(members.me)
             raise Failure(f"{who} cannot connect to the servers of the group: {error}") from error
 
@@ -127,12 +127,6 @@ class Group:
         )
         return Pending(self, call, collective)
 
-    def outer_step(self, call: str, bucket: Bucket, step: OuterStep) -> "Pending":
-        collective = self._communicator.outer_step(
-            step, bucket.for_communicator(), self._next_call(call, None)
-        )
-        return Pending(self, call, collective)
-
     def _next_call(self, call: str, seconds: float | None) -> Call:
         self.calls += 1
         return Call(call, max(self.seconds if seconds is None else seconds, 0.001))
@@ -147,6 +141,8 @@ class Group:
             except errors.Pending:
                 self._watch(collective, call, is_quiet)
         except errors.Error as error:
+            if not self.stop.is_set():
+                self._check_alive(call)
             if not (self.stop.is_set() or is_quiet):
                 with _best_effort():
                     self.members.show(str(error), if_version=0)
@@ -155,17 +151,17 @@ class Group:
     def _watch(self, collective: Collective, call: str, is_quiet: bool) -> None:
         wait, last_stall = self.wait(call, math.inf), 0.0  # the communicator has the timeout
         wait.is_quiet = is_quiet
+        check_time = time.monotonic() + _CHECK_SECONDS
         try:
             while True:
                 stall = self._communicator.stalled_seconds
                 if stall <= last_stall:
                     wait.progress()
-                is_moving, last_stall = 0 < stall < last_stall + TICK / 2, stall
-                if is_moving or not is_quiet:
-                    meter.on_long_collective(is_moving)
-                if not is_quiet:
-                    meter.on_stall(stall, self._communicator.missing)
+                last_stall = stall
                 try:
+                    if time.monotonic() > check_time:
+                        self._check_alive(call)
+                        check_time = time.monotonic() + _CHECK_SECONDS
                     wait.tick(self._communicator.missing)
                 except Failure as reason:
                     self._communicator.abort(str(reason))
@@ -173,7 +169,12 @@ class Group:
                     return collective.wait(TICK)
         finally:
             wait.progress()  # progress removes the warning of this rank
-            meter.on_stall(0.0, self._communicator.missing)
+
+    def _check_alive(self, call: str) -> None:
+        """Raises Failure if a private server or one of its ranks has died."""
+        members = self.members
+        if members.servers and (death := members.servers.find_death(members.machines)):
+            raise Failure(f"{members.describe(self.me)} cannot finish {call}: {death}") from None
 
 
 class Pending:
@@ -189,18 +190,14 @@ class Pending:
 
 
 def _shard_servers(members: Members, worker_of: dict[int, int]) -> list[ShardServer]:
-    """Returns those that `gradfold run` has chosen."""
-    nodes = [machine.partition("/")[2] for machine in members.machines]
-    worker_of_node = {node: worker_of[rank] for rank, node in enumerate(nodes)}
+    """Returns the private servers of a group's machines, if the group has several machines."""
+    workers = {machine: worker_of[rank] for rank, machine in enumerate(members.machines)}
+    if not members.servers or len(workers) == 1:
+        return []
+    servers = members.servers.of_machine
     return [
-        ShardServer(
-            entry["address"],
-            entry["token"],
-            entry.get("share", 1),
-            worker_of_node.get(str(entry["machine"])),
-        )
-        for entry in json.loads(os.environ.get(env.SHARD_SERVERS) or "[]")
-        if entry.get("share") != 0
+        ShardServer(servers[machine].client.address, servers[machine].token, machine=worker)
+        for machine, worker in workers.items()
     ]
 
 

@@ -33,8 +33,6 @@ from typing import Any, NoReturn, TypeVar
 
 import torch
 
-from _gradfold_startup.exceptions import note_failed_collective, report_exception
-from gradfold._monitoring.meter import Awaited, meter
 from gradfold._torch_utils import compat, internals
 from gradfold._torch_utils.streams import QueuedWork, has_streams, side_streams
 from gradfold.distributed._watchdog import TICK, Failure
@@ -78,7 +76,6 @@ class Work(compat.Work):
     Attributes:
         is_compound: The start itself waits for collectives, so the script must not run it.
         is_bucket: The call reduces gradients of DDP. The callbacks of its future make no calls.
-        is_message: The call is a send or a receive.
         number: Rises with each call and each future.
         future_number: The number of the future, or 0 if there is none.
     """
@@ -89,7 +86,7 @@ class Work(compat.Work):
         self.error: Exception | None = None
         self.tick: Callable[[], None] = lambda: None  # called again and again during wait()
         self.give_up: Callable[[Failure], bool] = lambda error: False  # True: the call will end
-        self.is_compound = self.is_bucket = self.is_message = False
+        self.is_compound = self.is_bucket = False
         self.number, self.future_number = next(_numbers), 0
         self._inputs, self._outputs = list(inputs), list(outputs)
         self._done = threading.Event()
@@ -137,19 +134,6 @@ class Work(compat.Work):
     def _wait_for_caller(self) -> None:
         self._ready.wait()
 
-    def measure_wait(self) -> None:
-        """The script waits from now on, unless it makes a further call."""
-        if meter.is_on and self._finisher is None:
-            elements = sum(map(torch.numel, self._outputs)) if self.is_bucket else 0
-            meter.begin_wait(Awaited(id(self), self._ready.is_pending, elements, self.is_message))
-            if self._finisher is not None:  # the call has ended meanwhile
-                meter.end_wait(id(self))
-
-    def get_future(self) -> torch.futures.Future[list[torch.Tensor]]:
-        if not self.is_bucket and internals.is_in_backward():  # DDP waits for a hook's future
-            self.measure_wait()
-        return super().get_future()
-
     def future(self) -> torch.futures.Future[list[torch.Tensor]]:
         """Is made only on demand, because a future calls record_stream() for its tensors."""
         with self._lock:
@@ -167,8 +151,6 @@ class Work(compat.Work):
     def _complete_future(self) -> None:
         with side_streams(self.devices, "to device"):
             if self.error:
-                if isinstance(self.error, Failure):
-                    note_failed_collective()
                 self._inner.set_exception(self.error)
             else:
                 self._inner.set_result(self._outputs)
@@ -179,7 +161,6 @@ class Work(compat.Work):
         with self._lock:
             self._finisher = threading.get_ident()
             has_future = self._future is not None
-        meter.end_wait(id(self))
         if has_future:
             try:
                 self._complete_future()
@@ -189,7 +170,6 @@ class Work(compat.Work):
 
     def wait(self, timeout: datetime.timedelta | None = None) -> bool:
         if self._finisher != threading.get_ident():
-            self.measure_wait()
             try:
                 if timeout and not self._done.wait(timeout.total_seconds()):
                     raise Failure(f"timed out: the call is not complete after {timeout}")
@@ -235,7 +215,6 @@ class Coalesced(compat.Work):
 
 def _end_process(error: Exception) -> NoReturn:
     try:
-        report_exception(error)
         traceback.print_exception(error)
         sys.stdout.flush()
     finally:
@@ -281,8 +260,6 @@ class WorkQueue:
         # A callback may wait for the call.
         is_callback = threading.current_thread() is self._finisher
         is_simple = is_synchronous and not (work.devices or work.is_compound)
-        if (work.is_bucket or is_synchronous) and not is_callback:
-            work.measure_wait()
         if is_callback:
             self._run_calls_before_callback()
         if is_callback or (is_simple and not self._entries and not internals.is_profiling()):
@@ -386,8 +363,7 @@ class WorkQueue:
     def _start(self, entry: _Entry, start: Start) -> None:
         entry.work.error = self._error
         if not self._error:
-            with meter.copying_inputs():
-                entry.finish = entry.work.run(start)
+            entry.finish = entry.work.run(start)
             self._error = self._error or entry.work.error
         entry.is_started = True
 

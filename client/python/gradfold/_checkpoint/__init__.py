@@ -1,1 +1,0 @@
-"""Saves and loads the checkpoints of a training loop. Start reading in `manager`."""

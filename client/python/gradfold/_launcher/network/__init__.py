@@ -1,1 +1,0 @@
-"""Leases, the rendezvous, and the servers of a machine. Runs in the launcher."""

@@ -1,1 +1,0 @@
-"""Starts the workers with torchrun's agent, and listens to them. Runs in the launcher."""

@@ -1,0 +1,225 @@
+"""Finds trainings that workers cannot share.
+
+A worker that joins has only the state and the data. So a gradient may depend on nothing else, and
+an update may change nothing else. Two general checks find most that breaks these rules:
+
+1. `rehearse()` computes the batches 0, 0, 1 and 0. Batch 0 must give one result.
+2. `OutsideArrays` watches each array of floats that can be reached from the Trainer, and is not in
+   the state. No step may change one.
+"""
+
+import collections
+import math
+import types
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+
+Path = tuple[Any, ...]  # names of attributes, and lists with the key of an item
+
+USE_TORCHRUN = "For several GPUs, run it under torchrun instead: see docs/backend.md"
+_SAMPLES = 1024  # elements of each array. A moving average changes all of them
+# Parts of a gradient by which kernels that are not deterministic can differ
+_ROUNDING, _ROUNDING_OF_16_BITS = 1e-3, 5e-2
+# The objects of these packages have no weights, but many attributes.
+_OPAQUE = (
+    *("accelerate", "datasets", "gradfold", "logging", "pyarrow", "threading", "tokenizers"),
+    *("torch.optim", "torch.utils", "tqdm", "wandb"),
+)
+_NO_CONTAINERS = (type, types.ModuleType, types.FunctionType, types.MethodType)
+
+
+def refusal(reason: str) -> TypeError:
+    return TypeError(f"cannot make this Trainer an elastic worker: {reason}")
+
+
+def _reasons(trainer: Any, is_trial: bool) -> Iterator[str]:
+    """Tells early and plainly what the general checks would find later, or not at all."""
+    args = trainer.args
+    if args.world_size > 1 or trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:
+        yield f"it has several processes, DeepSpeed or FSDP. {USE_TORCHRUN}"
+    if args.n_gpu > 1:
+        yield (
+            f"it sees {args.n_gpu} GPUs, and multiplies its batch by that number. Start one worker "
+            "for each GPU, as `gradfold worker` does"
+        )
+    if is_trial:
+        yield "it is a trial of a search"
+    if args.auto_find_batch_size:
+        yield "with auto_find_batch_size, each worker could have other batches"
+    if not getattr(args, "dataloader_in_order", True):
+        yield "without dataloader_in_order, each worker has other batches"
+    if any(word in str(args.optim).lower() for word in ("lomo", "layerwise")):
+        yield "its optimizer makes the update within the backward pass"
+    if args.push_to_hub and args.hub_strategy != "end":
+        yield "each machine would push its checkpoints to the hub. Set hub_strategy='end'"
+    if getattr(args, "sync_ref_model", False):
+        yield f"sync_ref_model changes a second model. {USE_TORCHRUN}"
+    if getattr(args, "use_vllm", False):
+        yield "it generates with vLLM"
+    if (getattr(args, "steps_per_generation", 1) or 1) * getattr(args, "num_iterations", 1) > 1:
+        yield (
+            "one generation serves several batches, so each worker would generate all. Set "
+            "steps_per_generation=1 and num_iterations=1"
+        )
+
+
+def check_arguments(trainer: Any, is_trial: bool) -> None:
+    for reason in _reasons(trainer, is_trial):
+        raise refusal(reason)
+
+
+def check_trained_weights(trainer: Any, weights: Iterable[torch.Tensor]) -> None:
+    """Raises unless the model trains just these weights, and the optimizer has no others."""
+    shared = {id(weight) for weight in weights}
+    if shared != {id(weight) for weight in trainer.model.parameters() if weight.requires_grad}:
+        raise refusal(f"it changes during the training which weights are trained. {USE_TORCHRUN}")
+    for group in trainer.optimizer.param_groups:
+        if any(weight.requires_grad and id(weight) not in shared for weight in group["params"]):
+            raise refusal(
+                "its optimizer has weights that are not in the model, such as a layer of the loss. "
+                "Make them a part of the model"
+            )
+
+
+# -- Check 1 --------------------------------------------------------------------------------------
+
+
+def _distance(first: Sequence[torch.Tensor | None], second: Sequence[torch.Tensor | None]) -> float:
+    """Relative to the size of the first. An overflow of float16 in both counts as equal."""
+    apart = size = 0.0
+    for a, b in zip(first, second):
+        if a is None or b is None:
+            apart += 0 if a is b else math.inf
+            continue
+        a, b = (value.to_dense().float().nan_to_num(0, 0, 0) for value in (a, b))
+        apart += float((a - b).norm()) ** 2
+        size += float(a.norm()) ** 2
+    return math.sqrt(apart / size) if size else apart
+
+
+def rehearse(trainer: Any, batches: int, compute: Callable[[int], list[Any]]) -> None:
+    """`compute` returns the loss and the gradients of a batch, with the seeds of that batch."""
+    first = compute(0)
+    has_16_bits = trainer.args.fp16 or trainer.args.bf16
+    has_16_bits |= any(weight.element_size() <= 2 for weight in trainer.model.parameters())
+    rounding = _ROUNDING_OF_16_BITS if has_16_bits else _ROUNDING
+    for index in (0, 1, 0) if batches > 1 else (0,):
+        result = compute(index)
+        distance = max(_distance(first[:1], result[:1]), _distance(first[1:], result[1:]))
+        if index == 0 and distance > rounding:
+            raise refusal(
+                f"a batch was computed twice with the same seeds, and its results differ by "
+                f"{distance:.1e}. So they depend on earlier batches, as through a counter, a "
+                f"buffer or a generator of the script's own. {USE_TORCHRUN}"
+            )
+
+
+# -- Check 2 --------------------------------------------------------------------------------------
+
+
+def _children(value: Any) -> Iterable[tuple[Any, Any]]:
+    if isinstance(value, dict):
+        return (((key,), child) for key, child in list(value.items()))
+    if isinstance(value, (list, tuple, collections.deque)):
+        return (((index,), child) for index, child in enumerate(value))
+    if isinstance(value, _NO_CONTAINERS) or type(value).__module__.startswith(_OPAQUE):
+        return ()
+    attributes = dict(getattr(value, "__dict__", {}))
+    if isinstance(value, torch.nn.Module):
+        attributes = {name: child for name, child in attributes.items() if name != "_modules"}
+        attributes.update(value.named_children())
+    return attributes.items()
+
+
+def reachable(trainer: Any, skipped: Iterable[Any]) -> Iterator[tuple[Path, Any]]:
+    """Yields each object that attributes and items lead to, once. The model comes first."""
+    data = trainer.train_dataset, trainer.eval_dataset, trainer.processing_class
+    own = trainer.optimizer, trainer.lr_scheduler, trainer.state, trainer.args
+    seen = {id(value) for value in (*skipped, *data, *own)}
+    for root in (("model",), trainer.model), ((), trainer):
+        queue: collections.deque[tuple[Path, Any]] = collections.deque([root])
+        while queue:
+            path, value = queue.popleft()
+            if value is None or isinstance(value, (str, int, float)) or id(value) in seen:
+                continue
+            seen.add(id(value))
+            yield path, value
+            if not isinstance(value, (torch.Tensor, np.ndarray)):
+                queue.extend(((*path, key), child) for key, child in _children(value))
+
+
+def _sample(value: Any) -> tuple[Any, ...] | None:
+    """Returns None for all but arrays of floats. A single float is mostly a figure for a log."""
+    if isinstance(value, np.ndarray) and value.dtype.kind == "f" and value.size > 1:
+        return value.shape, value.flat[:: max(value.size // _SAMPLES, 1)].tobytes()
+    if not isinstance(value, torch.Tensor) or type(value.data) is not torch.Tensor:
+        return None
+    if not value.is_floating_point() or value.numel() < 2 or value.is_meta or value.is_sparse:
+        return None
+    elements = value.detach().reshape(-1)[:: max(value.numel() // _SAMPLES, 1)]
+    return value.shape, elements.cpu().double().numpy().tobytes()
+
+
+def _owner(path: Path) -> Path:
+    """The attribute that holds the array, or its list."""
+    while path and isinstance(path[-1], tuple):
+        path = path[:-1]
+    return path
+
+
+def _path_text(path: Path) -> str:
+    parts = [part[0] if isinstance(part, tuple) else part for part in path]
+    return ".".join(str(part) for part in parts if part not in ("_parameters", "_buffers"))
+
+
+class OutsideArrays:
+    """Check 2. `state` returns the objects that the workers share."""
+
+    def __init__(self, trainer: Any, state: Callable[[], Iterable[Any]]) -> None:
+        self._trainer, self._state = trainer, state
+        self._scratch: set[Path] = set()  # attributes that each batch writes anew
+        self._samples = self._take_samples()
+
+    def _take_samples(self) -> dict[Path, tuple[Any, ...]]:
+        arrays = reachable(self._trainer, self._state())
+        return {path: sample for path, value in arrays if (sample := _sample(value))}
+
+    def _changed(self) -> list[Path]:
+        before, self._samples = self._samples, self._take_samples()
+        return [
+            path
+            for path, (shape, elements) in self._samples.items()
+            if path in before
+            and before[path][0] == shape
+            and before[path][1] != elements
+            and _owner(path) not in self._scratch
+        ]
+
+    def check_batches(self) -> None:
+        """Call it after the rehearsal. That has shown that scratch memory changes no result."""
+        before = self._samples
+        changed = self._changed()
+        weights = {f"model.{name}" for name in self._trainer.model.state_dict()}
+        for path in changed:
+            if _path_text(path) in weights:
+                raise refusal(
+                    f"each batch changes 'trainer.{_path_text(path)}', as BatchNorm changes its "
+                    f"statistics. Each worker would have other values. {USE_TORCHRUN}"
+                )
+        self._scratch = {
+            _owner(path) for path, sample in self._samples.items() if before.get(path) != sample
+        }
+
+    def check_steps(self) -> None:
+        for path in self._changed():
+            raise refusal(
+                f"its steps change 'trainer.{_path_text(path)}', which is no trained weight, such "
+                f"as a moving average. A worker that joins would lack that. {USE_TORCHRUN}"
+            )
+
+    def accept_changes(self) -> None:
+        """For what an evaluation has left, such as its predictions."""
+        self._samples = self._take_samples()

@@ -1,0 +1,466 @@
+"""The hooks that make a Trainer of one process a worker of an ElasticLoop.
+
+1. `get_batch_samples` reads all batches of a step, so the Trainer's counts of tokens are right. It
+   then begins the loop's step. For a step that the job has left behind it returns no batches, and
+   the Trainer does nothing. This one path serves a join and a freeze.
+2. The first call of `training_step` computes the batches that the loop deals to this worker, and
+   puts the sum of all workers into the gradients. The other calls of the step do nothing.
+3. The Trainer clips, updates, logs, evaluates and saves as always. Each worker evaluates by itself.
+   Where their roundings differ, the loop's next checkpoint decides.
+4. The last line of the log ends the job, with the best model if that is wanted.
+
+Seeds follow the work: there is one for each batch that is read or computed, and for each update.
+
+What can go wrong:
+  2  the job has gone on without this worker, as after a freeze. The Trainer makes an update with
+     zeros, which is not logged, and step 1 replaces the state.
+  3  a callback stops the training at the end of a step, as a timer does. Only this worker leaves.
+"""
+
+import contextlib
+import copy
+import functools
+import math
+import os
+import time
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+import transformers
+import xxhash
+
+from _gradfold_startup.patches import replaced
+from gradfold._client.client import Client
+from gradfold._client.elastic import ElasticLoop, say
+from gradfold._trainer import checks, outputs, settings, state
+
+_CHECKPOINT_EVERY = 4
+_EARLY_STEPS = 3  # check 2 follows each of these. With a warm-up, the first update changes nothing
+_SKIPPING_SECONDS = 10  # between two lines about that
+_PUSH_SECONDS_MIN = 0.5  # a busy machine can delay any push for so long
+_SLOW_STEPS = 4  # in a row, before a warning of the link
+_HOOKS = ("get_batch_samples", "training_step", "log", "_save_checkpoint", "_load_best_model")
+_END = object()
+
+
+def _is_last_line(logs: dict[str, Any]) -> bool:
+    """An evaluation of the training data logs "train_loss", too."""
+    return "train_loss" in logs and "total_flos" in logs
+
+
+class Worker(transformers.TrainerCallback):  # type: ignore[misc]
+    """One call of train().
+
+    Attributes:
+        has_finished: The job has ended, and the model is its result.
+    """
+
+    def __init__(self, trainer: Any, client: Client, job: str) -> None:
+        self._trainer, self._client, self._job = trainer, client, job
+        self._original = {name: getattr(trainer, name) for name in _HOOKS}
+        self._progress, self._log = state.Progress(trainer), state.Log(trainer)
+        self._loop: ElasticLoop | None = None
+        self._steps: Iterator[int] = iter(())
+        self._said: set[str] = set()
+        self._slow_steps = 0
+        self.has_finished = False
+
+        # Reading
+        self._checksum = xxhash.xxh32()  # of all batches so far
+        self._epoch = -1
+        self._epoch_batches = 0  # that were read in this epoch
+        self._has_skipped_in_epoch = False
+        self._next_step = 0  # whose batches are read next
+        self._job_step = -1  # the step that the loop has begun
+        self._loaded: list[Any] | None = None  # small parts of the state, while steps are skipped
+        self._told_at = time.monotonic()
+
+        # The current step
+        self._batches: Sequence[Any] = ()
+        self._padding = 0
+        self._calls = 0  # of training_step()
+        self._is_real = False  # the update is the job's
+        self._is_lost = False
+        self._leaves_alone = False
+        self._has_evaluated = False
+
+    @contextlib.contextmanager
+    def installed(self) -> Iterator["Worker"]:
+        trainer, handler = self._trainer, self._trainer.callback_handler
+        with contextlib.ExitStack() as stack:
+            for name in _HOOKS:
+                stack.enter_context(replaced(trainer, name, getattr(self, name)))
+            on_save = functools.partial(self._on_save, handler.on_save)
+            stack.enter_context(replaced(handler, "on_save", on_save))
+            self._reporters = outputs.Reporters(trainer)
+            trainer.add_callback(self)  # as the last one, it has the last word
+            stack.callback(trainer.remove_callback, self)
+            stack.callback(self._leave)
+            yield self
+
+    def _leave(self) -> None:
+        self._loop, self._steps = None, iter(())
+
+    def check_has_trained(self) -> None:
+        if self._job_step < 0 and not self.has_finished:
+            raise checks.refusal("it has read no batch, or it has a training loop of its own")
+
+    def _seed(self, *place: Any) -> None:
+        transformers.set_seed(
+            xxhash.xxh32_intdigest(repr((self._trainer.args.seed, *place)).encode())
+        )
+
+    def _warn_once(self, key: str, text: str) -> None:
+        if key not in self._said:
+            self._said.add(key)
+            say(text, is_warning=True)
+
+    # -- Joining ----------------------------------------------------------------------------------
+
+    def _rehearse(self, raw: list[Any], count: int, device: torch.device) -> None:
+        model = self._trainer.model
+        self._outside = checks.OutsideArrays(self._trainer, self._weights.values)
+
+        def note_computing(*_: object) -> None:
+            self._warn_once(
+                "reading",
+                "this Trainer runs its model while it reads the batches of a step, as for a "
+                "generation. Each worker does all of that, so further workers do not shorten it",
+            )
+
+        with contextlib.ExitStack() as hooks:
+            for module in model.modules():
+                hooks.enter_context(module.register_forward_hook(note_computing))
+            batches, items = self._prepare(0, copy.deepcopy(raw), count, device)
+
+        def compute(index: int) -> list[Any]:
+            loss, _ = self._compute(self._trainer.model_wrapped, 0, batches, index, items)
+            return [loss, *self._take_gradients().values()]
+
+        checks.rehearse(self._trainer, len(batches), compute)
+        self._outside.check_batches()
+
+    def _join(self, raw: list[Any], count: int, device: torch.device) -> None:
+        trainer = self._trainer
+        parameters = trainer.model.named_parameters()
+        self._weights = {name: weight for name, weight in parameters if weight.requires_grad}
+        checks.check_trained_weights(trainer, self._weights.values())
+        same = settings.of_trainer(trainer, self._weights.values(), self._checksum.intdigest())
+        self._rehearse(raw, count, device)
+        self._state: dict[str, Any] = {
+            "weights": self._weights,
+            "optimizer": trainer.optimizer,
+            "scheduler": trainer.lr_scheduler,
+            "scaler": trainer.accelerator.scaler,
+            "progress": self._progress,
+            "log": self._log,
+        }
+        if trainer.args.load_best_model_at_end:  # a worker that joins lacks the files of that step
+            weights = self._weights.items()
+            self._state["best"] = {name: w.detach().to("cpu", copy=True) for name, w in weights}
+        self._loop = ElasticLoop(
+            self._client,
+            self._job,
+            self._state,
+            self._weights,
+            trainer.args.gradient_accumulation_steps,
+            checkpoint_every=_CHECKPOINT_EVERY,
+            settings=same,
+            reduction="sum",
+            metrics=True,
+            uncompared=["log"],
+            repeat_steps=False,
+            non_finite="propagate" if trainer.accelerator.scaler else "reject",
+        )
+        self._steps = self._loop.steps(trainer.state.max_steps)
+
+    # -- Step 1 -----------------------------------------------------------------------------------
+
+    def on_epoch_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+        self._epoch += 1
+        self._epoch_batches, self._has_skipped_in_epoch = 0, False
+        try:
+            self._epoch_length, self._is_stream = len(objects["train_dataloader"]), False
+        except TypeError:  # as the Trainer counts a stream
+            self._epoch_length = state.max_steps * args.gradient_accumulation_steps
+            self._is_stream = True
+        self._seed("epoch", self._epoch)
+
+    def _read(self, iterator: Iterator[Any], count: int) -> list[Any]:
+        """A worker that joins reads all batches, too. No jump is right for each sampler."""
+        batches: list[Any] = []
+        while len(batches) < count:
+            self._seed("read", self._epoch, self._epoch_batches)
+            if (batch := next(iterator, _END)) is _END:
+                break
+            self._epoch_batches += 1
+            settings.add_batch(self._checksum, batch)
+            batches.append(batch)
+        return batches
+
+    def _prepare(self, step: int, raw: list[Any], count: int, device: torch.device) -> Any:
+        """Lets the Trainer count the tokens, and do what else it does while it reads."""
+
+        def only_these() -> Iterator[Any]:
+            yield from raw
+            if len(raw) == count:
+                raise checks.refusal("it reads more batches in a step than it accumulates")
+
+        self._seed("prepare", step)
+        batches, items = self._original["get_batch_samples"](only_these(), count, device)
+        if len(batches) != len(raw):
+            raise checks.refusal(f"it makes {len(batches)} batches of the {len(raw)} of a step")
+        return batches, items
+
+    def _set_training_mode(self) -> None:
+        """A schedule-free optimizer changes the weights here, so no batch may do it."""
+        self._trainer.model.train()
+        self._trainer.optimizer.train()
+
+    def _check_steps(self) -> None:
+        checks.check_trained_weights(self._trainer, self._weights.values())
+        if self._has_evaluated or self._is_lost:
+            self._outside.accept_changes()
+        else:
+            self._outside.check_steps()
+        self._has_evaluated = False
+
+    def _small_state(self) -> list[Any]:
+        return [self._progress, self._log, self._trainer.lr_scheduler]
+
+    def _begin_job_step(self, step: int) -> None:
+        """The loop may load a checkpoint here, and so begin a later step."""
+        job_step = next(self._steps, None)
+        if job_step is None:
+            self.has_finished = True
+            return
+        if job_step < step:
+            raise RuntimeError(
+                f"cannot go on with job '{self._job}': it has a different training now, whose "
+                f"checkpoint is of step {job_step}. A Trainer cannot go back. Start this worker "
+                "again"
+            )
+        self._job_step = job_step
+        if job_step > step:
+            groups = self._trainer.optimizer.param_groups
+            options = [{k: v for k, v in group.items() if k != "params"} for group in groups]
+            self._loaded = copy.deepcopy([options, *(s.state_dict() for s in self._small_state())])
+
+    def _skip(self, step: int) -> None:
+        self._has_skipped_in_epoch = True
+        if time.monotonic() > self._told_at + _SKIPPING_SECONDS:
+            self._told_at = time.monotonic()
+            say(f"reading the data that the job has used: step {step:,} of {self._job_step:,}")
+
+    def _end_skipping(self) -> None:
+        """Undoes what callbacks have done in the skipped epochs: the checkpoint has that."""
+        if self._loaded is not None:
+            (options, *saved), self._loaded = self._loaded, None
+            for group, loaded in zip(self._trainer.optimizer.param_groups, options):
+                group.update(loaded)
+            for holder, content in zip(self._small_state(), saved):
+                holder.load_state_dict(content)
+
+    def _check_data(self, step: int) -> None:
+        if self._progress.data != [step, self._checksum.intdigest()]:
+            raise checks.refusal(
+                f"up to step {step}, it has read other data than the worker whose checkpoint job "
+                f"'{self._job}' has. Usual causes: other files, or random numbers from a generator "
+                "without a seed"
+            )
+
+    def get_batch_samples(self, iterator: Iterator[Any], count: int, device: torch.device) -> Any:
+        raw = self._read(iterator, count)
+        if not raw:  # the end of a stream
+            return [], None
+        step, self._next_step = self._next_step, self._next_step + 1
+        self._is_real, self._batches = False, ()
+        if step > self._job_step and not self.has_finished:
+            self._progress.data = [step, self._checksum.intdigest()]
+            self._set_training_mode()
+            if self._loop is None:
+                self._join(raw, count, device)
+            elif step <= _EARLY_STEPS or step % _CHECKPOINT_EVERY == 0 or self._has_evaluated:
+                self._check_steps()
+            self._is_lost = False
+            self._begin_job_step(step)
+            self._told_at = time.monotonic()
+        if self.has_finished:
+            self._trainer.control.should_training_stop = True
+            return [], None
+        if step < self._job_step:
+            self._skip(step)
+            return [], None
+        self._end_skipping()
+        self._check_data(step)
+        self._batches, items = self._prepare(step, raw, count, device)
+        # transformers 5.6 finds an epoch's short last step by its count of the epoch's batches,
+        # which lacks the skipped ones, and it misses that of a stream. A whole step always works.
+        whole = self._trainer.args.gradient_accumulation_steps
+        self._padding = whole - len(raw) if self._has_skipped_in_epoch or self._is_stream else 0
+        self._calls = 0
+        return [self._batches[0]] * self._padding + list(self._batches), items
+
+    # -- Step 2 -----------------------------------------------------------------------------------
+
+    def on_step_begin(self, *_: Any, **__: Any) -> None:
+        if not self._batches:
+            raise checks.refusal(f"it has a training loop of its own. {checks.USE_TORCHRUN}")
+
+    def _compute(
+        self, model: Any, step: int, batches: Sequence[Any], index: int, items: Any
+    ) -> tuple[torch.Tensor, dict[str, float]]:
+        """Returns the loss and the metrics. A batch may be computed twice, so it gets a copy."""
+        self._trainer.current_gradient_accumulation_steps = len(batches)
+        self._seed("batch", step, index)
+        with self._log.diverted() as metrics:
+            loss = self._original["training_step"](model, copy.deepcopy(batches[index]), items)
+        return loss.detach(), metrics
+
+    def _take_gradients(self) -> dict[str, Any]:
+        gradients = {name: weight.grad for name, weight in self._weights.items()}
+        for weight in self._weights.values():
+            weight.grad = None
+        return gradients
+
+    def _advise(self, loop: ElasticLoop) -> None:
+        info, batches = loop.info, self._trainer.args.gradient_accumulation_steps
+        if info.workers > batches:
+            self._warn_once(
+                "workers",
+                f"job '{self._job}' has {info.workers} workers, but gradient_accumulation_steps is "
+                f"{batches}. Only so many can compute. Raise it, and lower the batch size",
+            )
+        step_seconds = info.microbatch_seconds * batches
+        is_slow = info.push_seconds > max(step_seconds / 2, _PUSH_SECONDS_MIN)
+        self._slow_steps = self._slow_steps + 1 if is_slow else 0
+        if self._slow_steps == _SLOW_STEPS:
+            self._warn_once(
+                "link",
+                f"a gradient travels for {info.push_seconds:.1f} s, and this worker computes a "
+                f"whole step in {step_seconds:.1f} s. So further workers on such links gain "
+                "nothing. Train fewer weights, or raise gradient_accumulation_steps",
+            )
+
+    def _run_step(self, model: Any, items: Any) -> None:
+        trainer, loop, step, batches = self._trainer, self._loop, self._job_step, self._batches
+        assert loop is not None
+        if trainer.state.global_step != step:
+            raise checks.refusal(
+                f"it has made {trainer.state.global_step} updates where the job has made {step}. "
+                "So it has its own way to count steps"
+            )
+        for index in loop.microbatches():
+            if index >= len(batches):  # the last step of an epoch can be short
+                loop.push(index, None)
+                continue
+            loss, metrics = self._compute(model, step, batches, index, items)
+            number = float(loss)
+            finite = number if math.isfinite(number) else 0.0  # as logging_nan_inf_filter
+            loop.push(index, self._take_gradients(), finite, metrics=metrics)
+        self._check_data(step)
+        for name, gradient in loop.mean().items():
+            self._weights[name].grad = gradient
+        if scaler := trainer.accelerator.scaler:  # it makes its scale at the first call
+            scaler.scale(torch.zeros((), device=trainer.args.device))
+        total = loop.loss()
+        self._is_real, self._is_lost = total is not None, total is None
+        if total is not None:
+            self._log.add_step(total, loop.metrics(), len(batches))
+            self._reporters.update(loop.info.is_reporter, self._job, self._progress.run_id)
+            self._advise(loop)
+        self._seed("update", step)
+
+    def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Any:
+        trainer = self._trainer
+        if self._calls == 0:
+            self._run_step(model, num_items_in_batch)
+            self._counts = trainer.current_flos, trainer.state.num_input_tokens_seen
+        if self._calls == self._padding:  # the Trainer has counted the padding, too
+            trainer.current_flos, trainer.state.num_input_tokens_seen = self._counts
+        self._calls += 1
+        return torch.zeros((), device=trainer.args.device)
+
+    # -- Step 3 -----------------------------------------------------------------------------------
+
+    def _decide(self, control: Any) -> None:
+        if not self._is_real:
+            control.should_log = control.should_evaluate = control.should_save = False
+        if control.should_evaluate:
+            self._check_steps()
+            self._has_evaluated = True
+            self._seed("evaluation", self._job_step)
+
+    def on_substep_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self._leaves_alone = control.should_training_stop
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        state.epoch = self._epoch + self._epoch_batches / self._epoch_length
+        self._leaves_alone = control.should_training_stop and state.global_step < state.max_steps
+        self._decide(control)
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if not self._is_real and self._epoch_batches > 0 and not self._leaves_alone:
+            # The Trainer takes a skipped epoch for an empty one, and would stop.
+            is_last = self._is_lost and state.global_step >= state.max_steps
+            control.should_training_stop = self.has_finished or is_last
+        self._decide(control)
+
+    def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
+        state = self._trainer.state
+        if "best" in self._state and state.best_global_step == state.global_step:
+            self._progress.best_step = state.global_step
+            for name, weight in self._weights.items():
+                self._state["best"][name].copy_(weight.detach())
+        if outputs.may_save_checkpoints(self._trainer.args.output_dir):
+            self._original["_save_checkpoint"](*args, **kwargs)
+
+    def _on_save(self, original: Any, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
+        """Callbacks add their own files to the checkpoint."""
+        if outputs.may_save_checkpoints(args.output_dir):
+            return original(args, state, control, **kwargs)
+        control.should_save = False
+        return control
+
+    # -- Step 4 -----------------------------------------------------------------------------------
+
+    def _load_best_model(self) -> None:
+        """The model has these weights already."""
+
+    def _take_best_weights(self) -> None:
+        if self._progress.best_step is not None:
+            for name, weight in self._weights.items():
+                weight.detach().copy_(self._state["best"][name])
+
+    def _end(self, loop: ElasticLoop, logs: dict[str, Any], *args: Any, **kwargs: Any) -> None:
+        trainer, directory = self._trainer, self._trainer.args.output_dir
+        if self._is_lost:
+            self._begin_job_step(self._job_step + 1)
+            self._leaves_alone = True
+        has_line = self.has_finished and any(map(_is_last_line, trainer.state.log_history[-1:]))
+        logs["total_flos"] = trainer.state.total_flos
+        logs["train_loss"] = self._log.loss_sum / max(trainer.state.global_step, 1)
+        self._original["log"](logs, *args, **kwargs)
+        if has_line:
+            trainer.state.log_history.pop()
+        if not (self.has_finished or self._leaves_alone):
+            self._check_steps()
+            self._take_best_weights()
+            loop.finish()
+            self.has_finished = True
+        self._take_best_weights()  # the result may be a checkpoint of a worker that had not stopped
+        self._leave()
+        outputs.wait_for_turn(directory, self._progress.run_id, self.has_finished)
+        best = os.path.join(directory, f"checkpoint-{self._progress.best_step}")
+        if self.has_finished and os.path.isdir(best):  # the Trainer may then delete the others
+            trainer.state.best_model_checkpoint = best
+
+    def log(self, logs: dict[str, Any], *args: Any, **kwargs: Any) -> None:
+        """Takes the losses from the state, because the Trainer's sums lack the skipped steps."""
+        if self._loop is not None and _is_last_line(logs):
+            self._end(self._loop, logs, *args, **kwargs)
+            return
+        if "loss" in logs and "learning_rate" in logs and (losses := self._log.losses):
+            logs["loss"], self._log.losses = sum(losses) / len(losses), []
+        self._original["log"](logs, *args, **kwargs)

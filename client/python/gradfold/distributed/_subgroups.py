@@ -1,0 +1,42 @@
+"""Gives a subgroup that lies within one machine to PyTorch's own backends.
+
+Tensor parallelism and HSDP exchange much data in such groups. NCCL moves it from GPU to GPU, where
+gradfold would copy it through the host. Their sums are those of NCCL or gloo, and are not exact.
+dist.get_backend() still returns the name that the script has given.
+"""
+
+import functools
+
+import torch
+import torch.distributed as dist
+
+from gradfold._torch_utils import internals
+
+
+@functools.cache  # once in a process
+def install() -> None:
+    internals.redirect_new_groups(_choose)
+    internals.split_groups_by_hand(lambda group: hasattr(internals.backend_of(group), "members"))
+
+
+def _choose(backend: str, ranks: list[int]) -> tuple[str, str] | None:
+    """The backend is a name, or a list such as "cpu:gradfold,cuda:nccl"."""
+    names = [pair.rpartition(":")[2] for pair in backend.lower().split(",")]
+    if "gradfold" not in names or not ranks or len(ranks) == dist.get_world_size():
+        return None
+    assert dist.group.WORLD is not None
+    world = getattr(internals.backend_of(dist.group.WORLD), "members", None)
+    if world is None or len({world.machines[rank] for rank in ranks}) > 1:
+        return None
+    # After a restart, torchrun's store still has the addresses of dead ranks. A prefix hides them.
+    return _native_backends(names), world.name
+
+
+def _native_backends(names: list[str]) -> str:
+    """Returns gloo for the CPU, and for an accelerator the script's choice or the usual one."""
+    device = torch.accelerator.current_accelerator(check_available=True)
+    if device is None:
+        return "gloo"
+    usual = dist.Backend.default_device_backend_map.get(device.type, "gloo")
+    chosen = [name for name in (*names, usual) if name not in ("gloo", "gradfold")]
+    return f"cpu:gloo,{device.type}:{chosen[0]}" if chosen else "gloo"

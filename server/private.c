@@ -1,0 +1,52 @@
+#include "private.h"
+
+#include <fcntl.h>
+#include <unistd.h>
+
+enum {
+    RANKS_MAX = 4096, /* the largest world size of a communicator */
+    RANK_RUNNING = 'R',
+    LINGER_AFTER_DEATH_MS = 10 * 1000, /* time for other machines to ask who has died */
+    LINGER_MS = 30 * 60 * 1000,        /* PyTorch's default timeout of a collective */
+};
+
+bool private_ranks_open(struct private_ranks *ranks, int folder_fd)
+{
+    *ranks = (struct private_ranks){.parent = getppid(), .dead_rank = -1};
+    ranks->fd = openat(folder_fd, "ranks", O_RDWR | O_CREAT | O_EXCL | O_CLOEXEC, 0600);
+    return ranks->fd >= 0;
+}
+
+static bool rank_holds_lock(int fd, int rank)
+{
+    struct flock lock = {.l_type = F_WRLCK, .l_whence = SEEK_SET, .l_start = rank, .l_len = 1};
+    return fcntl(fd, F_GETLK, &lock) == 0 && lock.l_type != F_UNLCK;
+}
+
+/* Reads the state again, because the rank may have left just before its lock was tested. */
+static bool rank_has_died(int fd, int rank)
+{
+    char state;
+    return pread(fd, &state, 1, rank) == 1 && state == RANK_RUNNING;
+}
+
+bool private_ranks_poll(struct private_ranks *ranks, bool has_remote_clients, uint64_t now_ms)
+{
+    char states[RANKS_MAX];
+    const ssize_t n = pread(ranks->fd, states, sizeof states, 0);
+    if (n <= 0) /* no rank has registered yet */
+        return getppid() == ranks->parent;
+    bool is_any_running = false;
+    for (int rank = 0; rank < n; rank++) {
+        if (states[rank] != RANK_RUNNING)
+            continue;
+        if (rank_holds_lock(ranks->fd, rank))
+            is_any_running = true;
+        else if (ranks->dead_rank < 0 && rank_has_died(ranks->fd, rank))
+            ranks->dead_rank = rank;
+    }
+    if (is_any_running || ranks->running_ms == 0)
+        ranks->running_ms = now_ms;
+    const uint64_t linger_ms = ranks->dead_rank < 0 ? LINGER_MS : LINGER_AFTER_DEATH_MS;
+    return is_any_running || (has_remote_clients && now_ms - ranks->running_ms < linger_ms);
+}
