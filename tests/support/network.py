@@ -93,6 +93,12 @@ class Command:
                     workers.append(int(child))
         return workers
 
+    def servers(self):
+        """The process ids of the servers that the command has started."""
+        return [
+            pid for pid in self.workers() if Path(f"/proc/{pid}/comm").read_text() == "gradfoldd\n"
+        ]
+
     def kill(self):
         """Kills only the command. Its workers must die with it."""
         if self.process:

@@ -19,7 +19,7 @@ DDP = torch.nn.parallel.DistributedDataParallel
 
 
 def large_mean(rank):
-    values = torch.full((3_000_001,), float(rank))
+    values = torch.full(((3 << 20) + 1,), float(rank))
     dist.all_reduce(values, dist.ReduceOp.AVG)
     return values.unique().tolist()
 

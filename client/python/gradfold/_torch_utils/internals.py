@@ -66,12 +66,13 @@ def refuse_collectives(
 
 
 def backend_of(process_group: dist.ProcessGroup) -> Any:
-    """The backend for tensors on the CPU, or None."""
-    try:
-        backend = process_group._get_backend(torch.device("cpu"))
-    except RuntimeError:
-        return None
-    return getattr(backend, "wrapped_pg", backend)  # TORCH_DISTRIBUTED_DEBUG=DETAIL wraps it
+    """Returns gradfold's backend if it serves any device of the group, or else None."""
+    for device in process_group._device_types:
+        backend = process_group._get_backend(device)
+        backend = getattr(backend, "wrapped_pg", backend)  # TORCH_DISTRIBUTED_DEBUG=DETAIL wraps it
+        if isinstance(backend, compat.Backend):
+            return backend
+    return None
 
 
 def redirect_new_groups(choose: Callable[[str, list[int]], tuple[str, str] | None]) -> None:
