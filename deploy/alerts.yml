@@ -9,7 +9,7 @@ groups:
           severity: page
         annotations:
           summary: "gradfoldd on {{ $labels.instance }} does not accept requests"
-          description: "The workers wait and try again. With --state-dir off, a restart of the server deletes its jobs. gradfold run resumes from its checkpoint, but other workers must be started again."
+          description: "The workers wait and try again. With --state-dir off, a restart of the server deletes its jobs. Elastic workers recover their job, but other workers must be started again."
 
       - alert: GradfoldRestarts
         expr: changes(process_start_time_seconds{job="gradfoldd"}[1h]) > 2

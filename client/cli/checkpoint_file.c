@@ -205,7 +205,7 @@ bool checkpoint_file_read(struct checkpoint_file *file, const char *path)
     for (size_t i = 0; is_valid && i < npz->n_arrays; i++) {
         char *name = (char *)(uintptr_t)npz->arrays[i].name;
         const long underscores = underscores_after_entry(name);
-        if (underscores > 0 && state->tree_definition != NULL) /* 0.12.0 changed no name */
+        if (underscores > 0)
             name[strlen(name) - 1] = '\0';
         if (underscores != 0)
             arrays[state->n_arrays++] = npz->arrays[i];

@@ -9,7 +9,7 @@
 
 #include "npz_reader.h"
 
-#define STEP_ENTRY "__step__" /* a scalar of int64. Release 0.12.0 wrote no other entry. */
+#define STEP_ENTRY "__step__" /* a scalar of int64 */
 #define TREE_ENTRY "__tree__" /* gf_state.tree_definition, in uint8 */
 /* Two lists of the arrays whose type in the file does not tell their dtype. Each name ends with a
  * zero byte. An empty list is left out. */

@@ -5,7 +5,6 @@
  *
  *   /v1/jobs              the jobs of all servers; "errors" names those that do not answer
  *   /v1/jobs/NAME         from the server that has the job's main part
- *   /v1/jobs/NAME/run     from the server that has it
  *   /v1/jobs/NAME/rounds  the entries of all servers; "last" has an id for each server
  *
  * All paths begin with a random key. Without the address that this command prints, other users of
@@ -172,8 +171,8 @@ static json_t *get_history(struct dashboard *dashboard, const char *url, const c
 
 /* -- Answering the browser -- */
 
-/* Is it "/v1/jobs/NAME", perhaps with "/rounds" or "/run"? Nothing else may reach the servers with
- * the token. */
+/* Is it "/v1/jobs/NAME", perhaps with "/rounds"? Nothing else may reach the servers with the
+ * token. */
 static bool is_job_path(const char *url, bool *rounds)
 {
     static const char before[] = "/v1/jobs/";
@@ -182,8 +181,7 @@ static bool is_job_path(const char *url, bool *rounds)
     const char *name = url + sizeof before - 1;
     size_t n = strspn(name, "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-");
     *rounds = strcmp(name + n, "/rounds") == 0;
-    return strspn(name, ".") < n && n < PATH_ROOM / 2 &&
-           (*rounds || name[n] == '\0' || strcmp(name + n, "/run") == 0);
+    return strspn(name, ".") < n && n < PATH_ROOM / 2 && (*rounds || name[n] == '\0');
 }
 
 static json_t *answer_json(struct dashboard *dashboard, struct MHD_Connection *browser,

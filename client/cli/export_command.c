@@ -69,8 +69,7 @@ enum exit_status export_command(const struct command_line *line)
         return print_failure(STATUS_USAGE, "cannot write both '%s' and '%s': name one file",
                              line->operands[1], output);
     if (line->n_operands < 2 && output == NULL)
-        return print_failure(STATUS_USAGE, "FILE is missing: %s export JOB FILE",
-                             program_invocation_short_name);
+        return print_failure(STATUS_USAGE, "FILE is missing: gradfoldctl export JOB FILE");
     const char *job = line->operands[0], *path = output != NULL ? output : line->operands[1];
     const bool replaces = command_line_on(line, "force");
     if (!replaces && access(path, F_OK) == 0)

@@ -1,6 +1,5 @@
 /* gradfoldctl import begins an elastic job from a file of gradfoldctl export. The whole file is
  * checked before the job is made. */
-#include <errno.h>
 #include <inttypes.h>
 
 #include "checkpoint_file.h"
@@ -19,14 +18,13 @@ static void print_imported(const char *job, const char *path, const gf_checkpoin
            checkpoint->step, text_plural(checkpoint->step));
     if (checkpoint->state.tree_definition == NULL)
         printf("Only a program in C can resume this job: the file lacks the array " TREE_ENTRY
-               ", as those of gradfold 0.12.0 do. For Python, export the original job again.\n");
+               ". For Python, export the original job again.\n");
 }
 
 enum exit_status import_command(const struct command_line *line)
 {
     if (line->n_operands < 2)
-        return print_failure(STATUS_USAGE, "FILE is missing: %s import JOB FILE",
-                             program_invocation_short_name);
+        return print_failure(STATUS_USAGE, "FILE is missing: gradfoldctl import JOB FILE");
     const char *job = line->operands[0], *path = line->operands[1];
     struct checkpoint_file file;
     gf_client *client = NULL;

@@ -16,7 +16,7 @@ enum exit_status command_connect(const char *address, const struct command_line 
         .size = sizeof options,
         .connect_timeout_ms = timeout_ms < 5000 ? timeout_ms : 0,
         .call_timeout_ms = timeout_ms,
-        .name = "gradfold",
+        .name = "gradfoldctl",
     };
     gf_error error;
     gf_code code = gf_connect(address, &options, client, &error);

@@ -1,10 +1,7 @@
 /* gradfoldctl, the tool for servers: finds the command, reads its options and runs it.
  *
  * The tool uses the public library and the HTTP interface of the server, so it works from any
- * machine. It contains the library, so it runs without installation, and needs no Python.
- * The command `gradfold` of the Python package passes on the commands of this file. It
- * starts this tool under its own name, which the help and the errors then show. */
-#include <errno.h>
+ * machine. It contains the library, so it runs without installation, and needs no Python. */
 #include <limits.h>
 #include <string.h>
 
@@ -51,11 +48,9 @@ static const struct command commands[] = {
      "Shows the version of the server, whether its jobs survive a restart, and how\n"
      "long a request takes.",
      RUN(ping)},
-    {"status", "show the state of runs, servers and jobs", "[JOB]", NULL, 1,
-     "Shows the progress of each `gradfold run` of a server, and of each elastic job\n"
-     "the step, the loss, the live workers and any problem. For other jobs, shows\n"
-     "which workers are missing, and with JOB all rounds. Unless you name a server,\n"
-     "`gradfold status` also shows the runs of this machine, which need no server.",
+    {"status", "show the state of servers and jobs", "[JOB]", NULL, 1,
+     "Shows the step, the loss, the live workers and any problem of each elastic job.\n"
+     "For other jobs, shows which workers are missing, and with JOB all rounds.",
      RUN(status)},
     {"top", "show the state continuously, with rates", "", NULL, 0,
      "Shows the state of the server and its jobs with GB/s and rounds per second,\n"
@@ -83,14 +78,12 @@ enum {
 
 static void print_all_help(void)
 {
-    printf("Usage: %s COMMAND [OPTION]... [ARGUMENT]...\n"
+    printf("Usage: gradfoldctl COMMAND [OPTION]... [ARGUMENT]...\n"
            "Controls gradfoldd, which sums the gradients of distributed training.\n\n"
-           "Commands:\n",
-           program_invocation_short_name);
+           "Commands:\n");
     for (int i = 0; i < COMMAND_COUNT; i++)
         printf("  %-12s %s\n", commands[i].name, commands[i].summary);
-    printf("  %-12s show the options of a command: %s help COMMAND\n", "help",
-           program_invocation_short_name);
+    printf("  %-12s show the options of a command: gradfoldctl help COMMAND\n", "help");
     printf("\nOptions:\n  -h, --help     print this help and exit\n"
            "      --version  print the version and exit\n\nExit status:\n");
 #define X(name, number, text) printf("  %-4d %s\n", number, text);
@@ -113,9 +106,8 @@ static void print_first_steps(void)
 
 static void print_command_help(const struct command *command)
 {
-    printf("Usage: %s %s [OPTION]...%s%s\n%s\n\nOptions:\n", program_invocation_short_name,
-           command->name, command->operands[0] == '\0' ? "" : " ", command->operands,
-           command->about);
+    printf("Usage: gradfoldctl %s [OPTION]...%s%s\n%s\n\nOptions:\n", command->name,
+           command->operands[0] == '\0' ? "" : " ", command->operands, command->about);
     command_line_help(stdout, command->options);
 }
 
@@ -133,8 +125,8 @@ static const struct command *find_command(const char *name)
     if (meant != NULL)
         print_failure(STATUS_USAGE, "unknown command '%s'; did you mean '%s'?", name, meant);
     else
-        print_failure(STATUS_USAGE, "unknown command '%s'; `%s help` lists the commands", name,
-                      program_invocation_short_name);
+        print_failure(STATUS_USAGE, "unknown command '%s'; `gradfoldctl help` lists the commands",
+                      name);
     return NULL;
 }
 
@@ -151,8 +143,8 @@ static enum exit_status read_and_run(const struct command *command, int argc, ch
     else if (outcome == COMMAND_LINE_WRONG)
         status = print_failure(STATUS_USAGE, "%s", line.error);
     else if (command->operand != NULL && line.n_operands == 0)
-        status = print_failure(STATUS_USAGE, "%s is missing: %s %s %s", command->operand,
-                               program_invocation_short_name, command->name, command->operands);
+        status = print_failure(STATUS_USAGE, "%s is missing: gradfoldctl %s %s", command->operand,
+                               command->name, command->operands);
     else
         status = command->run(&line);
     command_line_free(&line);
@@ -171,7 +163,7 @@ int main(int argc, char **argv)
     else if (help && argc == 2)
         print_all_help();
     else if (strcmp(name, "--version") == 0)
-        printf("%s %s\n", program_invocation_short_name, gf_version());
+        printf("gradfoldctl %s\n", gf_version());
     else if ((command = find_command(help ? argv[2] : name)) == NULL)
         status = STATUS_USAGE;
     else if (help)

@@ -22,7 +22,7 @@ void print_errors_of(const char *command)
 enum exit_status print_failure(enum exit_status status, const char *format, ...)
 {
     va_list args;
-    fprintf(stderr, "%s%s%s: ", program_invocation_short_name, current_command == NULL ? "" : " ",
+    fprintf(stderr, "gradfoldctl%s%s: ", current_command == NULL ? "" : " ",
             current_command == NULL ? "" : current_command);
     va_start(args, format);
     vfprintf(stderr, format, args);

@@ -65,12 +65,9 @@ static json_t *read_server(struct http_client *http)
 
 /* -- Jobs -- */
 
-/* The main part of a job has the lowest rank: it is not internal, and has the lowest number. The
- * server with the report of `gradfold run` goes first. */
+/* The main part of a job has the lowest rank: it is not internal, and has the lowest number. */
 static long long job_rank(const json_t *job)
 {
-    if (json_object_get(job, "detail") != NULL)
-        return -1;
     return (uint32_t)member_integer(job, "number") +
            (json_is_true(json_object_get(job, "internal")) ? 1LL << 32 : 0);
 }
@@ -80,8 +77,6 @@ static long long job_rank(const json_t *job)
 static bool job_is_better(const json_t *job, const json_t *known)
 {
     static const char *const keys[] = {"checkpoint_step", "live_workers"};
-    if (json_object_get(job, "detail") != NULL || json_object_get(known, "detail") != NULL)
-        return job_rank(job) < job_rank(known);
     for (size_t i = 0; i < sizeof keys / sizeof *keys; i++) {
         const json_t *a = json_object_get(job, keys[i]), *b = json_object_get(known, keys[i]);
         if ((a == NULL) != (b == NULL) || json_integer_value(a) != json_integer_value(b))
@@ -139,37 +134,14 @@ static json_t *ask_for_job(struct http_client *server, const char *job, const ch
     return may_ask ? http_get_json(server, path) : NULL;
 }
 
-/* The state is that of the list of jobs, because the server notices when no launcher reports. */
-static json_t *ask_for_run(struct http_client *server, const json_t *entry)
-{
-    char path[2048];
-    char *name = curl_easy_escape(server->curl, member_text(entry, "name"), 0);
-    snprintf(path, sizeof path, "/v1/jobs/%s/run", name != NULL ? name : "");
-    curl_free(name);
-    if (server->error[0] != '\0')
-        return NULL;
-    json_t *run = http_get_json(server, path);
-    if (!json_is_object(run)) { /* a wrong report must not hide the other jobs */
-        json_decref(run);
-        run = json_object();
-        server->error[0] = '\0';
-    }
-    const char *const keys[] = {"name", "state", "detail"};
-    for (size_t i = 0; i < sizeof keys / sizeof *keys; i++)
-        json_object_set(run, keys[i], json_object_get(entry, keys[i]));
-    return run;
-}
-
 /* entry: of find_jobs() */
 static void read_job(struct snapshot *snapshot, struct http_clients *http, const json_t *entry)
 {
     struct http_client *server = &http->one[member_integer(entry, "server")];
-    const bool is_run = !snapshot->parts && json_object_get(entry, "detail") != NULL;
-    json_t *job = is_run ? ask_for_run(server, entry)
-                         : ask_for_job(server, member_text(entry, "name"),
-                                       json_string_value(json_object_get(entry, "part")));
+    json_t *job = ask_for_job(server, member_text(entry, "name"),
+                              json_string_value(json_object_get(entry, "part")));
     if (job != NULL)
-        json_array_append_new(is_run ? snapshot->runs : snapshot->jobs, job);
+        json_array_append_new(snapshot->jobs, job);
     else if (server->not_found) /* deleted meanwhile */
         server->error[0] = '\0';
 }
@@ -186,8 +158,7 @@ bool snapshot_take(struct snapshot *snapshot, struct http_clients *http,
     *snapshot = (struct snapshot){.at_s = clock_seconds(),
                                   .parts = choice->parts,
                                   .servers = json_array(),
-                                  .jobs = json_array(),
-                                  .runs = json_array()};
+                                  .jobs = json_array()};
     for (size_t i = 0; i < http->n; i++) {
         json_t *server = read_server(&http->one[i]);
         const bool done = server != NULL && find_jobs(entries, deleted, http, i, choice);
@@ -206,7 +177,7 @@ bool snapshot_take(struct snapshot *snapshot, struct http_clients *http,
     snapshot->all_jobs = json_object_size(found);
     json_object_foreach(found, key, entry)
     {
-        if (json_array_size(snapshot->jobs) + json_array_size(snapshot->runs) < choice->jobs_max)
+        if (json_array_size(snapshot->jobs) < choice->jobs_max)
             read_job(snapshot, http, entry);
     }
     if (choice->job == NULL || snapshot->all_jobs > 0)
@@ -220,7 +191,6 @@ void snapshot_free(struct snapshot *snapshot)
 {
     json_decref(snapshot->servers);
     json_decref(snapshot->jobs);
-    json_decref(snapshot->runs);
     *snapshot = (struct snapshot){.servers = NULL};
 }
 

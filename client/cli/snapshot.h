@@ -11,7 +11,6 @@ struct snapshot {
      * {"address", "error"} for servers that have not answered. */
     json_t *servers;
     json_t *jobs; /* a list of the answers of /v1/jobs/NAME?nodes=0 */
-    json_t *runs; /* the answers of /v1/jobs/NAME/run. With `parts`, such jobs are in `jobs` */
 };
 
 struct snapshot_choice {

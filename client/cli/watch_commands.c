@@ -15,8 +15,7 @@
 enum {
     PATIENCE_MS = 10000, /* default timeout: a silent server must not hide the others for long */
     LABEL_MAX = 512,
-    SILENT_SHOWN = 10,
-    OLD_S = 15 /* the age from which the report of a run says how old it is */
+    SILENT_SHOWN = 10
 };
 
 /* -- Tables -- */
@@ -162,41 +161,13 @@ static void print_plain_jobs(FILE *out, const struct snapshot *snapshot, const j
 /* rates: of snapshot_rates(), or NULL. */
 static void print_jobs(FILE *out, const struct snapshot *snapshot, const json_t *rates)
 {
-    const size_t n_shown = json_array_size(snapshot->jobs) + json_array_size(snapshot->runs);
+    const size_t n_shown = json_array_size(snapshot->jobs);
     print_plain_jobs(out, snapshot, rates);
     print_elastic_jobs(out, snapshot->jobs, rates);
     if (n_shown == 0)
         fputs("\nno jobs\n", out);
     else if (snapshot->all_jobs > n_shown)
         fprintf(out, "... and %zu more jobs\n", snapshot->all_jobs - n_shown);
-}
-
-/* run: the JSON of /v1/jobs/NAME/run, whose sentences its launcher has written. is_long: not only
- * the line with the state. */
-static void print_run(FILE *out, const json_t *run, bool is_long)
-{
-    size_t i;
-    json_t *line;
-    const double age_s = (double)time(NULL) - member_number(run, "time");
-    print_clean(out, "", member_text(run, "name"));
-    print_clean(out, "  ", member_text(run, "state"));
-    print_clean(out, " ", member_text(run, "detail"));
-    if (age_s > OLD_S && member_number(run, "time") > 0)
-        fprintf(out, " (%s ago)", text_ms((uint64_t)age_s * 1000).text);
-    fputc('\n', out);
-    json_array_foreach(is_long ? json_object_get(run, "lines") : NULL, i, line)
-    {
-        print_clean(out, "  ", json_string_value(line));
-        fputc('\n', out);
-    }
-}
-
-static void print_runs(FILE *out, const struct snapshot *snapshot, bool is_long)
-{
-    for (size_t i = 0; i < json_array_size(snapshot->runs); i++) {
-        fputs(is_long || i == 0 ? "\n" : "", out);
-        print_run(out, json_array_get(snapshot->runs, i), is_long);
-    }
 }
 
 /* An earlier server created the job. Its age is measured from the restart. */
@@ -261,16 +232,15 @@ const struct command_option status_options[] = {
 static json_t *snapshot_json(const struct snapshot *snapshot)
 {
     const bool one = json_array_size(snapshot->servers) == 1;
-    return json_pack("{s:O, s:O, s:O}", one ? "server" : "servers",
+    return json_pack("{s:O, s:O}", one ? "server" : "servers",
                      one ? json_array_get(snapshot->servers, 0) : snapshot->servers, "jobs",
-                     snapshot->jobs, "runs", snapshot->runs);
+                     snapshot->jobs);
 }
 
 static void print_snapshot(const struct snapshot *snapshot, bool is_one_job)
 {
     const json_t *job = json_array_get(snapshot->jobs, 0);
     print_servers(stdout, snapshot);
-    print_runs(stdout, snapshot, true);
     print_jobs(stdout, snapshot, NULL);
     for (size_t i = 0; i < json_array_size(snapshot->jobs); i++)
         print_elastic_step(stdout, json_array_get(snapshot->jobs, i));
@@ -414,7 +384,6 @@ static enum exit_status top_print(const struct top *top, json_t *rates)
         fprintf(out, "rates: pushed %.3f GB/s, sent %.3f GB/s, %.1f pushes/s, %.1f rounds/s\n",
                 member_number(rates, "pushed_gb_per_s"), member_number(rates, "sent_gb_per_s"),
                 member_number(rates, "pushes_per_s"), member_number(rates, "rounds_per_s"));
-    print_runs(out, &top->last, false);
     print_jobs(out, &top->last, rates);
     fclose(out);
     if (top->screen)

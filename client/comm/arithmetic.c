@@ -7,9 +7,6 @@
 
 enum {
     BLOCK = 1024, /* elements that are added at a time, so that they stay in the cache */
-    SHORT_BATCH = 2 * SCALE_ELEMENTS_MIN, /* elements of int4 in a batch of the outer step */
-    LINE_FLOATS = 16,                     /* floats in one cache line */
-    PREFETCH_FLOATS = 1024,               /* how many floats ahead the outer step prefetches */
     F32_MAGNITUDE = 0x7fffffff,
     F32_INFINITY = 0x7f800000,
     F16_INFINITY = 0x7c00,
@@ -245,83 +242,6 @@ float arithmetic_dequantize(gf_dtype format, gf_dtype dtype, const uint8_t *wire
     for (size_t first = 0; first < count; first += FUSED_BATCH) {
         const struct fused_batch batch = batch_from(format, count, first);
         dequantize_batch(&batch, wire, dtype, elements + first * width, &largest);
-    }
-    return largest;
-}
-
-/* -- DiLoCo's outer step. The change of a batch never leaves the cache ------------------------- */
-
-/* The step waits for memory. With short batches, the next elements load while others are computed. */
-static struct fused_batch outer_batch_from(gf_dtype format, size_t count, size_t first)
-{
-    const size_t most = format == GF_I4_BLOCK ? SHORT_BATCH : FUSED_BATCH;
-    return fused_batch_at((enum dtype)format, count, first,
-                          count - first < most ? count - first : most);
-}
-
-static void prefetch_later_floats(const float *floats, size_t n)
-{
-    for (size_t i = 0; i < n; i += LINE_FLOATS)
-        fused_prefetch(floats, (PREFETCH_FLOATS + i) * sizeof(float));
-}
-
-void arithmetic_outer_send(const gf_outer_args *outer, size_t first, size_t count, gf_dtype format,
-                           float *residuals, uint8_t *wire)
-{
-    const float factor = (float)outer->factor;
-    float change[FUSED_BATCH];
-    for (size_t done = 0; done < count;) {
-        const struct fused_batch batch = outer_batch_from(format, count, done);
-        const float *weights = outer->weights + first + done;
-        const float *parameters = outer->parameters + first + done;
-        for (size_t i = 0; i < batch.n; i++)
-            change[i] = (weights[i] - parameters[i]) * factor;
-        prefetch_later_floats(weights, batch.n);
-        prefetch_later_floats(parameters, batch.n);
-        prefetch_later_floats(residuals + done, batch.n);
-        quantize_batch(&batch, GF_F32, (const uint8_t *)change, residuals + done, wire);
-        done += batch.n;
-    }
-}
-
-static void step_plainly(const float *restrict change, size_t n, float *restrict parameters,
-                         float *restrict weights)
-{
-    for (size_t i = 0; i < n; i++) {
-        parameters[i] += change[i];
-        weights[i] = parameters[i] - weights[i];
-    }
-}
-
-static void step_with_momentum(const float *restrict change, size_t n, float momentum,
-                               float *restrict velocity, float *restrict parameters,
-                               float *restrict weights)
-{
-    for (size_t i = 0; i < n; i++) {
-        velocity[i] = velocity[i] * momentum + change[i];
-        parameters[i] = (parameters[i] + change[i]) + velocity[i] * momentum;
-        weights[i] = parameters[i] - weights[i];
-    }
-}
-
-float arithmetic_outer_receive(const gf_outer_args *outer, size_t first, size_t count,
-                               gf_dtype format, const uint8_t *wire)
-{
-    float change[FUSED_BATCH], largest = 0;
-    for (size_t done = 0; done < count;) {
-        const struct fused_batch batch = outer_batch_from(format, count, done);
-        const size_t at = first + done;
-        prefetch_later_floats(outer->weights + at, batch.n);
-        prefetch_later_floats(outer->parameters + at, batch.n);
-        if (outer->momentum != 0)
-            prefetch_later_floats(outer->velocity + at, batch.n);
-        dequantize_batch(&batch, wire, GF_F32, (uint8_t *)change, &largest);
-        if (outer->momentum == 0)
-            step_plainly(change, batch.n, outer->parameters + at, outer->weights + at);
-        else
-            step_with_momentum(change, batch.n, (float)outer->momentum, outer->velocity + at,
-                               outer->parameters + at, outer->weights + at);
-        done += batch.n;
     }
     return largest;
 }

@@ -24,12 +24,3 @@ void arithmetic_quantize(gf_dtype dtype, gf_dtype format, const uint8_t *element
  * magnitude before the conversion, or 0. `elements` and `wire` must not overlap. */
 float arithmetic_dequantize(gf_dtype format, gf_dtype dtype, const uint8_t *wire, size_t count,
                             uint8_t *elements);
-
-/* The two halves of gf_outer_step(), for `count` elements from element `first` on. The first half
- * is like arithmetic_quantize() of the change. `residuals` and `wire` begin at element `first`. */
-void arithmetic_outer_send(const gf_outer_args *outer, size_t first, size_t count, gf_dtype format,
-                           float *residuals, uint8_t *wire);
-
-/* Applies the mean change. Returns its largest finite magnitude, or 0. */
-float arithmetic_outer_receive(const gf_outer_args *outer, size_t first, size_t count,
-                               gf_dtype format, const uint8_t *wire);

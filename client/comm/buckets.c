@@ -109,7 +109,7 @@ static struct bucket *bucket_new(const struct shards *shards, const struct plan 
     }
     for (uint64_t index = 0; index < bucket->n_chunks; index++) {
         const uint64_t count = count_of_chunk(bucket, index);
-        const size_t i = (size_t)(shards_least_loaded(shards, &loads, count) - shards->list);
+        const size_t i = (size_t)(shards_least_loaded(shards, &loads) - shards->list);
         loads.bytes[i] += (double)count;
         bucket->places[index] =
             (struct chunk_place){(uint32_t)i, (uint32_t)bucket->shards[i].n_nodes++};
@@ -226,14 +226,10 @@ gf_code bucket_send(const struct bucket *bucket, const struct shards *shards,
 {
     const struct chunk_place place = bucket->places[chunk->index];
     const uint64_t count = chunk->count;
-    const gf_outer_args *outer = &chunk->collective->outer;
     const size_t first = chunk->index * bucket->chunk_count;
     float *residuals = bucket->residuals + first;
-    if (outer->parameters != NULL) /* `data` is the weights: the machine has no other ranks */
-        arithmetic_outer_send(outer, first, chunk->count, bucket->format, residuals, wire);
-    else
-        arithmetic_quantize(chunk->collective->dtype, bucket->format, data, chunk->count, residuals,
-                            wire);
+    arithmetic_quantize(chunk->collective->dtype, bucket->format, data, chunk->count, residuals,
+                        wire);
     const gf_push_args push = {.sequence = 1 + place.node,
                                .tensors = &(gf_tensor){place.node, bucket->format, &count, 1, wire},
                                .n_tensors = 1,
@@ -287,10 +283,6 @@ static gf_code bucket_end_step(struct buckets *buckets, struct bucket *bucket,
 float bucket_receive(const struct bucket *bucket, const struct chunk *chunk, const uint8_t *wire,
                      uint8_t *result)
 {
-    const gf_outer_args *outer = &chunk->collective->outer;
-    if (outer->parameters != NULL) /* `result` is the weights */
-        return arithmetic_outer_receive(outer, chunk->index * bucket->chunk_count, chunk->count,
-                                        bucket->format, wire);
     return arithmetic_dequantize(bucket->format, chunk->collective->dtype, wire, chunk->count,
                                  result);
 }

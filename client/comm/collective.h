@@ -22,7 +22,6 @@ struct gf_collective {
     uint32_t timeout_ms;
     gf_bucket bucket; /* name NULL: the collective is exact */
     char bucket_name[BUCKET_NAME_MAX + 1];
-    gf_outer_args outer; /* parameters NULL: the collective is no outer step */
 
     pthread_mutex_t lock; /* guards the next two fields */
     bool is_complete;

@@ -105,18 +105,6 @@ static gf_code check_bucket(const gf_bucket *bucket, gf_error *error)
                   BUCKET_NAME_MAX);
 }
 
-static gf_collective *new_quantized(const char *name, void *buffer, uint64_t count, gf_dtype dtype,
-                                    const gf_bucket *bucket)
-{
-    gf_collective *made = new_reduction(name, 1, count, dtype, GF_MEAN);
-    if (made != NULL) {
-        made->segments[0] = (gf_segment){GF_ALL_RANKS, GF_ALL_RANKS, count, buffer, buffer};
-        snprintf(made->bucket_name, sizeof made->bucket_name, "%s", bucket->name);
-        made->bucket = (gf_bucket){made->bucket_name, bucket->version, bucket->format};
-    }
-    return made;
-}
-
 gf_code gf_all_reduce_quantized(gf_comm *comm, void *buffer, uint64_t count, gf_dtype dtype,
                                 const gf_bucket *bucket, const gf_call *call,
                                 gf_collective **collective, gf_error *error)
@@ -124,31 +112,12 @@ gf_code gf_all_reduce_quantized(gf_comm *comm, void *buffer, uint64_t count, gf_
     const gf_code code = check_bucket(bucket, error);
     if (code != GF_OK)
         return code;
-    gf_collective *made = new_quantized("all_reduce_quantized", buffer, count, dtype, bucket);
-    return submit_collective(comm, made, call, collective, error);
-}
-
-gf_code gf_outer_step(gf_comm *comm, const gf_outer_args *args, const gf_bucket *bucket,
-                      const gf_call *call, gf_collective **collective, gf_error *error)
-{
-    gf_outer_args outer;
-    if (args == NULL)
-        return report(error, GF_INVALID_ARGUMENT, "cannot start outer_step: args is NULL");
-    gf_code code = args_read(&outer, sizeof outer, args, "gf_outer_args", error);
-    if (code == GF_OK)
-        code = check_bucket(bucket, error);
-    if (code != GF_OK)
-        return code;
-    if (outer.count > 0 &&
-        (outer.parameters == NULL || (outer.velocity == NULL && outer.momentum != 0)))
-        return report(error, GF_INVALID_ARGUMENT, "cannot start outer_step: an array is NULL");
-    if (comm->group.size < 2 || comm->group.workers != comm->group.size)
-        return report(error, GF_INVALID_ARGUMENT,
-                      "cannot start outer_step: it needs several ranks, each with a machine of "
-                      "its own");
-    gf_collective *made = new_quantized("outer_step", outer.weights, outer.count, GF_F32, bucket);
-    if (made != NULL)
-        made->outer = outer;
+    gf_collective *made = new_reduction("all_reduce_quantized", 1, count, dtype, GF_MEAN);
+    if (made != NULL) {
+        made->segments[0] = (gf_segment){GF_ALL_RANKS, GF_ALL_RANKS, count, buffer, buffer};
+        snprintf(made->bucket_name, sizeof made->bucket_name, "%s", bucket->name);
+        made->bucket = (gf_bucket){made->bucket_name, bucket->version, bucket->format};
+    }
     return submit_collective(comm, made, call, collective, error);
 }
 

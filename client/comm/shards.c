@@ -80,7 +80,7 @@ static gf_code shard_connect(struct shards *shards, struct shard *shard, const g
     if (code != GF_OK)
         return code;
     shard->started_us = client->links->server.started_us;
-    const size_t wanted = shard->share > 0 ? connections_wanted(shards, client) : 1;
+    const size_t wanted = shard->is_summing ? connections_wanted(shards, client) : 1;
     while (code == GF_OK) {
         const size_t index = shard->n_connections % shards->n_lanes;
         struct shard_lane *lane = &shards->lanes[index];
@@ -98,7 +98,7 @@ static gf_code shard_connect(struct shards *shards, struct shard *shard, const g
 }
 
 static gf_code shards_add(struct shards *shards, const gf_comm_server *server, uint32_t number,
-                          gf_options options, gf_error *error)
+                          bool is_summing, gf_options options, gf_error *error)
 {
     const struct comm_group *group = shards->group;
     struct shard *shard = &shards->list[shards->n++];
@@ -106,7 +106,7 @@ static gf_code shards_add(struct shards *shards, const gf_comm_server *server, u
         return report(error, GF_INVALID_ARGUMENT, "cannot use a server without a single address");
     snprintf(shard->address, sizeof shard->address, "%s", server->address);
     shard->number = number;
-    shard->share = server->share;
+    shard->is_summing = is_summing;
     shard->worker = GF_NO_MACHINE;
     for (uint32_t rank = 0; rank < group->size && server->machine != GF_NO_MACHINE; rank++)
         if (group->members[rank].machine == server->machine)
@@ -132,11 +132,9 @@ static bool find_homes(const struct shards *shards)
 {
     if (shards->n_summing != shards->group->workers)
         return false;
-    for (uint32_t worker = 0; worker < shards->group->workers; worker++) {
-        const struct shard *home = home_of_worker(shards, worker);
-        if (home == NULL || home->share * shards->n_summing != shards->all_shares)
+    for (uint32_t worker = 0; worker < shards->group->workers; worker++)
+        if (home_of_worker(shards, worker) == NULL)
             return false;
-    }
     return true;
 }
 
@@ -144,24 +142,17 @@ static gf_code shards_add_all(struct shards *shards, const gf_comm_options *opti
                               const struct servers *listed, const gf_options *client,
                               gf_error *error)
 {
-    for (size_t i = 0; i < options->n_servers; i++) {
-        shards->n_summing += options->servers[i].share > 0;
-        shards->all_shares += options->servers[i].share;
-    }
-    const bool sums_on_listed = shards->n_summing == 0;
-    if (sums_on_listed)
-        shards->all_shares = shards->n_summing = listed->n;
+    const bool sums_on_listed = options->n_servers == 0;
+    shards->n_summing = sums_on_listed ? listed->n : options->n_servers;
     gf_code code = GF_OK;
     for (uint32_t i = 0; i < (sums_on_listed ? listed->n : 1) && code == GF_OK; i++) {
         const gf_comm_server server = {.address =
                                            listed->text[server_of_part(options->job, i, listed->n)],
-                                       .share = sums_on_listed,
                                        .machine = GF_NO_MACHINE};
-        code = shards_add(shards, &server, i, *client, error);
+        code = shards_add(shards, &server, i, sums_on_listed, *client, error);
     }
     for (size_t i = 0; i < options->n_servers && code == GF_OK; i++)
-        if (options->servers[i].share > 0)
-            code = shards_add(shards, &options->servers[i], 0, *client, error);
+        code = shards_add(shards, &options->servers[i], 0, true, *client, error);
     shards->has_homes = code == GF_OK && find_homes(shards);
     return code;
 }
@@ -176,7 +167,7 @@ static gf_code make_chunk_memory(struct shards *shards, gf_error *error)
 {
     shards->local = shards->list;
     for (struct shard *shard = shards->list; shard < shards->list + shards->n; shard++)
-        if (shard->share > 0 && shard->n_connections > 0 && shard_shares_memory(shard))
+        if (shard->is_summing && shard->n_connections > 0 && shard_shares_memory(shard))
             shards->local = shard;
     const size_t lanes = shards->n_lanes;
     const size_t chunks = lanes <= 2 ? WINDOW_CHUNKS : 2 * WINDOW_CHUNKS / lanes;
@@ -258,15 +249,14 @@ const struct shard *shards_restarted(const struct shards *shards, size_t lane)
 
 /* -- Slots ------------------------------------------------------------------------------------- */
 
-struct shard *shards_least_loaded(const struct shards *shards, const struct shard_loads *loads,
-                                  uint64_t bytes)
+struct shard *shards_least_loaded(const struct shards *shards, const struct shard_loads *loads)
 {
     struct shard *best = NULL;
     double lowest = 0;
     for (size_t i = 0; i < shards->n; i++) {
-        if (shards->list[i].share == 0)
+        if (!shards->list[i].is_summing)
             continue;
-        const double load = (loads->bytes[i] + (double)bytes) / shards->list[i].share;
+        const double load = loads->bytes[i];
         if (best == NULL || load < lowest) {
             best = &shards->list[i];
             lowest = load;
@@ -289,8 +279,7 @@ static bool ring_create(struct slot_ring *ring, const struct shards *shards, str
                         const struct plan *plan)
 {
     const gf_collective *collective = plan->next.collective;
-    const uint64_t scaled = (uint64_t)LARGE_SLOTS / shards->divisor * shard->share;
-    const size_t fair = (size_t)((scaled + shards->all_shares - 1) / shards->all_shares);
+    const size_t fair = (LARGE_SLOTS / shards->divisor + shards->n_summing - 1) / shards->n_summing;
     const char *dtype = collective->dtype != 0 ? gf_dtype_name(collective->dtype) : "bytes";
     ring->n = plan->next.is_small ? SMALL_SLOTS : fair > LARGE_SLOTS_MIN ? fair : LARGE_SLOTS_MIN;
     ring->slots = calloc(ring->n, sizeof *ring->slots);
@@ -309,7 +298,7 @@ gf_code shards_take_slot(struct shards *shards, const struct plan *plan, struct 
     const struct chunk *chunk = &plan->next;
     const size_t kind = 2 * chunk->collective->dtype + (chunk->collective->reduction == GF_MEAN);
     struct shard *home = plan->next.is_small ? shards->list : home_of_chunk(shards, plan);
-    struct shard *shard = home ? home : shards_least_loaded(shards, &shards->loads, chunk->bytes);
+    struct shard *shard = home ? home : shards_least_loaded(shards, &shards->loads);
     struct slot_ring *ring = plan->next.is_small ? &shards->small[kind] : &shard->large[kind];
     *slot = NULL;
     if (ring->slots == NULL && !ring_create(ring, shards, shard, plan))

@@ -55,7 +55,7 @@ struct shard {
     char address[SERVER_TEXT_MAX];
     /* Number of the shard's parts, so that clients with a list of servers find them. */
     uint32_t number;
-    uint32_t share;
+    bool is_summing;     /* the server sums large chunks */
     uint32_t worker;     /* the worker on whose machine the server runs, or GF_NO_MACHINE */
     uint64_t started_us; /* a different value means that the server has restarted */
     gf_client *control;  /* client for blocking calls, which any thread may use */
@@ -74,11 +74,10 @@ struct shards {
     const struct comm_group *group;
     struct shard *list; /* the main server is the first */
     size_t n;
-    size_t n_summing; /* number of servers that have a share of the sums */
-    uint64_t all_shares;
+    size_t n_summing;     /* number of servers that sum large chunks */
     uint32_t connections; /* connections to each summing server: see gf_comm_options */
     size_t divisor;       /* the numbers of slots and connections are divided by this number */
-    bool has_homes; /* each worker has a server, all with equal shares, and there are no others */
+    bool has_homes;       /* each worker has a server, and there are no others */
     struct shard_loads loads;
     struct slot_ring small[SLOT_KINDS];
     struct shard_lane lanes[LANES_MAX];
@@ -106,9 +105,8 @@ gf_code shards_init(struct shards *shards, const struct comm_group *group,
                     const gf_comm_options *options, gf_error *error);
 void shards_free(struct shards *shards);
 
-/* Returns the shard that keeps all loads in proportion to the shares if it gets so many bytes. */
-struct shard *shards_least_loaded(const struct shards *shards, const struct shard_loads *loads,
-                                  uint64_t bytes);
+/* Returns the summing shard that has got the fewest bytes. */
+struct shard *shards_least_loaded(const struct shards *shards, const struct shard_loads *loads);
 
 /* Takes the slot for the plan's next chunk. *slot is NULL while that slot is busy. */
 gf_code shards_take_slot(struct shards *shards, const struct plan *plan, struct shard_part **slot,

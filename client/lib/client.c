@@ -356,7 +356,6 @@ static void info_add(gf_server_info *info, const struct hello_answer *answer)
                              .max_header_bytes = answer->max_header_bytes,
                              .max_body_bytes = answer->max_body_bytes,
                              .memory_left = answer->memory_left,
-                             .started_us = answer->started_us,
                              .has_dead_rank = answer->has_dead_rank,
                              .dead_rank = answer->dead_rank,
                              .shared_memory = answer->shared,
@@ -370,8 +369,6 @@ static void info_add(gf_server_info *info, const struct hello_answer *answer)
         info->max_body_bytes = before.max_body_bytes;
     if (before.memory_left < info->memory_left)
         info->memory_left = before.memory_left;
-    if (before.started_us > info->started_us)
-        info->started_us = before.started_us;
     if (before.survives < info->survives)
         info->survives = before.survives;
     info->shared_memory = before.shared_memory && info->shared_memory;
@@ -399,10 +396,4 @@ static gf_code ping_links(gf_client *client, struct link *links, size_t n, uint3
 gf_code gf_ping(gf_client *client, uint32_t timeout_ms, gf_server_info *info, gf_error *error)
 {
     return ping_links(client, client->links, client->n_links, timeout_ms, info, error);
-}
-
-gf_code gf_ping_part(gf_client *client, const char *job, const gf_part *part, uint32_t timeout_ms,
-                     gf_server_info *info, gf_error *error)
-{
-    return ping_links(client, client_link(client, job, part), 1, timeout_ms, info, error);
 }

@@ -98,8 +98,7 @@ static gf_code put_pack(struct request *request, const gf_put_args *args, gf_err
     put.has_exact = put.exact = args->exact;
     put.has_if_version = args->conditional;
     put.if_version = args->if_version;
-    put.has_lease_ms = put.has_writer = put.has_sequence = true;
-    put.lease_ms = args->lease_ms;
+    put.has_writer = put.has_sequence = true;
     put.writer = args->writer;
     put.sequence = args->sequence;
     if (put.writer == 0 && getrandom(&put.writer, sizeof put.writer, 0) != sizeof put.writer)

@@ -43,10 +43,7 @@ static gf_code hello_accept(struct link *link, struct request *request,
                       "the server uses protocol %u; this library supports %d", result->protocol,
                       PROTOCOL_VERSION);
     if (result->server_id == 0)
-        return report(error, GF_CLIENT_PROTOCOL,
-                      "cannot use gradfoldd %.30s: this library needs gradfoldd 0.12 or newer. "
-                      "Upgrade the server",
-                      result->server_version != NULL ? result->server_version : "of that version");
+        return report(error, GF_CLIENT_PROTOCOL, "the greeting of the server has no server_id");
     *answer = (struct hello_answer){
         .protocol = result->protocol,
         .max_header_bytes = result->max_header_bytes,
@@ -58,7 +55,6 @@ static gf_code hello_accept(struct link *link, struct request *request,
         .server_id = result->server_id,
         .shared = link->shared,
         .survives = survives(result),
-        .deals = result->deals,
         .heartbeat_ms = result->heartbeat_ms,
         .lossless = result->lossless && ((struct hello *)request)->offers_lossless,
     };

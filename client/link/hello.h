@@ -23,7 +23,6 @@ struct hello_answer {
     /* While a request has no answer, the server sends something at least this often. 0: it need
      * not. */
     uint32_t heartbeat_ms;
-    bool deals;    /* the server deals the work of elastic jobs */
     bool lossless; /* compressed or raw sections follow this answer: see lossless/sections.h */
 };
 

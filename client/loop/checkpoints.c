@@ -430,8 +430,9 @@ gf_code gf_checkpoint_read(gf_client *client, const char *name, gf_checkpoint **
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for a checkpoint");
     gf_code code = load_from_home(&job, &made->loaded, &reason);
     servers_close(&job);
+    /* A job that exists but is not elastic gets the message below. */
     if (job.id == 0 && (code == GF_NOT_FOUND || code == GF_INVALID_ARGUMENT))
-        code = old_checkpoint_load(client, name, &made->loaded, &reason);
+        code = gf_job_describe(client, name, NULL, GF_DEFAULT_TIMEOUT, NULL, &reason);
     if (code == GF_OK && !made->loaded.head.exists)
         code = report(&reason, GF_NOT_FOUND, "job '%s' has no checkpoint of an elastic loop", name);
     if (code != GF_OK) {

@@ -56,9 +56,3 @@ bool checkpoint_put_back(struct loop_job *job, struct uploads *uploads, struct p
 /* The bytes of the state in pieces that have one of these names. */
 uint64_t checkpoint_common_bytes(const struct packed_state *state, const struct piece_name *names,
                                  size_t n);
-
-/* -- old_checkpoints.c -- */
-
-/* Reads the newest checkpoint of a job of the release 0.12, if there is one. */
-gf_code old_checkpoint_load(gf_client *client, const char *job, struct loaded_checkpoint *to,
-                            gf_error *error);

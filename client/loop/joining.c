@@ -50,13 +50,7 @@ static bool check_server(struct loop_job *job)
     gf_op_free(op);
     if (code != GF_OK)
         return loop_fail_in_job(job, &error);
-    job->cause = server.deals ? CAUSE_FINAL : CAUSE_REFUSAL;
-    if (!server.deals)
-        return loop_fail(
-            job, GF_CLIENT_PROTOCOL,
-            "cannot use gradfoldd %.30s: the elastic loop of this library needs a newer "
-            "server. Upgrade the server",
-            server.version);
+    job->cause = CAUSE_FINAL;
     if (server.survives != GF_SURVIVES_MACHINE && job->run == 0 && job->is_patient)
         loop_say(job, true,
                  "the server has the only saved copy of the model, and would lose it %s. To keep "

@@ -287,7 +287,6 @@ static uint64_t count_non_finite(const gf_array *array)
     return count;
 }
 
-/* packed: NULL if the data follow the dimensions. */
 static void parse_array(struct parser *parser, const struct packed_state *packed, gf_array *array)
 {
     uint64_t bytes = 0;
@@ -298,10 +297,6 @@ static void parse_array(struct parser *parser, const struct packed_state *packed
     array->ndim = parse_number(parser, DIMENSIONS_MAX);
     array->shape = parse_bytes(parser, array->ndim * WORD);
     parser->is_wrong = parser->is_wrong || !array_bytes(array, &bytes);
-    if (packed == NULL) {
-        array->data = parse_bytes(parser, bytes);
-        return;
-    }
     const uint64_t offset = parse_number(parser, packed->bytes);
     parser->is_wrong |= offset % WORD != 0 || bytes > packed->bytes - offset;
     array->data = packed->data + offset;
@@ -329,11 +324,9 @@ static uint64_t hash_without_later_lines(const struct packed_state *packed, uint
 gf_code packed_state_parse(struct packed_state *packed, gf_error *error)
 {
     struct parser parser = {.at = packed->data, .left = packed->bytes};
-    const uint64_t first = parse_number(&parser, UINT64_MAX);
-    const bool is_old = first != PACKED_FORMAT;
-    const uint64_t most = packed->bytes / ARRAY_BYTES_MIN;
-    parser.is_wrong |= is_old && first > most;
-    const size_t n = is_old && !parser.is_wrong ? first : parse_number(&parser, most);
+    if (parse_number(&parser, UINT64_MAX) != PACKED_FORMAT)
+        parser.is_wrong = true;
+    const size_t n = parse_number(&parser, packed->bytes / ARRAY_BYTES_MIN);
     gf_array *arrays = calloc(n + 1, sizeof *arrays);
     packed->hash = xxh3(packed->pieces, packed->n_pieces * sizeof *packed->pieces, 0);
     free((void *)(uintptr_t)packed->state.arrays);
@@ -341,11 +334,11 @@ gf_code packed_state_parse(struct packed_state *packed, gf_error *error)
     if (arrays == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for %zu arrays", n);
     for (size_t i = 0; i < n; i++)
-        parse_array(&parser, is_old ? NULL : packed, &arrays[i]);
-    if (parser.is_wrong || (is_old && parser.left > 0))
+        parse_array(&parser, packed, &arrays[i]);
+    if (parser.is_wrong)
         return report(error, GF_MALFORMED, "cannot read the checkpoint: it has an unknown format");
     packed->state.n_arrays = n;
-    if (!is_old && strchr(packed->state.tree_definition, '\n') != NULL)
+    if (strchr(packed->state.tree_definition, '\n') != NULL)
         packed->hash = hash_without_later_lines(packed, packed->bytes - parser.left);
     packed->non_finite = 0;
     for (size_t i = 0; i < n; i++)

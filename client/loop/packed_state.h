@@ -58,8 +58,7 @@ gf_code packed_state_copy(struct packed_state *packed, const gf_state *state, gf
 gf_code packed_state_reserve(struct packed_state *packed, uint64_t bytes, size_t n_pieces,
                              gf_error *error);
 
-/* Sets `hash` and `state` from `pieces` and `data`. GF_MALFORMED: they are no state. It also reads
- * the format of the release 0.12, in which each array's data follow its dimensions. */
+/* Sets `hash` and `state` from `pieces` and `data`. GF_MALFORMED: they are no state. */
 gf_code packed_state_parse(struct packed_state *packed, gf_error *error);
 
 /* Leaves an empty structure. */

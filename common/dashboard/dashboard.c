@@ -15,7 +15,6 @@
 EMBED(dashboard_html, "index.html");
 EMBED(dashboard_css, "dashboard.css");
 EMBED(dashboard_js, "dashboard.js");
-EMBED(dashboard_run, "run.js");
 EMBED(dashboard_icon, "icon.svg");
 EMBED(dashboard_charts, "dygraph.js");
 
@@ -25,7 +24,6 @@ static const struct dashboard_file {
     {"/", "text/html; charset=utf-8", dashboard_html_start, dashboard_html_end},
     {"/dashboard.css", "text/css; charset=utf-8", dashboard_css_start, dashboard_css_end},
     {"/dashboard.js", "text/javascript; charset=utf-8", dashboard_js_start, dashboard_js_end},
-    {"/run.js", "text/javascript; charset=utf-8", dashboard_run_start, dashboard_run_end},
     {"/icon.svg", "image/svg+xml", dashboard_icon_start, dashboard_icon_end},
     {"/dygraph.js", "text/javascript; charset=utf-8", dashboard_charts_start, dashboard_charts_end},
 };

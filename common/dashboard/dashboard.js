@@ -3,7 +3,6 @@
  *
  *   #       all jobs         from v1/jobs
  *   #NAME   one job, live    from v1/jobs, v1/jobs/NAME and v1/jobs/NAME/rounds
- *           or a job of `gradfold run`, see run.js
  *
  * All names and messages are set as text, never as markup. */
 "use strict";
@@ -35,8 +34,6 @@ async function getJobs() {
   problems = answer.errors ?? [];
   return answer.jobs;
 }
-
-const isRun = (job) => job?.detail !== undefined;
 
 /* -- Words -- */
 
@@ -92,8 +89,6 @@ function workersText(workers) {
 /* What a job does, and since when. missing: the workers it waits for, if they are known. */
 function sentence(job, missing) {
   const time = timeText(job.state_ms / 1000);
-  if (isRun(job))
-    return [job.state, job.detail];
   if (job.internal && !job.elastic) // the workers have not found each other yet
     return ["waits for workers to join", ""];
   if (job.elastic && job.state === "waiting") // any worker may compute what is missing
@@ -200,8 +195,7 @@ class Chart {
     this.last = new Map(lines.map((line, i) => [line.name, rows.at(-1)[i + 1]]));
     this.describe();
     const words = [...this.legend.children].map((word) => word.textContent);
-    const unit = view instanceof RunView ? "points" : "rounds";
-    this.image.ariaLabel = `${this.title}, ${rows.length} ${unit}: ${words.join(", ")}`;
+    this.image.ariaLabel = `${this.title}, ${rows.length} rounds: ${words.join(", ")}`;
   }
 
   /* Names the lines with their values. Thin lines have one name together. */
@@ -549,8 +543,7 @@ class JobsView {
   }
 
   async update(_, jobs) {
-    const order = ["failed", "unknown", "waiting", "restarting", "running", "idle", "no workers",
-                   "cannot resume", "stopped", "finished"];
+    const order = ["waiting", "running", "idle", "no workers", "cannot resume", "finished"];
     jobs.sort((a, b) => order.indexOf(a.state) - order.indexOf(b.state) ||
                         a.name.localeCompare(b.name));
     part(this.view, "empty").hidden = jobs.length + problems.length > 0;
@@ -569,7 +562,7 @@ class JobsView {
         link.href = `#${job.name}`;
       setText(title, job.name);
       setText(state, sentence(job, job.missing_workers).join(" "));
-      setText(total, isRun(job) ? "" : job.elastic ? stepText(job) : roundsText(job.open_round));
+      setText(total, job.elastic ? stepText(job) : roundsText(job.open_round));
     });
   }
 
@@ -587,10 +580,9 @@ async function update() {
     const name = decodeURIComponent(location.hash.slice(1));
     const jobs = await getJobs();
     const job = jobs.find((found) => found.name === name);
-    const View = name === "" ? JobsView : isRun(job) ? RunView : JobView;
-    if (name !== shown || (job && !(view instanceof View))) {
+    if (name !== shown) {
       view?.close();
-      view = new View(name);
+      view = name === "" ? new JobsView() : new JobView(name);
       shown = name;
     }
     await view.update(job, jobs);
@@ -599,7 +591,6 @@ async function update() {
   } catch (error) {
     setText(server, `no answer: ${error.message}`);
     server.className = "alarm";
-    view?.showSilence?.();
   }
 }
 

@@ -1,14 +1,12 @@
 /* 1. The folder and its parents are made. The folder gets mode 0700.
  * 2. A new key and its certificate are written to identity.pem. If another server was faster, its
- *    file is used. The key is random, unless the folder has the 32 bytes of an Ed25519 key in
- *    identity.seed. `gradfold run` gives all servers of a job the same key in this way.
+ *    file is used.
  *
  * Clients check the key, not the certificate (tls/trust.c). So the names and dates in the
  * certificate mean nothing to them, and it never has to be renewed. */
 #include "tls/identity.h"
 
 #include <errno.h>
-#include <fcntl.h>
 #include <openssl/evp.h>
 #include <openssl/pem.h>
 #include <openssl/x509v3.h>
@@ -76,7 +74,7 @@ static X509 *sign_own(EVP_PKEY *key)
         add_extension(certificate, NID_key_usage, "critical,digitalSignature") &&
         add_extension(certificate, NID_ext_key_usage, "serverAuth") &&
         add_extension(certificate, NID_subject_alt_name, "DNS:gradfoldd") &&
-        X509_sign(certificate, key, EVP_PKEY_is_a(key, "ED25519") ? NULL : EVP_sha256()) > 0;
+        X509_sign(certificate, key, EVP_sha256()) > 0;
     X509_NAME_free(subject);
     if (ok)
         return certificate;
@@ -86,40 +84,19 @@ static X509 *sign_own(EVP_PKEY *key)
 
 /* -- The files -- */
 
-/* Returns NULL and sets errno if that fails. */
-static EVP_PKEY *identity_key(const char *folder)
-{
-    enum {
-        SEED_BYTES = 32
-    };
-    char path[IDENTITY_PATH_MAX + 16];
-    unsigned char seed[SEED_BYTES + 1];
-    snprintf(path, sizeof path, "%s/identity.seed", folder);
-    const int fd = open(path, O_RDONLY | O_CLOEXEC);
-    if (fd < 0)
-        return errno == ENOENT ? EVP_EC_gen("P-256") : NULL;
-    EVP_PKEY *key = NULL;
-    if (read(fd, seed, sizeof seed) == SEED_BYTES)
-        key = EVP_PKEY_new_raw_private_key(EVP_PKEY_ED25519, NULL, seed, SEED_BYTES);
-    OPENSSL_cleanse(seed, sizeof seed);
-    close(fd);
-    errno = EINVAL;
-    return key;
-}
-
 /* Returns false and sets errno if that fails. */
 static bool write_identity(const char *folder)
 {
     char *pem = NULL;
     BIO *memory = BIO_new(BIO_s_secmem());
-    EVP_PKEY *key = identity_key(folder);
+    EVP_PKEY *key = EVP_EC_gen("P-256");
     X509 *certificate = key ? sign_own(key) : NULL;
     const bool is_ready = memory && certificate &&
                           PEM_write_bio_PrivateKey(memory, key, NULL, NULL, 0, NULL, NULL) == 1 &&
                           PEM_write_bio_X509(memory, certificate) == 1 &&
                           BIO_write(memory, "", 1) == 1 && BIO_get_mem_data(memory, &pem) > 0;
     const bool written = is_ready && folder_write_file(folder, IDENTITY_FILE, pem, false);
-    const int reason = is_ready || !key ? errno : ENOMEM;
+    const int reason = is_ready ? errno : ENOMEM;
     X509_free(certificate);
     EVP_PKEY_free(key);
     BIO_free(memory);

@@ -45,11 +45,10 @@ typedef struct gf_comm gf_comm;
 
 #define GF_NO_MACHINE UINT32_MAX
 
-/* A server that sums a shard of each large collective. */
+/* A server that sums an equal shard of each large collective. */
 typedef struct gf_comm_server {
     const char *address; /* address of one server, copied; may differ between ranks */
     const char *token;   /* copied; NULL: as for the main server */
-    uint32_t share;      /* the size of its shard, relative to those of the others; 0: none */
     uint32_t machine;    /* the server's machine, as in gf_comm_member; or GF_NO_MACHINE */
 } gf_comm_server;
 
@@ -165,35 +164,6 @@ typedef struct gf_bucket {
 GF_API gf_code gf_all_reduce_quantized(gf_comm *comm, void *buffer, uint64_t count, gf_dtype dtype,
                                        const gf_bucket *bucket, const gf_call *call,
                                        gf_collective **collective, gf_error *error);
-
-/* The arguments of gf_outer_step(). The arrays have `count` elements each, must not overlap, and
- * are borrowed until the collective is complete. */
-typedef struct gf_outer_args {
-    size_t size; /* sizeof(gf_outer_args) */
-    uint64_t count;
-    float *weights;    /* the weights of this rank */
-    float *parameters; /* the global parameters, equal on all ranks */
-    float *velocity;   /* state of the outer optimizer; may be NULL if the momentum is 0 */
-    double factor;     /* weight of this rank's change in the mean; usually 1 */
-    double momentum;   /* equal on all ranks */
-} gf_outer_args;
-
-/* DiLoCo's outer step: SGD with rate 1 and Nesterov momentum. It is computed chunk by chunk, while
- * other chunks travel. Both numbers and each operation are rounded to float:
- *
- *   change = the mean of (weights - parameters) * factor, as by gf_all_reduce_quantized()
- *   parameters += change
- *   unless the momentum is 0:
- *       velocity = velocity * momentum + change
- *       parameters += velocity * momentum
- *   weights = parameters - weights
- *
- * So `weights` becomes the correction that moves the weights to the new global parameters. After a
- * failure, the arrays may be partly updated. gf_all_reduce_quantized() may use the same bucket.
- * Returns GF_INVALID_ARGUMENT unless there are several ranks, each with a machine of its own.
- * args: copied. */
-GF_API gf_code gf_outer_step(gf_comm *comm, const gf_outer_args *args, const gf_bucket *bucket,
-                             const gf_call *call, gf_collective **collective, gf_error *error);
 
 #define GF_ALL_RANKS UINT32_MAX
 

@@ -150,19 +150,14 @@ typedef struct gf_server_info {
     gf_survives survives;
     uint64_t servers;     /* the number of servers in the client's address */
     uint64_t memory_left; /* bytes that a new job can reserve */
-    uint64_t started_us;  /* the server's start, in microseconds since 1970; shows a restart */
     bool has_dead_rank;   /* the server is private, and a rank of its machine has died */
     uint32_t dead_rank;   /* the first rank that has died */
 } gf_server_info;
 
 /* Gets the server's version and limits. Of several servers, all must answer, and the smallest
- * limits and the latest start count. info: NULL is allowed. */
+ * limits are used. info: NULL is allowed. */
 GF_API gf_code gf_ping(gf_client *client, uint32_t timeout_ms, gf_server_info *info,
                        gf_error *error);
-
-/* Like gf_ping(), but asks only the server that has the part, or would have it. */
-GF_API gf_code gf_ping_part(gf_client *client, const char *job, const gf_part *part,
-                            uint32_t timeout_ms, gf_server_info *info, gf_error *error);
 
 /* -- Buffers: tensors that need not be copied --------------------------------------------------
  *
@@ -325,9 +320,6 @@ typedef struct gf_put_args {
     bool exact;          /* without a value: deletes only `key` itself */
     bool conditional;    /* the put happens only if `key` has if_version */
     uint64_t if_version; /* 0: the key must be absent */
-    /* The key vanishes after this time; 0: never. A put with the value and the lease that the key
-     * has renews the lease, and the version stays. A restarted server grants all leases anew. */
-    uint64_t lease_ms;
     /* A random number. The server remembers the last put of each of 16,384 writers, and gives a
      * repeated put its first answer. A writer makes one put at a time, each with a higher
      * sequence. 0: the library draws a writer for this put. */
@@ -350,8 +342,8 @@ typedef struct gf_read_args {
     const char *prefix;  /* copied; chooses all keys that begin with it; NULL: all keys */
     bool exact;          /* chooses only the key that is equal to `prefix` */
     bool without_values;
-    /* The read waits up to wait_ms until a chosen key was put, was deleted or has vanished after
-     * this version. The read may end earlier. The end of the wait is no error. */
+    /* The read waits up to wait_ms until a chosen key was put or deleted after this version.
+     * The read may end earlier. The end of the wait is no error. */
     uint64_t after_version;
     uint32_t wait_ms;
     uint32_t timeout_ms; /* the timeout begins when wait_ms has passed */

@@ -102,9 +102,6 @@ struct activity activity_of(const struct part *part, uint64_t now_ms, bool store
         return (struct activity){.state = ON_OTHER_SERVER, .since_ms = part->created_ms};
     return (struct activity){
         .state = "cannot resume",
-        .reason = part->n_chunks > 0
-                      ? "the checkpoint was deleted. `gradfoldctl delete` frees the name of the job"
-                      : "the job was made by gradfold 0.12. `gradfoldctl export` saves its model, "
-                        "and `gradfoldctl delete` frees its name",
+        .reason = "the checkpoint was deleted. `gradfoldctl delete` frees the name of the job",
         .since_ms = part->created_ms};
 }

@@ -5,7 +5,7 @@
  *   /metrics        metrics in the text format of Prometheus
  *   /v1/jobs        all jobs as JSON
  *   /v1/jobs/NAME   one job as JSON: spec, rounds, final and missing workers; ?nodes=0 omits nodes
- *   /v1/jobs/NAME/rounds, /v1/jobs/NAME/run   its history, or the report of its launchers
+ *   /v1/jobs/NAME/rounds   its history
  *
  * With credentials, clients on other machines must use TLS (tunnel.c).
  *

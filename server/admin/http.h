@@ -1,6 +1,6 @@
 /* What the files of this folder share. They call each other in one direction:
  * admin.c → tunnel.c → http.c → route.c → metrics.c, history.c → job_json.c →
- * answer.c, activity.c, run.c. */
+ * answer.c, activity.c. */
 #pragma once
 
 #include <microhttpd.h>
@@ -170,31 +170,3 @@ struct activity {
 
 /* Needs the core's mutex. */
 struct activity activity_of(const struct part *part, uint64_t now_ms, bool store_is_full);
-
-/* -- run.c: functions that take a struct job need the core's mutex -- */
-
-enum {
-    RUN_METRICS = 13,
-    RUN_SUMMARY_BYTES = 16384, /* enough for 80 machines; a longer summary is cut */
-    RUN_REPORT_BYTES = 1 << 20 /* a longer report would keep the core's mutex for too long */
-};
-
-struct run_summary {
-    const char *state;            /* "unknown" if no launcher reports */
-    const char *detail, *samples; /* both strings point into `text` */
-    char text[RUN_SUMMARY_BYTES];
-};
-
-/* Returns a key of the job's part "keys", or NULL. */
-const struct key_value *job_key(const struct job *job, const char *key);
-
-/* Returns NULL unless the job is one of `gradfold run`. */
-const struct key_value *run_report(const struct job *job);
-
-/* Returns false unless the job is one of `gradfold run`. */
-bool run_read(const struct job *job, struct run_summary *run);
-
-/* number: of a metric, less than RUN_METRICS */
-void run_write_metric_head(struct text *out, size_t number);
-void run_write_samples(struct text *out, size_t number, const char *job,
-                       const struct run_summary *run);

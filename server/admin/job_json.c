@@ -30,9 +30,14 @@ static uint64_t sums_bytes(const struct round *round)
 /* Clients tell people what goes wrong in the key "notice" of the part "keys". */
 static void write_notice(struct text *out, const struct job *job)
 {
-    const struct key_value *value = job_key(job, "notice");
-    if (value == NULL)
+    const struct part *part = job_find_part(job, "keys");
+    if (part == NULL)
         return;
+    const struct key_range found =
+        key_table_find(&part->key_table, (struct key_choice){"notice", true});
+    if (found.begin == found.end)
+        return;
+    const struct key_value *value = part->key_table.values[found.begin];
     char notice[NOTICE_BYTES + 1] = "";
     if (value->bytes > 0)
         memcpy(notice, value->data, value->bytes < NOTICE_BYTES ? value->bytes : NOTICE_BYTES);
@@ -53,11 +58,7 @@ static void write_part(struct text *out, const struct core *core, const struct p
     text_string(out, "part", part->name);
     text_number(out, "number", part->number);
     text_bool(out, "internal", part->internal);
-    struct run_summary run;
-    const bool is_run = !part->deleted && run_read(part->job, &run);
-    text_string(out, "state", is_run ? run.state : activity->state);
-    if (is_run)
-        text_string(out, "detail", run.detail);
+    text_string(out, "state", activity->state);
     text_number(out, "state_ms", age_at(now_ms, activity->since_ms));
     text_number(out, "age_ms", age_at(now_ms, part->created_ms));
     text_number(out, "job_memory_bytes", core_memory_held(core, part->job));

@@ -258,7 +258,6 @@ struct job_figures {
     uint64_t values[JOB_LOSS];
     double loss; /* NAN: the job has none */
     uint64_t refused[COUNT(faults)];
-    bool is_run;
 };
 
 static void set_figure(struct job_figures *figures, enum job_metric metric, uint64_t value)
@@ -295,7 +294,7 @@ static void read_figures(const struct core *core, const struct job *job,
     const bool is_elastic = part_shows_training(open->part);
     const bool is_finished =
         job->training != NULL ? training_is_finished(job->training) : job->ended_ms != 0;
-    *figures = (struct job_figures){.loss = NAN, .is_run = run_report(job) != NULL};
+    *figures = (struct job_figures){.loss = NAN};
     memcpy(figures->name, job->name, sizeof job->name);
     if (!is_elastic)
         set_figure(figures, JOB_WORKERS, open->part->rules.world_size);
@@ -330,20 +329,8 @@ struct job_metrics {
     struct long_answer answer;
     size_t n;
     size_t next; /* counts the written heads of metrics and jobs, over all metrics */
-    const struct admin *admin;
     struct job_figures jobs[];
 };
-
-static void write_run(const struct admin *admin, struct text *out, size_t number, const char *name)
-{
-    struct run_summary run;
-    admin_lock(admin);
-    const struct job *job = core_find_job(admin->config.core, name);
-    const bool is_run = job != NULL && run_read(job, &run);
-    admin_unlock(admin);
-    if (is_run)
-        run_write_samples(out, number, name, &run);
-}
 
 /* The name of a job needs no escaping. */
 static void write_job_samples(struct text *out, enum job_metric metric,
@@ -366,19 +353,15 @@ static void job_metrics_write(struct long_answer *answer)
 {
     struct job_metrics *m = list_entry(answer, struct job_metrics, answer);
     struct text *out = &answer->text;
-    const size_t end = ((size_t)JOB_METRICS + RUN_METRICS) * (m->n + 1);
+    const size_t end = JOB_METRICS * (m->n + 1);
     for (; m->next < end && out->length < PIECE_BYTES; m->next++) {
         const size_t i = m->next / (m->n + 1);
         const size_t step = m->next % (m->n + 1);
-        if (i < JOB_METRICS && step == 0)
+        if (step == 0)
             write_metric_head(out, job_metric_heads[i].name, job_metric_heads[i].type,
                               job_metric_heads[i].help);
-        else if (i < JOB_METRICS)
+        else
             write_job_samples(out, (enum job_metric)i, &m->jobs[step - 1]);
-        else if (step == 0)
-            run_write_metric_head(out, i - JOB_METRICS);
-        else if (m->jobs[step - 1].is_run)
-            write_run(m->admin, out, i - JOB_METRICS, m->jobs[step - 1].name);
     }
     answer->complete = m->next == end;
 }
@@ -457,8 +440,7 @@ struct MHD_Response *metrics_response(struct admin *admin)
     struct job_metrics *m = malloc(sizeof *m + stats.jobs * sizeof m->jobs[0]);
     if (m == NULL)
         return NULL;
-    *m = (struct job_metrics){.answer = {.write = job_metrics_write, .free = job_metrics_free},
-                              .admin = admin};
+    *m = (struct job_metrics){.answer = {.write = job_metrics_write, .free = job_metrics_free}};
     struct text *out = &m->answer.text;
     write_server(out, admin);
     write_metrics(out, core_metrics, COUNT(core_metrics), &stats);

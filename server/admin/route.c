@@ -213,20 +213,6 @@ static enum MHD_Result get_rounds(const struct http_request *r, const char *name
     return send_http_error(r, MHD_HTTP_NOT_FOUND, "no such job");
 }
 
-static enum MHD_Result get_run(const struct http_request *r, const char *name)
-{
-    struct text text = {0};
-    admin_lock(r->admin);
-    const struct job *job = core_find_job(r->admin->config.core, name);
-    const struct key_value *report = job != NULL ? run_report(job) : NULL;
-    const bool found = report != NULL && report->bytes > 0 && report->bytes <= RUN_REPORT_BYTES;
-    if (found)
-        text_add_bytes(&text, (const char *)report->data, report->bytes);
-    admin_unlock(r->admin);
-    return found ? send_text(r, MHD_HTTP_OK, TYPE_JSON, &text)
-                 : send_http_error(r, MHD_HTTP_NOT_FOUND, "no such job of `gradfold run`");
-}
-
 static enum MHD_Result get_job(const struct http_request *r)
 {
     char name[LIMIT_NAME + 1];
@@ -241,8 +227,6 @@ static enum MHD_Result get_job(const struct http_request *r)
         return hide_job(r, name);
     if (strcmp(page, "/rounds") == 0)
         return get_rounds(r, name);
-    if (strcmp(page, "/run") == 0)
-        return get_run(r, name);
     if (page[0] != '\0')
         return send_http_error(r, MHD_HTTP_NOT_FOUND, "no such job");
     struct MHD_Response *response =
@@ -291,10 +275,9 @@ enum MHD_Result route_request(struct admin *admin, struct MHD_Connection *connec
         return send_http_error(&r, MHD_HTTP_NOT_FOUND,
                                "use the whole address, with its key: http://HOST:PORT/KEY/");
     if (route == NULL)
-        return send_http_error(
-            &r, MHD_HTTP_NOT_FOUND,
-            "no such page; the pages are /, /healthz, /readyz, /metrics, "
-            "/v1/jobs, /v1/jobs/NAME, /v1/jobs/NAME/rounds and /v1/jobs/NAME/run");
+        return send_http_error(&r, MHD_HTTP_NOT_FOUND,
+                               "no such page; the pages are /, /healthz, /readyz, /metrics, "
+                               "/v1/jobs, /v1/jobs/NAME and /v1/jobs/NAME/rounds");
     if (!route_allows(method))
         return send_http_error(&r, MHD_HTTP_METHOD_NOT_ALLOWED, "use GET or HEAD");
     if (route->is_public)

@@ -239,7 +239,7 @@ uint64_t core_room_needed(const struct core *core, const struct event *event)
     } else if (event->kind == EVENT_DELETE_JOB && event->when_needed &&
                (part = parts_find(core, event->job, event->part)) != NULL) {
         part = record_part_of(core, part->job);
-    } else if (event->kind == EVENT_PUT || event->kind == EVENT_TICK) {
+    } else if (event->kind == EVENT_PUT) {
         part = key_room_needed(core, event, &bytes);
     } else if (event->kind == EVENT_LOAD && event->visit != NULL && core->config.records &&
                event->visit->n_deleted_runs > 0) {

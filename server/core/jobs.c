@@ -317,9 +317,6 @@ static enum code confirm_part(struct core *core, const struct event *event, stru
                               struct reply *reply)
 {
     struct reservation reservation = part->reservation;
-    if (part->n_chunks > 0 && event->spec->elastic && event->spec->n_chunks == 0 &&
-        !event->spec->has_training) /* tells a worker of the release 0.12 to upgrade */
-        return training_admit_part(part->job, event->draft->part, &reply->error);
     if (part->training != NULL && event->spec->has_training &&
         training_adopt(core, part->training, &event->spec->training, &reply->error) != CODE_OK)
         return reply->error.code;

@@ -2,14 +2,12 @@
  *
  * A put:
  * 1. If it is a repeated one, it gets the answer that its writer got last.
- * 2. If its condition is not met, or if it only renews a lease, nothing is recorded. A restarted
- *    server decides such a put anew, which is right because the put has changed nothing.
+ * 2. If its condition is not met, nothing is recorded. A restarted server decides such a put anew,
+ *    which is right because the put has changed nothing.
  * 3. Everything that can fail comes next: limits, room in the store, memory.
  * 4. The table changes and gets a new version. Reads that wait for these keys are answered.
  * 5. The change is recorded with its answer. When the records have grown to twice the size of the
  *    table, the whole table is recorded instead, so that the store can drop them.
- *
- * A tick ends one lease, which is a deletion that takes steps 4 and 5.
  *
  * A deleted key leaves no trace but table.deleted_version. So a read cannot tell whether an earlier
  * deletion was one of its keys, and is answered at once. */
@@ -22,8 +20,7 @@
 #include "core/state.h"
 
 enum {
-    SPARE_RECORD_BYTES = 16 << 10, /* a small table is not recorded as a whole again and again */
-    FULL_STORE_RETRY_MS = 1000
+    SPARE_RECORD_BYTES = 16 << 10 /* a small table is not recorded as a whole again and again */
 };
 
 struct waiting_read {
@@ -162,36 +159,6 @@ void key_free_answered(struct core *core)
 
 /* -- Changes -- */
 
-static void grant_lease(struct core *core, struct kept_value *kept, uint64_t now_ms)
-{
-    heap_remove(&core->key_state.leases, &kept->lease);
-    if (kept->value.lease_ms > 0)
-        heap_insert(&core->key_state.leases, &kept->lease, now_ms + kept->value.lease_ms);
-}
-
-static void stop_leases(struct core *core, struct key_table *table, struct key_range range)
-{
-    for (size_t i = range.begin; i < range.end; i++)
-        heap_remove(&core->key_state.leases, &kept_value_of(table->values[i])->lease);
-}
-
-void key_stop_leases(struct core *core, struct part *part)
-{
-    stop_leases(core, &part->key_table, (struct key_range){0, part->key_table.n_values});
-}
-
-/* Replaces the values in the range by `kept`. NULL: by nothing. */
-static void replace_values(struct core *core, struct key_table *table, struct key_range range,
-                           struct kept_value *kept, uint64_t now_ms)
-{
-    stop_leases(core, table, range);
-    key_table_erase(table, range);
-    if (kept == NULL)
-        return;
-    key_table_insert(table, range.begin, kept);
-    grant_lease(core, kept, now_ms);
-}
-
 /* The first version of a table counts as a deletion: an earlier part may have had its name. */
 static void next_version(struct core *core, struct key_table *table, bool deletes)
 {
@@ -232,7 +199,7 @@ static void delete_keys(struct core *core, struct update *update, struct key_tab
     const struct key_range range = key_table_find(table, chosen);
     next_version(core, table, range.begin < range.end);
     wake_reads(core, update, table, range);
-    replace_values(core, table, range, NULL, 0);
+    key_table_erase(table, range);
 }
 
 /* -- Puts -- */
@@ -243,8 +210,6 @@ static enum code check_put(const struct put_offer *offer, struct error *error)
         return error_set(error, CODE_INVALID_ARGUMENT, "the put names no writer");
     if (offer->has_value && offer->key[0] == '\0')
         return error_set(error, CODE_INVALID_ARGUMENT, "a key needs at least one byte");
-    if (!offer->has_value && offer->lease_ms > 0)
-        return error_set(error, CODE_INVALID_ARGUMENT, "a lease needs a value");
     if (offer->bytes > LIMIT_VALUE_BYTES)
         return error_set(error, CODE_TOO_LARGE,
                          "a value has at most %d bytes, and this one has %" PRIu64,
@@ -262,16 +227,9 @@ static enum code reserve_for_keys(struct core *core, uint64_t value_bytes, struc
     return admission_grow(core, reply->part, &reservation, reply);
 }
 
-static bool is_renewal(const struct key_value *old, const struct key_value *new)
-{
-    return old != NULL && new->lease_ms > 0 && old->lease_ms == new->lease_ms &&
-           old->bytes == new->bytes &&
-           (new->bytes == 0 || memcmp(old->data, new->data, new->bytes) == 0);
-}
-
 /* Steps 3 and 4 of a put with a value. range: the old value of the key, or its place. */
-static enum code put_value(struct core *core, const struct event *event, struct update *update,
-                           struct key_value value, struct key_range range, struct reply *reply)
+static enum code put_value(struct core *core, struct update *update, struct key_value value,
+                           struct key_range range, struct reply *reply)
 {
     struct key_table *table = &reply->part->key_table;
     const bool is_new = range.begin == range.end;
@@ -283,12 +241,13 @@ static enum code put_value(struct core *core, const struct event *event, struct 
                          LIMIT_KEYS, LIMIT_KEY_TABLE_BYTES);
     if (reserve_for_keys(core, bytes, reply) != CODE_OK)
         return reply->error.code;
-    struct kept_value *kept = key_table_prepare(table, &value);
+    struct key_value *kept = key_table_prepare(table, &value);
     if (kept == NULL)
         return error_set(&reply->error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     next_version(core, table, false);
-    kept->value.version = table->version;
-    replace_values(core, table, range, kept, event->now_ms);
+    kept->version = table->version;
+    key_table_erase(table, range);
+    key_table_insert(table, range.begin, kept);
     wake_reads(core, update, table, (struct key_range){range.begin, range.begin + 1});
     return CODE_OK;
 }
@@ -299,20 +258,10 @@ static enum code decide_put(struct core *core, const struct event *event, struct
 {
     const struct put_offer *offer = event->put;
     struct key_table *table = &reply->part->key_table;
-    const struct key_value value = {.key = offer->key,
-                                    .data = offer->data,
-                                    .bytes = offer->bytes,
-                                    .lease_ms = within_limit_ms(offer->lease_ms)};
+    const struct key_value value = {.key = offer->key, .data = offer->data, .bytes = offer->bytes};
     const struct key_range range = key_table_find(table, (struct key_choice){offer->key, true});
     struct key_value *old = range.begin < range.end ? table->values[range.begin] : NULL;
-    const bool is_met = !offer->has_if_version || offer->if_version == (old ? old->version : 0);
-    if (!is_met || is_renewal(old, &value)) {
-        if (is_met) {
-            grant_lease(core, kept_value_of(old), event->now_ms);
-            reply->version = old->version;
-            /* A client that knows the version has heard of it, so its record is safe. */
-            reply->unrecorded |= offer->has_if_version;
-        }
+    if (offer->has_if_version && offer->if_version != (old ? old->version : 0)) {
         key_table_remember(table,
                            (struct put_answer){offer->writer, offer->sequence, reply->version});
         return CODE_OK;
@@ -323,7 +272,7 @@ static enum code decide_put(struct core *core, const struct event *event, struct
     if (!offer->has_value) {
         change.deleted = (struct key_choice){offer->key, offer->exact};
         delete_keys(core, update, table, change.deleted);
-    } else if (put_value(core, event, update, value, range, reply) == CODE_OK) {
+    } else if (put_value(core, update, value, range, reply) == CODE_OK) {
         change.values = &table->values[range.begin];
         change.n_values = 1;
     } else {
@@ -369,45 +318,18 @@ void key_put(struct core *core, const struct event *event, struct update *update
 
 /* -- Time -- */
 
-/* The value whose lease ends first, and when. NULL: there is none. */
-static struct kept_value *first_lease(const struct core *core, uint64_t *at_ms)
-{
-    const struct key_state *state = &core->key_state;
-    struct heap_node *first = heap_first(&state->leases);
-    *at_ms = NO_WAKE;
-    if (first == NULL || core->stopping)
-        return NULL;
-    *at_ms = first->key > state->leases_wait_ms ? first->key : state->leases_wait_ms;
-    return list_entry(first, struct kept_value, lease);
-}
-
 uint64_t key_wake_ms(const struct core *core)
 {
-    uint64_t lease_ms;
     const struct heap_node *read = heap_first(&core->key_state.read_deadlines);
-    first_lease(core, &lease_ms);
-    return read != NULL && read->key < lease_ms ? read->key : lease_ms;
+    return read != NULL ? read->key : NO_WAKE;
 }
 
 void key_tick(struct core *core, struct update *update, uint64_t now_ms)
 {
     struct key_state *state = &core->key_state;
     struct heap_node *first;
-    uint64_t at_ms;
     while ((first = heap_first(&state->read_deadlines)) != NULL && first->key <= now_ms)
         answer_waiting_read(core, update, list_entry(first, struct waiting_read, deadline));
-    const struct kept_value *kept = first_lease(core, &at_ms);
-    if (at_ms > now_ms)
-        return;
-    struct key_table *table = kept->table;
-    if (record_check_room(core, part_of_table(table), NULL) != CODE_OK) {
-        state->leases_wait_ms = now_ms + FULL_STORE_RETRY_MS;
-        return;
-    }
-    memcpy(state->expired, kept->value.key, strlen(kept->value.key) + 1);
-    const struct key_choice chosen = {state->expired, true};
-    delete_keys(core, update, table, chosen);
-    record_change(core, table, (struct key_change){.deleted = chosen});
 }
 
 /* -- Records -- */
@@ -415,31 +337,27 @@ void key_tick(struct core *core, struct update *update, uint64_t now_ms)
 const struct part *key_room_needed(const struct core *core, const struct event *event,
                                    uint64_t *bytes)
 {
-    const struct part *part = NULL;
-    uint64_t at_ms;
-    const struct kept_value *kept = first_lease(core, &at_ms);
-    if (event->kind == EVENT_PUT)
-        part = parts_find(core, event->put->job, event->put->part);
-    else if (at_ms <= event->now_ms)
-        part = part_of_table(kept->table);
+    const struct part *part = parts_find(core, event->put->job, event->put->part);
     if (part != NULL)
         *bytes = 2 * RECORD_OWN_BYTES + key_table_bytes(&part->key_table) + KEY_OWN_BYTES +
-                 LIMIT_KEY + (event->kind == EVENT_PUT ? event->put->bytes : 0);
+                 LIMIT_KEY + event->put->bytes;
     return part;
 }
 
-bool key_restore(struct core *core, struct part *part, const struct record *record, uint64_t now_ms)
+bool key_restore(struct core *core, struct part *part, const struct record *record)
 {
     const struct key_change *change = &record->keys;
     struct key_table *table = &part->key_table;
     if (change->deleted.prefix != NULL)
-        replace_values(core, table, key_table_find(table, change->deleted), NULL, now_ms);
+        key_table_erase(table, key_table_find(table, change->deleted));
     for (size_t i = 0; i < change->n_values; i++) {
-        struct kept_value *kept = key_table_prepare(table, change->values[i]);
+        struct key_value *kept = key_table_prepare(table, change->values[i]);
         if (kept == NULL)
             return false;
-        const struct key_choice chosen = {kept->value.key, true};
-        replace_values(core, table, key_table_find(table, chosen), kept, now_ms);
+        const struct key_choice chosen = {kept->key, true};
+        const struct key_range old = key_table_find(table, chosen);
+        key_table_erase(table, old);
+        key_table_insert(table, old.begin, kept);
     }
     for (size_t i = 0; i < change->n_answers; i++) {
         if (!key_table_prepare_answer(table))

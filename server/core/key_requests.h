@@ -6,26 +6,23 @@
 /* What the keys of all parts have in common. A step changes at most one table. */
 struct key_state {
     uint64_t version;           /* the newest version of all parts, deleted ones included */
-    struct heap leases;         /* struct kept_value.lease */
-    uint64_t leases_wait_ms;    /* the store was full, so no lease ends before this time */
     struct heap read_deadlines; /* struct waiting_read.deadline */
     /* Struct waiting_read.link: answered reads, which the next step frees. */
     struct list answered;
-    struct record record;        /* RECORD_KEYS of this step */
-    char expired[LIMIT_KEY + 1]; /* the key whose lease has ended in this step */
+    struct record record; /* RECORD_KEYS of this step */
 };
 
 void key_put(struct core *core, const struct event *event, struct update *update,
              struct reply *reply);
 void key_read(struct core *core, const struct event *event, struct update *update);
 
-/* Answers the reads whose wait is over, and ends a lease that is due. */
+/* Answers the reads whose wait is over. */
 void key_tick(struct core *core, struct update *update, uint64_t now_ms);
 
 /* When key_tick() has something to do. NO_WAKE: never. */
 uint64_t key_wake_ms(const struct core *core);
 
-/* The part whose keys the event may change, and the room for its record. NULL: there is none. */
+/* The part whose keys a put may change, and the room for its record. NULL: there is none. */
 const struct part *key_room_needed(const struct core *core, const struct event *event,
                                    uint64_t *bytes);
 
@@ -34,9 +31,5 @@ void key_refuse_reads(struct core *core, struct update *update, struct part *par
 void key_forget_reads(struct core *core, struct peer *peer);
 void key_free_answered(struct core *core);
 
-/* The part is deleted. */
-void key_stop_leases(struct core *core, struct part *part);
-
 /* Takes back a RECORD_KEYS. False: there is no memory. */
-MUST_USE bool key_restore(struct core *core, struct part *part, const struct record *record,
-                          uint64_t now_ms);
+MUST_USE bool key_restore(struct core *core, struct part *part, const struct record *record);

@@ -6,7 +6,7 @@
 
 #include "core/limits.h"
 
-_Static_assert(sizeof(struct kept_value) + 4 * sizeof(struct key_value *) < KEY_OWN_BYTES,
+_Static_assert(sizeof(struct key_value) + 4 * sizeof(struct key_value *) < KEY_OWN_BYTES,
                "the cost of a value includes its place in the array");
 
 uint64_t key_value_cost(const struct key_value *value)
@@ -53,7 +53,7 @@ static void *with_room(void *array, size_t n, size_t *room, size_t size)
     return larger;
 }
 
-struct kept_value *key_table_prepare(struct key_table *table, const struct key_value *value)
+struct key_value *key_table_prepare(struct key_table *table, const struct key_value *value)
 {
     struct key_value **values =
         with_room(table->values, table->n_values, &table->values_room, sizeof(struct key_value *));
@@ -61,24 +61,24 @@ struct kept_value *key_table_prepare(struct key_table *table, const struct key_v
         return NULL;
     table->values = values;
     const size_t key_bytes = strlen(value->key) + 1;
-    struct kept_value *kept = malloc(sizeof *kept + key_bytes + value->bytes);
+    struct key_value *kept = malloc(sizeof *kept + key_bytes + value->bytes);
     if (kept == NULL)
         return NULL;
     unsigned char *behind = (unsigned char *)(kept + 1);
-    *kept = (struct kept_value){.value = *value, .table = table};
-    kept->value.key = memcpy(behind, value->key, key_bytes);
-    kept->value.data = behind + key_bytes;
+    *kept = *value;
+    kept->key = memcpy(behind, value->key, key_bytes);
+    kept->data = behind + key_bytes;
     if (value->bytes > 0)
         memcpy(behind + key_bytes, value->data, value->bytes);
     return kept;
 }
 
-void key_table_insert(struct key_table *table, size_t at, struct kept_value *kept)
+void key_table_insert(struct key_table *table, size_t at, struct key_value *kept)
 {
     memmove(&table->values[at + 1], &table->values[at],
             (table->n_values++ - at) * sizeof(struct key_value *));
-    table->values[at] = &kept->value;
-    table->value_bytes += key_value_cost(&kept->value);
+    table->values[at] = kept;
+    table->value_bytes += key_value_cost(kept);
 }
 
 void key_table_erase(struct key_table *table, struct key_range range)
@@ -87,7 +87,7 @@ void key_table_erase(struct key_table *table, struct key_range range)
         return;
     for (size_t i = range.begin; i < range.end; i++) {
         table->value_bytes -= key_value_cost(table->values[i]);
-        free(kept_value_of(table->values[i]));
+        free(table->values[i]);
     }
     memmove(&table->values[range.begin], &table->values[range.end],
             (table->n_values - range.end) * sizeof(struct key_value *));

@@ -8,7 +8,6 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#include "base/heap.h"
 #include "base/list.h"
 #include "base/must.h"
 
@@ -21,16 +20,8 @@ struct key_choice {
 struct key_value {
     const char *key;
     const unsigned char *data;
-    uint64_t bytes;    /* size of `data` */
-    uint64_t version;  /* version of the put that gave the key this value */
-    uint64_t lease_ms; /* 0: the key has no lease */
-};
-
-/* A value in a table. Its key and its data follow it. */
-struct kept_value {
-    struct key_value value;
-    struct key_table *table;
-    struct heap_node lease; /* entry in core.leases: when the key expires */
+    uint64_t bytes;   /* size of `data` */
+    uint64_t version; /* version of the put that gave the key this value */
 };
 
 struct put_answer {
@@ -41,14 +32,14 @@ struct put_answer {
 
 /* Zeros and list_init(&reads) make an empty table. */
 struct key_table {
-    struct key_value **values; /* each begins a struct kept_value; ascending by key */
+    struct key_value **values; /* each is followed by its key and data; ascending by key */
     size_t n_values, values_room;
     uint64_t value_bytes;       /* sum of key_value_cost() of all values */
     struct put_answer *answers; /* the writer that has put last is at the end */
     size_t n_answers, answers_room;
 
     uint64_t version;         /* version of the newest change; 0: there was none */
-    uint64_t deleted_version; /* no key has vanished after this version */
+    uint64_t deleted_version; /* no key was deleted after this version */
     struct list reads;        /* struct waiting_read.link */
 
     uint64_t generation;     /* `round` of the table's records: see core/record.h */
@@ -60,11 +51,6 @@ struct key_range {
     size_t begin, end;
 };
 
-static inline struct kept_value *kept_value_of(struct key_value *value)
-{
-    return list_entry(value, struct kept_value, value);
-}
-
 /* Bytes that a value needs in a table. It needs no more in a record. */
 uint64_t key_value_cost(const struct key_value *value);
 
@@ -75,13 +61,13 @@ uint64_t key_table_bytes(const struct key_table *table);
 struct key_range key_table_find(const struct key_table *table, struct key_choice choice);
 
 /* Copies a value for key_table_insert(), which then cannot fail. NULL: there is no memory. */
-MUST_USE struct kept_value *key_table_prepare(struct key_table *table,
-                                              const struct key_value *value);
+MUST_USE struct key_value *key_table_prepare(struct key_table *table,
+                                             const struct key_value *value);
 
 /* at: the place of the key, which the table does not have. */
-void key_table_insert(struct key_table *table, size_t at, struct kept_value *kept);
+void key_table_insert(struct key_table *table, size_t at, struct key_value *kept);
 
-/* Frees the values. Their leases must be in no heap. */
+/* Frees the values. */
 void key_table_erase(struct key_table *table, struct key_range range);
 
 /* NULL: the writer has not put, or too many others have put since. */

@@ -77,7 +77,7 @@ struct part {
 
     struct key_table key_table;
 
-    /* A part of an elastic job has one of these two. One of the release 0.12 has none. */
+    /* A part of an elastic job has one of these two. */
     struct training *training;  /* owned */
     uint32_t n_chunks;          /* the part has the means: its workers are micro-batches */
     uint32_t *chunk_begins;     /* the first node of each chunk, and then the number of nodes */

@@ -41,7 +41,6 @@ void remove_part(struct core *core, struct part *part)
             round_free(core, round);
     }
     results_free_spare(core, part);
-    key_stop_leases(core, part);
     interrupted_end_all(core, part);
     list_append(&core->deleted_parts, &part->link);
     record_add(core, part, &part->record, (struct record){.kind = RECORD_GONE});

@@ -184,7 +184,6 @@ struct put_offer {
     bool exact;     /* without a value: deletes only `key` itself */
     bool has_if_version;
     uint64_t if_version; /* the version that `key` must have; 0: it must be absent */
-    uint64_t lease_ms;   /* 0: no lease */
     uint64_t writer;
     uint64_t sequence;
 };

@@ -262,7 +262,7 @@ static enum code restore(struct core *core, const struct record *record, uint64_
     if (part == NULL)
         return contradiction(error, "there is no such job");
     if (record->kind == RECORD_KEYS)
-        return key_restore(core, part, record, now_ms) ? CODE_OK : no_memory(error);
+        return key_restore(core, part, record) ? CODE_OK : no_memory(error);
     if (record->kind == RECORD_RESERVATION)
         return restore_reservation(core, part, record->reservation, error);
     if ((record->kind == RECORD_PIECE || record->kind == RECORD_TRAINING) && part->training == NULL)

@@ -131,13 +131,7 @@ enum code training_admit_part(const struct job *job, const struct part *part, st
     const struct training *training = job != NULL ? job->training : NULL;
     if (part->elastic && part->training == NULL && part->n_chunks == 0)
         return error_set(error, CODE_INVALID_ARGUMENT,
-                         "this server does not run the elastic loop of gradfold 0.12. Upgrade "
-                         "gradfold on the worker");
-    if (part->training != NULL && job != NULL && job_main_part(job)->elastic && training == NULL &&
-        job_main_part(job)->n_chunks == 0)
-        return error_set(error, CODE_CONFLICT,
-                         "it was made by gradfold 0.12, and cannot go on. `gradfoldctl export` "
-                         "saves its model, and `gradfoldctl import` begins a new job with it");
+                         "an elastic part needs `training` or `chunks`");
     if (part->training != NULL && job != NULL && job_main_part(job)->n_chunks > 0)
         return error_set(error, CODE_CONFLICT,
                          "it has means, but no checkpoint. `gradfoldctl delete` frees the name");

@@ -1,5 +1,5 @@
 /* Spreads busy connections over the loops. When a connection is accepted, nobody knows whether it
- * will carry gradients or only a lease. But one loop can encrypt only so many bytes a second.
+ * will carry gradients or only keys. But one loop can encrypt only so many bytes a second.
  *
  * 1. A TCP connection is *busy* from its first MARK_BYTES on, until it has needed BUSY_MS for as
  *    many. Bytes do not count if they are those of small requests.

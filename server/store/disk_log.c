@@ -22,10 +22,6 @@ struct disk_span {
     uint64_t entries_hash;
 };
 
-enum {
-    FIRST_FORMAT_WITH_INDEX = 9
-};
-
 static uint64_t whole_blocks(uint64_t bytes)
 {
     return (bytes + DISK_BLOCK - 1) / DISK_BLOCK * DISK_BLOCK;
@@ -191,7 +187,6 @@ struct log_reading {
     struct disk *disk;
     uint64_t file_bytes;
     struct state_log *copy;
-    bool has_index;
     uint64_t at;      /* where the next batch begins */
     uint32_t batches; /* number of the batch before that one */
     /* As the last valid batch has told. 0 after confirm_batch(): that is the true end. */
@@ -240,8 +235,7 @@ static int read_valid_batches(struct log_reading *r)
         if (error != 0)
             return error;
         r->safe_blocks = batch.safe_blocks;
-        r->at += whole_blocks(r->has_index ? disk_log_batch_bytes(entries, batch.bytes)
-                                           : sizeof batch + batch.bytes);
+        r->at += whole_blocks(disk_log_batch_bytes(entries, batch.bytes));
     }
 }
 
@@ -269,7 +263,7 @@ static int read_spans(const struct log_reading *r)
 {
     struct disk_batch batch;
     struct disk_span span;
-    int error = r->has_index ? read_batch(r, r->at, &batch) : ENODATA;
+    int error = read_batch(r, r->at, &batch);
     if (error != 0 || batch.number != r->batches + 1)
         return error != 0 ? error : ENODATA;
     const uint64_t start = r->at + sizeof batch, end = start + batch.bytes;
@@ -338,7 +332,6 @@ enum code disk_log_read(struct disk *disk, struct state_log *copy, struct disk_l
         return read_failure(failure, error);
     if (state_log_accept_head(copy, error) != CODE_OK)
         return error->code;
-    r.has_index = copy->head->format >= FIRST_FORMAT_WITH_INDEX;
     failure = read_all_batches(&r, faults);
     return failure == 0 ? CODE_OK : read_failure(failure, error);
 }

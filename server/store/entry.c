@@ -134,7 +134,7 @@ _Static_assert(sizeof(struct put_answer) == 24, "entries contain answers as they
 
 struct entry_value { /* followed by the key and the data */
     uint64_t version;
-    uint64_t lease_ms;
+    uint64_t unused;
     uint64_t bytes;
 };
 
@@ -342,7 +342,7 @@ static void put_keys(struct entry_room *room, const struct key_change *change)
     put_bytes(room, change->answers, change->n_answers * sizeof *change->answers);
     for (size_t i = 0; i < change->n_values; i++) {
         const struct key_value *from = change->values[i];
-        const struct entry_value value = {from->version, from->lease_ms, from->bytes};
+        const struct entry_value value = {.version = from->version, .bytes = from->bytes};
         put_bytes(room, &value, sizeof value);
         put_name(room, from->key);
         put_bytes(room, from->data, from->bytes);
@@ -601,7 +601,7 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
     record->spec = spec;
     const uint64_t *uid = get_bytes(rest, sizeof *uid);
     if (uid == NULL)
-        return "it has a job of a release before 0.12; delete that job with gradfoldd 0.12.0";
+        return too_short;
     record->uid = *uid;
     return read_elastic(rest, part->flags, spec);
 }
@@ -730,7 +730,7 @@ static const char *read_keys(struct entry_rest *rest, struct arena *scratch, str
             return too_short;
         if (strlen(key) > LIMIT_KEY)
             return "a key is too long";
-        values[i] = (struct key_value){key, data, value->bytes, value->version, value->lease_ms};
+        values[i] = (struct key_value){key, data, value->bytes, value->version};
         pointers[i] = &values[i];
     }
     record->keys = (struct key_change){.version = keys->version,

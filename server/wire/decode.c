@@ -268,7 +268,6 @@ static void decode_put(const Gradfold__V1__Put *from, struct decoded *to)
         .exact = from->exact,
         .has_if_version = from->has_if_version,
         .if_version = from->if_version,
-        .lease_ms = from->lease_ms,
         .writer = from->writer,
         .sequence = from->sequence,
     };

@@ -24,7 +24,7 @@ static gf_comm *join(const char *subnet, uint32_t rank, uint32_t machines)
     gf_error error;
     for (uint32_t i = 0; i < machines; i++) {
         snprintf(addresses[i], sizeof addresses[i], "%s.%u:7433", subnet, i + 1);
-        servers[i] = (gf_comm_server){.address = addresses[i], .share = 1, .machine = i};
+        servers[i] = (gf_comm_server){.address = addresses[i], .machine = i};
     }
     const gf_comm_options options = {.size = sizeof options,
                                      .address = addresses[0],

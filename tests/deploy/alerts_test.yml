@@ -19,7 +19,7 @@ tests:
           - exp_labels: {severity: page, job: gradfoldd, instance: a}
             exp_annotations:
               summary: "gradfoldd on a does not accept requests"
-              description: "The workers wait and try again. With --state-dir off, a restart of the server deletes its jobs. gradfold run resumes from its checkpoint, but other workers must be started again."
+              description: "The workers wait and try again. With --state-dir off, a restart of the server deletes its jobs. Elastic workers recover their job, but other workers must be started again."
 
   - name: one of four workers does not finish its round; of other jobs none or all are final
     interval: 10s

@@ -104,7 +104,7 @@ job_id=4 fixed64, sums=5 TensorList
 CloseRound: job=1 string, round=2 uint64, part=21 string
 CloseRoundResult: round=1 RoundStatus
 Put: job=1 string, key=2 string, value=3 bytes, exact=4 bool, if_version=5 uint64, \
-lease_ms=6 uint64, writer=7 fixed64, sequence=8 uint64, part=21 string
+writer=7 fixed64, sequence=8 uint64, part=21 string
 PutResult: version=1 uint64
 Read: job=1 string, prefix=2 string, exact=3 bool, after_version=4 uint64, wait_ms=5 uint64, \
 without_values=6 bool, part=21 string

@@ -90,7 +90,7 @@ static void *run_rank(void *data)
         members[i] = (gf_comm_member){.machine = trial->machines[i], .id = i};
     for (uint32_t i = 0; i < SERVERS; i++)
         shards[i] = (gf_comm_server){trial->addresses[i] ? trial->addresses[i] : servers[i].address,
-                                     NULL, trial->seed % 2 == 0 ? 1 : 1 + 2 * i, i};
+                                     NULL, i};
     const gf_comm_options options = {.size = sizeof options,
                                      .address = shards[0].address,
                                      .job = trial->name,

@@ -164,7 +164,6 @@ static void put_and_read(struct rig *rig)
                              .value = "mine",
                              .bytes = 4,
                              .conditional = true,
-                             .lease_ms = 60000,
                              .timeout_ms = rig->timeout_ms};
     gf_op *op = NULL;
     gf_keys *keys = NULL;

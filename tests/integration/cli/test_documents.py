@@ -9,10 +9,7 @@ import pytest
 from tool import TOP, Case, binary, node
 
 COMPLETION = os.path.join(TOP, "deploy", "completion.bash")
-COMMANDS = (
-    "run worker logs stop check checkpoints export describe close delete import jobs ping status "
-    "top dashboard token"
-).split()
+COMMANDS = "describe close delete export import jobs ping status top dashboard token".split()
 
 
 @functools.cache
@@ -24,13 +21,13 @@ def output(*command, stdin=None):
 
 def options_of_help(command):
     """Returns for each option the name of its value, or ""."""
-    text = output(binary("gradfold"), "help", command)
+    text = output(binary(), "help", command)
     return dict(re.findall(r"(?m)^(?:  |      )(?:-\w.*?, )?(--[\w-]+)(?: ([A-Z]+))?", text))
 
 
 @pytest.mark.parametrize(
     "program, section, commands",
-    [("gradfold", "1", COMMANDS), ("gradfoldctl", "1", COMMANDS[6:]), ("gradfoldd", "8", [])],
+    [("gradfold", "1", ["worker"]), ("gradfoldctl", "1", COMMANDS), ("gradfoldd", "8", [])],
 )
 def test_a_manual_page_has_the_whole_help(program, section, commands, monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
@@ -53,7 +50,7 @@ def test_the_reference_has_the_variables_of_the_library():
 
 
 class Completion(Case):
-    def complete(self, *words, program="gradfold"):
+    def complete(self, *words, program="gradfoldctl"):
         """Returns the suggestions of bash for the last of these words."""
         script = (
             'source "$1"; shift; COMP_WORDS=("$@"); COMP_CWORD=$(($# - 1)); _gradfold; '
@@ -96,14 +93,14 @@ class Completion(Case):
         self.write("spec.json", "")
         for command in ("describe", "close", "delete", "status"):
             self.assertIn(job, self.complete(command, "job"), command)
-        self.assertIn(job, self.complete("export", "job", program="gradfoldctl"))
-        self.assertEqual(self.complete("export", job, "sp", program="gradfoldctl"), ["spec.json"])
-        self.assertEqual(self.complete("run", "sp"), ["spec.json"])
+        self.assertIn(job, self.complete("export", "job"))
+        self.assertEqual(self.complete("export", job, "sp"), ["spec.json"])
+        self.assertEqual(self.complete("worker", "sp", program="gradfold"), ["spec.json"])
         self.assertEqual(self.complete("token", ""), ["new", "show", "revoke", "init"])
         self.assertEqual(self.complete("token", "--from", "sp"), ["spec.json"])
 
     def test_is_loaded_by_bash(self):
-        script = 'source "$1"; complete -p gradfold'
+        script = 'source "$1"; complete -p gradfoldctl'
         done = subprocess.run(
             ["bash", "--norc", "-c", script, "bash", COMPLETION],
             capture_output=True,
@@ -111,4 +108,4 @@ class Completion(Case):
             check=False,
             timeout=60,
         )
-        self.assertEqual(done.stdout, "complete -F _gradfold gradfold\n")
+        self.assertEqual(done.stdout, "complete -F _gradfold gradfoldctl\n")

@@ -8,16 +8,11 @@ import zipfile
 import numpy as np
 import pytest
 from harness import BUILD
-from server import Server
 from tool import FILE, USAGE, Case, node, numbers
 
 import gradfold
 
 LIKE = {"w": np.zeros(2, np.float32)}
-
-# The state directory of release 0.12.0 with the elastic job "old". Its state is like LIKE, and each
-# of its 5 steps of 4 micro-batches has added [1, 2].
-OLD_STATE = os.path.join(os.path.dirname(__file__), "elastic-0.12.0.tar.gz")
 
 
 class ElasticJobs(Case):
@@ -99,22 +94,6 @@ class ElasticJobs(Case):
         self.assertEqual(self.output("export", "-q", "-f", self.job, "a.npz"), "")
         self.assertTrue(zipfile.is_zipfile(self.path("a.npz")))
         self.assertEqual(os.listdir(self.folder), ["a.npz"])
-
-    def test_a_job_of_release_0_12_resumes_only_after_export_and_import(self):
-        subprocess.run(["tar", "-xzf", OLD_STATE, "--no-same-owner", "-C", self.folder], check=True)
-        os.chmod(self.path("state"), 0o700)
-        self.job = "old"
-        with Server("--state-dir", self.path("state")) as self.server:
-            with self.assertRaisesRegex(gradfold.AlreadyExists, "0.12.*gradfoldctl export"):
-                self.train({"w": np.zeros(2, np.float32)}, 6)
-            self.assertIn("after 5 steps", self.output("export", self.job, "a.npz"))
-            self.job = "imported"
-            self.output("import", self.job, "a.npz")
-            state = {"w": np.zeros(2, np.float32)}
-            self.train(state, 6)
-            self.assertEqual(state["w"].tolist(), [5, 10])
-        with np.load(self.path("a.npz")) as arrays:
-            self.assertEqual((arrays["__step__"], arrays["w"].tolist()), (5, [5, 10]))
 
     def test_a_failed_export_leaves_no_file(self):
         self.train({"w" * 70_000: np.ones(2)}, 1)

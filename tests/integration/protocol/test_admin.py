@@ -49,9 +49,7 @@ class Admin(ServerCase):
             if path == "/":
                 text = gzip.decompress(body).decode()
                 paths = set(re.findall(r'(?:src|href)="([^"#]+)"', text)) - {"v1/jobs"}
-        self.assertEqual(
-            paths, {"dashboard.js", "run.js", "dashboard.css", "dygraph.js", "icon.svg"}
-        )
+        self.assertEqual(paths, {"dashboard.js", "dashboard.css", "dygraph.js", "icon.svg"})
         self.assertLess(total, 300_000)
 
     def test_metrics_are_there(self):

@@ -188,7 +188,7 @@ class BadInput(ElasticCase):
     def test_specs(self):
         new_job = self.name()
         for spec, code, words in (
-            (means_spec(new_job, chunks=[]), wire.INVALID_ARGUMENT, "0.12. Upgrade"),
+            (means_spec(new_job, chunks=[]), wire.INVALID_ARGUMENT, "needs `training` or `chunks`"),
             (means_spec(new_job), wire.NOT_FOUND, "no part 'checkpoint'"),
             (means_spec(new_job, chunks=[1, 1]), wire.INVALID_ARGUMENT, "chunks have 2 nodes"),
             (training_spec(new_job, every=0), wire.INVALID_ARGUMENT, "checkpoint_every"),
@@ -247,10 +247,6 @@ class BadInput(ElasticCase):
         reply = self.conn.call("claim", job=job, want=wire.WANT_WORK)
         self.expect(reply, wire.NOT_FOUND, "no part for its means")
         self.expect(create(quorum=4), OK)
-
-    def test_a_worker_of_the_old_loop_is_told_to_upgrade_also_if_the_job_exists(self):
-        reply = self.conn.call("create_job", spec=means_spec(self.job, chunks=[]))
-        self.expect(reply, wire.INVALID_ARGUMENT, "0.12. Upgrade")
 
     def test_claims_and_lists(self):
         put_back = {"run": 7, "state_hash": 1, "want": wire.WANT_CHECKPOINT}

@@ -103,10 +103,6 @@ class Keys(ServerCase):
         self.assertEqual(found(a()), {"a": (first, b"1")})
         self.assertEqual(found(b()), {"b": (second, b"2")})
 
-    def test_a_lease_ends_without_any_request(self):
-        version = self.put("a", b"", lease_ms=50)
-        self.assertEqual(found(self.read(after_version=version, wait_ms=LONG_MS)), {})
-
     def test_a_deleted_job_is_not_an_empty_one(self):
         reply = self.waiting_read()
         self.expect(self.conn.call("delete_job", job=self.job), OK)
@@ -121,7 +117,7 @@ class Keys(ServerCase):
         self.restart()
 
     def test_keys_and_the_answer_to_a_repeated_put_survive_a_kill(self):
-        claim = put_message(self.job, "lock", b"mine", if_version=0, writer=8, lease_ms=LONG_MS)
+        claim = put_message(self.job, "lock", b"mine", if_version=0, writer=8)
         version = self.conn.call("put", claim).result.version
         self.put("gone", b"")
         self.put("gone", None)

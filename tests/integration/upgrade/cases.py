@@ -238,7 +238,7 @@ class Keys:
     def before(self, client):
         client.create_keys("keys")
         for key in ("kept", "deleted"):
-            client.put("keys", key, key.encode(), if_version=0, lease=3600)
+            client.put("keys", key, key.encode(), if_version=0)
         client.put("keys", "del", None)
 
     def after(self, client):

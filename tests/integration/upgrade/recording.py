@@ -3,15 +3,13 @@
   state/               the state directory of a server that was killed after the half "before"
   before, after        the frames of both halves of cases.py: a request, its reply, and so on
   fields.json          the numbers of the fields that the release had in each message
-  training/            train.py, as that release has run it
-    checkpoints/       the --checkpoint-dir with the jobs "interrupted" and "finished"
-    expected/          what the ranks of the job "finished" have written
 
 A hello with the name of a case begins each connection.
 """
 
 import collections
 import contextlib
+import copy
 import json
 import os
 import socket
@@ -25,10 +23,14 @@ TOP = os.path.dirname(os.path.dirname(os.path.dirname(HERE)))
 sys.path.insert(0, os.path.join(TOP, "tests", "support"))
 
 import wire  # noqa: E402  (after the path is set)
-from protobuf import Message  # noqa: E402
+from protobuf import Field, Message  # noqa: E402
 from server import Server  # noqa: E402
 
-RANKS = 2  # of the recorded training
+# The client of 0.13.0 sends a field of Put that is now reserved. The server must ignore it.
+RECORDED_SCHEMA = copy.deepcopy(wire.SCHEMA)
+RESERVED = Field("reserved", 6, "uint64", None, 0)
+RECORDED_SCHEMA.by_name["Put"][RESERVED.name] = RESERVED
+RECORDED_SCHEMA.by_number["Put"][RESERVED.number] = RESERVED
 
 # Fields that depend on the machine, the time or the options. Messages of errors may change, too.
 VARIABLE = {
@@ -89,12 +91,11 @@ class Build:
         finally:
             server.kill()
 
-    def _run(self, command, directory=None, **variables):
+    def _run(self, command):
         clean = {k: v for k, v in os.environ.items() if not k.startswith("GRADFOLD_")}
         packages = os.path.abspath(os.path.join(self.tree, "client", "python"))
         return subprocess.run(
             command,
-            cwd=directory,
             capture_output=True,
             text=True,
             check=False,
@@ -102,7 +103,6 @@ class Build:
                 **clean,
                 "GRADFOLD_LIBRARY": self.library,
                 "PYTHONPATH": os.pathsep.join([packages, os.path.join(self.build, "python")]),
-                **variables,
             },
         )
 
@@ -110,29 +110,6 @@ class Build:
         cases = os.path.join(HERE, "cases.py")
         done = self._run([sys.executable, cases, half, "%s:%d" % address, *arguments])
         assert done.returncode == 0, done.stderr
-
-    def gradfold(self, training, *arguments, **variables):
-        """Runs the command `gradfold` in the directory of a training."""
-        programs = os.path.join(self.build, "bin")
-        return self._run(
-            [os.path.join(programs, "gradfold"), *arguments],
-            training,
-            PATH=os.pathsep.join([os.path.dirname(sys.executable), programs, os.environ["PATH"]]),
-            GRADFOLD_CHECKPOINT_DIR="checkpoints",
-            XDG_STATE_HOME=os.path.join(training, "home"),
-            OMP_NUM_THREADS="1",
-            **variables,
-        )
-
-    def train(self, training, job, *options, **variables):
-        options = f"--job={job}", f"--nproc-per-node={RANKS}", "--max-restarts=0", *options
-        return self.gradfold(training, "run", *options, "train.py", **variables)
-
-
-def unpack(recording, directory, into):
-    """Extracts the contents of one directory of a recording."""
-    options = "--no-same-owner", "--strip-components=1"
-    subprocess.run(["tar", "-xzf", recording, "-C", into, *options, directory], check=True)
 
 
 def state_folder():
@@ -143,7 +120,7 @@ def read_frame(file, kind):
     """Returns the next frame that is no heartbeat, or None at the end."""
     while prefix := file.read(wire.PREFIX.size):
         _, header_bytes, body_bytes = wire.PREFIX.unpack(prefix)
-        frame = Frame(wire.SCHEMA.decode(kind, file.read(header_bytes)), file.read(body_bytes))
+        frame = Frame(RECORDED_SCHEMA.decode(kind, file.read(header_bytes)), file.read(body_bytes))
         if not frame.message.has("heartbeat"):
             return frame
     return None
@@ -231,7 +208,8 @@ class Recording:
         return cases
 
     def unpack_state(self, folder):
-        unpack(self.path, "state", folder)
+        options = "--no-same-owner", "--strip-components=1"
+        subprocess.run(["tar", "-xzf", self.path, "-C", folder, *options, "state"], check=True)
 
     def meaning(self, value):
         """What the recorded release reads in a frame or a message: it skips newer fields."""

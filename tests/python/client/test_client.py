@@ -465,7 +465,7 @@ def test_the_token_decides_what_a_client_may_do():
 
 
 def test_a_token_may_end_with_a_newline(monkeypatch):
-    """It does if a program has read it from a file, or from the output of `gradfold token new`."""
+    """It does if a program has read it from a file, or from `gradfoldctl token new`."""
     with SecureServer() as server:
         address, token = "%s:%d" % server.address, gradfold.narrow(server.token() + "\n", job="a")
         gradfold.connect(address, token=token + "\n").close()

@@ -8,7 +8,6 @@ import pytest
 from harness import list_of
 
 import gradfold
-from gradfold._client.communicator import OuterStep
 
 RANKS = range(3)
 
@@ -89,53 +88,6 @@ def test_ranks_and_servers_quantize_and_carry_by_the_rule(communicators, dtype):
             for communicator, gradient in zip(communicators, gradients)
         )
         assert (gradients == expected.astype(np.float32)).all()
-
-
-def numpy_outer_step(step, change):
-    """The rule of gf_outer_step(), as NumPy computes it for DiLoCo without compression."""
-    weights, parameters, velocity, _, momentum = step
-    parameters += change
-    if momentum:
-        velocity *= momentum
-        velocity += change
-        parameters += velocity * momentum
-    np.subtract(parameters, weights, out=weights)
-
-
-@pytest.mark.parametrize("dtype", ["i4_block", "i8_block", "bf16"])
-@np.errstate(all="ignore")
-def test_the_outer_step_has_the_bits_of_numpy_and_a_quantized_mean(communicators, dtype):
-    draw, length = np.random.default_rng(2), 300_131
-    factors = 1.0, 2 / 3, 4 / 3
-    got = np.zeros((3, 3, length), np.float32)  # weights, parameters and velocity of each rank
-    got[:, 1] = draw.normal(size=length)
-    got[:, 1, :8192] *= np.float32(1e-39)
-    got[:, 1, 8192:16384] = -0.0
-    expected = got.copy()
-    for number, momentum in enumerate([0.0, 0.3, 1 - 3**-0.5, 0.0, 0.9, 0.9]):
-        spread = 100.0 if number == 2 else 0.01  # a spike drops the residuals
-        got[:, 0] = got[:, 1] * (1 + spread * draw.normal(size=(3, length)))
-        if number == 4:
-            got[0, 0, [20_000, 30_000, -1]] = np.inf, np.nan, -np.inf
-        expected[:, 0] = got[:, 0]
-        changes = [(rows[0] - rows[1]) * factor for rows, factor in zip(expected, factors)]
-        wait_all(c.all_reduce_quantized(x, "plain", dtype) for c, x in zip(communicators, changes))
-        for rows, change, factor in zip(expected, changes, factors):
-            numpy_outer_step(OuterStep(*rows, factor, momentum), change)
-        wait_all(
-            communicator.outer_step(OuterStep(*rows, factor, momentum), ("fused", 0, dtype))
-            for communicator, rows, factor in zip(communicators, got, factors)
-        )
-        is_nan = np.isnan(expected)
-        assert (np.isnan(got) == is_nan).all()
-        assert (got.view(np.uint32) == expected.view(np.uint32))[~is_nan].all()
-
-
-def test_an_outer_step_needs_several_machines(servers, name):
-    step = OuterStep(*np.zeros((3, 5), np.float32), 1.0, 0.5)
-    with gradfold.Communicator(name, "alone", 0, 1, address=list_of(servers[:1])) as communicator:
-        with pytest.raises(gradfold.Error, match="a machine of its own"):
-            communicator.outer_step(step, ("bucket", 0, "i4_block"))
 
 
 def test_a_wait_can_end_before_its_collective(communicators):

@@ -41,14 +41,6 @@ def test_values_conditions_and_deletions(client, name):
         client.put(name, "a", 3)
 
 
-def test_a_renewal_keeps_the_version_and_a_lease_ends(client, name):
-    client.create_keys(name)
-    version = client.put(name, "a", b"me", lease=LONG)
-    assert client.put(name, "a", b"me", lease=LONG) == version
-    version = client.put(name, "a", b"me", lease=0.05)
-    assert client.read(name, after_version=version, wait=LONG)[1] == {}
-
-
 def test_the_wait_of_a_read_is_no_part_of_its_timeout(client, name):
     client.create_keys(name)
     version = client.put(name, "a", b"")

@@ -50,7 +50,7 @@ void fake_on_hello(struct fake_wire *wire, uint64_t id, const Gradfold__V1__Hell
     }
     hello.has_protocol = hello.has_max_header_bytes = hello.has_max_body_bytes = true;
     hello.protocol = 1;
-    hello.has_server_id = !faults->is_before_0_12;
+    hello.has_server_id = !faults->has_no_id;
     hello.server_id = 1u << 16 | wire->server->port; /* always 3 bytes on the wire */
     hello.server_version = version;
     hello.max_header_bytes = 4u << 20;

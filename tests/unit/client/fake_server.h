@@ -40,8 +40,8 @@ struct fake_faults {
     bool backwards;          /* answer pushes in pairs, the second first */
     const uint8_t *nonsense; /* sent instead of the next answer, then cleared */
     size_t n_nonsense;
-    int refuse_hello;    /* the code of every greeting; 0: OK */
-    bool is_before_0_12; /* greetings have no server_id */
+    int refuse_hello; /* the code of every greeting; 0: OK */
+    bool has_no_id;   /* greetings have no server_id */
     uint64_t max_body_bytes;
 
     bool wrong_proof;    /* the Unix socket is that of another server */

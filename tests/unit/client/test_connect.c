@@ -162,15 +162,15 @@ static void a_server_that_is_not_gradfold_is_reported_at_once(void **state)
     assert_true(now_ms() - begun < 4000);
 }
 
-static void a_server_before_release_0_12_is_refused(void **state)
+static void a_server_without_an_id_is_refused(void **state)
 {
     struct fixture *f = *state;
     struct fake_faults faults = fake_no_faults();
-    faults.is_before_0_12 = true;
+    faults.has_no_id = true;
     fake_set(f->server, &faults);
     const unsigned requests = fake_counters(f->server).requests;
     assert_int_equal(try_connect(f, f->server->address, 5000), GF_CLIENT_PROTOCOL);
-    assert_non_null(strstr(f->error.message, "needs gradfoldd 0.12 or newer"));
+    assert_non_null(strstr(f->error.message, "has no server_id"));
     assert_int_equal(fake_counters(f->server).requests, requests);
 }
 
@@ -218,7 +218,7 @@ int main(void)
         TEST(an_address_that_does_not_answer_does_not_hide_the_next_one),
         TEST(the_port_is_in_doubt_only_if_no_gradfold_server_answers),
         TEST(a_server_that_is_not_gradfold_is_reported_at_once),
-        TEST(a_server_before_release_0_12_is_refused),
+        TEST(a_server_without_an_id_is_refused),
         TEST(a_server_that_is_starting_is_waited_for),
         TEST(options_without_their_size_are_refused),
         TEST(a_lost_idle_connection_is_opened_again),

@@ -89,7 +89,7 @@ static void fill_randomly(float values[static COUNT], uint64_t seed)
 
 /* All arrays that a computation reads or writes. */
 struct arrays {
-    float values[RANKS][COUNT], parameters[RANKS][COUNT], velocity[RANKS][COUNT];
+    float values[RANKS][COUNT], quantized[COUNT], residual[COUNT];
 };
 
 typedef void computation(const struct mode *mode, gf_dtype format, struct arrays *arrays);
@@ -97,11 +97,10 @@ typedef void computation(const struct mode *mode, gf_dtype format, struct arrays
 static void compute_anew(computation *compute, const struct mode *mode, gf_dtype format,
                          struct arrays *arrays)
 {
-    for (unsigned rank = 0; rank < RANKS; rank++) {
+    for (unsigned rank = 0; rank < RANKS; rank++)
         fill_randomly(arrays->values[rank], 1 + rank);
-        fill_randomly(arrays->parameters[rank], 100);
-        fill_randomly(arrays->velocity[rank], 200);
-    }
+    fill_randomly(arrays->quantized, 100);
+    fill_randomly(arrays->residual, 200);
     compute(mode, format, arrays);
 }
 
@@ -120,7 +119,7 @@ static void assert_no_mode_matters(computation *compute, gf_dtype format)
 
 static void quantize_and_back(const struct mode *mode, gf_dtype format, struct arrays *arrays)
 {
-    float *quantized = arrays->parameters[0], *residual = arrays->velocity[0];
+    float *quantized = arrays->quantized, *residual = arrays->residual;
     mode_enter(mode);
     assert_true(gf_quantize(format, arrays->values[0], COUNT, residual, quantized));
     assert_true(gf_dequantize(format, quantized, COUNT, arrays->values[1]));
@@ -139,12 +138,19 @@ static void quantization_has_the_same_bits_in_each_mode(void **state)
 
 static struct gradfoldd server;
 
-typedef gf_code submission(gf_comm *comm, unsigned rank, gf_dtype format, struct arrays *arrays,
-                           gf_collective **collective);
+static gf_code submit_mean(gf_comm *comm, unsigned rank, gf_dtype format, struct arrays *arrays,
+                           gf_collective **collective)
+{
+    float *values = arrays->values[rank];
+    const gf_bucket bucket = {"bucket", 0, format};
+    if (format == GF_F32)
+        return gf_all_reduce(comm, values, values, COUNT, GF_F32, GF_MEAN, NULL, collective, NULL);
+    return gf_all_reduce_quantized(comm, values, COUNT, GF_F32, &bucket, NULL, collective, NULL);
+}
 
 /* Only rank 0 has the mode. members: NULL if each rank is a machine. */
-static void run_collective(submission *submit, const gf_comm_member *members,
-                           const struct mode *mode, gf_dtype format, struct arrays *arrays)
+static void run_collective(const gf_comm_member *members, const struct mode *mode, gf_dtype format,
+                           struct arrays *arrays)
 {
     static unsigned n_communicators;
     gf_comm *comms[RANKS];
@@ -164,7 +170,7 @@ static void run_collective(submission *submit, const gf_comm_member *members,
                                          .threads = 2};
         mode_enter(own_mode);
         assert_int_equal(gf_comm_init(&options, &comms[rank], &error), GF_OK);
-        assert_int_equal(submit(comms[rank], rank, format, arrays, &collectives[rank]), GF_OK);
+        assert_int_equal(submit_mean(comms[rank], rank, format, arrays, &collectives[rank]), GF_OK);
         mode_leave(own_mode);
     }
     for (unsigned rank = 0; rank < RANKS; rank++) {
@@ -176,44 +182,15 @@ static void run_collective(submission *submit, const gf_comm_member *members,
         gf_comm_destroy(comms[rank]);
 }
 
-static gf_code submit_mean(gf_comm *comm, unsigned rank, gf_dtype format, struct arrays *arrays,
-                           gf_collective **collective)
-{
-    float *values = arrays->values[rank];
-    const gf_bucket bucket = {"bucket", 0, format};
-    if (format == GF_F32)
-        return gf_all_reduce(comm, values, values, COUNT, GF_F32, GF_MEAN, NULL, collective, NULL);
-    return gf_all_reduce_quantized(comm, values, COUNT, GF_F32, &bucket, NULL, collective, NULL);
-}
-
-static gf_code submit_outer_step(gf_comm *comm, unsigned rank, gf_dtype format,
-                                 struct arrays *arrays, gf_collective **collective)
-{
-    const gf_bucket bucket = {"bucket", 0, format};
-    const gf_outer_args args = {.size = sizeof args,
-                                .count = COUNT,
-                                .weights = arrays->values[rank],
-                                .parameters = arrays->parameters[rank],
-                                .velocity = arrays->velocity[rank],
-                                .factor = 0.7,
-                                .momentum = 0.9};
-    return gf_outer_step(comm, &args, &bucket, NULL, collective, NULL);
-}
-
 static void mean_of_one_machine(const struct mode *mode, gf_dtype format, struct arrays *arrays)
 {
     const gf_comm_member members[RANKS] = {{.id = 0}, {.id = 1}, {.id = 2}};
-    run_collective(submit_mean, members, mode, format, arrays);
+    run_collective(members, mode, format, arrays);
 }
 
 static void mean_of_machines(const struct mode *mode, gf_dtype format, struct arrays *arrays)
 {
-    run_collective(submit_mean, NULL, mode, format, arrays);
-}
-
-static void outer_step(const struct mode *mode, gf_dtype format, struct arrays *arrays)
-{
-    run_collective(submit_outer_step, NULL, mode, format, arrays);
+    run_collective(NULL, mode, format, arrays);
 }
 
 static void the_mode_of_one_rank_changes_no_mean_within_a_machine(void **state)
@@ -227,12 +204,6 @@ static void the_mode_of_one_rank_changes_no_mean_between_machines(void **state)
     (void)state;
     assert_no_mode_matters(mean_of_machines, GF_F32);
     assert_no_mode_matters(mean_of_machines, GF_I8_BLOCK);
-}
-
-static void the_mode_of_one_rank_changes_no_outer_step(void **state)
-{
-    (void)state;
-    assert_no_mode_matters(outer_step, GF_I4_BLOCK);
 }
 
 static int start_server(void **state)
@@ -253,7 +224,6 @@ int main(void)
         cmocka_unit_test(quantization_has_the_same_bits_in_each_mode),
         cmocka_unit_test(the_mode_of_one_rank_changes_no_mean_within_a_machine),
         cmocka_unit_test(the_mode_of_one_rank_changes_no_mean_between_machines),
-        cmocka_unit_test(the_mode_of_one_rank_changes_no_outer_step),
     };
     return cmocka_run_group_tests(tests, start_server, stop_server);
 }

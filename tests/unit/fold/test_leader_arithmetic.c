@@ -149,38 +149,11 @@ static void quantization_is_that_of_the_public_functions(void **state)
     }
 }
 
-static void an_outer_step_changes_only_its_chunk(void **state)
-{
-    (void)state;
-    enum {
-        FIRST = 3,
-        COUNT = 2 * FUSED_BATCH + 131,
-        END = FIRST + COUNT
-    };
-    static float weights[END], parameters[END], velocity[END], residuals[COUNT];
-    const gf_outer_args outer = {sizeof outer, END, weights, parameters, velocity, 2, 0.5};
-    uint8_t *wire = odd_new(GF_I4_BLOCK, COUNT);
-    for (size_t i = 0; i < END; i++) {
-        weights[i] = 4.5F;
-        parameters[i] = 1;
-        velocity[i] = 2;
-    }
-    arithmetic_outer_send(&outer, FIRST, COUNT, GF_I4_BLOCK, residuals, wire);
-    assert_true(arithmetic_outer_receive(&outer, FIRST, COUNT, GF_I4_BLOCK, wire) == 7);
-    for (size_t i = 0; i < END; i++) {
-        assert_true(velocity[i] == (i < FIRST ? 2 : 8));
-        assert_true(parameters[i] == (i < FIRST ? 1 : 12));
-        assert_true(weights[i] == (i < FIRST ? 4.5F : 7.5F));
-    }
-    odd_free(wire);
-}
-
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(the_sum_of_a_machine_is_that_of_float64),
         cmocka_unit_test(quantization_is_that_of_the_public_functions),
-        cmocka_unit_test(an_outer_step_changes_only_its_chunk),
     };
     return cmocka_run_group_tests_name("arithmetic of a leader", tests, NULL, NULL);
 }

@@ -26,7 +26,6 @@ struct model_key {
     uint64_t version; /* 0: absent */
     uint64_t bytes;   /* of the value, which all are `letter` */
     char letter;
-    uint64_t lease_ms, ends_ms;
 };
 
 struct model_writer {
@@ -230,24 +229,20 @@ static void decide(struct model_writer *writer)
     const struct model_key old = k < NAMES ? w.keys[k] : (struct model_key){0};
     const enum code code = send_put(*offer, writer->letter);
     const bool fails = offer->has_if_version && offer->if_version != old.version;
-    const bool renews = old.version > 0 && old.lease_ms > 0 && old.lease_ms == offer->lease_ms &&
-                        old.bytes == offer->bytes &&
-                        (old.bytes == 0 || old.letter == writer->letter);
-    assert_int_equal(code, w.is_full && !fails && !renews ? CODE_UNAVAILABLE : CODE_OK);
+    assert_int_equal(code, w.is_full && !fails ? CODE_UNAVAILABLE : CODE_OK);
     writer->answer = w.reply.version;
     writer->is_known = code == CODE_OK;
-    writer->has_changed_keys = code == CODE_OK && !fails && !renews;
-    assert_int_equal(w.reply.unrecorded, !fails && renews && offer->has_if_version);
+    writer->has_changed_keys = code == CODE_OK && !fails;
+    assert_false(w.reply.unrecorded);
     if (!writer->has_changed_keys)
-        assert_int_equal(writer->answer, fails || !renews ? 0 : old.version);
+        assert_int_equal(writer->answer, 0);
     else
         assert_true(writer->answer > w.newest);
     w.newest = w.newest > writer->answer ? w.newest : writer->answer;
     if (writer->answer == 0)
         return;
     if (offer->has_value)
-        model_set(k, (struct model_key){writer->answer, offer->bytes, writer->letter,
-                                        offer->lease_ms, w.rig.now_ms + offer->lease_ms});
+        model_set(k, (struct model_key){writer->answer, offer->bytes, writer->letter});
     for (size_t i = 0; i < NAMES && !offer->has_value; i++)
         if (is_chosen((struct key_choice){offer->key, offer->exact}, names[i]))
             model_set(i, (struct model_key){0});
@@ -262,7 +257,6 @@ static void put_anew(void)
     writer->offer = (struct put_offer){.key = has_value ? names[k] : prefixes[draw(PREFIXES)],
                                        .has_value = has_value,
                                        .bytes = has_value && draw(4) > 0 ? BYTES_MAX : 0,
-                                       .lease_ms = has_value ? 40 * draw(3) : 0,
                                        .exact = draw(2),
                                        .has_if_version = draw(2),
                                        .if_version = w.keys[draw(4) > 0 ? k : draw(NAMES)].version,
@@ -287,14 +281,6 @@ static void put_again(void)
     assert_int_equal(send_put(earlier, 'z'), CODE_CONFLICT);
 }
 
-static void pass_time(uint64_t ms)
-{
-    rig_advance(&w.rig, ms);
-    for (size_t i = 0; i < NAMES; i++)
-        if (w.keys[i].lease_ms > 0 && w.keys[i].ends_ms <= w.rig.now_ms)
-            model_set(i, (struct model_key){0});
-}
-
 /* The clock of the new server is behind, unless the store has nothing to tell the version by. */
 static void restart(void)
 {
@@ -302,8 +288,6 @@ static void restart(void)
     const uint64_t clock = table()->version == 0 ? w.newest : 0;
     kill_server();
     start(now_ms, clock);
-    for (size_t i = 0; i < NAMES; i++)
-        w.keys[i].ends_ms = now_ms + w.keys[i].lease_ms;
     for (size_t i = 0; i < WRITERS; i++) { /* the server may or may not know the other answers */
         w.writers[i].is_known = w.writers[i].has_changed_keys;
         w.writers[i].offer.sequence += !w.writers[i].is_known && w.writers[i].offer.sequence > 0;
@@ -336,7 +320,7 @@ static void take_step(void)
     } else if (what < 160) {
         read_keys();
     } else if (what < 192) {
-        pass_time(draw(30));
+        rig_advance(&w.rig, draw(30));
     } else if (what < 195) {
         const size_t i = draw(READERS);
         rig_lose(&w.rig, 1 + (int)i);
@@ -363,46 +347,28 @@ static void histories_agree_with_the_model(void **state)
 
 /* -- Single cases -- */
 
-static enum code set(const char *key, uint64_t bytes, uint64_t lease_ms, uint64_t writer)
+static enum code set(const char *key, uint64_t bytes, uint64_t writer)
 {
     static uint64_t sequence;
     rig_forget(&w.rig);
     return send_put((struct put_offer){.key = key,
                                        .has_value = true,
                                        .bytes = bytes,
-                                       .lease_ms = lease_ms,
                                        .writer = writer,
                                        .sequence = ++sequence},
                     'x');
 }
 
-static void renewals_write_nothing_and_other_puts_do_not_fill_the_log(void **state)
+static void puts_do_not_fill_the_log(void **state)
 {
     struct stat log;
     begin(state, 1);
     for (int i = 0; i < 2000; i++) {
-        assert_int_equal(set("value", BYTES_MAX, 0, 1), CODE_OK);
-        assert_int_equal(set("lease", 1, 100, 1), CODE_OK);
+        assert_int_equal(set("value", BYTES_MAX, 1), CODE_OK);
         write_log();
-        assert_int_equal(set("lease", 1, 100, 1), CODE_OK);
-        assert_false(disk_store_has_task(w.rig.store));
     }
     assert_int_equal(fstatat(w.folder->fd, "log", &log, 0), 0);
     assert_in_range(log.st_size, 0, 2000 * BYTES_MAX / 10);
-    kill_server();
-}
-
-/* Otherwise the key would be back after a restart. */
-static void a_lease_does_not_end_while_the_store_is_full(void **state)
-{
-    begin(state, 1);
-    assert_int_equal(set("a", 1, 100, 1), CODE_OK);
-    w.is_full = true;
-    rig_advance(&w.rig, 100);
-    assert_int_equal(table()->n_values, 1);
-    w.is_full = false;
-    rig_advance(&w.rig, w.rig.wake_at_ms - w.rig.now_ms);
-    assert_int_equal(table()->n_values, 0);
     kill_server();
 }
 
@@ -410,9 +376,9 @@ static void the_writer_that_has_put_longest_ago_is_forgotten(void **state)
 {
     begin(state, 1);
     for (uint64_t writer = 1; writer <= LIMIT_WRITERS; writer++)
-        assert_int_equal(set("a", 0, 100, writer), CODE_OK);
-    assert_int_equal(set("a", 0, 100, 1), CODE_OK);
-    assert_int_equal(set("a", 0, 100, LIMIT_WRITERS + 1), CODE_OK);
+        assert_int_equal(set("a", 0, writer), CODE_OK);
+    assert_int_equal(set("a", 0, 1), CODE_OK);
+    assert_int_equal(set("a", 0, LIMIT_WRITERS + 1), CODE_OK);
     assert_non_null(key_table_answer(table(), 1));
     assert_null(key_table_answer(table(), 2));
     assert_non_null(key_table_answer(table(), 3));
@@ -423,11 +389,11 @@ static void keys_values_and_waiting_reads_have_limits(void **state)
 {
     char key[LIMIT_KEY + 2] = "";
     begin(state, 1);
-    assert_int_equal(set(key, 0, 0, 1), CODE_INVALID_ARGUMENT);
-    assert_int_equal(set(memset(key, 'k', LIMIT_KEY), 0, 0, 0), CODE_INVALID_ARGUMENT);
-    assert_int_equal(set(key, LIMIT_VALUE_BYTES + 1, 0, 1), CODE_TOO_LARGE);
-    assert_int_equal(set(key, LIMIT_VALUE_BYTES, 0, 1), CODE_OK);
-    assert_int_equal(set(memset(key, 'k', LIMIT_KEY + 1), 0, 0, 1), CODE_INVALID_ARGUMENT);
+    assert_int_equal(set(key, 0, 1), CODE_INVALID_ARGUMENT);
+    assert_int_equal(set(memset(key, 'k', LIMIT_KEY), 0, 0), CODE_INVALID_ARGUMENT);
+    assert_int_equal(set(key, LIMIT_VALUE_BYTES + 1, 1), CODE_TOO_LARGE);
+    assert_int_equal(set(key, LIMIT_VALUE_BYTES, 1), CODE_OK);
+    assert_int_equal(set(memset(key, 'k', LIMIT_KEY + 1), 0, 1), CODE_INVALID_ARGUMENT);
     for (int i = 0; i <= LIMIT_WAITING_READS; i++)
         send_read(0, (struct key_choice){"none", true}, table()->version, 100);
     assert_int_equal(w.rig.n_replies, 2);
@@ -436,7 +402,7 @@ static void keys_values_and_waiting_reads_have_limits(void **state)
     for (uint64_t bytes = LIMIT_VALUE_BYTES;; bytes = 0) {
         do
             snprintf(key, sizeof key, "n%06zu", table()->n_values);
-        while (set(key, bytes, 0, 1) == CODE_OK);
+        while (set(key, bytes, 1) == CODE_OK);
         assert_int_equal(w.reply.error.code, CODE_RESOURCE_EXHAUSTED);
         if (bytes == 0)
             break;
@@ -445,7 +411,7 @@ static void keys_values_and_waiting_reads_have_limits(void **state)
         assert_int_equal(send_put(all, 0), CODE_OK);
     }
     assert_int_equal(table()->n_values, LIMIT_KEYS);
-    assert_int_equal(set("n000000", 1, 0, 1), CODE_OK);
+    assert_int_equal(set("n000000", 1, 1), CODE_OK);
     kill_server();
 }
 
@@ -454,8 +420,7 @@ int main(void)
 #define TEST(name) cmocka_unit_test_setup_teardown(name, folder_setup, folder_teardown)
     const struct CMUnitTest tests[] = {
         TEST(histories_agree_with_the_model),
-        TEST(renewals_write_nothing_and_other_puts_do_not_fill_the_log),
-        TEST(a_lease_does_not_end_while_the_store_is_full),
+        TEST(puts_do_not_fill_the_log),
         TEST(the_writer_that_has_put_longest_ago_is_forgotten),
         TEST(keys_values_and_waiting_reads_have_limits),
     };

@@ -45,13 +45,12 @@ class ServerInfo:
     """The result of `Client.ping()`.
 
     Attributes:
-        version: The release of the server, such as "0.12.0".
+        version: The release of the server, such as "0.13.0".
         max_header_bytes: Limit for the header of a request.
         max_body_bytes: Limit for the tensors of a request.
         servers: The number of servers that this client uses.
         shared_memory: True if buffers and views share memory with the server, without copies.
         memory_left: Bytes that a new job can reserve.
-        started_us: When the server was started, in microseconds since 1970; shows a restart.
         dead_rank: For `gradfoldd --private`, the first rank of its machine that has died.
     """
 
@@ -61,7 +60,6 @@ class ServerInfo:
     shared_memory: bool
     servers: int = 1
     memory_left: int = 0
-    started_us: int = 0
     dead_rank: int | None = None
 
 
@@ -302,22 +300,18 @@ class Client:
             self._pushes.submit(submission, function, push.title())
         return operation
 
-    def ping(self, timeout: float | None = None, part: Part | None = None) -> ServerInfo:
+    def ping(self, timeout: float | None = None) -> ServerInfo:
         """Checks that all servers answer.
 
         Args:
             timeout: Seconds until DeadlineExceeded is raised. By default, the client's
                 `call_timeout`.
-            part: Asks only the server that has this part, or would have it.
 
         Returns:
             The version and limits of the server.
         """
         info = ffi.new("gf_server_info *")
-        if part is None:
-            self._call(lib.gf_ping, timeout=timeout, results=[info])
-        else:
-            self._call(lib.gf_ping_part, *_place(part), timeout=timeout, results=[info])
+        self._call(lib.gf_ping, timeout=timeout, results=[info])
         return ServerInfo(
             to_str(info.version),
             info.max_header_bytes,
@@ -325,7 +319,6 @@ class Client:
             info.shared_memory,
             info.servers,
             info.memory_left,
-            info.started_us,
             info.dead_rank if info.has_dead_rank else None,
         )
 
@@ -371,8 +364,8 @@ class Client:
             error_feedback: Enables error feedback: the quantization error in sums of "bf16", "f16",
                 "i8_block" and "i4_block" is added to those of the next round, so that small values
                 are not lost.
-            internal: True hides the part from `gradfold status` and the dashboard. Use it for a
-                part that holds no gradients.
+            internal: True hides the part from `gradfoldctl status` and the dashboard. Use it for
+                a part that holds no gradients.
             round_bytes: Size of all pushes of one round, for which the server reserves memory; 0:
                 each node gets its `expected` contributions, or else one from each worker.
             timeout: Seconds until DeadlineExceeded is raised. By default, the client's
@@ -895,7 +888,6 @@ class Client:
         value: bytes | None,
         *,
         if_version: int | None = None,
-        lease: float | None = None,
         exact: bool = False,
         timeout: float | None = None,
     ) -> int:
@@ -909,9 +901,6 @@ class Client:
             key: 1 to 1,024 bytes in UTF-8, without NUL.
             value: Up to 4,000,000 bytes. None deletes all keys that begin with `key`.
             if_version: Put only if `key` has this version; 0: only if it is absent.
-            lease: Seconds after which the key expires. A put with the value and the lease that the
-                key has renews the lease: the version stays, and no read wakes up. A restarted
-                server grants all leases again.
             exact: True: a value of None deletes only `key` itself.
             timeout: Seconds until DeadlineExceeded is raised. By default, the client's
                 `call_timeout`.
@@ -934,7 +923,6 @@ class Client:
                 key,
                 value,
                 if_version=if_version,
-                lease=lease,
                 exact=exact,
                 timeout=timeout,
                 writer=writer.number,
@@ -949,7 +937,6 @@ class Client:
         value: bytes | None,
         *,
         if_version: int | None = None,
-        lease: float | None = None,
         exact: bool = False,
         timeout: float | None = None,
         writer: int = 0,
@@ -977,7 +964,6 @@ class Client:
             exact=bool(exact),
             conditional=if_version is not None,
             if_version=unsigned("if_version", if_version or 0, 64),
-            lease_ms=milliseconds(lease),
             writer=unsigned("writer", writer, 64),
             sequence=unsigned("sequence", sequence, 64),
             timeout_ms=milliseconds(timeout),
@@ -1002,8 +988,8 @@ class Client:
             prefix: The beginning of the keys.
             exact: True reads only the key that is equal to `prefix`.
             after_version: The first number that an earlier read has returned. This read then waits
-                up to `wait` seconds until one of its keys was put, was deleted or has expired
-                since. It may return earlier. The end of the wait is not an error.
+                up to `wait` seconds until one of its keys was put or deleted since.
+                It may return earlier. The end of the wait is not an error.
             wait: Seconds to wait for a change.
             values: False returns None in place of each value.
             timeout: Seconds after the end of `wait` until DeadlineExceeded is raised.

@@ -42,18 +42,16 @@ class Member:
 
 @dataclasses.dataclass(frozen=True)
 class ShardServer:
-    """A server that sums a shard of each large collective.
+    """A server that sums an equal shard of each large collective.
 
     Attributes:
         address: The address of one server.
         token: The token for this server. By default, the token of the main server.
-        share: The size of its shard, relative to those of the others.
         machine: The machine on which the server runs, as in `Member`. None for a dedicated server.
     """
 
     address: str
     token: str | None = None
-    share: int = 1
     machine: int | None = None
 
 
@@ -79,23 +77,6 @@ class Call(NamedTuple):
             size=ffi.sizeof("gf_call"),
             description=self.description.encode(),
             timeout_ms=milliseconds(self.timeout),
-        )
-
-
-class OuterStep(NamedTuple):
-    """The arguments of DiLoCo's outer step. See gf_outer_args in communicator.h."""
-
-    weights: NDArray[Any]
-    parameters: NDArray[Any]
-    velocity: NDArray[Any]
-    factor: float
-    momentum: float
-
-    def of_elements(self, elements: slice) -> "OuterStep":
-        return self._replace(
-            weights=self.weights[elements],
-            parameters=self.parameters[elements],
-            velocity=self.velocity[elements],
         )
 
 
@@ -211,7 +192,6 @@ class Communicator:
             (
                 c_string(server.address),
                 c_string(server.token),
-                server.share,
                 lib.GF_NO_MACHINE if server.machine is None else server.machine,
             )
             for server in servers
@@ -363,26 +343,6 @@ class Communicator:
         """Calls gf_all_reduce_quantized(). `bucket` is a name, a version and a format."""
         arguments = ffi.cast("void *", address), length, CODES[dtype], _bucket_struct(*bucket)
         return self._submit(lib.gf_all_reduce_quantized, memory, *arguments, call=call)
-
-    def outer_step(
-        self, step: OuterStep, bucket: tuple[str, int, str], call: Call | None = None
-    ) -> Collective:
-        """Calls gf_outer_step(). `bucket` is a name, a version and a format."""
-        for array in step.weights, step.parameters, step.velocity:
-            if array.dtype != "float32" or array.shape != (len(step.weights),):
-                raise ValueError("an outer step needs flat arrays of float32 with equal lengths")
-        arguments = Struct(
-            "gf_outer_args",
-            size=ffi.sizeof("gf_outer_args"),
-            count=len(step.weights),
-            weights=ffi.from_buffer("float[]", step.weights, require_writable=True),
-            parameters=ffi.from_buffer("float[]", step.parameters, require_writable=True),
-            velocity=ffi.from_buffer("float[]", step.velocity, require_writable=True),
-            factor=step.factor,
-            momentum=step.momentum,
-        )
-        fields = _bucket_struct(*bucket)
-        return self._submit(lib.gf_outer_step, arguments, arguments, fields, call=call)
 
     def _open_handle(self) -> CData:
         if self._process != os.getpid():
