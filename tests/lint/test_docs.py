@@ -1,5 +1,6 @@
 """Builds the documentation, and checks the links that MkDocs does not see."""
 
+import functools
 import re
 import subprocess
 import sys
@@ -15,13 +16,14 @@ def test_mkdocs_builds_without_warnings(tmp_path):
     command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", tmp_path]
     subprocess.run(command, cwd=TOP, check=True)
     for page, expected in {
-        "reference/cli": "nproc-per-node",
+        "reference/cli": "gradfoldctl export",
         "reference/python": 'id="gradfold.Client.push"',
         "reference/c": "gf_push_args",
     }.items():
         assert expected in (tmp_path / page / "index.html").read_text("utf-8"), page
 
 
+@functools.cache
 def anchors(path):
     markdown = path.read_text("utf-8")
     headings = re.findall(r"^#+ (.*)", markdown, re.M)
@@ -39,6 +41,6 @@ def test_links_in_all_markdown_files_lead_to_files_and_headings():
         for link in re.findall(r"\]\((?!https?:)([^)\s]+)\)", page.text):
             name, _, anchor = link.partition("#")
             target = (TOP / page.path).parent / (name or page.name)
-            if not target.exists() or (anchor and anchor not in anchors(target)):
+            if not target.exists() or (anchor and anchor not in anchors(target.resolve())):
                 broken.append(f"{page.path}: {link}")
     assert not broken

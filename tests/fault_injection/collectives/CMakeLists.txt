@@ -5,4 +5,4 @@ target_compile_definitions(test_communicator PRIVATE GRADFOLDD="$<TARGET_FILE:gr
 target_link_options(test_communicator PRIVATE LINKER:--wrap=malloc,--wrap=calloc)
 add_dependencies(test_communicator gradfoldd)
 # The longest test starts first, so that no core waits for it at the end.
-set_tests_properties(test_communicator PROPERTIES COST 100)
+set_tests_properties(test_communicator PROPERTIES COST 100 LABELS slow)
