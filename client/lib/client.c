@@ -177,13 +177,13 @@ gf_code client_open_for_loop(gf_client *like, gf_client **client, gf_error *erro
 /* -- Greeting the servers ---------------------------------------------------------------------- */
 
 /* Greets all servers. The caller waits for the operations and frees them, after each code. */
-static gf_code greetings_begin(gf_client *client, struct link *links, size_t n, uint32_t timeout_ms,
+static gf_code greetings_begin(gf_client *client, uint32_t timeout_ms,
                                struct gf_op *ops[static SERVERS_MAX], gf_error *error)
 {
     gf_code code = GF_OK;
-    for (size_t i = 0; i < n && code == GF_OK; i++) {
+    for (size_t i = 0; i < client->n_links && code == GF_OK; i++) {
         struct request *request = NULL;
-        code = hello_new(&links[i], timeout_ms, &request, error);
+        code = hello_new(&client->links[i], timeout_ms, &request, error);
         if (code == GF_OK)
             code = op_start(client, request, &ops[i], error);
     }
@@ -203,7 +203,7 @@ static gf_code client_meet(gf_client *client, uint32_t timeout_ms, gf_error *err
     struct gf_op *ops[SERVERS_MAX] = {NULL};
     gf_error reason;
     size_t i;
-    gf_code code = greetings_begin(client, client->links, client->n_links, timeout_ms, ops, error);
+    gf_code code = greetings_begin(client, timeout_ms, ops, error);
     while (gf_op_wait_any(ops, client->n_links, &i, NULL) == GF_OK) {
         gf_code end = gf_op_wait(ops[i], &reason);
         if (end == GF_OK || code == GF_OK || code == GF_DEADLINE_EXCEEDED)
@@ -374,14 +374,12 @@ static void info_add(gf_server_info *info, const struct hello_answer *answer)
     info->shared_memory = before.shared_memory && info->shared_memory;
 }
 
-static gf_code ping_links(gf_client *client, struct link *links, size_t n, uint32_t timeout_ms,
-                          gf_server_info *info, gf_error *error)
+gf_code gf_ping(gf_client *client, uint32_t timeout_ms, gf_server_info *info, gf_error *error)
 {
     struct gf_op *ops[SERVERS_MAX] = {NULL};
     gf_server_info all = {0};
-    gf_code code =
-        greetings_begin(client, links, n, client_timeout_ms(client, timeout_ms), ops, error);
-    for (size_t i = 0; i < n && code == GF_OK; i++) {
+    gf_code code = greetings_begin(client, client_timeout_ms(client, timeout_ms), ops, error);
+    for (size_t i = 0; i < client->n_links && code == GF_OK; i++) {
         code = gf_op_wait(ops[i], error);
         if (code == GF_OK)
             info_add(&all, hello_answer(ops[i]->other));
@@ -391,9 +389,4 @@ static gf_code ping_links(gf_client *client, struct link *links, size_t n, uint3
     if (code == GF_OK && info != NULL)
         *info = all;
     return code == GF_OK ? client_report(client, error) : code;
-}
-
-gf_code gf_ping(gf_client *client, uint32_t timeout_ms, gf_server_info *info, gf_error *error)
-{
-    return ping_links(client, client->links, client->n_links, timeout_ms, info, error);
 }

@@ -147,7 +147,7 @@ class Import(Case):
 
     def test_a_name_that_exists_is_refused(self):
         self.export()
-        command = [binary("gradfold"), "import", "-q", self.new, self.path("a.npz")]
+        command = [binary(), "import", "-q", self.new, self.path("a.npz")]
         subprocess.run(command, env=self.environment(), check=True, timeout=SECONDS)
         for job in (self.old, self.new, self.create([node("a", "f32", [1])])):
             self.assertIn("Take another name", self.error("import", job, "a.npz"))

@@ -4,6 +4,7 @@ import threading
 import time
 import unittest
 
+import pytest
 import wire
 from case import FOLDS_EARLY, ServerCase, tensor
 from wire import F32, MAGIC, OK, PREFIX, node
@@ -75,6 +76,7 @@ class Slow(ServerCase):
 
     OPTIONS = ("--idle-timeout", "4s", "--memory", "16MiB", "--min-rate", "0")
 
+    @pytest.mark.slow
     def test_a_slow_body_that_makes_progress_is_accepted(self):
         job = self.vector_job(2)
         conn, id, rest = self.half_push(job, [tensor(0, [3, 4])], cut=1)
@@ -86,6 +88,7 @@ class Slow(ServerCase):
         self.expect(conn.wait(id), OK)
         self.assertEqual(self.close_and_pull(job), [[3, 4]])
 
+    @pytest.mark.slow
     def test_its_staging_goes_to_who_waited_and_waiting_for_the_budget_is_not_idle(self):
         job = self.create([node(F32, [BIG])], 2, round_bytes=FOLDS_EARLY)
         data = [tensor(0, data=b"\0\0\x80\x3f" * BIG)]

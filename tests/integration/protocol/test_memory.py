@@ -11,6 +11,7 @@ import subprocess
 import tempfile
 import unittest
 
+import pytest
 import wire
 from case import long_pull, push_message, tensor
 from server import BIN, Server, binary, has_sanitizer, wait_until
@@ -195,6 +196,7 @@ class Admitted(MemoryCase):
             reader.read(wire.PREFIX.size)
         self.assertGreater(self.metric("connections_timed_out_total"), 0)
 
+    @pytest.mark.slow
     def test_a_client_that_reads_old_sums_without_end_loses_its_connection(self):
         self.start(16 * MIB, "--idle-timeout", f"{2 * wire.SCALE:.0f}s", "--min-rate", "0")
         worker, reader = self.connect(), self.connect()

@@ -9,6 +9,7 @@ import socket
 import tempfile
 import unittest
 
+import pytest
 from case import push_message, tensor
 from server import Server, wait_until
 from wire import F32, OK, SCALE, new, node
@@ -57,6 +58,7 @@ class Systemd(unittest.TestCase):
         while self.told(0.01):
             pass
 
+    @pytest.mark.slow
     def test_it_hears_that_the_server_is_ready_lives_and_stops(self):
         environment = {"NOTIFY_SOCKET": self.path, "WATCHDOG_USEC": str(int(WATCHDOG_S * 1e6))}
         with Server("--io-threads", "2", environment=environment) as server:

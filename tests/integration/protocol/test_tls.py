@@ -16,6 +16,7 @@ import unittest
 import urllib.request
 
 import exact
+import pytest
 import wire
 from case import FOLDS_EARLY, push_message, tensor
 from server import BIN, Server, wait_until
@@ -336,6 +337,7 @@ class Tls(unittest.TestCase):
         self.assertTrue(answer.startswith(b"HTTP/1.1 426 "), answer)
         self.assertIn(b"--admin", answer)
 
+    @pytest.mark.slow
     def test_clients_that_do_not_say_who_they_are_lose_their_connection(self):
         silent = [self.plain(), self.secure(greets=False)]
         half = self.plain()
@@ -344,6 +346,7 @@ class Tls(unittest.TestCase):
             self.expect_end(conn)
         self.assertEqual(self.secure().call("list_jobs").code, OK)
 
+    @pytest.mark.slow
     def test_strangers_replace_only_strangers(self):
         """Silent clients of a few addresses come all the time. Others are served all the same."""
         refused = self.server.metric("gradfoldd_connections_refused_total")
@@ -765,6 +768,7 @@ class Https(unittest.TestCase):
                         answer += part
                     self.assertIn(b"gradfoldd_", answer)
 
+    @pytest.mark.slow
     def test_a_slow_client_gets_the_end_of_its_answer(self):
         """It reads only when the server has given up a silent client that came after the answer.
         The second client has ended its sending side."""

@@ -33,6 +33,7 @@ def through(proxy):
         yield client
 
 
+@pytest.mark.slow
 def test_a_forgotten_connection_is_replaced(nervous):
     with (
         Proxy(nervous) as proxy,

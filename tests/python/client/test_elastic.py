@@ -143,6 +143,7 @@ def test_drift_is_said_once_and_repaired(client, name, said):
     assert said("differs from the checkpoint") == 1
 
 
+@pytest.mark.slow
 def test_a_worker_waits_for_its_server_and_says_so_once(tmp_path, said):
     with server.Server("--state-dir", str(tmp_path)) as first:
         address = "{}:{}".format(*first.address)

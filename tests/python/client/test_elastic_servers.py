@@ -229,6 +229,7 @@ def test_any_server_may_be_lost_for_good(cluster, caplog, role, how):
     assert victim.where in caplog.text
 
 
+@pytest.mark.slow
 def test_a_server_with_a_full_disk_stops_neither_the_steps_nor_the_end(cluster, caplog):
     home = cluster.machines[0].where
     Worker(home).run(2)
@@ -253,6 +254,7 @@ def test_a_job_that_fits_on_no_server_alone_survives_the_loss_of_a_disk():
     assert worker.state["w"].tobytes() == expected(12)
 
 
+@pytest.mark.slow
 def test_a_worker_that_finds_no_job_waits_for_the_silent_server(cluster, caplog):
     Worker(cluster.address).paused(12, 6)
     home = cluster.with_role("home")
@@ -287,6 +289,7 @@ def test_a_deletion_that_the_home_has_missed_ends_its_run(cluster, tmp_path):
     assert new.run(3) == expected(3) and new.computed[0] == (0, 0)
 
 
+@pytest.mark.slow
 def test_status_export_and_delete_see_one_job(cluster, tmp_path):
     worker = Worker(cluster.address)
     rest = worker.paused(20, 2)

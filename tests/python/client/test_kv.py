@@ -41,6 +41,7 @@ def test_values_conditions_and_deletions(client, name):
         client.put(name, "a", 3)
 
 
+@pytest.mark.slow
 def test_the_wait_of_a_read_is_no_part_of_its_timeout(client, name):
     client.create_keys(name)
     version = client.put(name, "a", b"")
