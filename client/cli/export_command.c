@@ -12,11 +12,6 @@
 #include "interrupt.h"
 
 const struct command_option export_options[] = {
-    {.name = "output",
-     .letter = 'o',
-     .value = "FILE",
-     .kind = OPTION_TEXT,
-     .help = "the file to write, in place of the operand FILE"},
     {.name = "force", .letter = 'f', .kind = OPTION_SWITCH, .help = "replace an existing file"},
     OPTION_SERVER,
     OPTION_TIMEOUT,
@@ -64,13 +59,9 @@ static enum exit_status export_file(const gf_checkpoint *checkpoint, const char 
 
 enum exit_status export_command(const struct command_line *line)
 {
-    const char *output = command_line_text(line, "output");
-    if (line->n_operands == 2 && output != NULL)
-        return print_failure(STATUS_USAGE, "cannot write both '%s' and '%s': name one file",
-                             line->operands[1], output);
-    if (line->n_operands < 2 && output == NULL)
+    if (line->n_operands < 2)
         return print_failure(STATUS_USAGE, "FILE is missing: gradfoldctl export JOB FILE");
-    const char *job = line->operands[0], *path = output != NULL ? output : line->operands[1];
+    const char *job = line->operands[0], *path = line->operands[1];
     const bool replaces = command_line_on(line, "force");
     if (!replaces && access(path, F_OK) == 0)
         return print_failure(STATUS_FILE, "cannot write '%s': the file exists. --force replaces it",

@@ -1,6 +1,7 @@
 /* The requests Put and Read. */
 #pragma once
 
+#include "base/heap.h"
 #include "core/core.h"
 
 /* What the keys of all parts have in common. A step changes at most one table. */

@@ -5,6 +5,7 @@
  * means: a round for each step, which core/shares.h fills. */
 #pragma once
 
+#include "base/heap.h"
 #include "core/checkpoint.h"
 #include "core/core.h"
 #include "core/dealing.h"

@@ -2,12 +2,10 @@
 """How gradfoldctl exports an elastic job."""
 
 import os
-import subprocess
 import zipfile
 
 import numpy as np
 import pytest
-from harness import BUILD
 from tool import FILE, USAGE, Case, node, numbers
 
 import gradfold
@@ -53,20 +51,6 @@ class ElasticJobs(Case):
                 {name: (a.dtype, a.shape, a.tobytes()) for name, a in arrays.items()},
                 {name: (a.dtype, a.shape, a.tobytes()) for name, a in expected.items()},
             )
-
-    def test_both_programs_export_to_an_operand_or_after_o(self):
-        self.train({"w": np.ones(2)}, 5)
-        server = "--server=%s:%d" % self.server.address
-        for program in ("gradfold", "gradfoldctl"):
-            for option in ([], ["-o"]):
-                with self.subTest(program=program, option=option):
-                    path = self.path(f"{program}{len(option)}.npz")
-                    command = [os.path.join(BUILD, "bin", program), "export", server, self.job]
-                    subprocess.run([*command, *option, path], check=True)
-                    with np.load(path) as arrays:
-                        self.assertEqual((arrays["__step__"], arrays["w"].tolist()), (5, [1, 1]))
-        said = self.error("export", self.job, "a.npz", "-o", "b.npz", status=USAGE)
-        self.assertIn("name one file", said)
 
     def test_python_reads_a_checkpoint_without_joining_the_job(self):
         self.train({"model": {"w": np.ones(2)}, "flags": np.array([True, False])}, 5)

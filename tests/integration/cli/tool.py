@@ -28,7 +28,6 @@ def binary(name="gradfoldctl"):
 class Case(unittest.TestCase):
     """Starts a server for each class and a folder for each test."""
 
-    program = "gradfoldctl"
     server_options = ()
 
     @classmethod
@@ -65,7 +64,7 @@ class Case(unittest.TestCase):
     def run_tool(self, *arguments, stdin="", status=DONE, **environment):
         """Runs the program, checks the exit status and returns the finished process."""
         done = subprocess.run(
-            [binary(self.program), *map(str, arguments)],
+            [binary(), *map(str, arguments)],
             input=stdin,
             capture_output=True,
             text=True,
@@ -74,7 +73,7 @@ class Case(unittest.TestCase):
             check=False,
             env=self.environment(**environment),
         )
-        said = f"{self.program} {' '.join(map(str, arguments))}\n{done.stdout}{done.stderr}"
+        said = f"gradfoldctl {' '.join(map(str, arguments))}\n{done.stdout}{done.stderr}"
         self.assertEqual(done.returncode, status, said)
         for word in server.SANITIZER_WORDS:
             self.assertNotIn(word, done.stderr, said)

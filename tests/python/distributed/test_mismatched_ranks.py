@@ -210,8 +210,10 @@ def test_a_restarted_server_is_named_on_all_ranks(tmp_path, lost, is_first):
     with ranks.Restartable() as main, ranks.Restartable() as shard:
         both = f"{main.where},{shard.where}"
         with gradfold.connect(both) as client, gradfold.connect(shard.where) as second:
-            if client.ping(part=gradfold.Part("job", "", 0)).started_us == second.ping().started_us:
+            client.create_keys("job")
+            if "job" in second.jobs():
                 main, shard = shard, main  # the name of the job decides
+            client.delete_job("job")
         server = main if lost == "main" else shard
 
         def restart():
