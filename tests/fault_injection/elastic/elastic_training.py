@@ -36,7 +36,8 @@ def new_state(plan):
 def microbatch(plan, state, step, index):
     """Returns a gradient, a loss and a weight. Multiples of 2**-20 have an exact sum in float64."""
     wave = np.roll(state["exact"], 1 + step * plan.microbatches + index) * np.float32(37 + index)
-    gradient = np.round((wave % 2 - 1) * 2**20) / 2**20
+    scale = np.float32(2**20)  # with an int of this size, NumPy 1 would return float64
+    gradient = np.round((wave % 2 - 1) * scale) / scale
     return gradient, float(gradient[0]), (step + index) % 4
 
 

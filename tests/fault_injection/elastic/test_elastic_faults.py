@@ -254,6 +254,7 @@ def servers(tmp_path, series):
         yield started
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("series", SERIES)
 def test_random_faults_change_no_bit(servers, tmp_path, series):
     drifts, loses_disks = series == "drifting and large", "empty disk" in SERIES[series]

@@ -206,6 +206,7 @@ def stage(tmp_path):
         yield Stage(server, workers, tmp_path)
 
 
+@pytest.mark.slow
 def test_each_sum_has_one_whole_push_of_each_key_and_all_that_were_accepted(stage):
     seed = int(os.environ.get("GRADFOLD_TEST_SEED") or random.SystemRandom().randrange(10**6))
     print(f"GRADFOLD_TEST_SEED={seed}")

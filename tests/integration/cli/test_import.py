@@ -11,6 +11,7 @@ import zipfile
 from unittest import mock
 
 import numpy as np
+import pytest
 from server import Server
 from tool import DONE, FILE, SECONDS, USAGE, Case, binary, node, numbers
 
@@ -198,6 +199,7 @@ class Import(Case):
         self.assertIn("below 2^62", self.error("import", self.new, "a.npz"))
         self.assertNotIn(self.new, self.json("jobs"))
 
+    @pytest.mark.slow
     def test_a_damaged_byte_is_refused_or_changes_nothing(self):
         np.savez(self.path("a.npz"), __step__=STEP, w=np.arange(2.0))
         whole = self.round_trip("a.npz")

@@ -6,6 +6,7 @@ import subprocess
 import urllib.error
 import urllib.request
 
+import pytest
 from server import Server, wait_until
 from tool import DONE, NOBODY, SECONDS, UNREACHABLE, USAGE, Case, binary, node
 
@@ -99,6 +100,7 @@ class Several(Case):
         )
         self.assertEqual(self.output("ping").count("gradfoldd "), 3)
 
+    @pytest.mark.slow
     def test_a_server_that_does_not_answer_is_named_and_the_others_are_shown(self):
         some = "%s:%d," % self.server.address + NOBODY
         ports = "%s:%d," % self.server.admin + NOBODY

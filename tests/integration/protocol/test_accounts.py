@@ -2,6 +2,7 @@
 
 import socket
 
+import pytest
 import wire
 from case import ServerCase, push_message, tensor
 from wire import F32, INVALID_ARGUMENT, OK, PREFIX, node
@@ -65,6 +66,7 @@ class Accounts(ServerCase):
 
         self.expect_accounted(attack)
 
+    @pytest.mark.slow
     def test_long_headers_that_were_read(self):
         names = ["x" * 200 + str(i) for i in range(15_000)] + ["twice", "twice"]
         spec = self.spec([node(F32, [1], name=name) for name in names])

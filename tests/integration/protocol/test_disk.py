@@ -10,6 +10,7 @@ import struct
 import subprocess
 import tempfile
 
+import pytest
 import wire
 from case import ServerCase, push_message, tensor
 from server import Server, binary, has_sanitizer, wait_until
@@ -47,6 +48,7 @@ class Restart(Disk, ServerCase):
         path = os.path.join(cls.folder.name, "state")
         return Server("--state-dir", path, "--memory", "32MiB").start()
 
+    @pytest.mark.slow
     def test_a_restart_does_not_keep_all_stored_pushes_in_memory(self):
         if has_sanitizer(binary()):
             self.skipTest("a sanitizer keeps freed memory")

@@ -6,6 +6,7 @@ import tempfile
 import unittest
 import urllib.error
 
+import pytest
 import wire
 from case import ServerCase, tensor
 from server import Server
@@ -159,6 +160,7 @@ class History(ServerCase):
         for found in norms:
             self.assertIn(found, [([3], 3), ([], None)])
 
+    @pytest.mark.slow
     def test_a_long_history_comes_in_parts_and_is_bounded(self):
         job = self.create([node(F32, [1])], world_size=3)
         scalars = [new("Scalar", name=str(i) * 31, value=1 / 3) for i in range(8)]

@@ -11,6 +11,7 @@ import struct
 import time
 import unittest
 
+import pytest
 import wire
 from case import FOLDS_EARLY, ServerCase, long_pull, push_message, tensor
 from fuse import StuckFile
@@ -69,6 +70,7 @@ class StallTest(ServerCase):
     OPTIONS = ("--idle-timeout", "1s", "--memory", "16MiB")
     ELEMENTS = 450000  # there is room for one push
 
+    @pytest.mark.slow
     def test_senders_of_a_few_bytes_lose_their_connection(self):
         job = self.vector_job(self.ELEMENTS, round_bytes=FOLDS_EARLY)
         data = bytes(4 * self.ELEMENTS)
@@ -339,6 +341,7 @@ class ListTest(ServerCase):
 class UnreadHeaderTest(ServerCase):
     OPTIONS = ("--memory", "1536MiB")
 
+    @pytest.mark.slow
     def test_long_answers_that_nobody_reads_have_a_budget(self):
         """A pull of some bytes gets an answer of 0.6 MiB when its round closes."""
         job = self.name()
@@ -431,6 +434,7 @@ class OldKernelTest(unittest.TestCase):
 
 
 class BufferTest(SharedCase):
+    @pytest.mark.slow
     def test_tiny_buffers_leave_mappings_for_the_server(self):
         for _ in range(64):
             conn = self.connect_local()

@@ -3,6 +3,7 @@
 import time
 import unittest
 
+import pytest
 import wire
 from case import ServerCase, long_pull, tensor
 from wire import (
@@ -251,6 +252,7 @@ class Pull(ServerCase):
         self.conn.send_raw(long_pull(job, 901, 20_000, 0, 0))
         self.assertEqual(bytes(self.expect(self.conn.wait(901), OK).body), bytes(4 * 20_000))
 
+    @pytest.mark.slow
     def test_waiting_pulls_hold_bounded_memory(self):
         job = self.create([node(F32)])
         before = self.server.memory_bytes()

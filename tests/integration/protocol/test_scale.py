@@ -58,6 +58,7 @@ class Scale(ServerCase):
             self.assertEqual(self.pull_closed(name)[1], [[i]])
             self.expect(self.conn.call("delete_job", job=name), OK)
 
+    @pytest.mark.slow
     def test_jobs_are_limited_and_deleting_one_makes_room(self):
         names = []
         while len(names) < 100_000:

@@ -19,6 +19,7 @@ import urllib.error
 import urllib.request
 
 import exact
+import pytest
 import wire
 from case import push_message, tensor
 from server import Server, wait_until
@@ -597,6 +598,7 @@ class UnixSocket(unittest.TestCase):
         os.pwrite(fd, exact.pack(F32, [1]) * size, 0)
         self.assertEqual(worker.call("push", push).code, wire.CONFLICT)
 
+    @pytest.mark.slow
     def test_a_token_that_has_ended_loses_its_connection_with_its_buffers(self):
         def get_buffer():
             """On a slow machine, the token may end too early."""

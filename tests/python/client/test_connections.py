@@ -123,6 +123,7 @@ def test_interrupted_transfers_continue(running, checksum):
         assert proxy.connections > 10
 
 
+@pytest.mark.slow
 def test_a_push_continues_though_the_server_has_not_noticed(nervous):
     """The proxy forgets the connection in the middle of the body."""
     weights = {"w": np.arange(16 * MB, dtype=np.float32)}

@@ -60,6 +60,7 @@ def places_to_flip(name, whole, generator):
 
 
 @pytest.mark.parametrize(("name", "usual_loss"), [("log", "the means of job"), ("tensors", "job")])
+@pytest.mark.slow
 def test_a_flipped_bit_costs_at_most_one_job_and_is_reported(trained, tmp_path, name, usual_loss):
     original, weights = trained
     whole = (original / name).read_bytes()

@@ -290,6 +290,7 @@ def test_the_upload_does_not_grow_with_the_microbatches():
         assert client.describe("job").rounds[-2].bytes <= 8 * 2 * gradient.nbytes
 
 
+@pytest.mark.slow
 def test_only_pieces_travel_that_the_other_side_lacks(said):
     base = np.random.default_rng(0).standard_normal(5_000_000, "f4")
 

@@ -92,6 +92,7 @@ def test_a_loss_within_a_step_changes_no_bit(machine):
     assert bits(worker.state) == expected(7)
 
 
+@pytest.mark.slow
 def test_a_pull_that_met_the_empty_server_does_not_lose_the_last_update(machine):
     first, second = machine.worker(), machine.worker()
     rest = paused(second, 9, 5)

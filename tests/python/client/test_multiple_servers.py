@@ -99,6 +99,7 @@ def test_a_silent_server_stops_no_other_job_and_its_late_answer_counts(servers, 
             client.push(twice, 0, 0, 1, ZEROS)
 
 
+@pytest.mark.slow
 def test_an_address_that_leads_to_another_server_of_the_list_is_no_connection(
     servers, name, tmp_path
 ):

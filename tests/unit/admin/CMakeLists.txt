@@ -5,3 +5,4 @@ endforeach()
 gradfold_test(test_admin_history SOURCES test_history.c LINKS admin core_rig PkgConfig::JANSSON)
 target_compile_definitions(test_admin_metrics PRIVATE
     REFERENCE="${PROJECT_SOURCE_DIR}/docs/reference/server.md")
+set_tests_properties(test_admin_patience PROPERTIES LABELS slow)

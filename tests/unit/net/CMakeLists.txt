@@ -13,3 +13,4 @@ target_link_options(test_net_backpressure PRIVATE -Wl,--wrap=encode_nodes,--wrap
 gradfold_test(test_net_records SOURCES test_records.c LINKS net_rig)
 target_link_options(test_net_records PRIVATE
     -Wl,--wrap=core_step,--wrap=disk_store_write,--wrap=net_reply)
+set_tests_properties(test_net_patience PROPERTIES LABELS slow)
