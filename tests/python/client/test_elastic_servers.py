@@ -214,7 +214,6 @@ def test_a_holder_that_forgets_accepted_pushes_is_noticed(cluster):
 
 @pytest.mark.parametrize("role", ["home", "holder"])
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP], ids=["dead", "frozen"])
-@pytest.mark.slow
 def test_any_server_may_be_lost_for_good(cluster, caplog, role, how):
     worker = Worker(cluster.address)
     rest = worker.paused(12, 6)
