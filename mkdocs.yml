@@ -63,7 +63,6 @@ nav:
       - reference/compression.md
       - reference/backend.md
       - reference/patches.md
-      - reference/dashboard.md
       - reference/server.md
       - reference/python.md
       - reference/c.md
