@@ -1,4 +1,4 @@
-"""Runs a command on stand-in GPUs: `python -m fakecuda gradfold check`."""
+"""Runs a command on stand-in GPUs: `python -m fakecuda torchrun train.py`."""
 
 import os
 import subprocess
