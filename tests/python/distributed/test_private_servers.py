@@ -132,6 +132,21 @@ def test_each_rank_names_a_dead_rank_or_server(tmp_path, machines, victim, kills
     expect_ended(tmp_path, len(machines), is_tidy=not kills_server)
 
 
+def outsider_dies(rank):
+    pair = dist.new_group([0, 1])
+    dist.barrier()
+    if rank == 2:
+        os._exit(0)
+    if rank == 1:
+        time.sleep(2.5)  # rank 0 asks the servers after a second
+    check_sum(pair)
+    return True
+
+
+def test_a_subgroup_continues_after_a_death_outside_of_it():
+    assert ranks.run(outsider_dies, [1, 2], None) == [True, True, None]
+
+
 def all_die(folder, _):
     note_server(folder)
     dist.barrier()

@@ -19,7 +19,7 @@ import torch
 
 Path = tuple[Any, ...]  # names of attributes, and lists with the key of an item
 
-USE_TORCHRUN = "For several GPUs, run it under torchrun instead: see docs/backend.md"
+USE_TORCHRUN = "Without `gradfold worker` and make_elastic(), torchrun runs it on several GPUs"
 _SAMPLES = 1024  # elements of each array. A moving average changes all of them
 # Parts of a gradient by which kernels that are not deterministic can differ
 _ROUNDING, _ROUNDING_OF_16_BITS = 1e-3, 5e-2
@@ -75,7 +75,9 @@ def check_trained_weights(trainer: Any, weights: Iterable[torch.Tensor]) -> None
     """Raises unless the model trains just these weights, and the optimizer has no others."""
     shared = {id(weight) for weight in weights}
     if shared != {id(weight) for weight in trainer.model.parameters() if weight.requires_grad}:
-        raise refusal(f"it changes during the training which weights are trained. {USE_TORCHRUN}")
+        raise refusal(
+            "it changes during the training which weights are trained. Make a job of each phase"
+        )
     for group in trainer.optimizer.param_groups:
         if any(weight.requires_grad and id(weight) not in shared for weight in group["params"]):
             raise refusal(

@@ -40,6 +40,7 @@ from gradfold.distributed._watchdog import CALL_SECONDS, TICK, Failure, Wait
 
 PREFIX = "c10d."  # prefix of the names of all parts
 _CONNECT_SECONDS = 30.0
+_START_SECONDS = 120.0  # for step 3, in which no server notices the death of a rank yet
 _NOTICE = "notice"  # the key that the dashboard shows
 _LATEST_PREFIX = "gradfold/prefix"  # a key of the store
 
@@ -154,6 +155,10 @@ class _Exchange:
 
         self._wait_until(is_echoed, 0)
 
+    def limit_wait(self, seconds: float) -> None:
+        self._wait.seconds = min(self._wait.seconds, seconds)
+        self._wait.progress()
+
     def put(self, key: str, value: object) -> None:
         self._store.set(f"{self._prefix}{key}/{self._me}", json.dumps(value))
 
@@ -215,7 +220,7 @@ def rendezvous(
     servers = world.servers if world else None
     if world and servers:
         machines = [world.machines[rank] for rank in ranks]
-        exchange.find_death = functools.partial(servers.find_death, machines)
+        exchange.find_death = functools.partial(servers.find_death, machines, ranks)
     hello = _Hello(
         socket.gethostname(),
         world.machines[ranks[me]] if world else _machine_id(),
@@ -268,7 +273,8 @@ def _start_private_servers(exchange: _Exchange, members: Members) -> PrivateServ
     first_ranks = [members.machines.index(machine) for machine in dict.fromkeys(members.machines)]
     own_first_rank = members.machines.index(members.machines[members.me])
     servers = PrivateServers(members.ranks[members.me])
-    exchange.find_death = functools.partial(servers.find_death, members.machines)
+    exchange.find_death = functools.partial(servers.find_death, members.machines, members.ranks)
+    exchange.limit_wait(_START_SECONDS)
     try:
         if members.me == own_first_rank:
             exchange.put("offer", servers.start(members.job, needs_tcp=len(first_ranks) > 1))
@@ -278,12 +284,10 @@ def _start_private_servers(exchange: _Exchange, members: Members) -> PrivateServ
                 members.machines[rank], members.hosts[rank], offer, rank == own_first_rank
             )
         exchange.put("connected", True)
+        for rank in range(len(members.ranks)):
+            exchange.get("connected", rank)
         if members.me == own_first_rank:
-            for rank in range(len(members.ranks)):
-                exchange.get("connected", rank)
             exchange.put("offer", None)  # whoever reaches the store later gets no token
-            exchange.put("ready", True)
-        exchange.get("ready", own_first_rank)
         exchange.put("done", True)
         if members.me == 0:  # the store may be in this process, which may end at once
             for rank in range(len(members.ranks)):

@@ -173,7 +173,9 @@ class Group:
     def _check_alive(self, call: str) -> None:
         """Raises Failure if a private server or one of its ranks has died."""
         members = self.members
-        if members.servers and (death := members.servers.find_death(members.machines)):
+        if members.servers and (
+            death := members.servers.find_death(members.machines, members.ranks)
+        ):
             raise Failure(f"{members.describe(self.me)} cannot finish {call}: {death}") from None
 
 

@@ -61,13 +61,6 @@ def count_pieces(sizes: Sequence[int]) -> int:
     return -(-sum(sizes) // (streams.BUFFER_BYTES - len(sizes) * _unit_bytes(sizes)))
 
 
-def piece_slices(length: int, element_bytes: int) -> list[slice]:
-    """Returns the elements of each piece, as transfer() cuts a collective with one part."""
-    count = count_pieces([length * element_bytes])
-    step = _rounded_up(-(-length * element_bytes // count), _BLOCK_BYTES) // element_bytes
-    return [slice(index * step, (index + 1) * step) for index in range(count)]
-
-
 def _unit_bytes(sizes: Sequence[int]) -> int:
     return _BLOCK_BYTES if len(sizes) == 1 else streams.ALIGNMENT
 

@@ -13,9 +13,10 @@ import fcntl
 import os
 import socket
 import subprocess
+import sys
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -120,8 +121,8 @@ class PrivateServers:
             f"{env.SERVER} to a gradfoldd that all machines reach"
         ) from reasons[candidates[0]]
 
-    def find_death(self, machines: Iterable[str]) -> str | None:
-        """Names a dead server or rank on these machines. A slow server counts as alive."""
+    def find_death(self, machines: Iterable[str], ranks: Container[int]) -> str | None:
+        """Names a dead server or rank of a group. A slow server counts as alive."""
         dead_server = None
         for machine in dict.fromkeys(machines):
             if not (server := self.of_machine.get(machine)):
@@ -133,7 +134,7 @@ class PrivateServers:
             except errors.Error:
                 pass
             else:
-                if dead_rank is not None:
+                if dead_rank is not None and dead_rank in ranks:
                     return f"rank {dead_rank} on {server.host} has died"
         if dead_server:
             return (
@@ -147,7 +148,8 @@ class PrivateServers:
         while self.of_machine:
             self.of_machine.popitem()[1].client.close()
         if self._ranks_file is not None:
-            os.pwrite(self._ranks_file, _LEFT, self._rank)
+            if not hasattr(sys, "last_value"):  # an uncaught exception counts as a death
+                os.pwrite(self._ranks_file, _LEFT, self._rank)
             os.close(self._ranks_file)
             self._ranks_file = None
 
