@@ -23,11 +23,11 @@ from gradfold._version import VERSION as __version__
 if TYPE_CHECKING:
     from gradfold._client.client import Client, ServerInfo, connect, narrow
     from gradfold._client.communicator import Collective, Communicator, Member, ShardServer
-    from gradfold._client.elastic import ElasticCheckpoint, ElasticLoop, LoopInfo, read_checkpoint
     from gradfold._client.job import Job, Node, Part, Round
     from gradfold._client.operation import Operation, wait_any
     from gradfold._client.quantization import Quantized, dequantize, quantize
     from gradfold._client.transfer import PullResult, PushResult
+    from gradfold._elastic.loop import ElasticCheckpoint, ElasticLoop, LoopInfo, read_checkpoint
     from gradfold.errors import (
         AlreadyExists,
         BufferMismatch,
@@ -119,7 +119,7 @@ _MODULES = (
     "errors",
     "_client.client",
     "_client.communicator",
-    "_client.elastic",
+    "_elastic.loop",
     "_client.job",
     "_client.operation",
     "_client.quantization",

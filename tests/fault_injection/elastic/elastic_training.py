@@ -13,7 +13,7 @@ import time
 
 import numpy as np
 
-# As in client/loop/layout.c
+# As in client/elastic/layout.c
 BLOCK_ELEMENTS = 1024
 SLICE_ELEMENTS_MIN = 4 * BLOCK_ELEMENTS
 

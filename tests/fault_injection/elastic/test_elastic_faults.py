@@ -48,7 +48,7 @@ ROUTINE = re.compile(
     "waiting for|has lost job|has another training|cannot catch up|going on without a server"
     "|no server that answers|gets no copy"
 )
-CHUNK_BYTES_MIN = 32 << 10  # as in client/loop/layout.c
+CHUNK_BYTES_MIN = 32 << 10  # as in client/elastic/layout.c
 FORKS = ForkServer(["numpy", "gradfold"], {"OPENBLAS_NUM_THREADS": "1"})
 
 

@@ -77,7 +77,7 @@ MAY_SEE = {
         "base/servers.h",
         "base/utf8.h",
     },
-    "client/comm": {"comm", "lib", "link", "proto", "base", "gradfold"},
+    "client/collectives": {"collectives", "lib", "link", "proto", "base", "gradfold"},
     "client/lib": {"lib", "link", "proto", "access", "tls", "base", "gradfold"},
     "client/link": {"link", "proto", "access", "tls", "lossless", "base"},
 }

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import gradfold
-from gradfold._client import state_trees
+from gradfold._elastic import state_trees
 
 STEPS, N = 11, 2
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of JAX, about Flax

@@ -6,7 +6,7 @@ endif()
 gradfold_test(test_elastic_sim
     SOURCES cables.c chronicle.c hosts.c main.c promises.c system_calls.c tasks.c trainer.c
         ../agenda.c
-    LINKS loop lib wire core_rig PkgConfig::XXHASH m
+    LINKS elastic lib wire core_rig PkgConfig::XXHASH m
     ARGUMENTS --seeds $<IF:$<CONFIG:Dev>,5,30>)
 target_include_directories(test_elastic_sim PRIVATE .. ${fold_tests})
 set_source_files_properties(trainer.c PROPERTIES COMPILE_OPTIONS -O3) # vector instructions

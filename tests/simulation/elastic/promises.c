@@ -13,7 +13,7 @@
 #include <sys/param.h>
 
 #include "core/state.h"
-#include "loop/loop_job.h"
+#include "elastic/loop_job.h"
 #include "world.h"
 
 enum {

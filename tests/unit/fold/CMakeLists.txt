@@ -11,7 +11,7 @@ foreach(name tape grads accumulator error_feedback finite squares fold_changing
 endforeach()
 
 gradfold_test(test_fused SOURCES test_fused.c LINKS fold_trials)
-gradfold_test(test_leader_arithmetic SOURCES test_leader_arithmetic.c LINKS fold_trials comm)
+gradfold_test(test_leader_arithmetic SOURCES test_leader_arithmetic.c LINKS fold_trials collectives)
 
 # Measures; prints; is no test.
 add_executable(fold_speed fold_speed.c)

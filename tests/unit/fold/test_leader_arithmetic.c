@@ -1,4 +1,4 @@
-/* Tests comm/arithmetic.c, fused.c. */
+/* Tests collectives/arithmetic.c, fused.c. */
 /* What a communicator computes with fused kernels has the bits of the separate, general steps. */
 
 #include <math.h>
@@ -7,7 +7,7 @@
 
 #include "base/fused.h"
 #include "cmocka_all.h"
-#include "comm/arithmetic.h"
+#include "collectives/arithmetic.h"
 #include "gradfold/gradfold.h"
 #include "oracle.h"
 #include "trial.h"

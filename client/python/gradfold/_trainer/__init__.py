@@ -14,7 +14,7 @@ from typing import Any
 from _gradfold_startup import patches, worker_command
 from gradfold import errors
 from gradfold._client.client import Client
-from gradfold._client.elastic import read_checkpoint, say
+from gradfold._elastic.loop import read_checkpoint, say
 from gradfold._trainer import checks
 from gradfold._trainer.worker import Worker
 

@@ -11,7 +11,7 @@ import time
 from typing import IO, Any
 
 from _gradfold_startup.patches import replaced
-from gradfold._client.elastic import say
+from gradfold._elastic.loop import say
 
 _LOCK_FILE = ".gradfold-lock"  # lists the trainings whose result the directory has
 _CHECKPOINTS_BYTE, _RESULTS_BYTE = 0, 1  # each is a lock of its own

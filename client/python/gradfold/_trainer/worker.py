@@ -32,7 +32,7 @@ import xxhash
 
 from _gradfold_startup.patches import replaced
 from gradfold._client.client import Client
-from gradfold._client.elastic import ElasticLoop, say
+from gradfold._elastic.loop import ElasticLoop, say
 from gradfold._trainer import checks, outputs, settings, state
 
 _CHECKPOINT_EVERY = 4

@@ -5,7 +5,7 @@ Scripts need not import this package. PyTorch finds it through entry points.
 The ranks meet in `_bootstrap`, and start their servers in `_private_servers`. A bucket of DDP then
 takes this way: `_backend` gets the call, `_work` queues it, `_collectives` describes it, `_pieces`
 copies it to the host, and `_group` submits it to the communicator of the C library.
-client/comm/engine.h tells the rest. `_comm_hook` takes part only with gradient compression.
+client/collectives/engine.h tells the rest. `_comm_hook` takes part only with gradient compression.
 """
 
 import re

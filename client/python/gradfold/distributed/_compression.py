@@ -1,4 +1,4 @@
-"""$GRADFOLD_COMPRESSION. client/comm/buckets.h tells how gradients are quantized."""
+"""$GRADFOLD_COMPRESSION. client/collectives/buckets.h tells how gradients are quantized."""
 
 import os
 from typing import NamedTuple

@@ -1,0 +1,72 @@
+#include "collectives/calls.h"
+
+#include <stdio.h>
+#include <string.h>
+
+enum {
+    VOTE_ELEMENTS = CALLS_OF_ROUND * sizeof(struct call_vote) / sizeof(int64_t)
+};
+
+void calls_init(struct calls *calls, const struct shards *shards, bool is_shown)
+{
+    *calls = (struct calls){.part.shard = &shards->list[MAIN_SHARD], .is_shown = is_shown};
+    snprintf(calls->part.name, sizeof calls->part.name, "%s.calls", shards->group->name);
+}
+
+void calls_add(struct calls *calls, const struct shards *shards, struct transfer *transfer)
+{
+    transfer->outcome.code = GF_OK;
+    transfer->sum_of_hashes = transfer->hash;
+    if (shards->group->workers == 1 && !calls->is_shown)
+        atomic_store(&transfer->is_done, true);
+    else
+        calls->waiting[calls->n_waiting++] = transfer;
+}
+
+static gf_code calls_begin_round(struct calls *calls, const struct shards *shards, gf_error *error)
+{
+    const uint64_t count = VOTE_ELEMENTS;
+    struct trip *trip = &calls->trip;
+    memset(calls->votes, 0, sizeof calls->votes);
+    for (size_t i = 0; i < calls->n_waiting && i < CALLS_OF_ROUND; i++)
+        calls->votes[i] = (struct call_vote){calls->waiting[i]->hash, 1};
+    trip_book(trip, shards, &calls->part, true, false);
+    trip->gradients[0] = (gf_gradient){.data = calls->sums, .bytes = sizeof calls->sums};
+    gf_spec *spec = trip->creates ? shard_part_spec(shards, &calls->part, !calls->is_shown) : NULL;
+    if (spec != NULL)
+        gf_spec_mark_auxiliary(spec, gf_spec_add_node(spec, "calls", GF_I64, &count, 1));
+    const gf_push_args push = {.tensors = &(gf_tensor){0, GF_I64, &count, 1, calls->votes},
+                               .n_tensors = 1};
+    return trip_start(trip, shards, spec, push, 1, error);
+}
+
+/* After a failure, the oldest call ends the communicator, so no further round begins. */
+static void calls_end_round(struct calls *calls, const struct shards *shards, gf_code code)
+{
+    size_t n = 0;
+    trip_clear(&calls->trip);
+    trip_release(&calls->trip);
+    while (code == GF_OK && n < CALLS_OF_ROUND && calls->votes[n].machines == 1 &&
+           (n == 0 || calls->sums[n].machines == shards->group->workers)) {
+        calls->waiting[n]->sum_of_hashes = calls->sums[n].hash;
+        atomic_store(&calls->waiting[n++]->is_done, true);
+    }
+    if (code != GF_OK) {
+        calls->waiting[0]->outcome.code = code;
+        atomic_store(&calls->waiting[0]->is_done, true);
+        calls->has_failed = true;
+    }
+    calls->n_waiting -= n;
+    memmove(calls->waiting, calls->waiting + n, calls->n_waiting * sizeof(struct transfer *));
+}
+
+void calls_advance(struct calls *calls, const struct shards *shards)
+{
+    if (calls->part.is_busy && trip_has_ended(&calls->trip))
+        calls_end_round(calls, shards, trip_outcome(&calls->trip, &calls->waiting[0]->outcome));
+    if (calls->part.is_busy || calls->n_waiting == 0 || calls->has_failed)
+        return;
+    const gf_code code = calls_begin_round(calls, shards, &calls->waiting[0]->outcome);
+    if (code != GF_OK)
+        calls_end_round(calls, shards, code);
+}

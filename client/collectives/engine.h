@@ -1,0 +1,75 @@
+/* A communicator, and the thread that moves the chunks of its collectives.
+ *
+ * 1. Callers append collectives to `submitted`. The engine cuts them into chunks (plan.h).
+ * 2. It *issues* chunks in their order, up to WINDOW_CHUNKS ahead. A follower writes its data to
+ *    its mailbox (machine.h). A leader books a trip to a server (shards.h, buckets.h), and gives the
+ *    chunk to one of its threads (lanes.h). The end of a collective does not stop this, so the
+ *    links stay busy.
+ * 3. It *retires* the chunks that are done, in the same order. The last chunk completes its
+ *    collective.
+ *
+ * The first chunk of a collective is its call (calls.h). So no collective completes unless all ranks
+ * make the same call.
+ *
+ * What can go wrong:
+ *   2  a follower has ended, or makes a different call
+ *   3  a connection is lost: its requests are repeated, and nothing fails
+ *   3  the calls differ, a server has restarted, or a rank has left (roster.h)
+ *   3  no chunk has ended for the timeout
+ * The first failure ends the thread, and is the outcome of all collectives that are not
+ * complete. */
+#pragma once
+
+#include "collectives/calls.h"
+#include "collectives/lanes.h"
+#include "collectives/roster.h"
+
+/* What the oldest collective waits for. */
+struct stall {
+    uint64_t since_ms; /* 0: nothing that this rank has to report */
+    uint32_t rank;     /* a rank of this machine; GF_ALL_RANKS: a round of `part` */
+    struct shard_part part;
+    uint64_t round;
+};
+
+struct gf_comm {
+    struct comm_group group;
+    uint32_t timeout_ms;
+    int wake_fd; /* an eventfd that ends the engine's poll() */
+    pthread_t thread;
+
+    pthread_mutex_t lock; /* guards the fields up to `stall` */
+    struct list submitted;
+    uint64_t n_submitted;
+    bool is_closing;
+    gf_error abortion; /* GF_OK: none */
+    gf_error failure;  /* GF_OK: the engine runs */
+    struct stall stall;
+
+    /* Only the engine uses the following fields, until its thread has ended. */
+    struct shards shards;
+    struct comm_machine machine;
+    struct roster roster;
+    struct buckets buckets;
+    struct lanes lanes;
+    struct calls calls;
+    struct list waiting; /* collectives without an issued chunk */
+    struct list begun;   /* the other collectives that are not complete */
+    struct plan plan;
+    /* The bucket of the current plan, set at the plan's first chunk of data. */
+    struct bucket *bucket;
+    struct transfer transfers[WINDOW_CHUNKS];
+    uint64_t issued, retired; /* chunks */
+    uint64_t completed;       /* collectives */
+    size_t in_flight;         /* chunks that lanes have not done */
+    uint64_t progress_ms;     /* when a chunk has last ended, or a first collective has come */
+    uint64_t checked_ms;      /* when the roster was last read */
+};
+
+/* Starts the thread of a communicator whose other parts are ready. */
+gf_code engine_start(gf_comm *comm, gf_error *error);
+
+/* Any thread may call these. */
+void engine_submit(gf_comm *comm, gf_collective *collective);
+void engine_wake(gf_comm *comm);
+void engine_name_missing(gf_comm *comm, struct words *words);

@@ -1,0 +1,235 @@
+#include "collectives/roster.h"
+
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "lib/op.h"
+#include "link/clock.h"
+#include "link/report.h"
+
+#define LOST_KEY "lost"
+
+enum {
+    KEY_BYTES = COMM_NAME_MAX + 32,
+    NAMED_RANKS_MAX = 8
+};
+
+static gf_client *main_client(const struct roster *roster)
+{
+    return roster->shards->list[MAIN_SHARD].control;
+}
+
+gf_code roster_init(struct roster *roster, const struct shards *shards, const char *parent,
+                    gf_error *error)
+{
+    *roster = (struct roster){.shards = shards};
+    snprintf(roster->owner, sizeof roster->owner, "%s", parent ? parent : shards->group->name);
+    snprintf(roster->part, sizeof roster->part, "%s.roster", roster->owner);
+    gf_spec *spec = gf_spec_new(shards->group->job, 1);
+    if (spec == NULL)
+        return report(error, GF_CLIENT_NO_MEMORY, "no memory for a part");
+    gf_spec_set_part(spec, &(gf_part){.name = roster->part}, true);
+    gf_spec_set_durability(spec, GF_IN_MEMORY);
+    gf_spec_set_retain_rounds(spec, 1);
+    const gf_code code =
+        gf_job_create(main_client(roster), spec, GF_DEFAULT_TIMEOUT, NULL, NULL, error);
+    gf_spec_free(spec);
+    return code;
+}
+
+static gf_code roster_put(const struct roster *roster, const char *key, const char *value)
+{
+    const gf_put_args put = {.size = sizeof put,
+                             .job = roster->shards->group->job,
+                             .part = &(gf_part){.name = roster->part},
+                             .key = key,
+                             .value = value,
+                             .bytes = strlen(value),
+                             .conditional = true, /* the first value stays */
+                             .timeout_ms = CONTROL_MS};
+    return gf_put(main_client(roster), &put, NULL, NULL);
+}
+
+/* kind: "left" or "call" */
+static gf_code put_of_rank(const struct roster *roster, const char *kind, uint32_t rank,
+                           const char *value)
+{
+    const struct comm_group *group = roster->shards->group;
+    char key[KEY_BYTES];
+    snprintf(key, sizeof key, "%s/%s/%" PRIu32, group->name, kind, group->members[rank].id);
+    return roster_put(roster, key, value);
+}
+
+/* Reads the keys of one kind, after a change since *keys. Replaces *keys on success. */
+static gf_code read_of_ranks(const struct roster *roster, const char *kind, gf_keys **keys)
+{
+    char prefix[KEY_BYTES];
+    gf_keys *newer = NULL;
+    snprintf(prefix, sizeof prefix, "%s/%s/", roster->shards->group->name, kind);
+    const gf_read_args read = {.size = sizeof read,
+                               .job = roster->shards->group->job,
+                               .part = &(gf_part){.name = roster->part},
+                               .prefix = prefix,
+                               .after_version = *keys != NULL ? (*keys)->version : 0,
+                               .wait_ms = *keys != NULL ? TICK_MS : 0,
+                               .timeout_ms = CONTROL_MS};
+    const gf_code code = gf_read(main_client(roster), &read, &newer, NULL);
+    if (code == GF_OK) {
+        gf_keys_free(*keys);
+        *keys = newer;
+    }
+    return code;
+}
+
+static const gf_key *find_key(const gf_keys *keys, const char *key)
+{
+    for (size_t i = 0; i < keys->n; i++)
+        if (strcmp(keys->list[i].key, key) == 0 && keys->list[i].value != NULL)
+            return &keys->list[i];
+    return NULL;
+}
+
+static const gf_key *find_of_rank(const gf_keys *keys, const char *name, const char *kind,
+                                  uint32_t id)
+{
+    char key[KEY_BYTES];
+    snprintf(key, sizeof key, "%s/%s/%" PRIu32, name, kind, id);
+    return find_key(keys, key);
+}
+
+/* The first one is the cause. On the other machines, only the leader is considered. */
+static uint32_t first_to_leave(const struct roster *roster, const gf_keys *keys, uint64_t completed)
+{
+    const struct comm_group *group = roster->shards->group;
+    uint32_t first = GF_ALL_RANKS;
+    uint64_t first_version = UINT64_MAX;
+    for (uint32_t rank = 0; rank < group->size && keys->n > 0; rank++) {
+        const struct group_member *member = &group->members[rank];
+        const bool is_needed = group->rank == group->leader
+                                   ? member->is_leader || group_is_local(group, rank)
+                                   : rank == group->leader;
+        const gf_key *key = find_of_rank(keys, group->name, "left", member->id);
+        if (!is_needed || (key != NULL && strtoull(key->value, NULL, 10) > completed))
+            continue;
+        if (key == NULL)
+            key = find_of_rank(keys, roster->owner, "left", member->id);
+        if (key != NULL && key->version < first_version) {
+            first = rank;
+            first_version = key->version;
+        }
+    }
+    return first;
+}
+
+void roster_check(struct roster *roster, uint64_t completed, struct roster_news *news)
+{
+    const gf_read_args read = {.size = sizeof read,
+                               .job = roster->shards->group->job,
+                               .part = &(gf_part){.name = roster->part},
+                               .timeout_ms = GF_NO_TIMEOUT};
+    gf_keys *keys = NULL;
+    *news = (struct roster_news){.left_rank = GF_ALL_RANKS};
+    if (roster->read != NULL && !gf_op_test(roster->read))
+        return;
+    if (roster->read != NULL && gf_op_wait(roster->read, NULL) == GF_NOT_FOUND)
+        memcpy(news->lost, roster->shards->list[MAIN_SHARD].address, sizeof news->lost);
+    if (roster->read != NULL && gf_op_read_result(roster->read, &keys)) {
+        const gf_key *lost = find_key(keys, LOST_KEY);
+        if (lost != NULL)
+            snprintf(news->lost, sizeof news->lost, "%s", (const char *)lost->value);
+        news->left_rank = first_to_leave(roster, keys, completed);
+        gf_keys_free(keys);
+    }
+    gf_op_free(roster->read);
+    roster->read = NULL;
+    gf_read_submit(main_client(roster), &read, &roster->read, NULL); /* else the next call does */
+}
+
+const char *roster_report_loss(struct roster *roster, const char *address)
+{
+    const bool has_roster = roster_put(roster, LOST_KEY, address) != GF_NOT_FOUND;
+    return has_roster ? address : roster->shards->list[MAIN_SHARD].address;
+}
+
+void roster_put_call(struct roster *roster, uint32_t rank, const char *description)
+{
+    put_of_rank(roster, "call", rank, description); /* without the key, the call has no name */
+}
+
+static const char *call_of_rank(const struct comm_group *group, const gf_keys *keys, uint32_t rank)
+{
+    const uint32_t id = group->members[rank].id;
+    const gf_key *key = keys != NULL ? find_of_rank(keys, group->name, "call", id) : NULL;
+    return key != NULL ? key->value : "an unknown call";
+}
+
+void roster_name_calls(struct roster *roster, struct words *words)
+{
+    const struct comm_group *group = roster->shards->group;
+    const uint64_t until_ms = clock_now_ms() + 6 * CONTROL_MS;
+    gf_keys *keys = NULL;
+    while (read_of_ranks(roster, "call", &keys) == GF_OK && keys->n < group->size &&
+           clock_now_ms() < until_ms)
+        ;
+    for (uint32_t first = 0; first < group->size; first++) {
+        const char *call = call_of_rank(group, keys, first);
+        size_t callers = 0;
+        for (uint32_t rank = 0; rank < group->size && callers <= NAMED_RANKS_MAX; rank++) {
+            if (strcmp(call_of_rank(group, keys, rank), call) != 0)
+                continue;
+            if (rank < first) /* this call has been named */
+                break;
+            if (callers == 0)
+                words_add(words, "%s%s by ", first > 0 ? "; " : "", call);
+            else
+                words_add(words, "%s", callers < NAMED_RANKS_MAX ? ", " : " and others");
+            if (callers++ < NAMED_RANKS_MAX)
+                group_name_rank(group, rank, words);
+        }
+    }
+    gf_keys_free(keys);
+}
+
+/* All requests are in flight together, because a server may be far away. */
+static void delete_parts(const struct comm_group *group, const struct shard *shard,
+                         const char *kept)
+{
+    const size_t prefix_bytes = strlen(group->name);
+    gf_part part = {.number = shard->number};
+    gf_job_names *names = NULL;
+    if (gf_job_list_parts(shard->control, group->job, &part, CONTROL_MS, &names, NULL) != GF_OK)
+        return;
+    const size_t n = gf_job_names_count(names);
+    gf_op **ops = calloc(n + 1, sizeof(gf_op *));
+    for (size_t i = 0; ops != NULL && i < n; i++) {
+        part.name = gf_job_names_get(names, i);
+        if (strncmp(part.name, group->name, prefix_bytes) == 0 && part.name[prefix_bytes] == '.' &&
+            strcmp(part.name, kept) != 0)
+            job_delete_start(shard->control, group->job, &part, CONTROL_MS, &ops[i], NULL);
+    }
+    for (size_t i = 0; ops != NULL && i < n; i++) {
+        if (ops[i] != NULL)
+            gf_op_wait(ops[i], NULL); /* a part that stays ends with its job */
+        gf_op_free(ops[i]);
+    }
+    free(ops);
+    gf_job_names_free(names);
+}
+
+void roster_leave(struct roster *roster, uint64_t completed, const char *kept)
+{
+    const struct shards *shards = roster->shards;
+    char count[24];
+    gf_keys *keys = NULL;
+    gf_op_free(roster->read);
+    roster->read = NULL;
+    snprintf(count, sizeof count, "%" PRIu64, completed);
+    gf_code code = put_of_rank(roster, "left", shards->group->rank, count);
+    if (code == GF_OK)
+        code = read_of_ranks(roster, "left", &keys);
+    if (code == GF_NOT_FOUND || (code == GF_OK && keys->n == shards->group->size))
+        for (size_t i = 0; i < shards->n; i++)
+            delete_parts(shards->group, &shards->list[i], kept);
+    gf_keys_free(keys);
+}

@@ -1,0 +1,22 @@
+gradfold_layer(elastic
+    SOURCES
+        checkpoints.c
+        comparison.c
+        fingerprints.c
+        import.c
+        joining.c
+        layout.c
+        local_sum.c
+        loop.c
+        loop_job.c
+        means.c
+        metrics.c
+        packed_state.c
+        placement.c
+        servers.c
+        state_difference.c
+        step.c
+        times.c
+        uploads.c
+    LINKS lib fold m
+)

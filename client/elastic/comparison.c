@@ -1,0 +1,135 @@
+#include "elastic/comparison.h"
+
+#include <inttypes.h>
+#include <stdio.h>
+#include <string.h>
+
+enum {
+    JOINING_MICROBATCHES = 3,
+    FIRST_STEPS = 2, /* a worker without a replay looks for a micro-batch in so many steps */
+    SKIPS_MIN = 4,
+    SKIPS_PAUSE_STEPS = 25
+};
+
+void comparison_init(struct comparison *comparison, bool rehearses)
+{
+    *comparison = (struct comparison){.left = rehearses ? JOINING_MICROBATCHES : 0,
+                                      .skips_pause = SKIPS_PAUSE_STEPS};
+}
+
+void comparison_begin_step(struct comparison *c, const struct step *step)
+{
+    const bool is_replay = step->outcome != STEP_OPEN;
+    const bool is_first = c->left == JOINING_MICROBATCHES && (is_replay || c->steps < FIRST_STEPS);
+    c->wanted = is_replay && step->steps_done == step->number + 1 ? c->left : is_first;
+    c->steps++;
+    memset(c->is_used, 0, sizeof c->is_used);
+}
+
+void comparison_record(struct comparison *c, const struct step *step, uint32_t index,
+                       const void **arrays, uint32_t weight)
+{
+    const unsigned number = fingerprint_number(step->number, step->args->microbatches, index);
+    c->skips = weight == 0 ? c->skips + 1 : 0;
+    if (number == NO_FINGERPRINT || weight == 0)
+        return;
+    c->is_used[number] = true;
+    if (fingerprint_take(&step->layout, arrays, &c->of_worker))
+        arrays[layout_fingerprint(&step->layout, number)] = &c->of_worker;
+}
+
+bool comparison_next(struct comparison *c, const struct step *step)
+{
+    const bool keeps_skipping = c->skips >= SKIPS_MIN && step->number >= c->skips_checked_until;
+    unsigned number = 0;
+    if (step->outcome != STEP_HAS_MEAN || (c->wanted == 0 && !keeps_skipping))
+        return false;
+    while (number < FINGERPRINTS &&
+           (c->is_used[number] ||
+            !fingerprint_of_job(&step->means, number, &c->of_job, &c->weight_of_job)))
+        number++;
+    if (number == FINGERPRINTS)
+        return false;
+    if (keeps_skipping) {
+        c->skips_checked_until = step->number + c->skips_pause;
+        c->skips_pause *= 2;
+    }
+    c->left -= c->wanted > 0;
+    c->wanted -= c->wanted > 0;
+    c->is_used[number] = true;
+    c->index = fingerprint_microbatch(step->number, step->args->microbatches, number);
+    return c->is_active = true;
+}
+
+void say_rounding(struct loop_job *job, uint64_t step, uint32_t index, double distance)
+{
+    if (loop_may_say(job, REMARK_ROUNDING))
+        loop_say(job, false,
+                 "two computations of micro-batch %" PRIu32 " of step %" PRIu64 " differ by %.1e, "
+                 "which is rounding. That is normal on GPUs, and between unequal processors. All "
+                 "workers still train one model, but its last bits depend on who computes what",
+                 index, step, distance);
+}
+
+static void say_skips(struct loop_job *job, const struct comparison *c, uint64_t step)
+{
+    if (loop_may_say(job, REMARK_SKIPS))
+        loop_say(job, true,
+                 "this worker skips micro-batch %" PRIu32 " of step %" PRIu64
+                 ", which another worker "
+                 "has computed. So what it skips is lost for the training, although the data are "
+                 "sound. Usual cause: its device is out of memory. Stop this worker, and let the "
+                 "program fail in that case: the others then compute its micro-batches",
+                 c->index, step);
+}
+
+static void say_difference(struct loop_job *job, const struct comparison *c, uint64_t step,
+                           const char *what)
+{
+    loop_say(
+        job, true,
+        "this worker does not compute what the job has computed: in micro-batch %" PRIu32
+        " of step %" PRIu64 ", %s. So it trains another model. Usual causes: %s",
+        c->index, step, what,
+        c->has_matched
+            ? "an earlier micro-batch was right, so its update differs from the one that the job "
+              "has made, as with another rate or with code that a replay leaves out; or some of "
+              "its data differ"
+            : "other data or code, a layer that is frozen only here, random numbers without a "
+              "seed, or a faulty device. Up to about 1e-02 can also be the rounding of unequal "
+              "devices that compute in 16 bits");
+}
+
+void comparison_end(struct loop_job *job, struct comparison *c, const struct step *step,
+                    const void *const *arrays, uint32_t weight)
+{
+    struct fingerprint own;
+    char what[100] = "it has a NaN or an infinity";
+    c->is_active = false;
+    if (weight == 0) {
+        say_skips(job, c, step->number);
+        c->skips_checked_until = UINT64_MAX;
+        c->left = c->wanted = 0;
+        return;
+    }
+    if (weight != c->weight_of_job) {
+        snprintf(what, sizeof what, "its weight is %" PRIu32 ", and was %" PRIu32, weight,
+                 c->weight_of_job);
+    } else if (fingerprint_take(&step->layout, arrays, &own)) {
+        const struct gradient_difference difference = fingerprint_difference(&own, &c->of_job);
+        if (own.arrays == c->of_job.arrays && difference_is_rounding(&step->layout, difference)) {
+            c->has_matched = true;
+            if (difference.distance > 0)
+                say_rounding(job, step->number, c->index, difference.distance);
+            return;
+        }
+        if (own.arrays != c->of_job.arrays)
+            snprintf(what, sizeof what, "it has gradients for %.0f arrays, and the job had %.0f",
+                     own.arrays, c->of_job.arrays);
+        else
+            snprintf(what, sizeof what, "its gradient or its loss differs by %.1e of its size",
+                     difference.distance);
+    }
+    say_difference(job, c, step->number, what);
+    c->left = c->wanted = 0;
+}

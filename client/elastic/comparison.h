@@ -1,0 +1,48 @@
+/* Compares a worker with its job: when a step has its mean, the worker computes a micro-batch of it
+ * again, whose fingerprint the job has.
+ *
+ * - A worker that joins does so in its first replay, which finds other data, code or devices, and in
+ *   its last one, which finds another update. One that begins without a replay does so in its first
+ *   steps, with a micro-batch of another worker.
+ * - A worker that keeps skipping does so to see whether it skips what others compute. */
+#pragma once
+
+#include "elastic/fingerprints.h"
+#include "elastic/step.h"
+
+struct comparison {
+    unsigned left;    /* micro-batches that the worker may still compute for its joining */
+    bool has_matched; /* one of them was that of the job */
+    uint64_t steps;   /* steps that the worker has begun */
+    uint64_t skips;   /* the worker has skipped its last so many micro-batches */
+    uint64_t skips_checked_until; /* no step before this one checks that again */
+    uint64_t skips_pause;         /* steps from one such check to the next */
+
+    /* Of the current step. */
+    unsigned wanted;            /* micro-batches that the worker computes again */
+    bool is_used[FINGERPRINTS]; /* the worker has computed this one in the step */
+    bool is_active;             /* the program computes `index` for a comparison */
+    uint32_t index;
+    struct fingerprint of_job; /* of `index` */
+    uint32_t weight_of_job;
+    struct fingerprint of_worker; /* of the last micro-batch that has left one */
+};
+
+void comparison_init(struct comparison *comparison, bool rehearses);
+
+/* Call it after step_begin(). */
+void comparison_begin_step(struct comparison *comparison, const struct step *step);
+
+/* Adds the fingerprint, if one is due, to the arrays of a micro-batch that counts. */
+void comparison_record(struct comparison *comparison, const struct step *step, uint32_t index,
+                       const void **arrays, uint32_t weight);
+
+/* For a step with its mean. Sets `is_active` and `index`, and returns `is_active`. */
+bool comparison_next(struct comparison *comparison, const struct step *step);
+
+/* Compares the micro-batch `index`, and says what differs. */
+void comparison_end(struct loop_job *job, struct comparison *comparison, const struct step *step,
+                    const void *const *arrays, uint32_t weight);
+
+/* Says once that two computations of a micro-batch differ by their rounding. */
+void say_rounding(struct loop_job *job, uint64_t step, uint32_t index, double distance);

@@ -1,0 +1,125 @@
+#include "elastic/fingerprints.h"
+
+#include <math.h>
+#include <string.h>
+#include <sys/param.h>
+
+#include "base/dtype.h"
+#include "lib/float_mode.h"
+
+enum {
+    SAMPLES = 4096,       /* of a whole gradient; more would cost a short step too much */
+    ARRAY_SAMPLES_MIN = 8 /* so that a small array is seen, too */
+};
+
+#define EQUAL    1e-13 /* a fingerprint is multiplied by its weight, and divided again */
+#define ROUNDING 1e-4
+/* The rounding of 16 bits. It is also assumed if the loss is equal, because the data and the weights
+ * are then the same, and the backward pass may use 16 bits although its result has 32. */
+#define COARSE_ROUNDING 2e-2
+
+_Static_assert(sizeof(struct fingerprint) == FINGERPRINT_WORDS * sizeof(double), "it is an array");
+
+/* The finaliser of splitmix64 (Steele, Lea, Flood 2014). */
+static uint64_t mix(uint64_t x)
+{
+    x = (x ^ x >> 30) * UINT64_C(0xbf58476d1ce4e5b9);
+    x = (x ^ x >> 27) * UINT64_C(0x94d049bb133111eb);
+    return x ^ x >> 31;
+}
+
+uint32_t fingerprint_microbatch(uint64_t step, uint32_t microbatches, unsigned number)
+{
+    const uint32_t apart = MAX(microbatches / FINGERPRINTS, 1);
+    return (uint32_t)((mix(step + 1) % microbatches + number * apart) % microbatches);
+}
+
+unsigned fingerprint_number(uint64_t step, uint32_t microbatches, uint32_t index)
+{
+    for (unsigned number = 0; number < FINGERPRINTS && number < microbatches; number++)
+        if (fingerprint_microbatch(step, microbatches, number) == index)
+            return number;
+    return NO_FINGERPRINT;
+}
+
+/* Takes one element from each of some equal runs of the array. */
+static void sketch_array(const struct layout *layout, size_t index, const void *data,
+                         double *sketch)
+{
+    const enum dtype dtype = (enum dtype)layout->arrays[index].dtype;
+    uint64_t bytes = 0;
+    array_bytes(&layout->arrays[index], &bytes);
+    const uint64_t elements = bytes / dtype_size(dtype);
+    const uint64_t samples = MIN(elements, MAX(SAMPLES / layout->n_gradients, ARRAY_SAMPLES_MIN));
+    const uint64_t run = samples == 0 ? 0 : elements / samples;
+    for (uint64_t i = 0; i < samples; i++) {
+        const uint64_t draw = mix((uint64_t)index << 32 | (i + 1));
+        const double value = dtype_value(dtype, data, i * run + (run > 1 ? (draw >> 8) % run : 0));
+        sketch[(index + i) % SKETCH_WORDS] += draw & 1 ? value : -value;
+    }
+}
+
+bool fingerprint_take(const struct layout *layout, const void *const *arrays,
+                      struct fingerprint *to)
+{
+    const float_mode mode = float_mode_reset();
+    *to = (struct fingerprint){.one = 1};
+    if (arrays[layout_loss(layout)] != NULL)
+        memcpy(&to->loss, arrays[layout_loss(layout)], sizeof to->loss);
+    for (size_t i = 0; i < layout->n_gradients; i++) {
+        to->arrays += arrays[i] != NULL;
+        if (arrays[i] != NULL)
+            sketch_array(layout, i, arrays[i], to->sketch);
+    }
+    float_mode_set(mode);
+    bool is_finite = isfinite(to->loss);
+    for (size_t i = 0; i < SKETCH_WORDS; i++)
+        is_finite &= isfinite(to->sketch[i]) != 0;
+    return is_finite;
+}
+
+bool fingerprint_of_job(const struct means *means, unsigned number, struct fingerprint *to,
+                        uint32_t *weight)
+{
+    const size_t array = layout_fingerprint(means->layout, number);
+    memcpy(to, means_array(means, array), sizeof *to);
+    if (!means_has_array(means, array) || !(to->one > 0))
+        return false;
+    *weight = (uint32_t)fmin(round(to->one * means_weight(means, array)), UINT32_MAX);
+    to->arrays = round(to->arrays / to->one);
+    to->loss /= to->one;
+    for (size_t i = 0; i < SKETCH_WORDS; i++)
+        to->sketch[i] /= to->one;
+    to->one = 1;
+    return true;
+}
+
+static double relative(double difference, double size)
+{
+    return size > 0 && difference > EQUAL * size ? difference / size : 0;
+}
+
+struct gradient_difference fingerprint_difference(const struct fingerprint *a,
+                                                  const struct fingerprint *b)
+{
+    double norm_a = 0, norm_b = 0, apart = 0;
+    for (size_t i = 0; i < SKETCH_WORDS; i++) {
+        norm_a = hypot(norm_a, a->sketch[i]);
+        norm_b = hypot(norm_b, b->sketch[i]);
+        apart = hypot(apart, a->sketch[i] - b->sketch[i]);
+    }
+    const double of_loss = relative(fabs(a->loss - b->loss), fmax(fabs(a->loss), fabs(b->loss)));
+    return (struct gradient_difference){fmax(relative(apart, fmax(norm_a, norm_b)), of_loss),
+                                        of_loss == 0 && a->loss != 0};
+}
+
+bool difference_is_rounding(const struct layout *layout, struct gradient_difference difference)
+{
+    bool is_coarse = false;
+    for (size_t i = 0; i < layout->n_gradients; i++) {
+        const gf_dtype dtype = layout->arrays[i].dtype;
+        is_coarse |=
+            dtype == GF_F16 || dtype == GF_BF16 || (dtype == GF_F32 && difference.has_same_loss);
+    }
+    return difference.distance <= (is_coarse ? COARSE_ROUNDING : ROUNDING);
+}

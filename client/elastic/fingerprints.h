@@ -1,0 +1,47 @@
+/* The small record by which a worker is compared with its job.
+ *
+ * In each step, FINGERPRINTS micro-batches add a fingerprint to an array of their own. It travels and
+ * is kept like a gradient, so the means of a step have it, times the share of its weight.
+ *
+ * A fingerprint is a count sketch of a sample of the gradient (Charikar, Chen, Farach-Colton 2002).
+ * Unlike a hash, it tells how far apart two gradients are, and so rounding from a real difference. */
+#pragma once
+
+#include "elastic/means.h"
+
+enum {
+    SKETCH_WORDS = FINGERPRINT_WORDS - 3,
+    NO_FINGERPRINT = FINGERPRINTS
+};
+
+struct fingerprint {
+    double one;    /* 1; in a mean, the share of the weight */
+    double arrays; /* gradients that were not NULL */
+    double loss;   /* 0 without one */
+    double sketch[SKETCH_WORDS];
+};
+
+/* The micro-batch that leaves a fingerprint. number: below FINGERPRINTS and below `microbatches`. */
+uint32_t fingerprint_microbatch(uint64_t step, uint32_t microbatches, unsigned number);
+
+/* The number of the micro-batch's fingerprint, or NO_FINGERPRINT. */
+unsigned fingerprint_number(uint64_t step, uint32_t microbatches, uint32_t index);
+
+/* arrays: see elastic/local_sum.h. Returns false if the fingerprint is not finite. */
+bool fingerprint_take(const struct layout *layout, const void *const *arrays,
+                      struct fingerprint *to);
+
+/* Returns false if the step has no such fingerprint, as after a skipped micro-batch. Also sets the weight of the micro-batch. */
+bool fingerprint_of_job(const struct means *means, unsigned number, struct fingerprint *to,
+                        uint32_t *weight);
+
+struct gradient_difference {
+    double distance; /* relative to the norm, or to the loss if that is more; 0: they are equal */
+    bool has_same_loss; /* there is a loss, and it is equal */
+};
+
+struct gradient_difference fingerprint_difference(const struct fingerprint *a,
+                                                  const struct fingerprint *b);
+
+/* Is it no more than kernels cause that add in another order? */
+bool difference_is_rounding(const struct layout *layout, struct gradient_difference difference);

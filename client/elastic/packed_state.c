@@ -1,0 +1,355 @@
+#include "elastic/packed_state.h"
+
+#include <inttypes.h>
+#include <math.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/param.h>
+
+#include "base/body_hash.h"
+#include "base/checked.h"
+#include "base/dtype.h"
+#include "fold/fold.h"
+#include "link/report.h"
+
+enum {
+    WORD = sizeof(uint64_t),
+    ARRAY_BYTES_MIN = 7 * WORD,
+    TYPESTR_MAX = 15,
+    DIMENSIONS_MAX = 64,
+    PIECE_BYTES = 256 << 10, /* a state with too many pieces gets larger ones */
+    SMALL_ARRAYS_IN_PIECE = 16,
+    CHECK_SEED = 0x636b7074 /* any number that body_hash() does not use */
+};
+#define PACKED_FORMAT   UINT64_C(0x32206b6361706667) /* "gfpack 2" */
+#define STATE_BYTES_MAX (UINT64_C(1) << 48)
+
+static uint64_t padded(uint64_t bytes)
+{
+    return (bytes + WORD - 1) / WORD * WORD;
+}
+
+bool array_bytes(const gf_array *array, uint64_t *bytes)
+{
+    const bool has_dtype =
+        dtype_valid((int)array->dtype) && !dtype_has_scales((enum dtype)array->dtype);
+    const bool has_typestr =
+        array->dtype == 0 && array->typestr != NULL && strlen(array->typestr) <= TYPESTR_MAX;
+    if (array->name == NULL || !(has_dtype || has_typestr) || array->ndim > DIMENSIONS_MAX ||
+        (array->shape == NULL && array->ndim > 0))
+        return false;
+    *bytes = has_dtype ? dtype_size((enum dtype)array->dtype) : array->item_bytes;
+    for (size_t d = 0; d < array->ndim; d++)
+        if (!checked_mul(*bytes, array->shape[d], bytes))
+            return false;
+    return *bytes <= STATE_BYTES_MAX;
+}
+
+const gf_array *state_find(const gf_state *state, const char *name, size_t hint)
+{
+    for (size_t k = 0; k < state->n_arrays; k++) {
+        const gf_array *array = &state->arrays[(hint + k) % state->n_arrays];
+        if (strcmp(array->name, name) == 0)
+            return array;
+    }
+    return NULL;
+}
+
+/* -- Packing ----------------------------------------------------------------------------------- */
+
+struct packer {
+    uint8_t *to; /* NULL: only count the bytes */
+    uint64_t at;
+};
+
+static void pack_bytes(struct packer *packer, const void *from, uint64_t bytes)
+{
+    if (packer->to != NULL && bytes > 0) {
+        memcpy(packer->to + packer->at, from, bytes);
+        memset(packer->to + packer->at + bytes, 0, padded(bytes) - bytes);
+    }
+    packer->at += padded(bytes);
+}
+
+static void pack_number(struct packer *packer, uint64_t number)
+{
+    pack_bytes(packer, &number, sizeof number);
+}
+
+static void pack_text(struct packer *packer, const char *given)
+{
+    const char *text = given != NULL ? given : "";
+    pack_number(packer, strlen(text) + 1);
+    pack_bytes(packer, text, strlen(text) + 1);
+}
+
+static uint64_t checked_bytes(const gf_array *array)
+{
+    uint64_t bytes = 0;
+    array_bytes(array, &bytes);
+    return bytes;
+}
+
+gf_code state_check(const gf_state *state, gf_error *error)
+{
+    uint64_t total = 0;
+    for (size_t i = 0; i < state->n_arrays; i++) {
+        const gf_array *array = &state->arrays[i];
+        uint64_t bytes;
+        if (!array_bytes(array, &bytes) || (array->data == NULL && bytes > 0) ||
+            (total += bytes) > STATE_BYTES_MAX)
+            return report(error, GF_INVALID_ARGUMENT,
+                          "cannot use array %zu of the state: it needs a name, a type, a shape and "
+                          "data",
+                          i);
+    }
+    return GF_OK;
+}
+
+/* Where the parts of a packed state end, and how it is cut. */
+struct packing {
+    uint64_t piece_bytes;
+    uint64_t index_end;
+    uint64_t small_end;
+    uint64_t end;
+    uint64_t n_pieces;
+};
+
+static bool is_small(const struct packing *packing, uint64_t bytes)
+{
+    return bytes < packing->piece_bytes / SMALL_ARRAYS_IN_PIECE;
+}
+
+static void pack_index(struct packer *packer, const gf_state *state, const struct packing *packing)
+{
+    uint64_t small_at = packing->index_end, large_at = packing->small_end;
+    pack_number(packer, PACKED_FORMAT);
+    pack_number(packer, state->n_arrays);
+    pack_text(packer, state->tree_definition);
+    for (const gf_array *array = state->arrays; array < state->arrays + state->n_arrays; array++) {
+        uint64_t *at = is_small(packing, checked_bytes(array)) ? &small_at : &large_at;
+        pack_text(packer, array->name);
+        pack_number(packer, array->dtype);
+        pack_text(packer, array->dtype == 0 ? array->typestr : NULL);
+        pack_number(packer, array->dtype == 0 ? array->item_bytes : 0);
+        pack_number(packer, array->ndim);
+        pack_bytes(packer, array->shape, array->ndim * WORD);
+        pack_number(packer, *at);
+        *at += padded(checked_bytes(array));
+    }
+}
+
+static struct packing plan_packing(const gf_state *state, uint64_t piece_bytes)
+{
+    struct packing packing = {.piece_bytes = piece_bytes};
+    struct packer counter = {0};
+    uint64_t small = 0, large = 0;
+    pack_index(&counter, state, &packing);
+    for (size_t i = 0; i < state->n_arrays; i++) {
+        const uint64_t bytes = checked_bytes(&state->arrays[i]);
+        *(is_small(&packing, bytes) ? &small : &large) += padded(bytes);
+        packing.n_pieces += is_small(&packing, bytes) ? 0 : howmany(padded(bytes), piece_bytes);
+    }
+    packing.index_end = counter.at;
+    packing.small_end = packing.index_end + small;
+    packing.end = packing.small_end + large;
+    packing.n_pieces += howmany(packing.index_end, piece_bytes) + howmany(small, piece_bytes);
+    return packing;
+}
+
+struct piece_name piece_name_of(const void *data, uint64_t bytes)
+{
+    return (struct piece_name){body_hash(data, 0, bytes), xxh3(data, bytes, CHECK_SEED), bytes};
+}
+
+static void name_pieces(struct packed_state *packed, uint64_t begin, uint64_t end,
+                        uint64_t piece_bytes)
+{
+    for (uint64_t at = begin; at < end; at += piece_bytes)
+        packed->pieces[packed->n_pieces++] =
+            piece_name_of(packed->data + at, MIN(end - at, piece_bytes));
+}
+
+/* Each piece of a large array is named while it is in the cache. */
+static void pack_state(struct packed_state *packed, const gf_state *state,
+                       const struct packing *packing)
+{
+    const gf_array *end = state->arrays + state->n_arrays;
+    const uint64_t piece_bytes = packing->piece_bytes;
+    struct packer packer = {.to = packed->data};
+    packed->n_pieces = 0;
+    pack_index(&packer, state, packing);
+    name_pieces(packed, 0, packer.at, piece_bytes);
+    for (const gf_array *array = state->arrays; array < end; array++)
+        if (is_small(packing, checked_bytes(array)))
+            pack_bytes(&packer, array->data, checked_bytes(array));
+    name_pieces(packed, packing->index_end, packer.at, piece_bytes);
+    for (const gf_array *array = state->arrays; array < end; array++) {
+        const uint64_t bytes = checked_bytes(array);
+        for (uint64_t at = 0; !is_small(packing, bytes) && at < bytes; at += piece_bytes) {
+            const uint64_t begin = packer.at;
+            pack_bytes(&packer, (const uint8_t *)array->data + at, MIN(bytes - at, piece_bytes));
+            name_pieces(packed, begin, packer.at, piece_bytes);
+        }
+    }
+}
+
+gf_code packed_state_reserve(struct packed_state *packed, uint64_t bytes, size_t n_pieces,
+                             gf_error *error)
+{
+    if (bytes > packed->room) {
+        free(packed->data);
+        packed->data = malloc(bytes);
+        packed->room = packed->data != NULL ? bytes : 0;
+    }
+    free(packed->pieces);
+    packed->pieces = calloc(n_pieces + 1, sizeof *packed->pieces);
+    packed->state.n_arrays = 0;
+    const bool has_memory = packed->room >= bytes && packed->pieces != NULL;
+    packed->bytes = has_memory ? bytes : 0;
+    packed->n_pieces = has_memory ? n_pieces : 0;
+    return has_memory ? GF_OK
+                      : report(error, GF_CLIENT_NO_MEMORY,
+                               "no memory for a state of %" PRIu64 " bytes", bytes);
+}
+
+gf_code packed_state_copy(struct packed_state *packed, const gf_state *state, gf_error *error)
+{
+    gf_code code = state_check(state, error);
+    if (code != GF_OK)
+        return code;
+    struct packing packing = plan_packing(state, PIECE_BYTES);
+    while (packing.n_pieces > PIECES_MAX)
+        packing = plan_packing(state, 2 * packing.piece_bytes);
+    code = packed_state_reserve(packed, packing.end, packing.n_pieces, error);
+    if (code != GF_OK)
+        return code;
+    pack_state(packed, state, &packing);
+    return packed_state_parse(packed, error);
+}
+
+/* -- Parsing ----------------------------------------------------------------------------------- */
+
+struct parser {
+    uint8_t *at;
+    uint64_t left;
+    bool is_wrong;
+};
+
+static void *parse_bytes(struct parser *parser, uint64_t bytes)
+{
+    parser->is_wrong |= bytes > parser->left || padded(bytes) > parser->left;
+    if (parser->is_wrong)
+        return NULL;
+    parser->at += padded(bytes);
+    parser->left -= padded(bytes);
+    return parser->at - padded(bytes);
+}
+
+static uint64_t parse_number(struct parser *parser, uint64_t most)
+{
+    const uint64_t *number = parse_bytes(parser, WORD);
+    parser->is_wrong |= number == NULL || *number > most;
+    return parser->is_wrong ? 0 : *number;
+}
+
+static const char *parse_text(struct parser *parser)
+{
+    const uint64_t bytes = parse_number(parser, parser->left);
+    const char *text = parse_bytes(parser, bytes);
+    parser->is_wrong |= text == NULL || bytes == 0 || text[bytes - 1] != '\0';
+    return parser->is_wrong ? "" : text;
+}
+
+uint64_t array_numbers(const gf_array *array, enum dtype *dtype)
+{
+    const bool is_complex =
+        array->dtype == 0 && strncmp(array->typestr, "<c", 2) == 0 &&
+        (array->item_bytes == 2 * sizeof(float) || array->item_bytes == 2 * sizeof(double));
+    if (array->dtype == 0 && !is_complex)
+        return 0;
+    *dtype = !is_complex                              ? (enum dtype)array->dtype
+             : array->item_bytes == 2 * sizeof(float) ? DTYPE_F32
+                                                      : DTYPE_F64;
+    return checked_bytes(array) / dtype_size(*dtype);
+}
+
+/* The search for the first one is much faster than the loop. */
+static uint64_t count_non_finite(const gf_array *array)
+{
+    enum dtype dtype = DTYPE_F32;
+    const uint64_t elements = array_numbers(array, &dtype);
+    const int64_t first =
+        elements == 0 ? FOLD_ALL_FINITE : fold_find_non_finite(dtype, array->data, elements);
+    uint64_t count = 0;
+    for (uint64_t i = (uint64_t)first; first != FOLD_ALL_FINITE && i < elements; i++)
+        count += isfinite(dtype_value(dtype, array->data, i)) ? 0U : 1U;
+    return count;
+}
+
+static void parse_array(struct parser *parser, const struct packed_state *packed, gf_array *array)
+{
+    uint64_t bytes = 0;
+    array->name = parse_text(parser);
+    array->dtype = (gf_dtype)parse_number(parser, GF_I64);
+    array->typestr = parse_text(parser);
+    array->item_bytes = parse_number(parser, UINT32_MAX);
+    array->ndim = parse_number(parser, DIMENSIONS_MAX);
+    array->shape = parse_bytes(parser, array->ndim * WORD);
+    parser->is_wrong = parser->is_wrong || !array_bytes(array, &bytes);
+    const uint64_t offset = parse_number(parser, packed->bytes);
+    parser->is_wrong |= offset % WORD != 0 || bytes > packed->bytes - offset;
+    array->data = packed->data + offset;
+}
+
+/* Leaves out the text that is not compared, and so the pieces of the index, whose offsets follow from
+ * the length of that text. */
+static uint64_t hash_without_later_lines(const struct packed_state *packed, uint64_t index_bytes)
+{
+    const char *text = packed->state.tree_definition;
+    size_t first = 0;
+    for (uint64_t at = 0; first < packed->n_pieces && at < index_bytes; first++)
+        at += packed->pieces[first].bytes;
+    uint64_t hash =
+        xxh3(packed->pieces + first, (packed->n_pieces - first) * sizeof *packed->pieces,
+             xxh3(text, strcspn(text, "\n"), 0));
+    for (size_t i = 0; i < packed->state.n_arrays; i++) {
+        const gf_array *array = &packed->state.arrays[i];
+        hash = xxh3(array->name, strlen(array->name), hash + array->dtype);
+        hash = xxh3(array->shape, array->ndim * WORD, hash);
+    }
+    return hash;
+}
+
+gf_code packed_state_parse(struct packed_state *packed, gf_error *error)
+{
+    struct parser parser = {.at = packed->data, .left = packed->bytes};
+    if (parse_number(&parser, UINT64_MAX) != PACKED_FORMAT)
+        parser.is_wrong = true;
+    const size_t n = parse_number(&parser, packed->bytes / ARRAY_BYTES_MIN);
+    gf_array *arrays = calloc(n + 1, sizeof *arrays);
+    packed->hash = xxh3(packed->pieces, packed->n_pieces * sizeof *packed->pieces, 0);
+    free((void *)(uintptr_t)packed->state.arrays);
+    packed->state = (gf_state){.arrays = arrays, .tree_definition = parse_text(&parser)};
+    if (arrays == NULL)
+        return report(error, GF_CLIENT_NO_MEMORY, "no memory for %zu arrays", n);
+    for (size_t i = 0; i < n; i++)
+        parse_array(&parser, packed, &arrays[i]);
+    if (parser.is_wrong)
+        return report(error, GF_MALFORMED, "cannot read the checkpoint: it has an unknown format");
+    packed->state.n_arrays = n;
+    if (strchr(packed->state.tree_definition, '\n') != NULL)
+        packed->hash = hash_without_later_lines(packed, packed->bytes - parser.left);
+    packed->non_finite = 0;
+    for (size_t i = 0; i < n; i++)
+        packed->non_finite += count_non_finite(&arrays[i]);
+    return GF_OK;
+}
+
+void packed_state_free(struct packed_state *packed)
+{
+    free(packed->data);
+    free(packed->pieces);
+    free((void *)(uintptr_t)packed->state.arrays);
+    *packed = (struct packed_state){0};
+}

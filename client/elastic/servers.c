@@ -1,0 +1,371 @@
+#include "elastic/servers.h"
+
+#include <stdlib.h>
+#include <string.h>
+#include <sys/param.h>
+
+#include "base/body_hash.h"
+#include "link/clock.h"
+#include "link/report.h"
+#include "link/request_queue.h"
+
+enum {
+    VISIT_MS = 500,
+    TURN_MS_MIN = 20,
+    TURN_MS_MAX = 250, /* a worker that was away for longer has not listened meanwhile */
+    DOUBTFUL_MS = 1000,
+    PATIENCE_MS_MIN = 5000, /* a restart of a server is over sooner */
+    PATIENCE_MS_MAX = 60000,
+    WAIT_SLICE_MS = 125
+};
+
+bool servers_open(struct loop_job *job, size_t n)
+{
+    struct server_list *servers = calloc(1, sizeof *servers + n * sizeof *servers->all);
+    if ((job->servers = servers) == NULL)
+        return loop_fail_for_memory(job);
+    servers->n = n;
+    servers->patience_ms = PATIENCE_MS_MIN;
+    for (size_t i = 0; i < n; i++) {
+        servers->all[i].control = &job->client->links[i];
+        servers->all[i].data = &job->client->links[job->client->n_links - n + i];
+    }
+    servers_use(job, n == 1 ? 0 : server_of_part(job->name, 0, n));
+    return true;
+}
+
+void servers_close(struct loop_job *job)
+{
+    for (size_t i = 0; job->servers != NULL && i < job->servers->n; i++)
+        gf_op_free(job->servers->all[i].visit);
+    free(job->servers);
+    job->servers = NULL;
+}
+
+void servers_use(struct loop_job *job, size_t server)
+{
+    job->servers->home = server;
+    job->control = job->servers->all[server].control;
+    job->data = job->servers->all[server].data;
+}
+
+void servers_set_patience(struct server_list *servers, uint64_t save_ms)
+{
+    servers->patience_ms = (uint32_t)MIN(MAX(save_ms, PATIENCE_MS_MIN), PATIENCE_MS_MAX);
+}
+
+/* -- Deleted runs -- */
+
+static bool is_deleted_run(const struct loop_job *job, uint64_t run)
+{
+    for (size_t i = 0; i < job->n_deleted_runs; i++)
+        if (job->deleted_runs[i] == run)
+            return true;
+    return false;
+}
+
+/* The worker's own run is never pushed out of the list. */
+void servers_note_deleted_runs(struct loop_job *job, const uint64_t *runs, size_t n)
+{
+    for (size_t i = MIN(n, DELETED_RUNS_MAX); i-- > 0 && !job->servers->is_run_deleted;) {
+        if (runs[i] == 0 || is_deleted_run(job, runs[i]))
+            continue;
+        job->n_deleted_runs = MIN(job->n_deleted_runs + 1, DELETED_RUNS_MAX);
+        memmove(job->deleted_runs + 1, job->deleted_runs,
+                (job->n_deleted_runs - 1) * sizeof *job->deleted_runs);
+        job->deleted_runs[0] = runs[i];
+        job->servers->is_run_deleted = runs[i] == job->run;
+    }
+}
+
+/* -- Step 1 -- */
+
+void servers_visit_now(struct loop_job *job, size_t index)
+{
+    const struct server_list *servers = job->servers;
+    struct server_view *server = &job->servers->all[index];
+    Gradfold__V1__Load load = GRADFOLD__V1__LOAD__INIT;
+    Gradfold__V1__Visit visit = GRADFOLD__V1__VISIT__INIT;
+    gf_op_free(server->visit);
+    server->visit = NULL;
+    server->visited_ms = clock_now_ms();
+    server->visited_placement = servers->placement;
+    server->visited_steps = servers->has_ended ? 0 : servers->placed_steps;
+    load.job = job->name;
+    load.visit = &visit;
+    if (!servers->only_reads) {
+        SET(&visit, run, job->run);
+        SET(&visit, placement,
+            servers->has_ended && index != servers->home ? 0 : servers->placement);
+        SET(&visit, replaced, servers->replaced);
+        SET(&visit, behind, servers->behind);
+        SET(&visit, is_home, index == servers->home);
+        visit.deleted_runs = job->deleted_runs;
+        visit.n_deleted_runs = job->n_deleted_runs;
+    }
+    if (call_submit(job->client, server->control, REQUEST(load, LOAD, &load), loop_timeout_ms(job),
+                    &server->visit, &server->refusal) != GF_OK)
+        server->state = SERVER_REFUSES;
+}
+
+/* The worker's own link was down. The other servers need their time to be reached again. */
+static void forgive_silence(struct server_list *servers, const struct server_view *heard)
+{
+    bool were_all_silent = true;
+    for (size_t i = 0; i < servers->n; i++)
+        were_all_silent &= servers->all[i].state == SERVER_SILENT;
+    const bool is_home_back = heard == &servers->all[servers->home] &&
+                              servers_home_is_doubtful(servers) && !server_is_absent(heard);
+    for (struct server_view *s = servers->all; s < servers->all + servers->n; s++) {
+        if (were_all_silent)
+            s->state = SERVER_UNKNOWN;
+        if (were_all_silent || (is_home_back && s->state != SERVER_SILENT))
+            s->silent_ms = 0;
+    }
+}
+
+static void take_answer(struct loop_job *job, struct server_view *server,
+                        const Gradfold__V1__LoadResult *result)
+{
+    const Gradfold__V1__CheckpointHead *head = result->checkpoint;
+    if (server->run != 0 && (head == NULL || head->step < server->step)) {
+        server->suspect_until_step = job->step + job->checkpoint_every;
+        server->lost_ms = clock_now_ms();
+    }
+    pthread_mutex_lock(&job->client->lock);
+    server->id = server->control->server.server_id;
+    pthread_mutex_unlock(&job->client->lock);
+    server->run = head != NULL ? result->job_id : 0;
+    server->step = head != NULL ? head->step : 0;
+    server->hash = head != NULL ? head->hash : 0;
+    server->has_placement = result->placement != NULL;
+    server->lagging_placement =
+        result->placed_step < server->visited_steps ? server->visited_placement : 0;
+    servers_note_deleted_runs(job, result->deleted_runs, result->n_deleted_runs);
+}
+
+static void end_visit(struct loop_job *job, struct server_view *server)
+{
+    const gf_code code = gf_op_wait(server->visit, &server->refusal);
+    if (code != GF_DEADLINE_EXCEEDED) {
+        forgive_silence(job->servers, server);
+        server->silent_ms = 0;
+    }
+    server->state = code == GF_OK                  ? SERVER_ANSWERS
+                    : code == GF_DEADLINE_EXCEEDED ? SERVER_SILENT
+                                                   : SERVER_REFUSES;
+    if (code == GF_OK)
+        take_answer(job, server, call_response(server->visit)->load);
+    gf_op_free(server->visit);
+    server->visit = NULL;
+}
+
+/* -- Step 2 -- */
+
+static void count_silence(struct loop_job *job, struct server_view *server, uint32_t ms)
+{
+    pthread_mutex_lock(&job->client->lock);
+    const uint64_t heard_ms = MAX(server->control->heard_ms, server->data->heard_ms);
+    const bool is_stalled = link_stall_reason(server->data, clock_now_ms())[0] != '\0' ||
+                            link_stall_reason(server->control, clock_now_ms())[0] != '\0';
+    pthread_mutex_unlock(&job->client->lock);
+    server->stalled_ms = is_stalled ? MIN(server->stalled_ms + ms, 2 * PATIENCE_MS_MAX) : 0;
+    if (heard_ms != server->heard_ms)
+        forgive_silence(job->servers, server);
+    /* With a full disk, heartbeats come although the visit waits behind an answer that is held. */
+    if ((heard_ms != server->heard_ms && !is_stalled) || server->visit == NULL)
+        server->silent_ms = 0;
+    else
+        server->silent_ms = MIN(server->silent_ms + ms, PATIENCE_MS_MAX);
+    server->heard_ms = heard_ms;
+    if (server->silent_ms >= job->servers->patience_ms)
+        server->state = SERVER_SILENT;
+}
+
+static void take_turn(struct loop_job *job, bool visits_again)
+{
+    struct server_list *servers = job->servers;
+    const uint64_t now_ms = clock_now_ms();
+    const uint32_t ms = (uint32_t)MIN(now_ms - servers->turn_ms, TURN_MS_MAX);
+    servers->turn_ms = now_ms;
+    for (size_t i = 0; i < servers->n; i++) {
+        struct server_view *server = &servers->all[i];
+        if (server->visit != NULL && gf_op_test(server->visit))
+            end_visit(job, server);
+        count_silence(job, server, ms);
+        if (visits_again && server->visit == NULL && now_ms >= server->visited_ms + VISIT_MS)
+            servers_visit_now(job, i);
+    }
+}
+
+void servers_turn(struct loop_job *job)
+{
+    if (job->servers->n > 1 && clock_now_ms() >= job->servers->turn_ms + TURN_MS_MIN)
+        take_turn(job, true);
+}
+
+bool servers_home_is_doubtful(const struct server_list *servers)
+{
+    return servers->all[servers->home].silent_ms >= DOUBTFUL_MS;
+}
+
+const struct server_view *servers_first_absent(const struct server_list *servers)
+{
+    for (size_t i = 0; i < servers->n; i++)
+        if (server_is_absent(&servers->all[i]))
+            return &servers->all[i];
+    return NULL;
+}
+
+void server_trouble(const struct loop_job *job, const struct server_view *server, gf_error *error)
+{
+    const struct link *link = server->control;
+    pthread_mutex_lock(&job->client->lock);
+    if (server->state == SERVER_REFUSES)
+        report(error, server->refusal.code, "%.100s refuses: %.380s", link->text,
+               server->refusal.message);
+    else if (link->state != LINK_READY && link->trouble.code != GF_OK)
+        report(error, GF_CLIENT_UNREACHABLE, "%s", link->trouble.message);
+    else
+        report(error, GF_CLIENT_UNREACHABLE, "%s does not answer", link->text);
+    pthread_mutex_unlock(&job->client->lock);
+}
+
+/* An interrupted wait cancels the visits. */
+static bool check_is_not_cancelled(struct loop_job *job)
+{
+    for (size_t i = 0; i < job->servers->n; i++) {
+        const struct server_view *server = &job->servers->all[i];
+        const gf_code code = server->state == SERVER_REFUSES ? server->refusal.code : GF_OK;
+        if (code == GF_CLIENT_CANCELLED || code == GF_CLIENT_NO_MEMORY)
+            return loop_fail_with(job, &server->refusal);
+    }
+    return true;
+}
+
+bool servers_survey(struct loop_job *job)
+{
+    struct server_list *servers = job->servers;
+    for (size_t i = 0; i < servers->n; i++)
+        if (servers->all[i].state != SERVER_SILENT || servers->all[i].visit == NULL)
+            servers_visit_now(job, i);
+    servers->turn_ms = clock_now_ms();
+    for (;;) {
+        gf_op *awaited[SERVERS_MAX];
+        size_t n = 0;
+        take_turn(job, false);
+        for (size_t i = 0; i < servers->n; i++)
+            if (servers->all[i].visit != NULL && servers->all[i].state != SERVER_SILENT)
+                awaited[n++] = servers->all[i].visit;
+        if (n == 0 || !check_is_not_cancelled(job))
+            return check_is_not_cancelled(job);
+        loop_wait_unwatched(job, awaited, n, WAIT_SLICE_MS);
+    }
+}
+
+bool servers_drop_chunks(struct loop_job *job)
+{
+    struct server_list *servers = job->servers;
+    const uint64_t behind = servers->behind;
+    servers->behind = job->step + 1;
+    servers->has_ended = true;
+    const bool goes_on = servers_survey(job);
+    servers->has_ended = false;
+    servers->behind = behind;
+    return goes_on;
+}
+
+/* -- Step 3 -- */
+
+static bool has_live_checkpoint(const struct loop_job *job, const struct server_view *server)
+{
+    return server->run != 0 && !is_deleted_run(job, server->run);
+}
+
+/* The first number that differs decides. The last one is the same for all workers, whatever the
+ * order of their lists. */
+struct home_rank {
+    uint64_t numbers[5];
+};
+
+static struct home_rank rank_as_home(const struct loop_job *job, size_t index)
+{
+    const struct server_list *servers = job->servers;
+    const struct server_view *server = &servers->all[index];
+    const bool has_checkpoint = has_live_checkpoint(job, server);
+    const bool is_trusted =
+        job->step >= server->suspect_until_step || (has_checkpoint && server->step >= job->step);
+    /* Of suspects, the one whose loss is longest ago comes first. */
+    return (struct home_rank){
+        {is_trusted ? NEVER : NEVER - server->lost_ms, has_checkpoint ? server->step + 1 : 0,
+         servers->has_home && index == servers->home, has_checkpoint && server->has_placement,
+         xxh3(job->name, strlen(job->name), server->id)}};
+}
+
+static bool ranks_higher(struct home_rank a, struct home_rank b)
+{
+    size_t i = 0;
+    while (i + 1 < sizeof a.numbers / sizeof *a.numbers && a.numbers[i] == b.numbers[i])
+        i++;
+    return a.numbers[i] > b.numbers[i];
+}
+
+size_t servers_best_home(const struct loop_job *job)
+{
+    const struct server_list *servers = job->servers;
+    size_t best = servers->home;
+    for (size_t i = 0; i < servers->n; i++)
+        if (servers->all[i].state == SERVER_ANSWERS &&
+            (server_is_absent(&servers->all[best]) ||
+             ranks_higher(rank_as_home(job, i), rank_as_home(job, best))))
+            best = i;
+    return best;
+}
+
+bool servers_have_checkpoint(const struct loop_job *job)
+{
+    const struct server_view *home = &job->servers->all[job->servers->home];
+    return !server_is_absent(home) && has_live_checkpoint(job, home);
+}
+
+static bool wait_for_absent(struct loop_job *job, const struct server_view *absent)
+{
+    gf_error trouble;
+    server_trouble(job, absent, &trouble);
+    if (absent->state == SERVER_REFUSES)
+        return loop_fail_in_job(job, &trouble);
+    if (!job->is_patient)
+        return loop_fail(
+            job, GF_UNAVAILABLE,
+            "no server that answers has job '%s', but a silent one may have it (%s). If "
+            "that server is gone for good, take it out of the list",
+            job->name, trouble.message);
+    if (loop_may_say(job, REMARK_SILENT_SERVER))
+        loop_say(job, true,
+                 "waiting for %s, without a limit: no server that answers has job '%s', and that "
+                 "one may have its model. A list without that server begins a new training (%s)",
+                 absent->control->text, job->name, trouble.message);
+    return loop_pause(job, VISIT_MS);
+}
+
+bool servers_choose_home(struct loop_job *job)
+{
+    struct server_list *servers = job->servers;
+    while (servers->n > 1) {
+        /* The second survey tells all servers of the deletion. */
+        if (!servers_survey(job) || (servers->is_run_deleted && !servers_survey(job)))
+            return false;
+        if (servers->is_run_deleted)
+            return loop_fail_as_deleted(job);
+        const struct server_view *absent = servers_first_absent(servers);
+        servers_use(job, servers_best_home(job));
+        servers->has_found_job = servers_have_checkpoint(job);
+        if (absent == NULL || job->step > 0 || servers->has_found_job)
+            break;
+        servers->has_home = false;
+        if (!wait_for_absent(job, absent))
+            return false;
+    }
+    servers->has_home = true;
+    return true;
+}

@@ -1,0 +1,123 @@
+#include "elastic/state_difference.h"
+
+#include <math.h>
+#include <stdio.h>
+#include <string.h>
+
+#include "base/shape.h"
+#include "elastic/packed_state.h"
+
+static bool are_alike(const gf_array *a, const gf_array *b)
+{
+    return b != NULL && a->dtype == b->dtype && shape_equal(a->shape, a->ndim, b->shape, b->ndim) &&
+           (a->dtype != 0 || (a->item_bytes == b->item_bytes && !strcmp(a->typestr, b->typestr)));
+}
+
+/* The largest difference of two elements, relative to the largest element. Negative: the arrays
+ * have the same bytes. Infinite: there is no such number. */
+static double array_distance(const gf_array *a, const gf_array *b)
+{
+    uint64_t bytes = 0;
+    double largest = 0, distance = 0;
+    if (!are_alike(a, b) || !array_bytes(a, &bytes))
+        return INFINITY;
+    if (bytes == 0 || memcmp(a->data, b->data, bytes) == 0)
+        return -1;
+    if (a->dtype == 0)
+        return INFINITY;
+    for (uint64_t i = 0; i < bytes / dtype_size((enum dtype)a->dtype); i++) {
+        const double x = dtype_value((enum dtype)a->dtype, a->data, i);
+        const double y = dtype_value((enum dtype)b->dtype, b->data, i);
+        const double size = fabs(x) > fabs(y) ? fabs(x) : fabs(y);
+        if (isfinite(x) != isfinite(y))
+            return INFINITY;
+        largest = isfinite(x) && size > largest ? size : largest;
+        distance = fabs(x - y) > distance ? fabs(x - y) : distance;
+    }
+    return largest > 0 ? distance / largest : 0;
+}
+
+/* A difference with a size tells more than one without. */
+static bool tells_more(double distance, double before)
+{
+    return before < 0 || (isfinite(distance) && (distance > before || !isfinite(before)));
+}
+
+static bool has_equal_first_line(const char *a, const char *b)
+{
+    const size_t bytes = strcspn(a, "\n");
+    return bytes == strcspn(b, "\n") && memcmp(a, b, bytes) == 0;
+}
+
+bool state_difference(const gf_state *a, const gf_state *b, char text[static DIFFERENCE_TEXT_MAX])
+{
+    const gf_state *larger = a->n_arrays >= b->n_arrays ? a : b, *other = larger == a ? b : a;
+    const char *worst_name = NULL;
+    double worst = -1;
+    size_t n_different = 0;
+    for (size_t i = 0; i < larger->n_arrays; i++) {
+        const gf_array *array = &larger->arrays[i];
+        const double distance = array_distance(array, state_find(other, array->name, i));
+        n_different += distance >= 0;
+        if (distance >= 0 && tells_more(distance, worst)) {
+            worst = distance;
+            worst_name = array->name;
+        }
+    }
+    if (n_different == 0) {
+        snprintf(text, DIFFERENCE_TEXT_MAX,
+                 "the arrays are equal, but a text or the structure differs");
+        return !has_equal_first_line(a->tree_definition ? a->tree_definition : "",
+                                     b->tree_definition ? b->tree_definition : "");
+    }
+    char size[48] = "in its bytes or its type";
+    if (isfinite(worst))
+        snprintf(size, sizeof size, "by %.1e of its largest value", worst);
+    snprintf(text, DIFFERENCE_TEXT_MAX, "%zu of %zu arrays differ, '%.80s' %s", n_different,
+             larger->n_arrays, worst_name, size);
+    return true;
+}
+
+/* 0: the arrays are not alike, or have no numbers. */
+static uint64_t elements_to_compare(const gf_array *a, const gf_array *b, enum dtype *dtype)
+{
+    return are_alike(a, b) ? array_numbers(a, dtype) : 0;
+}
+
+double state_distance(const gf_state *a, const gf_state *b)
+{
+    double squares_a = 0, squares_b = 0, apart = 0;
+    if (a->n_arrays != b->n_arrays)
+        return INFINITY;
+    for (size_t k = 0; k < a->n_arrays; k++) {
+        const gf_array *own = &a->arrays[k], *other = state_find(b, own->name, k);
+        enum dtype dtype = DTYPE_F32;
+        const uint64_t elements = elements_to_compare(own, other, &dtype);
+        if (isinf(array_distance(own, other)))
+            return INFINITY;
+        for (uint64_t i = 0; i < elements; i++) {
+            const double x = dtype_value(dtype, own->data, i);
+            const double y = dtype_value(dtype, other->data, i);
+            if (!isfinite(x))
+                continue;
+            squares_a += x * x;
+            squares_b += y * y;
+            apart += (x - y) * (x - y);
+        }
+    }
+    return apart == 0 ? 0 : isfinite(apart) ? sqrt(apart / fmax(squares_a, squares_b)) : INFINITY;
+}
+
+const char *state_spoiled_array(const gf_state *other, const gf_state *own)
+{
+    for (size_t k = 0; k < other->n_arrays; k++) {
+        const gf_array *a = &other->arrays[k], *b = state_find(own, a->name, k);
+        enum dtype dtype = DTYPE_F32;
+        const uint64_t elements = elements_to_compare(a, b, &dtype);
+        for (uint64_t i = 0; i < elements; i++)
+            if (!isfinite(dtype_value(dtype, a->data, i)) &&
+                isfinite(dtype_value(dtype, b->data, i)))
+                return a->name;
+    }
+    return NULL;
+}

@@ -1,0 +1,332 @@
+#include "elastic/uploads.h"
+
+#include <inttypes.h>
+#include <stdlib.h>
+#include <sys/param.h>
+
+#include "link/clock.h"
+#include "link/report.h"
+
+enum {
+    PUSH_OWN_BYTES = 256, /* about the header of a push */
+    /* An estimate of the link's speed trusts the earlier one like this part of what is left. */
+    EARLIER_SPEED_SHARE = 8
+};
+
+bool uploads_init(struct uploads *uploads, const struct layout *layout)
+{
+    const uint32_t n_chunks = layout != NULL ? layout->n_chunks : 0;
+    *uploads = (struct uploads){.layout = layout, .n_chunks = n_chunks};
+    for (size_t i = 0; i < SHARE_UPLOADS; i++)
+        if ((uploads->all[i].chunks = calloc(n_chunks + 1, sizeof(struct term_memory))) == NULL)
+            return false;
+    return true;
+}
+
+/* From the last push to the first, so that none of them is begun meanwhile. */
+static void upload_cancel(struct uploads *uploads, struct upload *upload)
+{
+    while (upload_is_running(upload)) {
+        const struct upload_push *last = &upload->pushes[--upload->n_pushes];
+        uploads->unanswered_bytes -= last->bytes;
+        gf_op_free(last->op);
+    }
+}
+
+void uploads_cancel(struct uploads *uploads)
+{
+    for (size_t i = 0; i < UPLOADS; i++)
+        upload_cancel(uploads, &uploads->all[i]);
+}
+
+void uploads_free(struct uploads *uploads)
+{
+    for (struct upload *upload = uploads->all; upload < uploads->all + UPLOADS; upload++) {
+        upload_cancel(uploads, upload);
+        for (uint32_t i = 0; upload->chunks != NULL && i < uploads->n_chunks; i++)
+            free(upload->chunks[i].data);
+        free(upload->chunks);
+        free(upload->pushes);
+    }
+}
+
+gf_op *upload_last_op(const struct upload *upload)
+{
+    return upload_is_running(upload) ? upload->pushes[upload->n_pushes - 1].op : NULL;
+}
+
+/* -- The pushes of a share -- */
+
+static Gradfold__V1__PartialSum partial_sum_of(struct share share, struct share_weights weights,
+                                               struct chunk_place place)
+{
+    Gradfold__V1__PartialSum partial = GRADFOLD__V1__PARTIAL_SUM__INIT;
+    SET(&partial, microbatches, share.microbatches);
+    SET(&partial, chunk, place.chunk);
+    SET(&partial, weight, (uint32_t)weights.all);
+    SET(&partial, loss_weight, (uint32_t)weights.with_loss);
+    SET(&partial, skipped, weights.skipped);
+    return partial;
+}
+
+bool uploads_open_share(struct loop_job *job, const struct uploads *uploads, uint64_t step,
+                        struct share share, gf_op **op)
+{
+    const struct chunk_place place = placement_of_mark(job, uploads->layout, false);
+    const Gradfold__V1__PartialSum partial =
+        partial_sum_of(share, (struct share_weights){0}, place);
+    const gf_push_args push = {.job = job->name,
+                               .job_id = place.part_id,
+                               .round = step,
+                               .worker = share.first,
+                               .timeout_ms = GF_NO_TIMEOUT};
+    const struct push_options options = {.link = place.link, .partial_sum = &partial};
+    gf_error error;
+    if (call_push(job->client, &push, options, op, &error) != GF_OK)
+        return loop_fail_with(job, &error);
+    call_send_now(job->client);
+    return true;
+}
+
+/* sum: NULL for a chunk without nodes */
+static bool push_to_place(struct loop_job *job, struct uploads *uploads, struct upload *upload,
+                          struct chunk_place place, const struct local_sum *sum, uint32_t factor)
+{
+    Gradfold__V1__PartialSum partial = partial_sum_of(upload->share, upload->weights, place);
+    SET(&partial, high_terms, sum != NULL ? (uint32_t)sum->n_high_terms : 0);
+    const gf_push_args push = {.part = &place.part,
+                               .job_id = place.part_id,
+                               .round = upload->step,
+                               .worker = upload->share.first,
+                               .tensors = sum != NULL ? sum->terms : NULL,
+                               .n_tensors = sum != NULL ? sum->n_terms : 0,
+                               .weight = factor};
+    const struct push_options options = {.link = place.link, .partial_sum = &partial};
+    return upload_push(job, uploads, upload, place.holder, push, options,
+                       sum != NULL ? sum->bytes : 0);
+}
+
+bool upload_push_chunk(struct loop_job *job, struct uploads *uploads, struct upload *upload,
+                       uint32_t chunk, struct local_sum *sum, uint32_t factor)
+{
+    const struct chunk_place place = placement_of_chunk(job, uploads->layout, chunk);
+    for (size_t i = 0; i < sum->n_terms; i++)
+        sum->terms[i].node =
+            sum->terms[i].node - uploads->layout->chunk_begins[chunk] + place.first_node;
+    if (chunk + 1 == uploads->n_chunks && placement_is_spread(job->placement))
+        upload->seal = SEAL_DUE;
+    return push_to_place(job, uploads, upload, place, sum, factor);
+}
+
+static bool push_seal(struct loop_job *job, struct uploads *uploads, struct upload *upload)
+{
+    upload->seal = SEAL_PUSHED;
+    const bool is_pushed =
+        push_to_place(job, uploads, upload, placement_of_mark(job, uploads->layout, true), NULL, 1);
+    call_send_now(job->client);
+    return is_pushed;
+}
+
+/* -- Answers -- */
+
+static void upload_withdraw(struct upload *upload)
+{
+    for (size_t i = upload->n_pushes; !upload->is_withdrawn && i-- > upload->n_ended;)
+        op_withdraw(upload->pushes[i].op);
+    upload->is_withdrawn = true;
+}
+
+void uploads_withdraw(struct uploads *uploads)
+{
+    for (size_t i = 0; i < UPLOADS; i++)
+        upload_withdraw(&uploads->all[i]);
+}
+
+static void say_other_gradient(struct loop_job *job, const struct upload *upload)
+{
+    const struct share share = upload->share;
+    if (loop_may_say(job, REMARK_OTHER_GRADIENT))
+        loop_say(job, (job->said & REMARK_ROUNDING) == 0,
+                 "another worker pushed a different gradient for micro-batches %" PRIu32
+                 " to %" PRIu32 " of step %" PRIu64
+                 " first. The server uses that one. So the result depends on who computes what. "
+                 "Usual causes: the rounding of GPUs, of unequal processors or of unequal numbers "
+                 "of threads; or random numbers without a seed",
+                 share.first, share.first + share.microbatches - 1, upload->step);
+}
+
+static bool fail_upload(struct loop_job *job, const struct upload *upload, size_t holder,
+                        const gf_error *error)
+{
+    gf_error named;
+    report(&named, error->code, "cannot %s step %" PRIu64 ": %.400s",
+           upload->share.microbatches > 0 ? "push to" : "save the checkpoint of", upload->step,
+           error->message);
+    return holder == HOME ? loop_fail_in_job(job, &named) : placement_fail(job, holder, &named);
+}
+
+/* Most refusals only mean that another worker was faster. That worker may have died before its seal.
+ * So only the home can tell that a share is of no use. */
+static bool take_refusal(struct loop_job *job, struct upload *upload, size_t holder,
+                         const gf_error *error)
+{
+    const bool is_late = error->code == GF_STALE_ROUND;
+    if (error->code == GF_CONFLICT)
+        say_other_gradient(job, upload);
+    else if (holder == HOME && (is_late || error->code == GF_ALREADY_EXISTS))
+        upload_withdraw(upload);
+    else if (!is_late && (error->code != GF_CLIENT_CANCELLED || !upload->is_withdrawn))
+        return fail_upload(job, upload, holder, error);
+    return true;
+}
+
+static void note_end(struct uploads *uploads, const struct upload *upload, uint64_t ended_ms)
+{
+    const uint64_t begun_ms = MAX(upload->begun_ms, MIN(uploads->ended_ms, ended_ms));
+    if (upload->share.microbatches > 0 && !upload->is_withdrawn)
+        recent_times_add(&uploads->share_times, (ended_ms - begun_ms) * 1000);
+    if (upload->share.microbatches > 0 && !upload->is_cut)
+        recent_times_add(&uploads->whole_times, (ended_ms - begun_ms) * 1000);
+    uploads->ended_ms = MAX(uploads->ended_ms, ended_ms);
+    if (uploads->unanswered_bytes == 0 && uploads->answered_bytes > 0)
+        uploads->ms_per_byte = (double)(uploads->ended_ms - uploads->sending_since_ms) /
+                               (double)uploads->answered_bytes;
+}
+
+static bool upload_collect(struct loop_job *job, struct uploads *uploads, struct upload *upload,
+                           bool waits)
+{
+    while (upload_is_running(upload) && (waits || gf_op_test(upload->pushes[upload->n_ended].op))) {
+        const struct upload_push push = upload->pushes[upload->n_ended++];
+        gf_error error;
+        const gf_code code = loop_wait(job, GF_OK, push.op, &error);
+        upload->is_cut |= code != GF_OK;
+        uploads->unanswered_bytes -= push.bytes;
+        uploads->answered_bytes += code != GF_CLIENT_CANCELLED ? push.bytes : 0;
+        if (gf_op_test(push.op))
+            upload->answered_ms = MAX(upload->answered_ms, push.op->ended_ms);
+        if (!upload_is_running(upload) && upload->seal != SEAL_PUSHED && gf_op_test(push.op))
+            note_end(uploads, upload, upload->answered_ms);
+        gf_op_free(push.op);
+        if (code != GF_OK && !take_refusal(job, upload, push.holder, &error))
+            return false;
+        if (!upload_is_running(upload) && upload->seal == SEAL_DUE && !upload->is_withdrawn &&
+            !push_seal(job, uploads, upload))
+            return false;
+    }
+    return true;
+}
+
+/* The running upload that was begun first, of the first n. NULL: none is running. */
+static struct upload *oldest_upload(struct uploads *uploads, size_t n)
+{
+    struct upload *oldest = NULL;
+    for (struct upload *upload = uploads->all; upload < uploads->all + n; upload++)
+        if (upload_is_running(upload) && (oldest == NULL || upload->begun_ms < oldest->begun_ms))
+            oldest = upload;
+    return oldest;
+}
+
+/* Older uploads come first, because the time of one begins with the end of the one before. */
+bool uploads_collect(struct loop_job *job, struct uploads *uploads, bool waits)
+{
+    struct upload *oldest;
+    while ((oldest = oldest_upload(uploads, UPLOADS)) != NULL) {
+        if (!upload_collect(job, uploads, oldest, waits))
+            return false;
+        if (upload_is_running(oldest))
+            break;
+    }
+    for (size_t i = 0; i < UPLOADS; i++)
+        if (!upload_collect(job, uploads, &uploads->all[i], false))
+            return false;
+    return true;
+}
+
+/* -- Pushes -- */
+
+static struct upload *upload_begin(struct uploads *uploads, struct upload *upload, uint64_t step)
+{
+    upload->n_pushes = upload->n_ended = 0;
+    upload->step = step;
+    upload->is_withdrawn = upload->is_cut = false;
+    upload->seal = SEAL_NONE;
+    upload->answered_ms = upload->begun_ms = clock_now_ms();
+    if (uploads->unanswered_bytes == 0) {
+        uploads->sending_since_ms = upload->begun_ms;
+        uploads->answered_bytes = 0;
+    }
+    return upload;
+}
+
+struct upload *uploads_begin_share(struct loop_job *job, struct uploads *uploads, uint64_t step,
+                                   struct share share)
+{
+    if (!uploads_collect(job, uploads, false))
+        return NULL;
+    struct upload *upload = uploads->all;
+    while (upload < uploads->all + SHARE_UPLOADS && upload_is_running(upload))
+        upload++;
+    if (upload == uploads->all + SHARE_UPLOADS) {
+        upload = oldest_upload(uploads, SHARE_UPLOADS);
+        if (!upload_collect(job, uploads, upload, true))
+            return NULL;
+    }
+    upload->share = share;
+    return upload_begin(uploads, upload, step);
+}
+
+void uploads_cancel_checkpoint(struct uploads *uploads)
+{
+    upload_cancel(uploads, &uploads->all[SHARE_UPLOADS]);
+}
+
+struct upload *uploads_begin_checkpoint(struct uploads *uploads, uint64_t step)
+{
+    uploads_cancel_checkpoint(uploads);
+    return upload_begin(uploads, &uploads->all[SHARE_UPLOADS], step);
+}
+
+bool upload_push(struct loop_job *job, struct uploads *uploads, struct upload *upload,
+                 size_t holder, gf_push_args args, struct push_options options, uint64_t bytes)
+{
+    gf_error error;
+    if (upload->n_pushes == upload->capacity) {
+        const size_t capacity = 2 * upload->capacity + 16;
+        struct upload_push *pushes = realloc(upload->pushes, capacity * sizeof *pushes);
+        if (pushes == NULL)
+            return loop_fail_for_memory(job);
+        upload->pushes = pushes;
+        upload->capacity = capacity;
+    }
+    struct upload_push *push = &upload->pushes[upload->n_pushes];
+    args.job = job->name;
+    args.timeout_ms = GF_NO_TIMEOUT;
+    if (call_push(job->client, &args, options, &push->op, &error) != GF_OK)
+        return loop_fail_with(job, &error);
+    push->bytes = bytes + PUSH_OWN_BYTES;
+    push->holder = holder;
+    uploads->unanswered_bytes += push->bytes;
+    upload->n_pushes++;
+    return true;
+}
+
+/* -- Estimates -- */
+
+uint32_t uploads_sending_ms(const struct uploads *uploads)
+{
+    return uploads->unanswered_bytes == 0
+               ? 0
+               : MAX(whole_ms((clock_now_ms() - uploads->sending_since_ms) * 1000), 1);
+}
+
+/* The earlier speed counts at first, and the present one more and more. */
+uint32_t uploads_backlog_ms(const struct uploads *uploads)
+{
+    const double left = (double)uploads->unanswered_bytes, trusted = left / EARLIER_SPEED_SHARE;
+    if (uploads->unanswered_bytes == 0)
+        return 0;
+    const double ms_per_byte = (uploads_sending_ms(uploads) + trusted * uploads->ms_per_byte) /
+                               ((double)uploads->answered_bytes + trusted);
+    return (uint32_t)MIN(left * ms_per_byte, UINT32_MAX);
+}

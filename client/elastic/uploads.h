@@ -1,0 +1,108 @@
+/* What a worker is sending: the chunks of its shares, and the pieces of a checkpoint. They travel in
+ * the order of their submission, while the program computes. */
+#pragma once
+
+#include "elastic/local_sum.h"
+#include "elastic/placement.h"
+#include "elastic/times.h"
+
+enum {
+    SHARE_UPLOADS = 2, /* one share travels while the next is added */
+    UPLOADS = SHARE_UPLOADS + 1
+};
+
+/* Micro-batches of a step that one worker adds and pushes together. */
+struct share {
+    uint32_t first;
+    uint32_t microbatches;
+};
+
+/* The pushes of one share, or of one checkpoint. */
+struct upload {
+    struct upload_push {
+        gf_op *op;
+        uint64_t bytes;
+        size_t holder;
+    } * pushes;
+    size_t n_pushes;
+    size_t n_ended; /* the upload is over if that is n_pushes */
+    size_t capacity;
+    uint64_t step;
+    struct share share;         /* empty for a checkpoint */
+    struct term_memory *chunks; /* the memory of each chunk of a share */
+    struct share_weights weights;
+    uint64_t begun_ms;
+    uint64_t answered_ms; /* when the last answer came */
+    enum {
+        SEAL_NONE,
+        SEAL_DUE, /* when all pushes are accepted: see elastic/placement.h */
+        SEAL_PUSHED
+    } seal;
+    bool is_withdrawn; /* the pushes that were not sent yet are cancelled */
+    bool is_cut;       /* a push was cancelled or refused */
+};
+
+struct uploads {
+    struct upload all[UPLOADS];  /* the last one is for a checkpoint */
+    const struct layout *layout; /* NULL: there are no shares */
+    uint32_t n_chunks;
+    struct recent_times share_times; /* for sending the sum of a share */
+    struct recent_times
+        whole_times;   /* also of shares whose answers came after the end of the step */
+    uint64_t ended_ms; /* when the last upload ended */
+
+    /* Since the worker has last had nothing to send. */
+    uint64_t sending_since_ms;
+    uint64_t answered_bytes;
+    uint64_t unanswered_bytes;
+    double ms_per_byte; /* of the time before; 0: unknown */
+};
+
+/* Returns false without memory. Call uploads_free() in any case. */
+bool uploads_init(struct uploads *uploads, const struct layout *layout);
+void uploads_free(struct uploads *uploads);
+
+static inline bool upload_is_running(const struct upload *upload)
+{
+    return upload->n_ended < upload->n_pushes;
+}
+
+/* The push that ends the upload. NULL: it is not running. */
+gf_op *upload_last_op(const struct upload *upload);
+
+/* Begins the upload of a share. Waits if SHARE_UPLOADS are running. NULL: see the failure. */
+struct upload *uploads_begin_share(struct loop_job *job, struct uploads *uploads, uint64_t step,
+                                   struct share share);
+
+/* Cancels the upload of a checkpoint, so that its state is not borrowed any more. */
+void uploads_cancel_checkpoint(struct uploads *uploads);
+
+/* Cancels the upload of a checkpoint, and begins a new one. */
+struct upload *uploads_begin_checkpoint(struct uploads *uploads, uint64_t step);
+
+/* Adds a push to the upload. Its tensors are borrowed until the upload is over. */
+bool upload_push(struct loop_job *job, struct uploads *uploads, struct upload *upload,
+                 size_t holder, gf_push_args args, struct push_options options, uint64_t bytes);
+
+/* Adds the push of the terms that `sum` has, which are those of this chunk. Changes their nodes to
+ * those of the holder. factor: how often they are added */
+bool upload_push_chunk(struct loop_job *job, struct uploads *uploads, struct upload *upload,
+                       uint32_t chunk, struct local_sum *sum, uint32_t factor);
+
+/* Pushes the opening of a share: see elastic/placement.h. */
+bool uploads_open_share(struct loop_job *job, const struct uploads *uploads, uint64_t step,
+                        struct share share, gf_op **op);
+
+/* Looks at the answers that have come. waits: for all that are missing. */
+bool uploads_collect(struct loop_job *job, struct uploads *uploads, bool waits);
+
+void uploads_cancel(struct uploads *uploads);
+
+/* The step is over: cancels all pushes that are not sent yet. */
+void uploads_withdraw(struct uploads *uploads);
+
+/* How long the worker has been sending: at least 1, or 0 if it is not. */
+uint32_t uploads_sending_ms(const struct uploads *uploads);
+
+/* How long the worker will still be sending. */
+uint32_t uploads_backlog_ms(const struct uploads *uploads);

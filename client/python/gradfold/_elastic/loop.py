@@ -1,0 +1,540 @@
+"""A training loop whose workers come and go. This module binds elastic.h, and adds the trees."""
+
+import json
+import logging
+import math
+import operator
+import sys
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from types import TracebackType
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gradfold import errors
+from gradfold._client import arrays, interrupt, leaves, trees
+from gradfold._client.arrays import unsigned
+from gradfold._client.client import Client
+from gradfold._client.dtypes import DTYPES, NAME_OF_NUMPY, NUMPY
+from gradfold._client.ffi import CODES, NAMES, CData, Struct, ffi, lib, to_str
+from gradfold._client.leaves import LeafType
+from gradfold._client.trees import Path, Tree, path_text
+from gradfold._elastic import state_trees
+
+logger = logging.getLogger("gradfold.elastic")
+logger.setLevel(logging.INFO)  # the loop logs little, and the user needs each line
+
+_NON_FINITE = {"reject": lib.GF_REJECT, "propagate": lib.GF_PROPAGATE}
+_REDUCTIONS = {"mean": lib.GF_MEAN, "sum": lib.GF_SUM}
+_SETTING_LENGTH = 50  # the server's error shows only the beginning of a longer value
+
+
+def say(line: str, is_warning: bool = False) -> None:
+    """Writes to the program's log, or to standard error if it has none."""
+    if logger.hasHandlers():
+        logger.log(logging.WARNING if is_warning else logging.INFO, "%s", line)
+    else:
+        prefix = "gradfold: warning:" if is_warning else "gradfold:"
+        print(prefix, line, file=sys.stderr, flush=True)
+
+
+def _c_arrays(entries: list[dict[str, Any]]) -> tuple[CData, object]:
+    """Returns an array of gf_array, and the memory that it borrows."""
+    structs = [Struct("gf_array", **entry) for entry in entries]
+    return ffi.new("gf_array[]", [struct.pointer[0] for struct in structs]), structs
+
+
+def _fields_of(name: str, shape: tuple[int, ...], code: int) -> dict[str, Any]:
+    return {
+        "name": name.encode(errors="backslashreplace"),
+        "dtype": code,
+        "shape": ffi.new("uint64_t[]", shape),
+        "ndim": len(shape),
+    }
+
+
+def _memory_of(array: NDArray[Any]) -> CData:
+    return ffi.from_buffer(array.reshape(-1).view(np.uint8))  # not each dtype has a buffer
+
+
+def _array_of(entry: CData) -> NDArray[Any]:
+    """Returns an array in the memory of a gf_array."""
+    dtype = np.dtype(NUMPY[NAMES[entry.dtype]] if entry.dtype else to_str(entry.typestr))
+    shape = tuple(entry.shape[0 : entry.ndim])
+    if not entry.dtype and dtype.itemsize != entry.item_bytes:
+        raise ValueError(f"the checkpoint has a wrong type for {to_str(entry.name)!r}")
+    memory = ffi.buffer(entry.data, int(np.prod(shape)) * dtype.itemsize)
+    return np.frombuffer(memory, dtype).reshape(shape)
+
+
+class _Callbacks:
+    """What the library calls. An exception cannot pass through C, so it is kept for the caller."""
+
+    def __init__(self, state: dict[Any, Tree], uncompared: Sequence[str], is_in_place: bool):
+        self.exception: BaseException | None = None
+        self.lent: object = None  # what the library borrows from the last get_state()
+        self._state = state
+        self._uncompared, self._is_in_place = uncompared, is_in_place
+        self._has_loaded = False
+        self.functions = {
+            "get_state": self._wrap("bool(void *, gf_state *)", self._get_state),
+            "set_state": self._wrap("bool(void *, const gf_state *)", self._set_state),
+            "log": self._wrap("void(void *, bool, const char *)", self._log),
+        }
+
+    def _wrap(self, signature: str, function: Callable[..., Any]) -> CData:
+        return ffi.callback(signature, function, onerror=self._keep_exception)
+
+    def _keep_exception(self, _: type, error: BaseException, traceback: TracebackType) -> None:
+        self.exception = error.with_traceback(traceback)
+
+    def _get_state(self, _: CData, out: CData) -> bool:
+        saved = state_trees.SavedState(self._state, self._uncompared)
+        if self._is_in_place and saved.replaced:
+            raise TypeError(
+                f"cannot use repeat_steps=False: '{saved.replaced[0]}' of the state cannot be "
+                "filled in place, so it cannot be loaded within a step"
+            )
+        entries = []
+        for name, array in saved.arrays.items():
+            dtype = NAME_OF_NUMPY.get(array.dtype)
+            code = 0  # only `typestr` describes a dtype that the server cannot add
+            if dtype and (DTYPES[dtype].is_in_numpy or name in saved.are_bfloat16):
+                code = CODES[dtype]
+            entries.append(
+                _fields_of(name, array.shape, code)
+                | {"data": _memory_of(array)}
+                | {"typestr": array.dtype.str.encode(), "item_bytes": array.itemsize}
+            )
+        c_arrays, borrowed = _c_arrays(entries)
+        outline = ffi.new("char[]", saved.definition.encode())
+        out.arrays, out.n_arrays, out.tree_definition = c_arrays, len(entries), outline
+        self.lent = c_arrays, borrowed, outline
+        return True
+
+    def _set_state(self, _: CData, saved: CData) -> bool:
+        self.lent = None
+        outline = to_str(saved.tree_definition)
+        if not outline:
+            raise ValueError(
+                "cannot load the checkpoint: it has no tree definition. Either a program in C has "
+                "written it, or it was imported from a file without __tree__. For such a file, "
+                "export the original job again, and import the new file"
+            )
+        saved_keys = set(state_trees.top_keys(outline))
+        unknown = [key for key in self._state if key not in saved_keys]
+        if unknown and not self._has_loaded:
+            raise errors.ShapeMismatch(f"cannot load the job's checkpoint: it lacks {unknown}")
+        entries = saved.arrays[0 : saved.n_arrays]
+        loader = state_trees.StateLoader(
+            {to_str(entry.name): _array_of(entry) for entry in entries}
+        )
+        loader.load(self._state, outline)
+        self._has_loaded = True
+        return True
+
+    @staticmethod
+    def _log(_: CData, is_warning: bool, line: CData) -> None:
+        say(to_str(line), is_warning)
+
+
+def _settings_text(settings: str | Mapping[str, Any]) -> str:
+    """The server's error shows the first line that differs."""
+    if isinstance(settings, str):
+        return settings
+    lines = []
+    for key, value in settings.items():
+        text = json.dumps(value, sort_keys=True, default=str)
+        if len(text) > _SETTING_LENGTH:
+            text = f"#{zlib.crc32(text.encode()):08x} {text[:_SETTING_LENGTH]}..."
+        lines.append(f"{key}={text}\n")
+    return "".join(sorted(lines))
+
+
+class LoopInfo(NamedTuple):
+    """What a worker has heard of its job in the last step, and what it has measured.
+
+    Attributes:
+        workers: The number of live workers, with this one.
+        is_reporter: True for one live worker at a time, which may write a log that the workers
+            share. The role passes on if that worker ends or falls behind.
+        microbatch_seconds: The usual time of a micro-batch, or 0 if that is unknown.
+        push_seconds: The usual time for sending a gradient, or 0 if that is unknown.
+    """
+
+    workers: int
+    is_reporter: bool
+    microbatch_seconds: float
+    push_seconds: float
+
+
+class _Gradient(NamedTuple):
+    """One leaf of `like`. dtype: the name in gradfold, such as "f32"."""
+
+    path: Path
+    shape: tuple[int, ...]
+    dtype: str
+    leaf_type: LeafType
+    leaf: Any
+
+
+def _convert(leaf: Any, what: str) -> tuple[NDArray[Any], LeafType, str]:
+    converted = leaves.to_numpy(leaves.dense(leaf))
+    if converted is None:
+        raise TypeError(f"{what}: expected an array, not {type(leaf).__name__}")
+    return *converted, arrays.dtype_of_leaf(*converted, what)
+
+
+def _whole_number(weight: Any) -> int:
+    """A number of tokens is often the sum of a mask of floats."""
+    number = weight.item() if hasattr(weight, "item") else weight
+    if isinstance(number, float) and not number.is_integer():
+        raise TypeError(f"weight is {number}, but must be a whole number. Scale the loss instead")
+    return int(number) if isinstance(number, float) else operator.index(number)
+
+
+class ElasticCheckpoint(NamedTuple):
+    """The result of `read_checkpoint()`.
+
+    Attributes:
+        step: The number of steps that the state has done.
+        arrays: Each array of the state, by its path joined with dots, such as "model.weight".
+            NumPy has no bfloat16, so such an array has the bits as uint16.
+    """
+
+    step: int
+    arrays: dict[str, NDArray[Any]]
+
+
+def read_checkpoint(client: Client, job: str) -> ElasticCheckpoint:
+    """Reads the newest checkpoint of an elastic job, without joining the job.
+
+    Args:
+        client: Its `call_timeout` limits each request.
+        job: The name of the job.
+
+    Returns:
+        The step, and the arrays that `gradfoldctl export` would write.
+
+    Raises:
+        NotFound: There is no such job, or it has no checkpoint.
+    """
+    slot = ffi.new("gf_checkpoint **")
+    try:
+        client._run(lib.gf_checkpoint_read, job.encode(), slot)
+        state = slot[0].state
+        entries = state.arrays[0 : state.n_arrays] if state.n_arrays else []
+        copies = {to_str(entry.name): _array_of(entry).copy() for entry in entries}
+        return ElasticCheckpoint(slot[0].step, copies)
+    finally:
+        lib.gf_checkpoint_free(slot[0])
+
+
+class ElasticLoop:
+    """A training loop whose workers can be started and killed at any time, all with one command.
+
+        loop = gradfold.ElasticLoop(client, "job", state, like, microbatches=12)
+        for step in loop.steps(1000):
+            for index in loop.microbatches():
+                loop.push(index, gradient(state, batch(step, index)))
+            update(state, loop.mean())
+
+    The result has the same bits for any workers and faults, if a gradient depends only on the
+    state, the step and the index, and an update only on the state, the step, the mean and the loss.
+    The constructor loads the job's checkpoint into `state`, or begins the job with it. All calls
+    wait for the server without a limit. After an error, make a new loop. See docs/elastic.md.
+
+    Args:
+        client: Gives the address and the options of the loop's own connections. The loop keeps
+            it, and ends if it is closed. None connects as `gradfold.connect()` does, but waits for
+            the server without a limit.
+        job: The name of the job. The server keeps the job until somebody deletes it.
+        state: All that an update changes. The dict is read for each checkpoint, and is written
+            only between steps. Arrays of NumPy and PyTorch, modules of Flax and MLX, and objects
+            with `load_state_dict()` are filled in place. Other trees are replaced in the dict. The
+            state may get further arrays, but each array must keep its shape.
+        like: A tree of arrays with the shapes and dtypes of the gradients.
+        microbatches: The number of micro-batches in each step, 1 to 65,536.
+        checkpoint_every: Steps from one checkpoint to the next, 1 to 127.
+        settings: What must be equal for all workers, such as the hyperparameters: a text, or a
+            dict. With a dict, the error names the key that differs.
+        reduction: With "sum", `mean()` and `loss()` do not divide by the weights.
+        metrics: Lets `push()` take metrics. Each micro-batch that has some sends 8 KiB more.
+        uncompared: Keys of `state` whose values are saved and loaded, but may differ between
+            workers, such as a log with times. Each is data for JSON, or an object whose
+            `state_dict()` is.
+        repeat_steps: With False, `steps()` never yields a number twice, for a program that cannot
+            go back. A state that has drifted is then filled in place at the end of
+            `microbatches()`, and the rehearsal leaves out the update.
+        non_finite: "reject" makes a NaN or an infinity an error of `push()`. With "propagate", it
+            reaches the mean, as GradScaler needs.
+        rehearse: Compute this worker's first micro-batch and an early update twice, and compare up
+            to three finished micro-batches with the job. That finds programs whose result would
+            depend on faults.
+
+    Raises:
+        AlreadyExists: The job has different gradients, micro-batches or settings.
+        ShapeMismatch: The job's checkpoint does not fit the state.
+        ResourceExhausted: The job is too large for the server.
+        TypeError: The state has something that cannot be saved, or `like` cannot be added.
+    """
+
+    def __init__(
+        self,
+        client: Client | None,
+        job: str,
+        state: dict[Any, Tree],
+        like: Tree,
+        microbatches: int,
+        *,
+        checkpoint_every: int = 4,
+        settings: str | Mapping[str, Any] = "",
+        reduction: str = "mean",
+        metrics: bool = False,
+        uncompared: Sequence[str] = (),
+        repeat_steps: bool = True,
+        non_finite: str = "reject",
+        rehearse: bool = True,
+    ):
+        if not isinstance(state, dict):
+            raise TypeError(f"state must be a dict, not {type(state).__name__}")
+        if checkpoint_every < 1:
+            raise ValueError(f"checkpoint_every is {checkpoint_every}, but must be 1 to 127")
+        if non_finite not in _NON_FINITE:
+            raise ValueError(f'non_finite is {non_finite!r}, but must be "reject" or "propagate"')
+        if reduction not in _REDUCTIONS:
+            raise ValueError(f'reduction is {reduction!r}, but must be "mean" or "sum"')
+        if isinstance(uncompared, str) or any(key not in state for key in uncompared):
+            raise ValueError(f"uncompared is {uncompared!r}, but must list keys of the state")
+        self._client = client if client is not None else Client(connect_timeout=math.inf)
+        self._guard = self._client._guard
+        self._slot = ffi.new("gf_loop **")
+        self._close = lib.gf_loop_close  # `lib` is gone at the interpreter's exit
+        self._callbacks = _Callbacks(state, uncompared, is_in_place=not repeat_steps)
+        self._is_in_step = False
+        like_leaves, self._structure = trees.flatten(like)
+        self._gradients = []
+        for path, leaf in zip(trees.paths(self._structure), like_leaves):
+            array, leaf_type, dtype = _convert(leaf, f"cannot use like{path_text(path)}")
+            self._gradients.append(_Gradient(path, array.shape, dtype, leaf_type, leaf))
+        names = trees.node_names(gradient.path or ("gradient",) for gradient in self._gradients)
+        gradients, borrowed = _c_arrays(
+            [
+                _fields_of(name, gradient.shape, CODES[gradient.dtype])
+                for name, gradient in zip(names, self._gradients)
+            ]
+        )
+        arguments = Struct(
+            "gf_loop_args",
+            size=ffi.sizeof("gf_loop_args"),
+            job=job.encode(),
+            microbatches=unsigned("microbatches", microbatches, 32),
+            checkpoint_every=unsigned("checkpoint_every", checkpoint_every, 32),
+            gradients=gradients,
+            n_gradients=len(gradients),
+            settings=_settings_text(settings).encode(),
+            reduction=_REDUCTIONS[reduction],
+            has_metrics=metrics,
+            no_repeated_steps=not repeat_steps,
+            non_finite=_NON_FINITE[non_finite],
+            no_rehearsal=not rehearse,
+            keep_alive=borrowed,
+            **self._callbacks.functions,
+        )
+        with self._guard as handle:
+            try:
+                interrupt.call(lib.gf_loop_open, handle, arguments, self._slot)
+            finally:
+                self._raise_exception_of_callback()
+
+    def __del__(self) -> None:
+        if hasattr(self, "_close") and not self._guard.forked and not self._guard.is_finalizing():
+            with self._guard.lock:
+                self._close(self._slot[0])
+
+    def _raise_exception_of_callback(self) -> None:
+        callbacks = self._callbacks
+        exception, callbacks.exception, callbacks.lent = callbacks.exception, None, None
+        if exception is not None:
+            raise exception from None
+
+    def _call(self, function: Callable[..., bool], *arguments: object) -> bool:
+        with self._guard:
+            try:
+                result = interrupt.run(function, self._slot[0], *arguments)
+            finally:
+                self._raise_exception_of_callback()
+        if not result:
+            errors.checked(lib.gf_loop_error, self._slot[0])
+        return bool(result)
+
+    def steps(self, count: int) -> Iterator[int]:
+        """Yields steps until the job has done `count` steps, or a worker calls `finish()`.
+
+        The numbers begin at the job's checkpoint, and can jump or repeat: see `is_replay`. At the
+        end, all workers have the same state, and the server has it as a checkpoint. A `break` or an
+        exception saves nothing. `count` is that of the whole training, not of one epoch.
+
+        Raises:
+            InvalidArgument: The job has done more steps already, this loop has ended them, or the
+                rehearsal has failed.
+            NotFound: The job was deleted.
+        """
+        if self._is_in_step:
+            raise RuntimeError(
+                "cannot continue after a step was left early, because its update may be missing. "
+                "Make a new ElasticLoop"
+            )
+        step = ffi.new("uint64_t *")
+        while self._call(lib.gf_loop_next_step, unsigned("count", count, 64), step):
+            self._is_in_step = True
+            yield int(step[0])
+            self._is_in_step = False
+
+    def microbatches(self) -> Iterator[int]:
+        """Yields the indices that this worker must compute and push, until the step has its mean.
+
+        A step has one such pass. For its rehearsal, a worker also gets some indices that are done.
+
+        Raises:
+            InvalidArgument: An index was not pushed, a micro-batch has changed the state, or this
+                is a second pass.
+        """
+        index = ffi.new("uint32_t *")
+        while self._call(lib.gf_loop_next_microbatch, index):
+            yield int(index[0])
+
+    def push(
+        self,
+        index: int,
+        gradients: Tree,
+        loss: Any = None,
+        weight: int = 1,
+        metrics: Mapping[str, Any] | None = None,
+    ) -> None:
+        """Adds the gradients of a micro-batch to this worker's exact sum, which travels later.
+
+        Args:
+            index: The one that `microbatches()` has given.
+            gradients: A tree with the structure, shapes and dtypes of `like`. None adds nothing,
+                and a sparse tensor is made dense.
+            loss: A number, or an array with one element.
+            weight: How often the gradients and the loss are added, such as the number of samples: 0
+                to 2**24. With 0, nothing is added.
+            metrics: Numbers for `metrics()`, such as an accuracy. Their names and 9 bytes for each
+                may take 4,000 bytes.
+
+        Raises:
+            ShapeMismatch: The tree or an array does not fit `like`.
+            DtypeMismatch: An array has another dtype than in `like`.
+            NonFinite: A gradient or the loss has a NaN or an infinity, with
+                `non_finite="reject"`.
+        """
+        weight = unsigned("weight", _whole_number(weight), 32)
+        memories = [
+            ffi.NULL if array is None else _memory_of(array) for array in self._arrays_of(gradients)
+        ]
+        number = ffi.NULL
+        if loss is not None:
+            number = ffi.new("double *", float(loss.item() if hasattr(loss, "item") else loss))
+        for name, value in (metrics or {}).items():
+            self._call(lib.gf_loop_add_metric, name.encode(), float(value))
+        pointers = ffi.new("void *[]", memories)
+        self._call(lib.gf_loop_push, unsigned("index", index, 32), pointers, number, weight)
+
+    def _arrays_of(self, gradients: Tree) -> list[NDArray[Any] | None]:
+        given_leaves, structure = trees.flatten(gradients)
+        given: dict[Path, Any] = dict.fromkeys(trees.paths(structure, with_none=True))
+        given.update(zip(trees.paths(structure), given_leaves))
+        found: list[NDArray[Any] | None] = []
+        for path, shape, dtype, _, _ in self._gradients:
+            leaf = given.get(path)
+            if leaf is None:
+                if not any(
+                    path[:n] in given and given[path[:n]] is None for n in range(len(path) + 1)
+                ):
+                    raise errors.ShapeMismatch(
+                        f"cannot push: gradients{path_text(path)} is missing"
+                    )
+                found.append(None)
+                continue
+            what = f"cannot push gradients{path_text(path)}"
+            array, _, own_dtype = _convert(
+                arrays.with_dtype_of_node(leaves.dense(leaf), dtype), what
+            )
+            if array.shape != shape:
+                raise errors.ShapeMismatch(f"{what}: it has the shape {array.shape}, not {shape}")
+            if own_dtype != dtype:
+                raise errors.DtypeMismatch(f"{what}: it is {own_dtype}, and `like` has {dtype}")
+            found.append(np.asarray(array, order="C"))
+            del given[path]
+        for path, leaf in given.items():
+            if leaf is not None:
+                raise errors.ShapeMismatch(
+                    f"cannot push gradients{path_text(path)}: `like` lacks it"
+                )
+        return found
+
+    def mean(self) -> Tree:
+        """Returns the weighted mean of the step's gradients: new arrays, with the types of `like`.
+
+        A gradient for which all micro-batches have pushed None is None, as with DDP. If all weights
+        were 0, the means are zeros.
+
+        Call it after the loop over `microbatches()`. In a replay whose mean the server no longer
+        has, it returns zeros, and `steps()` replaces the state before the next step or the end.
+        """
+        means = [np.empty(gradient.shape, NUMPY[gradient.dtype]) for gradient in self._gradients]
+        memories = [_memory_of(mean) for mean in means]
+        self._call(lib.gf_loop_mean, ffi.new("void *[]", memories))
+        converted = [
+            leaves.from_numpy(mean, gradient.leaf_type, beside=gradient.leaf)
+            if lib.gf_loop_has_gradient(self._slot[0], number)
+            else None
+            for number, (mean, gradient) in enumerate(zip(means, self._gradients))
+        ]
+        return trees.unflatten(self._structure, converted)
+
+    def loss(self) -> float | None:
+        """Returns the weighted mean of the step's losses, which is the same for all workers.
+
+        Returns None if no push had a loss, or if the server no longer has the step's mean.
+        """
+        loss = ffi.new("double *")
+        return float(loss[0]) if self._call(lib.gf_loop_loss, loss) else None
+
+    def metrics(self) -> dict[str, float]:
+        """Returns for each name the weighted mean of the step's micro-batches that have pushed it.
+
+        That is the same for all workers, also for one that has computed nothing, and in a replay.
+        """
+        metrics, count = ffi.new("gf_metric **"), ffi.new("size_t *")
+        self._call(lib.gf_loop_metrics, metrics, count)
+        return {to_str(metrics[0][i].name): metrics[0][i].mean for i in range(count[0])}
+
+    @property
+    def info(self) -> LoopInfo:
+        """The number of workers, whether this one should report, and its times."""
+        info = lib.gf_loop_get_info(self._slot[0])
+        return LoopInfo(
+            info.workers, bool(info.is_reporter), info.microbatch_us / 1e6, info.push_us / 1e6
+        )
+
+    @property
+    def is_replay(self) -> bool:
+        """True if the step had its mean before this worker began it. Do not log such a step."""
+        return bool(lib.gf_loop_is_replay(self._slot[0]))
+
+    def finish(self) -> None:
+        """Ends the job for good, and for all workers. A worker that only leaves uses `break`.
+
+        Call it after an update, or before `microbatches()`. This state becomes the result, unless
+        the job has a later checkpoint: then that one replaces the state.
+
+        Raises:
+            InvalidArgument: The step has begun, but `mean()` and so its update are missing.
+        """
+        self._call(lib.gf_loop_finish)
+        self._is_in_step = False
