@@ -111,7 +111,7 @@ static bool find_jobs(json_t *entries, json_t *deleted, struct http_clients *htt
         if (choice->job == NULL || strcmp(member_text(entry, "name"), choice->job) == 0)
             json_array_append(entries, entry);
     }
-    json_array_foreach(json_object_get(answer, "deleted_runs"), i, entry)
+    json_array_foreach(json_object_get(answer, "tombstones"), i, entry)
     {
         if (json_is_string(entry))
             json_object_set_new(deleted, json_string_value(entry), json_null());

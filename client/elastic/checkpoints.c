@@ -22,9 +22,9 @@ struct checkpoint_head checkpoint_head_of(const Gradfold__V1__CheckpointHead *me
                : (struct checkpoint_head){true, message->step, message->hash, message->finish};
 }
 
-static Gradfold__V1__Piece piece_message(const struct piece_name *name)
+static Gradfold__V1__Blob piece_message(const struct piece_name *name)
 {
-    Gradfold__V1__Piece piece = GRADFOLD__V1__PIECE__INIT;
+    Gradfold__V1__Blob piece = GRADFOLD__V1__BLOB__INIT;
     SET(&piece, hash, name->hash);
     SET(&piece, check, name->check);
     SET(&piece, bytes, (uint32_t)name->bytes);
@@ -99,20 +99,20 @@ static gf_code list_pieces(struct loop_job *job, uint64_t step, const struct pac
                            gf_op **op, gf_error *error)
 {
     Gradfold__V1__Save save = GRADFOLD__V1__SAVE__INIT;
-    Gradfold__V1__Piece *pieces = malloc(state->n_pieces * sizeof *pieces);
+    Gradfold__V1__Blob *pieces = malloc(state->n_pieces * sizeof *pieces);
     gf_code code = GF_OK;
     save.job = job->name;
     SET(&save, step, step);
     SET(&save, hash, state->hash);
-    save.n_pieces = state->n_pieces;
-    save.pieces = malloc(state->n_pieces * sizeof *save.pieces);
-    if (pieces == NULL || save.pieces == NULL)
+    save.n_blobs = state->n_pieces;
+    save.blobs = malloc(state->n_pieces * sizeof *save.blobs);
+    if (pieces == NULL || save.blobs == NULL)
         code = report(error, GF_CLIENT_NO_MEMORY, "no memory for the list of a checkpoint");
     for (size_t i = 0; code == GF_OK && i < state->n_pieces; i++)
-        *(save.pieces[i] = &pieces[i]) = piece_message(&state->pieces[i]);
+        *(save.blobs[i] = &pieces[i]) = piece_message(&state->pieces[i]);
     if (code == GF_OK)
         code = loop_call(job, job->control, REQUEST(save, SAVE, &save), op, error);
-    free(save.pieces);
+    free(save.blobs);
     free(pieces);
     return code;
 }
@@ -126,7 +126,7 @@ static bool push_missing(struct loop_job *job, struct uploads *uploads, struct u
     for (size_t i = 0; i < state->n_pieces; data += state->pieces[i++].bytes) {
         if (k == result->n_missing || result->missing[k] != i)
             continue;
-        const Gradfold__V1__Piece piece = piece_message(&state->pieces[i]);
+        const Gradfold__V1__Blob piece = piece_message(&state->pieces[i]);
         const uint64_t words = piece.bytes / sizeof(int32_t);
         const gf_push_args push = {.part = &training_part,
                                    .job_id = job->id,
@@ -212,7 +212,7 @@ struct piece_pull {
 static gf_code piece_pull_submit(struct loop_job *job, struct piece_pull *pull,
                                  const struct piece_name *name, uint8_t *to, gf_error *error)
 {
-    const Gradfold__V1__Piece piece = piece_message(name);
+    const Gradfold__V1__Blob piece = piece_message(name);
     *pull = (struct piece_pull){.memory = {.data = to, .bytes = name->bytes}, .name = name};
     const gf_pull_args args = {.job = job->name,
                                .part = &training_part,
@@ -288,27 +288,26 @@ static gf_code reserve_listed(const Gradfold__V1__LoadResult *result, struct pac
                               gf_error *error)
 {
     uint64_t bytes = 0;
-    for (size_t i = 0; i < result->n_pieces; i++) {
-        if (result->pieces[i]->bytes == 0 || result->pieces[i]->bytes > PIECE_BYTES_MAX)
+    for (size_t i = 0; i < result->n_blobs; i++) {
+        if (result->blobs[i]->bytes == 0 || result->blobs[i]->bytes > PIECE_BYTES_MAX)
             return report(error, GF_MALFORMED,
                           "cannot read the checkpoint: it has an unknown format");
-        bytes += result->pieces[i]->bytes;
+        bytes += result->blobs[i]->bytes;
     }
-    const gf_code code = packed_state_reserve(to, bytes, result->n_pieces, error);
-    for (size_t i = 0; code == GF_OK && i < result->n_pieces; i++) {
-        const Gradfold__V1__Piece *piece = result->pieces[i];
+    const gf_code code = packed_state_reserve(to, bytes, result->n_blobs, error);
+    for (size_t i = 0; code == GF_OK && i < result->n_blobs; i++) {
+        const Gradfold__V1__Blob *piece = result->blobs[i];
         to->pieces[i] = (struct piece_name){piece->hash, piece->check, piece->bytes};
     }
     return code;
 }
 
 /* Free *op after every code. */
-static gf_code ask_for_newest(struct loop_job *job, bool without_pieces, gf_op **op,
-                              gf_error *error)
+static gf_code ask_for_newest(struct loop_job *job, bool without_blobs, gf_op **op, gf_error *error)
 {
     Gradfold__V1__Load load = GRADFOLD__V1__LOAD__INIT;
     load.job = job->name;
-    SET(&load, without_pieces, without_pieces);
+    SET(&load, without_blobs, without_blobs);
     return loop_call(job, job->data, REQUEST(load, LOAD, &load), op, error);
 }
 

@@ -72,8 +72,8 @@ static gf_code create_part(struct loop_job *job, struct link *link, Gradfold__V1
     SET(spec, elastic, true);
     create.spec = spec;
     SET(&create, run, job->run);
-    create.deleted_runs = job->deleted_runs;
-    create.n_deleted_runs = job->n_deleted_runs;
+    create.tombstones = job->tombstones;
+    create.n_tombstones = job->n_tombstones;
     const gf_code code = loop_call(job, link, request, op, error);
     if (code == GF_OK && call_response(*op)->create_job->job == NULL)
         return report(error, GF_CLIENT_PROTOCOL, "create job: the answer describes no job");
@@ -84,14 +84,14 @@ static gf_code create_training(struct loop_job *job, const gf_loop_args *args,
                                const struct layout *layout, bool *created, gf_error *error)
 {
     Gradfold__V1__JobSpec spec = GRADFOLD__V1__JOB_SPEC__INIT;
-    Gradfold__V1__Training training = GRADFOLD__V1__TRAINING__INIT;
+    Gradfold__V1__ElasticSpec training = GRADFOLD__V1__ELASTIC_SPEC__INIT;
     gf_op *op = NULL;
     SET(&training, microbatches, args->microbatches);
     SET(&training, checkpoint_every, args->checkpoint_every);
     SET(&training, gradients_hash, layout->hash);
     training.settings = (char *)(uintptr_t)args->settings;
     spec.part = (char *)(uintptr_t)TRAINING_PART;
-    spec.training = &training;
+    spec.elastic_spec = &training;
     SET(&spec, internal, true);
     SET(&spec, world_size, 1);
     job->id = 0;
@@ -100,7 +100,7 @@ static gf_code create_training(struct loop_job *job, const gf_loop_args *args,
         const Gradfold__V1__CreateJobResult *result = call_response(op)->create_job;
         *created = result->created;
         job->id = result->job->job_id;
-        servers_note_deleted_runs(job, result->deleted_runs, result->n_deleted_runs);
+        servers_note_tombstones(job, result->tombstones, result->n_tombstones);
     }
     gf_op_free(op);
     return code;
@@ -300,8 +300,8 @@ bool job_join_means(struct loop_job *job, const gf_loop_args *args, const struct
         gf_code code = checkpoint_ask_home(job, &op, &error);
         if (code == GF_OK) {
             const Gradfold__V1__LoadResult *home = call_response(op)->load;
-            placement_hear(job, checkpoint_head_of(home->checkpoint).step, home->left_out,
-                           takes_all ? 0 : home->n_left_out);
+            placement_hear(job, checkpoint_head_of(home->checkpoint).step, home->excluded,
+                           takes_all ? 0 : home->n_excluded);
             id = home->placement != NULL ? home->placement->id : 0;
             code = place_means(job, args, layout, home, &error);
         }
@@ -360,7 +360,7 @@ bool job_has_checkpoint(struct loop_job *job)
     Gradfold__V1__Load load = GRADFOLD__V1__LOAD__INIT;
     gf_op *op = NULL;
     load.job = job->name;
-    SET(&load, without_pieces, true);
+    SET(&load, without_blobs, true);
     job->is_patient = false;
     job->watch = NULL;
     const bool has = loop_call(job, job->control, REQUEST(load, LOAD, &load), &op, NULL) != GF_OK ||
@@ -381,7 +381,7 @@ bool job_abandon(struct loop_job *job)
         loop_call(job, job->control, REQUEST(delete_job, DELETE_JOB, &delete), &op, NULL);
     gf_op_free(op);
     if (code == GF_OK && job->servers->n > 1) { /* the other servers drop their chunks */
-        servers_note_deleted_runs(job, &job->id, 1);
+        servers_note_tombstones(job, &job->id, 1);
         servers_survey(job);
     }
     return code == GF_OK || code == GF_NOT_FOUND;

@@ -118,7 +118,7 @@ static void *append_term(struct local_sum *sum, size_t index, enum dtype dtype,
 
 static void begin_terms(struct local_sum *sum)
 {
-    sum->n_terms = sum->n_high_terms = sum->bytes = 0;
+    sum->n_terms = sum->n_high_components = sum->bytes = 0;
 }
 
 static void end_terms(struct local_sum *sum, const struct term_memory *memory)
@@ -147,7 +147,7 @@ static bool take_terms(struct local_sum *sum, size_t begin, size_t end, struct t
                 return false;
         own->has_rest = own->contributions > 0;
     }
-    sum->n_high_terms = sum->n_terms;
+    sum->n_high_components = sum->n_terms;
     for (size_t before = SIZE_MAX; before != sum->n_terms;) {
         before = sum->n_terms;
         for (size_t i = begin; i < end; i++)

@@ -32,7 +32,7 @@ struct local_sum {
     gf_tensor *terms;
     uint64_t *offsets; /* where each term lies in its memory */
     size_t n_terms;
-    size_t n_high_terms; /* they come first */
+    size_t n_high_components; /* they come first */
     size_t capacity;
     uint64_t bytes;
 };

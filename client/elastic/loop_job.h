@@ -29,7 +29,7 @@ enum remark {
 };
 
 enum {
-    DELETED_RUNS_MAX = 8
+    TOMBSTONES_MAX = 8
 };
 
 /* Why a loop has failed. recover() in loop.c can take back the last two. */
@@ -53,8 +53,8 @@ struct loop_job {
     uint64_t run; /* the id that the job had when the worker loaded its state; 0: it has none yet */
     uint64_t step; /* the number of steps in the worker's state */
     uint32_t checkpoint_every;
-    uint64_t deleted_runs[DELETED_RUNS_MAX]; /* of jobs with this name, the newest first */
-    size_t n_deleted_runs;
+    uint64_t tombstones[TOMBSTONES_MAX]; /* of jobs with this name, the newest first */
+    size_t n_tombstones;
     bool is_patient; /* false: calls have the timeout of the client */
     gf_error failure;
     enum cause cause; /* of `failure` */

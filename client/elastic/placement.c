@@ -88,7 +88,7 @@ size_t placement_propose(const struct loop_job *job, const struct layout *layout
     const size_t n_usable = placement_usable(job, ids);
     size_t n = 0;
     for (size_t i = 0; i < n_usable && n + 1 < layout->n_chunks; i++)
-        if (!has_id(placement->left_out, placement->n_left_out, ids[i]))
+        if (!has_id(placement->excluded, placement->n_excluded, ids[i]))
             ids[n++] = ids[i];
     return n;
 }
@@ -157,14 +157,14 @@ void placement_adopt(struct loop_job *job, const struct layout *layout,
         say_holders(job, holder_bits(job));
 }
 
-void placement_hear(struct loop_job *job, uint64_t checkpoint_step, const uint32_t *left_out,
-                    size_t n_left_out)
+void placement_hear(struct loop_job *job, uint64_t checkpoint_step, const uint32_t *excluded,
+                    size_t n_excluded)
 {
     struct placement *placement = job->placement;
     job->servers->behind = placement->checkpoint_step = checkpoint_step;
-    placement->n_left_out = MIN(n_left_out, SERVERS_MAX);
-    for (size_t i = 0; i < placement->n_left_out; i++)
-        placement->left_out[i] = left_out[i];
+    placement->n_excluded = MIN(n_excluded, SERVERS_MAX);
+    for (size_t i = 0; i < placement->n_excluded; i++)
+        placement->excluded[i] = excluded[i];
 }
 
 /* -- Losses -- */
@@ -261,7 +261,7 @@ bool placement_check_servers(struct loop_job *job, const struct layout *layout, 
     const struct placement *placement = job->placement;
     uint32_t ids[SERVERS_MAX];
     for (size_t i = HOME + 1; i < placement->n_holders; i++)
-        if (has_id(placement->left_out, placement->n_left_out, placement->holders[i].server_id))
+        if (has_id(placement->excluded, placement->n_excluded, placement->holders[i].server_id))
             return try_to_replace(job, "another worker cannot use a server");
     return !may_grow || 1 + placement_propose(job, layout, ids) <= placement->n_holders ||
            try_to_replace(job, "a server is back");

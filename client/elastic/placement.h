@@ -36,8 +36,8 @@ struct placement {
     bool is_unusable;               /* and not only worse than it could be */
     uint64_t blamed;                /* a bit for each server of the list that has spoiled it */
     uint64_t checkpoint_step;       /* of the job, when the home last told it */
-    uint32_t left_out[SERVERS_MAX]; /* servers that some worker cannot use */
-    size_t n_left_out;
+    uint32_t excluded[SERVERS_MAX]; /* servers that some worker cannot use */
+    size_t n_excluded;
 };
 
 /* Where a chunk goes. */
@@ -83,8 +83,8 @@ void placement_adopt(struct loop_job *job, const struct layout *layout,
                      const Gradfold__V1__Placement *message, uint64_t part_id);
 
 /* Notes what the home has told. */
-void placement_hear(struct loop_job *job, uint64_t checkpoint_step, const uint32_t *left_out,
-                    size_t n_left_out);
+void placement_hear(struct loop_job *job, uint64_t checkpoint_step, const uint32_t *excluded,
+                    size_t n_excluded);
 
 /* Fails if a holder is lost, or if the home is no longer the best. This is loop_job.watch. */
 bool placement_watch(struct loop_job *job);

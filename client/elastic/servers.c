@@ -58,22 +58,22 @@ void servers_set_patience(struct server_list *servers, uint64_t save_ms)
 
 static bool is_deleted_run(const struct loop_job *job, uint64_t run)
 {
-    for (size_t i = 0; i < job->n_deleted_runs; i++)
-        if (job->deleted_runs[i] == run)
+    for (size_t i = 0; i < job->n_tombstones; i++)
+        if (job->tombstones[i] == run)
             return true;
     return false;
 }
 
 /* The worker's own run is never pushed out of the list. */
-void servers_note_deleted_runs(struct loop_job *job, const uint64_t *runs, size_t n)
+void servers_note_tombstones(struct loop_job *job, const uint64_t *runs, size_t n)
 {
-    for (size_t i = MIN(n, DELETED_RUNS_MAX); i-- > 0 && !job->servers->is_run_deleted;) {
+    for (size_t i = MIN(n, TOMBSTONES_MAX); i-- > 0 && !job->servers->is_run_deleted;) {
         if (runs[i] == 0 || is_deleted_run(job, runs[i]))
             continue;
-        job->n_deleted_runs = MIN(job->n_deleted_runs + 1, DELETED_RUNS_MAX);
-        memmove(job->deleted_runs + 1, job->deleted_runs,
-                (job->n_deleted_runs - 1) * sizeof *job->deleted_runs);
-        job->deleted_runs[0] = runs[i];
+        job->n_tombstones = MIN(job->n_tombstones + 1, TOMBSTONES_MAX);
+        memmove(job->tombstones + 1, job->tombstones,
+                (job->n_tombstones - 1) * sizeof *job->tombstones);
+        job->tombstones[0] = runs[i];
         job->servers->is_run_deleted = runs[i] == job->run;
     }
 }
@@ -85,23 +85,23 @@ void servers_visit_now(struct loop_job *job, size_t index)
     const struct server_list *servers = job->servers;
     struct server_view *server = &job->servers->all[index];
     Gradfold__V1__Load load = GRADFOLD__V1__LOAD__INIT;
-    Gradfold__V1__Visit visit = GRADFOLD__V1__VISIT__INIT;
+    Gradfold__V1__HealthCheck visit = GRADFOLD__V1__HEALTH_CHECK__INIT;
     gf_op_free(server->visit);
     server->visit = NULL;
     server->visited_ms = clock_now_ms();
     server->visited_placement = servers->placement;
     server->visited_steps = servers->has_ended ? 0 : servers->placed_steps;
     load.job = job->name;
-    load.visit = &visit;
+    load.health_check = &visit;
     if (!servers->only_reads) {
         SET(&visit, run, job->run);
         SET(&visit, placement,
             servers->has_ended && index != servers->home ? 0 : servers->placement);
         SET(&visit, replaced, servers->replaced);
         SET(&visit, behind, servers->behind);
-        SET(&visit, is_home, index == servers->home);
-        visit.deleted_runs = job->deleted_runs;
-        visit.n_deleted_runs = job->n_deleted_runs;
+        SET(&visit, is_coordinator, index == servers->home);
+        visit.tombstones = job->tombstones;
+        visit.n_tombstones = job->n_tombstones;
     }
     if (call_submit(job->client, server->control, REQUEST(load, LOAD, &load), loop_timeout_ms(job),
                     &server->visit, &server->refusal) != GF_OK)
@@ -141,7 +141,7 @@ static void take_answer(struct loop_job *job, struct server_view *server,
     server->has_placement = result->placement != NULL;
     server->lagging_placement =
         result->placed_step < server->visited_steps ? server->visited_placement : 0;
-    servers_note_deleted_runs(job, result->deleted_runs, result->n_deleted_runs);
+    servers_note_tombstones(job, result->tombstones, result->n_tombstones);
 }
 
 static void end_visit(struct loop_job *job, struct server_view *server)

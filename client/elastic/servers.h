@@ -110,4 +110,4 @@ bool servers_home_is_doubtful(const struct server_list *servers);
 void servers_set_patience(struct server_list *servers, uint64_t save_ms);
 
 /* Adds deleted runs, the newest first, to those that the worker passes on. */
-void servers_note_deleted_runs(struct loop_job *job, const uint64_t *runs, size_t n);
+void servers_note_tombstones(struct loop_job *job, const uint64_t *runs, size_t n);

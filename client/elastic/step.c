@@ -141,7 +141,7 @@ static void report_times(const struct step *step, want_kind want, Gradfold__V1__
 static bool claim_submit(struct loop_job *job, struct step *step, want_kind want)
 {
     Gradfold__V1__Claim claim = GRADFOLD__V1__CLAIM__INIT;
-    Gradfold__V1__Share shares[SHARE_UPLOADS], *list[SHARE_UPLOADS];
+    Gradfold__V1__Assignment shares[SHARE_UPLOADS], *list[SHARE_UPLOADS];
     Gradfold__V1__Request *request = REQUEST(claim, CLAIM, &claim);
     struct share held[SHARE_UPLOADS];
     uint32_t servers[SERVERS_MAX];
@@ -161,10 +161,10 @@ static bool claim_submit(struct loop_job *job, struct step *step, want_kind want
         SET(&claim, state_hash, step->checkpoint->hash);
         SET(&claim, non_finite, step->checkpoint->non_finite);
     }
-    claim.shares = list;
-    claim.n_shares = step->n_claimed_shares = list_shares(step, held);
-    for (size_t i = 0; i < claim.n_shares; i++) {
-        gradfold__v1__share__init(list[i] = &shares[i]);
+    claim.assignments = list;
+    claim.n_assignments = step->n_claimed_shares = list_shares(step, held);
+    for (size_t i = 0; i < claim.n_assignments; i++) {
+        gradfold__v1__assignment__init(list[i] = &shares[i]);
         SET(list[i], first, held[i].first);
         SET(list[i], microbatches, held[i].microbatches);
     }
@@ -179,7 +179,7 @@ static bool claim_submit(struct loop_job *job, struct step *step, want_kind want
 static bool begin_share(struct loop_job *job, struct step *step,
                         const Gradfold__V1__ClaimResult *result)
 {
-    const Gradfold__V1__Share *share = result->share;
+    const Gradfold__V1__Assignment *share = result->assignment;
     if (share == NULL || share->microbatches == 0 || share->first >= step->args->microbatches ||
         share->microbatches > step->args->microbatches - share->first ||
         step->share.microbatches > 0)
@@ -224,7 +224,7 @@ static bool hear_of_servers(struct loop_job *job, const struct step *step,
                             const Gradfold__V1__ClaimResult *result)
 {
     const struct placement *placement = job->placement;
-    placement_hear(job, step->newest.step, result->left_out, result->n_left_out);
+    placement_hear(job, step->newest.step, result->excluded, result->n_excluded);
     job->servers->placed_steps = result->means > placement->first_step ? result->means : 0;
     return !placement->is_in_use || result->means > step->number || step->newest.is_finish ||
            placement_check_servers(job, &step->layout, false);

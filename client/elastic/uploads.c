@@ -93,7 +93,7 @@ static bool push_to_place(struct loop_job *job, struct uploads *uploads, struct 
                           struct chunk_place place, const struct local_sum *sum, uint32_t factor)
 {
     Gradfold__V1__PartialSum partial = partial_sum_of(upload->share, upload->weights, place);
-    SET(&partial, high_terms, sum != NULL ? (uint32_t)sum->n_high_terms : 0);
+    SET(&partial, high_components, sum != NULL ? (uint32_t)sum->n_high_components : 0);
     const gf_push_args push = {.part = &place.part,
                                .job_id = place.part_id,
                                .round = upload->step,

@@ -300,19 +300,19 @@ static void run_list_add(struct run_list *list, uint64_t run)
 }
 
 /* Tells the chosen servers of deleted runs of an elastic job. Returns the newest that they know. */
-static struct run_list exchange_deleted_runs(gf_client *client, const char *name,
-                                             const bool chosen[static SERVERS_MAX],
-                                             struct run_list told, uint32_t timeout_ms)
+static struct run_list exchange_tombstones(gf_client *client, const char *name,
+                                           const bool chosen[static SERVERS_MAX],
+                                           struct run_list told, uint32_t timeout_ms)
 {
     Gradfold__V1__Request message = GRADFOLD__V1__REQUEST__INIT;
     Gradfold__V1__Load load = GRADFOLD__V1__LOAD__INIT;
-    Gradfold__V1__Visit visit = GRADFOLD__V1__VISIT__INIT;
+    Gradfold__V1__HealthCheck visit = GRADFOLD__V1__HEALTH_CHECK__INIT;
     struct gf_op *ops[SERVERS_MAX] = {NULL};
     struct run_list heard = {.n = 0};
-    visit.deleted_runs = told.runs;
-    visit.n_deleted_runs = told.n;
+    visit.tombstones = told.runs;
+    visit.n_tombstones = told.n;
     load.job = (char *)(uintptr_t)name;
-    load.visit = &visit;
+    load.health_check = &visit;
     message.op_case = GRADFOLD__V1__REQUEST__OP_LOAD;
     message.load = &load;
     for (size_t i = 0; i < client->n_links; i++)
@@ -321,8 +321,8 @@ static struct run_list exchange_deleted_runs(gf_client *client, const char *name
     for (size_t age = 0; age < NAMED_RUNS_MAX; age++)
         for (size_t i = 0; i < client->n_links; i++)
             if (ops[i] != NULL && gf_op_wait(ops[i], NULL) == GF_OK &&
-                age < call_response(ops[i])->load->n_deleted_runs)
-                run_list_add(&heard, call_response(ops[i])->load->deleted_runs[age]);
+                age < call_response(ops[i])->load->n_tombstones)
+                run_list_add(&heard, call_response(ops[i])->load->tombstones[age]);
     job_calls_free(ops);
     return heard;
 }
@@ -332,9 +332,9 @@ static void spread_deletion(gf_client *client, const char *name,
                             const bool answers[static SERVERS_MAX], uint32_t timeout_ms)
 {
     const struct run_list deleted =
-        exchange_deleted_runs(client, name, answers, (struct run_list){.n = 0}, timeout_ms);
+        exchange_tombstones(client, name, answers, (struct run_list){.n = 0}, timeout_ms);
     if (deleted.n > 0)
-        exchange_deleted_runs(client, name, answers, deleted, timeout_ms);
+        exchange_tombstones(client, name, answers, deleted, timeout_ms);
 }
 
 static gf_code job_remove(gf_client *client, const char *name, const gf_part *part,

@@ -32,7 +32,7 @@ struct pull_request {
     gf_gradient *gradients;
     size_t n;
     bool no_wait;
-    Gradfold__V1__Piece piece; /* has_bytes: the pull asks for this piece of a checkpoint */
+    Gradfold__V1__Blob piece; /* has_bytes: the pull asks for this piece of a checkpoint */
     gf_view *view; /* owned until the caller takes it; NULL: the sums go to the caller's memory */
     bool copies_view; /* the sums may come as a view, and are then copied to the caller's memory */
     gf_pull_result result;
@@ -72,7 +72,7 @@ static gf_code pull_prepare(struct link *link, struct request *request, gf_error
     op.round = pull->round;
     op.nodes = nodes;
     op.n_nodes = pull->n;
-    op.piece = pull->piece.has_bytes ? &pull->piece : NULL;
+    op.blob = pull->piece.has_bytes ? &pull->piece : NULL;
     op.has_wait_ms = true;
     op.wait_ms = pull_wait_ms(pull, clock_now_ms());
     if (link->traced && op.wait_ms > TRACED_WAIT_MS)

@@ -5,7 +5,7 @@
 #include <string.h>
 
 #include "admin/http.h"
-#include "core/deleted_runs.h"
+#include "core/tombstones.h"
 #include "core/training.h"
 
 enum {
@@ -67,11 +67,11 @@ static void write_run_id(struct text *out, uint64_t run)
     text_json(out, text);
 }
 
-void elastic_write_deleted_runs(struct text *out, const struct core *core)
+void elastic_write_tombstones(struct text *out, const struct core *core)
 {
     uint64_t age = 0;
-    for (uint64_t run; (run = deleted_runs_at(core, age)) != 0; age++) {
-        text_add(out, age == 0 ? "\"deleted_runs\":[" : ",");
+    for (uint64_t run; (run = tombstones_at(core, age)) != 0; age++) {
+        text_add(out, age == 0 ? "\"tombstones\":[" : ",");
         write_run_id(out, run);
     }
     text_add(out, age > 0 ? "]," : "");

@@ -149,7 +149,7 @@ double elastic_loss(const struct round *closed);
 const struct death *elastic_death(const struct training *training);
 
 /* Adds a first member with its comma to a JSON object, unless no run was deleted. */
-void elastic_write_deleted_runs(struct text *out, const struct core *core);
+void elastic_write_tombstones(struct text *out, const struct core *core);
 
 /* Both add members to the JSON object of a part for which part_shows_training() is true. The
  * details are the live workers and the open micro-batches. */

@@ -8,7 +8,7 @@ gradfold_layer(core
         commit.c
         core.c
         dealing.c
-        deleted_runs.c
+        tombstones.c
         in_place.c
         intake.c
         interrupted.c

@@ -697,8 +697,8 @@ void claim_load(struct core *core, const struct event *event, struct reply *repl
 {
     struct training *training = training_need(core, event->job, reply);
     loan_end(core, &event->peer->loan);
-    reply->without_values = event->without_pieces;
-    if (training != NULL && !event->without_pieces &&
+    reply->without_values = event->without_blobs;
+    if (training != NULL && !event->without_blobs &&
         !loan_begin(&training->checkpoints, &event->peer->loan))
         error_set(&reply->error, CODE_RESOURCE_EXHAUSTED, "cannot load: memory is exhausted");
 }

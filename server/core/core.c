@@ -242,7 +242,7 @@ uint64_t core_room_needed(const struct core *core, const struct event *event)
     } else if (event->kind == EVENT_PUT) {
         part = key_room_needed(core, event, &bytes);
     } else if (event->kind == EVENT_LOAD && event->visit != NULL && core->config.records &&
-               event->visit->n_deleted_runs > 0) {
+               event->visit->n_tombstones > 0) {
         return core->kept_record_bytes + LIMIT_NAMED_RUNS * RECORD_OWN_BYTES;
     } else if (event->kind == EVENT_CLAIM || event->kind == EVENT_SAVE) {
         part = claim_room_needed(core, event, &bytes);

@@ -259,7 +259,7 @@ struct event {
             const char *part; /* NULL: DESCRIBE_JOB the main part, DELETE_JOB all parts */
             bool when_needed; /* DELETE_JOB: delete only when other jobs need the job's memory */
             bool abandons;    /* DELETE_JOB: only an elastic job in its first steps */
-            bool without_pieces;       /* LOAD */
+            bool without_blobs;        /* LOAD */
             const struct visit *visit; /* LOAD; NULL: it is none */
         };
         const struct push_offer *offer;

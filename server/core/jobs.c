@@ -335,7 +335,7 @@ void jobs_create(struct core *core, const struct event *event, struct update *up
 {
     const struct part_spec *spec = event->spec;
     if (event->draft->part != NULL && (spec->has_training || part_is_placed(event->draft->part)) &&
-        deleted_runs_meet(core, update, spec, &reply->error) != CODE_OK)
+        tombstones_meet(core, update, spec, &reply->error) != CODE_OK)
         return;
     struct job *job = core_find_job(core, spec->job);
     struct part *known = job == NULL ? NULL : job_find_part(job, spec->name);

@@ -109,7 +109,7 @@ enum {
     LIMIT_HELD_SHARES = 2, /* a worker sends one share while it computes the next */
     LIMIT_CHUNKS = 1024,
     LIMIT_SERVERS = 64,        /* in a placement, or in a claim */
-    LIMIT_DELETED_RUNS = 1024, /* the server remembers so many, of all jobs together */
+    LIMIT_TOMBSTONES = 1024,   /* the server remembers so many, of all jobs together */
     LIMIT_NAMED_RUNS = 8,      /* deleted runs in one message */
     LIMIT_ABANDONED_STEPS = 3, /* a worker can delete a job that has done no more steps */
     LIMIT_PIECES = 1 << 17,    /* pieces of one checkpoint; their list fits a header */

@@ -61,7 +61,8 @@ static XXH128_hash_t hash_contributions(const struct push_offer *offer)
     }
     if (offer->has_partial_sum) {
         word_hash_add(&hash, (uint64_t)offer->partial.weight << 32 | offer->partial.loss_weight);
-        word_hash_add(&hash, (uint64_t)offer->partial.high_terms << 32 | offer->partial.skipped);
+        word_hash_add(&hash,
+                      (uint64_t)offer->partial.high_components << 32 | offer->partial.skipped);
     }
     if (!hash.has_state)
         return XXH3_128bits(hash.words, hash.n * sizeof *hash.words);

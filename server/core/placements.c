@@ -66,7 +66,7 @@ void placement_begin(struct training *training, const struct placement *placemen
     }
 }
 
-size_t placement_left_out(const struct training *training, uint32_t to[static LIMIT_SERVERS])
+size_t placement_excluded(const struct training *training, uint32_t to[static LIMIT_SERVERS])
 {
     const struct server_uses *uses = &training->server_uses;
     size_t n = 0;
@@ -106,14 +106,14 @@ void placement_visit(struct core *core, const struct event *event, struct update
     const struct visit *visit = event->visit;
     reply->is_visit = reply->without_values = reply->unrecorded = true;
     reply->visited_placement = visit->placement;
-    if (deleted_runs_learn(core, update, event->job, visit->deleted_runs, visit->n_deleted_runs,
-                           &reply->error) != CODE_OK)
+    if (tombstones_learn(core, update, event->job, visit->tombstones, visit->n_tombstones,
+                         &reply->error) != CODE_OK)
         return;
     struct job *job = core_find_job(core, event->job);
-    if (job == NULL || deleted_runs_have(core, event->job, visit->run))
+    if (job == NULL || tombstones_have(core, event->job, visit->run))
         return;
     struct training *training = job->training;
-    if (training != NULL && event->peer->worker.training == training && !visit->is_home)
+    if (training != NULL && event->peer->worker.training == training && !visit->is_coordinator)
         claims_dismiss(core, update, &event->peer->worker);
     if (training != NULL && training->n_workers == 0 &&
         training->checkpoints.current.step < visit->behind)

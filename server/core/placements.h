@@ -26,7 +26,7 @@ struct server_uses {
 struct training;
 
 /* Writes the servers that are left out, and returns their number. */
-size_t placement_left_out(const struct training *training, uint32_t to[static LIMIT_SERVERS]);
+size_t placement_excluded(const struct training *training, uint32_t to[static LIMIT_SERVERS]);
 
 /* The means of a placement that this server has of the job. NULL: it has none. */
 const struct part *placement_find(const struct job *job, uint64_t id);

@@ -49,7 +49,8 @@ struct push {
 static inline uint64_t term_factor(const struct term *term)
 {
     const struct push *push = term->push;
-    return term - push->terms < push->partial.high_terms ? FOLD_HIGH_FACTOR : push->print.weight;
+    return term - push->terms < push->partial.high_components ? FOLD_HIGH_FACTOR
+                                                              : push->print.weight;
 }
 
 enum {

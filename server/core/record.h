@@ -19,7 +19,7 @@
  *   - of the records of a part's keys, only those with the highest `round` are kept;
  *   - only the newest RESERVATION of a part is needed, and the newest of its ENDED and RESUMED;
  *   - only the newest TRAINING of a part is needed, with the pieces that it keeps and later ones;
- *   - only the newest LIMIT_DELETED_RUNS of DELETED_RUN are needed, which belong to no part;
+ *   - only the newest LIMIT_TOMBSTONES of DELETED_RUN are needed, which belong to no part;
  *   - a push has no terms and no body if its round is retired, or if sums have replaced it. */
 #pragma once
 

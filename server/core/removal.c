@@ -51,7 +51,7 @@ void remove_part_in_use(struct core *core, struct update *update, struct part *p
 {
     refuse_waiting(core, update, part, CODE_NOT_FOUND, why);
     if (part->training != NULL)
-        deleted_runs_note(core, part->job->name, part->uid);
+        tombstones_note(core, part->job->name, part->uid);
     remove_part(core, part);
 }
 
@@ -77,7 +77,7 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
     if (event->part == NULL)
         job_forget_losses(core, named->job->name);
     if (event->part == NULL && !event->abandons)
-        deleted_runs_note_rivals(core, named->job);
+        tombstones_note_rivals(core, named->job);
     list_each (link, &named->job->parts) {
         struct part *part = list_entry(link, struct part, of_job);
         if (event->part == NULL || part == named)

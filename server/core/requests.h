@@ -84,10 +84,10 @@ struct part_spec {
     struct placement placement;
     bool has_training; /* the part has the checkpoints of an elastic job */
     struct training_spec training;
-    /* What a worker knows of the runs of the job: see core/deleted_runs.h. A store omits it. */
+    /* What a worker knows of the runs of the job: see core/tombstones.h. A store omits it. */
     uint64_t run; /* 0: none */
-    const uint64_t *deleted_runs;
-    size_t n_deleted_runs;
+    const uint64_t *tombstones;
+    size_t n_tombstones;
 };
 
 /* Micro-batches of a step that one worker adds and pushes together. */
@@ -98,10 +98,10 @@ struct share {
 
 /* What a push of a share says about its terms: see core/shares.h. */
 struct partial_sum {
-    uint32_t weight;      /* sum of the weights of the micro-batches */
-    uint32_t loss_weight; /* sum of the weights of the micro-batches that have a loss */
-    uint32_t high_terms;  /* so many terms at the beginning have the factor FOLD_HIGH_FACTOR */
-    uint32_t skipped;     /* micro-batches with the weight 0 */
+    uint32_t weight;          /* sum of the weights of the micro-batches */
+    uint32_t loss_weight;     /* sum of the weights of the micro-batches that have a loss */
+    uint32_t high_components; /* so many terms at the beginning have the factor FOLD_HIGH_FACTOR */
+    uint32_t skipped;         /* micro-batches with the weight 0 */
 };
 
 /* Names a piece of a checkpoint by its content. */
@@ -248,12 +248,12 @@ struct claim_offer {
 /* The message Visit of proto/gradfold.proto explains the fields. */
 struct visit {
     uint64_t run;
-    const uint64_t *deleted_runs;
-    size_t n_deleted_runs;
+    const uint64_t *tombstones;
+    size_t n_tombstones;
     uint64_t placement;
     uint64_t replaced;
     uint64_t behind;
-    bool is_home;
+    bool is_coordinator;
 };
 
 struct save_offer {

@@ -312,7 +312,7 @@ enum code core_restore(struct core *core, const struct record *record, uint64_t 
 {
     core->now_ms = now_ms;
     if (record->kind == RECORD_DELETED_RUN) {
-        deleted_runs_restore(core, record);
+        tombstones_restore(core, record);
         return CODE_OK;
     }
     enum code code = restore(core, record, now_ms, error);

@@ -47,7 +47,7 @@ enum code share_check(const struct push *push, struct error *error)
     if (push->final || push->any_round)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "a partial sum can have neither `final` nor `any_round`");
-    if (push->partial.high_terms > 0 && push->print.weight > 1)
+    if (push->partial.high_components > 0 && push->print.weight > 1)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "a partial sum cannot have both high terms and a factor in `weight`");
     return CODE_OK;

@@ -17,13 +17,13 @@
 
 #include "base/heap.h"
 #include "core/core.h"
-#include "core/deleted_runs.h"
 #include "core/key_requests.h"
 #include "core/memory.h"
 #include "core/part.h"
 #include "core/pulls.h"
 #include "core/pushes.h"
 #include "core/round.h"
+#include "core/tombstones.h"
 #include "core/training.h"
 
 enum {
@@ -80,7 +80,7 @@ struct core {
     struct heap training_wakes; /* struct training.wake */
 
     struct key_state key_state;
-    struct deleted_runs deleted_runs;
+    struct tombstones tombstones;
 
     /* Named by actions of the last step; the next step frees them. */
     struct list refused_pulls;  /* struct pull.link */

@@ -65,8 +65,7 @@ static bool is_named(const char *part)
 
 static bool can_delete(const struct visit *visit)
 {
-    return visit != NULL &&
-           (visit->n_deleted_runs > 0 || visit->replaced != 0 || visit->behind > 0);
+    return visit != NULL && (visit->n_tombstones > 0 || visit->replaced != 0 || visit->behind > 0);
 }
 
 static struct access access_of(const struct event *event)

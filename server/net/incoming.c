@@ -106,7 +106,7 @@ static enum code answer_hello(struct connection *c, uint64_t id, const Gradfold_
     if (config->dead_rank != NULL && *config->dead_rank >= 0)
         SET(&parts.hello, dead_rank, (uint32_t)*config->dead_rank);
     SET(&parts.hello, server_id, *config->server_id);
-    SET(&parts.hello, deals, true);
+    SET(&parts.hello, supports_elastic, true);
     SET(&parts.hello, survives,
         config->handshakes->forgets ? GRADFOLD__V1__SURVIVES__SURVIVES_NOTHING : config->survives);
     if (c->takes_heartbeats)

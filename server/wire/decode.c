@@ -59,17 +59,17 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
                   .error_feedback = from->error_feedback},
         .chunks = from->chunks,
         .n_chunks = from->n_chunks,
-        .has_training = from->training != NULL,
+        .has_training = from->elastic_spec != NULL,
         .run = message->run,
-        .deleted_runs = message->deleted_runs,
-        .n_deleted_runs = message->n_deleted_runs,
+        .tombstones = message->tombstones,
+        .n_tombstones = message->n_tombstones,
     };
-    if (from->training)
+    if (from->elastic_spec)
         to->spec.training = (struct training_spec){
-            .microbatches = from->training->microbatches,
-            .checkpoint_every = from->training->checkpoint_every,
-            .settings = text_or_empty(from->training->settings),
-            .gradients_hash = from->training->gradients_hash,
+            .microbatches = from->elastic_spec->microbatches,
+            .checkpoint_every = from->elastic_spec->checkpoint_every,
+            .settings = text_or_empty(from->elastic_spec->settings),
+            .gradients_hash = from->elastic_spec->gradients_hash,
         };
     if (from->placement && from->n_chunks > 0)
         to->spec.placement = (struct placement){.id = from->placement->id,
@@ -162,7 +162,7 @@ static enum code decode_tensor_list(struct arena *arena, const Gradfold__V1__Pus
     return CODE_OK;
 }
 
-static struct piece_name decode_piece(const Gradfold__V1__Piece *from)
+static struct piece_name decode_piece(const Gradfold__V1__Blob *from)
 {
     return from ? (struct piece_name){from->hash, from->check, from->bytes}
                 : (struct piece_name){0};
@@ -173,7 +173,7 @@ static void decode_partial_sum(const Gradfold__V1__PartialSum *from, struct push
     to->has_partial_sum = true;
     to->sequence = share_sequence(from->microbatches, from->chunk);
     to->partial =
-        (struct partial_sum){from->weight, from->loss_weight, from->high_terms, from->skipped};
+        (struct partial_sum){from->weight, from->loss_weight, from->high_components, from->skipped};
 }
 
 static enum code decode_push(struct arena *arena, const Gradfold__V1__Request *message,
@@ -215,8 +215,8 @@ static enum code decode_push(struct arena *arena, const Gradfold__V1__Request *m
         .sources = tensors.sources,
         .scalars = scalars,
         .n_scalars = from->n_scalars,
-        .has_piece = from->piece != NULL,
-        .piece = decode_piece(from->piece),
+        .has_piece = from->blob != NULL,
+        .piece = decode_piece(from->blob),
     };
     if (from->partial_sum)
         decode_partial_sum(from->partial_sum, &to->push);
@@ -239,8 +239,8 @@ static void decode_pull(const Gradfold__V1__Request *message, bool can_share, st
         .as_list = from->as_list,
         .skip = message->skip,
         .origin = from->origin,
-        .has_piece = from->piece != NULL,
-        .piece = decode_piece(from->piece),
+        .has_piece = from->blob != NULL,
+        .piece = decode_piece(from->blob),
     };
     to->event.ask = &to->pull;
 }
@@ -290,11 +290,11 @@ static void decode_read(const Gradfold__V1__Read *from, struct decoded *to)
 static enum code decode_claim(struct arena *arena, const Gradfold__V1__Claim *from,
                               struct decoded *to, struct error *error)
 {
-    struct share *shares = arena_alloc(arena, from->n_shares * sizeof *shares);
+    struct share *shares = arena_alloc(arena, from->n_assignments * sizeof *shares);
     if (!shares)
         return refuse_header_size(error);
-    for (size_t i = 0; i < from->n_shares; i++)
-        shares[i] = (struct share){from->shares[i]->first, from->shares[i]->microbatches};
+    for (size_t i = 0; i < from->n_assignments; i++)
+        shares[i] = (struct share){from->assignments[i]->first, from->assignments[i]->microbatches};
     to->claim = (struct claim_offer){
         .job = text_or_empty(from->job),
         .step = from->step,
@@ -304,7 +304,7 @@ static enum code decode_claim(struct arena *arena, const Gradfold__V1__Claim *fr
         .is_finish = from->finish,
         .name = text_or_empty(from->name),
         .shares = shares,
-        .n_shares = from->n_shares,
+        .n_shares = from->n_assignments,
         .is_computing = from->has_computing,
         .computing = from->computing,
         .microbatch_us = from->microbatch_us,
@@ -326,31 +326,31 @@ static enum code decode_claim(struct arena *arena, const Gradfold__V1__Claim *fr
 static void decode_load(const Gradfold__V1__Load *from, struct decoded *to)
 {
     to->event.job = text_or_empty(from->job);
-    to->event.without_pieces = from->without_pieces;
-    to->event.visit = from->visit ? &to->visit : NULL;
-    if (from->visit)
-        to->visit = (struct visit){.run = from->visit->run,
-                                   .deleted_runs = from->visit->deleted_runs,
-                                   .n_deleted_runs = from->visit->n_deleted_runs,
-                                   .placement = from->visit->placement,
-                                   .replaced = from->visit->replaced,
-                                   .behind = from->visit->behind,
-                                   .is_home = from->visit->is_home};
+    to->event.without_blobs = from->without_blobs;
+    to->event.visit = from->health_check ? &to->visit : NULL;
+    if (from->health_check)
+        to->visit = (struct visit){.run = from->health_check->run,
+                                   .tombstones = from->health_check->tombstones,
+                                   .n_tombstones = from->health_check->n_tombstones,
+                                   .placement = from->health_check->placement,
+                                   .replaced = from->health_check->replaced,
+                                   .behind = from->health_check->behind,
+                                   .is_coordinator = from->health_check->is_coordinator};
 }
 
 static enum code decode_save(struct arena *arena, const Gradfold__V1__Save *from,
                              struct decoded *to, struct error *error)
 {
-    struct piece_name *pieces = arena_alloc(arena, from->n_pieces * sizeof *pieces);
+    struct piece_name *pieces = arena_alloc(arena, from->n_blobs * sizeof *pieces);
     if (!pieces)
         return refuse_header_size(error);
-    for (size_t i = 0; i < from->n_pieces; i++)
-        pieces[i] = decode_piece(from->pieces[i]);
+    for (size_t i = 0; i < from->n_blobs; i++)
+        pieces[i] = decode_piece(from->blobs[i]);
     to->save = (struct save_offer){.job = text_or_empty(from->job),
                                    .step = from->step,
                                    .hash = from->hash,
                                    .pieces = pieces,
-                                   .n_pieces = from->n_pieces};
+                                   .n_pieces = from->n_blobs};
     to->event.save = &to->save;
     return CODE_OK;
 }

@@ -4,9 +4,9 @@
 #include <string.h>
 
 #include "base/checked.h"
-#include "core/deleted_runs.h"
 #include "core/pulls.h"
 #include "core/round.h"
+#include "core/tombstones.h"
 #include "core/training.h"
 #include "proto/descriptors.h"
 #include "proto/tensor_list.h"
@@ -167,14 +167,14 @@ static bool encode_elastic(struct arena *arena, const struct part *part, Gradfol
         to->chunks[i] = part->chunk_begins[i + 1] - part->chunk_begins[i];
     if (!part->training || !to->chunks)
         return to->chunks;
-    if (!(to->training = arena_alloc(arena, sizeof *to->training)))
+    if (!(to->elastic_spec = arena_alloc(arena, sizeof *to->elastic_spec)))
         return false;
     const struct training_spec *from = &part->training->spec;
-    gradfold__v1__training__init(to->training);
-    SET(to->training, microbatches, from->microbatches);
-    SET(to->training, checkpoint_every, from->checkpoint_every);
-    SET(to->training, gradients_hash, from->gradients_hash);
-    to->training->settings = (char *)from->settings;
+    gradfold__v1__elastic_spec__init(to->elastic_spec);
+    SET(to->elastic_spec, microbatches, from->microbatches);
+    SET(to->elastic_spec, checkpoint_every, from->checkpoint_every);
+    SET(to->elastic_spec, gradients_hash, from->gradients_hash);
+    to->elastic_spec->settings = (char *)from->settings;
     return true;
 }
 
@@ -365,21 +365,21 @@ static bool encode_keys(struct arena *arena, const struct reply *reply,
 
 /* -- Elastic jobs: false when the arena is full -- */
 
-static bool encode_deleted_runs(struct arena *arena, const struct core *core, const char *job,
-                                uint64_t **to, size_t *n)
+static bool encode_tombstones(struct arena *arena, const struct core *core, const char *job,
+                              uint64_t **to, size_t *n)
 {
     if ((*to = arena_alloc(arena, LIMIT_NAMED_RUNS * sizeof **to)))
-        *n = deleted_runs_of(core, job, *to);
+        *n = tombstones_of(core, job, *to);
     return *to;
 }
 
-static bool encode_left_out(struct arena *arena, const struct training *training, uint32_t **to,
+static bool encode_excluded(struct arena *arena, const struct training *training, uint32_t **to,
                             size_t *n)
 {
     if (training->server_uses.n == 0)
         return true;
     if ((*to = arena_alloc(arena, LIMIT_SERVERS * sizeof **to)))
-        *n = placement_left_out(training, *to);
+        *n = placement_excluded(training, *to);
     return *to;
 }
 
@@ -412,14 +412,14 @@ static bool encode_claim(struct arena *arena, const struct reply *reply,
         SET(to, fatal, answer->fatal);
     }
     if (answer->order == ORDER_COMPUTE) {
-        if (!(to->share = arena_alloc(arena, sizeof *to->share)))
+        if (!(to->assignment = arena_alloc(arena, sizeof *to->assignment)))
             return false;
-        gradfold__v1__share__init(to->share);
-        SET(to->share, first, answer->share.first);
-        SET(to->share, microbatches, answer->share.microbatches);
+        gradfold__v1__assignment__init(to->assignment);
+        SET(to->assignment, first, answer->share.first);
+        SET(to->assignment, microbatches, answer->share.microbatches);
     }
     return encode_head(arena, reply->part->training, &to->checkpoint) &&
-           encode_left_out(arena, reply->part->training, &to->left_out, &to->n_left_out);
+           encode_excluded(arena, reply->part->training, &to->excluded, &to->n_excluded);
 }
 
 /* part: that with the training */
@@ -427,14 +427,14 @@ static bool encode_load(struct arena *arena, const struct reply *reply, const st
                         Gradfold__V1__LoadResult *to)
 {
     const struct checkpoint *current = &part->training->checkpoints.current;
-    to->n_pieces = reply->without_values ? 0 : current->n_pieces;
-    to->pieces = arena_alloc(arena, to->n_pieces * sizeof *to->pieces);
-    Gradfold__V1__Piece *pieces = arena_alloc(arena, to->n_pieces * sizeof *pieces);
-    if (!pieces || !to->pieces)
+    to->n_blobs = reply->without_values ? 0 : current->n_pieces;
+    to->blobs = arena_alloc(arena, to->n_blobs * sizeof *to->blobs);
+    Gradfold__V1__Blob *pieces = arena_alloc(arena, to->n_blobs * sizeof *pieces);
+    if (!pieces || !to->blobs)
         return false;
-    for (size_t i = 0; i < to->n_pieces; i++) {
+    for (size_t i = 0; i < to->n_blobs; i++) {
         const struct piece_name *name = &current->pieces[i]->name;
-        gradfold__v1__piece__init(to->pieces[i] = &pieces[i]);
+        gradfold__v1__blob__init(to->blobs[i] = &pieces[i]);
         SET(&pieces[i], hash, name->hash);
         SET(&pieces[i], check, name->check);
         SET(&pieces[i], bytes, name->bytes);
@@ -443,7 +443,7 @@ static bool encode_load(struct arena *arena, const struct reply *reply, const st
     SET(to, job_id, part->uid);
     return encode_head(arena, part->training, &to->checkpoint) &&
            encode_placement(arena, training_means_part(part->training), &to->placement) &&
-           encode_left_out(arena, part->training, &to->left_out, &to->n_left_out);
+           encode_excluded(arena, part->training, &to->excluded, &to->n_excluded);
 }
 
 static bool encode_visit(struct arena *arena, const struct core *core, const struct reply *reply,
@@ -453,8 +453,7 @@ static bool encode_visit(struct arena *arena, const struct core *core, const str
     const struct part *placed = job ? placement_find(job, reply->visited_placement) : NULL;
     if (placed)
         SET(to, placed_step, round_open(placed)->number);
-    return encode_deleted_runs(arena, core, reply->job_name, &to->deleted_runs,
-                               &to->n_deleted_runs) &&
+    return encode_tombstones(arena, core, reply->job_name, &to->tombstones, &to->n_tombstones) &&
            (!job || !job->training || encode_load(arena, reply, job->training->part, to));
 }
 
@@ -481,8 +480,8 @@ static bool encode_result(struct arena *arena, const struct core *core, const st
         to->create_job.job = encode_part(arena, reply->part, reply->now_ms);
         return to->create_job.job &&
                (!reply->part->training ||
-                encode_deleted_runs(arena, core, reply->job_name, &to->create_job.deleted_runs,
-                                    &to->create_job.n_deleted_runs));
+                encode_tombstones(arena, core, reply->job_name, &to->create_job.tombstones,
+                                  &to->create_job.n_tombstones));
     case EVENT_DESCRIBE_JOB:
         RESULT(to, describe_job, DESCRIBE_JOB, gradfold__v1__describe_job_result__init);
         to->describe_job.job = encode_part(arena, reply->part, reply->now_ms);

@@ -23,9 +23,9 @@ class RawTraining:
         self.connections = []
         self.numbers = itertools.count(1)
         creator = self.connect()
-        training = new("Training", microbatches=microbatches, checkpoint_every=16)
+        training = new("ElasticSpec", microbatches=microbatches, checkpoint_every=16)
         parts = [
-            dict(part="checkpoint", internal=True, world_size=1, training=training),
+            dict(part="checkpoint", internal=True, world_size=1, elastic_spec=training),
             dict(
                 nodes=[wire.node(F32, [1]), wire.node(F64, [], loss=True, auxiliary=True)],
                 chunks=[2],
@@ -63,18 +63,18 @@ class RawTraining:
     def compute(self, microbatch, **fields):
         """Connects a worker that reports that it computes a micro-batch, and returns it."""
         worker = self.connect()
-        share = new("Share", first=microbatch, microbatches=1)
-        self.claim(worker, shares=[share], computing=microbatch, **fields)
+        share = new("Assignment", first=microbatch, microbatches=1)
+        self.claim(worker, assignments=[share], computing=microbatch, **fields)
         return worker
 
     def save(self, worker):
         """Saves a checkpoint of the open step, with one piece."""
         contribution, data = tensor(0, [next(self.numbers)], I32)
-        piece = new("Piece", hash=xxh3_64(data), check=1, bytes=len(data))
+        piece = new("Blob", hash=xxh3_64(data), check=1, bytes=len(data))
         self.claim(worker, wire.WANT_CHECKPOINT, wait_ms=10_000)
-        succeed(worker.call("save", job=self.job, step=self.step, hash=1, pieces=[piece]))
+        succeed(worker.call("save", job=self.job, step=self.step, hash=1, blobs=[piece]))
         message, body = push_message(
-            self.job, [(contribution, data)], sequence=0, part="checkpoint", piece=piece
+            self.job, [(contribution, data)], sequence=0, part="checkpoint", blob=piece
         )
         succeed(worker.call("push", message, body))
         self.claim(worker, wire.WANT_CHECKPOINT, wait_ms=10_000)

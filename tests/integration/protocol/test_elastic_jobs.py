@@ -19,9 +19,11 @@ PIECE_BYTES = 16 * 1024  # the hash of a body up to this size is its XXH3-64
 
 
 def training_spec(job, microbatches=4, every=2, settings="lr=1", **changes):
-    training = new("Training", microbatches=microbatches, checkpoint_every=every, settings=settings)
+    training = new(
+        "ElasticSpec", microbatches=microbatches, checkpoint_every=every, settings=settings
+    )
     fields = {"part": "checkpoint", "world_size": 1, "elastic": True, "internal": True}
-    return new("JobSpec", name=job, training=training, **fields | changes)
+    return new("JobSpec", name=job, elastic_spec=training, **fields | changes)
 
 
 def means_spec(job, **changes):
@@ -32,11 +34,11 @@ def means_spec(job, **changes):
 
 
 def piece_of(data):
-    return new("Piece", hash=xxh3_64(data), check=1, bytes=len(data))
+    return new("Blob", hash=xxh3_64(data), check=1, bytes=len(data))
 
 
 def share(first, microbatches):
-    return new("Share", first=first, microbatches=microbatches)
+    return new("Assignment", first=first, microbatches=microbatches)
 
 
 class ElasticCase(ServerCase):
@@ -55,12 +57,12 @@ class ElasticCase(ServerCase):
         """Returns the indices of the pieces that the server lacks."""
         self.assertEqual(self.claim(step, wire.WANT_CHECKPOINT).order, wire.SAVE)
         pieces = [piece_of(data) for data in state]
-        reply = self.conn.call("save", job=self.job, step=step, hash=step + 1, pieces=pieces)
+        reply = self.conn.call("save", job=self.job, step=step, hash=step + 1, blobs=pieces)
         return list(self.expect(reply, OK).result.missing)
 
-    def push_piece(self, data, code=OK, piece=None):
+    def push_piece(self, data, code=OK, blob=None):
         tensors = [tensor(0, dtype=I32, data=data)]
-        return self.push(self.job, tensors, code, part="checkpoint", piece=piece or piece_of(data))
+        return self.push(self.job, tensors, code, part="checkpoint", blob=blob or piece_of(data))
 
     def save(self, step, state=(b"1234",), **fields):
         missing = self.list_pieces(step, state)
@@ -72,7 +74,7 @@ class ElasticCase(ServerCase):
     def load(self):
         """Returns the result of Load, and the bytes of each piece."""
         result = self.expect(self.conn.call("load", job=self.job), OK).result
-        return result, [bytes(self.pull(self.job, piece=piece).body) for piece in result.pieces]
+        return result, [bytes(self.pull(self.job, blob=piece).body) for piece in result.blobs]
 
     def push_chunk(self, step, first, microbatches, chunk, terms=(1,), code=OK, **sums):
         """Each term is one f32 for the gradient of the chunk."""
@@ -94,18 +96,18 @@ class Steps(ElasticCase):
         self.save(0)
         other = self.connect()
         first, second = self.claim(0), self.claim(0, conn=other)
-        self.assertEqual((first.order, first.share.first), (wire.COMPUTE, 0))
-        self.assertEqual((second.share.first, second.share.microbatches), (1, 1))
+        self.assertEqual((first.order, first.assignment.first), (wire.COMPUTE, 0))
+        self.assertEqual((second.assignment.first, second.assignment.microbatches), (1, 1))
         other.close()
         self.until_metric("connections", 1)
-        self.assertEqual(self.claim(0, shares=[share(0, 1)]).share.first, 1)
+        self.assertEqual(self.claim(0, assignments=[share(0, 1)]).assignment.first, 1)
 
         held = [share(0, 1), share(1, 3)]
         waiting = self.conn.send(
-            "claim", job=self.job, want=wire.WANT_WORK, wait_ms=LONG_MS, shares=held
+            "claim", job=self.job, want=wire.WANT_WORK, wait_ms=LONG_MS, assignments=held
         )
         self.push_chunk(0, 0, 1, 0, [2**-20, 1], weight=5)
-        self.push_chunk(0, 1, 3, 0, [1, -(2**32), 3], high_terms=1)
+        self.push_chunk(0, 1, 3, 0, [1, -(2**32), 3], high_components=1)
         early = self.pull(self.job, [0], wait_ms=LONG_MS)
         self.assertEqual((early.result.state, self.values(early)), (wire.OPEN, [[0.5]]))
         self.push_chunk(0, 0, 1, 1, [2**100, 1], weight=5)
@@ -122,9 +124,9 @@ class Steps(ElasticCase):
         for first, microbatches in ((0, 2), (1, 1), (2, 2), (0, 4)):
             reply = self.push_chunk(0, first, microbatches, 1, code=wire.ALREADY_EXISTS)
             self.assertIn("overlap the share 1 to 2", reply.message)
-        dropped = self.claim(0, wire.WANT_NOTHING, shares=[share(2, 2)], computing=3)
+        dropped = self.claim(0, wire.WANT_NOTHING, assignments=[share(2, 2)], computing=3)
         self.assertEqual(dropped.order, wire.DROP)
-        again = self.claim(0).share
+        again = self.claim(0).assignment
         self.assertEqual((again.first, again.microbatches), (1, 2))
 
     def test_no_step_retires_a_mean_that_the_checkpoint_needs(self):
@@ -139,7 +141,7 @@ class Steps(ElasticCase):
     def test_a_waiting_claim_ends_with_its_job(self):
         self.save(0)
         waiting = self.conn.send(
-            "claim", job=self.job, want=wire.WANT_WORK, wait_ms=LONG_MS, shares=[share(0, 4)]
+            "claim", job=self.job, want=wire.WANT_WORK, wait_ms=LONG_MS, assignments=[share(0, 4)]
         )
         self.expect(self.conn.call("delete_job", job=self.job), OK)
         self.expect(self.conn.wait(waiting), wire.NOT_FOUND, "cannot claim work")
@@ -154,7 +156,7 @@ class Pieces(ElasticCase):
         result, state = self.load()
         self.assertEqual((result.checkpoint.step, result.checkpoint.hash, result.means), (1, 2, 1))
         self.assertEqual(state, [b"base", b"base", b"new state..."])
-        self.pull(self.job, code=wire.STALE_ROUND, piece=piece_of(b"old."))
+        self.pull(self.job, code=wire.STALE_ROUND, blob=piece_of(b"old."))
 
     def test_a_piece_must_be_listed_and_have_its_hash(self):
         self.list_pieces(0, [b"good", b"late"])
@@ -173,10 +175,10 @@ class SharedMemory(ElasticCase, SharedCase):
         memory.map[:] = data
         self.list_pieces(0, [data])
         words = lying(0, 1, 0, [PIECE_BYTES // 4], I32)
-        self.push_shared(self.job, [words], part="checkpoint", piece=piece_of(data))
+        self.push_shared(self.job, [words], part="checkpoint", blob=piece_of(data))
         memory.write(0, [3, 1])
         self.assertEqual(self.load()[1], [data])
-        self.pull(self.job, conn=self.local, piece=piece_of(data), view=True, as_list=True)
+        self.pull(self.job, conn=self.local, blob=piece_of(data), view=True, as_list=True)
         for chunk in (0, 1):
             terms = [lying(chunk, 1, 0, [1]), lying(chunk, 1, 4, [1])]
             partial = new("PartialSum", microbatches=4, chunk=chunk, weight=8)
@@ -213,7 +215,7 @@ class BadInput(ElasticCase):
         ):
             reply = self.conn.call("create_job", spec=training_spec(job, **changes))
             self.expect(reply, code, words)
-        reply = self.conn.call("create_job", spec=training_spec(job), deleted_runs=[1] * 9)
+        reply = self.conn.call("create_job", spec=training_spec(job), tombstones=[1] * 9)
         self.expect(reply, wire.INVALID_ARGUMENT, "at most 8 deleted runs")
         self.assertNotIn(job, self.conn.call("list_jobs").result.jobs)
 
@@ -240,7 +242,7 @@ class BadInput(ElasticCase):
             self.expect(create(**changes), wire.INVALID_ARGUMENT, words)
         self.expect(create(chunks=[3] + [0] * 1024), wire.RESOURCE_EXHAUSTED, "1025 chunks")
         self.expect(create(elastic=False, chunks=[]), wire.ALREADY_EXISTS, "an elastic job has")
-        run = self.conn.call("load", job=job, visit=new("Visit")).result.job_id
+        run = self.conn.call("load", job=job, health_check=new("HealthCheck")).result.job_id
         for stale in ({"run": run ^ 1}, {"run": run, "first_step": 1}):
             reply = create(placement=new("Placement", id=1, **stale))
             self.expect(reply, wire.NOT_FOUND, "has been replaced")
@@ -250,22 +252,26 @@ class BadInput(ElasticCase):
 
     def test_claims_and_lists(self):
         put_back = {"run": 7, "state_hash": 1, "want": wire.WANT_CHECKPOINT}
-        computing = {"shares": [share(0, 1)], "computing": 0}
+        computing = {"assignments": [share(0, 1)], "computing": 0}
         for fields, code, words in (
             ({"want": None}, wire.INVALID_ARGUMENT, "`want`"),
             ({"step": 1}, wire.FUTURE_ROUND, "step 1 has not begun"),
-            ({"shares": [share(3, 2**32 - 1)]}, wire.INVALID_ARGUMENT, "ends behind"),
-            ({"shares": [share(0, 1)] * 3}, wire.INVALID_ARGUMENT, "at most 2 shares"),
-            ({"shares": [share(0, 0)]}, wire.INVALID_ARGUMENT, "is empty"),
-            ({"shares": [share(4, 1)]}, wire.INVALID_ARGUMENT, "ends behind"),
+            ({"assignments": [share(3, 2**32 - 1)]}, wire.INVALID_ARGUMENT, "ends behind"),
+            ({"assignments": [share(0, 1)] * 3}, wire.INVALID_ARGUMENT, "at most 2 shares"),
+            ({"assignments": [share(0, 0)]}, wire.INVALID_ARGUMENT, "is empty"),
+            ({"assignments": [share(4, 1)]}, wire.INVALID_ARGUMENT, "ends behind"),
             (computing | {"computing": 1}, wire.INVALID_ARGUMENT, "`computing`"),
             (computing | {"computing": 4}, wire.INVALID_ARGUMENT, "`computing`"),
-            (computing | {"shares": []}, wire.INVALID_ARGUMENT, "`computing`"),
+            (computing | {"assignments": []}, wire.INVALID_ARGUMENT, "`computing`"),
             (computing | {"want": wire.WANT_WORK}, wire.INVALID_ARGUMENT, "`computing`"),
             ({"replaces": 5}, wire.INVALID_ARGUMENT, "only with `run`"),
             (put_back | {"want": wire.WANT_NOTHING}, wire.INVALID_ARGUMENT, "a claim with `run`"),
             (put_back | {"state_hash": None}, wire.INVALID_ARGUMENT, "a claim with `run`"),
-            (put_back | {"shares": [share(0, 1)]}, wire.INVALID_ARGUMENT, "a claim with `run`"),
+            (
+                put_back | {"assignments": [share(0, 1)]},
+                wire.INVALID_ARGUMENT,
+                "a claim with `run`",
+            ),
             (put_back | {"computing": 0}, wire.INVALID_ARGUMENT, "a claim with `run`"),
             (put_back | {"step": 2**62}, wire.INVALID_ARGUMENT, "a claim with `run`"),
             ({"job": self.vector_job()}, wire.NOT_FOUND, "no checkpoint of an elastic loop"),
@@ -278,9 +284,9 @@ class BadInput(ElasticCase):
             ([], wire.INVALID_ARGUMENT),
             ([piece_of(b"")], wire.INVALID_ARGUMENT),
             ([piece_of(b"odd")], wire.INVALID_ARGUMENT),
-            ([new("Piece", hash=i, bytes=2**31) for i in range(9999)], wire.RESOURCE_EXHAUSTED),
+            ([new("Blob", hash=i, bytes=2**31) for i in range(9999)], wire.RESOURCE_EXHAUSTED),
         ):
-            self.expect(self.conn.call("save", job=self.job, pieces=pieces), code, "cannot save")
+            self.expect(self.conn.call("save", job=self.job, blobs=pieces), code, "cannot save")
 
     def test_pushes(self):
         self.save(0)
@@ -303,7 +309,7 @@ class BadInput(ElasticCase):
             ({"skipped": 5}, {}, wire.INVALID_ARGUMENT, "cannot skip more"),
             ({}, {"final": True}, wire.INVALID_ARGUMENT, "`final`"),
             ({}, {"any_round": True, "round": None}, wire.INVALID_ARGUMENT, "`any_round`"),
-            ({"high_terms": 1}, {"weight": 2}, wire.INVALID_ARGUMENT, "high terms"),
+            ({"high_components": 1}, {"weight": 2}, wire.INVALID_ARGUMENT, "high terms"),
             ({"chunk": 1}, {}, wire.UNKNOWN_NODE, "not in chunk 1"),
         ):
             partial = new("PartialSum", microbatches=4, weight=4, **sums)
@@ -323,7 +329,7 @@ class BadInput(ElasticCase):
             ([right], {"any_round": True, "round": None}),
             ([right], {"scalars": [new("Scalar", name="loss", value=1.0)]}),
         ):
-            fields = {"part": "checkpoint", "piece": piece_of(data), **changes}
+            fields = {"part": "checkpoint", "blob": piece_of(data), **changes}
             reply = self.conn.call("push", *push_message(self.job, tensors, **fields))
             self.expect(reply, wire.INVALID_ARGUMENT, "a piece is one tensor of i32")
         self.push(self.job, [right], wire.INVALID_ARGUMENT, part="checkpoint")  # names no piece
@@ -348,7 +354,9 @@ class PlacementCase(ElasticCase):
         self.expect(self.conn.call("create_job", spec=means_spec(job, **fields | changes)), code)
 
     def visit(self, job, **fields):
-        return self.expect(self.conn.call("load", job=job, visit=new("Visit", **fields)), OK).result
+        return self.expect(
+            self.conn.call("load", job=job, health_check=new("HealthCheck", **fields)), OK
+        ).result
 
     def parts(self, job):
         return sorted(self.conn.call("list_jobs", job=job).result.jobs)
@@ -375,7 +383,7 @@ class Placements(PlacementCase):
     def test_the_means_of_a_home_stay_while_it_has_workers(self):
         self.spread([])
         self.save(0)
-        self.visit(self.job, behind=9, is_home=True)
+        self.visit(self.job, behind=9, is_coordinator=True)
         self.assertEqual(self.parts(self.job), ["", "checkpoint"])
         self.visit(self.job, behind=9)
         self.assertEqual(self.parts(self.job), ["checkpoint"])
@@ -384,20 +392,20 @@ class Placements(PlacementCase):
         job = self.name()
         self.place(job, 1, run=7)
         self.place(job, 2, run=8)
-        self.assertEqual(self.visit(job, run=7, deleted_runs=[7], behind=9).deleted_runs, [7])
+        self.assertEqual(self.visit(job, run=7, tombstones=[7], behind=9).tombstones, [7])
         self.assertEqual(self.parts(job), ["m2"])
         self.place(job, 3, wire.NOT_FOUND, run=7)
         self.expect(self.conn.call("delete_job", job=job), OK)
-        self.assertEqual(self.visit(job).deleted_runs, [8, 7])
+        self.assertEqual(self.visit(job).tombstones, [8, 7])
 
-    def test_a_server_is_left_out_for_checkpoint_every_steps(self):
+    def test_a_server_is_excluded_for_checkpoint_every_steps(self):
         self.spread([11, 12])
-        self.assertEqual(self.claim(0, wire.WANT_NOTHING, servers=[11, 12]).left_out, [])
-        self.assertEqual(self.claim(0, wire.WANT_NOTHING, servers=[12, 13]).left_out, [11, 13])
+        self.assertEqual(self.claim(0, wire.WANT_NOTHING, servers=[11, 12]).excluded, [])
+        self.assertEqual(self.claim(0, wire.WANT_NOTHING, servers=[12, 13]).excluded, [11, 13])
         self.save(0)
         self.run_step(0)
         self.run_step(1)
-        self.assertEqual(self.claim(2, wire.WANT_NOTHING, servers=[11, 12]).left_out, [13])
+        self.assertEqual(self.claim(2, wire.WANT_NOTHING, servers=[11, 12]).excluded, [13])
 
     def test_the_furthest_worker_replaces_a_placement(self):
         run, behind = self.spread([11]), self.connect()
@@ -420,8 +428,8 @@ class Placements(PlacementCase):
         self.place(job, 0, wire.INVALID_ARGUMENT)
         self.place(self.vector_job(), 1, wire.CONFLICT)
         self.place(job, 1)
-        visit = new("Visit", deleted_runs=[7] * 9)
-        self.expect(self.conn.call("load", job=job, visit=visit), wire.INVALID_ARGUMENT)
+        visit = new("HealthCheck", tombstones=[7] * 9)
+        self.expect(self.conn.call("load", job=job, health_check=visit), wire.INVALID_ARGUMENT)
         plain = new("JobSpec", name=job, world_size=1)
         self.expect(self.conn.call("create_job", spec=plain), wire.ALREADY_EXISTS)
         many = self.conn.call("claim", job=self.job, want=wire.WANT_NOTHING, servers=[1] * 64)
@@ -453,13 +461,13 @@ class Restarts(test_disk.Disk, PlacementCase):
         self.save(0, [large, b"old."], planned_steps=9)
         self.run_step(0)
         self.save(1, [large, b"new."])
-        self.push_chunk(1, 1, 3, 0, [1, -(2**32), 4], high_terms=1, weight=7)
+        self.push_chunk(1, 1, 3, 0, [1, -(2**32), 4], high_components=1, weight=7)
         self.run_restarts()
         result, state = self.load()
         self.assertEqual((result.checkpoint.step, result.checkpoint.finish), (1, False))
         self.assertEqual(state, [large, b"new."])
         self.push_chunk(1, 0, 2, 1, code=wire.ALREADY_EXISTS)
-        again = self.claim(1).share
+        again = self.claim(1).assignment
         self.assertEqual((again.first, again.microbatches), (1, 3))
         self.push_chunk(1, 1, 3, 1, weight=7)
         for chunk in (0, 1):
@@ -513,12 +521,12 @@ class Rights(test_tokens.TokenCase):
             self.assertEqual(ops, allowed, rules)
 
     def test_a_reader_cannot_delete_by_a_visit(self):
-        for fields in ({}, {"behind": 1}, {"replaced": 1}, {"deleted_runs": [1]}):
-            visit = new("Visit", **fields)
+        for fields in ({}, {"behind": 1}, {"replaced": 1}, {"tombstones": [1]}):
+            visit = new("HealthCheck", **fields)
             self.assertEqual(
-                self.is_allowed(["role=reader"], "load", job="a", visit=visit), not fields
+                self.is_allowed(["role=reader"], "load", job="a", health_check=visit), not fields
             )
-            self.assertTrue(self.is_allowed(["role=worker"], "load", job="a", visit=visit))
+            self.assertTrue(self.is_allowed(["role=worker"], "load", job="a", health_check=visit))
 
     def test_a_token_for_some_workers_must_cover_the_whole_share(self):
         for first, microbatches, allowed in ((2, 2, True), (1, 2, False), (3, 2, False)):

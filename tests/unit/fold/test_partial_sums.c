@@ -32,7 +32,7 @@ struct split_trial {
     size_t n_terms;
     void *owned[CONTRIBUTIONS_MAX + TERMS_MAX + 3];
     size_t n_owned;
-    unsigned n_high_terms; /* of all trials */
+    unsigned n_high_components; /* of all trials */
 };
 
 static void *new_tensor(struct split_trial *t, enum dtype dtype)
@@ -84,7 +84,7 @@ static bool take_term(struct split_trial *t, struct accumulator *acc, bool is_hi
     const enum dtype dtype = fold_term_dtype(t->rule.dtype);
     void *data = new_tensor(t, dtype);
     t->terms[t->n_terms++] = (struct tensor){data, dtype, is_high ? FOLD_HIGH_FACTOR : 1};
-    t->n_high_terms += is_high;
+    t->n_high_components += is_high;
     return accumulator_take(acc, is_high, data);
 }
 
@@ -192,7 +192,7 @@ static void shares_do_not_change_the_mean(void **state)
             free(t->owned[--t->n_owned]);
         assert_int_equal(budget_left(&t->budget), UINT64_MAX);
     }
-    assert_true(t->n_high_terms > 0 || t->rule.dtype == DTYPE_F16); /* its sums fit an f32 */
+    assert_true(t->n_high_components > 0 || t->rule.dtype == DTYPE_F16); /* its sums fit an f32 */
     free(t);
 }
 

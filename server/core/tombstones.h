@@ -11,34 +11,34 @@
 
 struct job;
 
-struct deleted_runs {
+struct tombstones {
     /* A ring of RECORD_DELETED_RUN, in which `part` is the hash of the job's name. */
-    struct record ring[LIMIT_DELETED_RUNS];
+    struct record ring[LIMIT_TOMBSTONES];
     uint64_t count;
 };
 
 /* Step 1. */
-void deleted_runs_note(struct core *core, const char *job, uint64_t run);
+void tombstones_note(struct core *core, const char *job, uint64_t run);
 
 /* Notes the runs that workers are putting back, those of placed parts, and the one that was last
  * replaced. Only a user's deletion means these: a worker that abandons its job must not end a trained model. */
-void deleted_runs_note_rivals(struct core *core, const struct job *job);
+void tombstones_note_rivals(struct core *core, const struct job *job);
 
-void deleted_runs_restore(struct core *core, const struct record *record);
+void tombstones_restore(struct core *core, const struct record *record);
 
 /* Writes the last deleted runs of the job, the newest first, and returns their number. */
-size_t deleted_runs_of(const struct core *core, const char *job,
-                       uint64_t to[static LIMIT_NAMED_RUNS]);
+size_t tombstones_of(const struct core *core, const char *job,
+                     uint64_t to[static LIMIT_NAMED_RUNS]);
 
 /* The run that was noted so many others ago, of any job. 0: there are not so many. */
-uint64_t deleted_runs_at(const struct core *core, uint64_t age);
+uint64_t tombstones_at(const struct core *core, uint64_t age);
 
-bool deleted_runs_have(const struct core *core, const char *job, uint64_t run);
+bool tombstones_have(const struct core *core, const char *job, uint64_t run);
 
 /* Step 2: notes the runs, the newest first, and deletes their parts. */
-MUST_USE enum code deleted_runs_learn(struct core *core, struct update *update, const char *job,
-                                      const uint64_t *runs, size_t n, struct error *error);
+MUST_USE enum code tombstones_learn(struct core *core, struct update *update, const char *job,
+                                    const uint64_t *runs, size_t n, struct error *error);
 
 /* Steps 2 and 3, before a part with a training or a placed part is created. */
-MUST_USE enum code deleted_runs_meet(struct core *core, struct update *update,
-                                     const struct part_spec *spec, struct error *error);
+MUST_USE enum code tombstones_meet(struct core *core, struct update *update,
+                                   const struct part_spec *spec, struct error *error);
