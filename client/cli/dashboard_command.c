@@ -74,10 +74,11 @@ static json_t *ask_server(struct dashboard *dashboard, size_t i, const char *pat
     if (json != NULL || (server->status != STATUS_TIMEOUT && server->status != STATUS_UNREACHABLE))
         return json;
     const double now_s = clock_seconds();
-    int silent_servers = 1;
+    int unresponsive_servers = 1;
     for (size_t other = 0; other < dashboard->http.n; other++)
-        silent_servers += dashboard->pause_ends_s[other] > now_s;
-    dashboard->pause_ends_s[i] = now_s + (double)PAUSE_S + 10 * (now_s - start_s) * silent_servers;
+        unresponsive_servers += dashboard->pause_ends_s[other] > now_s;
+    dashboard->pause_ends_s[i] =
+        now_s + (double)PAUSE_S + 10 * (now_s - start_s) * unresponsive_servers;
     return NULL;
 }
 
@@ -88,7 +89,7 @@ static json_t *refuse(int status, const char *message)
 }
 
 /* Tells why no server has an answer. */
-static json_t *explain_silence(const struct dashboard *dashboard)
+static json_t *explain_no_response(const struct dashboard *dashboard)
 {
     for (size_t i = 0; i < dashboard->http.n; i++)
         if (!dashboard->http.one[i].not_found)
@@ -113,7 +114,7 @@ static json_t *get_all_jobs(struct dashboard *dashboard, bool parts)
             json_array_append_new(errors, json_string(dashboard->http.one[i].error));
     }
     if (json_array_size(errors) == dashboard->http.n)
-        return explain_silence(dashboard);
+        return explain_no_response(dashboard);
     json_object_foreach(found, key, job)
     {
         json_array_append(jobs, job);
@@ -135,7 +136,7 @@ static json_t *get_one_job(struct dashboard *dashboard, const char *url, const c
             job_add(found, answer, false);
     }
     json_t *job = json_object_iter_value(json_object_iter(found));
-    return job != NULL ? json_incref(job) : explain_silence(dashboard);
+    return job != NULL ? json_incref(job) : explain_no_response(dashboard);
 }
 
 /* `after` has an id for each server, with commas between them, or one id for all. */
@@ -164,7 +165,7 @@ static json_t *get_history(struct dashboard *dashboard, const char *url, const c
                  answer != NULL ? member_integer(answer, "last") : (long long)id);
     }
     if (!found)
-        return explain_silence(dashboard);
+        return explain_no_response(dashboard);
     return json_pack("{s:O, s:O, s:s, s:b}", "rounds", rounds, "events", events, "last", last,
                      "more", more);
 }

@@ -3,7 +3,7 @@
 #include <string.h>
 
 enum {
-    SILENT_MS = 10000 /* a shorter silence of a worker is not shown */
+    UNRESPONSIVE_MS = 10000 /* a shorter silence of a worker is not shown */
 };
 
 bool is_elastic_job(const json_t *job)
@@ -134,7 +134,7 @@ static void print_live_worker(FILE *out, const json_t *job, const json_t *worker
     print_clean(out, "  ", member_text(worker, "name"));
     if (member_integer(worker, "step") + 1 < member_integer(job, "step"))
         fprintf(out, ", at step %s", member_count(worker, "step").text);
-    if (member_integer(worker, "silent_ms") >= SILENT_MS)
+    if (member_integer(worker, "silent_ms") >= UNRESPONSIVE_MS)
         fprintf(out, ", silent for %s", member_ms(worker, "silent_ms").text);
     fputc('\n', out);
 }

@@ -13,9 +13,10 @@
 #include "snapshot.h"
 
 enum {
-    PATIENCE_MS = 10000, /* default timeout: a silent server must not hide the others for long */
+    WATCH_TIMEOUT_MS =
+        10000, /* default timeout: a silent server must not hide the others for long */
     LABEL_MAX = 512,
-    SILENT_SHOWN = 10
+    UNRESPONSIVE_SHOWN = 10
 };
 
 /* -- Tables -- */
@@ -197,22 +198,22 @@ static void print_job_rounds(const json_t *job)
 }
 
 /* Prints the workers for which a job waits, and how long each has sent nothing. */
-static void print_silent_workers(const json_t *job)
+static void print_unresponsive_workers(const json_t *job)
 {
     const json_t *missing = json_object_get(job, "missing");
     const size_t n = json_array_size(missing);
     if (strcmp(member_text(job, "state"), "waiting") != 0 || n == 0)
         return;
     putchar('\n');
-    for (size_t i = 0; i < n && i < SILENT_SHOWN; i++) {
+    for (size_t i = 0; i < n && i < UNRESPONSIVE_SHOWN; i++) {
         const json_t *worker = json_array_get(missing, i);
         const char *host = member_text(worker, "host");
         printf("worker %lld%s%s%s has sent nothing for %s\n", member_integer(worker, "worker"),
                host[0] == '\0' ? "" : " (", host, host[0] == '\0' ? "" : ")",
                member_ms(worker, "silent_ms").text);
     }
-    if (n > SILENT_SHOWN)
-        printf("... and %zu more workers\n", n - SILENT_SHOWN);
+    if (n > UNRESPONSIVE_SHOWN)
+        printf("... and %zu more workers\n", n - UNRESPONSIVE_SHOWN);
 }
 
 /* -- status -- */
@@ -223,7 +224,7 @@ const struct command_option status_options[] = {
      .kind = OPTION_SWITCH,
      .help = "show all parts of the jobs, also those that only help the workers"},
     OPTION_ADMIN,
-    OPTION_TIMEOUT_OF(PATIENCE_MS),
+    OPTION_TIMEOUT_OF(WATCH_TIMEOUT_MS),
     OPTION_JSON,
     OPTION_HELP,
 };
@@ -250,7 +251,7 @@ static void print_snapshot(const struct snapshot *snapshot, bool is_one_job)
     if (is_elastic_job(job))
         return;
     print_job_rounds(job);
-    print_silent_workers(job);
+    print_unresponsive_workers(job);
 }
 
 /* If a server does not answer, shows the others. */
@@ -350,7 +351,7 @@ const struct command_option top_options[] = {
      .help = "exit after N updates\n"
              "[default: 1 in a pipe or with --json, no limit on a terminal]"},
     OPTION_ADMIN,
-    OPTION_TIMEOUT_OF(PATIENCE_MS),
+    OPTION_TIMEOUT_OF(WATCH_TIMEOUT_MS),
     OPTION_JSON,
     OPTION_HELP,
 };

@@ -11,7 +11,7 @@ gradfold_layer(collectives
         lanes.c
         machine.c
         plan.c
-        roster.c
+        membership.c
         shards.c
         transfer.c
     LINKS lib

@@ -20,7 +20,7 @@ enum {
 struct bucket_shard {
     struct shard_part part;
     uint64_t n_nodes; /* number of nodes for chunks; one more node shows the end of a round */
-    struct trip closing;
+    struct shard_request closing;
     gf_op *deletion;
 };
 
@@ -39,9 +39,9 @@ struct bucket {
     uint64_t n_chunks;
     struct chunk_place *places;
     float *residuals;
-    double usual;    /* the magnitude of the last means */
-    float largest;   /* largest magnitude in the means of this step so far */
-    bool is_spoiled; /* the residuals are those of a spike */
+    double usual;   /* the magnitude of the last means */
+    float largest;  /* largest magnitude in the means of this step so far */
+    bool has_spike; /* the residuals are those of a spike */
     bool is_in_step;
     uint64_t last_step; /* buckets.steps when the bucket was last used, or when it was replaced */
     size_t n_shards;
@@ -59,7 +59,7 @@ static void bucket_free(struct bucket *bucket)
 {
     list_remove(&bucket->entry);
     for (size_t i = 0; i < bucket->n_shards; i++) {
-        trip_clear(&bucket->shards[i].closing);
+        shard_request_clear(&bucket->shards[i].closing);
         gf_op_free(bucket->shards[i].deletion);
     }
     free(bucket->places);
@@ -123,9 +123,9 @@ static bool bucket_is_idle(struct bucket *bucket)
     bool is_idle = !bucket->is_in_step;
     for (size_t i = 0; i < bucket->n_shards; i++) {
         struct bucket_shard *shard = &bucket->shards[i];
-        if (trip_has_ended(&shard->closing)) {
-            trip_clear(&shard->closing);
-            trip_release(&shard->closing);
+        if (shard_request_has_ended(&shard->closing)) {
+            shard_request_clear(&shard->closing);
+            shard_request_release(&shard->closing);
         } else {
             is_idle = false;
         }
@@ -177,7 +177,7 @@ gf_code buckets_begin_step(struct buckets *buckets, const struct shards *shards,
                          old->format == collective->bucket.format &&
                          old->count == collective->segments->count &&
                          old->chunk_count == plan->chunk_count;
-    if (!is_same || old->is_spoiled) {
+    if (!is_same || old->has_spike) {
         next = bucket_new(shards, plan, buckets->steps);
         if (next == NULL)
             return report(error, GF_CLIENT_NO_MEMORY, "no memory for the residuals of a bucket");
@@ -214,15 +214,16 @@ static gf_spec *bucket_spec(const struct bucket *bucket, const struct shards *sh
     return spec;
 }
 
-void bucket_book(struct bucket *bucket, const struct shards *shards, const struct chunk *chunk,
-                 struct trip *trip)
+void bucket_reserve(struct bucket *bucket, const struct shards *shards, const struct chunk *chunk,
+                    struct shard_request *request)
 {
-    trip_book(trip, shards, &bucket->shards[bucket->places[chunk->index].shard].part, false, true);
+    shard_request_reserve(request, shards, &bucket->shards[bucket->places[chunk->index].shard].part,
+                          false, true);
 }
 
 gf_code bucket_send(const struct bucket *bucket, const struct shards *shards,
                     const struct chunk *chunk, const uint8_t *data, uint8_t *wire,
-                    struct trip *trip, gf_error *error)
+                    struct shard_request *request, gf_error *error)
 {
     const struct chunk_place place = bucket->places[chunk->index];
     const uint64_t count = chunk->count;
@@ -234,10 +235,10 @@ gf_code bucket_send(const struct bucket *bucket, const struct shards *shards,
                                .tensors = &(gf_tensor){place.node, bucket->format, &count, 1, wire},
                                .n_tensors = 1,
                                .weight = shards->group->local_size};
-    trip->gradients[0] = (gf_gradient){
+    request->gradients[0] = (gf_gradient){
         .node = place.node, .data = wire, .bytes = gf_dtype_bytes(bucket->format, count)};
-    gf_spec *spec = trip->creates ? bucket_spec(bucket, shards, place.shard) : NULL;
-    return trip_start(trip, shards, spec, push, 1, error);
+    gf_spec *spec = request->creates ? bucket_spec(bucket, shards, place.shard) : NULL;
+    return shard_request_start(request, shards, spec, push, 1, error);
 }
 
 /* All workers have pushed to the buckets' successor, so they have left these parts. */
@@ -265,16 +266,16 @@ static gf_code bucket_end_step(struct buckets *buckets, struct bucket *bucket,
 {
     const double largest = bucket->largest, faded = FADING * bucket->usual;
     bucket->is_in_step = false;
-    bucket->is_spoiled = bucket->usual > 0 && largest > SPIKE_FACTOR * bucket->usual;
-    bucket->usual = bucket->is_spoiled ? 2 * bucket->usual : largest > faded ? largest : faded;
+    bucket->has_spike = bucket->usual > 0 && largest > SPIKE_FACTOR * bucket->usual;
+    bucket->usual = bucket->has_spike ? 2 * bucket->usual : largest > faded ? largest : faded;
     gf_code code = delete_replaced(buckets, shards, bucket->last_step, error);
     for (size_t i = 0; i < bucket->n_shards && code == GF_OK; i++) {
         struct bucket_shard *shard = &bucket->shards[i];
         shard->closing.gradients[0] = (gf_gradient){
             .node = shard->n_nodes, .data = &shard->closing.ignored, .bytes = sizeof(float)};
         if (shard->n_nodes > 0) {
-            trip_book(&shard->closing, shards, &shard->part, true, false);
-            code = trip_start(&shard->closing, shards, NULL, (gf_push_args){0}, 1, error);
+            shard_request_reserve(&shard->closing, shards, &shard->part, true, false);
+            code = shard_request_start(&shard->closing, shards, NULL, (gf_push_args){0}, 1, error);
         }
     }
     return code;

@@ -31,14 +31,14 @@ void buckets_free(struct buckets *buckets);
 gf_code buckets_begin_step(struct buckets *buckets, const struct shards *shards,
                            const struct plan *plan, struct bucket **bucket, gf_error *error);
 
-/* Books the trip of a chunk. */
-void bucket_book(struct bucket *bucket, const struct shards *shards, const struct chunk *chunk,
-                 struct trip *trip);
+/* Reserves the request of a chunk. */
+void bucket_reserve(struct bucket *bucket, const struct shards *shards, const struct chunk *chunk,
+                    struct shard_request *request);
 
 /* Quantizes a chunk into `wire`, and pulls its mean to the same place. For any lane. */
 gf_code bucket_send(const struct bucket *bucket, const struct shards *shards,
                     const struct chunk *chunk, const uint8_t *data, uint8_t *wire,
-                    struct trip *trip, gf_error *error);
+                    struct shard_request *request, gf_error *error);
 
 /* Dequantizes the mean of a chunk, and returns its largest magnitude. For any lane. */
 float bucket_receive(const struct bucket *bucket, const struct chunk *chunk, const uint8_t *wire,

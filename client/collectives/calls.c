@@ -26,26 +26,27 @@ void calls_add(struct calls *calls, const struct shards *shards, struct transfer
 static gf_code calls_begin_round(struct calls *calls, const struct shards *shards, gf_error *error)
 {
     const uint64_t count = VOTE_ELEMENTS;
-    struct trip *trip = &calls->trip;
+    struct shard_request *request = &calls->request;
     memset(calls->votes, 0, sizeof calls->votes);
     for (size_t i = 0; i < calls->n_waiting && i < CALLS_OF_ROUND; i++)
         calls->votes[i] = (struct call_vote){calls->waiting[i]->hash, 1};
-    trip_book(trip, shards, &calls->part, true, false);
-    trip->gradients[0] = (gf_gradient){.data = calls->sums, .bytes = sizeof calls->sums};
-    gf_spec *spec = trip->creates ? shard_part_spec(shards, &calls->part, !calls->is_shown) : NULL;
+    shard_request_reserve(request, shards, &calls->part, true, false);
+    request->gradients[0] = (gf_gradient){.data = calls->sums, .bytes = sizeof calls->sums};
+    gf_spec *spec =
+        request->creates ? shard_part_spec(shards, &calls->part, !calls->is_shown) : NULL;
     if (spec != NULL)
         gf_spec_mark_auxiliary(spec, gf_spec_add_node(spec, "calls", GF_I64, &count, 1));
     const gf_push_args push = {.tensors = &(gf_tensor){0, GF_I64, &count, 1, calls->votes},
                                .n_tensors = 1};
-    return trip_start(trip, shards, spec, push, 1, error);
+    return shard_request_start(request, shards, spec, push, 1, error);
 }
 
 /* After a failure, the oldest call ends the communicator, so no further round begins. */
 static void calls_end_round(struct calls *calls, const struct shards *shards, gf_code code)
 {
     size_t n = 0;
-    trip_clear(&calls->trip);
-    trip_release(&calls->trip);
+    shard_request_clear(&calls->request);
+    shard_request_release(&calls->request);
     while (code == GF_OK && n < CALLS_OF_ROUND && calls->votes[n].machines == 1 &&
            (n == 0 || calls->sums[n].machines == shards->group->workers)) {
         calls->waiting[n]->sum_of_hashes = calls->sums[n].hash;
@@ -62,8 +63,9 @@ static void calls_end_round(struct calls *calls, const struct shards *shards, gf
 
 void calls_advance(struct calls *calls, const struct shards *shards)
 {
-    if (calls->part.is_busy && trip_has_ended(&calls->trip))
-        calls_end_round(calls, shards, trip_outcome(&calls->trip, &calls->waiting[0]->outcome));
+    if (calls->part.is_busy && shard_request_has_ended(&calls->request))
+        calls_end_round(calls, shards,
+                        shard_request_outcome(&calls->request, &calls->waiting[0]->outcome));
     if (calls->part.is_busy || calls->n_waiting == 0 || calls->has_failed)
         return;
     const gf_code code = calls_begin_round(calls, shards, &calls->waiting[0]->outcome);

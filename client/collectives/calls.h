@@ -19,7 +19,7 @@ struct calls {
     struct shard_part part;
     bool is_shown;
     bool has_failed;
-    struct trip trip;
+    struct shard_request request;
     struct transfer *waiting[WINDOW_CHUNKS]; /* the oldest first */
     size_t n_waiting;
     struct call_vote votes[CALLS_OF_ROUND], sums[CALLS_OF_ROUND];

@@ -16,9 +16,10 @@ static struct transfer *transfer_at(gf_comm *comm, uint64_t number)
     return &comm->transfers[number % WINDOW_CHUNKS];
 }
 
-static const struct trip *trip_of(const gf_comm *comm, const struct transfer *transfer)
+static const struct shard_request *shard_request_of(const gf_comm *comm,
+                                                    const struct transfer *transfer)
 {
-    return transfer->chunk.segment != NULL ? &transfer->trip : &comm->calls.trip;
+    return transfer->chunk.segment != NULL ? &transfer->request : &comm->calls.request;
 }
 
 static gf_collective *oldest_collective(const gf_comm *comm)
@@ -60,7 +61,7 @@ static gf_code server_was_lost(gf_comm *comm, const char *address, gf_error *err
     words_add(&cause,
               "the server %s has lost the data of the process group, probably in a restart. Start "
               "all ranks again from a checkpoint",
-              roster_report_loss(&comm->roster, address));
+              membership_report_loss(&comm->membership, address));
     return cannot_finish(comm, GF_UNAVAILABLE, cause.text, error);
 }
 
@@ -70,15 +71,15 @@ static gf_code calls_differ(gf_comm *comm, gf_error *error)
 {
     const gf_collective *collective = oldest_collective(comm);
     struct words calls = {""};
-    roster_put_call(&comm->roster, comm->group.rank, collective->signature.description);
+    membership_put_call(&comm->membership, comm->group.rank, collective->signature.description);
     for (size_t i = 0; i < comm->machine.n; i++) {
         const struct neighbour *follower = &comm->machine.neighbours[i];
         struct signature theirs;
         memcpy(&theirs, neighbour_entry(follower, comm->retired), sizeof theirs);
         theirs.description[DESCRIPTION_BYTES - 1] = '\0';
-        roster_put_call(&comm->roster, follower->rank, theirs.description);
+        membership_put_call(&comm->membership, follower->rank, theirs.description);
     }
-    roster_name_calls(&comm->roster, &calls);
+    membership_name_calls(&comm->membership, &calls);
     return report(error, GF_CONFLICT,
                   "the ranks make different calls in collective %" PRIu64 ": %s",
                   collective->number, calls.text);
@@ -141,7 +142,7 @@ static gf_code issue_data(gf_comm *comm, struct transfer *transfer, bool *is_iss
         code = shards_take_slot(&comm->shards, &comm->plan, &slot, error);
         *is_issued = slot != NULL;
         if (*is_issued)
-            trip_book(&transfer->trip, &comm->shards, slot, true, !chunk->is_small);
+            shard_request_reserve(&transfer->request, &comm->shards, slot, true, !chunk->is_small);
     } else {
         if (chunk->index == 0)
             code = buckets_begin_step(&comm->buckets, &comm->shards, &comm->plan, &comm->bucket,
@@ -149,14 +150,14 @@ static gf_code issue_data(gf_comm *comm, struct transfer *transfer, bool *is_iss
         transfer->bucket = comm->bucket;
         *is_issued = comm->bucket != NULL;
         if (*is_issued)
-            bucket_book(comm->bucket, &comm->shards, chunk, &transfer->trip);
+            bucket_reserve(comm->bucket, &comm->shards, chunk, &transfer->request);
     }
     return code;
 }
 
 static void hand_out(gf_comm *comm, struct transfer *transfer)
 {
-    const struct shard_connection *connection = transfer->trip.connection;
+    const struct shard_connection *connection = transfer->request.connection;
     struct lane *lanes = comm->lanes.list;
     if (connection != NULL)
         lane_give(&lanes[connection->lane], transfer);
@@ -195,7 +196,7 @@ static gf_code issue_next(gf_comm *comm, bool *is_issued, gf_error *error)
         return GF_OK;
     transfer->chunk = comm->plan.next;
     transfer->number = comm->issued;
-    transfer->trip.part = NULL;
+    transfer->request.part = NULL;
     transfer->bucket = NULL;
     transfer->result = NULL;
     atomic_store(&transfer->is_done, false);
@@ -231,9 +232,9 @@ static gf_code retire_as_leader(gf_comm *comm, struct transfer *transfer, gf_err
 {
     const struct chunk *chunk = &transfer->chunk;
     gf_code code = transfer->outcome.code;
-    trip_release(&transfer->trip);
+    shard_request_release(&transfer->request);
     if (code == GF_NOT_FOUND || code == GF_FUTURE_ROUND || code == GF_UNAVAILABLE)
-        return server_was_lost(comm, trip_of(comm, transfer)->part->shard->address, error);
+        return server_was_lost(comm, shard_request_of(comm, transfer)->part->shard->address, error);
     if (code != GF_OK)
         return cannot_finish(comm, code, transfer->outcome.message, error);
     if (transfer->bucket != NULL)
@@ -266,7 +267,7 @@ static gf_code retire_all(gf_comm *comm, gf_error *error)
     for (uint64_t number = before; comm->machine.is_leader && number < comm->issued; number++) {
         struct transfer *transfer = transfer_at(comm, number);
         if (atomic_load(&transfer->is_done))
-            trip_release(&transfer->trip);
+            shard_request_release(&transfer->request);
         else
             in_flight++;
     }
@@ -314,13 +315,13 @@ static bool is_leader_waiting(const gf_comm *comm)
 static void publish_stall(gf_comm *comm)
 {
     const struct neighbour *neighbour = awaited_neighbour(comm);
-    const struct trip *trip = trip_of(comm, transfer_at(comm, comm->retired));
-    const bool is_away = comm->retired < comm->issued && trip->part != NULL;
+    const struct shard_request *request = shard_request_of(comm, transfer_at(comm, comm->retired));
+    const bool is_away = comm->retired < comm->issued && request->part != NULL;
     pthread_mutex_lock(&comm->lock);
     comm->stall = (struct stall){.since_ms = is_leader_waiting(comm) ? 0 : comm->progress_ms,
                                  .rank = neighbour != NULL ? neighbour->rank : GF_ALL_RANKS,
-                                 .part = is_away ? *trip->part : comm->calls.part,
-                                 .round = is_away ? trip->round : UINT64_MAX};
+                                 .part = is_away ? *request->part : comm->calls.part,
+                                 .round = is_away ? request->round : UINT64_MAX};
     pthread_mutex_unlock(&comm->lock);
 }
 
@@ -356,7 +357,7 @@ static gf_code check_timeout(gf_comm *comm, uint64_t waited_ms, gf_error *error)
 static gf_code supervise(gf_comm *comm, gf_error *error)
 {
     const struct neighbour *neighbour = awaited_neighbour(comm);
-    struct roster_news news;
+    struct membership_status status;
     if (neighbour != NULL && neighbour->has_ended) {
         gf_error *said = neighbour->mailbox != NULL ? &neighbour->mailbox->failure : NULL;
         if (said != NULL && said->code != GF_OK)
@@ -370,11 +371,11 @@ static gf_code supervise(gf_comm *comm, gf_error *error)
     comm->checked_ms = now_ms;
     publish_stall(comm);
     if (!is_leader_waiting(comm)) {
-        roster_check(&comm->roster, comm->completed, &news);
-        if (news.lost[0] != '\0')
-            return server_was_lost(comm, news.lost, error);
-        if (news.left_rank != GF_ALL_RANKS)
-            return rank_has_left(comm, news.left_rank, error);
+        membership_check(&comm->membership, comm->completed, &status);
+        if (status.lost[0] != '\0')
+            return server_was_lost(comm, status.lost, error);
+        if (status.left_rank != GF_ALL_RANKS)
+            return rank_has_left(comm, status.left_rank, error);
     }
     return check_timeout(comm, now_ms - comm->progress_ms, error);
 }
@@ -427,11 +428,11 @@ static bool take_orders(gf_comm *comm, gf_error *outcome)
     if (list_empty(&comm->begun) || comm->stall.since_ms != comm->progress_ms)
         comm->stall.since_ms = 0;
     const bool is_over = comm->is_closing && list_empty(&comm->waiting) && list_empty(&comm->begun);
-    const bool goes_on = !is_over && comm->abortion.code == GF_OK;
-    if (!goes_on)
+    const bool continues = !is_over && comm->abortion.code == GF_OK;
+    if (!continues)
         *outcome = comm->abortion;
     pthread_mutex_unlock(&comm->lock);
-    return goes_on;
+    return continues;
 }
 
 static void *engine_run(void *data)
@@ -441,7 +442,7 @@ static void *engine_run(void *data)
     while (take_orders(comm, &outcome) && engine_turn(comm, &outcome) == GF_OK)
         ;
     lanes_stop(&comm->lanes);
-    trip_clear(&comm->calls.trip);
+    shard_request_clear(&comm->calls.request);
     buckets_free(&comm->buckets);
     machine_close(&comm->machine, outcome.code != GF_CLIENT_CANCELLED ? &outcome : NULL);
     pthread_mutex_lock(&comm->lock);

@@ -43,7 +43,7 @@ bool lane_turn(struct lane *lane, size_t n_other, int timeout_ms)
         transfer->buffer = lane->buffers[--lane->n_buffers];
         lane->running[lane->n_running++] = transfer;
         transfer_begin(transfer, &lane->workspace);
-        if (transfer->trip.part == NULL || transfer->outcome.code != GF_OK)
+        if (transfer->request.part == NULL || transfer->outcome.code != GF_OK)
             timeout_ms = 0; /* the transfer can end at once */
     }
     event_loop_together(lane->connections->clients, lane->connections->n_clients, lane->fds,
@@ -123,7 +123,7 @@ void lanes_stop(struct lanes *lanes)
             lane->has_thread = false;
         }
         while (lane->n_running > 0)
-            trip_clear(&lane->running[--lane->n_running]->trip);
+            shard_request_clear(&lane->running[--lane->n_running]->request);
     }
 }
 

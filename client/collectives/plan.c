@@ -1,16 +1,16 @@
 #include "collectives/plan.h"
 
-static enum home find_home(const gf_collective *collective)
+static enum locality find_locality(const gf_collective *collective)
 {
     const gf_segment *segments = collective->segments;
-    enum home home = HOME_ANYWHERE;
+    enum locality locality = LOCALITY_ANYWHERE;
     for (size_t i = 1; i < collective->n_segments; i++) {
         if (segments[i].target != segments[0].target)
-            return HOME_AT_TARGET;
+            return LOCALITY_AT_TARGET;
         if (segments[i].source != segments[0].source)
-            home = HOME_AT_SOURCE;
+            locality = LOCALITY_AT_SOURCE;
     }
-    return home;
+    return locality;
 }
 
 /* A power of two, so that each chunk begins with a block of quantization. If possible, all chunks
@@ -31,7 +31,8 @@ void plan_begin(struct plan *plan, gf_collective *collective)
         total_bytes += collective->segments[i].count * element_bytes;
     const bool is_small = collective->bucket.name == NULL && total_bytes <= SMALL_BYTES;
     const size_t bytes = is_small ? SMALL_CHUNK_BYTES : choose_chunk_bytes(total_bytes);
-    *plan = (struct plan){.chunk_count = bytes / element_bytes, .home = find_home(collective)};
+    *plan =
+        (struct plan){.chunk_count = bytes / element_bytes, .locality = find_locality(collective)};
     for (size_t i = 0; i < collective->n_segments; i++)
         plan->left += (collective->segments[i].count + plan->chunk_count - 1) / plan->chunk_count;
     plan->next =

@@ -7,12 +7,12 @@
 #include "collectives/collective.h"
 
 /* On whose machine a chunk is best summed, if each machine has a server. */
-enum home {
-    HOME_ANYWHERE,
+enum locality {
+    LOCALITY_ANYWHERE,
     /* Sum on the source's machine, as in an all-gather: a chunk then leaves it once for each other
      * machine. */
-    HOME_AT_SOURCE,
-    HOME_AT_TARGET /* sum on the target's machine, as in a reduce-scatter */
+    LOCALITY_AT_SOURCE,
+    LOCALITY_AT_TARGET /* sum on the target's machine, as in a reduce-scatter */
 };
 
 struct chunk {
@@ -30,7 +30,7 @@ struct plan {
     struct chunk next;  /* collective NULL: there is none */
     size_t chunk_count; /* elements of a full chunk */
     uint64_t left;      /* chunks after `next` */
-    enum home home;
+    enum locality locality;
 };
 
 void plan_begin(struct plan *plan, gf_collective *collective);

@@ -120,7 +120,7 @@ static gf_code shards_add(struct shards *shards, const gf_comm_server *server, u
     return code;
 }
 
-static struct shard *home_of_worker(const struct shards *shards, uint32_t worker)
+static struct shard *local_server_of_worker(const struct shards *shards, uint32_t worker)
 {
     for (size_t i = 0; i < shards->n; i++)
         if (shards->list[i].worker == worker)
@@ -128,12 +128,12 @@ static struct shard *home_of_worker(const struct shards *shards, uint32_t worker
     return NULL;
 }
 
-static bool find_homes(const struct shards *shards)
+static bool find_local_servers(const struct shards *shards)
 {
     if (shards->n_summing != shards->group->workers)
         return false;
     for (uint32_t worker = 0; worker < shards->group->workers; worker++)
-        if (home_of_worker(shards, worker) == NULL)
+        if (local_server_of_worker(shards, worker) == NULL)
             return false;
     return true;
 }
@@ -153,7 +153,7 @@ static gf_code shards_add_all(struct shards *shards, const gf_comm_options *opti
     }
     for (size_t i = 0; i < options->n_servers && code == GF_OK; i++)
         code = shards_add(shards, &options->servers[i], 0, true, *client, error);
-    shards->has_homes = code == GF_OK && find_homes(shards);
+    shards->has_local_servers = code == GF_OK && find_local_servers(shards);
     return code;
 }
 
@@ -265,14 +265,14 @@ struct shard *shards_least_loaded(const struct shards *shards, const struct shar
     return best;
 }
 
-/* Returns NULL if the chunk has no home. */
-static struct shard *home_of_chunk(const struct shards *shards, const struct plan *plan)
+/* Returns NULL if the chunk may go to any server. */
+static struct shard *local_server_of_chunk(const struct shards *shards, const struct plan *plan)
 {
     const gf_segment *segment = plan->next.segment;
-    const uint32_t rank = plan->home == HOME_AT_SOURCE ? segment->source : segment->target;
-    if (!shards->has_homes || plan->home == HOME_ANYWHERE || rank == GF_ALL_RANKS)
+    const uint32_t rank = plan->locality == LOCALITY_AT_SOURCE ? segment->source : segment->target;
+    if (!shards->has_local_servers || plan->locality == LOCALITY_ANYWHERE || rank == GF_ALL_RANKS)
         return NULL;
-    return home_of_worker(shards, shards->group->members[rank].worker);
+    return local_server_of_worker(shards, shards->group->members[rank].worker);
 }
 
 static bool ring_create(struct slot_ring *ring, const struct shards *shards, struct shard *shard,
@@ -297,8 +297,8 @@ gf_code shards_take_slot(struct shards *shards, const struct plan *plan, struct 
 {
     const struct chunk *chunk = &plan->next;
     const size_t kind = 2 * chunk->collective->dtype + (chunk->collective->reduction == GF_MEAN);
-    struct shard *home = plan->next.is_small ? shards->list : home_of_chunk(shards, plan);
-    struct shard *shard = home ? home : shards_least_loaded(shards, &shards->loads);
+    struct shard *local = plan->next.is_small ? shards->list : local_server_of_chunk(shards, plan);
+    struct shard *shard = local ? local : shards_least_loaded(shards, &shards->loads);
     struct slot_ring *ring = plan->next.is_small ? &shards->small[kind] : &shard->large[kind];
     *slot = NULL;
     if (ring->slots == NULL && !ring_create(ring, shards, shard, plan))
@@ -307,7 +307,7 @@ gf_code shards_take_slot(struct shards *shards, const struct plan *plan, struct 
         return GF_OK;
     *slot = &ring->slots[ring->next];
     ring->next = (ring->next + 1) % ring->n;
-    if (home == NULL)
+    if (local == NULL)
         shards->loads.bytes[shard - shards->list] += (double)chunk->bytes;
     return GF_OK;
 }
@@ -340,43 +340,44 @@ static gf_spec *slot_spec(const struct shards *shards, const struct chunk *chunk
     return spec;
 }
 
-bool trip_reads_in_place(const struct trip *trip, const struct shards *shards,
-                         const struct chunk *chunk)
+bool shard_request_reads_in_place(const struct shard_request *request, const struct shards *shards,
+                                  const struct chunk *chunk)
 {
-    return !chunk->is_small && trip->part->shard == shards->local &&
-           trip->connection->client->links->shared;
+    return !chunk->is_small && request->part->shard == shards->local &&
+           request->connection->client->links->shared;
 }
 
-gf_code trip_through_slot(struct trip *trip, const struct shards *shards, const struct chunk *chunk,
-                          const uint8_t *push, uint8_t *pull, gf_error *error)
+gf_code shard_request_through_slot(struct shard_request *request, const struct shards *shards,
+                                   const struct chunk *chunk, const uint8_t *push, uint8_t *pull,
+                                   gf_error *error)
 {
     const gf_collective *collective = chunk->collective;
     const gf_dtype dtype = collective->dtype != 0 ? collective->dtype : GF_I64;
     const uint64_t width = gf_dtype_bytes(dtype, 1), count = (chunk->bytes + width - 1) / width;
-    gf_tensor tensors[TRIP_NODES_MAX];
-    uint64_t shapes[TRIP_NODES_MAX], offset = 0;
+    gf_tensor tensors[SHARD_REQUEST_NODES_MAX];
+    uint64_t shapes[SHARD_REQUEST_NODES_MAX], offset = 0;
     size_t n = 0;
-    for (uint64_t node = TRIP_NODES_MAX; node-- > 0;) {
+    for (uint64_t node = SHARD_REQUEST_NODES_MAX; node-- > 0;) {
         if ((count >> node & 1) == 0)
             continue;
         shapes[n] = UINT64_C(1) << node;
         tensors[n] = (gf_tensor){node, dtype, &shapes[n], 1, push != NULL ? push + offset : NULL};
-        trip->gradients[n] = (gf_gradient){
+        request->gradients[n] = (gf_gradient){
             .node = node, .data = pull != NULL ? pull + offset : NULL, .bytes = shapes[n] * width};
         offset += shapes[n++] * width;
     }
     if (pull == NULL)
-        trip->gradients[0] = (gf_gradient){.data = &trip->ignored, .bytes = width};
-    trip->copy_of_view = trip_reads_in_place(trip, shards, chunk) ? pull : NULL;
+        request->gradients[0] = (gf_gradient){.data = &request->ignored, .bytes = width};
+    request->copy_of_view = shard_request_reads_in_place(request, shards, chunk) ? pull : NULL;
     const gf_push_args args = {
         .tensors = tensors,
         .n_tensors = push != NULL ? n : 0,
         .weight = collective->reduction == GF_MEAN ? shards->group->local_size : 1};
-    gf_spec *spec = trip->creates ? slot_spec(shards, chunk, trip->part, dtype) : NULL;
-    return trip_start(trip, shards, spec, args, pull != NULL ? n : 1, error);
+    gf_spec *spec = request->creates ? slot_spec(shards, chunk, request->part, dtype) : NULL;
+    return shard_request_start(request, shards, spec, args, pull != NULL ? n : 1, error);
 }
 
-/* -- Trips ------------------------------------------------------------------------------------- */
+/* -- Requests ---------------------------------------------------------------------------------- */
 
 /* Each server's chunks go to the lanes in turn, because a remote server costs more than a local
  * one. Of a lane's connections, one that has stalled after a lost packet gets fewer. */
@@ -387,106 +388,107 @@ static struct shard_connection *choose_connection(const struct shards *shards, s
     const size_t lane = is_spread && shard->n_connections >= lanes ? shard->next_lane++ % lanes : 0;
     struct shard_connection *best = &shard->connections[lane];
     for (size_t i = lane + lanes; i < shard->n_connections; i += lanes)
-        if (shard->connections[i].trips < best->trips)
+        if (shard->connections[i].requests < best->requests)
             best = &shard->connections[i];
     return best;
 }
 
-void trip_book(struct trip *trip, const struct shards *shards, struct shard_part *part,
-               bool is_final, bool is_spread)
+void shard_request_reserve(struct shard_request *request, const struct shards *shards,
+                           struct shard_part *part, bool is_final, bool is_spread)
 {
-    /* A final push is booked only when the earlier trips of its part have ended. */
+    /* A final push is reserved only when the earlier requests of its part have ended. */
     const bool follows_creation = part->round == 0 && part->creator != NULL && !is_final;
-    trip->part = part;
-    trip->round = part->round;
-    trip->creates = part->creator == NULL;
-    trip->is_final = is_final;
-    trip->connection =
+    request->part = part;
+    request->round = part->round;
+    request->creates = part->creator == NULL;
+    request->is_final = is_final;
+    request->connection =
         follows_creation ? part->creator : choose_connection(shards, part->shard, is_spread);
-    trip->connection->trips++;
-    if (trip->creates)
-        part->creator = trip->connection;
+    request->connection->requests++;
+    if (request->creates)
+        part->creator = request->connection;
     if (is_final) {
         part->round++;
         part->is_busy = true;
     }
 }
 
-void trip_release(struct trip *trip)
+void shard_request_release(struct shard_request *request)
 {
-    if (trip->connection == NULL)
+    if (request->connection == NULL)
         return;
-    if (trip->is_final)
-        trip->part->is_busy = false;
-    trip->connection->trips--;
-    trip->connection = NULL;
+    if (request->is_final)
+        request->part->is_busy = false;
+    request->connection->requests--;
+    request->connection = NULL;
 }
 
-gf_code trip_start(struct trip *trip, const struct shards *shards, gf_spec *spec, gf_push_args push,
-                   size_t n_gradients, gf_error *error)
+gf_code shard_request_start(struct shard_request *request, const struct shards *shards,
+                            gf_spec *spec, gf_push_args push, size_t n_gradients, gf_error *error)
 {
-    const gf_part name = {trip->part->name, trip->part->shard->number};
-    gf_client *client = trip->connection->client;
+    const gf_part name = {request->part->name, request->part->shard->number};
+    gf_client *client = request->connection->client;
     gf_code code = GF_OK;
-    trip->n_gradients = n_gradients;
-    if (trip->creates)
-        code = spec == NULL ? report(error, GF_CLIENT_NO_MEMORY, "no memory for a part")
-                            : job_create_start(client, spec, GF_NO_TIMEOUT, &trip->creation, error);
+    request->n_gradients = n_gradients;
+    if (request->creates)
+        code = spec == NULL
+                   ? report(error, GF_CLIENT_NO_MEMORY, "no memory for a part")
+                   : job_create_start(client, spec, GF_NO_TIMEOUT, &request->creation, error);
     gf_spec_free(spec);
     push.size = sizeof push;
     push.job = shards->group->job;
     push.part = &name;
-    push.round = trip->round;
-    push.final = trip->is_final;
+    push.round = request->round;
+    push.final = request->is_final;
     push.worker = shards->group->worker;
     push.timeout_ms = GF_NO_TIMEOUT;
     const gf_pull_args pull = {.size = sizeof pull,
                                .job = push.job,
                                .part = &name,
-                               .round = trip->round,
-                               .gradients = trip->gradients,
+                               .round = request->round,
+                               .gradients = request->gradients,
                                .n_gradients = n_gradients,
-                               .view = trip->copy_of_view != NULL,
+                               .view = request->copy_of_view != NULL,
                                .timeout_ms = GF_NO_TIMEOUT};
-    return code == GF_OK ? transfer_start(client, &push, &pull, &trip->op, error) : code;
+    return code == GF_OK ? transfer_start(client, &push, &pull, &request->op, error) : code;
 }
 
-static void copy_view(struct trip *trip)
+static void copy_view(struct shard_request *request)
 {
     gf_pull_result result;
-    if (gf_op_pull_result(trip->op, &result)) {
-        for (size_t i = 0; i < trip->n_gradients; i++) {
-            memcpy(trip->copy_of_view, trip->gradients[i].data, trip->gradients[i].bytes);
-            trip->copy_of_view += trip->gradients[i].bytes;
+    if (gf_op_pull_result(request->op, &result)) {
+        for (size_t i = 0; i < request->n_gradients; i++) {
+            memcpy(request->copy_of_view, request->gradients[i].data, request->gradients[i].bytes);
+            request->copy_of_view += request->gradients[i].bytes;
         }
         gf_view_free(result.view);
     }
-    trip->copy_of_view = NULL;
+    request->copy_of_view = NULL;
 }
 
-bool trip_has_ended(struct trip *trip)
+bool shard_request_has_ended(struct shard_request *request)
 {
-    if (trip->op == NULL)
+    if (request->op == NULL)
         return true;
-    if (!gf_op_test(trip->op) || (trip->creation != NULL && !gf_op_test(trip->creation)))
+    if (!gf_op_test(request->op) || (request->creation != NULL && !gf_op_test(request->creation)))
         return false;
-    if (trip->copy_of_view != NULL)
-        copy_view(trip);
+    if (request->copy_of_view != NULL)
+        copy_view(request);
     return true;
 }
 
-gf_code trip_outcome(const struct trip *trip, gf_error *error)
+gf_code shard_request_outcome(const struct shard_request *request, gf_error *error)
 {
-    gf_code code = trip->creation != NULL ? gf_op_wait(trip->creation, error) : GF_OK;
-    return code == GF_OK && trip->op != NULL ? gf_op_wait(trip->op, error) : code;
+    gf_code code = request->creation != NULL ? gf_op_wait(request->creation, error) : GF_OK;
+    return code == GF_OK && request->op != NULL ? gf_op_wait(request->op, error) : code;
 }
 
-void trip_clear(struct trip *trip)
+void shard_request_clear(struct shard_request *request)
 {
-    gf_op_free(trip->op);
-    gf_op_free(trip->creation);
-    trip->op = trip->creation = NULL;
-    trip->copy_of_view = NULL;
+    gf_op_free(request->op);
+    gf_op_free(request->creation);
+    request->op = request->creation = NULL;
+    request->copy_of_view = NULL;
 }
 
 /* -- Who is missing ---------------------------------------------------------------------------- */
@@ -510,14 +512,15 @@ static void name_absent_workers(const struct comm_group *group, const gf_round *
 void shards_name_missing(const struct shards *shards, const struct shard_part *part, uint64_t round,
                          struct words *words)
 {
-    const struct shard *silent = part->shard;
-    const gf_part name = {part->name, silent->number};
+    const struct shard *awaited = part->shard;
+    const gf_part name = {part->name, awaited->number};
     gf_job *job = NULL;
     gf_round open;
-    if (gf_job_describe(silent->control, shards->group->job, &name, PING_MS, &job, NULL) == GF_OK &&
+    if (gf_job_describe(awaited->control, shards->group->job, &name, PING_MS, &job, NULL) ==
+            GF_OK &&
         gf_job_round(job, gf_job_round_count(job) - 1, &open) && open.round == round)
         name_absent_workers(shards->group, &open, words);
     gf_job_free(job);
     if (words->text[0] == '\0')
-        words_add(words, "the server %s", silent->address);
+        words_add(words, "the server %s", awaited->address);
 }

@@ -1,4 +1,4 @@
-/* A leader's connections to the servers, and the trips of chunks over them.
+/* A leader's connections to the servers, and the requests of chunks over them.
  *
  * An exact chunk is one round of a *slot*: a part with a node for each power of two, so that it
  * takes any length. Each worker makes one final push, and pulls the sum or one element. When that
@@ -11,8 +11,8 @@
  * A server on this machine reads large chunks in the memory of their lane, and shows their sums as
  * views.
  *
- * Parts are in memory only, so that no step waits for a disk. The engine's thread books trips, and
- * the lane of a trip's connection (lanes.h) does the rest. */
+ * Parts are in memory only, so that no step waits for a disk. The engine's thread reserves requests, and
+ * the lane of a request's connection (lanes.h) does the rest. */
 #pragma once
 
 #include "collectives/plan.h"
@@ -20,14 +20,14 @@
 
 enum {
     MAIN_SHARD = 0,
-    TRIP_NODES_MAX = 18,
+    SHARD_REQUEST_NODES_MAX = 18,
     SLOT_KINDS = 2 * (GF_I64 + 1) /* for each dtype a sum and a mean; dtype 0 moves bytes */
 };
 
 struct shard_connection {
     gf_client *client;
-    size_t lane;  /* the only lane whose thread uses this client */
-    size_t trips; /* number of trips that are booked on this connection */
+    size_t lane;     /* the only lane whose thread uses this client */
+    size_t requests; /* number of requests that are reserved on this connection */
 };
 
 /* The connections of one lane. */
@@ -74,10 +74,10 @@ struct shards {
     const struct comm_group *group;
     struct shard *list; /* the main server is the first */
     size_t n;
-    size_t n_summing;     /* number of servers that sum large chunks */
-    uint32_t connections; /* connections to each summing server: see gf_comm_options */
-    size_t divisor;       /* the numbers of slots and connections are divided by this number */
-    bool has_homes;       /* each worker has a server, and there are no others */
+    size_t n_summing;       /* number of servers that sum large chunks */
+    uint32_t connections;   /* connections to each summing server: see gf_comm_options */
+    size_t divisor;         /* the numbers of slots and connections are divided by this number */
+    bool has_local_servers; /* each worker has a server, and there are no others */
     struct shard_loads loads;
     struct slot_ring small[SLOT_KINDS];
     struct shard_lane lanes[LANES_MAX];
@@ -86,17 +86,17 @@ struct shards {
 };
 
 /* One push with its pull. */
-struct trip {
-    struct shard_part *part;             /* NULL: no trip is in flight */
-    struct shard_connection *connection; /* NULL: the trip is released */
+struct shard_request {
+    struct shard_part *part;             /* NULL: no request is in flight */
+    struct shard_connection *connection; /* NULL: the request is released */
     uint64_t round;
     bool creates;  /* the part */
     bool is_final; /* the push */
     gf_op *creation;
     gf_op *op;
-    gf_gradient gradients[TRIP_NODES_MAX];
+    gf_gradient gradients[SHARD_REQUEST_NODES_MAX];
     size_t n_gradients;
-    uint8_t *copy_of_view; /* where the sums go at the trip's end; NULL: the pull is no view */
+    uint8_t *copy_of_view; /* where the sums go at the request's end; NULL: the pull is no view */
     uint64_t ignored;      /* the element that a worker pulls only to see the end of a round */
 };
 
@@ -113,44 +113,45 @@ gf_code shards_take_slot(struct shards *shards, const struct plan *plan, struct 
                          gf_error *error);
 
 /* Takes the part's open round and a connection. A final push ends that round for this worker.
- * is_spread: any lane may carry the trip, and not only the first one. */
-void trip_book(struct trip *trip, const struct shards *shards, struct shard_part *part,
-               bool is_final, bool is_spread);
+ * is_spread: any lane may carry the request, and not only the first one. */
+void shard_request_reserve(struct shard_request *request, const struct shards *shards,
+                           struct shard_part *part, bool is_final, bool is_spread);
 
-/* Frees the slot and the connection of a trip that has ended. May be called again. */
-void trip_release(struct trip *trip);
+/* Frees the slot and the connection of a request that has ended. May be called again. */
+void shard_request_release(struct shard_request *request);
 
 /* -- For the thread of a lane -- */
 
 /* Returns a server that has restarted since the first connection, or NULL. */
 const struct shard *shards_restarted(const struct shards *shards, size_t lane);
 
-/* Is the chunk cheaper for this trip if it lies in the lane's memory? */
-bool trip_reads_in_place(const struct trip *trip, const struct shards *shards,
-                         const struct chunk *chunk);
+/* Is the chunk cheaper for this request if it lies in the lane's memory? */
+bool shard_request_reads_in_place(const struct shard_request *request, const struct shards *shards,
+                                  const struct chunk *chunk);
 
 /* Sends a chunk through its slot. push, pull: its bytes, padded to a multiple of 8 if they are
  * moved; NULL: this worker has or needs none. They may be equal. */
-gf_code trip_through_slot(struct trip *trip, const struct shards *shards, const struct chunk *chunk,
-                          const uint8_t *push, uint8_t *pull, gf_error *error);
+gf_code shard_request_through_slot(struct shard_request *request, const struct shards *shards,
+                                   const struct chunk *chunk, const uint8_t *push, uint8_t *pull,
+                                   gf_error *error);
 
 /* Returns the spec of a part without nodes, or NULL without memory. */
 gf_spec *shard_part_spec(const struct shards *shards, const struct shard_part *part, bool internal);
 
-/* Starts a booked trip, and pulls `n_gradients` of trip->gradients.
- * spec: is freed; needed only if the trip creates its part. push: its job, part, round, worker and
+/* Starts a reserved request, and pulls `n_gradients` of request->gradients.
+ * spec: is freed; needed only if the request creates its part. push: its job, part, round, worker and
  * `final` are set here. */
-gf_code trip_start(struct trip *trip, const struct shards *shards, gf_spec *spec, gf_push_args push,
-                   size_t n_gradients, gf_error *error);
+gf_code shard_request_start(struct shard_request *request, const struct shards *shards,
+                            gf_spec *spec, gf_push_args push, size_t n_gradients, gf_error *error);
 
-/* Is the trip over, or is there none? Also copies its view. */
-bool trip_has_ended(struct trip *trip);
+/* Is the request over, or is there none? Also copies its view. */
+bool shard_request_has_ended(struct shard_request *request);
 
-/* The outcome of a trip that has ended. */
-gf_code trip_outcome(const struct trip *trip, gf_error *error);
+/* The outcome of a request that has ended. */
+gf_code shard_request_outcome(const struct shard_request *request, gf_error *error);
 
 /* Frees the operations, and cancels them if they are in flight. */
-void trip_clear(struct trip *trip);
+void shard_request_clear(struct shard_request *request);
 
 /* -- For any thread -- */
 

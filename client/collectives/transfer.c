@@ -48,26 +48,27 @@ static gf_code begin_exact(struct transfer *transfer, const struct workspace *wo
     if (is_wanted && (is_sum || push == NULL))
         pull = output != NULL && padding == 0 ? output : transfer->buffer;
     transfer->result = pull != NULL ? pull : is_sum ? NULL : push;
-    if (push != NULL && (padding > 0 || trip_reads_in_place(&transfer->trip, shards, chunk))) {
+    if (push != NULL &&
+        (padding > 0 || shard_request_reads_in_place(&transfer->request, shards, chunk))) {
         copy_chunk(transfer->buffer, push, chunk->bytes);
         memset(transfer->buffer + chunk->bytes, 0, padding);
         push = transfer->buffer;
     }
-    return trip_through_slot(&transfer->trip, shards, chunk, push, pull, error);
+    return shard_request_through_slot(&transfer->request, shards, chunk, push, pull, error);
 }
 
 void transfer_begin(struct transfer *transfer, const struct workspace *workspace)
 {
     gf_error *error = &transfer->outcome;
     gf_code code = GF_OK;
-    if (transfer->trip.part == NULL)
+    if (transfer->request.part == NULL)
         transfer->result = gather_inputs(transfer, workspace, transfer->buffer);
     else if (transfer->bucket == NULL)
         code = begin_exact(transfer, workspace, error);
     else
         code = bucket_send(transfer->bucket, workspace->shards, &transfer->chunk,
                            gather_inputs(transfer, workspace, workspace->sum), transfer->buffer,
-                           &transfer->trip, error);
+                           &transfer->request, error);
     error->code = code;
 }
 
@@ -93,11 +94,11 @@ static void deliver_result(struct transfer *transfer, const struct workspace *wo
 
 bool transfer_try_end(struct transfer *transfer, const struct workspace *workspace)
 {
-    if (transfer->outcome.code == GF_OK && !trip_has_ended(&transfer->trip))
+    if (transfer->outcome.code == GF_OK && !shard_request_has_ended(&transfer->request))
         return false;
     if (transfer->outcome.code == GF_OK)
-        transfer->outcome.code = trip_outcome(&transfer->trip, &transfer->outcome);
-    trip_clear(&transfer->trip);
+        transfer->outcome.code = shard_request_outcome(&transfer->request, &transfer->outcome);
+    shard_request_clear(&transfer->request);
     if (transfer->outcome.code == GF_OK)
         deliver_result(transfer, workspace);
     return true;

@@ -1,9 +1,9 @@
 /* What a leader does with the bytes of one chunk. Any lane (lanes.h) can do that.
  *
- * 1. The engine books the chunk's trip, and gives the transfer to the lane of that connection.
+ * 1. The engine reserves the chunk's request, and gives the transfer to the lane of that connection.
  * 2. The lane adds the data of this machine, quantizes it if the chunk has a bucket, and starts the
- *    trip.
- * 3. When the trip has ended, the lane writes the result to its own rank and to the mailboxes of
+ *    request.
+ * 3. When the request has ended, the lane writes the result to its own rank and to the mailboxes of
  *    the followers, and sets `is_done`. From then on, the transfer is the engine's again. */
 #pragma once
 
@@ -13,11 +13,11 @@
 struct transfer {
     /* Set by the engine. */
     struct chunk chunk;
-    uint64_t number;       /* the chunk's number among all chunks of the communicator */
-    struct trip trip;      /* part NULL: the chunk stays on this machine */
-    struct bucket *bucket; /* NULL: the chunk is exact */
-    int64_t hash;          /* hash of a collective call, which the ranks compare */
-    bool calls_differ;     /* the ranks of this machine have made different calls */
+    uint64_t number;              /* the chunk's number among all chunks of the communicator */
+    struct shard_request request; /* part NULL: the chunk stays on this machine */
+    struct bucket *bucket;        /* NULL: the chunk is exact */
+    int64_t hash;                 /* hash of a collective call, which the ranks compare */
+    bool calls_differ;            /* the ranks of this machine have made different calls */
 
     /* Set by the lane. */
     uint8_t *buffer;       /* CHUNK_BYTES_MAX of the lane's memory */
@@ -39,7 +39,7 @@ struct workspace {
 /* Step 2. A failure is noted in `outcome`. */
 void transfer_begin(struct transfer *transfer, const struct workspace *workspace);
 
-/* Step 3, except for `is_done`. Returns false while the trip is in flight. */
+/* Step 3, except for `is_done`. Returns false while the request is in flight. */
 bool transfer_try_end(struct transfer *transfer, const struct workspace *workspace);
 
 static inline const uint8_t *chunk_input(const struct chunk *chunk)

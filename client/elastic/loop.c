@@ -663,11 +663,11 @@ static bool loop_begin(gf_loop *loop, gf_client *client, const gf_loop_args *arg
     loop->args = *args;
     if ((loop->args.settings = strdup(args->settings != NULL ? args->settings : "")) == NULL)
         return loop_fail_for_memory(job);
-    if (!args->no_rehearsal)
+    if (!args->no_determinism_check)
         loop->microbatch_rehearsal = REHEARSAL_DUE;
-    if (!args->no_rehearsal && !args->no_repeated_steps)
+    if (!args->no_determinism_check && !args->no_repeated_steps)
         loop->update_rehearsal = REHEARSAL_DUE;
-    comparison_init(&loop->comparison, !args->no_rehearsal);
+    comparison_init(&loop->comparison, !args->no_determinism_check);
     if (!check_arguments(job, args) || !step_init(job, &loop->work, &loop->args) ||
         !placement_init(job, &loop->work.layout))
         return false;

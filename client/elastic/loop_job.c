@@ -88,8 +88,8 @@ bool loop_may_say(struct loop_job *job, enum remark remark)
 static const char *trouble_of(const struct link *link)
 {
     const char *stall_reason = link_stall_reason(link, clock_now_ms());
-    if (link->state != LINK_READY && link->trouble.code != GF_OK)
-        return link->trouble.message;
+    if (link->state != LINK_READY && link->last_error.code != GF_OK)
+        return link->last_error.message;
     return stall_reason;
 }
 

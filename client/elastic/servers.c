@@ -224,8 +224,8 @@ void server_trouble(const struct loop_job *job, const struct server_view *server
     if (server->state == SERVER_REFUSES)
         report(error, server->refusal.code, "%.100s refuses: %.380s", link->text,
                server->refusal.message);
-    else if (link->state != LINK_READY && link->trouble.code != GF_OK)
-        report(error, GF_CLIENT_UNREACHABLE, "%s", link->trouble.message);
+    else if (link->state != LINK_READY && link->last_error.code != GF_OK)
+        report(error, GF_CLIENT_UNREACHABLE, "%s", link->last_error.message);
     else
         report(error, GF_CLIENT_UNREACHABLE, "%s does not answer", link->text);
     pthread_mutex_unlock(&job->client->lock);

@@ -242,7 +242,7 @@ bool gf_buffer_is_stale(const gf_buffer *buffer)
 /* Tells the server that the buffer ends. Returns false if buffer_dropped() will free the buffer. */
 static bool buffer_withdraw(gf_client *client, gf_buffer *buffer)
 {
-    event_loop_settle(client); /* a write may be sending the tensors */
+    event_loop_quiesce(client); /* a write may be sending the tensors */
     list_remove(&buffer->entry);
     atomic_fetch_sub(&client->n_buffers, 1);
     if (!buffer_known(client->links, buffer))

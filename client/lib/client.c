@@ -222,7 +222,7 @@ static gf_code client_meet(gf_client *client, uint32_t timeout_ms, gf_error *err
 static bool client_may_wait(gf_client *client)
 {
     link_each (link, client)
-        if (link->trouble.code == GF_OK || link->dial.host_is_missing)
+        if (link->last_error.code == GF_OK || link->dial.host_is_missing)
             return true;
     return false;
 }
@@ -318,14 +318,14 @@ static void client_cancel_requests(gf_client *client)
     link_each (link, client)
         requests_fail(link, false, &closed);
     link_each (link, client)
-        requests_settle(link);
+        requests_finalize(link);
 }
 
 void gf_shutdown(gf_client *client)
 {
     pthread_mutex_lock(&client->lock);
     client->is_shut_down = true;
-    event_loop_settle(client);
+    event_loop_quiesce(client);
     client_cancel_requests(client);
     event_loop_ended(client);
     pthread_mutex_unlock(&client->lock);

@@ -8,7 +8,7 @@
  *      from the first asynchronous operation on.
  *
  * The driver holds the lock, except while it waits in poll(), reads or writes. A thread that ends a
- * request first calls event_loop_settle(), which waits for the current read or write, because that may
+ * request first calls event_loop_quiesce(), which waits for the current read or write, because that may
  * use the caller's memory. */
 #pragma once
 
@@ -27,7 +27,7 @@ struct driver {
     bool moving;        /* the driver is in a read or a write, without the lock */
     bool news;          /* operations have ended, and waiting threads are not woken yet */
     unsigned waiters;   /* threads in event_loop_until() */
-    unsigned onlookers; /* threads in event_loop_settle() */
+    unsigned quiescing; /* threads in event_loop_quiesce() */
     int wake_fd;        /* an eventfd that ends the poll() of the driver */
 
     bool background_started;
@@ -64,7 +64,7 @@ void event_loop_attend(struct gf_client *client);
 void event_loop_nudge(struct gf_client *client);
 
 /* Waits until no thread reads or writes. */
-void event_loop_settle(struct gf_client *client);
+void event_loop_quiesce(struct gf_client *client);
 
 /* Call it after a thread that does not drive has ended requests. */
 void event_loop_ended(struct gf_client *client);

@@ -164,8 +164,8 @@ static gf_code job_call_run(gf_client *client, struct link *link, const struct r
 gf_code job_create_start(gf_client *client, const gf_spec *spec, uint32_t timeout_ms, gf_op **op,
                          gf_error *error)
 {
-    if (spec->trouble.code != GF_OK)
-        return report_copy(error, &spec->trouble);
+    if (spec->first_error.code != GF_OK)
+        return report_copy(error, &spec->first_error);
     Gradfold__V1__Request message = GRADFOLD__V1__REQUEST__INIT;
     Gradfold__V1__CreateJob create = GRADFOLD__V1__CREATE_JOB__INIT;
     create.spec = (Gradfold__V1__JobSpec *)(uintptr_t)&spec->message;
@@ -373,11 +373,11 @@ static gf_code job_remove(gf_client *client, const char *name, const gf_part *pa
     if (n > 1 && found && !when_needed)
         spread_deletion(client, name, answers, timeout_ms);
     if (found && !when_needed && code == GF_DEADLINE_EXCEEDED && error != NULL) {
-        const gf_error silence = *error;
+        const gf_error unreachable = *error;
         return report(error, code,
                       "it is deleted on the servers that answer, but not on all: %.300s. If that "
                       "server comes back, delete the job again",
-                      silence.message);
+                      unreachable.message);
     }
     return code == GF_OK || (code == GF_NOT_FOUND && found) ? report_ok(error) : code;
 }

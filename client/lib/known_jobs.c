@@ -192,7 +192,7 @@ static bool awaited_have_answered(const void *what)
     const gf_client *client = awaited->client;
     for (size_t i = 0; i < client->n_links; i++)
         if (awaited->servers[i] && client->known_jobs.questions[i] > 0 &&
-            client->links[i].trouble.code == GF_OK)
+            client->links[i].last_error.code == GF_OK)
             return false;
     return true;
 }

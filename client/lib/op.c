@@ -115,7 +115,7 @@ static void op_cancel(gf_client *client, struct gf_op *op)
         if (parts[i] != NULL)
             request_done(parts[i], &cancelled);
     link_each (link, client)
-        requests_settle(link);
+        requests_finalize(link);
 }
 
 void op_withdraw(struct gf_op *op)
@@ -124,7 +124,7 @@ void op_withdraw(struct gf_op *op)
     if (op_is_complete(op))
         return;
     pthread_mutex_lock(&client->lock);
-    event_loop_settle(client);
+    event_loop_quiesce(client);
     if (op->push != NULL && op->push->state == REQUEST_QUEUED)
         op_cancel(client, op);
     pthread_mutex_unlock(&client->lock);
@@ -137,7 +137,7 @@ void gf_op_free(gf_op *op)
     gf_client *client = op->client;
     if (!op_is_complete(op)) {
         pthread_mutex_lock(&client->lock);
-        event_loop_settle(client);
+        event_loop_quiesce(client);
         op_cancel(client, op);
         event_loop_ended(client);
         pthread_mutex_unlock(&client->lock);
@@ -191,7 +191,7 @@ static void interrupt_ask(gf_client *client)
 
 static void choice_cancel(gf_client *client, const struct choice *choice)
 {
-    event_loop_settle(client);
+    event_loop_quiesce(client);
     for (size_t i = 0; i < choice->n; i++)
         if (choice->ops[i] != NULL && !op_is_complete(choice->ops[i]))
             op_cancel(client, choice->ops[i]);

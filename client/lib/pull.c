@@ -17,7 +17,7 @@
  * missing, comes in time. */
 enum {
     WAIT_MARGIN_MAX_MS = 50,
-    WAIT_MARGIN_SHARE = 8,
+    WAIT_MARGIN_DIVISOR = 8,
     TRACED_WAIT_MS = 2000 /* with GRADFOLD_TRACE, the server tells this often who is missing */
 };
 
@@ -51,7 +51,7 @@ static uint64_t pull_wait_ms(const struct pull_request *pull, uint64_t now_ms)
     if (pull->request.deadline_ms == NEVER)
         return UINT64_MAX; /* the server reduces it to its limit */
     uint64_t left_ms = pull->request.deadline_ms - now_ms;
-    uint64_t margin_ms = left_ms / WAIT_MARGIN_SHARE;
+    uint64_t margin_ms = left_ms / WAIT_MARGIN_DIVISOR;
     return left_ms - (margin_ms < WAIT_MARGIN_MAX_MS ? margin_ms : WAIT_MARGIN_MAX_MS);
 }
 
@@ -218,7 +218,7 @@ static const uint8_t *sum_in(const struct mapping *segment, const Gradfold__V1__
                : segment->data + TENSOR_LIST_AT(sums, offsets, i);
 }
 
-/* segment: NULL if the answer has no lease */
+/* segment: NULL if the answer has no pin */
 static gf_code pull_check_places(const struct pull_request *pull, const struct mapping *segment,
                                  const Gradfold__V1__TensorList *sums, gf_error *error)
 {
@@ -245,7 +245,7 @@ static gf_code pull_check_places(const struct pull_request *pull, const struct m
 static gf_code pull_show(struct pull_request *pull, struct link *link,
                          const Gradfold__V1__TensorList *sums, gf_error *error)
 {
-    const struct mapping *segment = link->lease->segment;
+    const struct mapping *segment = link->view_pin->segment;
     uint64_t zeros_bytes = 0;
     for (size_t i = 0; i < pull->n; i++)
         if (sum_in(segment, sums, i) == NULL && pull->gradients[i].bytes > zeros_bytes)
@@ -258,11 +258,11 @@ static gf_code pull_show(struct pull_request *pull, struct link *link,
         /* `data` is not const, because other pulls write to it. */
         pull->gradients[i].data = (void *)(uintptr_t)(data != NULL ? data : zeros);
     }
-    view_hold(pull->client, pull->view, lease_take(link));
+    view_hold(pull->client, pull->view, view_pin_take(link));
     return GF_OK;
 }
 
-/* One copy, where a socket would make two. The lease ends with the answer. */
+/* One copy, where a socket would make two. The pin ends with the answer. */
 static void pull_copy(struct pull_request *pull, const struct mapping *segment,
                       const Gradfold__V1__TensorList *sums)
 {
@@ -279,7 +279,7 @@ static void pull_copy(struct pull_request *pull, const struct mapping *segment,
 static gf_code pull_take_view(struct pull_request *pull, struct link *link,
                               const Gradfold__V1__TensorList *sums, gf_error *error)
 {
-    const struct mapping *segment = link->lease != NULL ? link->lease->segment : NULL;
+    const struct mapping *segment = link->view_pin != NULL ? link->view_pin->segment : NULL;
     const gf_code code = pull_check_places(pull, segment, sums, error);
     if (code != GF_OK)
         return code;

@@ -55,10 +55,10 @@ void gf_spec_free(gf_spec *spec)
     free(spec);
 }
 
-static void spec_trouble(gf_spec *spec, gf_code code, const char *what, uint64_t node)
+static void spec_set_error(gf_spec *spec, gf_code code, const char *what, uint64_t node)
 {
-    if (spec->trouble.code == GF_OK)
-        report(&spec->trouble, code, "spec: node %" PRIu64 ": %s", node, what);
+    if (spec->first_error.code == GF_OK)
+        report(&spec->first_error, code, "spec: node %" PRIu64 ": %s", node, what);
 }
 
 static Gradfold__V1__Node *spec_new_node(const char *name, gf_dtype dtype, const uint64_t *shape,
@@ -101,14 +101,14 @@ uint64_t gf_spec_add_node(gf_spec *spec, const char *name, gf_dtype dtype, const
 {
     uint64_t id = spec->message.n_nodes;
     if (shape == NULL && ndim > 0) {
-        spec_trouble(spec, GF_INVALID_ARGUMENT, "no shape", id);
+        spec_set_error(spec, GF_INVALID_ARGUMENT, "no shape", id);
         ndim = 0;
     }
     Gradfold__V1__Node *node = spec_reserve(spec) ? spec_new_node(name, dtype, shape, ndim) : NULL;
     if (node != NULL)
         spec->message.nodes[spec->message.n_nodes++] = node;
     else
-        spec_trouble(spec, GF_CLIENT_NO_MEMORY, "no memory", id);
+        spec_set_error(spec, GF_CLIENT_NO_MEMORY, "no memory", id);
     return id;
 }
 
@@ -117,7 +117,7 @@ static Gradfold__V1__Node *spec_find(gf_spec *spec, uint64_t node)
 {
     if (node < spec->message.n_nodes)
         return spec->message.nodes[node];
-    spec_trouble(spec, GF_INVALID_ARGUMENT, "no such node", node);
+    spec_set_error(spec, GF_INVALID_ARGUMENT, "no such node", node);
     return NULL;
 }
 
@@ -149,7 +149,7 @@ void gf_spec_set_part(gf_spec *spec, const gf_part *part, bool internal)
     free(spec->message.part);
     spec->message.part = strdup(part->name != NULL ? part->name : "");
     if (spec->message.part == NULL)
-        report(&spec->trouble, GF_CLIENT_NO_MEMORY, "no memory for a spec");
+        report(&spec->first_error, GF_CLIENT_NO_MEMORY, "no memory for a spec");
     spec->message.has_number = spec->message.has_internal = true;
     spec->message.number = part->number;
     spec->message.internal = internal;

@@ -7,7 +7,7 @@
 struct gf_spec {
     Gradfold__V1__JobSpec message; /* owns all that it points to */
     size_t capacity;               /* nodes that message.nodes has room for */
-    gf_error trouble;              /* the first error, which gf_job_create() returns */
+    gf_error first_error;          /* the first error, which gf_job_create() returns */
 };
 
 /* Newer servers can send constants of an enum that this version does not know. Returns

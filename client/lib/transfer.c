@@ -8,7 +8,7 @@
 #include "link/report.h"
 
 enum {
-    PATIENT_MS = 1000 /* far more than the server lets a verdict wait */
+    LONG_TIMEOUT_MS = 1000 /* far more than the server lets a verdict wait */
 };
 
 /* How an operation is started. */
@@ -58,7 +58,7 @@ static bool transfer_is_paired(gf_client *client, const gf_push_args *push,
     return push->round == pull->round && push->round != GF_OPEN_ROUND && !pull->no_wait &&
            texts_are_equal(push->job, pull->job) &&
            texts_are_equal(part_text(push->part), part_text(pull->part)) &&
-           client_timeout_ms(client, push->timeout_ms) >= PATIENT_MS;
+           client_timeout_ms(client, push->timeout_ms) >= LONG_TIMEOUT_MS;
 }
 
 static gf_code transfer_add_push(struct gf_op *op, gf_push_args *args, struct transfer_mode mode,

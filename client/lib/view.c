@@ -3,7 +3,7 @@
 #include <stdlib.h>
 #include <sys/mman.h>
 
-#include "link/lease.h"
+#include "link/view_pin.h"
 
 enum {
     VIEW_ALIGNMENT = 64,
@@ -11,9 +11,9 @@ enum {
 };
 
 struct gf_view {
-    gf_client *client; /* NULL if the view has no lease, or after gf_close() */
+    gf_client *client; /* NULL if the view has no pin, or after gf_close() */
     struct list entry; /* entry in client.views */
-    struct lease *lease;
+    struct view_pin *pin;
     struct mapping *zeros;
     void *memory;
 };
@@ -69,11 +69,11 @@ const void *view_zeros(gf_client *client, gf_view *view, uint64_t bytes)
     return view->zeros->data;
 }
 
-void view_hold(gf_client *client, gf_view *view, struct lease *lease)
+void view_hold(gf_client *client, gf_view *view, struct view_pin *pin)
 {
     view->client = client;
-    view->lease = lease;
-    lease->segment->may_be_written = true;
+    view->pin = pin;
+    pin->segment->may_be_written = true;
     list_append(&client->views, &view->entry);
 }
 
@@ -85,11 +85,11 @@ void gf_view_free(gf_view *view)
     if (client != NULL) {
         pthread_mutex_lock(&client->lock);
         list_remove(&view->entry);
-        if (lease_end(view->lease->end.link, view->lease))
+        if (view_pin_end(view->pin->end.link, view->pin))
             event_loop_nudge(client);
         pthread_mutex_unlock(&client->lock);
-    } else if (view->lease != NULL) {
-        lease_end(NULL, view->lease);
+    } else if (view->pin != NULL) {
+        view_pin_end(NULL, view->pin);
     }
     mapping_unref(view->zeros);
     free(view->memory);

@@ -1,4 +1,4 @@
-/* Views: the sums of a pull with `view`. They lie in memory of the server (link/lease.h), or in
+/* Views: the sums of a pull with `view`. They lie in memory of the server (link/view_pin.h), or in
  * memory of the view if the connection shares none. */
 #pragma once
 
@@ -13,8 +13,8 @@ uint8_t *view_allocate(gf_view *view, uint64_t bytes);
 /* Returns at least `bytes` zeros, valid as long as the view. NULL: there is no memory. */
 const void *view_zeros(gf_client *client, gf_view *view, uint64_t bytes);
 
-/* Gives the lease of the sums to the view. */
-void view_hold(gf_client *client, gf_view *view, struct lease *lease);
+/* Gives the pin of the sums to the view. */
+void view_hold(gf_client *client, gf_view *view, struct view_pin *pin);
 
 /* Separates all views from the handle, which is being closed. */
 void views_closed(gf_client *client);

@@ -86,9 +86,9 @@ static void link_reset(struct link *link)
     request_free(link->greeting);
     link->greeting = NULL;
     link->epoch++;
-    link->fate = LINK_GOES_ON;
+    link->fate = LINK_CONTINUES;
     link->shared = link->send_blocked = link->proven = link->dial_ready = false;
-    link->hold_ms = link->silent_ms = 0;
+    link->hold_ms = link->waiting_since_ms = 0;
     receive_reset(link);
 }
 
@@ -120,7 +120,7 @@ static void link_stay_on_tcp(struct link *link)
     link->shared = link->send_blocked = false;
     request_free(link->greeting);
     link->greeting = NULL;
-    link->fate = LINK_GOES_ON;
+    link->fate = LINK_CONTINUES;
     receive_reset(link);
     link->state = LINK_READY;
     link->timer_ms = NEVER;
@@ -137,7 +137,7 @@ static void link_lose(struct link *link, uint64_t now_ms)
           link->fate == LINK_BROKE ? link->reason.message : "the client closes the connection");
     if (link->fate == LINK_BROKE) {
         bool no_answer = link->state == LINK_GREETING && link->reason.code == GF_CLIENT_UNREACHABLE;
-        report(&link->trouble, link->reason.code, "%s: %s%s", link->text, link->reason.message,
+        report(&link->last_error, link->reason.code, "%s: %s%s", link->text, link->reason.message,
                no_answer ? LINK_PORT_ADVICE : "");
         pause_ms = backoff_next_ms(&link->backoff);
     } else if (link->stream.fd >= 0) {
@@ -149,7 +149,7 @@ static void link_lose(struct link *link, uint64_t now_ms)
     link->state = LINK_PAUSING;
     link_reset(link);
     requests_return(link);
-    requests_settle(link);
+    requests_finalize(link);
 }
 
 /* -- Making a connection ----------------------------------------------------------------------- */
@@ -250,7 +250,7 @@ static void link_secure(struct link *link, uint64_t now_ms)
     if (result == 0)
         link_greet(link, now_ms, ATTEMPT_MS);
     else if (result != -EAGAIN) {
-        if (final && secure_renew(link)) {
+        if (final && secure_reload_token(link)) {
             link_drop(link);
             return;
         }
@@ -289,7 +289,7 @@ static void link_dialled(struct link *link, enum dial_progress progress, const g
 
 enum {
     HEARTBEATS_MISSED = 3,
-    SILENCE_MARGIN_MS = 1000
+    HEARTBEAT_MARGIN_MS = 1000
 };
 
 /* Must the server send an answer, and heartbeats until then? */
@@ -302,22 +302,22 @@ static bool link_expects(const struct link *link)
 }
 
 /* The time at which the connection counts as lost if the server has sent nothing, or NEVER. */
-static uint64_t link_silence_ends_ms(const struct link *link)
+static uint64_t link_heartbeat_deadline_ms(const struct link *link)
 {
-    if (link->silent_ms == 0 || !link_expects(link))
+    if (link->waiting_since_ms == 0 || !link_expects(link))
         return NEVER;
-    return link->silent_ms + (uint64_t)link->server.heartbeat_ms * HEARTBEATS_MISSED +
-           SILENCE_MARGIN_MS;
+    return link->waiting_since_ms + (uint64_t)link->server.heartbeat_ms * HEARTBEATS_MISSED +
+           HEARTBEAT_MARGIN_MS;
 }
 
 /* Drops the connection if the server has sent nothing for too long. Call this function only when
  * there is nothing to receive: heartbeats wait in the socket while no thread uses the handle. */
-static void link_notice_silence(struct link *link)
+static void link_check_heartbeats(struct link *link)
 {
-    uint64_t end_ms = link_silence_ends_ms(link);
+    uint64_t end_ms = link_heartbeat_deadline_ms(link);
     if (end_ms == NEVER || clock_now_ms() < end_ms)
         return;
-    report(&link->trouble, GF_CLIENT_UNREACHABLE, "%s: the server has sent no heartbeats",
+    report(&link->last_error, GF_CLIENT_UNREACHABLE, "%s: the server has sent no heartbeats",
            link->text);
     trace(link, "the server has sent no heartbeats");
     link_drop(link);
@@ -342,11 +342,11 @@ static void link_timer(struct link *link, uint64_t now_ms)
 void link_tick(struct link *link, uint64_t now_ms)
 {
     gf_error error;
-    if (link_greeted(link) && link->fate == LINK_GOES_ON)
+    if (link_greeted(link) && link->fate == LINK_CONTINUES)
         link_greeting_ends(link, now_ms);
     requests_expire(link, now_ms);
-    requests_settle(link);
-    if (link->fate != LINK_GOES_ON)
+    requests_finalize(link);
+    if (link->fate != LINK_CONTINUES)
         link_lose(link, now_ms);
     if (link->dial_ready && link->state == LINK_SECURING) {
         link->dial_ready = false;
@@ -360,8 +360,8 @@ void link_tick(struct link *link, uint64_t now_ms)
     }
     if (link->hold_ms <= now_ms)
         link->hold_ms = 0;
-    if (link->silent_ms == 0 && link_expects(link))
-        link->silent_ms = now_ms;
+    if (link->waiting_since_ms == 0 && link_expects(link))
+        link->waiting_since_ms = now_ms;
     if (link->state == LINK_NONE && link_busy(link))
         link_dialled(link, dial_begin(&link->dial, &link->address, &link->stream, &error), &error,
                      now_ms);
@@ -374,15 +374,15 @@ bool link_busy(const struct link *link)
 
 bool link_noted(const struct link *link)
 {
-    return link->fate != LINK_GOES_ON || !list_empty(&link->noted) || link_greeted(link) ||
+    return link->fate != LINK_CONTINUES || !list_empty(&link->noted) || link_greeted(link) ||
            link->dial_ready;
 }
 
 uint64_t link_due_ms(const struct link *link)
 {
     const struct heap_node *deadline = heap_first(&link->deadlines);
-    uint64_t silence_ms = link_silence_ends_ms(link);
-    uint64_t due_ms = link->timer_ms < silence_ms ? link->timer_ms : silence_ms;
+    uint64_t deadline_ms = link_heartbeat_deadline_ms(link);
+    uint64_t due_ms = link->timer_ms < deadline_ms ? link->timer_ms : deadline_ms;
     if (link_noted(link) || link_send_wanted(link) || (link->state == LINK_NONE && link_busy(link)))
         return 0;
     if (link->stream.fd >= 0 && link->stream.transport->pending(&link->stream))
@@ -414,6 +414,6 @@ bool link_readable(struct link *link, short revents)
         link->send_blocked = false;
     if ((revents & ~POLLOUT) != 0 || link->stream.transport->pending(&link->stream))
         return true;
-    link_notice_silence(link);
+    link_check_heartbeats(link);
     return false;
 }

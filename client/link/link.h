@@ -42,8 +42,8 @@
 #include "link/backoff.h"
 #include "link/dial.h"
 #include "link/hello.h"
-#include "link/lease.h"
 #include "link/request.h"
+#include "link/view_pin.h"
 #include "lossless/sections.h"
 #include "proto/frame.h"
 #include "proto/transport.h"
@@ -59,7 +59,7 @@ enum link_state {
 
 /* What link_tick() has to do with the connection. */
 enum link_fate {
-    LINK_GOES_ON,
+    LINK_CONTINUES,
     LINK_BROKE,  /* the connection failed (link.reason): connect again after a pause */
     LINK_DROPPED /* the client closes the connection, and connects again at once */
 };
@@ -91,7 +91,7 @@ struct link {
 
     /* The connection. */
     enum link_state state;
-    uint64_t epoch; /* number of the connection; buffers and leases belong to one epoch */
+    uint64_t epoch; /* number of the connection; buffers and pins belong to one epoch */
     struct dial dial;
     struct stream stream;
     struct compressor compressor;
@@ -107,13 +107,13 @@ struct link {
     uint32_t greeting_ms; /* how long the server may take to answer the greeting */
     /* Time since which the link waits for an answer and has received nothing. 0: no answer is
      * missing, or bytes have just come. */
-    uint64_t silent_ms;
+    uint64_t waiting_since_ms;
     uint64_t heard_ms; /* when bytes last came on a connection that was READY */
     /* the server is stopping, and no new request is sent until this time; 0: it is not stopping */
     uint64_t hold_ms;
     struct backoff backoff;
     /* why the last connection was lost, until the next one works; GF_OK: no error */
-    gf_error trouble;
+    gf_error last_error;
     struct {           /* why the server makes requests wait: the end of the message of a timeout */
         gf_error said; /* GF_OK: the server has named no reason */
         uint64_t epoch;    /* link.epoch of the connection on which the server named the reason */
@@ -149,7 +149,7 @@ struct link {
     } body;
     uint64_t frame_at; /* where the current frame begins, in bytes of the stream */
     struct segments segments;
-    struct lease *lease; /* the lease of the current answer, until lease_take() */
+    struct view_pin *view_pin; /* the pin of the current answer, until view_pin_take() */
 };
 
 struct link_options {

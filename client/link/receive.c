@@ -121,7 +121,7 @@ void link_receive_end(struct link *link, const struct link_io *io)
 {
     gf_error reason;
     if (io->has_received)
-        link->silent_ms = 0;
+        link->waiting_since_ms = 0;
     if ((io->has_received || io->outcome > 0) && link->state == LINK_READY)
         link->heard_ms = clock_now_ms();
     if (io->outcome == -EAGAIN)
@@ -137,7 +137,7 @@ void link_receive_end(struct link *link, const struct link_io *io)
         link_broke(link, &reason);
         return;
     }
-    link->silent_ms = 0;
+    link->waiting_since_ms = 0;
     uint64_t n = (uint64_t)io->outcome;
     uint64_t direct = n < io->bytes ? n : io->bytes;
     link->in_at = 0;

@@ -81,7 +81,7 @@ static void reply_proves(struct link *link)
         return;
     link->proven = true;
     backoff_reset(&link->backoff);
-    report_ok(&link->trouble);
+    report_ok(&link->last_error);
 }
 
 /* The server is stopping. Its other answers may still come, so the connection stays. */
@@ -91,7 +91,7 @@ static void reply_unavailable(struct link *link, struct request *request, const 
         link_broke(link, reason);
         return;
     }
-    report(&link->trouble, reason->code, "%s: UNAVAILABLE: %.300s", link->text, reason->message);
+    report(&link->last_error, reason->code, "%s: UNAVAILABLE: %.300s", link->text, reason->message);
     link_note_stall_reason(link, reason->message);
     request->sendings--; /* the server has not handled the request */
     if (request->kind->of_connection)
@@ -164,14 +164,14 @@ static void reply_accepts(struct link *link, struct request *request,
         reply_ends(link, request, &error);
 }
 
-/* request NULL: the request has ended, so a lease of its answer ends, too. */
+/* request NULL: the request has ended, so a pin of its answer ends, too. */
 static void reply_succeeds(struct link *link, struct request *request,
                            const Gradfold__V1__Response *response)
 {
     gf_error error;
     gf_code code = GF_OK;
     if (request == NULL || request != link->greeting)
-        code = lease_receive(link, response, &error);
+        code = view_pin_receive(link, response, &error);
     if (code == GF_CLIENT_PROTOCOL) {
         reply_break(link, request, &error);
     } else if (code != GF_OK) {
@@ -183,8 +183,8 @@ static void reply_succeeds(struct link *link, struct request *request,
     } else if (request != NULL) {
         reply_accepts(link, request, response);
     }
-    struct lease *lease = lease_take(link);
-    if (lease != NULL && lease_end(link, lease))
+    struct view_pin *pin = view_pin_take(link);
+    if (pin != NULL && view_pin_end(link, pin))
         link->has_urgent_request = true;
 }
 
@@ -266,7 +266,7 @@ static void reply_dispatch(struct link *link, const Gradfold__V1__Response *resp
     if (!reply_status(response, &status))
         reply_break(link, request, &status);
     else if (status.code == GF_UNAUTHENTICATED &&
-             (link->fate == LINK_DROPPED || secure_renew(link)))
+             (link->fate == LINK_DROPPED || secure_reload_token(link)))
         /* The next connection repeats what has no answer, with a new token. The server refuses all
          * requests of this connection, so more such answers can follow. */
         link_drop(link);

@@ -22,8 +22,8 @@ enum request_state {
     REQUEST_QUEUED,
     REQUEST_SENDING,
     REQUEST_AWAITING,
-    REQUEST_AGAIN, /* requests_settle() will queue the request again */
-    REQUEST_DONE   /* requests_settle() will call ended(), or has called it */
+    REQUEST_AGAIN, /* requests_finalize() will queue the request again */
+    REQUEST_DONE   /* requests_finalize() will call ended(), or has called it */
 };
 
 /* A position in several pieces of memory. */
@@ -72,7 +72,7 @@ struct request {
     const struct request_kind *kind;
     struct link *link; /* the link that sends the request */
 
-    /* requests_settle() calls this function once, when the request is DONE and in no list. The
+    /* requests_finalize() calls this function once, when the request is DONE and in no list. The
      * function may free the request, and may note other requests as done. */
     void (*ended)(struct request *request);
     void *owner; /* the argument for ended(), such as the request's operation */

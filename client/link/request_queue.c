@@ -92,13 +92,13 @@ void link_broke(struct link *link, const gf_error *reason)
 
 void link_drop(struct link *link)
 {
-    if (link->fate == LINK_GOES_ON)
+    if (link->fate == LINK_CONTINUES)
         link->fate = LINK_DROPPED;
 }
 
 /* -- Acting on them ---------------------------------------------------------------------------- */
 
-void requests_settle(struct link *link)
+void requests_finalize(struct link *link)
 {
     struct list *first;
     while ((first = list_first(&link->noted)) != NULL) {
@@ -140,13 +140,13 @@ const char *link_stall_reason(const struct link *link, uint64_t now_ms)
 
 static void request_expire(struct link *link, struct request *request, uint64_t now_ms)
 {
-    const gf_error *trouble = &link->trouble;
+    const gf_error *last_error = &link->last_error;
     const char *progress = request->state == REQUEST_SENDING    ? "sent only in part"
                            : request->state == REQUEST_AWAITING ? "no answer"
                            : link->state == LINK_READY          ? "not sent"
                                                                 : "no connection";
     const char *stall_reason = link_stall_reason(link, now_ms);
-    const char *reason = trouble->code != GF_OK    ? trouble->message
+    const char *reason = last_error->code != GF_OK ? last_error->message
                          : stall_reason[0] != '\0' ? stall_reason
                          : link->n_siblings > 1    ? link->text
                                                    : "";

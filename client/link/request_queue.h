@@ -3,7 +3,7 @@
  *   1. request_begin() gives a new request its id and its deadline.
  *   2. request_submit() queues the request. From now on it ends exactly once.
  *   3. The sender and the receiver note its outcome with request_done().
- *   4. requests_settle() removes the request from its list and calls request->ended(). */
+ *   4. requests_finalize() removes the request from its list and calls request->ended(). */
 #pragma once
 
 #include "link/link.h"
@@ -35,7 +35,7 @@ void link_drop(struct link *link);
 
 /* Ends requests that are DONE, and queues requests that are marked AGAIN. Any thread may call this
  * function with the lock, while no thread reads or writes. */
-void requests_settle(struct link *link);
+void requests_finalize(struct link *link);
 
 /* Keeps the server's reason for making requests wait. NULL: it has none any more. */
 void link_note_stall_reason(struct link *link, const char *reason);

@@ -37,7 +37,7 @@ gf_code secure_prepare(struct link *link, const struct link_options *options, gf
     return link->trust != NULL ? GF_OK : report(error, GF_INVALID_ARGUMENT, "%s", reason.message);
 }
 
-bool secure_renew(struct link *link)
+bool secure_reload_token(struct link *link)
 {
     char text[TOKEN_TEXT_MAX];
     struct token token;

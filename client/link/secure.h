@@ -14,7 +14,7 @@ gf_code secure_prepare(struct link *link, const struct link_options *options, gf
 
 /* Reads GRADFOLD_TOKEN_FILE again. Returns true if it has a different token, which the next
  * connection uses. */
-bool secure_renew(struct link *link);
+bool secure_reload_token(struct link *link);
 
 /* The link is connected. Changes its stream to TLS, if that is necessary. */
 gf_code secure_begin(struct link *link, gf_error *error);

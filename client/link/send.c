@@ -24,7 +24,7 @@ enum {
 /* Can the connection send bytes now? */
 static bool send_possible(const struct link *link)
 {
-    return !link->send_blocked && link->fate == LINK_GOES_ON &&
+    return !link->send_blocked && link->fate == LINK_CONTINUES &&
            (link->state == LINK_READY || link->state == LINK_GREETING);
 }
 
@@ -116,7 +116,7 @@ bool link_send_begin(struct link *link, struct link_io *io)
         return true;
     else
         send_collect(link, io);
-    return (io->n > 0 || link->stream.unsent > 0) && link->fate == LINK_GOES_ON;
+    return (io->n > 0 || link->stream.unsent > 0) && link->fate == LINK_CONTINUES;
 }
 
 /* Takes the bytes of this request from n sent bytes. Returns how many belong to later requests. */
@@ -162,8 +162,8 @@ void link_send_end(struct link *link, const struct link_io *io)
     }
     uint64_t n = (uint64_t)io->outcome;
     link->send_blocked = n < io->bytes || link->stream.unsent > 0;
-    if (link->silent_ms == 0 && link->server.heartbeat_ms != 0)
-        link->silent_ms = clock_now_ms();
+    if (link->waiting_since_ms == 0 && link->server.heartbeat_ms != 0)
+        link->waiting_since_ms = clock_now_ms();
     if (link->state == LINK_GREETING && n > 0) {
         /* The timeout begins with the first byte, because the handle may have been idle. */
         if (link->greeting->sent_bytes == 0)

@@ -72,7 +72,7 @@ typedef struct gf_loop_args {
     /* Leave out the rehearsal, which finds programs whose result would depend on faults. In it, a
      * worker computes its first micro-batch twice, makes an early update twice, and computes up to
      * three micro-batches that the job has finished. */
-    bool no_rehearsal;
+    bool no_determinism_check;
 
     /* For a state whose arrays move or become more, in place of `state`. What get_state() gives is
      * borrowed until the call on the loop returns, or until the next get_state(). What set_state()

@@ -9,13 +9,13 @@ check()
 {
     local what=$1
     shift
-    if "$@" >"$work/said" 2>&1; then
+    if "$@" >"$work/logged" 2>&1; then
         passed=$((passed + 1))
         printf '[  ok] %s\n' "$what"
     else
         failed=$((failed + 1))
         printf '[FAIL] %s\n' "$what"
-        tail -n 20 "$work/said" | sed 's/^/       /'
+        tail -n 20 "$work/logged" | sed 's/^/       /'
     fi
 }
 

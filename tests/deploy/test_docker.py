@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(3600)]
 BASE_IMAGE = "debian:trixie-slim"
 COMPOSE = "docker compose -f deploy/compose.yaml"
 STEPS = 3000  # in place of the 10000 of the recipes
-PATIENCE_SECONDS = 600
+WAIT_TIMEOUT_SECONDS = 600
 SERVER_MB_MAX = 20  # that the server and the tool may add to Debian's image
 
 # Hard links copy the layers, which have several GB. The build cache is valid for one engine-id.
@@ -67,7 +67,7 @@ def succeeds(*command):
 
 
 def until(condition, what):
-    return wait_until(condition, what, PATIENCE_SECONDS, pause=0.5)
+    return wait_until(condition, what, WAIT_TIMEOUT_SECONDS, pause=0.5)
 
 
 class Engine:
@@ -106,7 +106,7 @@ class Host:
         self.engine, self.name = engine, name
 
     def sh(self, script):
-        limit = ("timeout", str(4 * PATIENCE_SECONDS))
+        limit = ("timeout", str(4 * WAIT_TIMEOUT_SECONDS))
         return self.engine.docker("exec", self.name, *limit, "bash", "-ec", script)
 
     def wait_for(self, condition):
@@ -210,8 +210,8 @@ def finish_training(host):
 def test_the_server_keeps_a_push_through_a_restart_of_its_host_and_a_new_container(new_host):
     server, client = new_host(), new_host()
     recipe = pasted("docs/operations.md", "--name gradfoldd")
-    said = server.sh(recipe)
-    [token] = re.findall(r"^export GRADFOLD_TOKEN=(\S+)", said, re.M)
+    logged = server.sh(recipe)
+    [token] = re.findall(r"^export GRADFOLD_TOKEN=(\S+)", logged, re.M)
 
     def push(worker):
         return client.sh(
@@ -223,7 +223,7 @@ def test_the_server_keeps_a_push_through_a_restart_of_its_host_and_a_new_contain
     push(0)
     server.restart()
     server.wait_for("docker ps | grep -F '(healthy)'")
-    assert dashboard_jobs(server, said, "127.0.0.1:7434") == ["digits-1"]
+    assert dashboard_jobs(server, logged, "127.0.0.1:7434") == ["digits-1"]
     assert "digits-1" in server.sh("docker exec gradfoldd gradfoldctl status")
     assert "and the machine" in server.sh("docker exec gradfoldd gradfoldctl ping")
     server.sh(f"docker rm --force gradfoldd\n{recipe}")
@@ -336,5 +336,5 @@ def test_compose_resumes_after_a_killed_worker_with_the_undisturbed_weights(new_
 
 
 def test_the_variant_for_gpus_asks_the_engine_for_one(new_host):
-    said = new_host().sh(f"! {COMPOSE} -f deploy/compose.gpu.yaml up --no-deps worker0")
-    assert 'could not select device driver "nvidia"' in said
+    logged = new_host().sh(f"! {COMPOSE} -f deploy/compose.gpu.yaml up --no-deps worker0")
+    assert 'could not select device driver "nvidia"' in logged

@@ -46,7 +46,7 @@ def impatient(rules):
 
 
 class Prometheus:
-    """Prometheus with deploy/prometheus.yml, other addresses, and less patience."""
+    """Prometheus with deploy/prometheus.yml, other addresses, and shorter intervals."""
 
     def __init__(self, folder, servers):
         """folder: has the files of /tokens."""
@@ -170,7 +170,7 @@ class Monitoring(unittest.TestCase):
             with self.subTest(title, query=query):
                 self.assertTrue(self.prometheus.ask(query), "no data")
 
-    def test_the_panels_show_that_the_training_goes_on(self):
+    def test_the_panels_show_that_the_training_continues(self):
         titles = dict(expressions())
         rounds = self.prometheus.ask(titles["Rounds a second"])
         self.assertEqual(rounds[0]["metric"]["exported_job"], "digits")

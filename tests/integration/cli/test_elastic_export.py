@@ -21,7 +21,7 @@ class ElasticJobs(Case):
     def join(self, state):
         client = gradfold.connect("%s:%d" % self.server.address)
         self.addCleanup(client.close)
-        return gradfold.ElasticLoop(client, self.job, state, LIKE, 4, rehearse=False)
+        return gradfold.ElasticLoop(client, self.job, state, LIKE, 4, check_determinism=False)
 
     def train(self, state, steps):
         loop = self.join(state)

@@ -56,7 +56,7 @@ class ElasticStatus(Case):
         )
         self.expect_metrics(workers=None, final_workers=0)
 
-    def test_a_worker_is_shown_with_the_micro_batches_that_it_was_dealt(self):
+    def test_a_worker_is_shown_with_the_micro_batches_that_it_was_assigned(self):
         training = self.start(microbatches=1)
         training.claim(training.connect(), wire.WANT_WORK, name="alpha:1", wait_ms=10_000)
         self.until_status(r"\n +1 +0 +- +computing micro-batch 0 +alpha:1\n")
@@ -130,7 +130,7 @@ class ElasticStatus(Case):
             self.expect_metrics(finished=state == "finished")
 
     @pytest.mark.exhaustive
-    def test_only_unfinished_jobs_become_silent(self):
+    def test_only_unfinished_jobs_become_unresponsive(self):
         training = self.start(planned_steps=1)
         training.train(1)
         training.save(training.connect())

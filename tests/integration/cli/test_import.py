@@ -125,7 +125,7 @@ class Import(Case):
         with np.load(io.BytesIO(self.round_trip("a.npz"))) as exported:
             self.assertEqual({name: exported[name].tobytes() for name in lists}, lists)
 
-    def test_numpy_can_mend_a_weight(self):
+    def test_numpy_can_repair_a_weight(self):
         arrays = self.export()
         arrays["model.w"][1] = 42
         np.savez(self.path("b.npz"), **arrays)

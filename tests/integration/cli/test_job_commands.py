@@ -28,9 +28,9 @@ class Jobs(Case):
     def test_delete(self):
         one, two = (self.create([node("a", "f32", [1])]) for _ in range(2))
         self.assertEqual(self.output("delete", one), f"job {one} is deleted\n")
-        said = self.run_tool("delete", "nowhere", two, status=FAILED)
-        self.assertIn("cannot delete job 'nowhere': NOT_FOUND", said.stderr)
-        self.assertEqual(said.stdout, f"job {two} is deleted\n")
+        logged = self.run_tool("delete", "nowhere", two, status=FAILED)
+        self.assertIn("cannot delete job 'nowhere': NOT_FOUND", logged.stderr)
+        self.assertEqual(logged.stdout, f"job {two} is deleted\n")
         self.assertFalse({one, two} & set(self.json("jobs")))
 
     def test_describe(self):
@@ -82,8 +82,8 @@ class Jobs(Case):
         self.assertEqual(self.json("describe", job)["rounds"][-1]["round"], 1)
         self.output("close", "--round=0", job)
         self.assertEqual(self.json("describe", job)["rounds"][-1]["round"], 1)
-        said = self.error("close", "-r", "5", job)
-        self.assertIn("FUTURE_ROUND", said)
+        logged = self.error("close", "-r", "5", job)
+        self.assertIn("FUTURE_ROUND", logged)
         self.assertIn("NOT_FOUND", self.error("close", "nowhere"))
 
     def test_ping(self):
@@ -127,10 +127,12 @@ class Jobs(Case):
 class Common(Case):
     def test_a_server_that_is_away(self):
         for arguments in COMPLETE:
-            said = self.error(*arguments, "--server", NOBODY, "--timeout=100ms", status=UNREACHABLE)
-            self.assertIn(f"gradfoldctl {arguments[0]}: cannot connect to '{NOBODY}': ", said)
-            self.assertIn("CLIENT_UNREACHABLE", said)
-            self.assertIn("--server or GRADFOLD_SERVER", said)
+            logged = self.error(
+                *arguments, "--server", NOBODY, "--timeout=100ms", status=UNREACHABLE
+            )
+            self.assertIn(f"gradfoldctl {arguments[0]}: cannot connect to '{NOBODY}': ", logged)
+            self.assertIn("CLIENT_UNREACHABLE", logged)
+            self.assertIn("--server or GRADFOLD_SERVER", logged)
 
     def test_help_of_every_command(self):
         for command in "describe close delete jobs ping status top dashboard".split():
@@ -177,9 +179,9 @@ class Common(Case):
             (("top", "--interval", "1ms"), "from 50ms"),
         ):
             with self.subTest(arguments=arguments):
-                said = self.error(*arguments, status=USAGE)
-                self.assertIn(expected, said)
-                self.assertEqual(said.count("\n"), 1)
+                logged = self.error(*arguments, status=USAGE)
+                self.assertIn(expected, logged)
+                self.assertEqual(logged.count("\n"), 1)
 
     def test_options_anywhere_and_the_last_one_counts(self):
         self.assertEqual(self.json("ping", "--count=9", "-c", "3")["count"], 3)
@@ -190,8 +192,8 @@ class Common(Case):
 
     def test_the_environment_stands_in(self):
         self.error("ping", GRADFOLD_SERVER=NOBODY, GRADFOLD_TIMEOUT="50ms", status=UNREACHABLE)
-        said = self.error("ping", GRADFOLD_TIMEOUT="soon", status=USAGE)
-        self.assertIn("cannot use GRADFOLD_TIMEOUT 'soon': expected a time", said)
+        logged = self.error("ping", GRADFOLD_TIMEOUT="soon", status=USAGE)
+        self.assertIn("cannot use GRADFOLD_TIMEOUT 'soon': expected a time", logged)
         address = "%s:%d" % self.server.address
         self.run_tool("ping", "--server", address, GRADFOLD_SERVER=NOBODY, status=DONE)
 

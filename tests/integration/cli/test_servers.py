@@ -183,21 +183,23 @@ class Several(Case):
 
     def test_the_http_addresses_follow_from_the_list(self):
         """Nobody listens on port 7434 of these addresses."""
-        said = self.error(
+        logged = self.error(
             "status",
             GRADFOLD_ADMIN=None,
             status=UNREACHABLE,
             GRADFOLD_SERVER="127.77.0.{1..2}:5,[::1]:5",
         )
         for address in ("127.77.0.1:7434", "127.77.0.2:7434", "[::1]:7434"):
-            self.assertIn(f"'{address}'", said)
-        said = self.error(
+            self.assertIn(f"'{address}'", logged)
+        logged = self.error(
             "status",
             GRADFOLD_ADMIN=None,
             status=UNREACHABLE,
             GRADFOLD_SERVER="127.77.0.1:5,127.77.0.1:6,unix:/a,127.0.0.1:7",
         )
-        self.assertEqual((said.count("'127.77.0.1:7434'"), said.count("'127.0.0.1:7434'")), (1, 1))
+        self.assertEqual(
+            (logged.count("'127.77.0.1:7434'"), logged.count("'127.0.0.1:7434'")), (1, 1)
+        )
 
     def test_wrong_lists_are_refused(self):
         for arguments in (

@@ -38,16 +38,16 @@ class Tokens(Case):
 
     def test_the_name_of_a_rule_cannot_have_control_characters(self):
         token = self.new().replace(",key=", ",\x1b[2J=1,key=")
-        said = self.error("token", "show", status=USAGE, GRADFOLD_TOKEN=token)
-        self.assertIn("a part that is not a rule", said)
+        logged = self.error("token", "show", status=USAGE, GRADFOLD_TOKEN=token)
+        self.assertIn("a part that is not a rule", logged)
 
     def test_a_new_token_is_for_one_training(self):
         line = self.output("token", "new", "--identity", self.server.identity, "--job", "digits-1")
         token = re.fullmatch(r"export GRADFOLD_TOKEN=(gf1,\S+,job=digits-1,role=\S+)\n", line)[1]
         self.assertIn("NOT_FOUND", self.error("describe", "digits-1", GRADFOLD_TOKEN=token))
         for job in ("digits-10", "digits-1.x"):
-            said = self.error("describe", job, GRADFOLD_TOKEN=token)
-            self.assertIn(f"is for job digits-1, not for '{job}'", said)
+            logged = self.error("describe", job, GRADFOLD_TOKEN=token)
+            self.assertIn(f"is for job digits-1, not for '{job}'", logged)
         self.assertIn("this server wants a token", self.error("jobs"))
 
     def test_a_token_can_only_be_narrowed(self):
@@ -71,15 +71,15 @@ class Tokens(Case):
             ("worker", "0-7"),
             ("for", "3d"),
         ):
-            said = self.error(
+            logged = self.error(
                 "token", "new", f"--{option}", value, status=USAGE, GRADFOLD_TOKEN=token
             )
             self.assertRegex(
-                said,
+                logged,
                 "is only for: worker of jobs a\\*, workers 0-3 until .*; it "
                 f"does not allow '{option.replace('for', 'until')}=",
             )
-            self.assertIn("next: ask for less, or make the token on the server's machine", said)
+            self.assertIn("next: ask for less, or make the token on the server's machine", logged)
         default = self.output("token", "new", "--quiet", GRADFOLD_TOKEN=token).strip()
         self.assertEqual(self.may(default), self.may(token))
 
@@ -99,14 +99,14 @@ class Tokens(Case):
                 "token", "new", "--identity", self.server.identity, "--memory", "1GiB", status=USAGE
             ),
         )
-        said = self.error("token", "new", "--memory", "9GiB", status=USAGE, GRADFOLD_TOKEN=wide)
-        self.assertIn("has 'memory=8589934592'; it does not allow 'memory=9663676416'", said)
+        logged = self.error("token", "new", "--memory", "9GiB", status=USAGE, GRADFOLD_TOKEN=wide)
+        self.assertIn("has 'memory=8589934592'; it does not allow 'memory=9663676416'", logged)
 
     def test_no_token_is_made_from_an_expired_one(self):
         rules = f"until={time.strftime('%Y-%m-%dT%H:%MZ', time.gmtime(time.time() - 60))}"
         token = narrow(self.server.token(), rules)
-        said = self.error("token", "new", status=USAGE, GRADFOLD_TOKEN=token)
-        self.assertIn("is only for: admin of all jobs until", said)
+        logged = self.error("token", "new", status=USAGE, GRADFOLD_TOKEN=token)
+        self.assertIn("is only for: admin of all jobs until", logged)
 
     def test_a_token_for_each_worker(self):
         lines = self.output(
@@ -126,10 +126,10 @@ class Tokens(Case):
             ["worker 2", "worker 3", "worker 4"],
         )
         self.assertIn("NOT_FOUND", self.error("describe", "each", GRADFOLD_TOKEN=tokens[0]))
-        said = self.error(
+        logged = self.error(
             "token", "new", "--identity", self.server.identity, "--each", status=USAGE
         )
-        self.assertIn("--each needs the workers, such as --worker 0-3", said)
+        self.assertIn("--each needs the workers, such as --worker 0-3", logged)
 
     def test_revoke(self):
         one, other = self.new("--note", "alice"), self.new()
@@ -151,8 +151,8 @@ class Tokens(Case):
         self.run_tool("status", GRADFOLD_TOKEN=self.new())
         other = os.path.join(self.folder, "other")
         self.run_tool("token", "init", other)
-        said = self.error("status", GRADFOLD_TOKEN=self.new(identity=other))
-        self.assertIn("this is not the server that the token is for", said)
+        logged = self.error("status", GRADFOLD_TOKEN=self.new(identity=other))
+        self.assertIn("this is not the server that the token is for", logged)
 
     def test_pages_of_a_server_whose_certificate_is_from_an_authority(self):
         server = SecureServer()
@@ -168,13 +168,13 @@ class Tokens(Case):
             self.run_tool(
                 "status", GRADFOLD_ADMIN=admin, GRADFOLD_TOKEN=self.new(identity=server.identity)
             )
-            said = self.error("status", GRADFOLD_ADMIN=admin)
-            self.assertIn("signed by 'authority', which is not known here", said)
-            said = self.error("status", GRADFOLD_ADMIN=admin, GRADFOLD_CA=ca)
-            self.assertIn("this server wants a token", said)
-            self.assertNotIn("start gradfoldd", said)
+            logged = self.error("status", GRADFOLD_ADMIN=admin)
+            self.assertIn("signed by 'authority', which is not known here", logged)
+            logged = self.error("status", GRADFOLD_ADMIN=admin, GRADFOLD_CA=ca)
+            self.assertIn("this server wants a token", logged)
+            self.assertNotIn("start gradfoldd", logged)
 
     def test_pages_of_a_server_without_tls(self):
         with Server() as server:
-            said = self.error("status", GRADFOLD_ADMIN="https://%s:%d" % server.admin)
-            self.assertIn("does not use TLS: the server was started with --insecure", said)
+            logged = self.error("status", GRADFOLD_ADMIN="https://%s:%d" % server.admin)
+            self.assertIn("does not use TLS: the server was started with --insecure", logged)

@@ -76,7 +76,7 @@ class Terminal:
 
 
 @contextlib.contextmanager
-def silent_server():
+def unresponsive_server():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.settimeout(SECONDS)
         yield listener, "127.0.0.1:%d" % listener.getsockname()[1]
@@ -204,22 +204,22 @@ class Status(Case):
             self.output("status", "--admin", "http://%s:%d%s" % (*self.server.admin, end))
 
     def test_what_fails(self):
-        said = self.error("status", "nowhere")
-        self.assertIn("NOT_FOUND", said)
-        said = self.error("status", "a/../b c%?")
-        self.assertIn("NOT_FOUND", said)
-        said = self.error("status", "--admin", NOBODY, status=UNREACHABLE)
-        self.assertIn("--admin or GRADFOLD_ADMIN", said)
+        logged = self.error("status", "nowhere")
+        self.assertIn("NOT_FOUND", logged)
+        logged = self.error("status", "a/../b c%?")
+        self.assertIn("NOT_FOUND", logged)
+        logged = self.error("status", "--admin", NOBODY, status=UNREACHABLE)
+        self.assertIn("--admin or GRADFOLD_ADMIN", logged)
         # The address for workers does not answer HTTP.
-        said = self.error("status", "-a", "%s:%d" % self.server.address, "--timeout=2s")
-        self.assertIn("HTTP address", said)
+        logged = self.error("status", "-a", "%s:%d" % self.server.address, "--timeout=2s")
+        self.assertIn("HTTP address", logged)
         self.error("status", "-a", "http://[", status=USAGE)
 
     def test_a_proxy_is_not_asked(self):
         self.run_tool("status", http_proxy=f"http://{NOBODY}", status=DONE)
 
-    def test_a_server_that_is_silent(self):
-        with silent_server() as (_, address):
+    def test_a_server_that_is_unresponsive(self):
+        with unresponsive_server() as (_, address):
             self.error("status", "-a", address, "--timeout=200ms", status=TIMEOUT)
 
 
@@ -285,8 +285,8 @@ class Top(Case):
         self.assertEqual(process.finish(), DONE)
         self.assertIn("\033[?1049l", process.text)
 
-    def test_ctrl_c_while_the_server_is_silent(self):
-        with silent_server() as (listener, address):
+    def test_ctrl_c_while_the_server_is_unresponsive(self):
+        with unresponsive_server() as (listener, address):
             process = Terminal(self, "top", "--timeout=1h", "--admin", address)
             with listener.accept()[0]:
                 process.type(b"\x03")

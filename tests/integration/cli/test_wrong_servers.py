@@ -137,7 +137,7 @@ class WrongServers(Case):
 
     def test_nobody_controls_the_terminal(self):
         worker, admin = self.serve(Worker), self.serve(Admin)
-        said = [
+        logged = [
             self.output("ping", "-s", worker),
             self.output("jobs", "-s", worker),
             self.output("describe", "evil", "-s", worker),
@@ -145,7 +145,7 @@ class WrongServers(Case):
             self.output("top", "-a", admin),
             self.error("status", "wrong", "-a", admin),
         ]
-        for text in said:
+        for text in logged:
             self.assertIn("?[2J", text)
             self.assertNotIn("\x1b", text)
             self.assertNotIn("\x9b", text)
@@ -175,12 +175,12 @@ class WrongServers(Case):
         self.assertEqual(offered, ["job"])
 
     def test_large_numbers_do_not_overflow(self):
-        said = self.output("top", "-i", "50ms", "-a", self.serve(Counter))
-        self.assertIn(f"{2**63 - 1},{-(2**63)}", said)
+        logged = self.output("top", "-i", "50ms", "-a", self.serve(Counter))
+        self.assertIn(f"{2**63 - 1},{-(2**63)}", logged)
 
     def test_an_http_answer_has_a_limit(self):
-        said = self.error("status", "-a", self.serve(Talker), "--timeout", "10m")
-        self.assertIn("the answer is too long", said)
+        logged = self.error("status", "-a", self.serve(Talker), "--timeout", "10m")
+        self.assertIn("the answer is too long", logged)
 
     def test_a_long_answer_takes_little_memory(self):
         done = subprocess.run(

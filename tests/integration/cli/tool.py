@@ -73,14 +73,14 @@ class Case(unittest.TestCase):
             check=False,
             env=self.environment(**environment),
         )
-        said = f"gradfoldctl {' '.join(map(str, arguments))}\n{done.stdout}{done.stderr}"
-        self.assertEqual(done.returncode, status, said)
+        logged = f"gradfoldctl {' '.join(map(str, arguments))}\n{done.stdout}{done.stderr}"
+        self.assertEqual(done.returncode, status, logged)
         for word in server.SANITIZER_WORDS:
-            self.assertNotIn(word, done.stderr, said)
+            self.assertNotIn(word, done.stderr, logged)
         if status == DONE:
-            self.assertEqual(done.stderr, "", said)
+            self.assertEqual(done.stderr, "", logged)
         else:
-            self.assertNotEqual(done.stderr, "", said)
+            self.assertNotEqual(done.stderr, "", logged)
         return done
 
     def output(self, *arguments, **more):

@@ -72,7 +72,7 @@ class Worker:
 
 
 @pytest.fixture
-def said(caplog):
+def logged(caplog):
     """Counts the lines of the loops that match a pattern."""
     caplog.set_level(logging.INFO)
     return lambda pattern: sum(bool(re.search(pattern, line)) for line in caplog.messages)
@@ -81,11 +81,13 @@ def said(caplog):
 # -- Coming and going -----------------------------------------------------------------------------
 
 
-def test_a_new_worker_replays_the_steps_since_the_checkpoint(client, name, said):
+def test_a_new_worker_replays_the_steps_since_the_checkpoint(client, name, logged):
     Worker(client, name).run(20, leave_after=6)
-    assert said("is new, and begins with this worker's state") == said("power failure|ends") == 1
-    second = Worker(client, name, rehearse=False).run(9)
-    assert said("goes on from step 7, with the checkpoint of step 4") == 1
+    assert (
+        logged("is new, and begins with this worker's state") == logged("power failure|ends") == 1
+    )
+    second = Worker(client, name, check_determinism=False).run(9)
+    assert logged("goes on from step 7, with the checkpoint of step 4") == 1
     assert second.seen == [(step, step < 7, step + 1) for step in range(4, 9)]
     assert bits(second.state) == expected(9)
 
@@ -97,10 +99,10 @@ def test_the_first_state_counts_and_arrays_are_filled_in_place(client, name):
     assert weights.tolist() == [0, 1, 2, 3, 4]
 
 
-def test_after_the_end_a_worker_gets_the_final_state_or_goes_on(client, name, said):
+def test_after_the_end_a_worker_gets_the_final_state_or_continues(client, name, logged):
     Worker(client, name).run(6)
     late = Worker(client, name).run(6)
-    assert said("has already done its 6 steps.*new job name") == 1
+    assert logged("has already done its 6 steps.*new job name") == 1
     assert (late.seen, bits(late.state)) == ([], expected(6))
     assert bits(late.run(11).state) == expected(11)
     with pytest.raises(gradfold.InvalidArgument, match="cannot run 10 steps.* has done 11"):
@@ -109,7 +111,7 @@ def test_after_the_end_a_worker_gets_the_final_state_or_goes_on(client, name, sa
 
 @pytest.mark.parametrize("steps", [16, 20])
 def test_a_worker_whose_mean_is_gone_takes_a_checkpoint(client, name, steps):
-    frozen = Worker(client, name, rehearse=False)
+    frozen = Worker(client, name, check_determinism=False)
     for step in frozen.each_step(steps):
         if step == 2:
             Worker(client, name).run(16)
@@ -117,34 +119,37 @@ def test_a_worker_whose_mean_is_gone_takes_a_checkpoint(client, name, steps):
     assert bits(frozen.state) == expected(steps)
 
 
-def test_others_take_over_and_a_late_gradient_with_other_bytes_is_said_once(client, name, said):
-    frozen = Worker(client, name, rehearse=False)
+def test_others_take_over_and_a_late_gradient_with_other_bytes_is_logged_once(client, name, logged):
+    frozen = Worker(client, name, check_determinism=False)
     for step in frozen.loop.steps(2):
         for index in frozen.loop.microbatches():
-            Worker(client, name, rehearse=False).run(2, leave_after=step)
+            Worker(client, name, check_determinism=False).run(2, leave_after=step)
             frozen.loop.push(index, {"w": np.full(5, 99, np.float32)})
         update(frozen.state, frozen.loop.mean())
     assert bits(frozen.state) == expected(2)
-    assert said("another worker pushed a different gradient for micro-batch") == 1
+    assert logged("another worker pushed a different gradient for micro-batch") == 1
 
 
-def test_drift_is_said_once_and_repaired(client, name, said):
-    exact, drifting = Worker(client, name, rehearse=False), Worker(client, name, rehearse=False)
+def test_divergence_is_logged_once_and_repaired(client, name, logged):
+    exact, diverging = (
+        Worker(client, name, check_determinism=False),
+        Worker(client, name, check_determinism=False),
+    )
     leader = exact.each_step(10)
     next(leader)
-    for _ in drifting.each_step(10):
-        drifting.state["w"][0] += 1e-3
-        while len(exact.seen) < min(drifting.seen[-1][0] + 2, 11) and next(leader, None):
+    for _ in diverging.each_step(10):
+        diverging.state["w"][0] += 1e-3
+        while len(exact.seen) < min(diverging.seen[-1][0] + 2, 11) and next(leader, None):
             pass
-        if drifting.seen[-1][0] == 9:
+        if diverging.seen[-1][0] == 9:
             list(leader)
-    assert bits(drifting.state) == bits(exact.state) == expected(10)
-    assert said(r"differs from the checkpoint of step 1,.* 1 of 3 arrays differ, 'w' by \d") == 1
-    assert said("differs from the checkpoint") == 1
+    assert bits(diverging.state) == bits(exact.state) == expected(10)
+    assert logged(r"differs from the checkpoint of step 1,.* 1 of 3 arrays differ, 'w' by \d") == 1
+    assert logged("differs from the checkpoint") == 1
 
 
 @pytest.mark.slow
-def test_a_worker_waits_for_its_server_and_says_so_once(tmp_path, said):
+def test_a_worker_waits_for_its_server_and_says_so_once(tmp_path, logged):
     with server.Server("--state-dir", str(tmp_path)) as first:
         address = "{}:{}".format(*first.address)
         with gradfold.connect(address) as client, concurrent.futures.ThreadPoolExecutor(1) as pool:
@@ -153,12 +158,12 @@ def test_a_worker_waits_for_its_server_and_says_so_once(tmp_path, said):
             list(itertools.islice(steps, 7))
             first.stop()
             rest = pool.submit(list, steps)
-            wait_until(lambda: said("waiting for the server") or rest.done(), "the line")
+            wait_until(lambda: logged("waiting for the server") or rest.done(), "the line")
             assert not rest.done(), rest.exception()
             with server.Server("--state-dir", str(tmp_path), listen=[address]):
                 rest.result()
     assert bits(worker.state) == expected(9)
-    assert said("waiting for the server") == 1
+    assert logged("waiting for the server") == 1
 
 
 def test_ctrl_c_ends_the_wait_for_a_server(request):
@@ -190,7 +195,7 @@ def test_weights_none_and_losses(client, name):
         ([Pair(np.arange(4.0)[::2], 8), None, like[2]], np.float32(2), 1),
         ([Pair(np.full(2, np.nan), 1), None, None], np.nan, 0),
     ]
-    loop = gradfold.ElasticLoop(client, name, {}, like, 3, rehearse=False)
+    loop = gradfold.ElasticLoop(client, name, {}, like, 3, check_determinism=False)
     for step in loop.steps(2):
         for index in loop.microbatches():
             gradients, loss, weight = pushes[index]
@@ -214,7 +219,7 @@ def test_weights_none_and_losses(client, name):
         (None, gradfold.InvalidArgument, r"micro-batch \d was not pushed"),
     ],
 )
-def test_a_wrong_push_is_an_error_and_the_job_goes_on(client, name, pushed, error, text):
+def test_a_wrong_push_is_an_error_and_the_job_continues(client, name, pushed, error, text):
     loop = Worker(client, name).loop
     with pytest.raises(error, match=text):
         for _ in loop.steps(1):
@@ -241,7 +246,7 @@ def exact_mean(arrays, weights):
 
 
 @pytest.mark.parametrize("dtype", ["f2", "f4", "f8"])
-def test_shares_have_the_bits_of_single_pushes(client, name, dtype):
+def test_partial_sums_have_the_bits_of_single_pushes(client, name, dtype):
     """The values cancel, are subnormal, and have partial sums that overflow."""
     limits, draw, n = np.finfo(dtype), np.random.default_rng(0), 48
     subnormal = limits.tiny * limits.eps  # NumPy 1.21 has no finfo.smallest_subnormal
@@ -255,12 +260,14 @@ def test_shares_have_the_bits_of_single_pushes(client, name, dtype):
     for index in range(n):
         client.push(plain, 0, index, 0, {"w": arrays[index]}, final=True, weight=weights[index])
     right = client.pull(plain, 0)["w"]
-    loop = gradfold.ElasticLoop(client, name, {}, arrays[0], n, rehearse=False)
+    loop = gradfold.ElasticLoop(client, name, {}, arrays[0], n, check_determinism=False)
     for _ in loop.steps(3):
         for index in loop.microbatches():
             loop.push(index, arrays[index], weight=weights[index])
         assert loop.mean().tobytes() == right.tobytes()
-    assert client.describe(name).rounds[-2].bytes < n * arrays[0].nbytes * 20  # there were shares
+    assert (
+        client.describe(name).rounds[-2].bytes < n * arrays[0].nbytes * 20
+    )  # pushes were combined
     for mean, exact in zip(right, exact_mean([array[:200] for array in arrays], weights)):
         assert abs(Fraction(float(mean)) - exact) <= abs(Fraction(float(np.spacing(abs(mean))))) / 2
 
@@ -282,7 +289,7 @@ def transferred_bytes(own):
 def test_the_upload_does_not_grow_with_the_microbatches():
     gradient = np.random.default_rng(0).standard_normal(500_000, "f4")
     with server.Server("--max-body-bytes=1M") as own, connect(own) as client:
-        loop = gradfold.ElasticLoop(client, "job", {}, gradient, 64, rehearse=False)
+        loop = gradfold.ElasticLoop(client, "job", {}, gradient, 64, check_determinism=False)
         for _ in loop.steps(3):
             for index in loop.microbatches():
                 loop.push(index, gradient)
@@ -291,7 +298,7 @@ def test_the_upload_does_not_grow_with_the_microbatches():
 
 
 @pytest.mark.slow
-def test_only_pieces_travel_that_the_other_side_lacks(said):
+def test_only_pieces_travel_that_the_other_side_lacks(logged):
     base = np.random.default_rng(0).standard_normal(5_000_000, "f4")
 
     def train(steps, own_base):
@@ -307,7 +314,7 @@ def test_only_pieces_travel_that_the_other_side_lacks(said):
 
     with server.Server("--max-body-bytes=1M") as own, connect(own) as client:
         assert train(8, base.copy()) == 1
-        assert said("have not changed in 4 steps.* left out of the state") == 1
+        assert logged("have not changed in 4 steps.* left out of the state") == 1
         assert train(10, base.copy()) == 0
         assert train(12, np.zeros_like(base)) == 1
 
@@ -402,10 +409,10 @@ def test_a_deleted_job_is_an_error_and_does_not_come_back(client, name, is_creat
         assert name not in client.jobs()
 
 
-def test_a_job_without_its_means_goes_on_from_its_checkpoint(client, name):
+def test_a_job_without_its_means_continues_from_its_checkpoint(client, name):
     Worker(client, name).run(9, leave_after=6)
     client.delete_job(gradfold.Part(name, ""))
-    worker = Worker(client, name, rehearse=False).run(9)
+    worker = Worker(client, name, check_determinism=False).run(9)
     assert (worker.seen[0], bits(worker.state)) == ((4, False, 5), expected(9))
 
 
@@ -434,7 +441,7 @@ def test_a_state_that_is_too_large_is_refused_by_the_second_step(at_start):
         client.close()
 
 
-# -- The rehearsal --------------------------------------------------------------------------------
+# -- The determinism check ------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -446,7 +453,7 @@ def test_a_state_that_is_too_large_is_refused_by_the_second_step(at_start):
         ("iterator", None),
     ],
 )
-def test_a_mistake_shows_with_one_worker(client, name, said, mistake, text):
+def test_a_mistake_shows_with_one_worker(client, name, logged, mistake, text):
     def train(**options):
         state, moment, data = {"w": np.ones(5, "f4"), "count": 0}, 0, itertools.count()
         loop = gradfold.ElasticLoop(client, f"{name}{len(options)}", state, LIKE, N, **options)
@@ -461,18 +468,20 @@ def test_a_mistake_shows_with_one_worker(client, name, said, mistake, text):
                 state = dict(state)
             state["w"] = state["w"] - moment / 100
 
-    train(rehearse=False)
-    assert said("computed twice") == 0
+    train(check_determinism=False)
+    assert logged("computed twice") == 0
     if text is None:
         train()
-        assert said(r"computed twice, and gave another gradient: 1 of 1 arrays differ, 'w' by") == 1
+        assert (
+            logged(r"computed twice, and gave another gradient: 1 of 1 arrays differ, 'w' by") == 1
+        )
     else:
         with pytest.raises(gradfold.InvalidArgument, match=text):
             train()
         assert f"{name}0" not in client.jobs()
 
 
-def test_weights_outside_the_state_are_said_although_the_moments_change(client, name, said):
+def test_weights_outside_the_state_are_said_although_the_moments_change(client, name, logged):
     state = {"w": np.ones(5, "f4"), "moment": np.zeros(5, "f4")}
     loop, weights = gradfold.ElasticLoop(client, name, state, LIKE, 1), state["w"]
     for step in loop.steps(3):
@@ -480,7 +489,7 @@ def test_weights_outside_the_state_are_said_although_the_moments_change(client, 
             loop.push(index, gradient({"w": weights}, step, index))
         state["moment"] += loop.mean()["w"]
         weights = weights - state["moment"] / 100
-    assert said("has not changed 'w'") == 1
+    assert logged("has not changed 'w'") == 1
 
 
 def test_a_worker_can_join_when_updates_change_nothing_any_more(client, name):
@@ -530,7 +539,7 @@ def steps_after_finish(worker):
 def test_a_call_that_can_do_nothing_is_an_error_also_in_a_replay(client, name, program, text):
     Worker(client, name).run(9, leave_after=6)
     with pytest.raises(gradfold.InvalidArgument, match=text):
-        program(Worker(client, name, rehearse=False))
+        program(Worker(client, name, check_determinism=False))
     assert bits(Worker(client, name).run(9).state) == expected(
         5 if program is steps_after_finish else 9
     )
@@ -568,7 +577,7 @@ def fit(client, name, steps, *, rate=0.1, data=0, noise=0.0, frozen=False, weigh
         ({"noise": 0.3}, "does not compute what the job has.* faulty device"),
         ({"weight": 2}, r"its weight is \d+, and was \d"),
         ({"weight": 0}, "this worker skips micro-batch .* which another worker has computed"),
-        ({"data": 1, "rehearse": False}, None),
+        ({"data": 1, "check_determinism": False}, None),
     ],
 )
 def test_a_worker_that_joins_is_compared_with_the_job(client, name, caplog, change, text):
@@ -576,25 +585,25 @@ def test_a_worker_that_joins_is_compared_with_the_job(client, name, caplog, chan
     caplog.clear()
     replayed = fit(client, name, 11, **change)
     warnings = [line for line in caplog.messages if re.search("this worker|twice", line)]
-    assert replayed <= 3 * change.get("rehearse", True)
+    assert replayed <= 3 * change.get("check_determinism", True)
     assert len(warnings) == bool(text) and all(re.search(text, line) for line in warnings)
 
 
-def test_rounding_is_told_once_and_is_no_warning(client, name, caplog, said):
+def test_rounding_is_told_once_and_is_no_warning(client, name, caplog, logged):
     fit(client, name, 11)
     caplog.clear()
     fit(client, name, 14, noise=1e-7)
-    assert said(r"differ by \d\.\de-0[78], which is rounding") == 1
+    assert logged(r"differ by \d\.\de-0[78], which is rounding") == 1
     warnings = [record.message for record in caplog.records if record.levelno > logging.INFO]
     assert all("only saved copy" in line for line in warnings)
 
 
 @pytest.mark.parametrize("is_broken", [True, False])
-def test_a_worker_that_skips_what_another_computes_is_warned(client, name, said, is_broken):
+def test_a_worker_that_skips_what_another_computes_is_warned(client, name, logged, is_broken):
     """Otherwise, both workers skip the same micro-batches: most of them."""
 
     def work(skips):
-        loop = gradfold.ElasticLoop(client, name, {}, LIKE, 12, rehearse=False)
+        loop = gradfold.ElasticLoop(client, name, {}, LIKE, 12, check_determinism=False)
         for step in loop.steps(40):
             for index in loop.microbatches():
                 time.sleep(0.002)
@@ -603,7 +612,7 @@ def test_a_worker_that_skips_what_another_computes_is_warned(client, name, said,
 
     with concurrent.futures.ThreadPoolExecutor(2) as pool:
         list(pool.map(work, [False, is_broken]))
-    assert said("this worker skips micro-batch") == is_broken
+    assert logged("this worker skips micro-batch") == is_broken
 
 
 # -- NaN and infinity -----------------------------------------------------------------------------
@@ -613,33 +622,33 @@ def test_a_worker_that_skips_what_another_computes_is_warned(client, name, said,
 @pytest.mark.parametrize("steps", [8, 20], ids=["at the end", "in the middle"])
 def test_one_workers_nan_does_not_replace_the_model(client, name, where, steps):
     """The faulty worker is the first to reach the checkpoint of step 8. Unless the NaN is in its
-    weights, it could also end that step, and then leave the sound worker far behind."""
-    sound, faulty = (Worker(client, name, rehearse=False) for _ in range(2))
-    sound.state["phases"], faulty.state["phases"] = np.ones(2, "c16"), np.ones(2, "c16")
-    rest, is_spoiled = sound.each_step(steps), threading.Event()
+    weights, it could also end that step, and then leave the healthy worker far behind."""
+    healthy, faulty = (Worker(client, name, check_determinism=False) for _ in range(2))
+    healthy.state["phases"], faulty.state["phases"] = np.ones(2, "c16"), np.ones(2, "c16")
+    rest, is_corrupted = healthy.each_step(steps), threading.Event()
     list(itertools.islice(rest, 7))
 
-    def spoil():
+    def corrupt():
         for step in faulty.each_step(steps):
             faulty.state.setdefault("phases", np.ones(2, "c16"))
             arrays = {"weights": faulty.state["w"], "moments": faulty.state["moments"]["w"]}
-            if step == 7 and not is_spoiled.is_set():
+            if step == 7 and not is_corrupted.is_set():
                 arrays.get(where, faulty.state["phases"])[1] = np.nan
-                is_spoiled.set()
+                is_corrupted.set()
 
     with concurrent.futures.ThreadPoolExecutor(1) as pool:
-        spoiled = pool.submit(spoil)
-        is_spoiled.wait(20 * SCALE)
-        concurrent.futures.wait([spoiled], timeout=0.3)  # it may have to wait for the sound one
+        corrupted = pool.submit(corrupt)
+        is_corrupted.wait(20 * SCALE)
+        concurrent.futures.wait([corrupted], timeout=0.3)  # it may have to wait for the healthy one
         list(rest)
-        assert isinstance(spoiled.exception(), gradfold.NonFinite | None)
+        assert isinstance(corrupted.exception(), gradfold.NonFinite | None)
     late = Worker(client, name).state
-    assert bits(sound.state) == bits(late) == expected(steps)
+    assert bits(healthy.state) == bits(late) == expected(steps)
     assert np.isfinite(late["phases"]).all()
 
 
 def test_a_change_of_the_state_after_finish_is_an_error(client, name):
-    worker = Worker(client, name, rehearse=False)
+    worker = Worker(client, name, check_determinism=False)
     with pytest.raises(gradfold.InvalidArgument, match="the state has changed after finish"):
         for _ in worker.each_step(9):
             worker.loop.finish()
@@ -647,7 +656,7 @@ def test_a_change_of_the_state_after_finish_is_an_error(client, name):
 
 
 def test_the_checkpoint_before_stays_if_the_only_worker_ends_with_a_nan(client, name):
-    faulty = Worker(client, name, rehearse=False)
+    faulty = Worker(client, name, check_determinism=False)
     with pytest.raises(gradfold.NonFinite, match="step 8"):
         for step in faulty.each_step(12):
             faulty.state["w"][1] += np.nan if step == 7 else 0
@@ -671,7 +680,7 @@ def test_with_propagate_the_mean_has_what_ieee_754_says(client, name):
 
 def test_a_gradient_that_no_microbatch_has_is_none(client, name):
     like = {"used": np.zeros(2), "rare": np.zeros(50_000)}
-    loop = gradfold.ElasticLoop(client, name, {}, like, 4, rehearse=False)
+    loop = gradfold.ElasticLoop(client, name, {}, like, 4, check_determinism=False)
     for step in loop.steps(4):
         for index in loop.microbatches():
             rare = like["rare"] + 4 if index == 0 and step < 2 else None

@@ -23,7 +23,9 @@ class Machine:
         self.server, self._state, self._backup = server, folder / "state", folder / "backup"
 
     def worker(self, **options):
-        return Worker(gradfold.connect(self.server.where), "job", rehearse=False, **options)
+        return Worker(
+            gradfold.connect(self.server.where), "job", check_determinism=False, **options
+        )
 
     def back_up(self):
         self.server.restart(meanwhile=lambda: shutil.copytree(self._state, self._backup))
@@ -61,13 +63,15 @@ def other_training(machine, steps):
     worker = Worker.__new__(Worker)
     worker.state, worker.seen = new_state() | {"w": np.ones(5, np.float32)}, []
     client = gradfold.connect(machine.server.where)
-    worker.loop = gradfold.ElasticLoop(client, "job", worker.state, LIKE, N, rehearse=False)
+    worker.loop = gradfold.ElasticLoop(
+        client, "job", worker.state, LIKE, N, check_determinism=False
+    )
     return worker, paused(worker, 20, steps)
 
 
 @pytest.mark.parametrize("has_backup", [False, True])
 @pytest.mark.parametrize("lost_after", [7, 8, 20], ids=["a step", "a checkpoint", "the last step"])
-def test_a_worker_puts_its_job_back_and_repeats_no_step(machine, caplog, has_backup, lost_after):
+def test_a_worker_recovers_its_job_and_repeats_no_step(machine, caplog, has_backup, lost_after):
     worker = machine.worker()
     rest = paused(worker, 20, 2)
     if has_backup:

@@ -29,7 +29,10 @@ def finish_after(worker, steps):
 
 @pytest.mark.parametrize("others_steps", [1, 5, 6, 7], ids=["far", "behind", "equal", "ahead"])
 def test_finish_ends_the_job_for_all_workers_and_for_later_ones(client, name, others_steps):
-    first, other = Worker(client, name, rehearse=False), Worker(client, name, rehearse=False)
+    first, other = (
+        Worker(client, name, check_determinism=False),
+        Worker(client, name, check_determinism=False),
+    )
     rest = paused(other, 100, others_steps)
     finish_after(first, 6)
     list(rest)
@@ -39,7 +42,10 @@ def test_finish_ends_the_job_for_all_workers_and_for_later_ones(client, name, ot
 
 
 def test_finish_ends_a_worker_within_its_step(client, name):
-    first, other = Worker(client, name, rehearse=False), Worker(client, name, rehearse=False)
+    first, other = (
+        Worker(client, name, check_determinism=False),
+        Worker(client, name, check_determinism=False),
+    )
     rest = paused(first, 100, 6)
     for step in other.loop.steps(100):
         for number, index in enumerate(other.loop.microbatches()):
@@ -51,9 +57,9 @@ def test_finish_ends_a_worker_within_its_step(client, name):
 
 
 def test_a_late_finish_takes_no_checkpoint_back(client, name):
-    frozen = Worker(client, name, rehearse=False)
+    frozen = Worker(client, name, check_determinism=False)
     rest = paused(frozen, 100, 3)
-    other = Worker(client, name, rehearse=False)
+    other = Worker(client, name, check_determinism=False)
     others_rest = paused(other, 100, 14)
     frozen.loop.finish()
     assert not list(rest)
@@ -99,7 +105,9 @@ def test_metrics_reach_a_worker_that_has_computed_nothing(client, name):
     ]
     results = []
     for _ in range(2):
-        loop = gradfold.ElasticLoop(client, name, {"w": 0}, LIKE, 12, metrics=True, rehearse=False)
+        loop = gradfold.ElasticLoop(
+            client, name, {"w": 0}, LIKE, 12, metrics=True, check_determinism=False
+        )
         next(loop.steps(1))
         for index in loop.microbatches():
             loop.push(index, LIKE, weight=pushes[index][0], metrics=pushes[index][1])
@@ -133,7 +141,7 @@ class Logger(Worker):
         self.loop = gradfold.ElasticLoop(client, name, self.state, LIKE, N, uncompared=["log"])
 
 
-def test_an_uncompared_log_is_loaded_but_is_no_drift(client, name, caplog):
+def test_an_uncompared_log_is_loaded_but_is_no_divergence(client, name, caplog):
     first, second = Logger(client, name, "first"), Logger(client, name, "second")
     assert second.state["log"] == ["first"]
     for _ in zip(first.each_step(10), second.each_step(10)):
@@ -143,7 +151,7 @@ def test_an_uncompared_log_is_loaded_but_is_no_drift(client, name, caplog):
     assert set(Logger(client, name, "third").state["log"]) == {"first", 0.5}
 
 
-def test_without_repeated_steps_drift_is_repaired_before_the_update(client, name, caplog):
+def test_without_repeated_steps_divergence_is_repaired_before_the_update(client, name, caplog):
     first, second = (Worker(client, name, repeat_steps=False) for _ in range(2))
     weights = second.state["w"]
     for _, step in zip(first.each_step(11), second.each_step(11)):
@@ -166,7 +174,10 @@ def test_settings_as_a_dict_name_the_key_that_differs(client, name):
 
 
 def test_one_worker_reports_until_it_falls_behind(client, name):
-    first, second = Worker(client, name, rehearse=False), Worker(client, name, rehearse=False)
+    first, second = (
+        Worker(client, name, check_determinism=False),
+        Worker(client, name, check_determinism=False),
+    )
     rest, second_rest = first.each_step(30), second.each_step(30)
     for _ in zip(range(3), rest, second_rest):
         assert first.loop.info.is_reporter and second.loop.info[:2] == (2, False)

@@ -42,7 +42,13 @@ class Worker:
         self.state, self.computed = {"w": first_weights()}, []
         like = {"w": np.zeros(SIZE, np.float32)}
         self.loop = gradfold.ElasticLoop(
-            gradfold.connect(address), "job", self.state, like, N, rehearse=False, **options
+            gradfold.connect(address),
+            "job",
+            self.state,
+            like,
+            N,
+            check_determinism=False,
+            **options,
         )
 
     def each_step(self, steps, after_push=lambda step, index: None):
@@ -102,7 +108,7 @@ class Cluster:
         self.address = ",".join(machine.where for machine in machines)
 
     def with_role(self, role):
-        part = {"home": "", "holder": "means"}[role]
+        part = {"coordinator": "", "shard_server": "means"}[role]
         return next(one for one in self.machines if one.is_up and part in one.parts())
 
     def parts(self):
@@ -160,28 +166,28 @@ def test_lists_in_other_orders_make_one_training(cluster, caplog):
 def test_a_worker_with_a_shorter_list_takes_part(cluster):
     first = Worker(cluster.address)
     rest = first.paused(12, 6)
-    second = Worker(cluster.with_role("home").where)
+    second = Worker(cluster.with_role("coordinator").where)
     with concurrent.futures.ThreadPoolExecutor(1) as pool:
         result = pool.submit(second.run, 12)
         list(rest)
         assert result.result() == first.state["w"].tobytes() == expected(12)
 
 
-@pytest.mark.parametrize("role", ["home", "holder"])
+@pytest.mark.parametrize("role", ["coordinator", "shard_server"])
 def test_a_restart_with_the_disk_needs_no_new_placement(cluster, role):
     worker = Worker(cluster.address)
     rest = worker.paused(10, 6)
-    holder = gradfold.connect(cluster.with_role("holder").where)
-    before = holder.parts("job")
+    shard_server = gradfold.connect(cluster.with_role("shard_server").where)
+    before = shard_server.parts("job")
     cluster.with_role(role).server.restart()
     next(rest)
-    assert holder.parts("job") == before
+    assert shard_server.parts("job") == before
     list(rest)
     assert worker.state["w"].tobytes() == expected(10)
 
 
 @pytest.mark.parametrize("has_backup", [False, True], ids=["empty", "backup"])
-@pytest.mark.parametrize("role", ["home", "holder"])
+@pytest.mark.parametrize("role", ["coordinator", "shard_server"])
 def test_a_server_that_has_lost_its_disk_is_used_again(cluster, role, has_backup):
     worker = Worker(cluster.address)
     rest = worker.paused(24, 2)
@@ -198,12 +204,12 @@ def test_a_server_that_has_lost_its_disk_is_used_again(cluster, role, has_backup
     assert len(worker.computed) <= 25 * N
 
 
-def test_a_holder_that_forgets_accepted_pushes_is_noticed(cluster):
+def test_a_shard_server_that_forgets_accepted_pushes_is_noticed(cluster):
     worker, lost = Worker(cluster.address), []
 
     def on_push(step, index):
         if (step, index) == (5, 0) and not lost:
-            lost.append(cluster.with_role("holder"))
+            lost.append(cluster.with_role("shard_server"))
             lost[0].back_up()
         if (step, index) == (5, 2) and len(lost) == 1:
             lost.append(lost[0].lose_disk())
@@ -212,9 +218,9 @@ def test_a_holder_that_forgets_accepted_pushes_is_noticed(cluster):
     assert worker.state["w"].tobytes() == expected(8)
 
 
-@pytest.mark.parametrize("role", ["home", "holder"])
+@pytest.mark.parametrize("role", ["coordinator", "shard_server"])
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP], ids=["dead", "frozen"])
-def test_any_server_may_be_lost_for_good(cluster, caplog, role, how):
+def test_any_server_may_be_lost_permanently(cluster, caplog, role, how):
     worker = Worker(cluster.address)
     rest = worker.paused(12, 6)
     victim = cluster.with_role(role)
@@ -231,13 +237,13 @@ def test_any_server_may_be_lost_for_good(cluster, caplog, role, how):
 
 @pytest.mark.slow
 def test_a_server_with_a_full_disk_stops_neither_the_steps_nor_the_end(cluster, caplog):
-    home = cluster.machines[0].where
-    Worker(home).run(2)
+    coordinator = cluster.machines[0].where
+    Worker(coordinator).run(2)
     with contextlib.closing(SmallDisk("tmpfs", "32M")) as disk:
         options = "--state-dir", disk.state_dir, "--idle-timeout", "1s"
         with disk.enter(Server(*options, preexec=die_with_the_tests)) as full:
             disk.fill()
-            assert Worker("{},{}:{}".format(home, *full.address)).run(10) == expected(10)
+            assert Worker("{},{}:{}".format(coordinator, *full.address)).run(10) == expected(10)
     assert "has no room on its disk" in caplog.text and "gets no copy" in caplog.text
 
 
@@ -248,38 +254,40 @@ def test_a_job_that_fits_on_no_server_alone_survives_the_loss_of_a_disk():
             Worker(servers[0].where, checkpoint_every=100)
         worker = Worker(",".join(one.where for one in servers), checkpoint_every=100)
         rest = worker.paused(12, 6)
-        holder = next(one for one in servers if "" not in gradfold.connect(one.where).parts("job"))
-        holder.restart()
+        shard_server = next(
+            one for one in servers if "" not in gradfold.connect(one.where).parts("job")
+        )
+        shard_server.restart()
         list(rest)
     assert worker.state["w"].tobytes() == expected(12)
 
 
 @pytest.mark.slow
-def test_a_worker_that_finds_no_job_waits_for_the_silent_server(cluster, caplog):
+def test_a_worker_that_finds_no_job_waits_for_the_unresponsive_server(cluster, caplog):
     Worker(cluster.address).paused(12, 6)
-    home = cluster.with_role("home")
-    home.stop()
+    coordinator = cluster.with_role("coordinator")
+    coordinator.stop()
     with concurrent.futures.ThreadPoolExecutor(1) as pool:
         late = pool.submit(Worker, cluster.address)
         try:
-            wait_until(lambda: f"waiting for {home.where}" in caplog.text, "the warning")
+            wait_until(lambda: f"waiting for {coordinator.where}" in caplog.text, "the warning")
             assert "A list without that server begins a new training" in caplog.text
             assert cluster.parts() == [["means"], ["means"]]
         finally:
-            home.start()
+            coordinator.start()
         assert late.result().run(12) == expected(12)
     assert late.result().computed[0] == (6, 0)
 
 
-def test_a_deletion_that_the_home_has_missed_ends_its_run(cluster, tmp_path):
+def test_a_deletion_that_the_coordinator_has_missed_ends_its_run(cluster, tmp_path):
     old = Worker(cluster.address)
     rest = old.paused(20, 6)
-    home = cluster.with_role("home")
-    home.stop()
+    coordinator = cluster.with_role("coordinator")
+    coordinator.stop()
     deleted = cluster.control("delete", "job", "--server", cluster.address, "--timeout", "2s")
-    assert deleted.returncode != 0 and home.where in deleted.stderr
+    assert deleted.returncode != 0 and coordinator.where in deleted.stderr
     assert "deleted on the servers that answer" in deleted.stderr
-    home.start()
+    coordinator.start()
     assert cluster.status() == []
     exported = cluster.control("export", "job", tmp_path / "a.npz", "--server", cluster.address)
     assert exported.returncode != 0 and not (tmp_path / "a.npz").exists()
@@ -293,7 +301,7 @@ def test_a_deletion_that_the_home_has_missed_ends_its_run(cluster, tmp_path):
 def test_status_export_and_delete_see_one_job(cluster, tmp_path):
     worker = Worker(cluster.address)
     rest = worker.paused(20, 2)
-    former = cluster.with_role("home")
+    former = cluster.with_role("coordinator")
     former.stop()
     list(itertools.islice(rest, 8))
     former.start()

@@ -143,7 +143,7 @@ def test_a_child_has_no_shared_memory_of_a_communicator(address, name):
             )
             for rank in range(3)
         ]
-        for _ in range(2):  # the ranks go on after the fork
+        for _ in range(2):  # the ranks continue after the fork
             arrays = np.ones((3, 4 * BIG), np.float32)
             for collective in [c.all_reduce(array) for c, array in zip(communicators, arrays)]:
                 collective.wait()

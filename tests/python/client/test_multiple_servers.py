@@ -84,7 +84,7 @@ def test_a_worker_with_another_list_cannot_create_a_second_job(servers, name):
             second.push(job, 0, 1, 0, ZEROS)
 
 
-def test_a_silent_server_stops_no_other_job_and_its_late_answer_counts(servers, name):
+def test_an_unresponsive_server_stops_no_other_job_and_its_late_answer_counts(servers, name):
     alone, twice = job_on(name, of_two=0), job_on(f"{name}-twice", of_two=0)
     with gradfold.connect(list_of(servers[1:2])) as other:
         other.create_job(twice, ZEROS, 2)

@@ -24,7 +24,7 @@ def finish_round(client, job, number=0, workers=(0, 1)):
         client.push(job, number, worker, 99, final=True)
 
 
-def test_an_operation_goes_on_while_nobody_waits(client, job):
+def test_an_operation_continues_while_nobody_waits(client, job):
     push = client.push_async(job, 0, 0, 0, {"weight": W}, final=True)
     pull = client.pull_async(job, 0, {"weight": np.zeros_like(W)})
     wait_until(lambda: push.done, "the push")

@@ -60,7 +60,7 @@ def proxy(running):
 
 
 @pytest.fixture
-def patient(proxy):
+def proxied(proxy):
     """A client whose calls never time out."""
     with gradfold.connect(proxy.address, call_timeout=math.inf, shared_memory=False) as client:
         yield client
@@ -80,14 +80,14 @@ CALLS = {
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_ctrl_c_interrupts_a_call_and_the_client_goes_on(proxy, patient, name, call):
-    job = patient.create_job(name, W, 2)
+def test_ctrl_c_interrupts_a_call_and_the_client_continues(proxy, proxied, name, call):
+    job = proxied.create_job(name, W, 2)
     proxy.is_deaf = True
     with pytest.raises(KeyboardInterrupt), while_a_call_waits(press_ctrl_c):
-        CALLS[call](patient, job)
+        CALLS[call](proxied, job)
     proxy.is_deaf = False
     proxy.cut_all()
-    assert patient.describe(job).name == name
+    assert proxied.describe(job).name == name
 
 
 @pytest.mark.parametrize("what", ["client", "communicator"])
@@ -110,11 +110,11 @@ def test_ctrl_c_in_a_wait_cancels_no_operation(client, name):
     assert np.array_equal(operation.wait()["weight"], W["weight"])
 
 
-def test_a_call_that_waits_for_long_sends_its_request_once(running, proxy, patient, name):
+def test_a_call_that_waits_for_long_sends_its_request_once(running, proxy, proxied, name):
     """The server is stopped until the call has looked for signals 15 times, 100 ms apart."""
     nodes = {f"a-long-name-of-a-layer-{i}": W["weight"] for i in range(1000)}
     bytes_at_first = proxy.bytes
-    patient.create_job(f"{name}-a", nodes, 1)
+    proxied.create_job(f"{name}-a", nodes, 1)
     bytes_before = proxy.bytes
     looks = []
 
@@ -127,7 +127,7 @@ def test_a_call_that_waits_for_long_sends_its_request_once(running, proxy, patie
     running.process.send_signal(signal.SIGSTOP)
     try:
         with while_a_call_waits(continue_later):
-            assert patient.create_job(f"{name}-b", nodes, 1).created
+            assert proxied.create_job(f"{name}-b", nodes, 1).created
     finally:
         running.process.send_signal(signal.SIGCONT)
     assert proxy.bytes - bytes_before < 1.5 * (bytes_before - bytes_at_first)
@@ -140,13 +140,13 @@ def test_a_signal_handler_may_use_the_client(client, name):
 
 
 @pytest.mark.parametrize("is_blocking", [True, False])
-def test_a_signal_handler_may_close_the_client(proxy, patient, name, is_blocking, caplog):
-    job = patient.create_job(name, W, 2)
-    with pytest.raises(gradfold.Cancelled, match="closed"), while_a_call_waits(patient.close):
+def test_a_signal_handler_may_close_the_client(proxy, proxied, name, is_blocking, caplog):
+    job = proxied.create_job(name, W, 2)
+    with pytest.raises(gradfold.Cancelled, match="closed"), while_a_call_waits(proxied.close):
         if is_blocking:
-            patient.push_pull(job, 0, 0, 0, W)
+            proxied.push_pull(job, 0, 0, 0, W)
         else:
-            patient.push_pull_async(job, 0, 0, 0, W).wait()
+            proxied.push_pull_async(job, 0, 0, 0, W).wait()
     wait_until(lambda: not proxy._living, "the end of the connection")
     assert not caplog.records  # the push was accepted, and only its pull was cancelled
 
@@ -161,19 +161,19 @@ def test_a_signal_handler_may_close_the_client_and_exit(client, name):
         client.pull(job, 0)
 
 
-def test_closing_ends_the_blocking_call_of_another_thread(client, patient, name):
-    job = patient.create_job(name, W, 2)
+def test_closing_ends_the_blocking_call_of_another_thread(client, proxied, name):
+    job = proxied.create_job(name, W, 2)
     failures = []
 
     def work():
         try:
-            patient.push_pull(job, 0, 0, 0, W)
+            proxied.push_pull(job, 0, 0, 0, W)
         except gradfold.Cancelled as failure:
             failures.append(failure)
 
     thread = threading.Thread(target=work)
     thread.start()
     wait_until(lambda: client.describe(job).rounds[0].pushes, "the push")
-    patient.close()
+    proxied.close()
     thread.join()
     assert len(failures) == 1

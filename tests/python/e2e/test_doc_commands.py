@@ -142,7 +142,7 @@ def test_the_elastic_loop_for_jax_fits_a_line_and_is_exported(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_elastic_loop_for_pytorch_passes_its_rehearsal(tmp_path):
+def test_the_elastic_loop_for_pytorch_passes_its_determinism_check(tmp_path):
     pytest.importorskip("torch", minversion="2.9")
     setup = """import gradfold, torch
 client = gradfold.connect()

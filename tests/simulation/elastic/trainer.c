@@ -146,7 +146,7 @@ static void *trainer_main(void *data)
                                .gradients = &gradient,
                                .n_gradients = 1,
                                .state = {arrays, sizeof arrays / sizeof *arrays, NULL},
-                               .no_rehearsal = any_below(2) == 0,
+                               .no_determinism_check = any_below(2) == 0,
                                .log = trainer_log,
                                .context = trainer};
     gf_client *client = trainer_connect();

@@ -83,9 +83,9 @@ void fake_on_add_buffer(struct fake_wire *wire, uint64_t id, const Gradfold__V1_
     Gradfold__V1__Response response = GRADFOLD__V1__RESPONSE__INIT;
     Gradfold__V1__AddBufferResult result = GRADFOLD__V1__ADD_BUFFER_RESULT__INIT;
     int fd;
-    const char *trouble = faults->refuse_add > 0 ? "too much" : add(wire, request, &fd);
-    if (trouble != NULL) {
-        fake_answer_code(wire, id, GRADFOLD__V1__CODE__CODE_RESOURCE_EXHAUSTED, trouble);
+    const char *refusal = faults->refuse_add > 0 ? "too much" : add(wire, request, &fd);
+    if (refusal != NULL) {
+        fake_answer_code(wire, id, GRADFOLD__V1__CODE__CODE_RESOURCE_EXHAUSTED, refusal);
         return;
     }
     count(wire, &wire->server->counters.added);
@@ -159,7 +159,7 @@ static bool new_segment(struct fake_shared *shared, uint64_t bytes, enum fake_li
     return true;
 }
 
-static void spoil(struct fake_wire *wire, Gradfold__V1__PullResult *result, enum fake_lie lie)
+static void corrupt(struct fake_wire *wire, Gradfold__V1__PullResult *result, enum fake_lie lie)
 {
     Gradfold__V1__TensorList *sums = result->sums;
     const size_t last = sums->n_nodes - 1;
@@ -207,7 +207,7 @@ void fake_show(struct fake_wire *wire, uint64_t id, Gradfold__V1__Response *resp
         sums->offsets[i] = offset;
         offset += sums->dimensions[i] * sizeof(float);
     }
-    spoil(wire, result, lie);
+    corrupt(wire, result, lie);
     for (unsigned i = 0; lie == LIE_MANY_VIEWS && i < 20000; i++) {
         if (!fake_answer(wire, UINT64_MAX, response, 0))
             return;

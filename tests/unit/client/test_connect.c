@@ -72,7 +72,7 @@ static void a_server_that_is_not_there_is_reported_in_time(void **state)
     close(fd);
 }
 
-static void a_silent_server_is_reported_in_time(void **state)
+static void an_unresponsive_server_is_reported_in_time(void **state)
 {
     struct fixture *f = *state;
     char address[32];
@@ -210,7 +210,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         TEST(a_server_that_is_not_there_is_reported_in_time),
-        TEST(a_silent_server_is_reported_in_time),
+        TEST(an_unresponsive_server_is_reported_in_time),
         TEST(a_name_that_does_not_exist_is_reported),
         TEST(a_name_that_does_not_exist_yet_is_waited_for),
         TEST(without_an_address_the_environment_names_the_server),

@@ -8,7 +8,7 @@
 #include <unistd.h>
 
 enum {
-    PATIENCE_MS = 150,
+    SHORT_TIMEOUT_MS = 150,
     LONG_MS = 3000, /* enough for several requests on a busy machine */
     LATE_MS = 3000
 }; /* late: a loaded machine, not a hang */
@@ -28,13 +28,13 @@ static void a_half_sent_push_times_out_and_others_continue(void **state)
     gf_push_args big = push_of(f, FAKE_ELEMENTS, 1);
     gf_op *stuck;
     gf_op *behind;
-    big.timeout_ms = PATIENCE_MS;
+    big.timeout_ms = SHORT_TIMEOUT_MS;
     int64_t begun = now_ms();
     assert_ok(f, gf_push_submit(f->client, &big, &stuck, &f->error));
     gf_push_args small = push_of(f, 10, 2);
     assert_ok(f, gf_push_submit(f->client, &small, &behind, &f->error));
     assert_int_equal(gf_op_wait(stuck, &f->error), GF_DEADLINE_EXCEEDED);
-    assert_in_time(begun, PATIENCE_MS);
+    assert_in_time(begun, SHORT_TIMEOUT_MS);
     assert_ok(f, gf_op_wait(behind, &f->error));
     gf_op_free(stuck);
     gf_op_free(behind);
@@ -53,7 +53,7 @@ static void memory_is_free_after_a_deadline_in_mid_send(void **state)
     memset(mine, 0, FAKE_ELEMENTS * sizeof(float));
     gf_push_args push = push_of(f, FAKE_ELEMENTS, 1);
     f->tensor.data = mine;
-    push.timeout_ms = PATIENCE_MS;
+    push.timeout_ms = SHORT_TIMEOUT_MS;
     assert_int_equal(gf_push(f->client, &push, NULL, &f->error), GF_DEADLINE_EXCEEDED);
     if (strstr(f->error.message, "sent only in part") == NULL)
         fail_msg("%s", f->error.message);
@@ -74,12 +74,13 @@ static void memory_is_free_after_a_deadline_in_mid_receive(void **state)
     float *mine = malloc(FAKE_ELEMENTS * sizeof(float));
     gf_pull_args pull = pull_of(f, FAKE_ELEMENTS);
     f->buffer.data = mine;
-    pull.timeout_ms = PATIENCE_MS;
+    pull.timeout_ms = SHORT_TIMEOUT_MS;
     int64_t begun = now_ms();
     assert_int_equal(gf_pull(f->client, &pull, NULL, &f->error), GF_DEADLINE_EXCEEDED);
-    assert_in_time(begun, PATIENCE_MS);
+    assert_in_time(begun, SHORT_TIMEOUT_MS);
     free(mine);
-    gf_code code = gf_ping(f->client, PATIENCE_MS, NULL, &f->error); /* behind what is stalled */
+    gf_code code =
+        gf_ping(f->client, SHORT_TIMEOUT_MS, NULL, &f->error); /* behind what is stalled */
     assert_int_equal(code, GF_DEADLINE_EXCEEDED);
 }
 
@@ -113,10 +114,10 @@ static void an_answer_that_does_not_come_ends_in_time(void **state)
     faults.mute = true;
     fake_set(f->server, &faults);
     gf_pull_args pull = pull_of(f, 10);
-    pull.timeout_ms = PATIENCE_MS;
+    pull.timeout_ms = SHORT_TIMEOUT_MS;
     int64_t begun = now_ms();
     assert_int_equal(gf_pull(f->client, &pull, NULL, &f->error), GF_DEADLINE_EXCEEDED);
-    assert_in_time(begun, PATIENCE_MS);
+    assert_in_time(begun, SHORT_TIMEOUT_MS);
     assert_string_equal(f->error.message + strlen(f->error.message) - 2, "ms");
     assert_ok(f, gf_ping(f->client, GF_DEFAULT_TIMEOUT, NULL, &f->error));
     assert_int_equal(fake_counters(f->server).connections, 1);
@@ -159,17 +160,17 @@ static void deadlines_end_operations_while_no_thread_waits(void **state)
     fake_set(f->server, &faults);
     gf_op *op;
     gf_pull_args pull = pull_of(f, 10);
-    pull.timeout_ms = PATIENCE_MS;
+    pull.timeout_ms = SHORT_TIMEOUT_MS;
     int64_t begun = now_ms();
     assert_ok(f, gf_pull_submit(f->client, &pull, &op, &f->error));
     /* Another call waits, drives meanwhile, and returns. */
-    pull.timeout_ms = PATIENCE_MS / 3;
+    pull.timeout_ms = SHORT_TIMEOUT_MS / 3;
     assert_int_equal(gf_pull(f->client, &pull, NULL, &f->error), GF_DEADLINE_EXCEEDED);
     const struct timespec a_moment = {.tv_nsec = 1000 * 1000};
     while (!gf_op_test(op) && now_ms() < begun + LATE_MS)
         nanosleep(&a_moment, NULL);
     assert_true(gf_op_test(op));
-    assert_in_time(begun, PATIENCE_MS);
+    assert_in_time(begun, SHORT_TIMEOUT_MS);
     assert_int_equal(gf_op_wait(op, &f->error), GF_DEADLINE_EXCEEDED);
     assert_int_equal(gf_op_wait(op, &f->error), GF_DEADLINE_EXCEEDED);
     gf_pull_result result;
@@ -181,7 +182,7 @@ static void until_complete(gf_op *op)
 {
     const struct timespec a_moment = {.tv_nsec = 1000 * 1000};
     int64_t begun = now_ms();
-    while (!gf_op_test(op) && now_ms() < begun + PATIENCE_MS + LATE_MS)
+    while (!gf_op_test(op) && now_ms() < begun + SHORT_TIMEOUT_MS + LATE_MS)
         nanosleep(&a_moment, NULL);
     assert_true(gf_op_test(op));
 }
@@ -204,7 +205,7 @@ static void deadlines_end_small_pushes_that_wait_for_others(void **state)
     const struct timespec a_while = {.tv_nsec = 50 * 1000 * 1000};
     nanosleep(&a_while, NULL);
     push.sequence = 2;
-    push.timeout_ms = PATIENCE_MS;
+    push.timeout_ms = SHORT_TIMEOUT_MS;
     assert_ok(f, gf_push_submit(f->client, &push, &behind, &f->error));
     until_complete(behind);
     assert_int_equal(gf_op_wait(behind, &f->error), GF_DEADLINE_EXCEEDED);

@@ -295,7 +295,7 @@ struct answer {
     uint64_t columns[8];
 };
 
-/* The right answer to the next request of f, for spoiling. Ids: the greeting had 2, if there was
+/* The right answer to the next request of f, for corrupting. Ids: the greeting had 2, if there was
  * one ping. */
 static void right_answer(struct answer *answer, uint64_t id)
 {

@@ -255,7 +255,7 @@ static void a_repeated_request_keeps_its_place_in_the_queue(void **state)
     request_sent(&link, &requests[1]);
     request_again(&requests[1]);
     request_again(&requests[0]);
-    requests_settle(&link);
+    requests_finalize(&link);
     int i = 0;
     list_each (entry, &link.queue)
         assert_ptr_equal(list_entry(entry, struct request, entry), &requests[i++]);
@@ -295,8 +295,8 @@ static void a_request_ends_once_with_its_first_outcome(void **state)
     request_done(&request, &(gf_error){.code = GF_OK});
     request_again(&request);
     assert_int_equal(ends, 0);
-    requests_settle(&link);
-    requests_settle(&link);
+    requests_finalize(&link);
+    requests_finalize(&link);
     assert_int_equal(ends, 1);
     assert_int_equal(last_end, GF_CONFLICT);
     assert_false(link_busy(&link));
@@ -333,7 +333,7 @@ static void every_note_keeps_the_driver_awake(void **state)
     link.fate = LINK_DROPPED;
     assert_true(link_noted(&link));
     assert_int_equal(link_due_ms(&link), 0);
-    link.fate = LINK_GOES_ON;
+    link.fate = LINK_CONTINUES;
 
     link.dial_ready = true;
     assert_true(link_noted(&link));

@@ -77,7 +77,7 @@ static void each_job_has_its_server(void **state)
     }
 }
 
-static void operations_with_all_servers_go_on_at_the_same_time(void **state)
+static void operations_with_all_servers_continue_at_the_same_time(void **state)
 {
     enum {
         PUSHES = 300,
@@ -280,7 +280,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         SERVERS_TEST(each_job_has_its_server),
-        SERVERS_TEST(operations_with_all_servers_go_on_at_the_same_time),
+        SERVERS_TEST(operations_with_all_servers_continue_at_the_same_time),
         SERVERS_TEST(small_pushes_that_nobody_waits_for_reach_all_servers),
         SERVERS_TEST(a_server_that_is_down_delays_only_its_own_jobs),
         SERVERS_TEST(a_server_that_does_not_answer_is_named),

@@ -1,4 +1,4 @@
-/* Tests lease.c, view.c. */
+/* Tests view_pin.c, view.c. */
 /* Shared memory: views, against a fake server that may be hostile. */
 #include "shared_fixture.h"
 

@@ -31,7 +31,7 @@ _REDUCTIONS = {"mean": lib.GF_MEAN, "sum": lib.GF_SUM}
 _SETTING_LENGTH = 50  # the server's error shows only the beginning of a longer value
 
 
-def say(line: str, is_warning: bool = False) -> None:
+def log_line(line: str, is_warning: bool = False) -> None:
     """Writes to the program's log, or to standard error if it has none."""
     if logger.hasHandlers():
         logger.log(logging.WARNING if is_warning else logging.INFO, "%s", line)
@@ -137,7 +137,7 @@ class _Callbacks:
 
     @staticmethod
     def _log(_: CData, is_warning: bool, line: CData) -> None:
-        say(to_str(line), is_warning)
+        log_line(to_str(line), is_warning)
 
 
 def _settings_text(settings: str | Mapping[str, Any]) -> str:
@@ -270,7 +270,7 @@ class ElasticLoop:
             `microbatches()`, and the rehearsal leaves out the update.
         non_finite: "reject" makes a NaN or an infinity an error of `push()`. With "propagate", it
             reaches the mean, as GradScaler needs.
-        rehearse: Compute this worker's first micro-batch and an early update twice, and compare up
+        check_determinism: Compute this worker's first micro-batch and an early update twice, and compare up
             to three finished micro-batches with the job. That finds programs whose result would
             depend on faults.
 
@@ -296,7 +296,7 @@ class ElasticLoop:
         uncompared: Sequence[str] = (),
         repeat_steps: bool = True,
         non_finite: str = "reject",
-        rehearse: bool = True,
+        check_determinism: bool = True,
     ):
         if not isinstance(state, dict):
             raise TypeError(f"state must be a dict, not {type(state).__name__}")
@@ -339,7 +339,7 @@ class ElasticLoop:
             has_metrics=metrics,
             no_repeated_steps=not repeat_steps,
             non_finite=_NON_FINITE[non_finite],
-            no_rehearsal=not rehearse,
+            no_determinism_check=not check_determinism,
             keep_alive=borrowed,
             **self._callbacks.functions,
         )

@@ -24,7 +24,7 @@ Definition = list[Any]  # the kind of a tree, followed by the values that this k
 _FROZEN_ADVICE = "Frozen weights may be left out of the state"
 
 
-class _Holder(NamedTuple):
+class _Stateful(NamedTuple):
     """An object that stays, and whose content is read and written as a tree."""
 
     read: Callable[[], Tree]
@@ -50,24 +50,24 @@ def _load_module(module: Any, new: dict[str, Any]) -> None:
                 ) from None
 
 
-def _open_holder(tree: Any) -> _Holder | None:
+def _as_stateful(tree: Any) -> _Stateful | None:
     if leaves.is_instance(tree, "torch.nn", "Module"):
-        return _Holder(tree.state_dict, functools.partial(_load_module, tree))
+        return _Stateful(tree.state_dict, functools.partial(_load_module, tree))
     if hasattr(tree, "load_state_dict"):
-        return _Holder(tree.state_dict, tree.load_state_dict)
+        return _Stateful(tree.state_dict, tree.load_state_dict)
     nnx: Any = sys.modules.get("flax.nnx")
     if nnx and isinstance(tree, getattr(nnx, "Pytree", None) or nnx.Object):
-        return _Holder(lambda: nnx.state(tree), lambda new: nnx.update(tree, new))
+        return _Stateful(lambda: nnx.state(tree), lambda new: nnx.update(tree, new))
     if leaves.is_instance(tree, "mlx.nn", "Module"):
-        return _Holder(tree.parameters, tree.update)
+        return _Stateful(tree.parameters, tree.update)
     if leaves.is_instance(tree, "mlx.optimizers", "Optimizer"):
-        return _Holder(lambda: tree.state, lambda new: setattr(tree, "state", new))
+        return _Stateful(lambda: tree.state, lambda new: setattr(tree, "state", new))
     return None
 
 
-def _write(holder: _Holder, content: Tree, path: Path) -> None:
+def _write(stateful: _Stateful, content: Tree, path: Path) -> None:
     try:
-        holder.write(content)
+        stateful.write(content)
     except (RuntimeError, ValueError, KeyError) as error:
         has_groups = isinstance(content, dict) and "param_groups" in content
         advice = ". Make all groups of parameters at the start" if has_groups else ""
@@ -84,8 +84,8 @@ def _is_function(tree: Any) -> bool:
 def _plain_value(value: Any) -> Any:
     if hasattr(value, "tolist"):
         return value.tolist()
-    if holder := _open_holder(value):
-        return holder.read()
+    if stateful := _as_stateful(value):
+        return stateful.read()
     raise TypeError(f"it has a {type(value).__name__}")
 
 
@@ -129,8 +129,8 @@ class SavedState:
             return self._add_array(*converted, path)
         if tree is None or isinstance(tree, (str, int)):
             return ["plain", tree]
-        if holder := _open_holder(tree):
-            return self._add(holder.read(), path)
+        if stateful := _as_stateful(tree):
+            return self._add(stateful.read(), path)
         if container := open_container(tree):
             if not all(
                 key is None or isinstance(key, (str, int, float)) for key in container.children
@@ -189,16 +189,16 @@ class StateLoader:
         compared, _, uncompared = definition.partition("\n")
         new = self._restore(state, json.loads(compared), ())
         for key, value in json.loads(uncompared or "{}").items():
-            if holder := _open_holder(state.get(key)):
-                _write(holder, value, (key,))
-            new[key] = state[key] if holder else value
+            if stateful := _as_stateful(state.get(key)):
+                _write(stateful, value, (key,))
+            new[key] = state[key] if stateful else value
         state.clear()
         state.update(new)
 
     def _restore(self, old: Tree, definition: Definition, path: Path) -> Tree:
         kind = definition[0]
-        if holder := None if leaves.is_array(old) else _open_holder(old):
-            _write(holder, self._restore(holder.read(), definition, path), path)
+        if stateful := None if leaves.is_array(old) else _as_stateful(old):
+            _write(stateful, self._restore(stateful.read(), definition, path), path)
             return old
         if kind == "array":
             return self._restore_array(old, definition[1], LeafType(*definition[2:]))
@@ -222,7 +222,7 @@ class StateLoader:
         restored = dict.fromkeys(keys)
         # A model comes before a copy of it that shares its memory, and so keeps that memory.
         for key, child in sorted(
-            definition[1], key=lambda pair: not _open_holder(children.get(pair[0]))
+            definition[1], key=lambda pair: not _as_stateful(children.get(pair[0]))
         ):
             restored[key] = self._restore(children.get(key), child, (*path, key))
         return rebuild(restored)
@@ -237,16 +237,16 @@ class StateLoader:
         if not leaves.fill(old, value):
             return value
         memory = leaves.memory_range(old)
-        spoiled = [
+        overwritten = [
             other
             for other in self._filled
             if other.memory.start < memory.stop
             and memory.start < other.memory.stop
             and _bytes_of(other.leaf) != self._arrays[other.name].tobytes()
         ]
-        for other in spoiled:
+        for other in overwritten:
             leaves.fill(other.leaf, self._new(other.name, other.leaf_type, other.leaf))
-        if spoiled:
+        if overwritten:
             return value
         self._filled.append(_Filled(memory, old, name, leaf_type))
         return old

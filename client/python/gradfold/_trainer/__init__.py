@@ -14,7 +14,7 @@ from typing import Any
 from _gradfold_startup import patches, worker_command
 from gradfold import errors
 from gradfold._client.client import Client
-from gradfold._elastic.loop import read_checkpoint, say
+from gradfold._elastic.loop import log_line, read_checkpoint
 from gradfold._trainer import checks
 from gradfold._trainer.worker import Worker
 
@@ -35,7 +35,7 @@ def _ignore_resume(client: Client, job: str) -> None:
             "0, take an empty output directory, with the saved weights as the model if you like. "
             "To continue the optimizer and the steps, too, run the script without gradfold"
         ) from None
-    say(f"resume_from_checkpoint is ignored, because job '{job}' has its own checkpoint")
+    log_line(f"resume_from_checkpoint is ignored, because job '{job}' has its own checkpoint")
 
 
 def train(
@@ -76,7 +76,7 @@ def train(
     if worker.has_finished:
         worker_command.report_finish()
     else:
-        say(
+        log_line(
             f"this worker has left job '{job}' before its end, so its model is not the result", True
         )
     return output._replace(training_loss=output.metrics["train_loss"])

@@ -3,7 +3,7 @@
 A worker that joins has only the state and the data. So a gradient may depend on nothing else, and
 an update may change nothing else. Two general checks find most that breaks these rules:
 
-1. `rehearse()` computes the batches 0, 0, 1 and 0. Batch 0 must give one result.
+1. `check_determinism()` computes the batches 0, 0, 1 and 0. Batch 0 must give one result.
 2. `OutsideArrays` watches each array of floats that can be reached from the Trainer, and is not in
    the state. No step may change one.
 """
@@ -102,7 +102,7 @@ def _distance(first: Sequence[torch.Tensor | None], second: Sequence[torch.Tenso
     return math.sqrt(apart / size) if size else apart
 
 
-def rehearse(trainer: Any, batches: int, compute: Callable[[int], list[Any]]) -> None:
+def check_determinism(trainer: Any, batches: int, compute: Callable[[int], list[Any]]) -> None:
     """`compute` returns the loss and the gradients of a batch, with the seeds of that batch."""
     first = compute(0)
     has_16_bits = trainer.args.fp16 or trainer.args.bf16

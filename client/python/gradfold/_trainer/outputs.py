@@ -11,7 +11,7 @@ import time
 from typing import IO, Any
 
 from _gradfold_startup.patches import replaced
-from gradfold._elastic.loop import say
+from gradfold._elastic.loop import log_line
 
 _LOCK_FILE = ".gradfold-lock"  # lists the trainings whose result the directory has
 _CHECKPOINTS_BYTE, _RESULTS_BYTE = 0, 1  # each is a lock of its own
@@ -27,7 +27,9 @@ def _lock_file(directory: str) -> IO[bytes]:
 
 @functools.cache  # once for each directory
 def _warn_of_no_locks(directory: str) -> None:
-    say(f"'{directory}' has no file locks. Give each worker its own output_dir", is_warning=True)
+    log_line(
+        f"'{directory}' has no file locks. Give each worker its own output_dir", is_warning=True
+    )
 
 
 def _try_lock(directory: str, byte: int, flags: int) -> bool:
@@ -60,7 +62,7 @@ def wait_for_turn(directory: str, run_id: str, has_finished: bool) -> None:
     while has_finished and not may_save_checkpoints(directory) and time.monotonic() < deadline:
         time.sleep(_POLL_SECONDS)
     if not _try_lock(directory, _RESULTS_BYTE, fcntl.LOCK_NB):
-        say(f"waiting for the end of another worker that writes to '{directory}'")
+        log_line(f"waiting for the end of another worker that writes to '{directory}'")
         _try_lock(directory, _RESULTS_BYTE, 0)
     file = _lock_file(os.path.realpath(directory))
     file.seek(0)

@@ -32,7 +32,7 @@ import xxhash
 
 from _gradfold_startup.patches import replaced
 from gradfold._client.client import Client
-from gradfold._elastic.loop import ElasticLoop, say
+from gradfold._elastic.loop import ElasticLoop, log_line
 from gradfold._trainer import checks, outputs, settings, state
 
 _CHECKPOINT_EVERY = 4
@@ -114,11 +114,11 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
     def _warn_once(self, key: str, text: str) -> None:
         if key not in self._said:
             self._said.add(key)
-            say(text, is_warning=True)
+            log_line(text, is_warning=True)
 
     # -- Joining ----------------------------------------------------------------------------------
 
-    def _rehearse(self, raw: list[Any], count: int, device: torch.device) -> None:
+    def _check_determinism(self, raw: list[Any], count: int, device: torch.device) -> None:
         model = self._trainer.model
         self._outside = checks.OutsideArrays(self._trainer, self._weights.values)
 
@@ -138,7 +138,7 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
             loss, _ = self._compute(self._trainer.model_wrapped, 0, batches, index, items)
             return [loss, *self._take_gradients().values()]
 
-        checks.rehearse(self._trainer, len(batches), compute)
+        checks.check_determinism(self._trainer, len(batches), compute)
         self._outside.check_batches()
 
     def _join(self, raw: list[Any], count: int, device: torch.device) -> None:
@@ -147,7 +147,7 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
         self._weights = {name: weight for name, weight in parameters if weight.requires_grad}
         checks.check_trained_weights(trainer, self._weights.values())
         same = settings.of_trainer(trainer, self._weights.values(), self._checksum.intdigest())
-        self._rehearse(raw, count, device)
+        self._check_determinism(raw, count, device)
         self._state: dict[str, Any] = {
             "weights": self._weights,
             "optimizer": trainer.optimizer,
@@ -251,7 +251,7 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
         self._has_skipped_in_epoch = True
         if time.monotonic() > self._told_at + _SKIPPING_SECONDS:
             self._told_at = time.monotonic()
-            say(f"reading the data that the job has used: step {step:,} of {self._job_step:,}")
+            log_line(f"reading the data that the job has used: step {step:,} of {self._job_step:,}")
 
     def _end_skipping(self) -> None:
         """Undoes what callbacks have done in the skipped epochs: the checkpoint has that."""
@@ -259,8 +259,8 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
             (options, *saved), self._loaded = self._loaded, None
             for group, loaded in zip(self._trainer.optimizer.param_groups, options):
                 group.update(loaded)
-            for holder, content in zip(self._small_state(), saved):
-                holder.load_state_dict(content)
+            for stateful, content in zip(self._small_state(), saved):
+                stateful.load_state_dict(content)
 
     def _check_data(self, step: int) -> None:
         if self._progress.data != [step, self._checksum.intdigest()]:

@@ -1,4 +1,4 @@
-#include "link/lease.h"
+#include "link/view_pin.h"
 
 #include <inttypes.h>
 #include <stdlib.h>
@@ -85,7 +85,7 @@ static gf_code segment_add(struct link *link, uint64_t id, uint64_t bytes, gf_er
     return GF_OK;
 }
 
-/* -- Leases ------------------------------------------------------------------------------------ */
+/* -- Pins -------------------------------------------------------------------------------------- */
 
 static const struct request_kind end_view_kind = {
     .what = "end view",
@@ -93,39 +93,39 @@ static const struct request_kind end_view_kind = {
     .of_connection = true,
 };
 
-static void lease_ended(struct request *end)
+static void view_pin_ended(struct request *end)
 {
     end->link->segments.n_ends--;
     request_free(end);
 }
 
-static struct lease *lease_new(struct link *link, uint64_t pull, struct mapping *segment)
+static struct view_pin *view_pin_new(struct link *link, uint64_t pull, struct mapping *segment)
 {
     Gradfold__V1__Request message = GRADFOLD__V1__REQUEST__INIT;
     Gradfold__V1__EndView end = GRADFOLD__V1__END_VIEW__INIT;
-    struct lease *lease = calloc(1, sizeof *lease);
-    if (lease == NULL)
+    struct view_pin *pin = calloc(1, sizeof *pin);
+    if (pin == NULL)
         return NULL;
     end.has_pull = true;
     end.pull = pull;
     message.op_case = GRADFOLD__V1__REQUEST__OP_END_VIEW;
     message.end_view = &end;
     message.has_defer = message.defer = true;
-    lease->end.kind = &end_view_kind;
-    lease->end.ended = lease_ended;
-    request_begin(link, &lease->end, GF_NO_TIMEOUT);
-    if (request_pack(&lease->end, &message, NULL) != GF_OK) {
-        request_free(&lease->end);
+    pin->end.kind = &end_view_kind;
+    pin->end.ended = view_pin_ended;
+    request_begin(link, &pin->end, GF_NO_TIMEOUT);
+    if (request_pack(&pin->end, &message, NULL) != GF_OK) {
+        request_free(&pin->end);
         return NULL;
     }
     mapping_ref(segment);
-    lease->segment = segment;
-    no_inherit_add(&lease->region, segment->data, segment->bytes);
-    lease->epoch = link->epoch;
-    return lease;
+    pin->segment = segment;
+    no_inherit_add(&pin->region, segment->data, segment->bytes);
+    pin->epoch = link->epoch;
+    return pin;
 }
 
-gf_code lease_receive(struct link *link, const Gradfold__V1__Response *response, gf_error *error)
+gf_code view_pin_receive(struct link *link, const Gradfold__V1__Response *response, gf_error *error)
 {
     struct segments *segments = &link->segments;
     const Gradfold__V1__PullResult *result = response->pull;
@@ -153,33 +153,33 @@ gf_code lease_receive(struct link *link, const Gradfold__V1__Response *response,
         return report(error, GF_CLIENT_PROTOCOL,
                       "the answer names segment %" PRIu64 ", which the server has not sent",
                       result->segment);
-    link->lease = lease_new(link, response->id, segment->mapping);
-    return link->lease != NULL ? GF_OK : report(error, GF_CLIENT_SYSTEM, "no memory for a view");
+    link->view_pin = view_pin_new(link, response->id, segment->mapping);
+    return link->view_pin != NULL ? GF_OK : report(error, GF_CLIENT_SYSTEM, "no memory for a view");
 }
 
-struct lease *lease_take(struct link *link)
+struct view_pin *view_pin_take(struct link *link)
 {
-    struct lease *lease = link->lease;
-    link->lease = NULL;
-    return lease;
+    struct view_pin *pin = link->view_pin;
+    link->view_pin = NULL;
+    return pin;
 }
 
-bool lease_end(struct link *link, struct lease *lease)
+bool view_pin_end(struct link *link, struct view_pin *pin)
 {
-    struct mapping *segment = lease->segment;
-    const bool is_known = link != NULL && lease->epoch == link->epoch;
+    struct mapping *segment = pin->segment;
+    const bool is_known = link != NULL && pin->epoch == link->epoch;
     if (is_known && atomic_load(&segment->refs) == 2 && /* link->segments has the other one */
         segment->may_be_written)
         mapping_forget_writes(segment);
-    no_inherit_remove(&lease->region);
+    no_inherit_remove(&pin->region);
     const bool is_large = segment->bytes > DELAYED_END_BYTES_MAX;
     mapping_unref(segment);
-    lease->segment = NULL;
+    pin->segment = NULL;
     if (!is_known) {
-        request_free(&lease->end);
+        request_free(&pin->end);
         return false;
     }
     link->segments.n_ends++;
-    request_submit(&lease->end);
+    request_submit(&pin->end);
     return is_large || link->segments.n_ends > DELAYED_ENDS_MAX;
 }

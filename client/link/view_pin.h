@@ -1,15 +1,15 @@
 /* Memory of the server that this process reads in place.
  *
  *   1. An answer brings the descriptor of a segment, which is mapped. Later answers name it by id.
- *   2. If the sums of an answer lie in a segment, there is a lease. Until it ends, the server does
+ *   2. If the sums of an answer lie in a segment, there is a pin. Until it ends, the server does
  *      not reuse the memory.
  *      The caller may write to the memory: other processes do not see that.
- *   3. lease_end() sends EndView. That request is made with the lease, so it can always be sent.
- *      With the last lease of a segment, what the caller has written is gone: it would hide later
+ *   3. view_pin_end() sends EndView. That request is made with the pin, so it can always be sent.
+ *      With the last pin of a segment, what the caller has written is gone: it would hide later
  *      sums.
- *   4. The server retires a segment. Its mapping stays until the last lease of it ends.
+ *   4. The server retires a segment. Its mapping stays until the last pin of it ends.
  *
- * When the connection is lost, the server ends all its leases, and the client sends no EndView. */
+ * When the connection is lost, the server ends all its pins, and the client sends no EndView. */
 #pragma once
 
 #include "base/mapping.h"
@@ -31,24 +31,25 @@ struct segments {
     unsigned n_ends; /* EndView requests that have no answer yet */
 };
 
-struct lease {
-    struct request end; /* EndView; first, so that freeing the request frees the lease */
-    uint64_t epoch;     /* link.epoch of the connection that got the lease */
+struct view_pin {
+    struct request end; /* EndView; first, so that freeing the request frees the pin */
+    uint64_t epoch;     /* link.epoch of the connection that got the pin */
     struct mapping *segment;
     struct no_inherit region; /* the mapping of the segment, which may outlast the connection */
 };
 
-/* Handles an answer without an error. If its sums lie in a segment, sets link->lease.
+/* Handles an answer without an error. If its sums lie in a segment, sets link->view_pin.
  * GF_CLIENT_PROTOCOL: the answer is invalid. GF_CLIENT_SYSTEM: there is no memory or descriptor.
- * Then the connection must be closed, because the server counts the lease. */
-gf_code lease_receive(struct link *link, const Gradfold__V1__Response *response, gf_error *error);
+ * Then the connection must be closed, because the server counts the pin. */
+gf_code view_pin_receive(struct link *link, const Gradfold__V1__Response *response,
+                         gf_error *error);
 
-/* Gives the lease of the current answer to the caller. NULL: there is none. */
-struct lease *lease_take(struct link *link);
+/* Gives the pin of the current answer to the caller. NULL: there is none. */
+struct view_pin *view_pin_take(struct link *link);
 
-/* Ends a lease, whose memory must not be read any more. link: NULL if the handle is closed. Returns
+/* Ends a pin, whose memory must not be read any more. link: NULL if the handle is closed. Returns
  * true if EndView was queued, and should be sent at once. */
-bool lease_end(struct link *link, struct lease *lease);
+bool view_pin_end(struct link *link, struct view_pin *pin);
 
 /* Removes all segments, because the connection is closed. */
 void segments_forget(struct segments *segments);

@@ -1,4 +1,4 @@
-#include "collectives/roster.h"
+#include "collectives/membership.h"
 
 #include <stdio.h>
 #include <stdlib.h>
@@ -15,66 +15,68 @@ enum {
     NAMED_RANKS_MAX = 8
 };
 
-static gf_client *main_client(const struct roster *roster)
+static gf_client *main_client(const struct membership *membership)
 {
-    return roster->shards->list[MAIN_SHARD].control;
+    return membership->shards->list[MAIN_SHARD].control;
 }
 
-gf_code roster_init(struct roster *roster, const struct shards *shards, const char *parent,
-                    gf_error *error)
+gf_code membership_init(struct membership *membership, const struct shards *shards,
+                        const char *parent, gf_error *error)
 {
-    *roster = (struct roster){.shards = shards};
-    snprintf(roster->owner, sizeof roster->owner, "%s", parent ? parent : shards->group->name);
-    snprintf(roster->part, sizeof roster->part, "%s.roster", roster->owner);
+    *membership = (struct membership){.shards = shards};
+    snprintf(membership->owner, sizeof membership->owner, "%s",
+             parent ? parent : shards->group->name);
+    snprintf(membership->part, sizeof membership->part, "%s.membership", membership->owner);
     gf_spec *spec = gf_spec_new(shards->group->job, 1);
     if (spec == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for a part");
-    gf_spec_set_part(spec, &(gf_part){.name = roster->part}, true);
+    gf_spec_set_part(spec, &(gf_part){.name = membership->part}, true);
     gf_spec_set_durability(spec, GF_IN_MEMORY);
     gf_spec_set_retain_rounds(spec, 1);
     const gf_code code =
-        gf_job_create(main_client(roster), spec, GF_DEFAULT_TIMEOUT, NULL, NULL, error);
+        gf_job_create(main_client(membership), spec, GF_DEFAULT_TIMEOUT, NULL, NULL, error);
     gf_spec_free(spec);
     return code;
 }
 
-static gf_code roster_put(const struct roster *roster, const char *key, const char *value)
+static gf_code membership_put(const struct membership *membership, const char *key,
+                              const char *value)
 {
     const gf_put_args put = {.size = sizeof put,
-                             .job = roster->shards->group->job,
-                             .part = &(gf_part){.name = roster->part},
+                             .job = membership->shards->group->job,
+                             .part = &(gf_part){.name = membership->part},
                              .key = key,
                              .value = value,
                              .bytes = strlen(value),
                              .conditional = true, /* the first value stays */
                              .timeout_ms = CONTROL_MS};
-    return gf_put(main_client(roster), &put, NULL, NULL);
+    return gf_put(main_client(membership), &put, NULL, NULL);
 }
 
 /* kind: "left" or "call" */
-static gf_code put_of_rank(const struct roster *roster, const char *kind, uint32_t rank,
+static gf_code put_of_rank(const struct membership *membership, const char *kind, uint32_t rank,
                            const char *value)
 {
-    const struct comm_group *group = roster->shards->group;
+    const struct comm_group *group = membership->shards->group;
     char key[KEY_BYTES];
     snprintf(key, sizeof key, "%s/%s/%" PRIu32, group->name, kind, group->members[rank].id);
-    return roster_put(roster, key, value);
+    return membership_put(membership, key, value);
 }
 
 /* Reads the keys of one kind, after a change since *keys. Replaces *keys on success. */
-static gf_code read_of_ranks(const struct roster *roster, const char *kind, gf_keys **keys)
+static gf_code read_of_ranks(const struct membership *membership, const char *kind, gf_keys **keys)
 {
     char prefix[KEY_BYTES];
     gf_keys *newer = NULL;
-    snprintf(prefix, sizeof prefix, "%s/%s/", roster->shards->group->name, kind);
+    snprintf(prefix, sizeof prefix, "%s/%s/", membership->shards->group->name, kind);
     const gf_read_args read = {.size = sizeof read,
-                               .job = roster->shards->group->job,
-                               .part = &(gf_part){.name = roster->part},
+                               .job = membership->shards->group->job,
+                               .part = &(gf_part){.name = membership->part},
                                .prefix = prefix,
                                .after_version = *keys != NULL ? (*keys)->version : 0,
                                .wait_ms = *keys != NULL ? TICK_MS : 0,
                                .timeout_ms = CONTROL_MS};
-    const gf_code code = gf_read(main_client(roster), &read, &newer, NULL);
+    const gf_code code = gf_read(main_client(membership), &read, &newer, NULL);
     if (code == GF_OK) {
         gf_keys_free(*keys);
         *keys = newer;
@@ -99,9 +101,10 @@ static const gf_key *find_of_rank(const gf_keys *keys, const char *name, const c
 }
 
 /* The first one is the cause. On the other machines, only the leader is considered. */
-static uint32_t first_to_leave(const struct roster *roster, const gf_keys *keys, uint64_t completed)
+static uint32_t first_to_leave(const struct membership *membership, const gf_keys *keys,
+                               uint64_t completed)
 {
-    const struct comm_group *group = roster->shards->group;
+    const struct comm_group *group = membership->shards->group;
     uint32_t first = GF_ALL_RANKS;
     uint64_t first_version = UINT64_MAX;
     for (uint32_t rank = 0; rank < group->size && keys->n > 0; rank++) {
@@ -113,7 +116,7 @@ static uint32_t first_to_leave(const struct roster *roster, const gf_keys *keys,
         if (!is_needed || (key != NULL && strtoull(key->value, NULL, 10) > completed))
             continue;
         if (key == NULL)
-            key = find_of_rank(keys, roster->owner, "left", member->id);
+            key = find_of_rank(keys, membership->owner, "left", member->id);
         if (key != NULL && key->version < first_version) {
             first = rank;
             first_version = key->version;
@@ -122,39 +125,41 @@ static uint32_t first_to_leave(const struct roster *roster, const gf_keys *keys,
     return first;
 }
 
-void roster_check(struct roster *roster, uint64_t completed, struct roster_news *news)
+void membership_check(struct membership *membership, uint64_t completed,
+                      struct membership_status *status)
 {
     const gf_read_args read = {.size = sizeof read,
-                               .job = roster->shards->group->job,
-                               .part = &(gf_part){.name = roster->part},
+                               .job = membership->shards->group->job,
+                               .part = &(gf_part){.name = membership->part},
                                .timeout_ms = GF_NO_TIMEOUT};
     gf_keys *keys = NULL;
-    *news = (struct roster_news){.left_rank = GF_ALL_RANKS};
-    if (roster->read != NULL && !gf_op_test(roster->read))
+    *status = (struct membership_status){.left_rank = GF_ALL_RANKS};
+    if (membership->read != NULL && !gf_op_test(membership->read))
         return;
-    if (roster->read != NULL && gf_op_wait(roster->read, NULL) == GF_NOT_FOUND)
-        memcpy(news->lost, roster->shards->list[MAIN_SHARD].address, sizeof news->lost);
-    if (roster->read != NULL && gf_op_read_result(roster->read, &keys)) {
+    if (membership->read != NULL && gf_op_wait(membership->read, NULL) == GF_NOT_FOUND)
+        memcpy(status->lost, membership->shards->list[MAIN_SHARD].address, sizeof status->lost);
+    if (membership->read != NULL && gf_op_read_result(membership->read, &keys)) {
         const gf_key *lost = find_key(keys, LOST_KEY);
         if (lost != NULL)
-            snprintf(news->lost, sizeof news->lost, "%s", (const char *)lost->value);
-        news->left_rank = first_to_leave(roster, keys, completed);
+            snprintf(status->lost, sizeof status->lost, "%s", (const char *)lost->value);
+        status->left_rank = first_to_leave(membership, keys, completed);
         gf_keys_free(keys);
     }
-    gf_op_free(roster->read);
-    roster->read = NULL;
-    gf_read_submit(main_client(roster), &read, &roster->read, NULL); /* else the next call does */
+    gf_op_free(membership->read);
+    membership->read = NULL;
+    gf_read_submit(main_client(membership), &read, &membership->read,
+                   NULL); /* else the next call does */
 }
 
-const char *roster_report_loss(struct roster *roster, const char *address)
+const char *membership_report_loss(struct membership *membership, const char *address)
 {
-    const bool has_roster = roster_put(roster, LOST_KEY, address) != GF_NOT_FOUND;
-    return has_roster ? address : roster->shards->list[MAIN_SHARD].address;
+    const bool has_membership = membership_put(membership, LOST_KEY, address) != GF_NOT_FOUND;
+    return has_membership ? address : membership->shards->list[MAIN_SHARD].address;
 }
 
-void roster_put_call(struct roster *roster, uint32_t rank, const char *description)
+void membership_put_call(struct membership *membership, uint32_t rank, const char *description)
 {
-    put_of_rank(roster, "call", rank, description); /* without the key, the call has no name */
+    put_of_rank(membership, "call", rank, description); /* without the key, the call has no name */
 }
 
 static const char *call_of_rank(const struct comm_group *group, const gf_keys *keys, uint32_t rank)
@@ -164,12 +169,12 @@ static const char *call_of_rank(const struct comm_group *group, const gf_keys *k
     return key != NULL ? key->value : "an unknown call";
 }
 
-void roster_name_calls(struct roster *roster, struct words *words)
+void membership_name_calls(struct membership *membership, struct words *words)
 {
-    const struct comm_group *group = roster->shards->group;
+    const struct comm_group *group = membership->shards->group;
     const uint64_t until_ms = clock_now_ms() + 6 * CONTROL_MS;
     gf_keys *keys = NULL;
-    while (read_of_ranks(roster, "call", &keys) == GF_OK && keys->n < group->size &&
+    while (read_of_ranks(membership, "call", &keys) == GF_OK && keys->n < group->size &&
            clock_now_ms() < until_ms)
         ;
     for (uint32_t first = 0; first < group->size; first++) {
@@ -217,17 +222,17 @@ static void delete_parts(const struct comm_group *group, const struct shard *sha
     gf_job_names_free(names);
 }
 
-void roster_leave(struct roster *roster, uint64_t completed, const char *kept)
+void membership_leave(struct membership *membership, uint64_t completed, const char *kept)
 {
-    const struct shards *shards = roster->shards;
+    const struct shards *shards = membership->shards;
     char count[24];
     gf_keys *keys = NULL;
-    gf_op_free(roster->read);
-    roster->read = NULL;
+    gf_op_free(membership->read);
+    membership->read = NULL;
     snprintf(count, sizeof count, "%" PRIu64, completed);
-    gf_code code = put_of_rank(roster, "left", shards->group->rank, count);
+    gf_code code = put_of_rank(membership, "left", shards->group->rank, count);
     if (code == GF_OK)
-        code = read_of_ranks(roster, "left", &keys);
+        code = read_of_ranks(membership, "left", &keys);
     if (code == GF_NOT_FOUND || (code == GF_OK && keys->n == shards->group->size))
         for (size_t i = 0; i < shards->n; i++)
             delete_parts(shards->group, &shards->list[i], kept);
