@@ -9,7 +9,7 @@ import wire
 from protobuf import bytes_field, varint
 from server import Server, binary, has_sanitizer, wait_until
 from wire import F32, OK, new
-from xxh3 import xxh3_64
+from xxhash import xxh3_64_intdigest
 
 numbers = itertools.count(1000)  # tests choose smaller sequences themselves
 pushes = itertools.count()
@@ -47,7 +47,7 @@ def push_message(job, tensors=(), sequence=None, round=0, checksum=None, **field
     """
     body = b"".join(data for _, data in tensors)
     if checksum is True:
-        checksum = xxh3_64(body)
+        checksum = xxh3_64_intdigest(body)
     sequence = next(numbers) if sequence is None else sequence
     contributions = [contribution for contribution, _ in tensors]
     if next(pushes) % 2 == 0 and not any(each.has("buffer") for each in contributions):

@@ -1,208 +1,116 @@
-"""A small protobuf encoder and decoder for the messages of the protocol.
+"""The messages of proto/gradfold.proto. protoc reads that file, and Google's protobuf is the codec.
 
-The decoder is strict: it refuses unknown fields, wrong wire types and repeated numbers that are not
-packed. So the tests notice if the server sends more than the protocol describes.
-"""
+Tests also send invalid requests. So here an enum takes any number, a string any bytes, and a oneof
+several members."""
 
-import re
-import struct
+import subprocess
+from pathlib import Path
 
-VARINT, FIXED64, BYTES = 0, 1, 2
-SCALARS = {
-    "uint32": VARINT,
-    "uint64": VARINT,
-    "bool": VARINT,
-    "enum": VARINT,
-    "fixed64": FIXED64,
-    "double": FIXED64,
-    "string": BYTES,
-    "bytes": BYTES,
-}
-FORMATS = {"fixed64": "<Q", "double": "<d"}
+from google.protobuf import descriptor_pb2, message_factory
+from google.protobuf.internal.encoder import _VarintBytes as varint
+from google.protobuf.message import DecodeError
+
+Field = descriptor_pb2.FieldDescriptorProto
+_FOLDER = Path(__file__).resolve().parents[2] / "proto"
 
 
-class DecodeError(ValueError):
-    """The bytes are not a message of the protocol."""
+def _read_schema():
+    command = ["protoc", "--descriptor_set_out=/dev/stdout", "gradfold.proto"]
+    files = descriptor_pb2.FileDescriptorSet.FromString(
+        subprocess.check_output(command, cwd=_FOLDER)
+    )
+    return files.file[0]
 
 
-class Field:
-    """A field of a message: name, number, type, repeated or packed, and default."""
+def _lenient_classes(strict):
+    schema = descriptor_pb2.FileDescriptorProto.FromString(strict.SerializeToString())
+    numbers = {value.name: value.number for enum in schema.enum_type for value in enum.value}
+    for message in schema.message_type:
+        message.ClearField("oneof_decl")
+        for field in message.field:
+            field.ClearField("oneof_index")
+            if field.type == Field.TYPE_STRING:
+                field.type = Field.TYPE_BYTES
+            if field.type == Field.TYPE_ENUM:
+                field.type = Field.TYPE_INT64
+                field.ClearField("type_name")
+                if field.default_value:
+                    field.default_value = str(numbers[field.default_value])
+    classes = message_factory.GetMessages([schema]).values()
+    return {kind.DESCRIPTOR.name: kind for kind in classes}
 
-    def __init__(self, name, number, kind, label, default):
-        self.name, self.number, self.kind = name, number, kind
-        self.packed, self.repeated = label == "packed", label in ("packed", "repeated")
-        self.wire_type = SCALARS.get(kind, BYTES)
-        self.default = default
+
+_SCHEMA = _read_schema()
+_CLASSES = _lenient_classes(_SCHEMA)
+FIELDS = {kind.name: {field.name: field for field in kind.field} for kind in _SCHEMA.message_type}
 
 
 class Message:
-    """A message. Fields are attributes; an absent field has its default."""
+    """A message whose fields are plain values and lists. None stands for an absent field."""
 
-    def __init__(self, schema, kind, **fields):
-        self.__dict__.update(_schema=schema, _kind=kind, _fields={})
-        for name, value in fields.items():
-            setattr(self, name, value)
-
-    def __setattr__(self, name, value):
-        if name not in self._schema.by_name[self._kind]:
-            raise AttributeError(f"{self._kind} has no field {name}")
-        if value is None:
-            self._fields.pop(name, None)
-        else:
-            self._fields[name] = value
+    def __init__(self, kind, **fields):
+        vars(self).update(_kind=kind, **fields)
 
     def __getattr__(self, name):
-        try:
-            field = self._schema.by_name[self._kind][name]
-        except KeyError:
-            raise AttributeError(f"{self._kind} has no field {name}") from None
-        return self._fields.get(name, [] if field.repeated else field.default)
+        """Returns the default of an absent field."""
+        if name.startswith("_") or name not in FIELDS[self._kind]:
+            raise AttributeError(name)
+        field = FIELDS[self._kind][name]
+        if field.type == Field.TYPE_MESSAGE and field.label != Field.LABEL_REPEATED:
+            return None
+        return _plain(field, getattr(_CLASSES[self._kind](), name))
 
     def __eq__(self, other):
-        return (
-            isinstance(other, Message)
-            and self._kind == other._kind
-            and self._fields == other._fields
-        )
+        return isinstance(other, Message) and vars(self) == vars(other)
 
     def __repr__(self):
-        return f"{self._kind}({', '.join(f'{k}={v!r}' for k, v in self._fields.items())})"
+        return f"{self._kind}({_native(self)})"
 
     def has(self, name):
-        return name in self._fields
+        return name in vars(self)
 
     def copy(self, **changes):
-        other = Message(self._schema, self._kind, **self._fields)
-        for name, value in changes.items():
-            setattr(other, name, value)
-        return other
+        fields = vars(self) | changes
+        return new(fields.pop("_kind"), **fields)
 
     def encode(self):
-        return b"".join(self._schema.pieces(self))
+        return _native(self).SerializeToString()
 
 
-def varint(value):
-    value &= (1 << 64) - 1
-    out = bytearray()
-    while value > 0x7F:
-        out.append(value & 0x7F | 0x80)
-        value >>= 7
-    out.append(value)
-    return bytes(out)
+def new(kind, **fields):
+    return Message(kind, **{name: value for name, value in fields.items() if value is not None})
 
 
-def read_varint(data, at):
-    value = shift = 0
-    while True:
-        if at >= len(data) or shift > 63:
-            raise DecodeError("varint cut or too long")
-        byte = data[at]
-        at += 1
-        value |= (byte & 0x7F) << shift
-        if byte < 0x80:
-            return value, at
-        shift += 7
+def decode(kind, data, is_strict=True):
+    """Raises DecodeError, also for an unknown field, and for numbers that are not packed."""
+    message = _CLASSES[kind].FromString(bytes(data))
+    message.DiscardUnknownFields()
+    if is_strict and message.ByteSize() != len(data):
+        raise DecodeError(f"a {kind} has bytes that the protocol does not describe")
+    return _from_native(message)
 
 
 def bytes_field(number, payload):
-    return varint(number << 3 | BYTES) + varint(len(payload)) + payload
+    """For a header that no encoder would write."""
+    return varint(number << 3 | 2) + varint(len(payload)) + payload
 
 
-class Schema:
-    """Parses lines of the form `Message: name=number [packed|repeated] type [(default)], …`."""
+def _native(value):
+    if isinstance(value, Message):
+        fields = {name: _native(item) for name, item in vars(value).items() if name != "_kind"}
+        return _CLASSES[value._kind](**fields)
+    if isinstance(value, (list, tuple)):
+        return [_native(item) for item in value]
+    return value.encode() if isinstance(value, str) else value
 
-    LINE = re.compile(r"(\w+)=(\d+) (?:(packed|repeated) )?(\w+)(?: \((\w+)\))?")
 
-    def __init__(self, text):
-        self.by_name, self.by_number = {}, {}
-        for line in filter(None, map(str.strip, text.splitlines())):
-            kind, _, fields = line.partition(":")
-            parsed = [self._field(*match.groups()) for match in self.LINE.finditer(fields)]
-            self.by_name[kind] = {field.name: field for field in parsed}
-            self.by_number[kind] = {field.number: field for field in parsed}
+def _from_native(message):
+    kind = message.DESCRIPTOR.name
+    fields = FIELDS[kind]
+    return Message(kind, **{f.name: _plain(fields[f.name], v) for f, v in message.ListFields()})
 
-    @staticmethod
-    def _field(name, number, label, kind, default):
-        zero = {"string": "", "bytes": b"", "bool": False}.get(kind, 0 if kind in SCALARS else None)
-        value = zero if default is None else default == "true" if kind == "bool" else int(default)
-        return Field(name, int(number), kind, label, value)
 
-    def new(self, kind, **fields):
-        return Message(self, kind, **fields)
-
-    def pieces(self, message):
-        """Returns the encoded fields in the order of their numbers."""
-        fields = self.by_name[message._kind]
-        for name in sorted(message._fields, key=lambda name: fields[name].number):
-            field, value = fields[name], message._fields[name]
-            if field.packed:
-                if value:
-                    yield bytes_field(field.number, self._encode_packed(field, value))
-            elif field.repeated:
-                for item in value:
-                    yield self._encode_one(field, item)
-            else:
-                yield self._encode_one(field, value)
-
-    @staticmethod
-    def _encode_packed(field, values):
-        if field.wire_type == FIXED64:
-            return b"".join(struct.pack(FORMATS[field.kind], value) for value in values)
-        return b"".join(map(varint, values))
-
-    @staticmethod
-    def _encode_one(field, value):
-        if field.wire_type == VARINT:
-            return varint(field.number << 3) + varint(int(value))
-        if field.wire_type == FIXED64:
-            return varint(field.number << 3 | FIXED64) + struct.pack(FORMATS[field.kind], value)
-        if isinstance(value, Message):
-            value = value.encode()
-        return bytes_field(field.number, value.encode() if isinstance(value, str) else value)
-
-    def decode(self, kind, data):
-        message, at, fields = self.new(kind), 0, self.by_number[kind]
-        while at < len(data):
-            tag, at = read_varint(data, at)
-            field = fields.get(tag >> 3)
-            if field is None or tag & 7 != (BYTES if field.packed else field.wire_type):
-                raise DecodeError(f"{kind}: field {tag >> 3} of wire type {tag & 7}")
-            value, at = self._decode_one(field, data, at)
-            if field.packed:
-                message._fields.setdefault(field.name, []).extend(value)
-            elif field.repeated:
-                message._fields.setdefault(field.name, []).append(value)
-            else:
-                message._fields[field.name] = value
-        return message
-
-    def _decode_one(self, field, data, at):
-        if field.wire_type == VARINT and not field.packed:
-            value, at = read_varint(data, at)
-            return bool(value) if field.kind == "bool" else value, at
-        size = 8
-        if field.wire_type != FIXED64 or field.packed:
-            size, at = read_varint(data, at)
-        end = at + size
-        if end > len(data):
-            raise DecodeError(f"{field.name}: cut short")
-        piece = data[at:end]
-        if field.packed:
-            return self._decode_packed(field, piece), end
-        if field.wire_type == FIXED64:
-            return struct.unpack(FORMATS[field.kind], piece)[0], end
-        if field.kind == "string":
-            return piece.decode(), end
-        if field.kind == "bytes":
-            return piece, end
-        return self.decode(field.kind, piece), end
-
-    @staticmethod
-    def _decode_packed(field, piece):
-        if field.wire_type == FIXED64:
-            return [value for (value,) in struct.iter_unpack(FORMATS[field.kind], piece)]
-        values, at = [], 0
-        while at < len(piece):
-            value, at = read_varint(piece, at)
-            values.append(value)
-        return values
+def _plain(field, value):
+    converters = {Field.TYPE_MESSAGE: _from_native, Field.TYPE_STRING: bytes.decode}
+    convert = converters.get(field.type, lambda item: item)
+    return list(map(convert, value)) if field.label == Field.LABEL_REPEATED else convert(value)

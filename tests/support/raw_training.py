@@ -5,7 +5,7 @@ import itertools
 import wire
 from case import push_message, tensor
 from wire import F32, F64, I32, OK, new
-from xxh3 import xxh3_64
+from xxhash import xxh3_64_intdigest
 
 
 def succeed(reply):
@@ -70,7 +70,7 @@ class RawTraining:
     def save(self, worker):
         """Saves a checkpoint of the open step, with one piece."""
         contribution, data = tensor(0, [next(self.numbers)], I32)
-        piece = new("Blob", hash=xxh3_64(data), check=1, bytes=len(data))
+        piece = new("Blob", hash=xxh3_64_intdigest(data), check=1, bytes=len(data))
         self.claim(worker, wire.WANT_CHECKPOINT, wait_ms=10_000)
         succeed(worker.call("save", job=self.job, step=self.step, hash=1, blobs=[piece]))
         message, body = push_message(

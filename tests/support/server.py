@@ -10,8 +10,8 @@ import time
 import urllib.request
 
 from ports import reserve_port
-from wire import SCALE, Connection
 
+SCALE = max(1.0, float(os.environ.get("GRADFOLD_TEST_SCALE", "1")))
 BIN = [os.environ.get("GRADFOLD_BIN", "")]  # set by tests/conftest.py
 SANITIZER_WORDS = ("AddressSanitizer", "LeakSanitizer", "ThreadSanitizer", "runtime error:")
 EXIT_SECONDS = 15 * SCALE
@@ -124,6 +124,8 @@ class Server:
         return self.listeners[0]
 
     def connect(self, listener=0):
+        from wire import Connection  # only the tests of the protocol need protobuf
+
         return Connection(self.listeners[listener])
 
     def log(self):

@@ -8,7 +8,8 @@ import os
 import socket
 import struct
 
-from protobuf import DecodeError, Schema
+from protobuf import DecodeError, decode, new
+from server import SCALE
 
 MAGIC = b"GFD1"
 PREFIX = struct.Struct("<4sIQ")
@@ -50,105 +51,6 @@ CODES = (
  OUT_OF_RANGE, INTERNAL) = range(21)
 # fmt: on
 
-SCHEMA = Schema(
-    """
-Node: name=1 string, dtype=2 enum, shape=3 packed uint64, requires_grad=4 bool (true), \
-expected=5 uint32, auxiliary=6 bool, loss=7 bool
-ElasticSpec: microbatches=1 uint32, checkpoint_every=2 uint32, settings=3 string, \
-gradients_hash=4 fixed64
-Placement: id=1 fixed64, run=2 fixed64, first_step=3 uint64, servers=4 packed uint32
-JobSpec: name=1 string, nodes=2 repeated Node, world_size=3 uint32, quorum=4 uint32, \
-grace_ms=5 uint64, reduction=6 enum (1), accumulation=7 enum (1), non_finite=8 enum (1), \
-retain_rounds=9 uint32 (2), durability=10 enum (1), error_feedback=20 bool, \
-part=21 string, number=22 uint32, internal=23 bool, round_bytes=25 uint64, elastic=26 bool, \
-chunks=27 packed uint32, elastic_spec=28 ElasticSpec, placement=29 Placement
-RoundStatus: round=1 uint64, state=2 enum, final_workers=3 packed uint32, pushes=4 uint64, \
-bytes=5 uint64, age_ms=6 uint64
-JobStatus: spec=1 JobSpec, rounds=2 repeated RoundStatus, job_id=3 fixed64
-Contribution: node=1 uint64, dtype=2 enum, shape=3 packed uint64, buffer=16 uint64, \
-offset=17 uint64
-Gradient: node=1 uint64, dtype=2 enum, shape=3 packed uint64, contributions=4 uint32, \
-weight=5 uint64, offset=16 uint64
-TensorList: nodes=1 packed uint64, dtypes=2 packed uint32, ndims=3 packed uint32, \
-dimensions=4 packed uint64, contributions=5 packed uint32, weights=6 packed uint32, \
-buffers=16 packed uint64, offsets=17 packed uint64
-Hello: protocol=1 uint32, client=2 string, token=3 string, http_end=4 string, ticket=5 string, \
-heartbeats=24 bool, host=25 string, lossless=27 bool, client_id=28 fixed64
-HelloResult: protocol=1 uint32, server_version=2 string, max_header_bytes=3 uint64, \
-max_body_bytes=4 uint64, unix_path=16 string, survives=18 enum, ticket=19 string, \
-proof=20 string, heartbeat_ms=24 uint32, memory_left=25 uint64, started_us=26 uint64, \
-lossless=27 bool, server_id=28 uint32, supports_elastic=29 bool
-Heartbeat: stall_reason=1 string
-CreateJob: spec=1 JobSpec, run=3 fixed64, tombstones=4 packed fixed64
-CreateJobResult: job=1 JobStatus, created=2 bool, tombstones=3 packed fixed64
-DescribeJob: job=1 string, part=21 string
-DescribeJobResult: job=1 JobStatus
-ListJobs: job=1 string
-ListJobsResult: jobs=1 repeated string, numbers=2 packed uint32
-DeleteJob: job=1 string, part=21 string, when_needed=22 bool, abandon=23 bool
-DeleteJobResult:
-Push: job=1 string, round=2 uint64, worker=3 uint32, sequence=4 uint64, final=5 bool, \
-body_checksum=6 fixed64, contributions=7 repeated Contribution, any_round=9 bool, \
-scalars=10 repeated Scalar, tensors=11 TensorList, weight=20 uint32 (1), part=21 string, \
-partial_sum=12 PartialSum, blob=13 Blob
-PartialSum: microbatches=1 uint32, chunk=2 uint32, weight=3 uint32, loss_weight=4 uint32, \
-high_components=5 uint32, skipped=6 uint32
-Blob: hash=1 fixed64, check=2 fixed64, bytes=3 uint32
-Scalar: name=1 string, value=2 double
-PushResult: verdict=1 enum, round=2 uint64, ignored=3 uint32, job_id=4 fixed64, received=14 uint64
-Pull: job=1 string, round=2 uint64, nodes=3 packed uint64, wait_ms=4 uint64, view=16 bool, \
-origin=17 uint64, part=21 string, as_list=5 bool, blob=6 Blob
-PullResult: round=1 uint64, state=2 enum, gradients=3 repeated Gradient, segment=16 uint64, \
-segment_bytes=17 uint64, retired=18 packed uint64, origin=19 uint64, skip=20 uint64, \
-job_id=4 fixed64, sums=5 TensorList
-CloseRound: job=1 string, round=2 uint64, part=21 string
-CloseRoundResult: round=1 RoundStatus
-Put: job=1 string, key=2 string, value=3 bytes, exact=4 bool, if_version=5 uint64, \
-writer=7 fixed64, sequence=8 uint64, part=21 string
-PutResult: version=1 uint64
-Read: job=1 string, prefix=2 string, exact=3 bool, after_version=4 uint64, wait_ms=5 uint64, \
-without_values=6 bool, part=21 string
-KeyValue: key=1 string, version=2 uint64, value=3 bytes
-ReadResult: version=1 uint64, keys=2 repeated KeyValue
-Assignment: first=1 uint32, microbatches=2 uint32
-Claim: job=1 string, step=2 uint64, want=3 enum, wait_ms=4 uint32, planned_steps=5 uint64, \
-finish=6 bool, name=7 string, assignments=8 repeated Assignment, computing=9 uint32, \
-microbatch_us=10 uint64, microbatch_max_ms=11 uint32, push_ms=12 uint32, busy_ms=13 uint32, \
-quiet_ms=14 uint32, sending_ms=15 uint32, backlog_ms=16 uint32, \
-state_hash=17 fixed64, non_finite=18 uint64, run=19 fixed64, replaces=20 fixed64, \
-servers=21 packed uint32
-CheckpointHead: step=1 uint64, hash=2 fixed64, finish=3 bool
-ClaimResult: order=1 enum, assignment=2 Assignment, means=3 uint64, checkpoint=4 CheckpointHead, \
-deaths=5 uint32, fatal=6 uint32, excluded=7 packed uint32, workers=8 uint32, is_reporter=9 bool
-Save: job=1 string, step=2 uint64, hash=3 fixed64, blobs=4 repeated Blob
-SaveResult: missing=1 packed uint32
-HealthCheck: run=1 fixed64, tombstones=2 packed fixed64, placement=3 fixed64, replaced=4 fixed64, \
-behind=5 uint64, is_coordinator=6 bool
-Load: job=1 string, without_blobs=2 bool, health_check=3 HealthCheck
-LoadResult: checkpoint=1 CheckpointHead, blobs=2 repeated Blob, means=3 uint64, \
-job_id=4 fixed64, placement=5 Placement, excluded=6 packed uint32, \
-tombstones=7 packed fixed64, placed_step=8 uint64
-AddBuffer: buffer=1 uint64, bytes=2 uint64
-AddBufferResult:
-DropBuffer: buffer=1 uint64
-DropBufferResult:
-EndView: pull=1 uint64
-EndViewResult:
-Status: code=1 enum, message=2 string
-Request: id=1 uint64, hello=2 Hello, create_job=3 CreateJob, describe_job=4 DescribeJob, \
-list_jobs=5 ListJobs, delete_job=6 DeleteJob, push=7 Push, pull=8 Pull, close_round=9 CloseRound, \
-put=10 Put, read=11 Read, claim=12 Claim, save=13 Save, load=14 Load, \
-add_buffer=16 AddBuffer, drop_buffer=17 DropBuffer, end_view=18 EndView, skip=24 uint64, \
-skip_hash=25 fixed64, job_id=26 fixed64, defer=27 bool
-Response: id=1 uint64, status=2 Status, hello=3 HelloResult, create_job=4 CreateJobResult, \
-describe_job=5 DescribeJobResult, list_jobs=6 ListJobsResult, delete_job=7 DeleteJobResult, \
-push=8 PushResult, pull=9 PullResult, close_round=10 CloseRoundResult, \
-put=11 PutResult, read=12 ReadResult, claim=13 ClaimResult, save=14 SaveResult, \
-load=15 LoadResult, \
-add_buffer=16 AddBufferResult, drop_buffer=17 DropBufferResult, end_view=18 EndViewResult, \
-heartbeat=24 Heartbeat
-"""
-)
 OPS = {
     "hello": "Hello",
     "create_job": "CreateJob",
@@ -168,12 +70,7 @@ OPS = {
     "end_view": "EndView",
 }
 
-SCALE = max(1.0, float(os.environ.get("GRADFOLD_TEST_SCALE", "1")))
 DEADLINE = 20.0 * SCALE
-
-
-def new(kind, **fields):
-    return SCHEMA.new(kind, **fields)
 
 
 def column(tensors, name):
@@ -230,7 +127,7 @@ class Reply:
     received descriptor or None."""
 
     def __init__(self, header, body):
-        response = SCHEMA.decode("Response", header)
+        response = decode("Response", header)
         if not response.has("status"):
             raise DecodeError("a response without a status")
         self.id, self.code, self.message = (

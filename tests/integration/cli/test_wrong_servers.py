@@ -39,7 +39,7 @@ class Worker(socketserver.StreamRequestHandler):
     def handle(self):
         while prefix := self.rfile.read(wire.PREFIX.size):
             _, size, _ = wire.PREFIX.unpack(prefix)
-            request = wire.SCHEMA.decode("Request", self.rfile.read(size))
+            request = wire.decode("Request", self.rfile.read(size))
             answer = wire.new("Response", id=request.id, status=wire.new("Status", code=0))
             if request.has("hello"):
                 answer.hello = wire.new(

@@ -1,15 +1,14 @@
-"""Drives a headless Chromium through chromedriver, with the WebDriver protocol."""
+"""Drives a headless Chromium with Selenium."""
 
 import base64
 import ctypes
-import json
 import os
-import re
-import subprocess
-import tempfile
-import urllib.request
+import shutil
 
-KEYS = {"Tab": "\ue004", "Enter": "\ue007"}
+import pytest
+
+webdriver = pytest.importorskip("selenium.webdriver")
+
 OPTIONS = [
     "--headless=new",
     "--disable-dev-shm-usage",
@@ -22,105 +21,52 @@ PR_CAPBSET_DROP, CAP_SYS_NICE = 24, 23
 
 
 def stay_polite():
-    """Runs in a new process. If root starts Chromium, it would run before all other programs."""
+    """Keeps Chromium from raising its priority above all other programs, which root may do."""
     ctypes.CDLL(None).prctl(PR_CAPBSET_DROP, CAP_SYS_NICE, 0, 0, 0)
 
 
 class Browser:
     """`with Browser() as browser:` starts a browser, and ends it."""
 
-    def __init__(self):
-        self.folder = tempfile.TemporaryDirectory(prefix="gradfold-", ignore_cleanup_errors=True)
-        self.driver = subprocess.Popen(
-            ["chromedriver", "--port=0"],
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            preexec_fn=stay_polite,
-        )
-        self.url, self.session = None, ""
-
     def __enter__(self):
-        found = None
-        while not found:
-            line = self.driver.stdout.readline()
-            if not line:
-                raise AssertionError("chromedriver does not start")
-            found = re.search(r"started successfully on port (\d+)", line)
-        self.url = f"http://127.0.0.1:{found[1]}/session"
-        answer = self.call(
-            "POST",
-            "",
-            capabilities={
-                "alwaysMatch": {
-                    "goog:chromeOptions": {
-                        "args": [*OPTIONS, f"--user-data-dir={self.folder.name}"]
-                    },
-                    "goog:loggingPrefs": {"browser": "ALL", "performance": "ALL"},
-                }
-            },
+        options = webdriver.ChromeOptions()
+        for argument in OPTIONS:
+            options.add_argument(argument)
+        options.set_capability("goog:loggingPrefs", {"browser": "ALL", "performance": "ALL"})
+        stay_polite()
+        self.driver = webdriver.Chrome(
+            options=options, service=webdriver.chrome.service.Service(shutil.which("chromedriver"))
         )
-        self.session = f"/{answer['sessionId']}"
         return self
 
     def __exit__(self, *_):
-        try:
-            if self.session:
-                self.call("DELETE", "")
-        finally:
-            self.driver.terminate()
-            self.driver.wait()
-            self.driver.stdout.close()
-            self.folder.cleanup()
-
-    def call(self, method, path, **body):
-        request = urllib.request.Request(
-            self.url + self.session + path,
-            method=method,
-            data=json.dumps(body).encode() if method == "POST" else None,
-        )
-        try:
-            with urllib.request.urlopen(request, timeout=120) as answer:
-                return json.load(answer)["value"]
-        except urllib.error.HTTPError as error:
-            raise AssertionError(json.load(error)["value"]["message"]) from None
+        self.driver.quit()
 
     def devtools(self, command, **parameters):
         """Runs a command of the Chrome DevTools Protocol."""
-        return self.call("POST", "/goog/cdp/execute", cmd=command, params=parameters)
+        return self.driver.execute_cdp_cmd(command, parameters)
 
     def open(self, url):
         """Loads the page anew, also if only the part after # is another one."""
-        self.call("POST", "/url", url="about:blank")
-        self.call("POST", "/url", url=url)
+        self.driver.get("about:blank")
+        self.driver.get(url)
 
     def run(self, script, *arguments):
         """Runs JavaScript and returns what it returns."""
-        return self.call("POST", "/execute/sync", script=script, args=arguments)
+        return self.driver.execute_script(script, *arguments)
 
     def text(self, selector="body"):
         """Returns the visible text of the first element, or "" if there is none."""
         return self.run("return document.querySelector(arguments[0])?.innerText ?? ''", selector)
 
     def press(self, key):
-        self.call(
-            "POST",
-            "/actions",
-            actions=[
-                {
-                    "type": "key",
-                    "id": "keyboard",
-                    "actions": [
-                        {"type": "keyDown", "value": KEYS[key]},
-                        {"type": "keyUp", "value": KEYS[key]},
-                    ],
-                }
-            ],
-        )
+        webdriver.ActionChains(self.driver).send_keys(
+            getattr(webdriver.Keys, key.upper())
+        ).perform()
 
     def log(self, kind):
         """Returns the new entries of a log: "browser" is the console, "performance" the network."""
-        return self.call("POST", "/se/log", type=kind)
+        return self.driver.get_log(kind)
 
     def look(self, width, height=900, dark=False):
         """Sets the size of the window in CSS pixels, and the colours that the user prefers."""

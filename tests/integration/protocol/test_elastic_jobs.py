@@ -12,7 +12,7 @@ from case import ServerCase, push_message, tensor
 from server import wait_until
 from shared import SharedCase, lying
 from wire import F32, F64, I32, OK, new
-from xxh3 import xxh3_64
+from xxhash import xxh3_64_intdigest
 
 LONG_MS = int(wire.DEADLINE * 1000)
 PIECE_BYTES = 16 * 1024  # the hash of a body up to this size is its XXH3-64
@@ -34,7 +34,7 @@ def means_spec(job, **changes):
 
 
 def piece_of(data):
-    return new("Blob", hash=xxh3_64(data), check=1, bytes=len(data))
+    return new("Blob", hash=xxh3_64_intdigest(data), check=1, bytes=len(data))
 
 
 def share(first, microbatches):

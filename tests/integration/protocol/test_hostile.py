@@ -247,7 +247,7 @@ class WaitingHeaderTest(ServerCase):
                 for conn in conns:
                     conn.send_raw(request)
                 _, size, _ = PREFIX.unpack(conns[-1].read(PREFIX.size))
-                return wire.SCHEMA.decode("Response", bytes(conns[-1].read(size))).has("heartbeat")
+                return wire.decode("Response", bytes(conns[-1].read(size))).has("heartbeat")
             return False
 
         wait_until(first_is_a_heartbeat, "a heartbeat before the reply", 3 * wire.DEADLINE)

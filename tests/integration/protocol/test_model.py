@@ -9,7 +9,7 @@ import wire
 from case import ServerCase
 from model import Job
 from wire import DEADLINE_EXCEEDED, F32, OK, new, node
-from xxh3 import xxh3_64
+from xxhash import xxh3_64_intdigest
 
 DTYPES = (wire.F32, wire.F64, wire.F16, wire.BF16, wire.I32, wire.I64, *wire.BLOCKS)
 STEPS = int(400 / wire.SCALE)
@@ -62,7 +62,7 @@ class Model(ServerCase):
             contributions.append(new("Contribution", node=id, dtype=dtype, shape=list(shape)))
             body += data
         round = rng.choice((None, job.open, job.open, job.open, max(0, job.open - 1), job.open + 1))
-        checksum = xxh3_64(body) if rng.random() < 0.3 else None
+        checksum = xxh3_64_intdigest(body) if rng.random() < 0.3 else None
         if rng.random() < 0.03:
             body += b"!"
         message = new(
@@ -88,7 +88,7 @@ class Model(ServerCase):
         if (
             want[0] == OK
             and message.has("body_checksum")
-            and message.body_checksum != xxh3_64(body)
+            and message.body_checksum != xxh3_64_intdigest(body)
         ):
             self.fail("the generator makes no wrong checksums")
         reply = self.expect(self.conn.call("push", message, body), want[0])

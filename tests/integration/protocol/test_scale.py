@@ -111,7 +111,7 @@ class Gibibyte(ServerCase):
         self.assertEqual(self.expect(self.conn.wait(1000), OK).result.verdict, wire.ACCEPTED)
         self.conn.send("pull", job=job, round=0, wait_ms=int(wire.DEADLINE * 3000))
         _, header_size, body_size = wire.PREFIX.unpack(self.conn.read(wire.PREFIX.size))
-        response = wire.SCHEMA.decode("Response", bytes(self.conn.read(header_size)))
+        response = wire.decode("Response", bytes(self.conn.read(header_size)))
         self.assertEqual((response.status.code, body_size), (OK, GIB))
         different = sum(self.conn.read(len(block)) != block for _ in range(GIB // len(block)))
         self.assertEqual(different, 0)

@@ -21,7 +21,7 @@ from wire import (
     OK,
     RESOURCE_EXHAUSTED,
 )
-from xxh3 import xxh3_64
+from xxhash import xxh3_64_intdigest
 
 LARGE = 2 << 20  # elements; the thread pool copies such a push
 
@@ -123,7 +123,7 @@ class Pushes(SharedCase):
         memory = self.buffer(64)
         memory.write(0, [1, 2])
         data = exact.pack(F32, [1, 2])
-        check = xxh3_64(data)
+        check = xxh3_64_intdigest(data)
         self.push_shared(job, [lying(0, 1, 0, [2])], sequence=9, body_checksum=check)
         message, body = push_message(job, [(lying(0, None, None, [2]), data)], 9, checksum=check)
         self.assertEqual(

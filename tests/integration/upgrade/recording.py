@@ -9,7 +9,6 @@ A hello with the name of a case begins each connection.
 
 import collections
 import contextlib
-import copy
 import json
 import os
 import socket
@@ -23,14 +22,8 @@ TOP = os.path.dirname(os.path.dirname(os.path.dirname(HERE)))
 sys.path.insert(0, os.path.join(TOP, "tests", "support"))
 
 import wire  # noqa: E402  (after the path is set)
-from protobuf import Field, Message  # noqa: E402
+from protobuf import FIELDS, Message  # noqa: E402
 from server import Server  # noqa: E402
-
-# The client of 0.13.0 sends a field of Put that is now reserved. The server must ignore it.
-RECORDED_SCHEMA = copy.deepcopy(wire.SCHEMA)
-RESERVED = Field("reserved", 6, "uint64", None, 0)
-RECORDED_SCHEMA.by_name["Put"][RESERVED.name] = RESERVED
-RECORDED_SCHEMA.by_number["Put"][RESERVED.number] = RESERVED
 
 # Fields that depend on the machine, the time or the options. Messages of errors may change, too.
 VARIABLE = {
@@ -120,7 +113,9 @@ def read_frame(file, kind):
     """Returns the next frame that is no heartbeat, or None at the end."""
     while prefix := file.read(wire.PREFIX.size):
         _, header_bytes, body_bytes = wire.PREFIX.unpack(prefix)
-        frame = Frame(RECORDED_SCHEMA.decode(kind, file.read(header_bytes)), file.read(body_bytes))
+        frame = Frame(
+            wire.decode(kind, file.read(header_bytes), is_strict=False), file.read(body_bytes)
+        )
         if not frame.message.has("heartbeat"):
             return frame
     return None
@@ -128,7 +123,7 @@ def read_frame(file, kind):
 
 def job_ids(message):
     """Yields each job_id in a message, and in the messages within it."""
-    for name in filter(message.has, wire.SCHEMA.by_name[message._kind]):
+    for name in filter(message.has, FIELDS[message._kind]):
         value = getattr(message, name)
         if name == "job_id":
             yield value
@@ -220,7 +215,7 @@ class Recording:
         kind = value._kind
         return {
             name: self.meaning(getattr(value, name))
-            for name, field in wire.SCHEMA.by_name[kind].items()
+            for name, field in FIELDS[kind].items()
             if value.has(name)
             and field.number in self.fields[kind]
             and name not in VARIABLE.get(kind, ())

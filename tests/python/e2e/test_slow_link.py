@@ -27,7 +27,7 @@ print("listening", flush=True)
 while True:
     peer = listener.accept()[0]
     _, size, _ = wire.PREFIX.unpack(peer.recv(wire.PREFIX.size, socket.MSG_WAITALL))
-    hello = wire.SCHEMA.decode("Request", peer.recv(size, socket.MSG_WAITALL))
+    hello = wire.decode("Request", peer.recv(size, socket.MSG_WAITALL))
     result = wire.new("HelloResult", protocol=1, server_id=1, lossless=True)
     answer = wire.new("Response", id=hello.id, status=wire.new("Status", code=0), hello=result)
     peer.sendall(wire.frame(answer.encode()))

@@ -19,7 +19,7 @@ from wire import (
     REJECT,
     SUM,
 )
-from xxh3 import xxh3_64
+from xxhash import xxh3_64_intdigest
 
 # The share of each kind, in thousandths.
 SHARES = {
@@ -147,7 +147,7 @@ class Maker:
         push = Push(self.contributions(), **{"sequence": self.sequence, **fields})
         if self.one_in(8) and len(data := b"".join(c.data for c in push.contributions)) < 1000:
             wrong = self.one_in(4)
-            push = push._replace(checksum=xxh3_64(data) ^ wrong)
+            push = push._replace(checksum=xxh3_64_intdigest(data) ^ wrong)
         if rng.random() < self.errors / 3:
             push = push._replace(extra=b"!")
         self.ask(push)

@@ -12,7 +12,7 @@ import wire
 from arithmetic import ADDITION, OUT, elements, finite, read_out
 from model import Error, Tensor
 from wire import OK
-from xxh3 import xxh3_64
+from xxhash import xxh3_64_intdigest
 
 NodeSpec = namedtuple("NodeSpec", "dtype shape requires_grad expected", defaults=[True, 0])
 Spec = namedtuple(
@@ -149,7 +149,7 @@ class Job:
         data = body(push)
         if sum(wire.ITEM_BYTES[g.dtype] * model.size(g.shape) for _, g in tensors) != len(data):
             raise Refused(wire.MALFORMED, "")
-        if push.checksum is not None and push.checksum != xxh3_64(data):
+        if push.checksum is not None and push.checksum != xxh3_64_intdigest(data):
             raise Refused(wire.CHECKSUM_MISMATCH, "")
         if self.spec.non_finite == wire.PROPAGATE:
             return
