@@ -12,7 +12,7 @@ COPY . /source
 WORKDIR /source
 RUN cmake --preset deb && cmake --build --preset deb
 
-# A machine that trains. It has gradfoldd, too, because each machine sums a share of the gradients.
+# A machine that trains. It has gradfoldd, too, because each machine sums a shard of the gradients.
 # torch.compile needs g++ and python3-dev.
 FROM debian:trixie-slim AS worker
 RUN apt-get update && \

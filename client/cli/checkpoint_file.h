@@ -12,7 +12,7 @@
 #define STEP_ENTRY "__step__" /* a scalar of int64 */
 #define TREE_ENTRY "__tree__" /* gf_state.tree_definition, in uint8 */
 /* Two lists of the arrays whose type in the file does not tell their dtype. Each name ends with a
- * zero byte. An empty list is left out. */
+ * zero byte. An empty list is omitted. */
 #define BFLOAT16_ENTRY "__bfloat16__" /* GF_BF16, written as uint16 */
 #define UNTYPED_ENTRY  "__untyped__"  /* the dtype 0, with a typestr such as "<f4" */
 

@@ -26,8 +26,8 @@
 #include "snapshot.h"
 
 enum {
-    PAUSE_S = 1, /* the shortest pause before a silent server is asked again */
-    IDLE_S = 10, /* silent connections are closed, so that they do not keep the browser out */
+    PAUSE_S = 1, /* the shortest pause before an unresponsive server is retried */
+    IDLE_S = 10, /* idle connections are closed to free their slots for the browser */
     PATH_ROOM = 1024,
     ID_ROOM = 24,
     KEY_BYTES = 16

@@ -3,7 +3,7 @@
 #include <string.h>
 
 enum {
-    UNRESPONSIVE_MS = 10000 /* a shorter silence of a worker is not shown */
+    UNRESPONSIVE_MS = 10000 /* a worker is shown as unresponsive after this time */
 };
 
 bool is_elastic_job(const json_t *job)

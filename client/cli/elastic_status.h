@@ -1,4 +1,5 @@
-/* What gradfoldctl status and top show of elastic jobs. Each `job` is an answer of /v1/jobs/NAME. */
+/* What gradfoldctl status and top show of elastic jobs. Each `job` is an answer of
+ * /v1/jobs/NAME. */
 #pragma once
 
 #include "output.h"

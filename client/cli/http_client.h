@@ -49,6 +49,6 @@ char *http_get(struct http_client *http, const char *path);
 /* Like http_get(), for JSON. */
 json_t *http_get_json(struct http_client *http, const char *path);
 
-/* Prints the failures of the last requests, and a hint. Returns the status of the most telling
+/* Prints the failures of the last requests, and a hint. Returns the status of the most specific
  * one, or STATUS_DONE if there is none. */
 enum exit_status http_print_errors(const struct http_clients *all);

@@ -85,7 +85,7 @@ static json_t *node_json(const gf_node *node)
                      "expected", node->expected > 0 ? json_integer(node->expected) : NULL);
 }
 
-/* A newer server may have values that have no word here. */
+/* A newer server may have values that have no name in this version. */
 static const char *word_of(const char *const words[], int value)
 {
     for (int i = 0; words[i] != NULL; i++)
@@ -200,7 +200,8 @@ static void print_job(const gf_job *job, bool is_elastic)
     print_rounds(job, is_elastic);
 }
 
-/* After an import, and on a server with a copy of the result, the server describes the part "checkpoint", whose rules have no meaning. */
+/* After an import, and on a server with a copy of the result, the server describes the part
+ * "checkpoint", whose rules have no meaning. */
 static void print_job_without_means(const gf_job *job)
 {
     printf("job %s: elastic; this server has a checkpoint, but no gradients\n", gf_job_name(job));
@@ -372,7 +373,7 @@ const struct command_option ping_options[] = {
     OPTION_HELP,
 };
 
-/* What the state of the server survives: a name for JSON, and a sentence. */
+/* The server's durability level: a name for JSON, and a sentence. */
 static const char *const survivals[][2] = {
     [GF_SURVIVES_NOTHING] = {"nothing", "jobs end with the server"},
     [GF_SURVIVES_SERVER] = {"server", "jobs survive the server, but not the machine"},

@@ -72,8 +72,8 @@ static long long job_rank(const json_t *job)
            (json_is_true(json_object_get(job, "internal")) ? 1LL << 32 : 0);
 }
 
-/* The home of an elastic job has its newest checkpoint. Of equal ones, it has the workers, or the
- * means. */
+/* The coordinator of an elastic job is the server with the newest checkpoint. In a tie, it is the
+ * one with live workers, or else the one with the mean gradients. */
 static bool job_is_better(const json_t *job, const json_t *known)
 {
     static const char *const keys[] = {"checkpoint_step", "live_workers"};
@@ -95,7 +95,7 @@ void job_add(json_t *found, json_t *job, bool parts)
         json_object_set(found, key, job);
 }
 
-/* Appends the jobs or parts of a server to `entries`, and makes its deleted runs keys of `deleted`.
+/* Appends the jobs or parts of a server to `entries`, and adds its tombstones to the set `deleted`.
  * Returns false if the server has not answered. */
 static bool find_jobs(json_t *entries, json_t *deleted, struct http_clients *http, size_t server,
                       const struct snapshot_choice *choice)
@@ -172,7 +172,7 @@ bool snapshot_take(struct snapshot *snapshot, struct http_clients *http,
     }
     for (size_t i = 0; (entry = json_array_get(entries, i)) != NULL; i++)
         if (json_object_get(deleted, member_text(entry, "run")) ==
-            NULL) /* else it has missed that */
+            NULL) /* else the server missed the deletion */
             job_add(found, entry, choice->parts);
     snapshot->all_jobs = json_object_size(found);
     json_object_foreach(found, key, entry)

@@ -13,8 +13,7 @@
 #include "snapshot.h"
 
 enum {
-    WATCH_TIMEOUT_MS =
-        10000, /* default timeout: a silent server must not hide the others for long */
+    WATCH_TIMEOUT_MS = 10000, /* default timeout: limits the delay from an unresponsive server */
     LABEL_MAX = 512,
     UNRESPONSIVE_SHOWN = 10
 };
@@ -285,8 +284,8 @@ static struct winsize screen_size(void)
     return size;
 }
 
-/* Switches to the second screen of the terminal, without cursor and echo. Ctrl-C remains a signal.
- * Returns false if standard input or output is not a terminal. */
+/* Switches to the alternate screen of the terminal, without cursor and echo. Ctrl-C remains a
+ * signal. Returns false if standard input or output is not a terminal. */
 static bool screen_open(struct termios *before)
 {
     if (!isatty(STDOUT_FILENO) || tcgetattr(STDIN_FILENO, before) != 0)
@@ -361,7 +360,7 @@ struct top {
     bool is_old; /* no server has answered since the last snapshot */
     struct snapshot last;
     bool json;   /* --json */
-    bool screen; /* the output goes to the second screen of a terminal */
+    bool screen; /* the output goes to the alternate screen of a terminal */
 };
 
 static enum exit_status top_print(const struct top *top, json_t *rates)

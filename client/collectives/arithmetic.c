@@ -10,7 +10,7 @@ enum {
     F32_MAGNITUDE = 0x7fffffff,
     F32_INFINITY = 0x7f800000,
     F16_INFINITY = 0x7c00,
-    F16_SHIFT = 13,               /* float32 has so many more bits behind the point */
+    F16_SHIFT = 13,               /* extra mantissa bits of float32 */
     F16_REBIAS = (127 - 15) << 23 /* the difference of the exponents' biases */
 };
 

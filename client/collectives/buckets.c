@@ -41,7 +41,7 @@ struct bucket {
     float *residuals;
     double usual;   /* the magnitude of the last means */
     float largest;  /* largest magnitude in the means of this step so far */
-    bool has_spike; /* the residuals are those of a spike */
+    bool has_spike; /* a gradient spike has inflated the residuals */
     bool is_in_step;
     uint64_t last_step; /* buckets.steps when the bucket was last used, or when it was replaced */
     size_t n_shards;
@@ -241,7 +241,7 @@ gf_code bucket_send(const struct bucket *bucket, const struct shards *shards,
     return shard_request_start(request, shards, spec, push, 1, error);
 }
 
-/* All workers have pushed to the buckets' successor, so they have left these parts. */
+/* All workers have pushed to the buckets' successor, so none uses the replaced parts. */
 static gf_code delete_replaced(struct buckets *buckets, const struct shards *shards, uint64_t step,
                                gf_error *error)
 {

@@ -31,16 +31,16 @@ void buckets_free(struct buckets *buckets);
 gf_code buckets_begin_step(struct buckets *buckets, const struct shards *shards,
                            const struct plan *plan, struct bucket **bucket, gf_error *error);
 
-/* Reserves the request of a chunk. */
+/* Reserves a round and a connection for the chunk's request. */
 void bucket_reserve(struct bucket *bucket, const struct shards *shards, const struct chunk *chunk,
                     struct shard_request *request);
 
-/* Quantizes a chunk into `wire`, and pulls its mean to the same place. For any lane. */
+/* Quantizes a chunk into `wire`, and pulls its mean to the same place. Runs in any lane. */
 gf_code bucket_send(const struct bucket *bucket, const struct shards *shards,
                     const struct chunk *chunk, const uint8_t *data, uint8_t *wire,
                     struct shard_request *request, gf_error *error);
 
-/* Dequantizes the mean of a chunk, and returns its largest magnitude. For any lane. */
+/* Dequantizes the mean of a chunk, and returns its largest magnitude. Runs in any lane. */
 float bucket_receive(const struct bucket *bucket, const struct chunk *chunk, const uint8_t *wire,
                      uint8_t *result);
 
@@ -48,5 +48,5 @@ float bucket_receive(const struct bucket *bucket, const struct chunk *chunk, con
 gf_code bucket_retire(struct buckets *buckets, struct bucket *bucket, const struct shards *shards,
                       const struct chunk *chunk, float largest, gf_error *error);
 
-/* Frees what has ended in the background. */
+/* Frees the background requests that have completed. */
 void buckets_tidy(struct buckets *buckets);

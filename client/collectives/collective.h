@@ -7,7 +7,7 @@
 #include "base/list.h"
 #include "collectives/group.h"
 
-/* What the ranks compare. A follower writes it to shared memory. */
+/* The signature by which ranks detect mismatched collectives. It is kept in shared memory. */
 struct signature {
     int64_t hash; /* hash of all arguments; 40 bits, so that a sum of all workers cannot overflow */
     char description[DESCRIPTION_BYTES];
@@ -17,8 +17,8 @@ struct gf_collective {
     struct list entry; /* entry in a queue of the communicator */
     uint64_t number;   /* number of the collective in the order of submission, from 1 */
     struct signature signature;
-    gf_dtype dtype;         /* 0: bytes are moved */
-    gf_reduction reduction; /* 0: bytes are moved */
+    gf_dtype dtype;         /* 0: a copy without reduction */
+    gf_reduction reduction; /* 0: a copy without reduction */
     uint32_t timeout_ms;
     gf_bucket bucket; /* name NULL: the collective is exact */
     char bucket_name[BUCKET_NAME_MAX + 1];
@@ -35,7 +35,7 @@ struct gf_collective {
 /* Returns a collective whose segments are 0, or NULL without memory. */
 gf_collective *collective_new(size_t n_segments);
 
-/* Checks a collective whose segments, dtype, reduction and bucket are set, and signs it. */
+/* Validates the segments, dtype, reduction and bucket, and computes the collective's signature. */
 gf_code collective_prepare(gf_collective *collective, const struct comm_group *group,
                            const gf_call *call, gf_error *error);
 

@@ -304,7 +304,7 @@ static const struct neighbour *awaited_neighbour(gf_comm *comm)
     return comm->retired == comm->issued ? late_follower(comm) : NULL;
 }
 
-/* If a leader has come to a collective, it reports the wait, and notices the timeout first. */
+/* Once the machine's leader has entered a collective, it reports stalls and times out first. */
 static bool is_leader_waiting(const gf_comm *comm)
 {
     const struct mailbox *mailbox =

@@ -2,14 +2,14 @@
  *
  * 1. Callers append collectives to `submitted`. The engine cuts them into chunks (plan.h).
  * 2. It *issues* chunks in their order, up to WINDOW_CHUNKS ahead. A follower writes its data to
- *    its mailbox (machine.h). A leader reserves a request to a server (shards.h, buckets.h), and gives the
- *    chunk to one of its threads (lanes.h). The end of a collective does not stop this, so the
- *    links stay busy.
+ *    its mailbox (machine.h). A leader reserves a request to a server (shards.h, buckets.h), and
+ *    gives the chunk to one of its threads (lanes.h). The end of a collective does not stop this,
+ *    so the links stay busy.
  * 3. It *retires* the chunks that are done, in the same order. The last chunk completes its
  *    collective.
  *
- * The first chunk of a collective is its call (calls.h). So no collective completes unless all ranks
- * make the same call.
+ * The first chunk of a collective is its call (calls.h). So no collective completes unless all
+ * ranks make the same call.
  *
  * What can go wrong:
  *   2  a follower has ended, or makes a different call

@@ -25,7 +25,7 @@ struct comm_group {
     struct group_member *members;
 };
 
-/* Words for a message. They are cut if they do not fit. */
+/* A string builder for error messages. Text that does not fit is truncated. */
 struct words {
     char text[GF_ERROR_MESSAGE_MAX];
 };

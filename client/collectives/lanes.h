@@ -16,7 +16,7 @@ struct lane {
     size_t index;
     struct pollfd *fds; /* the connections, and then those of the caller of lane_turn() */
     int wake_fd;        /* an eventfd that ends the lane's poll(); -1 for the first lane */
-    int engine_fd;      /* the engine's, borrowed */
+    int engine_fd;      /* wakes the engine's thread; borrowed */
     pthread_t thread;
     bool has_thread;
     atomic_bool must_stop;
@@ -24,13 +24,13 @@ struct lane {
 
     struct transfer *queue[WINDOW_CHUNKS];
     _Atomic uint64_t given; /* transfers that the engine has put into the queue */
-    uint64_t announced;     /* the engine's: `given` at the last wake-up */
+    uint64_t announced;     /* `given` at the last wake-up; engine thread only */
 
     /* Only the lane's thread uses the following fields. */
     uint64_t begun;
     struct transfer *running[WINDOW_CHUNKS];
     size_t n_running;
-    uint8_t *buffers[WINDOW_CHUNKS]; /* the free ones; the last one is still in the cache */
+    uint8_t *buffers[WINDOW_CHUNKS]; /* free buffers; the last is still in the cache */
     size_t n_buffers;
 };
 

@@ -21,7 +21,7 @@
 struct mailbox {
     _Atomic uint64_t ready; /* chunks that the follower has written */
     _Atomic uint64_t done;  /* chunks whose results the leader has written */
-    _Atomic uint64_t begun; /* the number of the newest collective that the leader has come to */
+    _Atomic uint64_t begun; /* the number of the newest collective that the leader has entered */
     gf_error failure;       /* valid after the end of the socket */
     _Alignas(4096) uint8_t entries[WINDOW_CHUNKS][CHUNK_BYTES_MAX];
 };
@@ -30,8 +30,8 @@ struct mailbox {
 struct neighbour {
     uint32_t rank;
     struct sockaddr_un address;
-    int listener; /* a leader's, until the follower has come; else -1 */
-    /* Descriptor of the leader's mailbox, until the follower has come; else -1. */
+    int listener; /* the leader's socket until the follower connects; else -1 */
+    /* Descriptor of the leader's mailbox, until the follower connects; else -1. */
     int memory;
     struct stream stream;     /* fd -1: not connected yet */
     struct mailbox *mailbox;  /* a follower has none until it is connected */
@@ -54,7 +54,7 @@ void machine_close(struct comm_machine *machine, const gf_error *failure);
 /* Sets one pollfd for each neighbour. Returns false if a follower must try again to connect. */
 bool machine_interest(const struct comm_machine *machine, struct pollfd *fds);
 
-/* Connects, and takes what has come. */
+/* Completes pending connections, and reads wake-ups from the other local ranks. */
 gf_code machine_receive(struct comm_machine *machine, const struct pollfd *fds, gf_error *error);
 
 /* Tells all neighbours that their mailboxes have changed. */

@@ -100,7 +100,8 @@ static const gf_key *find_of_rank(const gf_keys *keys, const char *name, const c
     return find_key(keys, key);
 }
 
-/* The first one is the cause. On the other machines, only the leader is considered. */
+/* Finds the rank that left first, which caused the failure. On the other machines, only the leader
+ * is considered. */
 static uint32_t first_to_leave(const struct membership *membership, const gf_keys *keys,
                                uint64_t completed)
 {
@@ -147,8 +148,7 @@ void membership_check(struct membership *membership, uint64_t completed,
     }
     gf_op_free(membership->read);
     membership->read = NULL;
-    gf_read_submit(main_client(membership), &read, &membership->read,
-                   NULL); /* else the next call does */
+    gf_read_submit(main_client(membership), &read, &membership->read, NULL); /* retried later */
 }
 
 const char *membership_report_loss(struct membership *membership, const char *address)
@@ -183,7 +183,7 @@ void membership_name_calls(struct membership *membership, struct words *words)
         for (uint32_t rank = 0; rank < group->size && callers <= NAMED_RANKS_MAX; rank++) {
             if (strcmp(call_of_rank(group, keys, rank), call) != 0)
                 continue;
-            if (rank < first) /* this call has been named */
+            if (rank < first) /* this call is already in the message */
                 break;
             if (callers == 0)
                 words_add(words, "%s%s by ", first > 0 ? "; " : "", call);

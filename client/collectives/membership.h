@@ -1,13 +1,13 @@
 /* Tells the ranks that one of them has left, that a server has lost their data, or which calls they
- * make. The membership table is a part with keys on the main server. A communicator with a parent uses the
- * parent's.
+ * make. The membership table is a key-value store on the main server. A communicator with a parent
+ * uses the parent's.
  *
  *     NAME/left/ID    the number of collectives that a rank has completed before it has left
  *     NAME/call/ID    the description of a rank's call, if the calls differ
  *     lost            the address of a server that has lost a part
  *
- * A rank reads the membership table only while a collective makes no progress. The last rank that leaves
- * deletes the parts, so a slow rank still gets its last result. */
+ * A rank reads the membership table only while a collective makes no progress. The last rank that
+ * leaves deletes the parts, so a slow rank still gets its last result. */
 #pragma once
 
 #include "collectives/shards.h"
@@ -19,9 +19,9 @@ struct membership {
     gf_op *read; /* the read of the membership table that is in flight; NULL: none */
 };
 
-/* What the membership table says about a collective that waits. */
+/* Why a stalled collective cannot complete, according to the membership table. */
 struct membership_status {
-    uint32_t left_rank;         /* has left before the collective; GF_ALL_RANKS: none */
+    uint32_t left_rank;         /* a rank that left before the collective; GF_ALL_RANKS: none */
     char lost[SERVER_TEXT_MAX]; /* a server that has lost the data; "": none */
 };
 
@@ -34,8 +34,8 @@ gf_code membership_init(struct membership *membership, const struct shards *shar
 void membership_check(struct membership *membership, uint64_t completed,
                       struct membership_status *status);
 
-/* Tells the other ranks. Returns the main server instead if that has lost the membership table, too.
- * Blocks. */
+/* Publishes that the server at `address` has lost its data, and returns `address`. Returns the main
+ * server instead if that has lost the membership table, too. Blocks. */
 const char *membership_report_loss(struct membership *membership, const char *address);
 
 /* Publishes the call of a rank of this machine. Blocks. */

@@ -70,8 +70,9 @@ static size_t connections_wanted(const struct shards *shards, const gf_client *c
     return lanes * (of_lane < 1 ? 1 : of_lane < most ? of_lane : most);
 }
 
-/* The first connection is made at once. It tells the round trip, and the server's start. Of the
- * others, only those that share memory are made at once. Each lane gets equally many. */
+/* The first connection is made at once. It gives the round-trip time and identifies the server
+ * process. Of the others, only those that share memory are made at once. Each lane gets equally
+ * many. */
 static gf_code shard_connect(struct shards *shards, struct shard *shard, const gf_options *options,
                              gf_error *error)
 {

@@ -1,4 +1,4 @@
-/* A leader's connections to the servers, and the requests of chunks over them.
+/* A leader's connections to the servers, and the requests that push and pull chunks.
  *
  * An exact chunk is one round of a *slot*: a part with a node for each power of two, so that it
  * takes any length. Each worker makes one final push, and pulls the sum or one element. When that
@@ -11,8 +11,8 @@
  * A server on this machine reads large chunks in the memory of their lane, and shows their sums as
  * views.
  *
- * Parts are in memory only, so that no step waits for a disk. The engine's thread reserves requests, and
- * the lane of a request's connection (lanes.h) does the rest. */
+ * Parts are in memory only, so that no step waits for a disk. The engine's thread reserves
+ * requests, and the lane of a request's connection (lanes.h) does the rest. */
 #pragma once
 
 #include "collectives/plan.h"
@@ -40,8 +40,8 @@ struct shard_lane {
 struct shard_part {
     char name[PART_NAME_BYTES];
     struct shard *shard;
-    uint64_t round;                   /* the open one */
-    struct shard_connection *creator; /* carries all of round 0 behind the creation; NULL: unused */
+    uint64_t round;                   /* the open round */
+    struct shard_connection *creator; /* creates the part and sends round 0; NULL: none yet */
     bool is_busy;                     /* a slot's round is in flight */
 };
 
@@ -139,12 +139,12 @@ gf_code shard_request_through_slot(struct shard_request *request, const struct s
 gf_spec *shard_part_spec(const struct shards *shards, const struct shard_part *part, bool internal);
 
 /* Starts a reserved request, and pulls `n_gradients` of request->gradients.
- * spec: is freed; needed only if the request creates its part. push: its job, part, round, worker and
- * `final` are set here. */
+ * spec: is freed; needed only if the request creates its part. push: its job, part, round, worker
+ * and `final` are set here. */
 gf_code shard_request_start(struct shard_request *request, const struct shards *shards,
                             gf_spec *spec, gf_push_args push, size_t n_gradients, gf_error *error);
 
-/* Is the request over, or is there none? Also copies its view. */
+/* Returns true unless the request is in flight. Copies completed sums out of shared memory. */
 bool shard_request_has_ended(struct shard_request *request);
 
 /* The outcome of a request that has ended. */

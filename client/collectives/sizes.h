@@ -1,5 +1,5 @@
-/* The bounds of a communicator. All ranks cut collectives by these numbers, so they are a part of
- * the protocol between ranks. */
+/* The size limits of a communicator. All ranks split collectives by these numbers, so they are a
+ * part of the protocol between ranks. */
 #pragma once
 
 enum {
@@ -13,7 +13,7 @@ enum {
     SMALL_SLOTS = 16,
     CALLS_OF_ROUND = 16, /* most calls that the ranks compare in one round */
     SHARD_SERVERS_MAX = 128,
-    CHILD_DIVISOR = 4, /* a rank can have many children, so each has fewer slots and connections */
+    CHILD_DIVISOR = 4,    /* subgroups can be many, so each gets fewer slots and connections */
     CONNECTIONS_MAX = 16, /* most connections to one server */
     LANES_MAX = CONNECTIONS_MAX,
     DESCRIPTION_BYTES = 201,

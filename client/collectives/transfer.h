@@ -1,6 +1,7 @@
 /* What a leader does with the bytes of one chunk. Any lane (lanes.h) can do that.
  *
- * 1. The engine reserves the chunk's request, and gives the transfer to the lane of that connection.
+ * 1. The engine reserves the chunk's request, and gives the transfer to the lane of that
+ *    connection.
  * 2. The lane adds the data of this machine, quantizes it if the chunk has a bucket, and starts the
  *    request.
  * 3. When the request has ended, the lane writes the result to its own rank and to the mailboxes of

@@ -1,4 +1,5 @@
-/* The model of worker.c: softmax regression on images of handwritten digits. It uses no gradfold. */
+/* The model of worker.c: softmax regression on images of handwritten digits. It uses no
+ * gradfold. */
 #ifndef EXAMPLES_DIGITS_H
 #define EXAMPLES_DIGITS_H
 

@@ -115,7 +115,7 @@ static bool buffer_can_be_shared(const gf_client *client)
     return client->n_links == 1 && link->state == LINK_READY && link->shared;
 }
 
-/* True if the link can share memory now. Notes that the server is asked. */
+/* True if the link can share memory now. Records the connection that is asked for it. */
 static bool buffer_can_ask(gf_client *client, gf_buffer *buffer)
 {
     pthread_mutex_lock(&client->lock);

@@ -1,5 +1,5 @@
-/* Requests to a link that the caller chooses, for the elastic loop. They move while a thread waits,
- * and afterwards in the background thread, if that was started.
+/* Requests to a link that the caller chooses, for the elastic loop. They make progress while a
+ * thread waits, and afterwards in the background thread, if that was started.
  *
  * All functions set *op only on success. */
 #pragma once
@@ -8,8 +8,8 @@
 #include "lib/pull.h"
 #include "lib/push.h"
 
-/* Sends a message without a body, which is packed at once: CreateJob, DescribeJob, DeleteJob, Claim,
- * Save or Load. */
+/* Sends a message without a body, which is packed at once: CreateJob, DescribeJob, DeleteJob,
+ * Claim, Save or Load. */
 gf_code call_submit(gf_client *client, struct link *link, Gradfold__V1__Request *message,
                     uint32_t timeout_ms, gf_op **op, gf_error *error);
 

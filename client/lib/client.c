@@ -152,7 +152,7 @@ gf_code client_open_for_loop(gf_client *like, gf_client **client, gf_error *erro
     gf_code code = GF_OK;
     if (made == NULL)
         return report(error, GF_CLIENT_SYSTEM, "no memory or file descriptor for a handle");
-    pthread_mutex_lock(&like->lock); /* a link can renew its token */
+    pthread_mutex_lock(&like->lock); /* a link can reload its token */
     for (size_t i = 0; i < 2 * n && code == GF_OK; i++) {
         const struct link *from = &like->links[i % n];
         struct link_options options = like->options;

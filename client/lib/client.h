@@ -53,8 +53,8 @@ gf_code client_open(const char *address, const gf_options *options, gf_client **
                     gf_error *error);
 
 /* Makes a handle with the servers and options of another one, and with two links to each of its n
- * servers. Links 0 to n - 1 are for small requests, which then never wait behind a tensor. The others
- * are for tensors. Each request must name its link: see lib/call.h. */
+ * servers. Links 0 to n - 1 are for small requests, which then never wait behind a tensor. The
+ * others are for tensors. Each request must name its link: see lib/call.h. */
 gf_code client_open_for_loop(gf_client *like, gf_client **client, gf_error *error);
 
 #define link_each(link, client) \

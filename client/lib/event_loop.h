@@ -1,4 +1,4 @@
-/* Which thread sends and receives: one that waits.
+/* The client's event loop. It runs in whichever thread waits for an operation.
  *
  *   1. A thread that waits for an operation becomes the driver, if there is none. It repeats the
  *      turns of all links (link/link.h) for all operations, until its own has ended.
@@ -8,8 +8,8 @@
  *      from the first asynchronous operation on.
  *
  * The driver holds the lock, except while it waits in poll(), reads or writes. A thread that ends a
- * request first calls event_loop_quiesce(), which waits for the current read or write, because that may
- * use the caller's memory. */
+ * request first calls event_loop_quiesce(), which waits for the current read or write, because that
+ * may use the caller's memory. */
 #pragma once
 
 #include <poll.h>
@@ -60,7 +60,8 @@ bool event_loop_until(struct gf_client *client, bool (*ready)(const void *what),
 /* Call it after queueing a request: wakes the thread that sends it. */
 void event_loop_attend(struct gf_client *client);
 
-/* Like event_loop_attend(), but this thread sends the request if there is no driver. Never blocks. */
+/* Like event_loop_attend(), but this thread sends the request if there is no driver. Never
+ * blocks. */
 void event_loop_nudge(struct gf_client *client);
 
 /* Waits until no thread reads or writes. */

@@ -203,8 +203,9 @@ gf_code gf_job_create(gf_client *client, const gf_spec *spec, uint32_t timeout_m
     bool is_new = false;
     const gf_part part = {spec->message.part, spec->message.number};
     const struct job_address address = client_job_address(client, spec->message.name, &part);
-    /* The question before keeps a worker with a wrong list from leaving a second job behind. Only
-     * the question after finds a worker that creates the job at the same time. */
+    /* Checks the other servers for the job twice. The check before the creation keeps a worker with
+     * a wrong server list from creating a duplicate. The check after it detects a concurrent
+     * creation. */
     gf_code code = known_jobs_ask_others(client, address, part.number, error);
     if (code == GF_OK)
         code = job_create_start(client, spec, timeout_ms, &op, error);
@@ -299,7 +300,7 @@ static void run_list_add(struct run_list *list, uint64_t run)
         list->runs[list->n++] = run;
 }
 
-/* Tells the chosen servers of deleted runs of an elastic job. Returns the newest that they know. */
+/* Sends the tombstones of an elastic job to the chosen servers, and returns their newest ones. */
 static struct run_list exchange_tombstones(gf_client *client, const char *name,
                                            const bool chosen[static SERVERS_MAX],
                                            struct run_list told, uint32_t timeout_ms)
@@ -327,7 +328,7 @@ static struct run_list exchange_tombstones(gf_client *client, const char *name,
     return heard;
 }
 
-/* A worker could put its job back on a server that had no part of it. */
+/* All servers need the tombstone, or a worker could recover the deleted job on one of them. */
 static void spread_deletion(gf_client *client, const char *name,
                             const bool answers[static SERVERS_MAX], uint32_t timeout_ms)
 {

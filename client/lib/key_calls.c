@@ -1,4 +1,4 @@
-/* Functions that put and read keys. */
+/* The client of the key-value store. */
 #include <stdlib.h>
 #include <string.h>
 #include <sys/random.h>

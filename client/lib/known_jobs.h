@@ -1,4 +1,4 @@
-/* What a handle knows of the jobs that it uses, so that a name is not taken for an identity.
+/* A cache of job ids, which detects that a job was recreated under the same name.
  *
  * 1. The handle learns the id of a part from gf_job_create() or gf_job_describe(), or else from the
  *    first answer to a push or a pull.
@@ -20,7 +20,7 @@ struct link;
 struct known_jobs {
     struct list list; /* struct known_job.entry, the one that was used last at the front */
     size_t n;
-    unsigned questions[SERVERS_MAX]; /* for each server, questions of step 3 without an answer */
+    unsigned questions[SERVERS_MAX]; /* for each server, unanswered requests of step 3 */
 };
 
 /* Names a part of a job on one server. The strings are borrowed. */

@@ -198,8 +198,8 @@ static void choice_cancel(gf_client *client, const struct choice *choice)
     event_loop_ended(client);
 }
 
-/* Every wait for operations is this one. An interrupt completes the operations, so a caller needs
- * no code for it. */
+/* All waits for operations go through this function. An interrupt completes the operations, so a
+ * caller needs no code for it. */
 static size_t choice_wait(gf_client *client, const struct choice *choice, uint64_t until_ms)
 {
     pthread_mutex_lock(&client->lock);

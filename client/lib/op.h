@@ -35,8 +35,9 @@ bool op_pause(gf_client *client, uint32_t ms);
 /* Cancels a push if none of its bytes are sent. So the connection stays. */
 void op_withdraw(struct gf_op *op);
 
-/* These functions start an operation without the background thread. It moves while a thread waits
- * for it, or in event_loop_together(). *op is NULL or must be freed, whatever the code is. */
+/* These functions start an operation without the background thread. It makes progress while a
+ * thread waits for it, or in event_loop_together(). *op is NULL or must be freed, whatever the code
+ * is. */
 gf_code transfer_start(gf_client *client, const gf_push_args *push, const gf_pull_args *pull,
                        gf_op **op, gf_error *error);
 gf_code job_create_start(gf_client *client, const gf_spec *spec, uint32_t timeout_ms, gf_op **op,

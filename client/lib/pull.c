@@ -262,7 +262,7 @@ static gf_code pull_show(struct pull_request *pull, struct link *link,
     return GF_OK;
 }
 
-/* One copy, where a socket would make two. The pin ends with the answer. */
+/* One copy, where a socket would make two. The memory is unpinned after the copy. */
 static void pull_copy(struct pull_request *pull, const struct mapping *segment,
                       const Gradfold__V1__TensorList *sums)
 {

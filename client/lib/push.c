@@ -57,7 +57,7 @@ static struct push_request *push_of(struct request *request)
 
 /* -- Sending ----------------------------------------------------------------------------------- */
 
-/* skip: bytes at the beginning of the body that are left out */
+/* skip: bytes at the beginning of the body that are not sent */
 static gf_code push_pack(struct push_request *push, bool in_buffers, uint64_t skip, gf_error *error)
 {
     Gradfold__V1__Request request = GRADFOLD__V1__REQUEST__INIT;

@@ -5,7 +5,7 @@
 
 struct push_options {
     bool learns_id; /* the handle remembers the job that answers */
-    bool is_paired; /* a pull of the same round follows, so the verdict may wait */
+    bool is_paired; /* a pull of the same round follows, so the reply may be delayed */
     /* For the elastic loop. The messages are copied. NULL: none. */
     struct link *link; /* in place of the link that the name of the job gives */
     const Gradfold__V1__PartialSum *partial_sum;

@@ -8,7 +8,7 @@
 #include "link/report.h"
 
 enum {
-    LONG_TIMEOUT_MS = 1000 /* far more than the server lets a verdict wait */
+    LONG_TIMEOUT_MS = 1000 /* far longer than the server delays a push's reply */
 };
 
 /* How an operation is started. */

@@ -13,7 +13,7 @@ uint8_t *view_allocate(gf_view *view, uint64_t bytes);
 /* Returns at least `bytes` zeros, valid as long as the view. NULL: there is no memory. */
 const void *view_zeros(gf_client *client, gf_view *view, uint64_t bytes);
 
-/* Gives the pin of the sums to the view. */
+/* Transfers the pin to the view, so the server keeps the sums until the view is freed. */
 void view_hold(gf_client *client, gf_view *view, struct view_pin *pin);
 
 /* Separates all views from the handle, which is being closed. */

@@ -1,6 +1,6 @@
-/* Pauses between attempts to connect. After each failure, the longest pause doubles, up to a limit.
- * The pause is random, between half of that and all of it, so that workers do not connect at the
- * same moment. */
+/* Exponential backoff with jitter for reconnects. After each failure, the longest pause doubles, up
+ * to a limit. The pause is random, between half of that and all of it, so that workers do not
+ * connect at the same moment. */
 #pragma once
 
 #include <stdint.h>

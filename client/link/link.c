@@ -323,7 +323,7 @@ static void link_check_heartbeats(struct link *link)
     link_drop(link);
 }
 
-/* -- A turn ------------------------------------------------------------------------------------ */
+/* -- One loop iteration ------------------------------------------------------------------------ */
 
 static void link_timer(struct link *link, uint64_t now_ms)
 {

@@ -4,7 +4,7 @@
  *      ▲           │            │            │          │
  *      └─ PAUSING ◄┴────────────┴────────────┴──────────┘  the connection was lost
  *
- * The driver (lib/event_loop.h) repeats these steps, which are a turn of the link:
+ * The driver (lib/event_loop.h) repeats these steps, once in each iteration ("turn"):
  *
  *   1. link_send_begin() collects queued requests, and link_send_end() counts the sent bytes.
  *   2. The driver polls link_interest().
@@ -19,8 +19,9 @@
  *   - The connection is lost. Requests without an answer are sent again on the next connection.
  *   - The server closed the connection, and had answered only the greeting. A request may have
  *     caused this, so the next attempt comes after a pause, and pauses grow.
- *   - The network has forgotten the connection: it accepts bytes and delivers none. The server
- *     sends heartbeats while a request has no answer. If none comes, the link connects again.
+ *   - The connection is half-open, as in a network partition: it accepts bytes and delivers none.
+ *     The server sends heartbeats while a request has no answer. If none comes, the link connects
+ *     again.
  *   - The address leads to a different server of the list, as when containers have swapped their
  *     addresses. That counts as no connection.
  *   - A different program answers where the server has answered before, such as a proxy with
@@ -120,10 +121,10 @@ struct link {
         uint64_t until_ms; /* after this time, the reason is out of date */
     } stall_reason;
 
-    /* Notes for link_tick(). */
+    /* Pending events for link_tick(). */
     struct list noted; /* requests that are DONE or to be sent AGAIN */
     enum link_fate fate;
-    gf_error reason; /* why the fate is LINK_BROKE */
+    gf_error reason; /* why the connection failed, with LINK_BROKE */
     bool dial_ready; /* poll() has reported progress of connecting or of the TLS handshake */
 
     /* Requests. */
@@ -178,7 +179,7 @@ void link_free(struct link *link);
 /* Are there requests to send, or without an answer? */
 bool link_busy(const struct link *link);
 
-/* Is there a note that link_tick() must handle before the driver waits? */
+/* Is there a pending event that link_tick() must handle before the driver waits? */
 bool link_noted(const struct link *link);
 
 /* The time of the next turn if nothing is received before, or NEVER. */

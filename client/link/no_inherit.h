@@ -7,8 +7,8 @@
  *   2. In the child, before fork() returns, pages without any access replace all listed memory.
  *      A child that uses the memory gets SIGSEGV.
  *
- * A copy for the child would take seconds for each worker of a DataLoader. MADV_DONTFORK would leave
- * a hole, and an old pointer would silently show whatever the child maps there next. */
+ * A copy for the child would take seconds for each worker of a DataLoader. MADV_DONTFORK would
+ * leave a hole, and an old pointer would silently show whatever the child maps there next. */
 #pragma once
 
 #include <stddef.h>
@@ -21,8 +21,8 @@ struct no_inherit {
     size_t bytes;
 };
 
-/* data, bytes: a whole mapping, which may be listed more than once. region: must stay at its address
- * until no_inherit_remove(). */
+/* data, bytes: a whole mapping, which may be listed more than once. region: must stay at its
+ * address until no_inherit_remove(). */
 void no_inherit_add(struct no_inherit *region, const void *data, size_t bytes);
 
 /* Call this before the memory is unmapped, because other memory may then get its addresses. */

@@ -11,7 +11,7 @@
 enum {
     ARENA_BASE = 2 * 1024 * 1024,
     ARENA_FACTOR = 40,
-    ARENA_MAX = 128 * 1024 * 1024, /* a wrong server must not take more */
+    ARENA_MAX = 128 * 1024 * 1024, /* bounds what a faulty server can allocate */
     NAME_BYTES_MAX = 255           /* no valid name is longer */
 };
 
@@ -164,7 +164,7 @@ static void reply_accepts(struct link *link, struct request *request,
         reply_ends(link, request, &error);
 }
 
-/* request NULL: the request has ended, so a pin of its answer ends, too. */
+/* request NULL: the request has ended, so any memory that its answer pins is released. */
 static void reply_succeeds(struct link *link, struct request *request,
                            const Gradfold__V1__Response *response)
 {
@@ -208,7 +208,7 @@ static bool reply_status(const Gradfold__V1__Response *response, gf_error *statu
     return true;
 }
 
-/* -- Names: programs print them, so a wrong server must not control the terminal -- */
+/* -- Names: programs print them, so a malicious server must not control the terminal -- */
 
 static void clean_name(char *name)
 {

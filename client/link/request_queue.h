@@ -28,7 +28,7 @@ void request_again(struct request *request);
 /* The connection cannot be used any more. The first reason is kept; it is copied. */
 void link_broke(struct link *link, const gf_error *reason);
 
-/* Closes the connection for a reason of this side. */
+/* Marks a healthy connection to be closed by the client. */
 void link_drop(struct link *link);
 
 /* -- Acting on them ---------------------------------------------------------------------------- */

@@ -168,7 +168,7 @@ bool view_pin_end(struct link *link, struct view_pin *pin)
 {
     struct mapping *segment = pin->segment;
     const bool is_known = link != NULL && pin->epoch == link->epoch;
-    if (is_known && atomic_load(&segment->refs) == 2 && /* link->segments has the other one */
+    if (is_known && atomic_load(&segment->refs) == 2 && /* this and link->segments */
         segment->may_be_written)
         mapping_forget_writes(segment);
     no_inherit_remove(&pin->region);

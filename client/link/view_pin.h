@@ -1,11 +1,11 @@
 /* Memory of the server that this process reads in place.
  *
  *   1. An answer brings the descriptor of a segment, which is mapped. Later answers name it by id.
- *   2. If the sums of an answer lie in a segment, there is a pin. Until it ends, the server does
- *      not reuse the memory.
- *      The caller may write to the memory: other processes do not see that.
+ *   2. If the sums of an answer lie in a segment, they are pinned. Until the pin ends, the server
+ *      does not reuse the memory. The caller may write to the memory: other processes do not see
+ *      that.
  *   3. view_pin_end() sends EndView. That request is made with the pin, so it can always be sent.
- *      With the last pin of a segment, what the caller has written is gone: it would hide later
+ *      Releasing the last pin of a segment discards the caller's writes, which would hide later
  *      sums.
  *   4. The server retires a segment. Its mapping stays until the last pin of it ends.
  *
@@ -18,9 +18,9 @@
 
 enum {
     SEGMENTS_MAX = 4096, /* limit of mapped segments; a correct server has only a few */
-    /* Limit of unanswered EndView requests; a correct server lends 64 views at a time. */
+    /* Limit of unanswered EndView requests; a correct server pins 64 views at a time. */
     ENDS_MAX = 4096,
-    /* EndView leaves with the next request, unless the server would have to keep much meanwhile. */
+    /* EndView is sent with the next request, unless the delay would keep much memory pinned. */
     DELAYED_END_BYTES_MAX = 8 << 20,
     DELAYED_ENDS_MAX = 2
 };

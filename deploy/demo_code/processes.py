@@ -85,7 +85,7 @@ class Cluster:
         return process
 
     def kill(self, process: Process) -> None:
-        """Kills a process for good. That is no failure for wait_until()."""
+        """Kills a process permanently. wait_until() does not treat that as a failure."""
         process.stop(signal.SIGKILL)
         self.processes.remove(process)
 

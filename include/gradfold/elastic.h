@@ -15,19 +15,19 @@
  *         die(error.message);
  *     gf_loop_close(loop);
  *
- * A step has a fixed number of micro-batches, which the server deals to the workers that are there.
- * All workers run the same program, and can be started or killed at any time. The result has the same
- * bits, if a gradient depends only on the state, the step and the index, and an update only on the
- * state, the step, the mean and the loss.
+ * A step has a fixed number of micro-batches, which the server assigns to the live workers.
+ * All workers run the same program, and can be started or killed at any time. The result has the
+ * same bits, if a gradient depends only on the state, the step and the index, and an update only on
+ * the state, the step, the mean and the loss.
  *
- * The server keeps the newest checkpoint of the state, and the means of the steps after it. A worker
- * that is new or far behind loads the checkpoint, and replays these steps. So the numbers of steps
- * can jump or repeat.
+ * The server keeps the newest checkpoint of the state, and the means of the steps after it. A
+ * worker that is new or far behind loads the checkpoint, and replays these steps. So the numbers of
+ * steps can jump or repeat.
  *
  * ERRORS. After an error, each call on the loop returns false, and gf_loop_error() tells the
  * error. The job is unharmed. Calls wait for the server without a limit, and once the state is
  * trained, also while the server refuses the worker. If the server has lost the job, or some of its
- * steps, the worker puts it back. One thread uses a loop at a time. */
+ * steps, the job is recovered from this worker's state. One thread uses a loop at a time. */
 #ifndef GRADFOLD_ELASTIC_H
 #define GRADFOLD_ELASTIC_H
 
@@ -69,14 +69,15 @@ typedef struct gf_loop_args {
     size_t n_gradients;
     gf_state state;       /* borrowed until gf_loop_close(); the data are written between steps */
     const char *settings; /* a text that must be equal for all workers, copied; NULL: none */
-    /* Leave out the rehearsal, which finds programs whose result would depend on faults. In it, a
-     * worker computes its first micro-batch twice, makes an early update twice, and computes up to
-     * three micro-batches that the job has finished. */
+    /* Disables the determinism check, which finds programs whose result would depend on faults. In
+     * it, a worker computes its first micro-batch twice, makes an early update twice, and computes
+     * up to three micro-batches that the job has finished. */
     bool no_determinism_check;
 
-    /* For a state whose arrays move or become more, in place of `state`. What get_state() gives is
-     * borrowed until the call on the loop returns, or until the next get_state(). What set_state()
-     * gets is valid during that call. Both return false after an error, which ends the loop. */
+    /* For a state whose arrays are reallocated or added, in place of `state`. What get_state()
+     * gives is borrowed until the call on the loop returns, or until the next get_state(). What
+     * set_state() gets is valid during that call. Both return false after an error, which ends the
+     * loop. */
     bool (*get_state)(void *context, gf_state *state);
     bool (*set_state)(void *context, const gf_state *state);
     /* Receives each log line, without a line break. NULL: they go to standard error. */
@@ -88,9 +89,9 @@ typedef struct gf_loop_args {
 
     /* GF_SUM: gf_loop_mean() and gf_loop_loss() do not divide by the weights. 0: GF_MEAN. */
     gf_reduction reduction;
-    /* For a program that cannot make a step twice. The rehearsal then leaves out the update. And a
-     * state that has drifted is replaced when gf_loop_next_microbatch() is about to return false, so
-     * the update must read the state after that. */
+    /* For a program that cannot make a step twice. The determinism check then skips the update. And
+     * a state that has diverged is replaced when gf_loop_next_microbatch() is about to return
+     * false, so the update must read the state after that. */
     bool no_repeated_steps;
     bool has_metrics; /* the program calls gf_loop_add_metric(); at most 4,096 micro-batches */
 } gf_loop_args;
@@ -101,9 +102,9 @@ typedef struct gf_metric {
     double mean; /* weighted, of the micro-batches that have given the metric */
 } gf_metric;
 
-/* What the worker has heard of the job in its last step, and what it has measured. */
+/* The job's status as of this worker's last step, and the worker's own timings. */
 typedef struct gf_loop_info {
-    uint32_t workers; /* live ones, with this one */
+    uint32_t workers; /* number of live workers, including this one */
     /* True for one live worker at a time, which may write a log that the workers share. The role
      * passes on if that worker ends or falls behind. */
     bool is_reporter;
@@ -123,22 +124,23 @@ GF_API gf_code gf_loop_open(gf_client *client, const gf_loop_args *args, gf_loop
                             gf_error *error);
 
 /* Ends the step before, and sets the number of the next one, from 0. Returns false when the job has
- * done `steps` steps, or when any worker has called gf_loop_finish(); the state is then the final one, and is on the server. It is an error if the
- * job had done more steps at the first call. `steps` counts from the job's beginning, so it is also
- * an error to ask again for steps that this loop has ended. */
+ * done `steps` steps, or when any worker has called gf_loop_finish(); the state is then the final
+ * one, and is on the server. It is an error if the job had done more steps at the first call.
+ * `steps` counts from the job's beginning, so it is also an error to ask again for steps that this
+ * loop has ended. */
 GF_API bool gf_loop_next_step(gf_loop *loop, uint64_t steps, uint64_t *step);
 
 /* Sets the index of a micro-batch that this worker must compute and push. Returns false when the
- * step has its mean. A step has one such pass: a further call in the same step is an error. */
+ * step has its mean. A step has one such pass: another call in the same step is an error. */
 GF_API bool gf_loop_next_microbatch(gf_loop *loop, uint32_t *index);
 
-/* Gives a number to the micro-batch that is pushed next. name: copied. The names of a micro-batch and
- * 9 bytes for each may take 4,000 bytes. Metrics need not be equal if it is computed twice. */
+/* Gives a number to the micro-batch that is pushed next. name: copied. The names of a micro-batch
+ * and 9 bytes for each may take 4,000 bytes. Metrics need not be equal if it is computed twice. */
 GF_API bool gf_loop_add_metric(gf_loop *loop, const char *name, double value);
 
-/* Adds the gradients to this worker's exact sum, which travels after the last micro-batch of its
- * share. gradients: one pointer for each of gf_loop_args.gradients, borrowed for the call; a NULL
- * among them stands for zeros. loss: NULL for none. weight: 0 to 2^24, such as the number of
+/* Adds the gradients to this worker's exact sum, which is pushed after the last micro-batch of its
+ * assignment. gradients: one pointer for each of gf_loop_args.gradients, borrowed for the call; a
+ * NULL among them stands for zeros. loss: NULL for none. weight: 0 to 2^24, such as the number of
  * samples; with 0, nothing is added. The weights of a step may add up to 2^32 - 1. */
 GF_API bool gf_loop_push(gf_loop *loop, uint32_t index, const void *const *gradients,
                          const double *loss, uint32_t weight);
@@ -164,15 +166,16 @@ GF_API gf_loop_info gf_loop_get_info(const gf_loop *loop);
 /* Was the mean of this step complete before this worker began the step? Do not log such a step. */
 GF_API bool gf_loop_is_replay(const gf_loop *loop);
 
-/* Ends the job for good, and for all workers. Call it after gf_loop_mean() and the update, or before
- * the first gf_loop_next_microbatch() of a step. This state becomes the result, unless the job has a
- * later checkpoint: then that one replaces the state. A worker that only wants to leave closes its
- * loop. */
+/* Ends the job permanently, for all workers. Call it after gf_loop_mean() and the update, or before
+ * the first gf_loop_next_microbatch() of a step. This state becomes the result, unless the job has
+ * a later checkpoint: then that one replaces the state. A worker that only wants to leave closes
+ * its loop. */
 GF_API bool gf_loop_finish(gf_loop *loop);
 
 /* The first error of the loop, or GF_OK. Beside those of gf_loop_open() and gf_push():
- * GF_INVALID_ARGUMENT: the calls had a wrong order, or the rehearsal has failed. GF_NOT_FOUND: the
- * job was deleted. GF_CLIENT_CANCELLED: a callback has failed, or the wait was interrupted. */
+ * GF_INVALID_ARGUMENT: the calls had a wrong order, or the determinism check has failed.
+ * GF_NOT_FOUND: the job was deleted. GF_CLIENT_CANCELLED: a callback has failed, or the wait was
+ * interrupted. */
 GF_API gf_code gf_loop_error(const gf_loop *loop, gf_error *error);
 
 /* Leaves the job, saves nothing, and waits for nobody. NULL is allowed. */

@@ -74,7 +74,7 @@ typedef struct gf_options {
     uint32_t retry_min_ms;    /* the first pause before connecting again; 0: 20 */
     uint32_t retry_max_ms;    /* the longest pause before connecting again; 0: 2,000 */
     const char *name;         /* the client's name in the server's log, copied; NULL: none */
-    /* Says what this client may do, copied. NULL: $GRADFOLD_TOKEN, else the first line of the file
+    /* The access token, copied. NULL: $GRADFOLD_TOKEN, else the first line of the file
      * $GRADFOLD_TOKEN_FILE. If the server refuses the token, the library reads the file again. */
     const char *token;
     bool no_shared_memory; /* send tensors through the socket, also to a server on this host */
@@ -134,7 +134,7 @@ typedef bool (*gf_interrupt_check)(void);
  * check: NULL for none. Returns the check that the thread had before. */
 GF_API gf_interrupt_check gf_interrupt_set_check(gf_interrupt_check check);
 
-/* What jobs, accepted pushes and sums survive. */
+/* The durability of jobs, accepted pushes and sums. */
 typedef enum gf_survives {
     GF_SURVIVES_NOTHING = 1, /* jobs end with the server */
     GF_SURVIVES_SERVER = 2,  /* jobs survive a crash or an upgrade of the server */
@@ -167,8 +167,8 @@ GF_API gf_code gf_ping(gf_client *client, uint32_t timeout_ms, gf_server_info *i
  *
  * Do not write to a tensor between the submission and the completion of its push. If the push ended
  * without an answer (its deadline, gf_op_free()), the server may still be reading. Writing then can
- * spoil this one push: it may be accepted with old and new values mixed. A push with a checksum is
- * refused in this case. To repeat the push, leave the tensors as they are. */
+ * corrupt this one push: it may be accepted with old and new values mixed. A push with a checksum
+ * is refused in this case. To repeat the push, leave the tensors as they are. */
 
 typedef struct gf_buffer gf_buffer;
 
@@ -296,15 +296,15 @@ typedef struct gf_pull_result {
 GF_API gf_code gf_pull(gf_client *client, const gf_pull_args *args, gf_pull_result *result,
                        gf_error *error);
 
-/* Pushes and pulls in one step, which saves a trip to the server. If the push fails, its code is
- * returned and the pull is cancelled. Set the job, the round and the timeout in both structures.
+/* Pushes and pulls in one step, which saves a round trip to the server. If the push fails, its code
+ * is returned and the pull is cancelled. Set the job, the round and the timeout in both structures.
  * On the server's machine, the handle keeps shared memory as large as its largest final push. */
 GF_API gf_code gf_push_pull(gf_client *client, const gf_push_args *push, const gf_pull_args *pull,
                             gf_push_result *pushed, gf_pull_result *pulled, gf_error *error);
 
-/* -- Keys: named values that the clients of a job share -----------------------------------------
+/* -- The key-value store of a job ---------------------------------------------------------------
  *
- * Every part of a job can have keys. They end with the part, and survive what the part survives.
+ * Every part of a job can have keys. They are deleted with the part, and are as durable as it is.
  * The Python package keeps the keys of a whole job in the part "keys": an internal part with one
  * worker and no nodes. Each change gets a version. Versions rise, and no version is used twice.
  *

@@ -30,7 +30,7 @@ typedef enum gf_non_finite {
 } gf_non_finite;
 
 typedef enum gf_durability {
-    GF_DURABLE = 1,  /* the job survives what the server's state directory survives */
+    GF_DURABLE = 1,  /* the job is as durable as the server's state directory */
     GF_IN_MEMORY = 2 /* the job ends with the server, and waits for no disk */
 } gf_durability;
 
@@ -183,7 +183,7 @@ GF_API gf_code gf_job_describe(gf_client *client, const char *name, const gf_par
 GF_API gf_code gf_job_delete(gf_client *client, const char *name, const gf_part *part,
                              uint32_t timeout_ms, gf_error *error);
 
-/* Says that a job has ended. Its sums can still be pulled until other jobs need the memory, for at
+/* Marks a job as ended. Its sums can still be pulled until other jobs need the memory, for at
  * most seven days. While one of its workers is connected and uses no other job, the job stays. A
  * push to the job makes it resume.
  * GF_NOT_FOUND: there is no such job. */

@@ -1,6 +1,6 @@
 """Makes the Trainer of an unchanged script a worker of `gradfold worker`, and reports to it.
 
-The Trainer may be in any descendant of the command's child: `trl sft` starts a further Python, and
+The Trainer may be in any descendant of the command's child: `trl sft` starts another Python, and
 so does a shell script. So each report is an empty file, in a private directory of the command.
 """
 

@@ -11,8 +11,11 @@
 
 The call of push_pull() returns when worker 1 has pushed as well. All times are in seconds.
 
-There are two more ways in: `ElasticLoop`, for workers that come and go, and
-`init_process_group("gradfold")`, for a script with torch.distributed.
+There are three ways in, each with its own subpackage:
+
+- Push and pull, as above: `connect()` and `Client`, in `_client`.
+- The elastic loop, for workers that come and go: `ElasticLoop`, in `_elastic`.
+- The backend for torch.distributed: `init_process_group("gradfold")`, in `distributed`.
 """
 
 import importlib

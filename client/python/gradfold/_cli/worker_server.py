@@ -2,7 +2,7 @@
 
 1. The command locks a file in the job's state directory, and starts gradfoldd, which inherits the
    lock. So the file is locked exactly as long as the server runs.
-2. A further command for the job finds the file locked, and uses that server.
+2. Another command for the job finds the file locked, and uses that server.
 3. Each command keeps a connection while its workers run, also on other machines. A worker has none
    of its own while it loads its model.
 4. The server stops by itself when nobody is connected. It does not end with the command, because

@@ -1,1 +1,1 @@
-"""The NumPy client of the parameter server, on top of libgradfold. It never imports PyTorch."""
+"""Push and pull: the parameter server's client, on top of libgradfold. It never imports PyTorch."""

@@ -576,7 +576,7 @@ class Client:
                 a push is repeated with the same number, the server adds it only once.
             tensors: A tree of dicts, lists, tuples and pytrees, such as {name or id: array};
                 or a list of (name or id, array) pairs. An array may be one of NumPy, JAX, PyTorch
-                or MLX on the CPU, or a number; None is left out. It must have the shape of its
+                or MLX on the CPU, or a number; None is skipped. It must have the shape of its
                 node, and must not change during the call. Only a strided array is copied.
             final: True for the last push of this worker in the round.
             checksum: True to detect arrays that change on their way to the server.

@@ -70,7 +70,7 @@ def _array_of(entry: CData) -> NDArray[Any]:
 
 
 class _Callbacks:
-    """What the library calls. An exception cannot pass through C, so it is kept for the caller."""
+    """The C library's callbacks. An exception cannot pass through C, so it is raised later."""
 
     def __init__(self, state: dict[Any, Tree], uncompared: Sequence[str], is_in_place: bool):
         self.exception: BaseException | None = None
@@ -154,7 +154,7 @@ def _settings_text(settings: str | Mapping[str, Any]) -> str:
 
 
 class LoopInfo(NamedTuple):
-    """What a worker has heard of its job in the last step, and what it has measured.
+    """The job's status as of this worker's last step, and the worker's own timings.
 
     Attributes:
         workers: The number of live workers, with this one.
@@ -266,13 +266,13 @@ class ElasticLoop:
             workers, such as a log with times. Each is data for JSON, or an object whose
             `state_dict()` is.
         repeat_steps: With False, `steps()` never yields a number twice, for a program that cannot
-            go back. A state that has drifted is then filled in place at the end of
-            `microbatches()`, and the rehearsal leaves out the update.
+            go back. A state that has diverged is then filled in place at the end of
+            `microbatches()`, and the determinism check skips the update.
         non_finite: "reject" makes a NaN or an infinity an error of `push()`. With "propagate", it
             reaches the mean, as GradScaler needs.
-        check_determinism: Compute this worker's first micro-batch and an early update twice, and compare up
-            to three finished micro-batches with the job. That finds programs whose result would
-            depend on faults.
+        check_determinism: Compute this worker's first micro-batch and an early update twice, and
+            compare up to three finished micro-batches with the job. That finds programs whose
+            result would depend on faults.
 
     Raises:
         AlreadyExists: The job has different gradients, micro-batches or settings.
@@ -379,7 +379,7 @@ class ElasticLoop:
 
         Raises:
             InvalidArgument: The job has done more steps already, this loop has ended them, or the
-                rehearsal has failed.
+                determinism check has failed.
             NotFound: The job was deleted.
         """
         if self._is_in_step:
@@ -396,7 +396,7 @@ class ElasticLoop:
     def microbatches(self) -> Iterator[int]:
         """Yields the indices that this worker must compute and push, until the step has its mean.
 
-        A step has one such pass. For its rehearsal, a worker also gets some indices that are done.
+        A step has one such pass. The determinism check also yields some completed indices.
 
         Raises:
             InvalidArgument: An index was not pushed, a micro-batch has changed the state, or this
@@ -414,7 +414,7 @@ class ElasticLoop:
         weight: int = 1,
         metrics: Mapping[str, Any] | None = None,
     ) -> None:
-        """Adds the gradients of a micro-batch to this worker's exact sum, which travels later.
+        """Adds the gradients of a micro-batch to this worker's exact sum, which is pushed later.
 
         Args:
             index: The one that `microbatches()` has given.
@@ -528,7 +528,7 @@ class ElasticLoop:
         return bool(lib.gf_loop_is_replay(self._slot[0]))
 
     def finish(self) -> None:
-        """Ends the job for good, and for all workers. A worker that only leaves uses `break`.
+        """Ends the job permanently, for all workers. A worker that only leaves uses `break`.
 
         Call it after an update, or before `microbatches()`. This state becomes the result, unless
         the job has a later checkpoint: then that one replaces the state.

@@ -25,7 +25,7 @@ _FROZEN_ADVICE = "Frozen weights may be left out of the state"
 
 
 class _Stateful(NamedTuple):
-    """An object that stays, and whose content is read and written as a tree."""
+    """Reads and restores an object in place, such as a module or an optimizer."""
 
     read: Callable[[], Tree]
     write: Callable[[Tree], object]

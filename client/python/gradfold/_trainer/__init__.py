@@ -1,7 +1,8 @@
 """The Trainer of transformers as an elastic worker. docs/elastic-trainer.md is the guide.
 
-worker.py has the story. checks.py finds what cannot be right, settings.py what differs between
-workers, state.py what they share, and outputs.py decides who writes files and reports.
+worker.py hooks into the Trainer. checks.py rejects unsupported scripts, settings.py compares the
+workers' configurations, state.py has the replicated state, and outputs.py elects the worker that
+writes files and reports.
 """
 
 import contextlib

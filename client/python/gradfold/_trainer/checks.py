@@ -1,4 +1,4 @@
-"""Finds trainings that workers cannot share.
+"""Detects training scripts that would give wrong results with elastic workers.
 
 A worker that joins has only the state and the data. So a gradient may depend on nothing else, and
 an update may change nothing else. Two general checks find most that breaks these rules:
@@ -36,7 +36,7 @@ def refusal(reason: str) -> TypeError:
 
 
 def _reasons(trainer: Any, is_trial: bool) -> Iterator[str]:
-    """Tells early and plainly what the general checks would find later, or not at all."""
+    """Rejects known unsupported setups, which the general checks would find late or miss."""
     args = trainer.args
     if args.world_size > 1 or trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:
         yield f"it has several processes, DeepSpeed or FSDP. {USE_TORCHRUN}"
@@ -201,7 +201,7 @@ class OutsideArrays:
         ]
 
     def check_batches(self) -> None:
-        """Call it after the rehearsal. That has shown that scratch memory changes no result."""
+        """Call it after the determinism check has shown that scratch memory changes no result."""
         before = self._samples
         changed = self._changed()
         weights = {f"model.{name}" for name in self._trainer.model.state_dict()}

@@ -45,7 +45,7 @@ def _try_lock(directory: str, byte: int, flags: int) -> bool:
 
 
 def may_save_checkpoints(directory: str) -> bool:
-    """Of the workers that share the directory, the first that asks may, until its process ends."""
+    """Elects one writer for the directory: the first worker that asks, until it exits."""
     return _try_lock(directory, _CHECKPOINTS_BYTE, fcntl.LOCK_NB)
 
 

@@ -3,8 +3,8 @@
 1. `get_batch_samples` reads all batches of a step, so the Trainer's counts of tokens are right. It
    then begins the loop's step. For a step that the job has left behind it returns no batches, and
    the Trainer does nothing. This one path serves a join and a freeze.
-2. The first call of `training_step` computes the batches that the loop deals to this worker, and
-   puts the sum of all workers into the gradients. The other calls of the step do nothing.
+2. The first call of `training_step` computes the batches that the server assigns to this worker,
+   and puts the sum of all workers into the gradients. The other calls of the step do nothing.
 3. The Trainer clips, updates, logs, evaluates and saves as always. Each worker evaluates by itself.
    Where their roundings differ, the loop's next checkpoint decides.
 4. The last line of the log ends the job, with the best model if that is wanted.
@@ -12,7 +12,7 @@
 Seeds follow the work: there is one for each batch that is read or computed, and for each update.
 
 What can go wrong:
-  2  the job has gone on without this worker, as after a freeze. The Trainer makes an update with
+  2  the job has advanced without this worker, as after a freeze. The Trainer makes an update with
      zeros, which is not logged, and step 1 replaces the state.
   3  a callback stops the training at the end of a step, as a timer does. Only this worker leaves.
 """
@@ -37,9 +37,9 @@ from gradfold._trainer import checks, outputs, settings, state
 
 _CHECKPOINT_EVERY = 4
 _EARLY_STEPS = 3  # check 2 follows each of these. With a warm-up, the first update changes nothing
-_SKIPPING_SECONDS = 10  # between two lines about that
+_SKIPPING_SECONDS = 10  # between two progress messages
 _PUSH_SECONDS_MIN = 0.5  # a busy machine can delay any push for so long
-_SLOW_STEPS = 4  # in a row, before a warning of the link
+_SLOW_STEPS = 4  # in a row, before the warning about a slow link
 _HOOKS = ("get_batch_samples", "training_step", "log", "_save_checkpoint", "_load_best_model")
 _END = object()
 
@@ -80,7 +80,7 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
         self._batches: Sequence[Any] = ()
         self._padding = 0
         self._calls = 0  # of training_step()
-        self._is_real = False  # the update is the job's
+        self._is_real = False  # the update uses the job's real gradients
         self._is_lost = False
         self._leaves_alone = False
         self._has_evaluated = False
@@ -94,7 +94,7 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
             on_save = functools.partial(self._on_save, handler.on_save)
             stack.enter_context(replaced(handler, "on_save", on_save))
             self._reporters = outputs.Reporters(trainer)
-            trainer.add_callback(self)  # as the last one, it has the last word
+            trainer.add_callback(self)  # last, to override the others
             stack.callback(trainer.remove_callback, self)
             stack.callback(self._leave)
             yield self
@@ -188,7 +188,7 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
         self._seed("epoch", self._epoch)
 
     def _read(self, iterator: Iterator[Any], count: int) -> list[Any]:
-        """A worker that joins reads all batches, too. No jump is right for each sampler."""
+        """A worker that joins reads all batches, too. Not every sampler can skip ahead."""
         batches: list[Any] = []
         while len(batches) < count:
             self._seed("read", self._epoch, self._epoch_batches)

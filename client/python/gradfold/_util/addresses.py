@@ -28,7 +28,7 @@ def joined(host: str, port: int) -> str:
 
 
 def of_this_machine() -> list[str]:
-    """Returns a few numeric addresses, that of the default route first. Loopback is left out."""
+    """Returns a few numeric addresses, that of the default route first. Loopback is excluded."""
     names = [name for _, name in socket.if_nameindex() if not name.startswith(_LOCAL_INTERFACES)]
     hosts = [towards(_ANYWHERE_IPV4), *map(of_interface, names), towards(_ANYWHERE_IPV6)]
     return list(dict.fromkeys(filter(None, hosts)))[:4]

@@ -48,7 +48,7 @@ _LATEST_PREFIX = "gradfold/prefix"  # a key of the store
 class GroupKind(enum.Enum):
     DEFAULT = enum.auto()  # of init_process_group()
     SUBGROUP = enum.auto()  # of new_group()
-    SEPARATE = enum.auto()  # a further world with its own ranks, as tools for RL create
+    SEPARATE = enum.auto()  # another world with its own ranks, as tools for RL create
 
 
 class Members(NamedTuple):
