@@ -1,4 +1,4 @@
-/* The checkpoints of an elastic job. Only those pieces travel that the other side lacks. */
+/* The checkpoints of an elastic job. Only those blobs travel that the other side lacks. */
 #pragma once
 
 #include "elastic/uploads.h"
@@ -13,7 +13,7 @@ struct checkpoint_head {
 /* message: NULL if there is no checkpoint. */
 struct checkpoint_head checkpoint_head_of(const Gradfold__V1__CheckpointHead *message);
 
-/* After ORDER_SAVE: lists the pieces, and begins to push the missing ones. The state is borrowed
+/* After ORDER_SAVE: lists the blobs, and begins to push the missing ones. The state is borrowed
  * until that upload is over. Sets *is_listed, unless the server has told another worker meanwhile. */
 bool checkpoint_save(struct loop_job *job, struct uploads *uploads, uint64_t step,
                      const struct packed_state *state, bool *is_listed);
@@ -25,14 +25,14 @@ struct loaded_checkpoint {
     struct packed_state packed;
 };
 
-/* Reads the newest checkpoint, if there is one. own: a state whose pieces need not travel. */
+/* Reads the newest checkpoint, if there is one. own: a state whose blobs need not travel. */
 bool checkpoint_load(struct loop_job *job, const struct packed_state *own,
                      struct loaded_checkpoint *to);
 
-/* Asks the home for all but the pieces. Free *op after every code. Sets no failure. */
-gf_code checkpoint_ask_home(struct loop_job *job, gf_op **op, gf_error *error);
+/* Asks the coordinator for all but the blobs. Free *op after every code. Sets no failure. */
+gf_code checkpoint_ask_coordinator(struct loop_job *job, gf_op **op, gf_error *error);
 
-/* How far the job is on its home. */
+/* How far the job is on its coordinator. */
 struct job_progress {
     struct checkpoint_head head;
     uint64_t steps_done;
@@ -41,7 +41,7 @@ struct job_progress {
 
 bool checkpoint_ask(struct loop_job *job, struct job_progress *progress);
 
-struct put_back {
+struct reseed {
     uint64_t run;
     uint64_t step;
     uint64_t replaces;      /* a placement that must end; 0: none */
@@ -49,10 +49,10 @@ struct put_back {
     bool is_finish;
 };
 
-/* Puts the run back with this state, unless the job has got as far meanwhile. */
-bool checkpoint_put_back(struct loop_job *job, struct uploads *uploads, struct put_back put_back,
-                         const struct packed_state *state);
+/* Recovers the run with this state, unless the job has got as far meanwhile. */
+bool checkpoint_reseed(struct loop_job *job, struct uploads *uploads, struct reseed reseed,
+                       const struct packed_state *state);
 
-/* The bytes of the state in pieces that have one of these names. */
-uint64_t checkpoint_common_bytes(const struct packed_state *state, const struct piece_name *names,
+/* The bytes of the state in blobs that have one of these names. */
+uint64_t checkpoint_common_bytes(const struct packed_state *state, const struct blob_name *names,
                                  size_t n);

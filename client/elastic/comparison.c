@@ -11,9 +11,9 @@ enum {
     SKIPS_PAUSE_STEPS = 25
 };
 
-void comparison_init(struct comparison *comparison, bool rehearses)
+void comparison_init(struct comparison *comparison, bool checks)
 {
-    *comparison = (struct comparison){.left = rehearses ? JOINING_MICROBATCHES : 0,
+    *comparison = (struct comparison){.left = checks ? JOINING_MICROBATCHES : 0,
                                       .skips_pause = SKIPS_PAUSE_STEPS};
 }
 
@@ -61,20 +61,20 @@ bool comparison_next(struct comparison *c, const struct step *step)
     return c->is_active = true;
 }
 
-void say_rounding(struct loop_job *job, uint64_t step, uint32_t index, double distance)
+void log_rounding(struct loop_job *job, uint64_t step, uint32_t index, double distance)
 {
-    if (loop_may_say(job, REMARK_ROUNDING))
-        loop_say(job, false,
+    if (loop_log_once(job, TOPIC_ROUNDING))
+        loop_log(job, false,
                  "two computations of micro-batch %" PRIu32 " of step %" PRIu64 " differ by %.1e, "
                  "which is rounding. That is normal on GPUs, and between unequal processors. All "
                  "workers still train one model, but its last bits depend on who computes what",
                  index, step, distance);
 }
 
-static void say_skips(struct loop_job *job, const struct comparison *c, uint64_t step)
+static void log_skips(struct loop_job *job, const struct comparison *c, uint64_t step)
 {
-    if (loop_may_say(job, REMARK_SKIPS))
-        loop_say(job, true,
+    if (loop_log_once(job, TOPIC_SKIPS))
+        loop_log(job, true,
                  "this worker skips micro-batch %" PRIu32 " of step %" PRIu64
                  ", which another worker "
                  "has computed. So what it skips is lost for the training, although the data are "
@@ -83,10 +83,10 @@ static void say_skips(struct loop_job *job, const struct comparison *c, uint64_t
                  c->index, step);
 }
 
-static void say_difference(struct loop_job *job, const struct comparison *c, uint64_t step,
+static void log_difference(struct loop_job *job, const struct comparison *c, uint64_t step,
                            const char *what)
 {
-    loop_say(
+    loop_log(
         job, true,
         "this worker does not compute what the job has computed: in micro-batch %" PRIu32
         " of step %" PRIu64 ", %s. So it trains another model. Usual causes: %s",
@@ -107,7 +107,7 @@ void comparison_end(struct loop_job *job, struct comparison *c, const struct ste
     char what[100] = "it has a NaN or an infinity";
     c->is_active = false;
     if (weight == 0) {
-        say_skips(job, c, step->number);
+        log_skips(job, c, step->number);
         c->skips_checked_until = UINT64_MAX;
         c->left = c->wanted = 0;
         return;
@@ -120,7 +120,7 @@ void comparison_end(struct loop_job *job, struct comparison *c, const struct ste
         if (own.arrays == c->of_job.arrays && difference_is_rounding(&step->layout, difference)) {
             c->has_matched = true;
             if (difference.distance > 0)
-                say_rounding(job, step->number, c->index, difference.distance);
+                log_rounding(job, step->number, c->index, difference.distance);
             return;
         }
         if (own.arrays != c->of_job.arrays)
@@ -130,6 +130,6 @@ void comparison_end(struct loop_job *job, struct comparison *c, const struct ste
             snprintf(what, sizeof what, "its gradient or its loss differs by %.1e of its size",
                      difference.distance);
     }
-    say_difference(job, c, step->number, what);
+    log_difference(job, c, step->number, what);
     c->left = c->wanted = 0;
 }

@@ -11,8 +11,8 @@
 #include "elastic/step.h"
 
 struct comparison {
-    unsigned left;    /* micro-batches that the worker may still compute for its joining */
-    bool has_matched; /* one of them was that of the job */
+    unsigned left;    /* micro-batches that the worker may still recompute to check its join */
+    bool has_matched; /* a recomputed micro-batch has matched the job's */
     uint64_t steps;   /* steps that the worker has begun */
     uint64_t skips;   /* the worker has skipped its last so many micro-batches */
     uint64_t skips_checked_until; /* no step before this one checks that again */
@@ -23,26 +23,26 @@ struct comparison {
     bool is_used[FINGERPRINTS]; /* the worker has computed this one in the step */
     bool is_active;             /* the program computes `index` for a comparison */
     uint32_t index;
-    struct fingerprint of_job; /* of `index` */
+    struct fingerprint of_job; /* the job's fingerprint of micro-batch `index` */
     uint32_t weight_of_job;
     struct fingerprint of_worker; /* of the last micro-batch that has left one */
 };
 
-void comparison_init(struct comparison *comparison, bool rehearses);
+void comparison_init(struct comparison *comparison, bool checks);
 
 /* Call it after step_begin(). */
 void comparison_begin_step(struct comparison *comparison, const struct step *step);
 
-/* Adds the fingerprint, if one is due, to the arrays of a micro-batch that counts. */
+/* Adds the fingerprint, if one is due, to the arrays of a micro-batch that will be pushed. */
 void comparison_record(struct comparison *comparison, const struct step *step, uint32_t index,
                        const void **arrays, uint32_t weight);
 
 /* For a step with its mean. Sets `is_active` and `index`, and returns `is_active`. */
 bool comparison_next(struct comparison *comparison, const struct step *step);
 
-/* Compares the micro-batch `index`, and says what differs. */
+/* Compares the micro-batch `index`, and logs what differs. */
 void comparison_end(struct loop_job *job, struct comparison *comparison, const struct step *step,
                     const void *const *arrays, uint32_t weight);
 
-/* Says once that two computations of a micro-batch differ by their rounding. */
-void say_rounding(struct loop_job *job, uint64_t step, uint32_t index, double distance);
+/* Logs once that two computations of a micro-batch differ by their rounding. */
+void log_rounding(struct loop_job *job, uint64_t step, uint32_t index, double distance);

@@ -8,8 +8,8 @@
 #include "lib/float_mode.h"
 
 enum {
-    SAMPLES = 4096,       /* of a whole gradient; more would cost a short step too much */
-    ARRAY_SAMPLES_MIN = 8 /* so that a small array is seen, too */
+    SAMPLES = 4096,       /* elements of a gradient; more would slow a short step */
+    ARRAY_SAMPLES_MIN = 8 /* elements of each array, so that a small one is sampled, too */
 };
 
 #define EQUAL    1e-13 /* a fingerprint is multiplied by its weight, and divided again */

@@ -1,7 +1,7 @@
 /* The small record by which a worker is compared with its job.
  *
  * In each step, FINGERPRINTS micro-batches add a fingerprint to an array of their own. It travels and
- * is kept like a gradient, so the means of a step have it, times the share of its weight.
+ * is kept like a gradient, so the step's means contain it, scaled by its fraction of the weight.
  *
  * A fingerprint is a count sketch of a sample of the gradient (Charikar, Chen, Farach-Colton 2002).
  * Unlike a hash, it tells how far apart two gradients are, and so rounding from a real difference. */
@@ -15,9 +15,9 @@ enum {
 };
 
 struct fingerprint {
-    double one;    /* 1; in a mean, the share of the weight */
+    double one;    /* 1; in a mean, the micro-batch's fraction of the step's weight */
     double arrays; /* gradients that were not NULL */
-    double loss;   /* 0 without one */
+    double loss;   /* 0 if the micro-batch has no loss */
     double sketch[SKETCH_WORDS];
 };
 
@@ -43,5 +43,5 @@ struct gradient_difference {
 struct gradient_difference fingerprint_difference(const struct fingerprint *a,
                                                   const struct fingerprint *b);
 
-/* Is it no more than kernels cause that add in another order? */
+/* Returns true if a different order of additions in the kernels can explain the difference. */
 bool difference_is_rounding(const struct layout *layout, struct gradient_difference difference);

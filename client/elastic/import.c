@@ -1,4 +1,4 @@
-/* A job that begins with a checkpoint. It is put back, like one that its server has lost. */
+/* A job that begins with a checkpoint. It is uploaded, like one that its server has lost. */
 #include "elastic/checkpoints.h"
 #include "elastic/joining.h"
 #include "link/report.h"
@@ -10,8 +10,8 @@ static void import_packed(struct loop_job *job, gf_client *client, uint64_t step
     if (!uploads_init(&uploads, NULL))
         loop_fail_for_memory(job);
     else if (job_connect(job, client) && job_create_for_import(job) &&
-             !checkpoint_put_back(job, &uploads, (struct put_back){.run = job->id, .step = step},
-                                  packed) &&
+             !checkpoint_reseed(job, &uploads, (struct reseed){.run = job->id, .step = step},
+                                packed) &&
              !job_has_checkpoint(job))
         job_abandon(job);
     uploads_free(&uploads);

@@ -51,8 +51,8 @@ static bool check_server(struct loop_job *job)
     if (code != GF_OK)
         return loop_fail_in_job(job, &error);
     job->cause = CAUSE_FINAL;
-    if (server.survives != GF_SURVIVES_MACHINE && job->run == 0 && job->is_patient)
-        loop_say(job, true,
+    if (server.survives != GF_SURVIVES_MACHINE && job->run == 0 && job->waits_forever)
+        loop_log(job, true,
                  "the server has the only saved copy of the model, and would lose it %s. To keep "
                  "it, start gradfoldd with --state-dir and a directory on a disk",
                  server.survives == GF_SURVIVES_SERVER ? "in a power failure" : "when it ends");
@@ -67,7 +67,7 @@ static gf_code create_part(struct loop_job *job, struct link *link, Gradfold__V1
 {
     Gradfold__V1__CreateJob create = GRADFOLD__V1__CREATE_JOB__INIT;
     Gradfold__V1__Request *request = REQUEST(create_job, CREATE_JOB, &create);
-    request->has_job_id = link != job->control; /* only the home knows job.id */
+    request->has_job_id = link != job->control; /* only the coordinator knows job.id */
     spec->name = job->name;
     SET(spec, elastic, true);
     create.spec = spec;
@@ -80,8 +80,8 @@ static gf_code create_part(struct loop_job *job, struct link *link, Gradfold__V1
     return code;
 }
 
-static gf_code create_training(struct loop_job *job, const gf_loop_args *args,
-                               const struct layout *layout, bool *created, gf_error *error)
+static gf_code create_checkpoint_part(struct loop_job *job, const gf_loop_args *args,
+                                      const struct layout *layout, bool *created, gf_error *error)
 {
     Gradfold__V1__JobSpec spec = GRADFOLD__V1__JOB_SPEC__INIT;
     Gradfold__V1__ElasticSpec training = GRADFOLD__V1__ELASTIC_SPEC__INIT;
@@ -90,7 +90,7 @@ static gf_code create_training(struct loop_job *job, const gf_loop_args *args,
     SET(&training, checkpoint_every, args->checkpoint_every);
     SET(&training, gradients_hash, layout->hash);
     training.settings = (char *)(uintptr_t)args->settings;
-    spec.part = (char *)(uintptr_t)TRAINING_PART;
+    spec.part = (char *)(uintptr_t)CHECKPOINT_PART;
     spec.elastic_spec = &training;
     SET(&spec, internal, true);
     SET(&spec, world_size, 1);
@@ -122,17 +122,17 @@ static void describe_node(const struct layout *layout, size_t index, Gradfold__V
     node->has_loss = node->loss = slice->array == layout_loss(layout);
 }
 
-/* Describes the chunks of one holder. The lists of the spec have room for all chunks, and two more.
+/* Describes the chunks of one shard server. The lists of the spec have room for all chunks, and two more.
  * nodes: room for all slices */
-static void describe_chunks(const struct layout *layout, size_t n_holders, size_t holder,
+static void describe_chunks(const struct layout *layout, size_t n_shards, size_t shard,
                             Gradfold__V1__Node *nodes, Gradfold__V1__JobSpec *spec)
 {
-    const bool has_marks = holder == HOME && n_holders > 1;
+    const bool has_marks = shard == COORDINATOR && n_shards > 1;
     if (has_marks)
         spec->chunks[spec->n_chunks++] = 0;
     for (uint32_t chunk = 0; chunk < layout->n_chunks; chunk++) {
         const uint32_t begin = layout->chunk_begins[chunk], end = layout->chunk_begins[chunk + 1];
-        if (holder_of_chunk(n_holders, layout, chunk) != holder)
+        if (shard_of_chunk(n_shards, layout, chunk) != shard)
             continue;
         spec->chunks[spec->n_chunks++] = end - begin;
         for (uint32_t slice = begin; slice < end; slice++)
@@ -145,10 +145,10 @@ static void describe_chunks(const struct layout *layout, size_t n_holders, size_
 /* The part of the means that one server has. */
 struct means_part {
     struct link *link;
-    const char *name; /* NULL on the home */
+    const char *name; /* NULL on the coordinator */
     Gradfold__V1__Placement *placement;
-    size_t n_holders;
-    size_t holder;
+    size_t n_shards;
+    size_t shard;
 };
 
 static gf_code create_means(struct loop_job *job, const gf_loop_args *args,
@@ -164,11 +164,11 @@ static gf_code create_means(struct loop_job *job, const gf_loop_args *args,
     if (nodes == NULL || spec.nodes == NULL || spec.chunks == NULL)
         code = report(error, GF_CLIENT_NO_MEMORY, "no memory for a spec");
     else
-        describe_chunks(layout, part.n_holders, part.holder, nodes, &spec);
+        describe_chunks(layout, part.n_shards, part.shard, nodes, &spec);
     spec.part = (char *)(uintptr_t)part.name;
     spec.placement = part.placement;
-    SET(&spec, internal, part.holder != HOME);
-    SET(&spec, number, part.holder != HOME);
+    SET(&spec, internal, part.shard != COORDINATOR);
+    SET(&spec, number, part.shard != COORDINATOR);
     SET(&spec, world_size, args->microbatches);
     SET(&spec, reduction, (Gradfold__V1__Reduction)args->reduction);
     SET(&spec, non_finite, (Gradfold__V1__NonFinite)args->non_finite);
@@ -183,25 +183,27 @@ static gf_code create_means(struct loop_job *job, const gf_loop_args *args,
     return code;
 }
 
-/* Takes the placement that the home has told of, or begins one. */
+/* Takes the placement that the coordinator has told of, or begins one. */
 static gf_code place_means(struct loop_job *job, const gf_loop_args *args,
-                           const struct layout *layout, const Gradfold__V1__LoadResult *home,
+                           const struct layout *layout, const Gradfold__V1__LoadResult *coordinator,
                            gf_error *error)
 {
     Gradfold__V1__Placement proposal = GRADFOLD__V1__PLACEMENT__INIT;
-    Gradfold__V1__Placement *placement = home->placement != NULL ? home->placement : &proposal;
+    Gradfold__V1__Placement *placement =
+        coordinator->placement != NULL ? coordinator->placement : &proposal;
     uint32_t ids[SERVERS_MAX];
     uint64_t id = 0, part_id = 0;
     if (getrandom(&id, sizeof id, 0) != sizeof id)
         return report(error, GF_CLIENT_SYSTEM, "the system gives no random numbers");
     SET(&proposal, id, id | 1);
     SET(&proposal, run, job->id);
-    SET(&proposal, first_step, home->means);
+    SET(&proposal, first_step, coordinator->means);
     proposal.servers = ids;
     proposal.n_servers = placement_propose(job, layout, ids);
     if (placement->n_servers >= MIN(layout->n_chunks, SERVERS_MAX))
         return report(error, GF_CLIENT_PROTOCOL, "the job has more servers than chunks");
-    const struct means_part part = {job->control, NULL, placement, 1 + placement->n_servers, HOME};
+    const struct means_part part = {job->control, NULL, placement, 1 + placement->n_servers,
+                                    COORDINATOR};
     const gf_code code = create_means(job, args, layout, part, &part_id, error);
     if (code == GF_OK)
         placement_adopt(job, layout, placement, part_id);
@@ -230,7 +232,7 @@ static const char *first_other_gradient(struct loop_job *job, const struct layou
         code == GF_OK ? call_response(op)->describe_job->job : NULL;
     const Gradfold__V1__JobSpec *spec = status != NULL ? status->spec : NULL;
     if (spec != NULL && spec->placement != NULL && spec->placement->n_servers > 0)
-        spec = NULL; /* the home has only some of the nodes */
+        spec = NULL; /* the coordinator has only some of the nodes */
     for (size_t i = 0; spec != NULL && i < spec->n_nodes && i < layout->n_slices && !name[0]; i++) {
         const Gradfold__V1__Node *is = spec->nodes[i];
         Gradfold__V1__Node own;
@@ -280,14 +282,14 @@ bool job_join(struct loop_job *job, const gf_loop_args *args, const struct layou
     gf_error error;
     if (!check_server(job))
         return false;
-    const gf_code code = create_training(job, args, layout, created, &error);
+    const gf_code code = create_checkpoint_part(job, args, layout, created, &error);
     if (code == GF_NOT_FOUND)
         return loop_fail_as_deleted(job);
     return code == GF_OK || fail_to_join(job, layout, &error);
 }
 
 /* Another worker may begin or replace the placement meanwhile. So only repeated refusals count. And a
- * home that is too small by itself also gets the servers that are left out. */
+ * coordinator that is too small by itself also gets the excluded servers. */
 bool job_join_means(struct loop_job *job, const gf_loop_args *args, const struct layout *layout)
 {
     uint64_t refused_id = 0;
@@ -297,13 +299,13 @@ bool job_join_means(struct loop_job *job, const gf_loop_args *args, const struct
         gf_op *op = NULL;
         gf_error error;
         uint64_t id = 0;
-        gf_code code = checkpoint_ask_home(job, &op, &error);
+        gf_code code = checkpoint_ask_coordinator(job, &op, &error);
         if (code == GF_OK) {
-            const Gradfold__V1__LoadResult *home = call_response(op)->load;
-            placement_hear(job, checkpoint_head_of(home->checkpoint).step, home->excluded,
-                           takes_all ? 0 : home->n_excluded);
-            id = home->placement != NULL ? home->placement->id : 0;
-            code = place_means(job, args, layout, home, &error);
+            const Gradfold__V1__LoadResult *coordinator = call_response(op)->load;
+            placement_hear(job, checkpoint_head_of(coordinator->checkpoint).step,
+                           coordinator->excluded, takes_all ? 0 : coordinator->n_excluded);
+            id = coordinator->placement != NULL ? coordinator->placement->id : 0;
+            code = place_means(job, args, layout, coordinator, &error);
         }
         gf_op_free(op);
         if (code == GF_OK)
@@ -319,23 +321,23 @@ bool job_join_means(struct loop_job *job, const gf_loop_args *args, const struct
     }
 }
 
-bool job_join_holders(struct loop_job *job, const gf_loop_args *args, const struct layout *layout)
+bool job_join_shards(struct loop_job *job, const gf_loop_args *args, const struct layout *layout)
 {
     struct placement *placement = job->placement;
     Gradfold__V1__Placement message = GRADFOLD__V1__PLACEMENT__INIT;
     SET(&message, id, placement->id);
     SET(&message, run, placement->run);
     SET(&message, first_step, placement->first_step);
-    for (size_t i = HOME + 1; i < placement->n_holders; i++) {
-        struct holder *holder = &placement->holders[i];
+    for (size_t i = COORDINATOR + 1; i < placement->n_shards; i++) {
+        struct shard *shard = &placement->shards[i];
         gf_error error;
-        if (holder->part_id != 0)
+        if (shard->part_id != 0)
             continue;
         /* The placement before must give its memory back first. */
-        servers_visit_now(job, (size_t)(holder->server - job->servers->all));
-        const struct means_part part = {holder->server->control, placement->part_name, &message,
-                                        placement->n_holders, i};
-        if (create_means(job, args, layout, part, &holder->part_id, &error) != GF_OK)
+        servers_check_now(job, (size_t)(shard->server - job->servers->all));
+        const struct means_part part = {shard->server->control, placement->part_name, &message,
+                                        placement->n_shards, i};
+        if (create_means(job, args, layout, part, &shard->part_id, &error) != GF_OK)
             return placement_fail(job, i, &error);
     }
     return true;
@@ -345,10 +347,10 @@ bool job_create_for_import(struct loop_job *job)
 {
     gf_error error;
     bool created = false;
-    if (!servers_choose_home(job) || !check_server(job))
+    if (!servers_choose_coordinator(job) || !check_server(job))
         return false;
     const gf_code code =
-        create_training(job, &(gf_loop_args){0}, &(struct layout){0}, &created, &error);
+        create_checkpoint_part(job, &(gf_loop_args){0}, &(struct layout){0}, &created, &error);
     if (code == GF_ALREADY_EXISTS || code == GF_CONFLICT || (code == GF_OK && !created))
         return loop_fail(job, GF_ALREADY_EXISTS,
                          "job '%s' exists. Take another name, or delete that job first", job->name);
@@ -361,7 +363,7 @@ bool job_has_checkpoint(struct loop_job *job)
     gf_op *op = NULL;
     load.job = job->name;
     SET(&load, without_blobs, true);
-    job->is_patient = false;
+    job->waits_forever = false;
     job->watch = NULL;
     const bool has = loop_call(job, job->control, REQUEST(load, LOAD, &load), &op, NULL) != GF_OK ||
                      call_response(op)->load->checkpoint != NULL;
@@ -375,14 +377,14 @@ bool job_abandon(struct loop_job *job)
     gf_op *op = NULL;
     delete.job = job->name;
     SET(&delete, abandon, true);
-    job->is_patient = false;
+    job->waits_forever = false;
     job->watch = NULL;
     const gf_code code =
         loop_call(job, job->control, REQUEST(delete_job, DELETE_JOB, &delete), &op, NULL);
     gf_op_free(op);
     if (code == GF_OK && job->servers->n > 1) { /* the other servers drop their chunks */
         servers_note_tombstones(job, &job->id, 1);
-        servers_survey(job);
+        servers_check_all(job);
     }
     return code == GF_OK || code == GF_NOT_FOUND;
 }

@@ -8,16 +8,16 @@ bool job_connect(struct loop_job *job, gf_client *given);
 
 void job_disconnect(struct loop_job *job);
 
-/* Creates the job on the home without its means, or checks that it has these arguments. Sets job.id. */
+/* Creates the job on the coordinator without its means, or checks that it has these arguments. Sets job.id. */
 bool job_join(struct loop_job *job, const gf_loop_args *args, const struct layout *layout,
               bool *created);
 
-/* Creates the home's part of the means, or checks it. A new placement begins with the step of the
+/* Creates the coordinator's part of the means, or checks it. A new placement begins with the step of the
  * checkpoint. Sets job.placement. */
 bool job_join_means(struct loop_job *job, const gf_loop_args *args, const struct layout *layout);
 
-/* Creates the parts of the other holders, or checks them. The worker must reach all of them. */
-bool job_join_holders(struct loop_job *job, const gf_loop_args *args, const struct layout *layout);
+/* Creates the parts of the other shard servers, or checks them. The worker must reach all of them. */
+bool job_join_shards(struct loop_job *job, const gf_loop_args *args, const struct layout *layout);
 
 /* Creates a job without arguments, whose name must be free. */
 bool job_create_for_import(struct loop_job *job);

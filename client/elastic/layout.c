@@ -14,7 +14,7 @@ enum {
     /* With so many chunks, the last sums come down soon after the last push has gone up. */
     USUAL_CHUNKS = 32,
     CHUNKS_MAX = 500,
-    CHUNK_BYTES_MIN = 32 << 10, /* a smaller push costs more than it hides */
+    CHUNK_BYTES_MIN = 32 << 10, /* smaller pushes cost more than their overlap saves */
     CHUNK_BYTES = 2 << 20       /* a slow sender holds one chunk of the server's memory */
 };
 
@@ -94,7 +94,7 @@ static bool cut_slices(struct layout *layout)
     return true;
 }
 
-/* What is no gradient joins the last chunk. */
+/* The loss, the fingerprints and the metrics are appended to the last chunk. */
 static bool cut_chunks(struct layout *layout)
 {
     const uint64_t total = layout->offsets[layout->n_arrays];

@@ -26,7 +26,7 @@ void local_sum_free(struct local_sum *sum)
     for (size_t i = 0; sum->slices != NULL && i < sum->layout->n_slices; i++)
         accumulator_free(sum->slices[i].accumulator);
     free(sum->slices);
-    free(sum->terms);
+    free(sum->components);
     free(sum->offsets);
 }
 
@@ -45,7 +45,8 @@ static bool add_slice(struct local_sum *sum, size_t index, const uint8_t *array,
                                    .accumulation = ACCUMULATION_EXACT,
                                    .reduction = REDUCTION_MEAN};
     const struct tensor tensor = {array + slice->offset, rule.dtype, weight};
-    const struct terms terms = {.tensors = &tensor, .count = 1, .first = own->contributions++};
+    const struct terms terms = {
+        .tensors = &tensor, .count = 1, .first = own->contributions++};
     if (own->accumulator == NULL)
         own->accumulator = accumulator_new(&rule, slice->elements, &sum->budget);
     return own->accumulator != NULL &&
@@ -79,25 +80,25 @@ void local_sum_clear(struct local_sum *sum)
     clear_slices(sum, 0, sum->layout->n_slices);
 }
 
-/* -- Terms -- */
+/* -- Components -- */
 
-static bool reserve_term(struct local_sum *sum)
+static bool reserve_component(struct local_sum *sum)
 {
-    if (sum->n_terms < sum->capacity)
+    if (sum->n_components < sum->capacity)
         return true;
     const size_t capacity = 2 * sum->capacity + 16;
-    gf_tensor *terms = realloc(sum->terms, capacity * sizeof *terms);
-    sum->terms = terms != NULL ? terms : sum->terms;
+    gf_tensor *components = realloc(sum->components, capacity * sizeof *components);
+    sum->components = components != NULL ? components : sum->components;
     uint64_t *offsets = realloc(sum->offsets, capacity * sizeof *offsets);
     sum->offsets = offsets != NULL ? offsets : sum->offsets;
-    if (terms != NULL && offsets != NULL)
+    if (components != NULL && offsets != NULL)
         sum->capacity = capacity;
-    return terms != NULL && offsets != NULL;
+    return components != NULL && offsets != NULL;
 }
 
-/* Returns the memory for a further term of the slice, until the next call. NULL: there is none. */
-static void *append_term(struct local_sum *sum, size_t index, enum dtype dtype,
-                         struct term_memory *memory)
+/* Returns the memory for a further component of the slice, until the next call. NULL: there is none. */
+static void *append_component(struct local_sum *sum, size_t index, enum dtype dtype,
+                              struct component_memory *memory)
 {
     const uint64_t offset = roundup(sum->bytes, dtype_size(dtype));
     const uint64_t end = offset + sum->layout->slices[index].elements * dtype_size(dtype);
@@ -105,86 +106,88 @@ static void *append_term(struct local_sum *sum, size_t index, enum dtype dtype,
         uint8_t *data = realloc(memory->data, end + end / 4);
         if (data == NULL)
             return NULL;
-        *memory = (struct term_memory){data, end + end / 4};
+        *memory = (struct component_memory){data, end + end / 4};
     }
-    if (!reserve_term(sum))
+    if (!reserve_component(sum))
         return NULL;
-    sum->terms[sum->n_terms] = layout_tensor(sum->layout, index);
-    sum->terms[sum->n_terms].dtype = (gf_dtype)dtype;
-    sum->offsets[sum->n_terms++] = offset;
+    sum->components[sum->n_components] = layout_tensor(sum->layout, index);
+    sum->components[sum->n_components].dtype = (gf_dtype)dtype;
+    sum->offsets[sum->n_components++] = offset;
     sum->bytes = end;
     return memory->data + offset;
 }
 
-static void begin_terms(struct local_sum *sum)
+static void begin_components(struct local_sum *sum)
 {
-    sum->n_terms = sum->n_high_components = sum->bytes = 0;
+    sum->n_components = sum->n_high_components = sum->bytes = 0;
 }
 
-static void end_terms(struct local_sum *sum, const struct term_memory *memory)
+static void end_components(struct local_sum *sum, const struct component_memory *memory)
 {
-    for (size_t i = 0; i < sum->n_terms; i++)
-        sum->terms[i].data = memory->data + sum->offsets[i];
+    for (size_t i = 0; i < sum->n_components; i++)
+        sum->components[i].data = memory->data + sum->offsets[i];
 }
 
-static bool take_term(struct local_sum *sum, size_t index, bool is_high, struct term_memory *memory)
+static bool take_component(struct local_sum *sum, size_t index, bool is_high,
+                           struct component_memory *memory)
 {
     const enum dtype dtype = fold_term_dtype(dtype_of(sum->layout, &sum->layout->slices[index]));
-    void *term = append_term(sum, index, dtype, memory);
-    if (term != NULL)
+    void *component = append_component(sum, index, dtype, memory);
+    if (component != NULL)
         sum->slices[index].has_rest =
-            accumulator_take(sum->slices[index].accumulator, is_high, term);
-    return term != NULL;
+            accumulator_take(sum->slices[index].accumulator, is_high, component);
+    return component != NULL;
 }
 
-/* The first terms of all slices come before the second ones, which compress in another way. */
-static bool take_terms(struct local_sum *sum, size_t begin, size_t end, struct term_memory *memory)
+/* The first components of all slices come before the second ones, which compress in another way. */
+static bool take_components(struct local_sum *sum, size_t begin, size_t end,
+                            struct component_memory *memory)
 {
     for (size_t i = begin; i < end; i++) {
         struct slice_sum *own = &sum->slices[i];
         while (own->contributions > 0 && accumulator_is_large(own->accumulator))
-            if (!take_term(sum, i, true, memory))
+            if (!take_component(sum, i, true, memory))
                 return false;
         own->has_rest = own->contributions > 0;
     }
-    sum->n_high_components = sum->n_terms;
-    for (size_t before = SIZE_MAX; before != sum->n_terms;) {
-        before = sum->n_terms;
+    sum->n_high_components = sum->n_components;
+    for (size_t before = SIZE_MAX; before != sum->n_components;) {
+        before = sum->n_components;
         for (size_t i = begin; i < end; i++)
-            if (sum->slices[i].has_rest && !take_term(sum, i, false, memory))
+            if (sum->slices[i].has_rest && !take_component(sum, i, false, memory))
                 return false;
     }
     return true;
 }
 
-bool local_sum_take(struct local_sum *sum, uint32_t chunk, struct term_memory *memory)
+bool local_sum_take(struct local_sum *sum, uint32_t chunk, struct component_memory *memory)
 {
     const size_t begin = sum->layout->chunk_begins[chunk],
                  end = sum->layout->chunk_begins[chunk + 1];
     const float_mode mode = float_mode_reset();
-    begin_terms(sum);
-    const bool has_memory = take_terms(sum, begin, end, memory);
+    begin_components(sum);
+    const bool has_memory = take_components(sum, begin, end, memory);
     float_mode_set(mode);
-    end_terms(sum, memory);
+    end_components(sum, memory);
     clear_slices(sum, begin, end);
     return has_memory;
 }
 
 bool local_sum_copy(struct local_sum *sum, uint32_t chunk, const void *const *arrays,
-                    struct term_memory *memory)
+                    struct component_memory *memory)
 {
     const struct layout *layout = sum->layout;
-    begin_terms(sum);
+    begin_components(sum);
     for (size_t i = layout->chunk_begins[chunk]; i < layout->chunk_begins[chunk + 1]; i++) {
         const struct slice *slice = &layout->slices[i];
         if (arrays[slice->array] == NULL)
             continue;
-        void *term = append_term(sum, i, dtype_of(layout, slice), memory);
-        if (term == NULL)
+        void *component = append_component(sum, i, dtype_of(layout, slice), memory);
+        if (component == NULL)
             return false;
-        memcpy(term, (const uint8_t *)arrays[slice->array] + slice->offset, slice->bytes);
+        memcpy(component, (const uint8_t *)arrays[slice->array] + slice->offset, slice->bytes);
     }
-    end_terms(sum, memory);
+    end_components(sum, memory);
     return true;
 }
 

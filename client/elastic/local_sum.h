@@ -1,4 +1,4 @@
-/* The exact sum of the micro-batches of a share, and its terms: see "Partial sums" in fold/fold.h.
+/* The exact sum of the micro-batches of an assignment, and its components: see "Partial sums" in fold/fold.h.
  *
  * The arrays of a micro-batch are one pointer for each array of the layout. NULL adds nothing. */
 #pragma once
@@ -6,15 +6,15 @@
 #include "elastic/layout.h"
 #include "fold/fold.h"
 
-/* What a share's micro-batches weigh. */
-struct share_weights {
+/* What an assignment's micro-batches weigh. */
+struct assignment_weights {
     uint64_t all;
     uint64_t with_loss;
     uint32_t skipped; /* micro-batches with the weight 0 */
 };
 
 /* Memory that a push borrows. It is kept for later pushes. */
-struct term_memory {
+struct component_memory {
     uint8_t *data;
     uint64_t room;
 };
@@ -25,13 +25,13 @@ struct local_sum {
     struct slice_sum {
         struct accumulator *accumulator; /* NULL: the slice has never needed one */
         uint64_t contributions;
-        bool has_rest; /* while the terms are taken */
+        bool has_rest; /* while the components are taken */
     } * slices;
 
-    /* The terms of one chunk. */
-    gf_tensor *terms;
-    uint64_t *offsets; /* where each term lies in its memory */
-    size_t n_terms;
+    /* The components of one chunk. */
+    gf_tensor *components;
+    uint64_t *offsets; /* where each component lies in its memory */
+    size_t n_components;
     size_t n_high_components; /* they come first */
     size_t capacity;
     uint64_t bytes;
@@ -45,12 +45,12 @@ void local_sum_free(struct local_sum *sum);
 bool local_sum_add(struct local_sum *sum, uint32_t chunk, const void *const *arrays,
                    uint32_t weight);
 
-/* Sets `terms` to those of the chunk, whose sum is then empty. */
-bool local_sum_take(struct local_sum *sum, uint32_t chunk, struct term_memory *memory);
+/* Sets `components` to those of the chunk, whose sum is then empty. */
+bool local_sum_take(struct local_sum *sum, uint32_t chunk, struct component_memory *memory);
 
-/* Sets `terms` to a copy of the chunk of one micro-batch, which is a share by itself. */
+/* Sets `components` to a copy of the chunk of one micro-batch, which is an assignment by itself. */
 bool local_sum_copy(struct local_sum *sum, uint32_t chunk, const void *const *arrays,
-                    struct term_memory *memory);
+                    struct component_memory *memory);
 
 void local_sum_clear(struct local_sum *sum);
 

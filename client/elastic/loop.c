@@ -4,19 +4,19 @@
  *    mean are replays. This one path serves a start, a join, and a worker that was frozen.
  * 2. Before a step with a checkpoint, each worker copies its state. After the step, it compares the
  *    copy with the checkpoint that counts. If they differ, it goes back to 1. With
- *    no_repeated_steps, it compares before the update, and goes on with that checkpoint.
+ *    no_repeated_steps, it compares before the update, and continues with that checkpoint.
  * 3. At the end, the first worker's state becomes a checkpoint, and the others take that one.
  *    After gf_loop_finish(), they do so wherever they are.
  *
  * A worker holds the whole state, so it outlives any server and its disk: see recover().
  *
- * The rehearsal finds programs that a replay would change:
+ * The determinism check finds programs that a replay would change:
  *   - The first micro-batch is computed twice. It must give the same bytes, and leave the state.
  *   - The second update is undone and made again. It must change the state, both times alike. The
  *     first update would not do: optimizers create their arrays in it. But a worker that has loaded
- *     a later checkpoint, and would next compute for the job, rehearses its first update, too.
+ *     a later checkpoint, and would next compute for the job, checks its first update, too.
  *   - elastic/comparison.h compares the worker with the job.
- * A job that a worker has begun to train before it fails the rehearsal is deleted. */
+ * A job that a worker has begun to train before it fails the determinism check is deleted. */
 #include <inttypes.h>
 #include <math.h>
 #include <stdio.h>
@@ -35,7 +35,7 @@
 enum {
     CHECKPOINT_EVERY_DEFAULT = 4,
     CHECKPOINT_EVERY_MAX = 127,
-    EARLY_STEP_MAX = 2, /* a worker that begins with the checkpoint of step 1 rehearses this one */
+    EARLY_STEP_MAX = 2, /* a worker that begins with the checkpoint of step 1 checks this one */
     MICROBATCHES_MAX = 1 << 16,
     WEIGHT_MAX = 1 << 24,
     CONSTANT_BYTES_MIN = 16 << 20, /* a smaller part of the state that never changes costs little */
@@ -60,11 +60,11 @@ enum phase {
     PHASE_FINISHED
 };
 
-enum rehearsal {
-    REHEARSAL_OVER,
-    REHEARSAL_DUE,
-    REHEARSAL_FIRST_TIME,
-    REHEARSAL_SECOND_TIME
+enum determinism_check {
+    CHECK_OVER,
+    CHECK_DUE,
+    CHECK_FIRST_TIME,
+    CHECK_SECOND_TIME
 };
 
 struct gf_loop {
@@ -90,25 +90,25 @@ struct gf_loop {
     bool has_contributed; /* this worker has added a micro-batch, or saved the first checkpoint */
     uint32_t index;       /* of the last micro-batch that the program has got */
     uint64_t computing_from_us; /* when the program got it */
-    /* The state before the step, if that is needed. Else an earlier state, whose pieces a load can
+    /* The state before the step, if that is needed. Else an earlier state, whose blobs a load can
      * use. */
     struct packed_state before;
     struct loaded_checkpoint fetched; /* replaces the state after a lost step */
 
-    /* The pieces of the state that this worker has begun with. NULL: they were compared. */
-    struct piece_name *first_pieces;
-    size_t n_first_pieces;
+    /* The blobs of the state that this worker has begun with. NULL: they were compared. */
+    struct blob_name *first_blobs;
+    size_t n_first_blobs;
     uint64_t behind_since_ms;   /* when the worker found itself behind the job; 0: it is not */
     uint64_t behind_since_step; /* steps that the job had done then */
 
     uint32_t pause_ms; /* before the next attempt to join again; 0 after each step */
 
     uint64_t updates; /* optimizer steps that this worker has made */
-    enum rehearsal microbatch_rehearsal, update_rehearsal;
+    enum determinism_check microbatch_check, update_check;
     struct comparison comparison;
     struct metrics metrics;
-    struct packed_state rehearsed;      /* the state before the micro-batch, or after the update */
-    struct packed_state first_gradient; /* of the rehearsed micro-batch */
+    struct packed_state reference;      /* the state before the micro-batch, or after the update */
+    struct packed_state first_gradient; /* of the repeated micro-batch */
 };
 
 static bool has_failed(const gf_loop *loop)
@@ -121,16 +121,16 @@ static bool fail_in_order(gf_loop *loop, const char *what)
     return loop_fail(&loop->job, GF_INVALID_ARGUMENT, "step %" PRIu64 ": %s", loop->step, what);
 }
 
-/* The rehearsal has set the failure. What the worker has given to a young job is wrong, and a
- * corrected program must not go on from it. */
-static bool fail_rehearsal(gf_loop *loop)
+/* The determinism check has set the failure. What the worker has given to a young job is wrong, and a
+ * corrected program must not continue from it. */
+static bool fail_determinism_check(gf_loop *loop)
 {
     const gf_error plain = loop->job.failure;
     if (plain.code != GF_INVALID_ARGUMENT || !loop->has_contributed || loop->step > EARLY_STEP_MAX)
         return false;
     report(&loop->job.failure, plain.code, "%.440s. %s", plain.message,
            job_abandon(&loop->job) ? "The job is deleted, so a corrected program begins anew"
-                                   : "That has spoiled the job: delete it");
+                                   : "That has corrupted the job: delete it");
     return false;
 }
 
@@ -231,10 +231,10 @@ static bool copy_before(gf_loop *loop)
 static bool take_checkpoint(gf_loop *loop, struct loaded_checkpoint *loaded)
 {
     const char *spoiled = loaded->packed.non_finite > loop->before.non_finite && loop->updates > 0
-                              ? state_spoiled_array(&loaded->packed.state, &loop->before.state)
+                              ? state_non_finite_array(&loaded->packed.state, &loop->before.state)
                               : NULL;
-    if (spoiled != NULL && loop_may_say(&loop->job, REMARK_SPOILED))
-        loop_say(&loop->job, true,
+    if (spoiled != NULL && loop_log_once(&loop->job, TOPIC_NON_FINITE))
+        loop_log(&loop->job, true,
                  "this worker is too far behind, and takes the checkpoint of step %" PRIu64
                  ". That has a NaN or an infinity in '%.100s', where the worker had a finite value",
                  loaded->head.step, spoiled);
@@ -287,47 +287,49 @@ static bool must_load(const gf_loop *loop)
     return has_other_run(loop) || loop->has_missed_end;
 }
 
-static void say_put_back(gf_loop *loop)
+static void log_reseed(gf_loop *loop)
 {
     struct loop_job *job = &loop->job;
-    if (job->servers->n == 1 && loop_may_say(job, REMARK_PUT_BACK))
-        loop_say(job, true,
-                 "the server has lost job '%s', or its last steps. The workers put it back; this "
+    if (job->servers->n == 1 && loop_log_once(job, TOPIC_RESEED))
+        loop_log(job, true,
+                 "the server has lost job '%s', or its last steps. The workers recover it from "
+                 "their state; this "
                  "one has step %" PRIu64,
                  job->name, loop->step);
-    else if (loop_may_say(job, REMARK_PUT_BACK))
-        loop_say(job, true,
-                 "no server that answers has the last steps of job '%s'. The workers put it back "
-                 "on %s; this one has step %" PRIu64,
+    else if (loop_log_once(job, TOPIC_RESEED))
+        loop_log(job, true,
+                 "no server that answers has the last steps of job '%s'. The workers fail over "
+                 "to %s; this one has step %" PRIu64,
                  job->name, job->control->text, loop->step);
 }
 
-/* Puts the job back if the worker is ahead of it, or cannot use its placement. The program's state is
+/* Recovers the job if the worker is ahead of it, or cannot use its placement. The program's state is
  * that before `step`. */
 static bool join_again(gf_loop *loop)
 {
     struct loop_job *job = &loop->job;
-    struct job_progress home;
-    uint64_t spoiled = job->placement->is_spoiled ? job->placement->id : 0;
+    struct job_progress coordinator;
+    uint64_t spoiled = job->placement->is_invalid ? job->placement->id : 0;
     bool created;
-    while (servers_choose_home(job) && job_join(job, &loop->args, &loop->work.layout, &created) &&
-           checkpoint_ask(job, &home)) {
-        loop->has_missed_end =
-            home.head.is_finish && job->id == job->run && home.head.step <= loop->step;
-        const bool has_step =
-            loop->has_missed_end || (home.head.exists && home.steps_done >= loop->step &&
-                                     home.head.step + loop->args.checkpoint_every >= loop->step);
-        const struct put_back put_back = {.run = job->run,
-                                          .step = loop->step,
-                                          .replaces = home.placement == spoiled ? spoiled : 0,
-                                          .is_finish = loop->phase == PHASE_FINISHED ||
-                                                       (loop->is_as_loaded && loop->is_result)};
-        if (job->run == 0 || (has_step && put_back.replaces == 0))
+    while (servers_choose_coordinator(job) &&
+           job_join(job, &loop->args, &loop->work.layout, &created) &&
+           checkpoint_ask(job, &coordinator)) {
+        loop->has_missed_end = coordinator.head.is_finish && job->id == job->run &&
+                               coordinator.head.step <= loop->step;
+        const bool has_step = loop->has_missed_end ||
+                              (coordinator.head.exists && coordinator.steps_done >= loop->step &&
+                               coordinator.head.step + loop->args.checkpoint_every >= loop->step);
+        const struct reseed reseed = {.run = job->run,
+                                      .step = loop->step,
+                                      .replaces = coordinator.placement == spoiled ? spoiled : 0,
+                                      .is_finish = loop->phase == PHASE_FINISHED ||
+                                                   (loop->is_as_loaded && loop->is_result)};
+        if (job->run == 0 || (has_step && reseed.replaces == 0))
             return job_join_means(job, &loop->args, &loop->work.layout);
         if (!has_step)
-            say_put_back(loop);
+            log_reseed(loop);
         if (!copy_before(loop) ||
-            !checkpoint_put_back(job, &loop->work.uploads, put_back, &loop->before))
+            !checkpoint_reseed(job, &loop->work.uploads, reseed, &loop->before))
             return false;
         spoiled = 0; /* if it is still there, the job has a later checkpoint */
     }
@@ -358,8 +360,8 @@ static bool recover(gf_loop *loop)
     do {
         if (!can_recover(loop))
             return false;
-        if (job->cause == CAUSE_REFUSAL && loop_may_say(job, REMARK_REFUSED))
-            loop_say(job, true,
+        if (job->cause == CAUSE_REFUSAL && loop_log_once(job, TOPIC_REFUSED))
+            loop_log(job, true,
                      "waiting for the server, without a limit, because this worker has a trained "
                      "state: %s",
                      job->failure.message);
@@ -371,24 +373,25 @@ static bool recover(gf_loop *loop)
         loop->pause_ms = MIN(MAX(2 * loop->pause_ms, PAUSE_MS_MIN), PAUSE_MS_MAX);
     } while (!join_again(loop));
     if (has_other_run(loop) && job->run != 0)
-        loop_say(
+        loop_log(
             job, true,
             "job '%s' now has another training, which is at least as far as this worker's step "
-            "%" PRIu64 ". The worker drops its state, and goes on with that one",
+            "%" PRIu64 ". The worker drops its state, and continues with that one",
             job->name, loop->step);
     return true;
 }
 
-/* -- Drift ------------------------------------------------------------------------------------- */
+/* -- Replica divergence ------------------------------------------------------------------------ */
 
 /* Does this worker take a checkpoint of its step, in place of its copy `before`? Says why. */
 static bool takes_other_state(gf_loop *loop, const struct packed_state *theirs)
 {
     const gf_state *own = &loop->before.state;
     char text[DIFFERENCE_TEXT_MAX];
-    const char *spoiled = theirs->non_finite > 0 ? state_spoiled_array(&theirs->state, own) : NULL;
-    if (spoiled != NULL && loop_may_say(&loop->job, REMARK_SPOILED))
-        loop_say(&loop->job, true,
+    const char *spoiled =
+        theirs->non_finite > 0 ? state_non_finite_array(&theirs->state, own) : NULL;
+    if (spoiled != NULL && loop_log_once(&loop->job, TOPIC_NON_FINITE))
+        loop_log(&loop->job, true,
                  "the checkpoint of step %" PRIu64
                  " has a NaN or an infinity in '%.100s', where this "
                  "worker has a finite value. So the worker keeps its own state",
@@ -396,11 +399,11 @@ static bool takes_other_state(gf_loop *loop, const struct packed_state *theirs)
     loop->keeps_own_state = spoiled != NULL;
     if (spoiled != NULL || !state_difference(&theirs->state, own, text))
         return false;
-    if (loop->job.said & REMARK_OTHER_STATE)
+    if (loop->job.logged & TOPIC_OTHER_STATE)
         return true;
     const bool is_rounding = state_distance(&theirs->state, own) <= STATE_ROUNDING;
-    if (loop_may_say(&loop->job, is_rounding ? REMARK_DRIFT : REMARK_OTHER_STATE))
-        loop_say(&loop->job, !is_rounding,
+    if (loop_log_once(&loop->job, is_rounding ? TOPIC_DIVERGENCE : TOPIC_OTHER_STATE))
+        loop_log(&loop->job, !is_rounding,
                  "this worker's state differs from the checkpoint of step %" PRIu64
                  ", which counts: %s. The worker takes the checkpoint, now and whenever that "
                  "happens. %s",
@@ -414,20 +417,20 @@ static bool takes_other_state(gf_loop *loop, const struct packed_state *theirs)
 
 /* Loads the server's checkpoint of this step if it differs from this worker's copy, `before`. Does
  * nothing if the server's checkpoint is of another step. */
-static bool repair_drift(gf_loop *loop, bool *was_repaired)
+static bool repair_divergence(gf_loop *loop, bool *was_repaired)
 {
     const struct checkpoint_head *head = &loop->work.newest;
     struct loaded_checkpoint theirs = {0};
-    bool goes_on = true;
+    bool is_ok = true;
     if (head->exists && head->step == loop->step && head->hash != loop->before.hash)
-        goes_on = checkpoint_load(&loop->job, &loop->before, &theirs);
+        is_ok = checkpoint_load(&loop->job, &loop->before, &theirs);
     loop->keeps_own_state = false;
-    *was_repaired = goes_on && theirs.head.exists && theirs.head.step == loop->step &&
+    *was_repaired = is_ok && theirs.head.exists && theirs.head.step == loop->step &&
                     takes_other_state(loop, &theirs.packed);
     if (*was_repaired)
-        goes_on = take_checkpoint(loop, &theirs);
+        is_ok = take_checkpoint(loop, &theirs);
     packed_state_free(&theirs.packed);
-    return goes_on;
+    return is_ok;
 }
 
 /* No step follows the last state, so no push would show that it is spoiled. */
@@ -436,10 +439,10 @@ static bool copy_last_state(gf_loop *loop)
     const uint64_t non_finite = loop->before.non_finite;
     if (!copy_before(loop))
         return false;
-    if (loop->before.non_finite > non_finite && loop_may_say(&loop->job, REMARK_SPOILED))
-        loop_say(&loop->job, true,
+    if (loop->before.non_finite > non_finite && loop_log_once(&loop->job, TOPIC_NON_FINITE))
+        loop_log(&loop->job, true,
                  "this worker's last state has %" PRIu64 " NaNs or infinities, and had %" PRIu64
-                 " before. It becomes the result, unless another worker has a sounder one",
+                 " before. It becomes the result, unless another worker has one with fewer",
                  loop->before.non_finite, non_finite);
     return true;
 }
@@ -448,91 +451,90 @@ static bool copy_last_state(gf_loop *loop)
 static void copy_result_to(gf_loop *loop, size_t server)
 {
     struct loop_job *job = &loop->job;
-    const struct put_back result = {.run = job->run,
-                                    .step = loop->step,
-                                    .planned_steps = loop->work.planned_steps,
-                                    .is_finish = loop->work.newest.is_finish};
+    const struct reseed result = {.run = job->run,
+                                  .step = loop->step,
+                                  .planned_steps = loop->work.planned_steps,
+                                  .is_finish = loop->work.newest.is_finish};
     bool created;
     servers_use(job, server);
     /* The job gets another id when the copy of a different worker is whole. */
-    for (unsigned tries = 1;
-         job_join(job, &loop->args, &loop->work.layout, &created) &&
-         !checkpoint_put_back(job, &loop->work.uploads, result, &loop->before) &&
-         job->failure.code == GF_NOT_FOUND && tries < COPY_TRIES;
+    for (unsigned tries = 1; job_join(job, &loop->args, &loop->work.layout, &created) &&
+                             !checkpoint_reseed(job, &loop->work.uploads, result, &loop->before) &&
+                             job->failure.code == GF_NOT_FOUND && tries < COPY_TRIES;
          tries++)
         forget_failure(loop);
     if (job->cause == CAUSE_FINAL)
         return;
-    loop_say(job, true, "%s gets no copy of the result: %s", job->control->text,
+    loop_log(job, true, "%s gets no copy of the result: %s", job->control->text,
              job->failure.message);
     forget_failure(loop);
 }
 
-/* The workers are about to end, and then the home would have the only copy. So each server that
+/* The workers are about to end, and then the coordinator would have the only copy. So each server that
  * answers gets one, and drops its chunks. */
 static bool spread_result(gf_loop *loop)
 {
     struct loop_job *job = &loop->job;
     struct server_list *servers = job->servers;
-    const size_t home = servers->home;
+    const size_t coordinator = servers->coordinator;
     if (servers->n == 1 || loop->work.newest.step != loop->step || loop->keeps_own_state)
         return true;
-    if (!servers_survey(job))
+    if (!servers_check_all(job))
         return false;
-    servers->has_home = false;
+    servers->has_coordinator = false;
     for (size_t i = 0; i < servers->n && !has_failed(loop); i++) {
         const struct server_view *server = &servers->all[i];
-        if (i != home && !server_is_absent(server) &&
+        if (i != coordinator && !server_is_absent(server) &&
             (server->run == 0 || server->step < loop->step))
             copy_result_to(loop, i);
     }
-    servers->has_home = true;
-    servers_use(job, home);
+    servers->has_coordinator = true;
+    servers_use(job, coordinator);
     job->id = job->run;
     return !has_failed(loop) &&
            ((loop->work.steps_done > loop->step && !loop->is_result) || servers_drop_chunks(job));
 }
 
 /* Leaves the state on the servers, or takes the one that another worker has left. */
-static bool settle(gf_loop *loop)
+static bool finalize(gf_loop *loop)
 {
     bool was_repaired;
     const bool is_known = loop->is_as_loaded;
     loop->work.is_finish = loop->phase == PHASE_FINISHED || (is_known && loop->is_result);
     if (!(is_known || copy_last_state(loop)) ||
-        !step_settle(&loop->job, &loop->work, loop->step, &loop->before))
+        !step_finalize(&loop->job, &loop->work, loop->step, &loop->before))
         return false;
     const bool ends_elsewhere = loop->work.newest.is_finish && loop->work.newest.step != loop->step;
-    if (ends_elsewhere ? !load_newest(loop) : !(is_known || repair_drift(loop, &was_repaired)))
+    if (ends_elsewhere ? !load_newest(loop) : !(is_known || repair_divergence(loop, &was_repaired)))
         return false;
     loop->is_result = loop->work.newest.is_finish;
     loop->is_as_loaded = true;
     return spread_result(loop);
 }
 
-static bool keep_first_pieces(gf_loop *loop)
+static bool keep_first_blobs(gf_loop *loop)
 {
-    const size_t bytes = loop->before.n_pieces * sizeof *loop->first_pieces;
+    const size_t bytes = loop->before.n_blobs * sizeof *loop->first_blobs;
     if (loop->before.bytes < CONSTANT_BYTES_MIN)
         return true;
-    if ((loop->first_pieces = malloc(bytes)) == NULL)
+    if ((loop->first_blobs = malloc(bytes)) == NULL)
         return loop_fail_for_memory(&loop->job);
-    memcpy(loop->first_pieces, loop->before.pieces, bytes);
-    loop->n_first_pieces = loop->before.n_pieces;
+    memcpy(loop->first_blobs, loop->before.blobs, bytes);
+    loop->n_first_blobs = loop->before.n_blobs;
     return true;
 }
 
 /* `before` is a new copy. */
-static void say_if_mostly_constant(gf_loop *loop)
+static void log_if_mostly_constant(gf_loop *loop)
 {
-    if (loop->first_pieces == NULL || loop->updates < CONSTANT_UPDATES)
+    if (loop->first_blobs == NULL || loop->updates < CONSTANT_UPDATES)
         return;
     const uint64_t bytes =
-        checkpoint_common_bytes(&loop->before, loop->first_pieces, loop->n_first_pieces);
-    free(loop->first_pieces);
-    loop->first_pieces = NULL;
+        checkpoint_common_bytes(&loop->before, loop->first_blobs, loop->n_first_blobs);
+    free(loop->first_blobs);
+    loop->first_blobs = NULL;
     if (bytes >= CONSTANT_BYTES_MIN && bytes > loop->before.bytes / 2)
-        loop_say(
+        loop_log(
             &loop->job, false,
             "%" PRIu64 " of the state's %" PRIu64 " MB have not changed in %" PRIu64
             " steps. They travel only once, but each worker copies them for each checkpoint, and "
@@ -542,7 +544,7 @@ static void say_if_mostly_constant(gf_loop *loop)
 }
 
 /* A replay is usually much faster than the step was. */
-static void say_if_behind(gf_loop *loop)
+static void log_if_behind(gf_loop *loop)
 {
     const uint64_t now_ms = clock_now_ms(), done = loop->work.steps_done;
     if (done <= loop->step) {
@@ -552,8 +554,8 @@ static void say_if_behind(gf_loop *loop)
         loop->behind_since_step = done;
     } else if (done > loop->behind_since_step + 2 * (loop->args.checkpoint_every + 1) &&
                now_ms > loop->behind_since_ms + BEHIND_MS &&
-               loop_may_say(&loop->job, REMARK_BEHIND)) {
-        loop_say(
+               loop_log_once(&loop->job, TOPIC_BEHIND)) {
+        loop_log(
             &loop->job, true,
             "this worker cannot catch up: it is at step %" PRIu64 " of %" PRIu64
             ", and has computed nothing while the job has done %" PRIu64
@@ -563,7 +565,7 @@ static void say_if_behind(gf_loop *loop)
     }
 }
 
-/* -- Opening ----------------------------------------------------------------------------------- */
+/* -- Startup ----------------------------------------------------------------------------------- */
 
 static bool check_arguments(struct loop_job *job, const gf_loop_args *args)
 {
@@ -604,37 +606,38 @@ static bool check_array_names(gf_loop *loop, const gf_state *state)
 /* The first worker loads its own checkpoint, too, so that all workers take one path. */
 static bool load_first(gf_loop *loop)
 {
-    const gf_error lost = {GF_NOT_FOUND, "the home has lost its checkpoint"};
+    const gf_error lost = {GF_NOT_FOUND, "the coordinator has lost its checkpoint"};
     struct loop_job *job = &loop->job;
-    struct job_progress home;
-    if (!checkpoint_ask(job, &home))
+    struct job_progress coordinator;
+    if (!checkpoint_ask(job, &coordinator))
         return false;
-    if (!home.head.exists && job->servers->has_found_job) /* another server may have the model */
+    if (!coordinator.head.exists &&
+        job->servers->has_found_job) /* another server may have the model */
         return loop_fail_in_job(job, &lost);
-    return (home.head.exists || step_settle(job, &loop->work, 0, &loop->before)) &&
+    return (coordinator.head.exists || step_finalize(job, &loop->work, 0, &loop->before)) &&
            load_newest(loop);
 }
 
-static void say_if_server_is_absent(struct loop_job *job)
+static void log_if_server_is_absent(struct loop_job *job)
 {
     const struct server_view *absent = servers_first_absent(job->servers);
-    gf_error trouble;
+    gf_error fault;
     if (absent == NULL)
         return;
-    server_trouble(job, absent, &trouble);
-    loop_say(
+    server_fault(job, absent, &fault);
+    loop_log(
         job, true,
-        "going on without a server. If it has a newer checkpoint of job '%s', the workers take "
+        "continuing without a server. If it has a newer checkpoint of job '%s', the workers take "
         "that when it is back: %s",
-        job->name, trouble.message);
+        job->name, fault.message);
 }
 
-/* created: the worker has created the job on its first home */
+/* created: the worker has created the job on its first coordinator */
 static bool begin_or_resume(gf_loop *loop, bool *created)
 {
     struct loop_job *job = &loop->job;
     const uint64_t own_hash = loop->before.hash;
-    bool is_joined = servers_choose_home(job) &&
+    bool is_joined = servers_choose_coordinator(job) &&
                      job_join(job, &loop->args, &loop->work.layout, created) &&
                      job_join_means(job, &loop->args, &loop->work.layout);
     while (!(is_joined && load_first(loop)))
@@ -642,20 +645,20 @@ static bool begin_or_resume(gf_loop *loop, bool *created)
             return false;
     loop->has_contributed = loop->work.has_saved && loop->before.hash == own_hash;
     if (loop->has_contributed)
-        loop_say(job, false, "job '%s' is new, and begins with this worker's state", job->name);
+        loop_log(job, false, "job '%s' is new, and begins with this worker's state", job->name);
     else
-        loop_say(job, false,
-                 "job '%s' goes on from step %" PRIu64 ", with the checkpoint of step %" PRIu64,
+        loop_log(job, false,
+                 "job '%s' resumes from step %" PRIu64 ", with the checkpoint of step %" PRIu64,
                  job->name, loop->steps_at_load, loop->step);
-    say_if_server_is_absent(job);
-    return keep_first_pieces(loop);
+    log_if_server_is_absent(job);
+    return keep_first_blobs(loop);
 }
 
 static bool loop_begin(gf_loop *loop, gf_client *client, const gf_loop_args *args)
 {
     struct loop_job *job = &loop->job;
     bool created = false;
-    *job = (struct loop_job){.is_patient = true, .log = args->log, .context = args->context};
+    *job = (struct loop_job){.waits_forever = true, .log = args->log, .context = args->context};
     if (args->job == NULL)
         return loop_fail(job, GF_INVALID_ARGUMENT, "cannot begin an elastic loop: job is NULL");
     if ((job->name = strdup(args->job)) == NULL)
@@ -664,9 +667,9 @@ static bool loop_begin(gf_loop *loop, gf_client *client, const gf_loop_args *arg
     if ((loop->args.settings = strdup(args->settings != NULL ? args->settings : "")) == NULL)
         return loop_fail_for_memory(job);
     if (!args->no_determinism_check)
-        loop->microbatch_rehearsal = REHEARSAL_DUE;
+        loop->microbatch_check = CHECK_DUE;
     if (!args->no_determinism_check && !args->no_repeated_steps)
-        loop->update_rehearsal = REHEARSAL_DUE;
+        loop->update_check = CHECK_DUE;
     comparison_init(&loop->comparison, !args->no_determinism_check);
     if (!check_arguments(job, args) || !step_init(job, &loop->work, &loop->args) ||
         !placement_init(job, &loop->work.layout))
@@ -724,11 +727,11 @@ void gf_loop_close(gf_loop *loop)
     placement_free(&loop->job);
     packed_state_free(&loop->before);
     metrics_free(&loop->metrics);
-    packed_state_free(&loop->rehearsed);
+    packed_state_free(&loop->reference);
     packed_state_free(&loop->first_gradient);
     packed_state_free(&loop->fetched.packed);
     free((void *)(uintptr_t)loop->args.settings);
-    free(loop->first_pieces);
+    free(loop->first_blobs);
     free(loop->pushed);
     free(loop->job.name);
     free(loop);
@@ -740,21 +743,20 @@ void gf_loop_close(gf_loop *loop)
 static bool begin_step(gf_loop *loop)
 {
     const bool computes_next = loop->step > 0 && loop->steps_at_load <= loop->step + 1;
-    const bool rehearses =
-        loop->update_rehearsal == REHEARSAL_DUE && (loop->updates > 0 || computes_next);
-    if ((has_checkpoint(loop) || rehearses) && !copy_before(loop))
+    const bool checks = loop->update_check == CHECK_DUE && (loop->updates > 0 || computes_next);
+    if ((has_checkpoint(loop) || checks) && !copy_before(loop))
         return false;
     if (has_checkpoint(loop))
-        say_if_mostly_constant(loop);
-    servers_set_patience(loop->job.servers, step_save_ms(&loop->work, &loop->before));
+        log_if_mostly_constant(loop);
+    servers_set_timeout(loop->job.servers, step_save_ms(&loop->work, &loop->before));
     if (!step_begin(&loop->job, &loop->work, loop->step,
                     has_checkpoint(loop) ? &loop->before : NULL))
         return false;
-    say_if_behind(loop);
+    log_if_behind(loop);
     if (loop->work.outcome == STEP_LOST)
         return fetch_later(loop) && take_checkpoint(loop, &loop->fetched);
-    if (rehearses)
-        loop->update_rehearsal = REHEARSAL_FIRST_TIME;
+    if (checks)
+        loop->update_check = CHECK_FIRST_TIME;
     comparison_begin_step(&loop->comparison, &loop->work);
     loop->is_replay = loop->work.outcome != STEP_OPEN;
     loop->has_ended = loop->has_passed = loop->has_taken_mean = false;
@@ -790,7 +792,7 @@ static bool means_call_for_update(const struct means *means)
  * update has changed none of them, else NULL. The optimizer's moments may still have changed. */
 static const char *unchanged_weights(const gf_loop *loop)
 {
-    const gf_state *before = &loop->before.state, *after = &loop->rehearsed.state;
+    const gf_state *before = &loop->before.state, *after = &loop->reference.state;
     const char *name = NULL;
     for (size_t g = 0; g < loop->args.n_gradients; g++) {
         const gf_array *like = &loop->work.layout.arrays[g], *a = before->arrays;
@@ -815,15 +817,15 @@ static bool check_update_has_effect(gf_loop *loop)
 {
     if (loop->step > EARLY_STEP_MAX || !means_call_for_update(&loop->work.means))
         return true;
-    if (loop->rehearsed.hash == loop->before.hash)
+    if (loop->reference.hash == loop->before.hash)
         return fail_in_order(
             loop, "the update has not changed the state, so the server would keep an untrained "
                   "model. Usual cause: the program has put new arrays in its own variables, as in "
                   "`state = update(state, mean)`. Write `state |= update(state, mean)`. If the "
-                  "step is meant to change nothing, turn the rehearsal off");
+                  "step is meant to change nothing, turn the determinism check off");
     const char *name = unchanged_weights(loop);
     if (name != NULL)
-        loop_say(&loop->job, true,
+        loop_log(&loop->job, true,
                  "the update of step %" PRIu64 " has not changed '%s' and the arrays beside it. If "
                  "these are the weights, the server keeps an untrained model. Usual cause: the "
                  "program has the new weights in a variable of its own, and not in the state",
@@ -834,13 +836,13 @@ static bool check_update_has_effect(gf_loop *loop)
 /* Undoes the update, so that the program makes it again. */
 static bool repeat_update(gf_loop *loop)
 {
-    if (!copy_state(loop, &loop->rehearsed))
+    if (!copy_state(loop, &loop->reference))
         return false;
     if (!check_update_has_effect(loop))
-        return fail_rehearsal(loop);
+        return fail_determinism_check(loop);
     loop->has_passed = loop->has_taken_mean = false;
     loop->comparison.wanted = 0;
-    loop->update_rehearsal = REHEARSAL_SECOND_TIME;
+    loop->update_check = CHECK_SECOND_TIME;
     loop->is_replay = true;
     return set_state(loop, &loop->before);
 }
@@ -849,10 +851,10 @@ static bool check_repeated_update(gf_loop *loop)
 {
     char text[DIFFERENCE_TEXT_MAX];
     bool differs = false;
-    if (!compare_state(loop, &loop->rehearsed, &differs, text))
+    if (!compare_state(loop, &loop->reference, &differs, text))
         return false;
-    packed_state_free(&loop->rehearsed);
-    loop->update_rehearsal = loop->updates > 0 ? REHEARSAL_OVER : REHEARSAL_DUE;
+    packed_state_free(&loop->reference);
+    loop->update_check = loop->updates > 0 ? CHECK_OVER : CHECK_DUE;
     return !differs ||
            loop_fail(
                &loop->job, GF_INVALID_ARGUMENT,
@@ -863,28 +865,28 @@ static bool check_repeated_update(gf_loop *loop)
                loop->step, text);
 }
 
-/* Leaves the loop between two steps, or in the same step for the rehearsal. */
+/* Leaves the loop between two steps, or in the same step for the determinism check. */
 static bool end_step(gf_loop *loop, bool is_last)
 {
     bool was_repaired = false;
     if (!check_has_outcome(loop, is_last ? "gf_loop_finish" : "gf_loop_next_step"))
         return false;
     if (loop->work.outcome == STEP_LOST) {
-        if (loop->update_rehearsal == REHEARSAL_FIRST_TIME)
-            loop->update_rehearsal = REHEARSAL_DUE;
+        if (loop->update_check == CHECK_FIRST_TIME)
+            loop->update_check = CHECK_DUE;
         loop->phase = PHASE_BETWEEN_STEPS;
         return take_checkpoint(loop, &loop->fetched);
     }
-    if (loop->update_rehearsal == REHEARSAL_FIRST_TIME && !is_last)
+    if (loop->update_check == CHECK_FIRST_TIME && !is_last)
         return repeat_update(loop);
-    if (loop->update_rehearsal == REHEARSAL_SECOND_TIME && !check_repeated_update(loop))
-        return fail_rehearsal(loop);
+    if (loop->update_check == CHECK_SECOND_TIME && !check_repeated_update(loop))
+        return fail_determinism_check(loop);
     loop->phase = PHASE_BETWEEN_STEPS;
     loop->updates++;
     if (has_checkpoint(loop) && !loop->is_as_loaded && !is_last && !loop->args.no_repeated_steps &&
-        !repair_drift(loop, &was_repaired) && loop->job.cause == CAUSE_FINAL)
+        !repair_divergence(loop, &was_repaired) && loop->job.cause == CAUSE_FINAL)
         return false;
-    forget_failure(loop); /* the next step meets the server's trouble again, with the right state */
+    forget_failure(loop); /* the next step meets the server's error again, with the right state */
     loop->pause_ms = 0;
     loop->is_as_loaded = was_repaired;
     loop->job.step = loop->step += !was_repaired;
@@ -900,13 +902,13 @@ static bool check_steps(gf_loop *loop, uint64_t steps)
 {
     const uint64_t done = loop->has_begun ? loop->step : loop->steps_at_load;
     if (!loop->has_begun && loop->is_result)
-        loop_say(
+        loop_log(
             &loop->job, false,
             "job '%s' has ended after %" PRIu64
             " steps, so this worker only loads the result. For a new training, take a new job name",
             loop->job.name, done);
     else if (!loop->has_begun && done == steps && steps > 0)
-        loop_say(
+        loop_log(
             &loop->job, false,
             "job '%s' has already done its %" PRIu64
             " steps, so this worker only loads the result. For a new training, take a new job name",
@@ -931,11 +933,12 @@ static void check_state_is_as_finished(gf_loop *loop)
     char text[DIFFERENCE_TEXT_MAX];
     bool differs = false;
     if (compare_state(loop, &loop->before, &differs, text) && differs)
-        loop_fail(&loop->job, GF_INVALID_ARGUMENT,
-                  "the state has changed after finish(): %s. So the checkpoint of step %" PRIu64
-                  " lacks that change, which has spoiled the job. Call finish() as the last thing "
-                  "in a step",
-                  text, loop->step);
+        loop_fail(
+            &loop->job, GF_INVALID_ARGUMENT,
+            "the state has changed after finish(): %s. So the checkpoint of step %" PRIu64
+            " lacks that change, which has corrupted the job. Call finish() as the last thing "
+            "in a step",
+            text, loop->step);
 }
 
 bool gf_loop_next_step(gf_loop *loop, uint64_t steps, uint64_t *step)
@@ -959,7 +962,7 @@ bool gf_loop_next_step(gf_loop *loop, uint64_t steps, uint64_t *step)
             load_newest(loop);
         else if (loop->step < steps && !has_result(loop))
             begin_step(loop);
-        else if ((loop->has_ended = settle(loop)))
+        else if ((loop->has_ended = finalize(loop)))
             return false;
         if (has_failed(loop) && !recover(loop))
             return false;
@@ -983,7 +986,7 @@ bool gf_loop_finish(gf_loop *loop)
     if (has_failed(loop) || loop->phase == PHASE_FINISHED)
         return !has_failed(loop);
     if (loop->phase == PHASE_IN_STEP && !loop->has_asked &&
-        loop->update_rehearsal != REHEARSAL_SECOND_TIME) {
+        loop->update_check != CHECK_SECOND_TIME) {
         step_cancel(&loop->work);
         loop->phase = PHASE_BETWEEN_STEPS;
     }
@@ -995,8 +998,8 @@ bool gf_loop_finish(gf_loop *loop)
     if (loop->phase != PHASE_BETWEEN_STEPS && !end_step(loop, true))
         return false;
     loop->phase = PHASE_FINISHED;
-    while (
-        !((!must_load(loop) || load_newest(loop)) && check_has_reached(loop, step) && settle(loop)))
+    while (!((!must_load(loop) || load_newest(loop)) && check_has_reached(loop, step) &&
+             finalize(loop)))
         if (!recover(loop))
             return false;
     return true;
@@ -1009,14 +1012,14 @@ bool gf_loop_is_replay(const gf_loop *loop)
 
 /* -- Micro-batches ----------------------------------------------------------------------------- */
 
-/* The program has pushed the rehearsed micro-batch for the first time. */
+/* The program has pushed the repeated micro-batch for the first time. */
 static bool check_state_is_unchanged(gf_loop *loop)
 {
     char text[DIFFERENCE_TEXT_MAX];
     bool differs = false;
-    if (!compare_state(loop, &loop->rehearsed, &differs, text))
+    if (!compare_state(loop, &loop->reference, &differs, text))
         return false;
-    packed_state_free(&loop->rehearsed);
+    packed_state_free(&loop->reference);
     return !differs ||
            loop_fail(&loop->job, GF_INVALID_ARGUMENT,
                      "step %" PRIu64 ": a micro-batch has changed the state: %s. Only the update "
@@ -1026,31 +1029,31 @@ static bool check_state_is_unchanged(gf_loop *loop)
                      loop->step, text);
 }
 
-/* Sets `index` to a micro-batch of a share, or sets the outcome of the step. */
-static bool next_of_share(gf_loop *loop)
+/* Sets `index` to a micro-batch of an assignment, or sets the outcome of the step. */
+static bool next_of_assignment(gf_loop *loop)
 {
-    if (loop->microbatch_rehearsal == REHEARSAL_FIRST_TIME) {
-        loop->microbatch_rehearsal = REHEARSAL_SECOND_TIME;
-        return (check_state_is_unchanged(loop) || fail_rehearsal(loop)) &&
+    if (loop->microbatch_check == CHECK_FIRST_TIME) {
+        loop->microbatch_check = CHECK_SECOND_TIME;
+        return (check_state_is_unchanged(loop) || fail_determinism_check(loop)) &&
                step_repeat(&loop->job, &loop->work);
     }
     if (!step_next(&loop->job, &loop->work, &loop->index))
         return false;
     if (loop->work.outcome != STEP_OPEN)
         return true;
-    if (loop->microbatch_rehearsal != REHEARSAL_DUE)
+    if (loop->microbatch_check != CHECK_DUE)
         return true;
-    loop->microbatch_rehearsal = REHEARSAL_FIRST_TIME;
-    return copy_state(loop, &loop->rehearsed);
+    loop->microbatch_check = CHECK_FIRST_TIME;
+    return copy_state(loop, &loop->reference);
 }
 
 /* After a failure in a step, or after its loss. The update of a lost step spoils the state, which may
  * be the only good copy. So the checkpoint that replaces it is fetched first. */
-static bool go_on_with_step(gf_loop *loop)
+static bool resume_step(gf_loop *loop)
 {
     struct step *work = &loop->work;
-    if (loop->microbatch_rehearsal != REHEARSAL_OVER)
-        loop->microbatch_rehearsal = REHEARSAL_DUE;
+    if (loop->microbatch_check != CHECK_OVER)
+        loop->microbatch_check = CHECK_DUE;
     do {
         const bool begins_again = has_failed(loop);
         if (begins_again && !recover(loop))
@@ -1064,16 +1067,16 @@ static bool go_on_with_step(gf_loop *loop)
 }
 
 /* The checkpoint is on the server before the mean is. */
-static bool repair_drift_in_step(gf_loop *loop)
+static bool repair_divergence_in_step(gf_loop *loop)
 {
     bool was_repaired;
     const bool is_due = loop->args.no_repeated_steps && !loop->has_compared &&
                         loop->work.outcome == STEP_HAS_MEAN && has_checkpoint(loop) &&
                         !loop->is_as_loaded;
     loop->has_compared = true;
-    if (is_due && !repair_drift(loop, &was_repaired) && loop->job.cause == CAUSE_FINAL)
+    if (is_due && !repair_divergence(loop, &was_repaired) && loop->job.cause == CAUSE_FINAL)
         return false;
-    forget_failure(loop); /* the next step meets the server's trouble again */
+    forget_failure(loop); /* the next step meets the server's error again */
     return true;
 }
 
@@ -1095,12 +1098,12 @@ bool gf_loop_next_microbatch(gf_loop *loop, uint32_t *index)
             "each pass in the same job, such as one for even steps and one for odd steps");
     loop->has_asked = true;
     while (loop->work.outcome == STEP_OPEN &&
-           !(next_of_share(loop) && loop->work.outcome != STEP_LOST))
-        if (!go_on_with_step(loop))
+           !(next_of_assignment(loop) && loop->work.outcome != STEP_LOST))
+        if (!resume_step(loop))
             return false;
     if (loop->work.outcome != STEP_OPEN) {
         loop->is_replay |= loop->work.outcome == STEP_LOST;
-        if (!repair_drift_in_step(loop))
+        if (!repair_divergence_in_step(loop))
             return false;
         loop->has_passed = !comparison_next(&loop->comparison, &loop->work);
         if (loop->has_passed)
@@ -1122,7 +1125,7 @@ static bool has_equal_losses(const gf_state *a, const gf_state *b, const char *n
 }
 
 /* The gradients are also measured without the loss, which can be much larger. */
-static void say_other_gradient(gf_loop *loop, const gf_state *pushed, const char *text)
+static void log_other_gradient(gf_loop *loop, const gf_state *pushed, const char *text)
 {
     const struct layout *layout = &loop->work.layout;
     gf_state first = loop->first_gradient.state, second = *pushed;
@@ -1135,9 +1138,9 @@ static void say_other_gradient(gf_loop *loop, const gf_state *pushed, const char
     }
     const double distance = fmax(of_all, state_distance(&first, &second));
     if (difference_is_rounding(layout, (struct gradient_difference){distance, has_same_loss}))
-        say_rounding(&loop->job, loop->step, loop->index, distance);
+        log_rounding(&loop->job, loop->step, loop->index, distance);
     else
-        loop_say(
+        loop_log(
             &loop->job, true,
             "micro-batch %" PRIu32 " of step %" PRIu64 " was computed twice, and gave another "
             "gradient: %s. That is more than rounding, so the result will depend on who computes "
@@ -1147,21 +1150,21 @@ static void say_other_gradient(gf_loop *loop, const gf_state *pushed, const char
 }
 
 /* Keeps the first of the two gradients, and compares the second. */
-static bool rehearse_with(gf_loop *loop, const gf_state *pushed)
+static bool compare_gradients(gf_loop *loop, const gf_state *pushed)
 {
     char text[DIFFERENCE_TEXT_MAX];
     gf_error error;
-    if (loop->microbatch_rehearsal == REHEARSAL_FIRST_TIME)
+    if (loop->microbatch_check == CHECK_FIRST_TIME)
         return packed_state_copy(&loop->first_gradient, pushed, &error) == GF_OK ||
                loop_fail_with(&loop->job, &error);
     if (state_difference(&loop->first_gradient.state, pushed, text))
-        say_other_gradient(loop, pushed, text);
+        log_other_gradient(loop, pushed, text);
     packed_state_free(&loop->first_gradient);
-    loop->microbatch_rehearsal = REHEARSAL_OVER;
+    loop->microbatch_check = CHECK_OVER;
     return true;
 }
 
-static bool rehearse_gradient(gf_loop *loop)
+static bool check_gradient_repeats(gf_loop *loop)
 {
     const struct layout *layout = &loop->work.layout;
     gf_array *arrays = calloc(layout->n_arrays, sizeof *arrays);
@@ -1171,13 +1174,13 @@ static bool rehearse_gradient(gf_loop *loop)
         arrays[n].data = (void *)(uintptr_t)loop->pushed[i];
         n += loop->pushed[i] != NULL;
     }
-    const bool goes_on = arrays != NULL ? rehearse_with(loop, &(gf_state){arrays, n, NULL})
-                                        : loop_fail_for_memory(&loop->job);
+    const bool is_ok = arrays != NULL ? compare_gradients(loop, &(gf_state){arrays, n, NULL})
+                                      : loop_fail_for_memory(&loop->job);
     free(arrays);
-    return goes_on;
+    return is_ok;
 }
 
-/* Nothing of the share has left the worker yet. */
+/* Nothing of the assignment has left the worker yet. */
 static bool check_finite(gf_loop *loop)
 {
     const struct layout *layout = &loop->work.layout;
@@ -1201,15 +1204,15 @@ static bool check_finite(gf_loop *loop)
 
 static bool add_pushed(gf_loop *loop, uint32_t weight)
 {
-    const bool is_kept_back = loop->microbatch_rehearsal == REHEARSAL_FIRST_TIME;
+    const bool is_kept_back = loop->microbatch_check == CHECK_FIRST_TIME;
     if (!check_finite(loop) ||
-        (loop->microbatch_rehearsal != REHEARSAL_OVER && !rehearse_gradient(loop)))
+        (loop->microbatch_check != CHECK_OVER && !check_gradient_repeats(loop)))
         return false;
     if (is_kept_back)
         return true;
     loop->has_contributed = true;
     comparison_record(&loop->comparison, &loop->work, loop->index, loop->pushed, weight);
-    return step_add(&loop->job, &loop->work, loop->pushed, weight) || go_on_with_step(loop);
+    return step_add(&loop->job, &loop->work, loop->pushed, weight) || resume_step(loop);
 }
 
 bool gf_loop_add_metric(gf_loop *loop, const char *name, double value)

@@ -9,8 +9,9 @@
 #include "link/request_queue.h"
 
 enum {
-    SILENT_MS = 3000,          /* a restart of the server is over sooner */
-    SILENT_IN_LIST_MS = 10000, /* the worker has gone to another server sooner, if one answers */
+    UNRESPONSIVE_MS = 3000, /* a restart of the server is over sooner */
+    UNRESPONSIVE_IN_LIST_MS =
+        10000,      /* the worker has gone to another server sooner, if one answers */
     SLICE_MS = 100, /* a wait sees gf_shutdown() of the program's handle within this time */
     LINE_BYTES = 1024
 };
@@ -56,12 +57,12 @@ bool loop_fail_for_memory(struct loop_job *job)
 bool loop_fail_as_deleted(struct loop_job *job)
 {
     return loop_fail(job, GF_NOT_FOUND,
-                     "cannot go on with job '%s': it was deleted, by a user or by a worker that "
-                     "has failed its rehearsal",
+                     "cannot continue job '%s': it was deleted, by a user or by a worker that "
+                     "has failed its determinism check",
                      job->name);
 }
 
-void loop_say(struct loop_job *job, bool is_warning, const char *format, ...)
+void loop_log(struct loop_job *job, bool is_warning, const char *format, ...)
 {
     char line[LINE_BYTES];
     va_list arguments;
@@ -77,15 +78,15 @@ void loop_say(struct loop_job *job, bool is_warning, const char *format, ...)
         fprintf(stderr, "gradfold: %s%s\n", is_warning ? "warning: " : "", line);
 }
 
-bool loop_may_say(struct loop_job *job, enum remark remark)
+bool loop_log_once(struct loop_job *job, enum log_topic topic)
 {
-    const bool is_new = (job->said & remark) == 0;
-    job->said |= remark;
+    const bool is_new = (job->logged & topic) == 0;
+    job->logged |= topic;
     return is_new;
 }
 
-/* Hold the lock. "": the link has no trouble. */
-static const char *trouble_of(const struct link *link)
+/* Hold the lock. "": the link has no error. */
+static const char *fault_of(const struct link *link)
 {
     const char *stall_reason = link_stall_reason(link, clock_now_ms());
     if (link->state != LINK_READY && link->last_error.code != GF_OK)
@@ -93,21 +94,20 @@ static const char *trouble_of(const struct link *link)
     return stall_reason;
 }
 
-void loop_say_if_stalled(struct loop_job *job)
+void loop_log_if_stalled(struct loop_job *job)
 {
-    char trouble[GF_ERROR_MESSAGE_MAX];
+    char fault[GF_ERROR_MESSAGE_MAX];
     pthread_mutex_lock(&job->client->lock);
-    const char *of_control = trouble_of(job->control);
-    snprintf(trouble, sizeof trouble, "%s",
-             of_control[0] != '\0' ? of_control : trouble_of(job->data));
+    const char *of_control = fault_of(job->control);
+    snprintf(fault, sizeof fault, "%s", of_control[0] != '\0' ? of_control : fault_of(job->data));
     pthread_mutex_unlock(&job->client->lock);
-    if (trouble[0] != '\0' && job->is_patient && loop_may_say(job, REMARK_NO_SERVER))
-        loop_say(job, true, "waiting for the server, without a limit: %s", trouble);
+    if (fault[0] != '\0' && job->waits_forever && loop_log_once(job, TOPIC_NO_SERVER))
+        loop_log(job, true, "waiting for the server, without a limit: %s", fault);
 }
 
 uint32_t loop_timeout_ms(const struct loop_job *job)
 {
-    return job->is_patient ? GF_NO_TIMEOUT : GF_DEFAULT_TIMEOUT;
+    return job->waits_forever ? GF_NO_TIMEOUT : GF_DEFAULT_TIMEOUT;
 }
 
 static bool is_shut_down(gf_client *client)
@@ -142,8 +142,8 @@ bool loop_wait_any(struct loop_job *job, gf_op *const *ops, size_t n, uint64_t u
         const uint32_t slice_ms = (uint32_t)MIN(until_ms - now_ms, SLICE_MS + SLICE_MS / 4);
         if (loop_wait_unwatched(job, ops, n, slice_ms))
             break;
-        if (now_ms >= since_ms + (job->watch != NULL ? SILENT_IN_LIST_MS : SILENT_MS))
-            loop_say_if_stalled(job);
+        if (now_ms >= since_ms + (job->watch != NULL ? UNRESPONSIVE_IN_LIST_MS : UNRESPONSIVE_MS))
+            loop_log_if_stalled(job);
     }
     return true;
 }

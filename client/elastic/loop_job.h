@@ -1,4 +1,4 @@
-/* What all parts of an elastic loop share: the job, the first error, and waits without a limit.
+/* What all parts of an elastic loop have in common: the job, the first error, and waits without a limit.
  *
  * A function of this folder that returns false has set `failure`, unless it says otherwise. */
 #pragma once
@@ -6,26 +6,26 @@
 #include "gradfold/elastic.h"
 #include "lib/call.h"
 
-#define TRAINING_PART "checkpoint" /* the part of the job that has its checkpoints */
+#define CHECKPOINT_PART "checkpoint" /* the part of the job that has its checkpoints */
 
 /* Ends an error about a program that does not fit its job. */
 #define LOOP_OTHER_JOB_ADVICE "Give all workers the same program, or take another name for the job"
 
 /* Lines that a loop says only once. */
-enum remark {
-    REMARK_NO_SERVER = 1, /* once for each outage */
-    REMARK_LONG_STEP = 2,
-    REMARK_OTHER_GRADIENT = 4,
-    REMARK_OTHER_STATE = 8,
-    REMARK_BEHIND = 16,
-    REMARK_ROUNDING = 32,
-    REMARK_SKIPS = 64,
-    REMARK_SPOILED = 128,
-    REMARK_DRIFT = 256,        /* like REMARK_OTHER_STATE, for a difference that is rounding */
-    REMARK_REFUSED = 512,      /* once for each outage */
-    REMARK_PUT_BACK = 1024,    /* once for each outage */
-    REMARK_LOST_SERVER = 2048, /* once for each outage */
-    REMARK_SILENT_SERVER = 4096,
+enum log_topic {
+    TOPIC_NO_SERVER = 1, /* once for each outage */
+    TOPIC_LONG_STEP = 2,
+    TOPIC_OTHER_GRADIENT = 4,
+    TOPIC_OTHER_STATE = 8,
+    TOPIC_BEHIND = 16,
+    TOPIC_ROUNDING = 32,
+    TOPIC_SKIPS = 64,
+    TOPIC_NON_FINITE = 128,
+    TOPIC_DIVERGENCE = 256,   /* like TOPIC_OTHER_STATE, for a difference that is rounding */
+    TOPIC_REFUSED = 512,      /* once for each outage */
+    TOPIC_RESEED = 1024,      /* once for each outage */
+    TOPIC_LOST_SERVER = 2048, /* once for each outage */
+    TOPIC_UNRESPONSIVE_SERVER = 4096,
 };
 
 enum {
@@ -42,8 +42,8 @@ enum cause {
 struct loop_job {
     gf_client *client;
     gf_client *given;     /* the program's handle, whose gf_shutdown() ends the waits; NULL: none */
-    struct link *data;    /* to the home, for tensors */
-    struct link *control; /* to the home, for claims */
+    struct link *data;    /* to the coordinator, for tensors */
+    struct link *control; /* to the coordinator, for claims */
     struct server_list *servers; /* see elastic/servers.h */
     struct placement *placement; /* see elastic/placement.h; NULL: the caller is no worker */
     /* Is called during each wait, and ends it by a failure. NULL: nothing is watched. */
@@ -55,12 +55,12 @@ struct loop_job {
     uint32_t checkpoint_every;
     uint64_t tombstones[TOMBSTONES_MAX]; /* of jobs with this name, the newest first */
     size_t n_tombstones;
-    bool is_patient; /* false: calls have the timeout of the client */
+    bool waits_forever; /* false: calls have the timeout of the client */
     gf_error failure;
     enum cause cause; /* of `failure` */
     void (*log)(void *context, bool is_warning, const char *line);
     void *context;
-    unsigned said; /* enum remark */
+    unsigned logged; /* enum log_topic */
 };
 
 /* Keeps the first error. Returns false. */
@@ -78,14 +78,14 @@ enum cause loop_cause_of(gf_code code);
 bool loop_fail_for_memory(struct loop_job *job);
 bool loop_fail_as_deleted(struct loop_job *job);
 
-void loop_say(struct loop_job *job, bool is_warning, const char *format, ...)
+void loop_log(struct loop_job *job, bool is_warning, const char *format, ...)
     __attribute__((format(printf, 3, 4)));
 
-/* True the first time for each remark. */
-bool loop_may_say(struct loop_job *job, enum remark remark);
+/* True the first time for each topic. */
+bool loop_log_once(struct loop_job *job, enum log_topic topic);
 
 /* Warns once if the server is away, or has told why requests must wait. Call it after a long wait. */
-void loop_say_if_stalled(struct loop_job *job);
+void loop_log_if_stalled(struct loop_job *job);
 
 /* Waits. Fails if that is interrupted. */
 bool loop_pause(struct loop_job *job, uint32_t ms);

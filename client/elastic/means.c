@@ -74,7 +74,7 @@ bool means_wait(struct loop_job *job, struct means *means, bool *are_gone)
     gf_error error = {.code = GF_OK};
     for (uint32_t i = 0; i < layout->n_chunks && error.code == GF_OK; i++) {
         loop_wait(job, GF_OK, means->pulls[i], &error);
-        means->gone_from = holder_of_chunk(job->placement->n_holders, layout, i);
+        means->gone_from = shard_of_chunk(job->placement->n_shards, layout, i);
     }
     means_cancel(means);
     *are_gone = error.code == GF_NOT_FOUND;

@@ -8,7 +8,7 @@ struct means {
     const struct layout *layout;
     uint8_t *data;       /* all arrays, at layout.offsets */
     gf_gradient *slices; /* where each slice is received, and what it is made of */
-    size_t gone_from;    /* the holder that no longer has the step */
+    size_t gone_from;    /* the shard server that no longer has the step */
     gf_op **pulls;       /* one for each chunk; NULL: it is not being pulled */
 };
 

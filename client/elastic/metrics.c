@@ -69,7 +69,7 @@ static bool add_to_mean(struct metrics *metrics, const char *name, double value,
     return true;
 }
 
-/* Any worker may have written the array. */
+/* Validates the list, because another worker has written it. */
 static bool read_microbatch(struct metrics *metrics, const double *array, uint32_t step_weight)
 {
     uint8_t list[sizeof metrics->list + 1] = {0};

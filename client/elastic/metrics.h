@@ -14,13 +14,13 @@ enum {
 };
 
 struct metrics {
-    /* Of the micro-batch that is computed. */
+    /* The metrics of the micro-batch that is being computed. */
     uint8_t list[(METRICS_WORDS - 1) * sizeof(uint32_t)];
     size_t bytes;
     double array[METRICS_WORDS];
 
-    /* Of the step. */
-    gf_metric *means; /* own their names */
+    /* The metrics of the whole step. */
+    gf_metric *means; /* each entry owns its name */
     double *weights;
     size_t n;
 };

@@ -17,8 +17,8 @@ enum {
     ARRAY_BYTES_MIN = 7 * WORD,
     TYPESTR_MAX = 15,
     DIMENSIONS_MAX = 64,
-    PIECE_BYTES = 256 << 10, /* a state with too many pieces gets larger ones */
-    SMALL_ARRAYS_IN_PIECE = 16,
+    BLOB_BYTES = 256 << 10, /* a state with too many blobs gets larger ones */
+    SMALL_ARRAYS_IN_BLOB = 16,
     CHECK_SEED = 0x636b7074 /* any number that body_hash() does not use */
 };
 #define PACKED_FORMAT   UINT64_C(0x32206b6361706667) /* "gfpack 2" */
@@ -108,16 +108,16 @@ gf_code state_check(const gf_state *state, gf_error *error)
 
 /* Where the parts of a packed state end, and how it is cut. */
 struct packing {
-    uint64_t piece_bytes;
+    uint64_t blob_bytes;
     uint64_t index_end;
     uint64_t small_end;
     uint64_t end;
-    uint64_t n_pieces;
+    uint64_t n_blobs;
 };
 
 static bool is_small(const struct packing *packing, uint64_t bytes)
 {
-    return bytes < packing->piece_bytes / SMALL_ARRAYS_IN_PIECE;
+    return bytes < packing->blob_bytes / SMALL_ARRAYS_IN_BLOB;
 }
 
 static void pack_index(struct packer *packer, const gf_state *state, const struct packing *packing)
@@ -139,62 +139,62 @@ static void pack_index(struct packer *packer, const gf_state *state, const struc
     }
 }
 
-static struct packing plan_packing(const gf_state *state, uint64_t piece_bytes)
+static struct packing plan_packing(const gf_state *state, uint64_t blob_bytes)
 {
-    struct packing packing = {.piece_bytes = piece_bytes};
+    struct packing packing = {.blob_bytes = blob_bytes};
     struct packer counter = {0};
     uint64_t small = 0, large = 0;
     pack_index(&counter, state, &packing);
     for (size_t i = 0; i < state->n_arrays; i++) {
         const uint64_t bytes = checked_bytes(&state->arrays[i]);
         *(is_small(&packing, bytes) ? &small : &large) += padded(bytes);
-        packing.n_pieces += is_small(&packing, bytes) ? 0 : howmany(padded(bytes), piece_bytes);
+        packing.n_blobs += is_small(&packing, bytes) ? 0 : howmany(padded(bytes), blob_bytes);
     }
     packing.index_end = counter.at;
     packing.small_end = packing.index_end + small;
     packing.end = packing.small_end + large;
-    packing.n_pieces += howmany(packing.index_end, piece_bytes) + howmany(small, piece_bytes);
+    packing.n_blobs += howmany(packing.index_end, blob_bytes) + howmany(small, blob_bytes);
     return packing;
 }
 
-struct piece_name piece_name_of(const void *data, uint64_t bytes)
+struct blob_name blob_name_of(const void *data, uint64_t bytes)
 {
-    return (struct piece_name){body_hash(data, 0, bytes), xxh3(data, bytes, CHECK_SEED), bytes};
+    return (struct blob_name){body_hash(data, 0, bytes), xxh3(data, bytes, CHECK_SEED), bytes};
 }
 
-static void name_pieces(struct packed_state *packed, uint64_t begin, uint64_t end,
-                        uint64_t piece_bytes)
+static void name_blobs(struct packed_state *packed, uint64_t begin, uint64_t end,
+                       uint64_t blob_bytes)
 {
-    for (uint64_t at = begin; at < end; at += piece_bytes)
-        packed->pieces[packed->n_pieces++] =
-            piece_name_of(packed->data + at, MIN(end - at, piece_bytes));
+    for (uint64_t at = begin; at < end; at += blob_bytes)
+        packed->blobs[packed->n_blobs++] =
+            blob_name_of(packed->data + at, MIN(end - at, blob_bytes));
 }
 
-/* Each piece of a large array is named while it is in the cache. */
+/* Each blob of a large array is named while it is in the cache. */
 static void pack_state(struct packed_state *packed, const gf_state *state,
                        const struct packing *packing)
 {
     const gf_array *end = state->arrays + state->n_arrays;
-    const uint64_t piece_bytes = packing->piece_bytes;
+    const uint64_t blob_bytes = packing->blob_bytes;
     struct packer packer = {.to = packed->data};
-    packed->n_pieces = 0;
+    packed->n_blobs = 0;
     pack_index(&packer, state, packing);
-    name_pieces(packed, 0, packer.at, piece_bytes);
+    name_blobs(packed, 0, packer.at, blob_bytes);
     for (const gf_array *array = state->arrays; array < end; array++)
         if (is_small(packing, checked_bytes(array)))
             pack_bytes(&packer, array->data, checked_bytes(array));
-    name_pieces(packed, packing->index_end, packer.at, piece_bytes);
+    name_blobs(packed, packing->index_end, packer.at, blob_bytes);
     for (const gf_array *array = state->arrays; array < end; array++) {
         const uint64_t bytes = checked_bytes(array);
-        for (uint64_t at = 0; !is_small(packing, bytes) && at < bytes; at += piece_bytes) {
+        for (uint64_t at = 0; !is_small(packing, bytes) && at < bytes; at += blob_bytes) {
             const uint64_t begin = packer.at;
-            pack_bytes(&packer, (const uint8_t *)array->data + at, MIN(bytes - at, piece_bytes));
-            name_pieces(packed, begin, packer.at, piece_bytes);
+            pack_bytes(&packer, (const uint8_t *)array->data + at, MIN(bytes - at, blob_bytes));
+            name_blobs(packed, begin, packer.at, blob_bytes);
         }
     }
 }
 
-gf_code packed_state_reserve(struct packed_state *packed, uint64_t bytes, size_t n_pieces,
+gf_code packed_state_reserve(struct packed_state *packed, uint64_t bytes, size_t n_blobs,
                              gf_error *error)
 {
     if (bytes > packed->room) {
@@ -202,12 +202,12 @@ gf_code packed_state_reserve(struct packed_state *packed, uint64_t bytes, size_t
         packed->data = malloc(bytes);
         packed->room = packed->data != NULL ? bytes : 0;
     }
-    free(packed->pieces);
-    packed->pieces = calloc(n_pieces + 1, sizeof *packed->pieces);
+    free(packed->blobs);
+    packed->blobs = calloc(n_blobs + 1, sizeof *packed->blobs);
     packed->state.n_arrays = 0;
-    const bool has_memory = packed->room >= bytes && packed->pieces != NULL;
+    const bool has_memory = packed->room >= bytes && packed->blobs != NULL;
     packed->bytes = has_memory ? bytes : 0;
-    packed->n_pieces = has_memory ? n_pieces : 0;
+    packed->n_blobs = has_memory ? n_blobs : 0;
     return has_memory ? GF_OK
                       : report(error, GF_CLIENT_NO_MEMORY,
                                "no memory for a state of %" PRIu64 " bytes", bytes);
@@ -218,10 +218,10 @@ gf_code packed_state_copy(struct packed_state *packed, const gf_state *state, gf
     gf_code code = state_check(state, error);
     if (code != GF_OK)
         return code;
-    struct packing packing = plan_packing(state, PIECE_BYTES);
-    while (packing.n_pieces > PIECES_MAX)
-        packing = plan_packing(state, 2 * packing.piece_bytes);
-    code = packed_state_reserve(packed, packing.end, packing.n_pieces, error);
+    struct packing packing = plan_packing(state, BLOB_BYTES);
+    while (packing.n_blobs > BLOBS_MAX)
+        packing = plan_packing(state, 2 * packing.blob_bytes);
+    code = packed_state_reserve(packed, packing.end, packing.n_blobs, error);
     if (code != GF_OK)
         return code;
     pack_state(packed, state, &packing);
@@ -302,17 +302,16 @@ static void parse_array(struct parser *parser, const struct packed_state *packed
     array->data = packed->data + offset;
 }
 
-/* Leaves out the text that is not compared, and so the pieces of the index, whose offsets follow from
+/* Leaves out the text that is not compared, and so the blobs of the index, whose offsets follow from
  * the length of that text. */
 static uint64_t hash_without_later_lines(const struct packed_state *packed, uint64_t index_bytes)
 {
     const char *text = packed->state.tree_definition;
     size_t first = 0;
-    for (uint64_t at = 0; first < packed->n_pieces && at < index_bytes; first++)
-        at += packed->pieces[first].bytes;
-    uint64_t hash =
-        xxh3(packed->pieces + first, (packed->n_pieces - first) * sizeof *packed->pieces,
-             xxh3(text, strcspn(text, "\n"), 0));
+    for (uint64_t at = 0; first < packed->n_blobs && at < index_bytes; first++)
+        at += packed->blobs[first].bytes;
+    uint64_t hash = xxh3(packed->blobs + first, (packed->n_blobs - first) * sizeof *packed->blobs,
+                         xxh3(text, strcspn(text, "\n"), 0));
     for (size_t i = 0; i < packed->state.n_arrays; i++) {
         const gf_array *array = &packed->state.arrays[i];
         hash = xxh3(array->name, strlen(array->name), hash + array->dtype);
@@ -328,7 +327,7 @@ gf_code packed_state_parse(struct packed_state *packed, gf_error *error)
         parser.is_wrong = true;
     const size_t n = parse_number(&parser, packed->bytes / ARRAY_BYTES_MIN);
     gf_array *arrays = calloc(n + 1, sizeof *arrays);
-    packed->hash = xxh3(packed->pieces, packed->n_pieces * sizeof *packed->pieces, 0);
+    packed->hash = xxh3(packed->blobs, packed->n_blobs * sizeof *packed->blobs, 0);
     free((void *)(uintptr_t)packed->state.arrays);
     packed->state = (gf_state){.arrays = arrays, .tree_definition = parse_text(&parser)};
     if (arrays == NULL)
@@ -349,7 +348,7 @@ gf_code packed_state_parse(struct packed_state *packed, gf_error *error)
 void packed_state_free(struct packed_state *packed)
 {
     free(packed->data);
-    free(packed->pieces);
+    free(packed->blobs);
     free((void *)(uintptr_t)packed->state.arrays);
     *packed = (struct packed_state){0};
 }

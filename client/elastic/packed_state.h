@@ -8,15 +8,15 @@
  *     the data of all small arrays
  *     the data of each large array
  *
- * Each of these three, and each large array, is cut into pieces of its own. So an array has the same
- * pieces wherever it lies, and as long as it does not change. */
+ * Each of these three, and each large array, is cut into blobs of its own. So an array has the same
+ * blobs wherever it lies, and as long as it does not change. */
 #pragma once
 
 #include "base/dtype.h"
 #include "gradfold/elastic.h"
 
 /* Names bytes by their content. */
-struct piece_name {
+struct blob_name {
     uint64_t hash; /* body_hash(), which the server checks */
     uint64_t check;
     uint64_t bytes;
@@ -25,16 +25,16 @@ struct piece_name {
 struct packed_state {
     uint8_t *data;
     uint64_t bytes;
-    uint64_t room;             /* bytes that are allocated for `data` */
-    struct piece_name *pieces; /* in the order of `data` */
-    size_t n_pieces;
-    uint64_t hash;       /* of the names of the pieces */
+    uint64_t room;           /* bytes that are allocated for `data` */
+    struct blob_name *blobs; /* in the order of `data` */
+    size_t n_blobs;
+    uint64_t hash;       /* of the names of the blobs */
     uint64_t non_finite; /* elements that are NaN or infinite */
     gf_state state;      /* points into `data`, and owns its list of arrays */
 };
 
 enum {
-    PIECES_MAX = 1 << 17
+    BLOBS_MAX = 1 << 17
 };
 
 /* Sets the bytes of an array's data. Returns false if the array is not valid. */
@@ -49,16 +49,16 @@ const gf_array *state_find(const gf_state *state, const char *name, size_t hint)
 /* GF_INVALID_ARGUMENT: an array lacks a name, a type, a shape or data. */
 gf_code state_check(const gf_state *state, gf_error *error);
 
-struct piece_name piece_name_of(const void *data, uint64_t bytes);
+struct blob_name blob_name_of(const void *data, uint64_t bytes);
 
 /* Replaces the content by a copy of the state, which must lie elsewhere. */
 gf_code packed_state_copy(struct packed_state *packed, const gf_state *state, gf_error *error);
 
-/* Replaces the content by room for so many bytes and pieces, which the caller fills in. */
-gf_code packed_state_reserve(struct packed_state *packed, uint64_t bytes, size_t n_pieces,
+/* Replaces the content by room for so many bytes and blobs, which the caller fills in. */
+gf_code packed_state_reserve(struct packed_state *packed, uint64_t bytes, size_t n_blobs,
                              gf_error *error);
 
-/* Sets `hash` and `state` from `pieces` and `data`. GF_MALFORMED: they are no state. */
+/* Sets `hash` and `state` from `blobs` and `data`. GF_MALFORMED: they are no state. */
 gf_code packed_state_parse(struct packed_state *packed, gf_error *error);
 
 /* Leaves an empty structure. */

@@ -25,32 +25,32 @@ void placement_free(struct loop_job *job)
 
 /* -- Chunks -- */
 
-static struct chunk_place place_on(const struct loop_job *job, size_t holder)
+static struct chunk_place place_on(const struct loop_job *job, size_t shard)
 {
     const struct placement *placement = job->placement;
-    return (struct chunk_place){.holder = holder,
-                                .link = holder == HOME ? job->data
-                                                       : placement->holders[holder].server->data,
-                                .part = {.name = holder == HOME ? NULL : placement->part_name},
-                                .part_id = placement->holders[holder].part_id};
+    return (struct chunk_place){
+        .shard = shard,
+        .link = shard == COORDINATOR ? job->data : placement->shards[shard].server->data,
+        .part = {.name = shard == COORDINATOR ? NULL : placement->part_name},
+        .part_id = placement->shards[shard].part_id};
 }
 
 struct chunk_place placement_of_chunk(const struct loop_job *job, const struct layout *layout,
                                       uint32_t chunk)
 {
     const struct placement *placement = job->placement;
-    struct chunk_place place = place_on(job, holder_of_chunk(placement->n_holders, layout, chunk));
-    place.chunk = chunk / (uint32_t)placement->n_holders +
-                  (place.holder == HOME && placement_is_spread(placement));
+    struct chunk_place place = place_on(job, shard_of_chunk(placement->n_shards, layout, chunk));
+    place.chunk = chunk / (uint32_t)placement->n_shards +
+                  (place.shard == COORDINATOR && placement_is_spread(placement));
     place.first_node = placement->first_nodes[chunk];
     return place;
 }
 
-struct chunk_place placement_of_mark(const struct loop_job *job, const struct layout *layout,
-                                     bool is_seal)
+struct chunk_place placement_of_marker(const struct loop_job *job, const struct layout *layout,
+                                       bool is_commit_marker)
 {
     struct chunk_place place = placement_of_chunk(job, layout, layout->n_chunks - 1);
-    place.chunk = is_seal ? place.chunk + 1 : OPENING_CHUNK;
+    place.chunk = is_commit_marker ? place.chunk + 1 : BEGIN_MARKER_CHUNK;
     return place;
 }
 
@@ -75,7 +75,7 @@ size_t placement_usable(const struct loop_job *job, uint32_t ids[static SERVERS_
     const uint64_t blamed = job->placement != NULL ? job->placement->blamed : 0;
     size_t n = 0;
     for (const struct server_view *s = servers->all; s < servers->all + servers->n; s++)
-        if (s->id != 0 && s->id != servers->all[servers->home].id && !server_is_absent(s) &&
+        if (s->id != 0 && s->id != servers->all[servers->coordinator].id && !server_is_absent(s) &&
             (blamed & bit_of(job, s)) == 0 && !has_id(ids, n, s->id))
             ids[n++] = s->id;
     return n;
@@ -102,23 +102,23 @@ static const struct server_view *server_with_id(const struct server_list *server
     return found;
 }
 
-static uint64_t holder_bits(const struct loop_job *job)
+static uint64_t shard_bits(const struct loop_job *job)
 {
     uint64_t bits = 0;
-    for (size_t i = 0; i < job->placement->n_holders; i++)
-        bits |= bit_of(job, job->placement->holders[i].server);
+    for (size_t i = 0; i < job->placement->n_shards; i++)
+        bits |= bit_of(job, job->placement->shards[i].server);
     return bits;
 }
 
-static void say_holders(struct loop_job *job, uint64_t bits)
+static void log_shards(struct loop_job *job, uint64_t bits)
 {
     const struct server_list *servers = job->servers;
     char others[600] = "";
     for (const struct server_view *s = servers->all; s < servers->all + servers->n; s++)
-        if ((bits & bit_of(job, s)) != 0 && s != &servers->all[servers->home])
+        if ((bits & bit_of(job, s)) != 0 && s != &servers->all[servers->coordinator])
             snprintf(others + strlen(others), sizeof others - strlen(others), ", %s",
                      s->control->text);
-    loop_say(job, false, "job '%s' uses %d of %zu servers: %s (which deals the work)%s", job->name,
+    loop_log(job, false, "job '%s' uses %d of %zu servers: %s (the coordinator)%s", job->name,
              __builtin_popcountll(bits), servers->n, job->control->text, others);
 }
 
@@ -127,34 +127,34 @@ void placement_adopt(struct loop_job *job, const struct layout *layout,
 {
     struct placement *placement = job->placement;
     struct server_list *servers = job->servers;
-    const struct server_view *home = &servers->all[servers->home];
-    const bool has_same_home = placement->holders[HOME].server == home;
-    const uint64_t bits_before = holder_bits(job);
+    const struct server_view *coordinator = &servers->all[servers->coordinator];
+    const bool has_same_coordinator = placement->shards[COORDINATOR].server == coordinator;
+    const uint64_t bits_before = shard_bits(job);
     uint32_t nodes[SERVERS_MAX] = {0};
     if (placement->id != message->id) {
-        /* A home has one placement. That of a different home may still be in use. */
-        servers->replaced = has_same_home ? placement->id : 0;
+        /* A coordinator has one placement. That of a different coordinator may still be in use. */
+        servers->replaced = has_same_coordinator ? placement->id : 0;
         placement->is_unusable = false;
         placement->blamed = 0;
     }
-    placement->is_spoiled &= placement->is_unusable;
+    placement->is_invalid &= placement->is_unusable;
     servers->placement = placement->id = message->id;
     servers->placed_steps = 0;
     placement->run = message->run;
     placement->first_step = message->first_step;
     snprintf(placement->part_name, sizeof placement->part_name, "means-%016" PRIx64, message->id);
-    placement->n_holders = 1 + message->n_servers;
-    placement->holders[HOME] = (struct holder){home->id, home, part_id};
+    placement->n_shards = 1 + message->n_servers;
+    placement->shards[COORDINATOR] = (struct shard){coordinator->id, coordinator, part_id};
     for (size_t i = 0; i < message->n_servers; i++)
-        placement->holders[1 + i] =
-            (struct holder){message->servers[i], server_with_id(servers, message->servers[i]), 0};
+        placement->shards[1 + i] =
+            (struct shard){message->servers[i], server_with_id(servers, message->servers[i]), 0};
     for (uint32_t chunk = 0; chunk < layout->n_chunks; chunk++) {
-        uint32_t *count = &nodes[holder_of_chunk(placement->n_holders, layout, chunk)];
+        uint32_t *count = &nodes[shard_of_chunk(placement->n_shards, layout, chunk)];
         placement->first_nodes[chunk] = *count;
         *count += layout->chunk_begins[chunk + 1] - layout->chunk_begins[chunk];
     }
-    if (servers->n > 1 && (!has_same_home || holder_bits(job) != bits_before))
-        say_holders(job, holder_bits(job));
+    if (servers->n > 1 && (!has_same_coordinator || shard_bits(job) != bits_before))
+        log_shards(job, shard_bits(job));
 }
 
 void placement_hear(struct loop_job *job, uint64_t checkpoint_step, const uint32_t *excluded,
@@ -176,82 +176,84 @@ static bool fail_as_loss(struct loop_job *job, const char *why)
     return loop_fail(job, GF_UNAVAILABLE, "%s", why);
 }
 
-static void say_loss(struct loop_job *job, const char *why)
+static void log_loss(struct loop_job *job, const char *why)
 {
-    if (loop_may_say(job, REMARK_LOST_SERVER))
-        loop_say(job, true, "going on without a server, until it is back: %s", why);
+    if (loop_log_once(job, TOPIC_LOST_SERVER))
+        loop_log(job, true, "continuing without a server, until it is back: %s", why);
 }
 
-static bool spoil(struct loop_job *job, const struct server_view *blamed, const char *why)
+static bool invalidate(struct loop_job *job, const struct server_view *blamed, const char *why)
 {
-    job->placement->is_spoiled = job->placement->is_unusable = true;
+    job->placement->is_invalid = job->placement->is_unusable = true;
     job->placement->blamed |= bit_of(job, blamed);
     return fail_as_loss(job, why);
 }
 
-/* If the job goes on meanwhile, the worker does, too. */
+/* If the job continues meanwhile, the worker does, too. */
 static bool try_to_replace(struct loop_job *job, const char *why)
 {
-    job->placement->is_spoiled = true;
+    job->placement->is_invalid = true;
     return fail_as_loss(job, why);
 }
 
-bool placement_fail(struct loop_job *job, size_t holder, const gf_error *error)
+bool placement_fail(struct loop_job *job, size_t shard, const gf_error *error)
 {
-    const struct server_view *server = job->placement->holders[holder].server;
+    const struct server_view *server = job->placement->shards[shard].server;
     gf_error named;
-    if (job->failure.code != GF_OK || holder == HOME || loop_cause_of(error->code) == CAUSE_FINAL)
+    if (job->failure.code != GF_OK || shard == COORDINATOR ||
+        loop_cause_of(error->code) == CAUSE_FINAL)
         return loop_fail_in_job(job, error);
     report(&named, error->code, "%.100s: %.400s", server->control->text, error->message);
     /* A loss is also what a worker sees when another one has replaced the placement. */
     if (loop_cause_of(error->code) == CAUSE_REFUSAL)
-        say_loss(job, named.message);
-    return spoil(job, server, named.message);
+        log_loss(job, named.message);
+    return invalidate(job, server, named.message);
 }
 
-static bool check_holder(struct loop_job *job, const struct holder *holder)
+static bool check_shard(struct loop_job *job, const struct shard *shard)
 {
-    const struct server_view *server = holder->server;
-    gf_error trouble;
-    if (server == NULL || server->id != holder->server_id ||
+    const struct server_view *server = shard->server;
+    gf_error fault;
+    if (server == NULL || server->id != shard->server_id ||
         server->lagging_placement == job->placement->id)
-        return spoil(job, server, "a server has lost its chunks");
-    if (server->stalled_ms >= job->servers->patience_ms)
-        report(&trouble, GF_UNAVAILABLE, "%s has no room on its disk", server->control->text);
-    else if (server_is_absent(server) && !servers_home_is_doubtful(job->servers))
-        server_trouble(job, server, &trouble);
+        return invalidate(job, server, "a server has lost its chunks");
+    if (server->stalled_ms >= job->servers->timeout_ms)
+        report(&fault, GF_UNAVAILABLE, "%s has no room on its disk", server->control->text);
+    else if (server_is_absent(server) && !servers_coordinator_is_doubtful(job->servers))
+        server_fault(job, server, &fault);
     else
         return true;
-    say_loss(job, trouble.message);
-    return spoil(job, server, trouble.message);
+    log_loss(job, fault.message);
+    return invalidate(job, server, fault.message);
 }
 
-static bool check_home(struct loop_job *job)
+static bool check_coordinator(struct loop_job *job)
 {
     const struct server_list *servers = job->servers;
-    const struct server_view *home = &servers->all[servers->home];
-    gf_error trouble;
+    const struct server_view *coordinator = &servers->all[servers->coordinator];
+    gf_error fault;
     if (servers->is_run_deleted)
         return fail_as_loss(job, "the job was deleted");
-    if (!servers->has_home && home->stalled_ms >= servers->patience_ms)
+    if (!servers->has_coordinator && coordinator->stalled_ms >= servers->timeout_ms)
         return fail_as_loss(job, "it has no room on its disk");
-    if (servers->has_home ? servers_best_home(job) == servers->home : !server_is_absent(home))
+    if (servers->has_coordinator ? servers_best_coordinator(job) == servers->coordinator
+                                 : !server_is_absent(coordinator))
         return true;
-    if (!server_is_absent(home))
+    if (!server_is_absent(coordinator))
         return fail_as_loss(job, "another server has a newer checkpoint");
-    server_trouble(job, home, &trouble);
-    say_loss(job, trouble.message);
-    return fail_as_loss(job, trouble.message);
+    server_fault(job, coordinator, &fault);
+    log_loss(job, fault.message);
+    return fail_as_loss(job, fault.message);
 }
 
 bool placement_watch(struct loop_job *job)
 {
     const struct placement *placement = job->placement;
     servers_turn(job);
-    if (!check_home(job))
+    if (!check_coordinator(job))
         return false;
-    for (size_t i = HOME + 1; placement->is_in_use && i < placement->n_holders; i++)
-        if (!check_holder(job, &placement->holders[i]))
+    for (size_t i = COORDINATOR + 1; placement->is_in_use && i < placement->n_shards; i++)
+        if (!check_shard(job, &placement->shards[i]))
             return false;
     return true;
 }
@@ -260,9 +262,9 @@ bool placement_check_servers(struct loop_job *job, const struct layout *layout, 
 {
     const struct placement *placement = job->placement;
     uint32_t ids[SERVERS_MAX];
-    for (size_t i = HOME + 1; i < placement->n_holders; i++)
-        if (has_id(placement->excluded, placement->n_excluded, placement->holders[i].server_id))
+    for (size_t i = COORDINATOR + 1; i < placement->n_shards; i++)
+        if (has_id(placement->excluded, placement->n_excluded, placement->shards[i].server_id))
             return try_to_replace(job, "another worker cannot use a server");
-    return !may_grow || 1 + placement_propose(job, layout, ids) <= placement->n_holders ||
+    return !may_grow || 1 + placement_propose(job, layout, ids) <= placement->n_shards ||
            try_to_replace(job, "a server is back");
 }

@@ -37,7 +37,7 @@ static double array_distance(const gf_array *a, const gf_array *b)
     return largest > 0 ? distance / largest : 0;
 }
 
-/* A difference with a size tells more than one without. */
+/* Prefers a difference that can be measured, because it makes a better message. */
 static bool tells_more(double distance, double before)
 {
     return before < 0 || (isfinite(distance) && (distance > before || !isfinite(before)));
@@ -108,7 +108,7 @@ double state_distance(const gf_state *a, const gf_state *b)
     return apart == 0 ? 0 : isfinite(apart) ? sqrt(apart / fmax(squares_a, squares_b)) : INFINITY;
 }
 
-const char *state_spoiled_array(const gf_state *other, const gf_state *own)
+const char *state_non_finite_array(const gf_state *other, const gf_state *own)
 {
     for (size_t k = 0; k < other->n_arrays; k++) {
         const gf_array *a = &other->arrays[k], *b = state_find(own, a->name, k);

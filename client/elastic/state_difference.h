@@ -16,4 +16,4 @@ bool state_difference(const gf_state *a, const gf_state *b, char text[static DIF
 double state_distance(const gf_state *a, const gf_state *b);
 
 /* The first array of `other` that has a NaN or an infinity where `own` has a finite value, or NULL. */
-const char *state_spoiled_array(const gf_state *other, const gf_state *own);
+const char *state_non_finite_array(const gf_state *other, const gf_state *own);

@@ -2,14 +2,14 @@
  *
  * 1. The worker pulls the means, and reports that it has begun the step.
  * 2. It claims work, and waits for an order.
- * 3. ORDER_COMPUTE: it adds the micro-batches of the share, and reports before each further one.
- *    After the last, it begins to push the sum, and goes back to 2. With several servers, it opens
- *    the share before the last, and seals it later: see elastic/placement.h.
- *    ORDER_SAVE: it lists its checkpoint, begins to push the missing pieces, and goes back to 2.
+ * 3. ORDER_COMPUTE: it adds the micro-batches of the assignment, and reports before each further one.
+ *    After the last, it begins to push the sum, and goes back to 2. With several servers, it begins
+ *    the assignment before the last, and commits it later: see elastic/placement.h.
+ *    ORDER_SAVE: it lists its checkpoint, begins to push the missing blobs, and goes back to 2.
  * 4. ORDER_DONE: it waits for the rest of the means.
  *
  * What can go wrong:
- *   3   the share is of no use any more    the answer to a report says so, and it is dropped
+ *   3   the assignment is of no use any more    the answer to a report says so, and it is dropped
  *   any a worker has ended the job         the step is lost, too, unless it lies before that end
  *   4   the means are retired              the step is lost, and the worker needs a checkpoint */
 #pragma once
@@ -42,28 +42,28 @@ struct step {
 
     uint64_t non_finite; /* elements of the last checkpoint whose step has got its mean */
 
-    /* The share that the worker computes. */
-    struct share share; /* empty: there is none */
-    gf_op *opening;     /* NULL: the share is not opened */
+    /* The assignment that the worker computes. */
+    struct assignment assignment; /* empty: there is none */
+    gf_op *begin_marker;          /* NULL: the assignment is not opened */
     uint32_t n_added;
-    struct share_weights weights;
+    struct assignment_weights weights;
     uint32_t deaths; /* workers that were lost in micro-batch `fatal` */
     uint32_t fatal;
 
     /* Claims. */
-    gf_op *claim;                  /* NULL: all answers are taken */
-    bool has_claimed_work;         /* `claim` was sent with the last share, and asks for work */
-    size_t n_claimed_shares;       /* that `claim` lists */
-    uint32_t unsubmitted_chunks;   /* of the last share, while that claim is made */
-    bool is_done;                  /* ORDER_DONE has come */
-    uint64_t steps_done;           /* of the job, at the last answer */
+    gf_op *claim;                 /* NULL: all answers are taken */
+    bool has_claimed_work;        /* `claim` was sent with the last assignment, and asks for work */
+    size_t n_claimed_assignments; /* that `claim` lists */
+    uint32_t unsubmitted_chunks;  /* of the last assignment, while that claim is made */
+    bool is_done;                 /* ORDER_DONE has come */
+    uint64_t steps_done;          /* of the job, at the last answer */
     struct checkpoint_head newest; /* at the last answer */
     uint32_t n_workers;            /* at the last answer */
     bool is_reporter;              /* at the last answer */
     struct recent_times microbatch_times;
     struct recent_times pause_times; /* from ORDER_DONE to the next claim for work */
     uint64_t done_us;                /* when ORDER_DONE came; 0: the pause is measured */
-    uint64_t idle_steps;             /* steps in a row in which the worker has got no share */
+    uint64_t idle_steps;             /* steps in a row in which the worker has got no assignment */
     uint64_t idle_steps_max;
 };
 
@@ -87,15 +87,15 @@ bool step_add(struct loop_job *job, struct step *step, const void *const *arrays
 
 /* For a worker that begins or ends: waits until the job has a checkpoint of this step, or of a later
  * one. Saves the state if the server asks for that. */
-bool step_settle(struct loop_job *job, struct step *step, uint64_t number,
-                 const struct packed_state *state);
+bool step_finalize(struct loop_job *job, struct step *step, uint64_t number,
+                   const struct packed_state *state);
 
-/* About how long it takes to send this state, as far as the pushes of shares tell. */
+/* About how long it takes to send this state, as far as the pushes of assignments tell. */
 uint64_t step_save_ms(const struct step *step, const struct packed_state *state);
 
 void step_release_checkpoint(struct step *step);
 
-/* Ends all requests, and drops the share. The step can then begin again. */
+/* Ends all requests, and drops the assignment. The step can then begin again. */
 void step_cancel(struct step *step);
 
 /* Sets the outcome STEP_LOST, and the means to zeros. */

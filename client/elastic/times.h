@@ -1,4 +1,4 @@
-/* How long something has recently taken. The server deals the work by these times. */
+/* How long something has recently taken. The server assigns the work by these times. */
 #pragma once
 
 #include <stdint.h>

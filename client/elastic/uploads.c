@@ -9,16 +9,17 @@
 
 enum {
     PUSH_OWN_BYTES = 256, /* about the header of a push */
-    /* An estimate of the link's speed trusts the earlier one like this part of what is left. */
-    EARLIER_SPEED_SHARE = 8
+    /* In an estimate of the link's speed, the previous speed weighs an eighth of the backlog. */
+    EARLIER_SPEED_DIVISOR = 8
 };
 
 bool uploads_init(struct uploads *uploads, const struct layout *layout)
 {
     const uint32_t n_chunks = layout != NULL ? layout->n_chunks : 0;
     *uploads = (struct uploads){.layout = layout, .n_chunks = n_chunks};
-    for (size_t i = 0; i < SHARE_UPLOADS; i++)
-        if ((uploads->all[i].chunks = calloc(n_chunks + 1, sizeof(struct term_memory))) == NULL)
+    for (size_t i = 0; i < ASSIGNMENT_UPLOADS; i++)
+        if ((uploads->all[i].chunks = calloc(n_chunks + 1, sizeof(struct component_memory))) ==
+            NULL)
             return false;
     return true;
 }
@@ -55,13 +56,14 @@ gf_op *upload_last_op(const struct upload *upload)
     return upload_is_running(upload) ? upload->pushes[upload->n_pushes - 1].op : NULL;
 }
 
-/* -- The pushes of a share -- */
+/* -- The pushes of an assignment -- */
 
-static Gradfold__V1__PartialSum partial_sum_of(struct share share, struct share_weights weights,
+static Gradfold__V1__PartialSum partial_sum_of(struct assignment assignment,
+                                               struct assignment_weights weights,
                                                struct chunk_place place)
 {
     Gradfold__V1__PartialSum partial = GRADFOLD__V1__PARTIAL_SUM__INIT;
-    SET(&partial, microbatches, share.microbatches);
+    SET(&partial, microbatches, assignment.microbatches);
     SET(&partial, chunk, place.chunk);
     SET(&partial, weight, (uint32_t)weights.all);
     SET(&partial, loss_weight, (uint32_t)weights.with_loss);
@@ -69,16 +71,16 @@ static Gradfold__V1__PartialSum partial_sum_of(struct share share, struct share_
     return partial;
 }
 
-bool uploads_open_share(struct loop_job *job, const struct uploads *uploads, uint64_t step,
-                        struct share share, gf_op **op)
+bool uploads_push_begin_marker(struct loop_job *job, const struct uploads *uploads, uint64_t step,
+                               struct assignment assignment, gf_op **op)
 {
-    const struct chunk_place place = placement_of_mark(job, uploads->layout, false);
+    const struct chunk_place place = placement_of_marker(job, uploads->layout, false);
     const Gradfold__V1__PartialSum partial =
-        partial_sum_of(share, (struct share_weights){0}, place);
+        partial_sum_of(assignment, (struct assignment_weights){0}, place);
     const gf_push_args push = {.job = job->name,
                                .job_id = place.part_id,
                                .round = step,
-                               .worker = share.first,
+                               .worker = assignment.first,
                                .timeout_ms = GF_NO_TIMEOUT};
     const struct push_options options = {.link = place.link, .partial_sum = &partial};
     gf_error error;
@@ -92,17 +94,17 @@ bool uploads_open_share(struct loop_job *job, const struct uploads *uploads, uin
 static bool push_to_place(struct loop_job *job, struct uploads *uploads, struct upload *upload,
                           struct chunk_place place, const struct local_sum *sum, uint32_t factor)
 {
-    Gradfold__V1__PartialSum partial = partial_sum_of(upload->share, upload->weights, place);
+    Gradfold__V1__PartialSum partial = partial_sum_of(upload->assignment, upload->weights, place);
     SET(&partial, high_components, sum != NULL ? (uint32_t)sum->n_high_components : 0);
     const gf_push_args push = {.part = &place.part,
                                .job_id = place.part_id,
                                .round = upload->step,
-                               .worker = upload->share.first,
-                               .tensors = sum != NULL ? sum->terms : NULL,
-                               .n_tensors = sum != NULL ? sum->n_terms : 0,
+                               .worker = upload->assignment.first,
+                               .tensors = sum != NULL ? sum->components : NULL,
+                               .n_tensors = sum != NULL ? sum->n_components : 0,
                                .weight = factor};
     const struct push_options options = {.link = place.link, .partial_sum = &partial};
-    return upload_push(job, uploads, upload, place.holder, push, options,
+    return upload_push(job, uploads, upload, place.shard, push, options,
                        sum != NULL ? sum->bytes : 0);
 }
 
@@ -110,19 +112,19 @@ bool upload_push_chunk(struct loop_job *job, struct uploads *uploads, struct upl
                        uint32_t chunk, struct local_sum *sum, uint32_t factor)
 {
     const struct chunk_place place = placement_of_chunk(job, uploads->layout, chunk);
-    for (size_t i = 0; i < sum->n_terms; i++)
-        sum->terms[i].node =
-            sum->terms[i].node - uploads->layout->chunk_begins[chunk] + place.first_node;
+    for (size_t i = 0; i < sum->n_components; i++)
+        sum->components[i].node =
+            sum->components[i].node - uploads->layout->chunk_begins[chunk] + place.first_node;
     if (chunk + 1 == uploads->n_chunks && placement_is_spread(job->placement))
-        upload->seal = SEAL_DUE;
+        upload->commit_marker = COMMIT_MARKER_DUE;
     return push_to_place(job, uploads, upload, place, sum, factor);
 }
 
-static bool push_seal(struct loop_job *job, struct uploads *uploads, struct upload *upload)
+static bool push_commit_marker(struct loop_job *job, struct uploads *uploads, struct upload *upload)
 {
-    upload->seal = SEAL_PUSHED;
-    const bool is_pushed =
-        push_to_place(job, uploads, upload, placement_of_mark(job, uploads->layout, true), NULL, 1);
+    upload->commit_marker = COMMIT_MARKER_PUSHED;
+    const bool is_pushed = push_to_place(job, uploads, upload,
+                                         placement_of_marker(job, uploads->layout, true), NULL, 1);
     call_send_now(job->client);
     return is_pushed;
 }
@@ -142,50 +144,51 @@ void uploads_withdraw(struct uploads *uploads)
         upload_withdraw(&uploads->all[i]);
 }
 
-static void say_other_gradient(struct loop_job *job, const struct upload *upload)
+static void log_other_gradient(struct loop_job *job, const struct upload *upload)
 {
-    const struct share share = upload->share;
-    if (loop_may_say(job, REMARK_OTHER_GRADIENT))
-        loop_say(job, (job->said & REMARK_ROUNDING) == 0,
+    const struct assignment assignment = upload->assignment;
+    if (loop_log_once(job, TOPIC_OTHER_GRADIENT))
+        loop_log(job, (job->logged & TOPIC_ROUNDING) == 0,
                  "another worker pushed a different gradient for micro-batches %" PRIu32
                  " to %" PRIu32 " of step %" PRIu64
                  " first. The server uses that one. So the result depends on who computes what. "
                  "Usual causes: the rounding of GPUs, of unequal processors or of unequal numbers "
                  "of threads; or random numbers without a seed",
-                 share.first, share.first + share.microbatches - 1, upload->step);
+                 assignment.first, assignment.first + assignment.microbatches - 1, upload->step);
 }
 
-static bool fail_upload(struct loop_job *job, const struct upload *upload, size_t holder,
+static bool fail_upload(struct loop_job *job, const struct upload *upload, size_t shard,
                         const gf_error *error)
 {
     gf_error named;
     report(&named, error->code, "cannot %s step %" PRIu64 ": %.400s",
-           upload->share.microbatches > 0 ? "push to" : "save the checkpoint of", upload->step,
+           upload->assignment.microbatches > 0 ? "push to" : "save the checkpoint of", upload->step,
            error->message);
-    return holder == HOME ? loop_fail_in_job(job, &named) : placement_fail(job, holder, &named);
+    return shard == COORDINATOR ? loop_fail_in_job(job, &named)
+                                : placement_fail(job, shard, &named);
 }
 
-/* Most refusals only mean that another worker was faster. That worker may have died before its seal.
- * So only the home can tell that a share is of no use. */
-static bool take_refusal(struct loop_job *job, struct upload *upload, size_t holder,
+/* Most refusals only mean that another worker was faster. That worker may have died before its commit marker.
+ * So only the coordinator can tell that an assignment is of no use. */
+static bool take_refusal(struct loop_job *job, struct upload *upload, size_t shard,
                          const gf_error *error)
 {
     const bool is_late = error->code == GF_STALE_ROUND;
     if (error->code == GF_CONFLICT)
-        say_other_gradient(job, upload);
-    else if (holder == HOME && (is_late || error->code == GF_ALREADY_EXISTS))
+        log_other_gradient(job, upload);
+    else if (shard == COORDINATOR && (is_late || error->code == GF_ALREADY_EXISTS))
         upload_withdraw(upload);
     else if (!is_late && (error->code != GF_CLIENT_CANCELLED || !upload->is_withdrawn))
-        return fail_upload(job, upload, holder, error);
+        return fail_upload(job, upload, shard, error);
     return true;
 }
 
 static void note_end(struct uploads *uploads, const struct upload *upload, uint64_t ended_ms)
 {
     const uint64_t begun_ms = MAX(upload->begun_ms, MIN(uploads->ended_ms, ended_ms));
-    if (upload->share.microbatches > 0 && !upload->is_withdrawn)
-        recent_times_add(&uploads->share_times, (ended_ms - begun_ms) * 1000);
-    if (upload->share.microbatches > 0 && !upload->is_cut)
+    if (upload->assignment.microbatches > 0 && !upload->is_withdrawn)
+        recent_times_add(&uploads->assignment_times, (ended_ms - begun_ms) * 1000);
+    if (upload->assignment.microbatches > 0 && !upload->is_cut)
         recent_times_add(&uploads->whole_times, (ended_ms - begun_ms) * 1000);
     uploads->ended_ms = MAX(uploads->ended_ms, ended_ms);
     if (uploads->unanswered_bytes == 0 && uploads->answered_bytes > 0)
@@ -205,13 +208,14 @@ static bool upload_collect(struct loop_job *job, struct uploads *uploads, struct
         uploads->answered_bytes += code != GF_CLIENT_CANCELLED ? push.bytes : 0;
         if (gf_op_test(push.op))
             upload->answered_ms = MAX(upload->answered_ms, push.op->ended_ms);
-        if (!upload_is_running(upload) && upload->seal != SEAL_PUSHED && gf_op_test(push.op))
+        if (!upload_is_running(upload) && upload->commit_marker != COMMIT_MARKER_PUSHED &&
+            gf_op_test(push.op))
             note_end(uploads, upload, upload->answered_ms);
         gf_op_free(push.op);
-        if (code != GF_OK && !take_refusal(job, upload, push.holder, &error))
+        if (code != GF_OK && !take_refusal(job, upload, push.shard, &error))
             return false;
-        if (!upload_is_running(upload) && upload->seal == SEAL_DUE && !upload->is_withdrawn &&
-            !push_seal(job, uploads, upload))
+        if (!upload_is_running(upload) && upload->commit_marker == COMMIT_MARKER_DUE &&
+            !upload->is_withdrawn && !push_commit_marker(job, uploads, upload))
             return false;
     }
     return true;
@@ -250,7 +254,7 @@ static struct upload *upload_begin(struct uploads *uploads, struct upload *uploa
     upload->n_pushes = upload->n_ended = 0;
     upload->step = step;
     upload->is_withdrawn = upload->is_cut = false;
-    upload->seal = SEAL_NONE;
+    upload->commit_marker = COMMIT_MARKER_NONE;
     upload->answered_ms = upload->begun_ms = clock_now_ms();
     if (uploads->unanswered_bytes == 0) {
         uploads->sending_since_ms = upload->begun_ms;
@@ -259,36 +263,36 @@ static struct upload *upload_begin(struct uploads *uploads, struct upload *uploa
     return upload;
 }
 
-struct upload *uploads_begin_share(struct loop_job *job, struct uploads *uploads, uint64_t step,
-                                   struct share share)
+struct upload *uploads_begin_assignment(struct loop_job *job, struct uploads *uploads,
+                                        uint64_t step, struct assignment assignment)
 {
     if (!uploads_collect(job, uploads, false))
         return NULL;
     struct upload *upload = uploads->all;
-    while (upload < uploads->all + SHARE_UPLOADS && upload_is_running(upload))
+    while (upload < uploads->all + ASSIGNMENT_UPLOADS && upload_is_running(upload))
         upload++;
-    if (upload == uploads->all + SHARE_UPLOADS) {
-        upload = oldest_upload(uploads, SHARE_UPLOADS);
+    if (upload == uploads->all + ASSIGNMENT_UPLOADS) {
+        upload = oldest_upload(uploads, ASSIGNMENT_UPLOADS);
         if (!upload_collect(job, uploads, upload, true))
             return NULL;
     }
-    upload->share = share;
+    upload->assignment = assignment;
     return upload_begin(uploads, upload, step);
 }
 
 void uploads_cancel_checkpoint(struct uploads *uploads)
 {
-    upload_cancel(uploads, &uploads->all[SHARE_UPLOADS]);
+    upload_cancel(uploads, &uploads->all[ASSIGNMENT_UPLOADS]);
 }
 
 struct upload *uploads_begin_checkpoint(struct uploads *uploads, uint64_t step)
 {
     uploads_cancel_checkpoint(uploads);
-    return upload_begin(uploads, &uploads->all[SHARE_UPLOADS], step);
+    return upload_begin(uploads, &uploads->all[ASSIGNMENT_UPLOADS], step);
 }
 
-bool upload_push(struct loop_job *job, struct uploads *uploads, struct upload *upload,
-                 size_t holder, gf_push_args args, struct push_options options, uint64_t bytes)
+bool upload_push(struct loop_job *job, struct uploads *uploads, struct upload *upload, size_t shard,
+                 gf_push_args args, struct push_options options, uint64_t bytes)
 {
     gf_error error;
     if (upload->n_pushes == upload->capacity) {
@@ -305,7 +309,7 @@ bool upload_push(struct loop_job *job, struct uploads *uploads, struct upload *u
     if (call_push(job->client, &args, options, &push->op, &error) != GF_OK)
         return loop_fail_with(job, &error);
     push->bytes = bytes + PUSH_OWN_BYTES;
-    push->holder = holder;
+    push->shard = shard;
     uploads->unanswered_bytes += push->bytes;
     upload->n_pushes++;
     return true;
@@ -320,10 +324,10 @@ uint32_t uploads_sending_ms(const struct uploads *uploads)
                : MAX(whole_ms((clock_now_ms() - uploads->sending_since_ms) * 1000), 1);
 }
 
-/* The earlier speed counts at first, and the present one more and more. */
+/* Blends the previous speed with the current one, whose weight grows with the bytes sent. */
 uint32_t uploads_backlog_ms(const struct uploads *uploads)
 {
-    const double left = (double)uploads->unanswered_bytes, trusted = left / EARLIER_SPEED_SHARE;
+    const double left = (double)uploads->unanswered_bytes, trusted = left / EARLIER_SPEED_DIVISOR;
     if (uploads->unanswered_bytes == 0)
         return 0;
     const double ms_per_byte = (uploads_sending_ms(uploads) + trusted * uploads->ms_per_byte) /

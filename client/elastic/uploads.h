@@ -1,4 +1,4 @@
-/* What a worker is sending: the chunks of its shares, and the pieces of a checkpoint. They travel in
+/* What a worker is sending: the chunks of its assignments, and the blobs of a checkpoint. They travel in
  * the order of their submission, while the program computes. */
 #pragma once
 
@@ -7,55 +7,55 @@
 #include "elastic/times.h"
 
 enum {
-    SHARE_UPLOADS = 2, /* one share travels while the next is added */
-    UPLOADS = SHARE_UPLOADS + 1
+    ASSIGNMENT_UPLOADS = 2, /* one assignment travels while the next is added */
+    UPLOADS = ASSIGNMENT_UPLOADS + 1
 };
 
 /* Micro-batches of a step that one worker adds and pushes together. */
-struct share {
+struct assignment {
     uint32_t first;
     uint32_t microbatches;
 };
 
-/* The pushes of one share, or of one checkpoint. */
+/* The pushes of one assignment, or of one checkpoint. */
 struct upload {
     struct upload_push {
         gf_op *op;
         uint64_t bytes;
-        size_t holder;
+        size_t shard;
     } * pushes;
     size_t n_pushes;
     size_t n_ended; /* the upload is over if that is n_pushes */
     size_t capacity;
     uint64_t step;
-    struct share share;         /* empty for a checkpoint */
-    struct term_memory *chunks; /* the memory of each chunk of a share */
-    struct share_weights weights;
+    struct assignment assignment;    /* empty for a checkpoint */
+    struct component_memory *chunks; /* the memory of each chunk of an assignment */
+    struct assignment_weights weights;
     uint64_t begun_ms;
     uint64_t answered_ms; /* when the last answer came */
     enum {
-        SEAL_NONE,
-        SEAL_DUE, /* when all pushes are accepted: see elastic/placement.h */
-        SEAL_PUSHED
-    } seal;
+        COMMIT_MARKER_NONE,
+        COMMIT_MARKER_DUE, /* when all pushes are accepted: see elastic/placement.h */
+        COMMIT_MARKER_PUSHED
+    } commit_marker;
     bool is_withdrawn; /* the pushes that were not sent yet are cancelled */
     bool is_cut;       /* a push was cancelled or refused */
 };
 
 struct uploads {
     struct upload all[UPLOADS];  /* the last one is for a checkpoint */
-    const struct layout *layout; /* NULL: there are no shares */
+    const struct layout *layout; /* NULL: there are no assignments */
     uint32_t n_chunks;
-    struct recent_times share_times; /* for sending the sum of a share */
+    struct recent_times assignment_times; /* for sending the sum of an assignment */
     struct recent_times
-        whole_times;   /* also of shares whose answers came after the end of the step */
+        whole_times;   /* also of assignments whose answers came after the end of the step */
     uint64_t ended_ms; /* when the last upload ended */
 
-    /* Since the worker has last had nothing to send. */
+    /* Counted since the worker last had nothing to send. */
     uint64_t sending_since_ms;
     uint64_t answered_bytes;
     uint64_t unanswered_bytes;
-    double ms_per_byte; /* of the time before; 0: unknown */
+    double ms_per_byte; /* measured in the previous uploads; 0: unknown */
 };
 
 /* Returns false without memory. Call uploads_free() in any case. */
@@ -70,9 +70,9 @@ static inline bool upload_is_running(const struct upload *upload)
 /* The push that ends the upload. NULL: it is not running. */
 gf_op *upload_last_op(const struct upload *upload);
 
-/* Begins the upload of a share. Waits if SHARE_UPLOADS are running. NULL: see the failure. */
-struct upload *uploads_begin_share(struct loop_job *job, struct uploads *uploads, uint64_t step,
-                                   struct share share);
+/* Begins the upload of an assignment. Waits if ASSIGNMENT_UPLOADS are running. NULL: see the failure. */
+struct upload *uploads_begin_assignment(struct loop_job *job, struct uploads *uploads,
+                                        uint64_t step, struct assignment assignment);
 
 /* Cancels the upload of a checkpoint, so that its state is not borrowed any more. */
 void uploads_cancel_checkpoint(struct uploads *uploads);
@@ -81,19 +81,19 @@ void uploads_cancel_checkpoint(struct uploads *uploads);
 struct upload *uploads_begin_checkpoint(struct uploads *uploads, uint64_t step);
 
 /* Adds a push to the upload. Its tensors are borrowed until the upload is over. */
-bool upload_push(struct loop_job *job, struct uploads *uploads, struct upload *upload,
-                 size_t holder, gf_push_args args, struct push_options options, uint64_t bytes);
+bool upload_push(struct loop_job *job, struct uploads *uploads, struct upload *upload, size_t shard,
+                 gf_push_args args, struct push_options options, uint64_t bytes);
 
-/* Adds the push of the terms that `sum` has, which are those of this chunk. Changes their nodes to
- * those of the holder. factor: how often they are added */
+/* Adds the push of the components that `sum` has, which are those of this chunk. Changes their nodes to
+ * those of the shard server. factor: how often they are added */
 bool upload_push_chunk(struct loop_job *job, struct uploads *uploads, struct upload *upload,
                        uint32_t chunk, struct local_sum *sum, uint32_t factor);
 
-/* Pushes the opening of a share: see elastic/placement.h. */
-bool uploads_open_share(struct loop_job *job, const struct uploads *uploads, uint64_t step,
-                        struct share share, gf_op **op);
+/* Pushes the begin marker of an assignment: see elastic/placement.h. */
+bool uploads_push_begin_marker(struct loop_job *job, const struct uploads *uploads, uint64_t step,
+                               struct assignment assignment, gf_op **op);
 
-/* Looks at the answers that have come. waits: for all that are missing. */
+/* Processes the answers that have arrived. With `waits`, also waits for the missing ones. */
 bool uploads_collect(struct loop_job *job, struct uploads *uploads, bool waits);
 
 void uploads_cancel(struct uploads *uploads);

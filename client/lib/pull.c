@@ -32,7 +32,7 @@ struct pull_request {
     gf_gradient *gradients;
     size_t n;
     bool no_wait;
-    Gradfold__V1__Blob piece; /* has_bytes: the pull asks for this piece of a checkpoint */
+    Gradfold__V1__Blob blob; /* has_bytes: the pull asks for this blob of a checkpoint */
     gf_view *view; /* owned until the caller takes it; NULL: the sums go to the caller's memory */
     bool copies_view; /* the sums may come as a view, and are then copied to the caller's memory */
     gf_pull_result result;
@@ -72,7 +72,7 @@ static gf_code pull_prepare(struct link *link, struct request *request, gf_error
     op.round = pull->round;
     op.nodes = nodes;
     op.n_nodes = pull->n;
-    op.blob = pull->piece.has_bytes ? &pull->piece : NULL;
+    op.blob = pull->blob.has_bytes ? &pull->blob : NULL;
     op.has_wait_ms = true;
     op.wait_ms = pull_wait_ms(pull, clock_now_ms());
     if (link->traced && op.wait_ms > TRACED_WAIT_MS)
@@ -411,8 +411,8 @@ gf_code pull_request_new(gf_client *client, const gf_pull_args *args, struct pul
     pull->no_wait = args->no_wait;
     pull->view = args->view ? view_new() : NULL;
     pull->copies_view = options.is_paired && !args->view && is_worth_a_view(args);
-    if (options.piece != NULL)
-        pull->piece = *options.piece;
+    if (options.blob != NULL)
+        pull->blob = *options.blob;
     request_begin(options.link != NULL ? options.link : client_link(client, args->job, args->part),
                   &pull->request, client_timeout_ms(client, args->timeout_ms));
     trace_request(&pull->request, "job %s, part '%s', round %" PRId64, args->job,

@@ -10,7 +10,7 @@ struct pull_options {
     bool is_paired;
     /* For the elastic loop. The message is copied. NULL: none. */
     struct link *link; /* in place of the link that the name of the job gives */
-    const Gradfold__V1__Blob *piece;
+    const Gradfold__V1__Blob *blob;
 };
 
 /* Makes a request that is not submitted yet. *request is set on success only. */

@@ -34,7 +34,7 @@ struct push_request {
     uint64_t job_id;
     Gradfold__V1__Push message; /* without the tensors */
     Gradfold__V1__PartialSum partial_sum;
-    Gradfold__V1__Blob piece;
+    Gradfold__V1__Blob blob;
     Gradfold__V1__Scalar scalars[SCALARS_MAX];
     Gradfold__V1__Scalar *scalar_list[SCALARS_MAX];
     /* The columns `buffers` and `offsets` are set before each attempt. Unless n_buffers is above 0,
@@ -370,8 +370,8 @@ gf_code push_request_new(gf_client *client, const gf_push_args *args, struct pus
     push->job_id = args->job_id;
     if (options.partial_sum != NULL)
         *(push->message.partial_sum = &push->partial_sum) = *options.partial_sum;
-    if (options.piece != NULL)
-        *(push->message.blob = &push->piece) = *options.piece;
+    if (options.blob != NULL)
+        *(push->message.blob = &push->blob) = *options.blob;
     request_begin(options.link != NULL ? options.link : client_link(client, args->job, args->part),
                   &push->request, client_timeout_ms(client, args->timeout_ms));
     trace_request(&push->request, "job %s, part '%s', round %" PRId64 ", worker %" PRIu32 "%s",

@@ -9,7 +9,7 @@ struct push_options {
     /* For the elastic loop. The messages are copied. NULL: none. */
     struct link *link; /* in place of the link that the name of the job gives */
     const Gradfold__V1__PartialSum *partial_sum;
-    const Gradfold__V1__Blob *piece;
+    const Gradfold__V1__Blob *blob;
 };
 
 /* Makes a request that is not submitted yet. *request is set on success only. */

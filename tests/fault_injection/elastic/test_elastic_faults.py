@@ -45,7 +45,7 @@ SERIES = {
     "a list of servers": KINDS + DISK_KINDS * 2 + LIST_KINDS * 2,
 }
 ROUTINE = re.compile(
-    "waiting for|has lost job|has another training|cannot catch up|going on without a server"
+    "waiting for|has lost job|has another training|cannot catch up|continuing without a server"
     "|no server that answers|gets no copy"
 )
 CHUNK_BYTES_MIN = 32 << 10  # as in client/elastic/layout.c

@@ -87,7 +87,7 @@ def test_a_new_worker_replays_the_steps_since_the_checkpoint(client, name, logge
         logged("is new, and begins with this worker's state") == logged("power failure|ends") == 1
     )
     second = Worker(client, name, check_determinism=False).run(9)
-    assert logged("goes on from step 7, with the checkpoint of step 4") == 1
+    assert logged("resumes from step 7, with the checkpoint of step 4") == 1
     assert second.seen == [(step, step < 7, step + 1) for step in range(4, 9)]
     assert bits(second.state) == expected(9)
 

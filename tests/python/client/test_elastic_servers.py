@@ -231,7 +231,7 @@ def test_any_server_may_be_lost_permanently(cluster, caplog, role, how):
         victim.stop()
     assert worker.state["w"].tobytes() == expected(12)
     assert [step for step, _ in worker.computed].count(5) == N
-    assert caplog.text.count("going on without a server") == 1
+    assert caplog.text.count("continuing without a server") == 1
     assert victim.where in caplog.text
 
 

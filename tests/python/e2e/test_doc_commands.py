@@ -156,7 +156,7 @@ loss_of = lambda model, x: model(x).square().mean()
         setup + pasted("docs/elastic.md", "scheduler.step()", "python")
     )
     said = run_script(tmp_path, "serve job\npython3 train.py\npython3 train.py")
-    assert "goes on from step 40" in said and "computed twice" not in said, said
+    assert "resumes from step 40" in said and "computed twice" not in said, said
 
 
 def test_the_numpy_program_takes_a_mean(tmp_path):

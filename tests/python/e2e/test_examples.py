@@ -110,7 +110,7 @@ def test_flax_ends_with_the_same_weights_after_a_killed_worker(address, name):
             victim.kill()
     commands = [[*command, f"--job={job}"] for job in (name, name, f"{name}-alone")]
     outputs = run_all(commands, seconds=180)  # each worker imports JAX and compiles
-    assert "goes on from step" in outputs[0]
+    assert "resumes from step" in outputs[0]
     assert not re.search("computed twice|different gradient|differs from", "".join(outputs)), (
         outputs
     )

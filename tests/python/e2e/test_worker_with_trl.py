@@ -93,13 +93,13 @@ def test_the_adapter_is_that_of_one_undisturbed_worker(tmp_path):
         wait_for_steps(ann, 1)
         with frozen(ann):
             start(bob, line)
-            bob.wait_for("goes on from step")
+            bob.wait_for("resumes from step")
         wait_for_steps(bob, 4)
         signal_worker(bob, signal.SIGKILL)
         assert bob.status() == 1
         with frozen(ann):
             start(cy, line)
-            cy.wait_for("goes on from step")
+            cy.wait_for("resumes from step")
         wait_for_steps(cy, 5)
 
         os.kill(*ann.servers(), signal.SIGKILL)

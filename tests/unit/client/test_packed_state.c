@@ -104,15 +104,15 @@ static void any_two_extreme_numbers_are_refused_or_stay_in_bounds(void **state)
     }
 }
 
-static bool has_piece(const struct packed_state *packed, const struct piece_name *name)
+static bool has_blob(const struct packed_state *packed, const struct blob_name *name)
 {
-    for (size_t i = 0; i < packed->n_pieces; i++)
-        if (memcmp(&packed->pieces[i], name, sizeof *name) == 0)
+    for (size_t i = 0; i < packed->n_blobs; i++)
+        if (memcmp(&packed->blobs[i], name, sizeof *name) == 0)
             return true;
     return false;
 }
 
-static void an_array_keeps_its_pieces_when_others_change_or_move(void **state)
+static void an_array_keeps_its_blobs_when_others_change_or_move(void **state)
 {
     enum {
         ELEMENTS = 200001
@@ -132,9 +132,9 @@ static void an_array_keeps_its_pieces_when_others_change_or_move(void **state)
         frozen[i] = (float)i;
     assert_int_equal(packed_state_copy(&first, &(gf_state){arrays + 1, 1, NULL}, NULL), GF_OK);
     assert_int_equal(packed_state_copy(&second, &(gf_state){arrays, 2, "a tree"}, NULL), GF_OK);
-    for (size_t i = 0; i < second.n_pieces; i++) {
-        all_bytes += second.pieces[i].bytes;
-        new_bytes += has_piece(&first, &second.pieces[i]) ? 0 : second.pieces[i].bytes;
+    for (size_t i = 0; i < second.n_blobs; i++) {
+        all_bytes += second.blobs[i].bytes;
+        new_bytes += has_blob(&first, &second.blobs[i]) ? 0 : second.blobs[i].bytes;
     }
     assert_int_equal(all_bytes, second.bytes);
     assert_int_equal(second.bytes - new_bytes, sizeof frozen + sizeof(float));
@@ -148,7 +148,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(only_the_whole_state_is_accepted),
-        cmocka_unit_test(an_array_keeps_its_pieces_when_others_change_or_move),
+        cmocka_unit_test(an_array_keeps_its_blobs_when_others_change_or_move),
         cmocka_unit_test(any_wrong_byte_is_refused_or_stays_in_bounds),
         cmocka_unit_test(any_two_extreme_numbers_are_refused_or_stay_in_bounds),
     };
