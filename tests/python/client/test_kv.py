@@ -1,4 +1,4 @@
-# Tests key_calls.c.
+# Tests kv.c.
 """put() and read() of the client."""
 
 from concurrent.futures import ThreadPoolExecutor
