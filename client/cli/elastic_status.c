@@ -135,7 +135,7 @@ static void print_live_worker(FILE *out, const json_t *job, const json_t *worker
     if (member_integer(worker, "step") + 1 < member_integer(job, "step"))
         fprintf(out, ", at step %s", member_count(worker, "step").text);
     if (member_integer(worker, "silent_ms") >= UNRESPONSIVE_MS)
-        fprintf(out, ", silent for %s", member_ms(worker, "silent_ms").text);
+        fprintf(out, ", unresponsive for %s", member_ms(worker, "silent_ms").text);
     fputc('\n', out);
 }
 

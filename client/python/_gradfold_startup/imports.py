@@ -28,7 +28,7 @@ def _is_running(module: ModuleType) -> bool:
 
 
 class _Follower:
-    """Calls back at the first other import after the end of one that had begun already."""
+    """For a module that is being imported: runs the callback at the next import after that."""
 
     def __init__(self, module: ModuleType, callback: Callback) -> None:
         self._module: ModuleType | None = module
@@ -41,7 +41,7 @@ class _Follower:
 
 
 class _Finder:
-    """Stays until the module is executed, because libraries also look for modules as a test."""
+    """An import hook. It stays until the module runs, as libraries also probe for modules."""
 
     def __init__(self, name: str, callback: Callback) -> None:
         self._name = name

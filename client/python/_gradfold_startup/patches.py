@@ -98,13 +98,13 @@ class Feature(NamedTuple):
         return None
 
     def is_available(self) -> bool:
-        """For a feature that nobody has asked for. Warns once if a name is missing."""
+        """Checks a feature that is on by default. Warns once if a name is missing."""
         if reason := self.unsupported_reason():
             _warn_once(f"cannot use {self.title}: {reason}. {self.loss}")
         return reason is None
 
     def require(self) -> None:
-        """For a feature that the user has asked for. Raises MissingName if a name is missing."""
+        """Checks a feature that the user has enabled. Raises MissingName if a name is missing."""
         if reason := self.unsupported_reason():
             raise MissingName(
                 f"cannot use {self.title}: {reason}. Upgrade gradfold, or install an earlier "

@@ -140,7 +140,7 @@ class ElasticStatus(Case):
         training = self.start()
         training.train(1)
         training.compute(0, name="frozen:1")
-        self.until_status(r"(?s)no progress for .*frozen:1, silent for ")
+        self.until_status(r"(?s)no progress for .*frozen:1, unresponsive for ")
         self.assertGreater(self.metrics()["silent_seconds"], 0)
         self.job = abandoned
         self.assertGreater(self.metrics()["silent_seconds"], 0)

@@ -166,7 +166,7 @@ def test_a_link_that_makes_further_workers_useless_gets_a_warning(tmp_path, far,
     with Proxy(far.address, bytes_a_second=10_000) as proxy:
         alone = Training(tmp_path, proxy.address, name, gradient_accumulation_steps=1, max_steps=6)
         alone.start("A").result("A")
-    assert alone.log("A").count("further workers on such links gain nothing") == 1
+    assert alone.log("A").count("more workers on such links gain nothing") == 1
 
 
 def test_a_worker_that_differs_is_refused_and_the_difference_is_named(training, name):

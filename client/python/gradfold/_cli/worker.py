@@ -286,7 +286,7 @@ def _run_with_local_server(args: argparse.Namespace) -> int:
         is_saving = any(worker.has_reported(Report.FINISHED) for worker in running)
         if not is_saving and not server.is_running():
             raise CommandError(
-                f"cannot go on with job '{args.job}': its server has ended, see '{server.log}'. "
+                f"cannot continue job '{args.job}': its server has ended, see '{server.log}'. "
                 "The same command starts the server again"
             )
 

@@ -859,7 +859,7 @@ class Client:
         with self._guard:
             return array is not None and lib.gf_buffer_is_stale(array.owner.handle)
 
-    # -- Keys -------------------------------------------------------------------------------------
+    # -- Key-value store --------------------------------------------------------------------------
 
     def create_keys(self, job: str, *, timeout: float | None = None) -> bool:
         """Creates the key-value store of a job, and creates the job if there is none.

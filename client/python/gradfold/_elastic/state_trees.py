@@ -21,7 +21,7 @@ from gradfold._client.trees import BUILDERS, Path, Tree, open_container, path_te
 
 Definition = list[Any]  # the kind of a tree, followed by the values that this kind needs
 
-_FROZEN_ADVICE = "Frozen weights may be left out of the state"
+_FROZEN_ADVICE = "Frozen weights may be omitted from the state"
 
 
 class _Stateful(NamedTuple):
@@ -70,7 +70,7 @@ def _write(stateful: _Stateful, content: Tree, path: Path) -> None:
         stateful.write(content)
     except (RuntimeError, ValueError, KeyError) as error:
         has_groups = isinstance(content, dict) and "param_groups" in content
-        advice = ". Make all groups of parameters at the start" if has_groups else ""
+        advice = ". Create all parameter groups at the start" if has_groups else ""
         raise ValueError(f"cannot load state{path_text(path)}: {error}{advice}") from error
 
 

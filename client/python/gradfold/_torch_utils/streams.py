@@ -77,7 +77,7 @@ class SharedBuffer:
 
 
 class QueuedWork:
-    """All work that the caller's streams on some devices have now. Any thread may use it."""
+    """Marks the work queued so far on the caller's device streams. Any thread may use it."""
 
     def __init__(self, devices: Iterable[torch.device]):
         self._events = [compat.record_blocking_event(device) for device in devices]

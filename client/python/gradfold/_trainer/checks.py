@@ -46,11 +46,11 @@ def _reasons(trainer: Any, is_trial: bool) -> Iterator[str]:
             "for each GPU, as `gradfold worker` does"
         )
     if is_trial:
-        yield "it is a trial of a search"
+        yield "it is a trial of a hyperparameter search"
     if args.auto_find_batch_size:
-        yield "with auto_find_batch_size, each worker could have other batches"
+        yield "with auto_find_batch_size, each worker could have different batches"
     if not getattr(args, "dataloader_in_order", True):
-        yield "without dataloader_in_order, each worker has other batches"
+        yield "without dataloader_in_order, each worker has different batches"
     if any(word in str(args.optim).lower() for word in ("lomo", "layerwise")):
         yield "its optimizer makes the update within the backward pass"
     if args.push_to_hub and args.hub_strategy != "end":
@@ -209,7 +209,7 @@ class OutsideArrays:
             if _path_text(path) in weights:
                 raise refusal(
                     f"each batch changes 'trainer.{_path_text(path)}', as BatchNorm changes its "
-                    f"statistics. Each worker would have other values. {USE_TORCHRUN}"
+                    f"statistics. Each worker would have different values. {USE_TORCHRUN}"
                 )
         self._scratch = {
             _owner(path) for path, sample in self._samples.items() if before.get(path) != sample

@@ -126,7 +126,7 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
             self._warn_once(
                 "reading",
                 "this Trainer runs its model while it reads the batches of a step, as for a "
-                "generation. Each worker does all of that, so further workers do not shorten it",
+                "generation. Each worker does all of that, so more workers do not shorten it",
             )
 
         with contextlib.ExitStack() as hooks:
@@ -237,7 +237,7 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
             return
         if job_step < step:
             raise RuntimeError(
-                f"cannot go on with job '{self._job}': it has a different training now, whose "
+                f"cannot continue job '{self._job}': it was replaced by a different run, whose "
                 f"checkpoint is of step {job_step}. A Trainer cannot go back. Start this worker "
                 "again"
             )
@@ -330,7 +330,7 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
             self._warn_once(
                 "workers",
                 f"job '{self._job}' has {info.workers} workers, but gradient_accumulation_steps is "
-                f"{batches}. Only so many can compute. Raise it, and lower the batch size",
+                f"{batches}. The extra workers are idle. Raise it, and lower the batch size",
             )
         step_seconds = info.microbatch_seconds * batches
         is_slow = info.push_seconds > max(step_seconds / 2, _PUSH_SECONDS_MIN)
@@ -338,8 +338,8 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
         if self._slow_steps == _SLOW_STEPS:
             self._warn_once(
                 "link",
-                f"a gradient travels for {info.push_seconds:.1f} s, and this worker computes a "
-                f"whole step in {step_seconds:.1f} s. So further workers on such links gain "
+                f"sending a gradient takes {info.push_seconds:.1f} s, and this worker computes a "
+                f"whole step in {step_seconds:.1f} s. So more workers on such links gain "
                 "nothing. Train fewer weights, or raise gradient_accumulation_steps",
             )
 

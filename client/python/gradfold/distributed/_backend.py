@@ -82,7 +82,7 @@ def _watch_fsdp2() -> None:
 
 @atexit.register
 def _shutdown_all() -> None:
-    """Many scripts do not destroy their groups."""
+    """Cleans up at exit, because many scripts do not destroy their process groups."""
     backends = [backend for backend in _open_backends if backend.process == os.getpid()]
     for backend in backends:
         backend.begin_shutdown()

@@ -83,7 +83,7 @@ class Members(NamedTuple):
         )
 
     def workers(self) -> list[list[int]]:
-        """The ranks of each worker of the server. Without a link to spare, each rank is one."""
+        """The ranks of each worker of the server. If colocated, each rank is a worker."""
         ranks: dict[int | str, list[int]] = {}
         is_alone = self.is_colocated and len(set(self.machines)) == 1
         for rank, machine in enumerate(self.machines):
@@ -331,7 +331,7 @@ def _delete_earlier_parts(client: Client, job: str) -> None:
 
 @functools.cache
 def _process_tag(_process: int) -> str:
-    """Begins the names of groups. A process can have several default backends at a time."""
+    """The prefix of group names. A process can have several default backends at a time."""
     return secrets.token_hex(4)
 
 

@@ -16,7 +16,7 @@ from gradfold._torch_utils import compat, internals
 from gradfold.distributed._compression import Bucket, chosen_compression, saves_bytes
 from gradfold.distributed._pieces import count_pieces
 
-# What has become of the gradients of DDP in this process
+# Whether DDP's gradients in this process were compressed
 _seen: set[Literal["compressed", "unsuitable", "other backend", "bypassed"]] = set()
 
 

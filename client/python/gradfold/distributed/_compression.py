@@ -36,5 +36,5 @@ def chosen_compression() -> str:
 
 
 def saves_bytes(compression: str, itemsize: int) -> bool:
-    """False if elements of so many bytes travel as they are."""
+    """False if elements of this size are sent uncompressed."""
     return compression != "none" and (compression != "bf16" or itemsize > 2)

@@ -78,13 +78,13 @@ class Group:
             raise Failure(f"{who} cannot connect to the servers of the group: {error}") from error
 
     def leave(self) -> None:
-        """Further collectives of the other ranks fail."""
+        """Leaves the group. Later collectives of the other ranks fail."""
         if self.stop.is_set():
             self._communicator.abort()
         self._communicator.close()
 
     def end_job(self) -> None:
-        """Other jobs can have the memory of this job when they need it."""
+        """Marks the job as ended, so the server may reclaim its memory."""
         with _best_effort():
             self.members.client().end_job(self.members.job, CALL_SECONDS)
 

@@ -1,6 +1,6 @@
 """Cuts a collective into pieces that fit into one pinned buffer, and moves them.
 
-1. A piece has an equal share of each part of the collective. The cut depends only on the sizes,
+1. A piece has an equal fraction of each part of the collective. The cut depends only on the sizes,
    because the ranks must agree on it even if their tensors are on different kinds of devices.
 2. The bytes of a device are copied into a pinned buffer. Tensors of the host need no buffer.
 3. The communicator reads the buffer, and writes the result into the same place.
@@ -44,7 +44,7 @@ class Part(NamedTuple):
     recv: torch.Tensor | None
 
     def tensors_of(self, rank: int) -> tuple[torch.Tensor | None, torch.Tensor | None]:
-        """Returns `send` and `recv`, as far as they count on this rank."""
+        """Returns `send` and `recv`, as far as this rank uses them."""
         send = self.send if self.source in (ALL_RANKS, rank) else None
         recv = self.recv if self.target in (ALL_RANKS, rank) else None
         return send, recv

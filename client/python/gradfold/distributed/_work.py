@@ -282,7 +282,7 @@ class WorkQueue:
         return work
 
     def close(self) -> None:
-        """The threads end after the calls that they have."""
+        """Stops the threads once the queued calls are complete."""
         with self._changed:
             self._is_closed = True
             self._changed.notify_all()
