@@ -97,6 +97,12 @@ struct server {
     void *ctx;
 };
 
+/* The time on the clock of uv_now(). */
+static inline uint64_t server_now_ms(void)
+{
+    return uv_hrtime() / 1000000;
+}
+
 /* -- server.c -- */
 
 /* Adds up the counters of all loops. server: a struct server. Any thread can call this function. */
@@ -131,9 +137,6 @@ void logging_intake(const struct server *server, struct peer *peer, const char *
 void logging_fold(const struct server *server, const struct fold_task *task);
 
 /* -- step.c: steps of the core -- */
-
-/* The time on the clock of uv_now(). */
-uint64_t server_now_ms(void);
 
 /* Steps the core with the event and with all events that follow from it. Called in the thread of
  * the loop, which is a struct io_loop. */

@@ -23,11 +23,6 @@ struct fold_work {
     struct fold_task *task;
 };
 
-uint64_t server_now_ms(void)
-{
-    return uv_hrtime() / 1000000;
-}
-
 static void action_done(struct server *s, struct action *action)
 {
     list_remove(&action->link);

@@ -3,7 +3,6 @@
 #include <stdlib.h>
 
 #include "lib/pull.h"
-#include "lib/push.h"
 #include "link/clock.h"
 #include "link/report.h"
 #include "link/request_queue.h"
@@ -279,14 +278,6 @@ bool gf_flush(gf_client *client, uint32_t timeout_ms)
 bool gf_op_test(gf_op *op)
 {
     return op_is_complete(op);
-}
-
-bool gf_op_push_result(gf_op *op, gf_push_result *result)
-{
-    if (op->push == NULL || !gf_op_test(op) || op->push->outcome.code != GF_OK)
-        return false;
-    push_result(op->push, result);
-    return true;
 }
 
 bool gf_op_pull_result(gf_op *op, gf_pull_result *result)

@@ -188,3 +188,11 @@ gf_code gf_push_pull_submit(gf_client *client, const gf_push_args *push, const g
 {
     return transfer_submit(client, push, pull, asynchronous, op, error);
 }
+
+bool gf_op_push_result(gf_op *op, gf_push_result *result)
+{
+    if (op->push == NULL || !gf_op_test(op) || op->push->outcome.code != GF_OK)
+        return false;
+    push_result(op->push, result);
+    return true;
+}

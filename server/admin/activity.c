@@ -105,3 +105,16 @@ struct activity activity_of(const struct part *part, uint64_t now_ms, bool store
         .reason = "the checkpoint was deleted. `gradfoldctl delete` frees the name of the job",
         .since_ms = part->created_ms};
 }
+
+void workers_write(struct text *out, const struct round *round, uint32_t most,
+                   bool is(const struct round *, uint32_t))
+{
+    uint32_t n = 0;
+    for (uint32_t worker = 0; worker < round->part->rules.world_size && n < most; worker++) {
+        if (!is(round, worker))
+            continue;
+        if (n++ > 0)
+            text_add(out, ",");
+        text_uint(out, worker);
+    }
+}

@@ -115,10 +115,6 @@ enum {
     PIECE_BYTES = 16384 /* approximate size of one piece of a long answer */
 };
 
-/* Writes the numbers of at most `most` workers for which `is` returns true, separated by commas. */
-void workers_write(struct text *out, const struct round *round, uint32_t most,
-                   bool is(const struct round *, uint32_t));
-
 /* -- answer.c -- */
 
 /* The answer to an HTTP request, written in pieces, whenever the client has taken the previous one.
@@ -157,6 +153,10 @@ void elastic_write_summary(struct text *out, const struct part *part, uint64_t n
 void elastic_write_details(struct text *out, const struct part *part, uint64_t now_ms);
 
 /* -- activity.c -- */
+
+/* Writes the numbers of at most `most` workers for which `is` returns true, separated by commas. */
+void workers_write(struct text *out, const struct round *round, uint32_t most,
+                   bool is(const struct round *, uint32_t));
 
 struct activity {
     const char *state;  /* a word of the table of states in docs/reference/server.md */

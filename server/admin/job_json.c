@@ -76,19 +76,6 @@ static void write_part(struct text *out, const struct core *core, const struct p
     text_number(out, "restored_pushes", part->restored_pushes);
 }
 
-void workers_write(struct text *out, const struct round *round, uint32_t most,
-                   bool is(const struct round *, uint32_t))
-{
-    uint32_t n = 0;
-    for (uint32_t worker = 0; worker < round->part->rules.world_size && n < most; worker++) {
-        if (!is(round, worker))
-            continue;
-        if (n++ > 0)
-            text_add(out, ",");
-        text_uint(out, worker);
-    }
-}
-
 static void write_workers(struct text *out, const char *key, const struct round *round,
                           uint32_t most, bool is(const struct round *, uint32_t))
 {

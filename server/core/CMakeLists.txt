@@ -7,26 +7,27 @@ gradfold_layer(core
         claims.c
         commit.c
         core.c
+        create_job.c
         dealing.c
-        tombstones.c
+        health_check.c
+        idempotency_keys.c
         in_place.c
         intake.c
         interrupted.c
-        part.c
-        part_check.c
         jobs.c
         key_requests.c
         key_table.c
         memory.c
         offer.c
+        part.c
+        part_check.c
         piece_pushes.c
         placements.c
         pulls.c
-        reclaim.c
-        record.c
-        pushes.c
         push_check.c
-        idempotency_keys.c
+        pushes.c
+        reclaim.c
+        recording.c
         removal.c
         reply.c
         restore.c
@@ -37,8 +38,10 @@ gradfold_layer(core
         slots.c
         sources.c
         staging.c
+        tombstones.c
         traces.c
         training.c
         watch.c
+        workers.c
     LINKS fold memory base PkgConfig::XXHASH
 )

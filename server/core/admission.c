@@ -15,11 +15,18 @@
  *     room for its checkpoints comes with their lists: see core/checkpoint.h.
  *   - The room for keys that clients put begins with the first put, and grows with them.
  *   - A part with error feedback also needs the residuals of two rounds. */
+#include "core/admission.h"
+
 #include <inttypes.h>
 #include <string.h>
 
 #include "base/checked.h"
+#include "core/memory.h"
+#include "core/part.h"
+#include "core/recording.h"
+#include "core/round.h"
 #include "core/state.h"
+#include "core/training.h"
 
 enum {
     /* An exact sum of floats has 8 bytes, and 8 more if its terms differ much in size. */

@@ -3,8 +3,14 @@
 #include <stdlib.h>
 
 #include "core/in_place.h"
+#include "core/memory.h"
+#include "core/part.h"
 #include "core/pushes.h"
+#include "core/results.h"
+#include "core/round.h"
+#include "core/sources.h"
 #include "core/state.h"
+#include "core/traces.h"
 
 enum {
     TASK_BYTES_MIN = 256 * 1024, /* a smaller task costs more than it saves */

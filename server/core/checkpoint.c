@@ -4,7 +4,11 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "core/admission.h"
+#include "core/memory.h"
+#include "core/pushes.h"
 #include "core/state.h"
+#include "core/training.h"
 
 enum {
     PIECE_OWN_BYTES = 1024, /* the structures of a piece, and its records in a store's memory */

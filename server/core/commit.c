@@ -10,9 +10,23 @@
  *   1'  the push is refused or repeats an earlier one   its staging is freed
  *   1'  the key was used when the push was offered      only the tensors are compared
  *   3'  the connection is lost                          the push is kept; a retry is a DUPLICATE */
+#include "core/commit.h"
+
 #include <inttypes.h>
 
+#include "core/admission.h"
+#include "core/body.h"
+#include "core/idempotency_keys.h"
 #include "core/in_place.h"
+#include "core/intake.h"
+#include "core/piece_pushes.h"
+#include "core/push_check.h"
+#include "core/pushes.h"
+#include "core/recording.h"
+#include "core/reply.h"
+#include "core/round.h"
+#include "core/slots.h"
+#include "core/sources.h"
 #include "core/state.h"
 
 static enum code check_body(const struct intake *intake, struct error *error)

@@ -3,9 +3,26 @@
 #include <stdlib.h>
 
 #include "core/batch.h"
+#include "core/checkpoint.h"
+#include "core/claims.h"
+#include "core/commit.h"
+#include "core/create_job.h"
+#include "core/health_check.h"
 #include "core/in_place.h"
 #include "core/interrupted.h"
+#include "core/jobs.h"
+#include "core/key_requests.h"
+#include "core/offer.h"
+#include "core/pulls.h"
+#include "core/reclaim.h"
+#include "core/recording.h"
+#include "core/removal.h"
+#include "core/reply.h"
+#include "core/round.h"
+#include "core/schedule.h"
+#include "core/staging.h"
 #include "core/state.h"
+#include "core/training.h"
 
 struct core *core_new(const struct core_config *config)
 {

@@ -3,6 +3,7 @@
 #include <stdlib.h>
 
 #include "core/memory.h"
+#include "core/shares.h"
 
 /* All times in this file are microseconds, and those without a unit in their name begin now. */
 enum {
@@ -36,20 +37,6 @@ static uint64_t first_known(uint64_t first, uint64_t second)
 }
 
 /* -- Shares -- */
-
-const struct pushed_share *pushed_share_find(const struct pushed_share *pushed, size_t n,
-                                             struct share share)
-{
-    size_t low = 0, high = n;
-    while (low < high) {
-        const size_t middle = low + (high - low) / 2;
-        if (pushed[middle].share.first + pushed[middle].share.microbatches <= share.first)
-            low = middle + 1;
-        else
-            high = middle;
-    }
-    return low < n && shares_overlap(pushed[low].share, share) ? &pushed[low] : NULL;
-}
 
 bool dealing_needs_share(const struct dealing *d, struct share share)
 {

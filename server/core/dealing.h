@@ -19,6 +19,7 @@
 
 #include "core/limits.h"
 #include "core/requests.h"
+#include "core/shares.h"
 
 /* What the server knows of a worker. All points in time are those of the core's clock. */
 struct worker_facts {
@@ -37,12 +38,6 @@ struct worker_facts {
     bool is_sending;        /* the worker has pushes without an answer */
     uint64_t sending_since_ms;
     uint64_t link_free_ms; /* when the worker expects all answers to its pushes */
-};
-
-/* A share of which a round has at least one chunk. */
-struct pushed_share {
-    struct share share;
-    uint32_t missing_chunks;
 };
 
 /* A share, with a worker that computes or sends it. */
@@ -76,19 +71,5 @@ struct deal {
 /* asker: one of the workers, which waits and is at the step. */
 struct deal dealing_decide(const struct dealing *dealing, const struct worker_facts *asker);
 
-/* Returns the pushed share that overlaps `share`, or the first of several. NULL: there is none. */
-const struct pushed_share *pushed_share_find(const struct pushed_share *pushed, size_t n,
-                                             struct share share);
-
 /* Is a worker's share still of use? Not if it is complete, or overlaps a different pushed one. */
 bool dealing_needs_share(const struct dealing *dealing, struct share share);
-
-static inline bool shares_overlap(struct share a, struct share b)
-{
-    return a.first < b.first + b.microbatches && b.first < a.first + a.microbatches;
-}
-
-static inline bool shares_equal(struct share a, struct share b)
-{
-    return a.first == b.first && a.microbatches == b.microbatches;
-}

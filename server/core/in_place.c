@@ -25,6 +25,14 @@
 #include <stdlib.h>
 
 #include "core/batch.h"
+#include "core/idempotency_keys.h"
+#include "core/part.h"
+#include "core/push_check.h"
+#include "core/pushes.h"
+#include "core/recording.h"
+#include "core/round.h"
+#include "core/slots.h"
+#include "core/staging.h"
 #include "core/state.h"
 
 static struct push *waiting_push(struct list *wait)

@@ -1,7 +1,11 @@
 /* The push that a connection is sending, until it is committed, refused or lost. */
+#include "core/intake.h"
+
 #include <xxhash.h>
 
 #include "core/in_place.h"
+#include "core/pushes.h"
+#include "core/reply.h"
 #include "core/state.h"
 
 void intake_grant(struct core *core, struct update *update, struct peer *peer)

@@ -3,6 +3,10 @@
 #include <stdlib.h>
 #include <xxhash.h>
 
+#include "core/body.h"
+#include "core/idempotency_keys.h"
+#include "core/intake.h"
+#include "core/pushes.h"
 #include "core/state.h"
 
 struct interrupted {

@@ -1,11 +1,16 @@
-/* The jobs that exist with their parts, and the requests about them. */
-#include <inttypes.h>
+#include "core/jobs.h"
+
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <xxhash.h>
 
+#include "core/memory.h"
+#include "core/part.h"
+#include "core/recording.h"
+#include "core/round.h"
 #include "core/state.h"
+#include "core/training.h"
 
 static struct list *job_bucket(const struct core *core, const char *name)
 {
@@ -72,7 +77,7 @@ void job_forget_losses(struct core *core, const char *job)
             core->losses[i].why = NULL;
 }
 
-static bool job_has_uid(const struct job *job, uint64_t uid)
+bool job_has_uid(const struct job *job, uint64_t uid)
 {
     list_each (link, &job->parts)
         if (list_entry(link, struct part, of_job)->uid == uid)
@@ -139,14 +144,6 @@ void job_use(struct core *core, struct peer *peer, struct job *job)
     memmove(peer->jobs + 1, peer->jobs, (LIMIT_USED_JOBS - 1) * sizeof *peer->jobs);
     peer->jobs[0] = job;
     job->n_workers++;
-}
-
-/* A client that starts a new job may need the memory of those that have ended. */
-static void leave_ended_jobs(struct core *core, struct peer *peer)
-{
-    for (size_t i = LIMIT_USED_JOBS; i-- > 0;)
-        if (peer->jobs[i] != NULL && peer->jobs[i]->ended_ms != 0)
-            job_leave(core, peer, peer->jobs[i]);
 }
 
 void job_watch(struct core *core, const struct job *job)
@@ -236,127 +233,6 @@ enum code parts_add(struct core *core, const char *name, struct part *part, uint
     return CODE_OK;
 }
 
-void core_draft(const struct part_spec *spec, struct draft *draft)
-{
-    draft->part = NULL;
-    draft->error.code = part_create(spec, &draft->part, &draft->error);
-    if (draft->part != NULL)
-        admission_plan(draft->part);
-}
-
-void draft_free(struct draft *draft)
-{
-    if (draft->part != NULL)
-        part_unref(draft->part);
-    draft->part = NULL;
-}
-
-static bool has_expendable_job(const struct core *core)
-{
-    list_each (link, &core->jobs)
-        if (job_is_expendable(core, list_entry(link, struct job, link)))
-            return true;
-    return false;
-}
-
-/* job: NULL if the part is the first one */
-static enum code check_counts(const struct core *core, const struct job *job, struct reply *reply)
-{
-    struct error *error = &reply->error;
-    if (job == NULL && core->stats.jobs >= LIMIT_JOBS && !has_expendable_job(core)) {
-        reply->lack = LACK_OF_JOBS;
-        return error_set(error, CODE_RESOURCE_EXHAUSTED, "%d jobs exist already", LIMIT_JOBS);
-    }
-    if (job != NULL && job->n_parts >= LIMIT_PARTS)
-        return error_set(error, CODE_RESOURCE_EXHAUSTED, "the job has %d parts already",
-                         LIMIT_PARTS);
-    return CODE_OK;
-}
-
-/* The means of an elastic job begin with the step of its checkpoint. */
-static uint64_t first_round_of(const struct job *job, const struct part *part)
-{
-    if (part_is_placed(part))
-        return part->placement.first_step;
-    return part->n_chunks > 0 ? job->training->checkpoints.current.step : 0;
-}
-
-/* Takes the part of the event's draft, if there is room for it. */
-static enum code create_part(struct core *core, const struct event *event, const struct job *job,
-                             struct reply *reply)
-{
-    struct error *error = &reply->error;
-    struct part *part = event->draft->part;
-    if (training_admit_part(job, part, error) != CODE_OK ||
-        check_counts(core, job, reply) != CODE_OK ||
-        admission_check(core, job, part, &part->needs, reply) != CODE_OK ||
-        record_check_room(core, part, error) != CODE_OK ||
-        parts_add(core, event->spec->job, part, core->parts_made + 1, first_round_of(job, part),
-                  event->now_ms, error) != CODE_OK)
-        return error->code;
-    event->draft->part = NULL;
-    part->uid = most(core->config.uid_seed + part->id, 1);
-    record_add(core, part, &part->record,
-               (struct record){.kind = RECORD_PART,
-                               .round = round_open(part)->number,
-                               .spec = event->spec,
-                               .uid = part->uid});
-    if (part->n_chunks > 0 && !part_is_placed(part))
-        placement_begin(part->job->training, &part->placement);
-    admission_collect(core, part);
-    job_use(core, event->peer, part->job);
-    job_watch(core, part->job);
-    core->has_too_many_jobs = core->stats.jobs > LIMIT_JOBS;
-    reply->part = part;
-    reply->created = true;
-    return CODE_OK;
-}
-
-/* A part that has kept only what it uses gets its reservation back. */
-static enum code confirm_part(struct core *core, const struct event *event, struct part *part,
-                              struct reply *reply)
-{
-    struct reservation reservation = part->reservation;
-    if (part->training != NULL && event->spec->has_training &&
-        training_adopt(core, part->training, &event->spec->training, &reply->error) != CODE_OK)
-        return reply->error.code;
-    if (part_compare(part, event->spec, &reply->error) != CODE_OK)
-        return reply->error.code;
-    if (!part->internal || part_is_placed(part))
-        reservation = admission_reservation_for_round(part);
-    if (admission_grow(core, part, &reservation, reply) != CODE_OK)
-        return reply->error.code;
-    reply->part = part;
-    return CODE_OK;
-}
-
-void jobs_create(struct core *core, const struct event *event, struct update *update,
-                 struct reply *reply)
-{
-    const struct part_spec *spec = event->spec;
-    if (event->draft->part != NULL && (spec->has_training || part_is_placed(event->draft->part)) &&
-        tombstones_meet(core, update, spec, &reply->error) != CODE_OK)
-        return;
-    struct job *job = core_find_job(core, spec->job);
-    struct part *known = job == NULL ? NULL : job_find_part(job, spec->name);
-    if (job == NULL)
-        leave_ended_jobs(core, event->peer);
-    else
-        job_use(core, event->peer, job);
-    if (event->draft->part == NULL)
-        reply->error = event->draft->error;
-    else if (reply->uid != 0 && (job == NULL || !job_has_uid(job, reply->uid)))
-        error_set(&reply->error, CODE_NOT_FOUND, "the job of this part was deleted");
-    else if (known != NULL)
-        confirm_part(core, event, known, reply);
-    else
-        create_part(core, event, job, reply);
-    if (reply->part == NULL)
-        error_prefix(&reply->error, "cannot create job '%.80s': ", spec->job);
-    else
-        job_resume(core, reply->part);
-}
-
 void parts_remove(struct core *core, struct part *part)
 {
     struct job *job = part->job;
@@ -373,38 +249,4 @@ void parts_remove(struct core *core, struct part *part)
     list_remove(&job->bucket);
     list_remove(&job->creditor);
     core->stats.jobs--;
-}
-
-struct round *jobs_close_round(struct core *core, const struct event *event, struct reply *reply)
-{
-    const struct close_offer *ask = event->close;
-    struct error *error = &reply->error;
-    struct part *part = parts_need(core, ask->job, ask->part, reply);
-    if (part == NULL)
-        return NULL;
-    if (!ask->has_round) {
-        error_set(error, CODE_INVALID_ARGUMENT, "cannot close a round without its number");
-        return NULL;
-    }
-    if (part->elastic) {
-        error_set(error, CODE_INVALID_ARGUMENT,
-                  "cannot close a round of an elastic job: that would change its result. "
-                  "`gradfoldctl status` shows which micro-batches are missing, and why");
-        return NULL;
-    }
-    struct round *round = round_need(part, ask->round, "close", error);
-    if (round != round_open(part))
-        return round;
-    job_use(core, event->peer, part->job);
-    if (record_check_room(core, part, error) != CODE_OK ||
-        admission_continue(core, part, reply) != CODE_OK) {
-        error_prefix(error, "cannot close round %" PRIu64 ": ", round->number);
-        return NULL;
-    }
-    if (!round_start_closing(core, round, event->now_ms)) {
-        error_set(error, CODE_RESOURCE_EXHAUSTED,
-                  "cannot close round %" PRIu64 ": memory is exhausted", round->number);
-        return NULL;
-    }
-    return round;
 }

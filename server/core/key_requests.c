@@ -17,6 +17,11 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "core/admission.h"
+#include "core/jobs.h"
+#include "core/key_table.h"
+#include "core/recording.h"
+#include "core/reply.h"
 #include "core/state.h"
 
 enum {

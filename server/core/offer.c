@@ -9,14 +9,26 @@
  *   1'  the push is refused, or repeats an earlier one   the reply is sent at once
  *   2'  the connection is lost                           the push is forgotten
  *   2'  the job is deleted, or the server stops          the push is refused */
+#include "core/offer.h"
+
 #include <inttypes.h>
 #define XXH_STATIC_LINKING_ONLY /* for a state on the stack */
 #include <xxhash.h>
 
+#include "core/admission.h"
 #include "core/in_place.h"
 #include "core/interrupted.h"
+#include "core/jobs.h"
+#include "core/part.h"
+#include "core/piece_pushes.h"
+#include "core/push_check.h"
+#include "core/pushes.h"
+#include "core/reply.h"
 #include "core/shares.h"
+#include "core/sources.h"
+#include "core/staging.h"
 #include "core/state.h"
+#include "core/traces.h"
 
 enum {
     CHUNK_WORDS = 512

@@ -5,7 +5,10 @@
 #include <string.h>
 
 #include "base/shape.h"
+#include "core/key_table.h"
+#include "core/part_check.h"
 #include "core/state.h"
+#include "core/training.h"
 
 /* The rules with defaults and limits. */
 static struct part_rules effective_rules(const struct part_spec *spec)
@@ -250,4 +253,9 @@ struct fold_rule part_rule(const struct part *part, size_t node)
     return (struct fold_rule){.dtype = own->dtype,
                               .accumulation = part->rules.accumulation,
                               .reduction = is_always_mean ? REDUCTION_MEAN : part->rules.reduction};
+}
+
+struct round *round_open(const struct part *part)
+{
+    return list_entry(part->rounds.prev, struct round, link);
 }

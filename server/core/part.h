@@ -12,6 +12,8 @@
 #include "fold/fold.h"
 #include "fold/tape.h"
 
+#define TRAINING_PART "checkpoint"
+
 /* The last final push that a worker has sent to a retired round. */
 struct retired_push {
     uint64_t next_round; /* 1 + the round of the push; 0: there is no such push */
@@ -117,9 +119,6 @@ static inline uint32_t part_traced_workers(const struct part *part)
     return part->rules.world_size < TRACED_WORKERS ? part->rules.world_size : TRACED_WORKERS;
 }
 
-/* Checks the spec against the rules of the protocol (docs/reference/protocol.md). */
-MUST_USE enum code part_check(const struct part_spec *spec, struct error *error);
-
 /* Checks the spec and makes a part without rounds. Sets *part only if it returns CODE_OK. */
 MUST_USE enum code part_create(const struct part_spec *spec, struct part **part,
                                struct error *error);
@@ -129,8 +128,6 @@ MUST_USE enum code part_create(const struct part_spec *spec, struct part **part,
 MUST_USE enum code part_compare(const struct part *part, const struct part_spec *spec,
                                 struct error *error);
 
-/* Bytes that a round needs for the quantization error of the sums of a node. 0: the node does
- * not use error feedback. */
-uint64_t part_residuals_bytes(const struct part_spec *spec, size_t node);
-
 struct fold_rule part_rule(const struct part *part, size_t node);
+
+struct round *round_open(const struct part *part);

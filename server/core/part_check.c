@@ -1,4 +1,6 @@
 /* The rules that a CreateJob must obey (docs/reference/protocol.md, "Jobs"). */
+#include "core/part_check.h"
+
 #include <inttypes.h>
 #include <stdlib.h>
 #include <string.h>

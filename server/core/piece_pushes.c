@@ -1,9 +1,19 @@
 /* The pushes that bring the pieces of a checkpoint: step 2 of core/checkpoint.h.
  *
  * Such a push gets its staging like any other, and stays there as long as its piece does. */
+#include "core/piece_pushes.h"
+
 #include <inttypes.h>
 
+#include "core/body.h"
+#include "core/checkpoint.h"
+#include "core/intake.h"
+#include "core/pushes.h"
+#include "core/recording.h"
+#include "core/reply.h"
+#include "core/sources.h"
 #include "core/state.h"
+#include "core/training.h"
 
 static enum code refuse_unlisted(struct error *error)
 {

@@ -1,6 +1,8 @@
 #include "core/placements.h"
 
+#include "core/memory.h"
 #include "core/state.h"
+#include "core/training.h"
 
 /* -- Step 1 -- */
 
@@ -86,41 +88,4 @@ const struct part *placement_find(const struct job *job, uint64_t id)
             return part;
     }
     return NULL;
-}
-
-/* Means that are further than the visitor's checkpoint may belong to a home that it does not reach.
- * And workers that reach only this server must keep its own means, however far behind they are. */
-static bool is_stale(const struct part *part, const struct visit *visit)
-{
-    const uint64_t id = part->placement.id;
-    if (id == 0 || id == visit->placement)
-        return false;
-    if (!part_is_placed(part) && part->job->training != NULL && part->job->training->n_workers > 0)
-        return false;
-    return id == visit->replaced || round_open(part)->number < visit->behind;
-}
-
-void placement_visit(struct core *core, const struct event *event, struct update *update,
-                     struct reply *reply)
-{
-    const struct visit *visit = event->visit;
-    reply->is_visit = reply->without_values = reply->unrecorded = true;
-    reply->visited_placement = visit->placement;
-    if (tombstones_learn(core, update, event->job, visit->tombstones, visit->n_tombstones,
-                         &reply->error) != CODE_OK)
-        return;
-    struct job *job = core_find_job(core, event->job);
-    if (job == NULL || tombstones_have(core, event->job, visit->run))
-        return;
-    struct training *training = job->training;
-    if (training != NULL && event->peer->worker.training == training && !visit->is_coordinator)
-        claims_dismiss(core, update, &event->peer->worker);
-    if (training != NULL && training->n_workers == 0 &&
-        training->checkpoints.current.step < visit->behind)
-        training->is_outdated = true;
-    list_each (link, &job->parts) {
-        struct part *part = list_entry(link, struct part, of_job);
-        if (is_stale(part, visit))
-            remove_part_in_use(core, update, part, "the job has gone on with other servers");
-    }
 }

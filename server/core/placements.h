@@ -39,7 +39,3 @@ void placement_note_claim(struct training *training, const struct claim_offer *c
 
 /* The home has got the means of a new placement. None of its servers is left out any more. */
 void placement_begin(struct training *training, const struct placement *placement);
-
-/* Step 2. */
-void placement_visit(struct core *core, const struct event *event, struct update *update,
-                     struct reply *reply);

@@ -5,7 +5,13 @@
 #include <stdlib.h>
 
 #include "base/must.h"
+#include "core/checkpoint.h"
+#include "core/jobs.h"
+#include "core/reply.h"
+#include "core/results.h"
+#include "core/round.h"
 #include "core/state.h"
+#include "core/training.h"
 
 static uint32_t node_at(const struct pull *pull, size_t i)
 {

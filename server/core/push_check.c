@@ -1,9 +1,16 @@
 /* The checks of a push that are made twice: when it is offered, and when its body is complete. The
  * round may have changed in between. */
+#include "core/push_check.h"
+
 #include <inttypes.h>
 
+#include "core/idempotency_keys.h"
+#include "core/part.h"
+#include "core/round.h"
 #include "core/shares.h"
+#include "core/slots.h"
 #include "core/state.h"
+#include "core/training.h"
 
 enum code push_refuse_key(const struct push *push, struct error *error)
 {

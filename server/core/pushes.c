@@ -4,6 +4,8 @@
 #include <string.h>
 
 #include "core/in_place.h"
+#include "core/memory.h"
+#include "core/sources.h"
 #include "core/state.h"
 
 /* False: the body is small, and lies in the same allocation behind the terms. */

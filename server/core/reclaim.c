@@ -7,9 +7,15 @@
  * Of two equal ones, the job that was used last stays. For NEED_OPTIONAL, only jobs that have ended
  * lose parts. The pushes and sums of an unfinished job are never taken: its workers may only be
  * computing, and the server may have the only copy of their model. */
+#include "core/reclaim.h"
+
 #include <string.h>
 
+#include "core/admission.h"
 #include "core/interrupted.h"
+#include "core/memory.h"
+#include "core/removal.h"
+#include "core/results.h"
 #include "core/state.h"
 
 static const char part_was_needed[] = "the part was deleted, because a job needed its memory";

@@ -1,7 +1,21 @@
 /* What ends before it is done: a deleted part, a lost connection, and everything when the server
  * stops. */
+#include "core/removal.h"
+
+#include "core/checkpoint.h"
+#include "core/intake.h"
 #include "core/interrupted.h"
+#include "core/jobs.h"
+#include "core/key_requests.h"
+#include "core/part.h"
+#include "core/pulls.h"
+#include "core/recording.h"
+#include "core/results.h"
+#include "core/round.h"
 #include "core/state.h"
+#include "core/tombstones.h"
+#include "core/training.h"
+#include "core/workers.h"
 
 static void refuse_waiting(struct core *core, struct update *update, struct part *part,
                            enum code code, const char *why)

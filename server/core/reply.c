@@ -1,7 +1,11 @@
+#include "core/reply.h"
+
 #include <inttypes.h>
 #include <string.h>
 
 #include "core/state.h"
+#include "core/traces.h"
+#include "core/training.h"
 
 /* Returns "" for events that are no request about one job. */
 static const char *requested_job(const struct event *event)

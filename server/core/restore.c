@@ -8,10 +8,28 @@
  * the reservations can exceed the memory: if --memory is smaller now, or if the server was killed
  * after it admitted a job and before it took the memory of a gone one. No job is admitted
  * meanwhile. */
+#include "core/restore.h"
+
 #include <inttypes.h>
 
+#include "core/admission.h"
+#include "core/checkpoint.h"
+#include "core/idempotency_keys.h"
+#include "core/jobs.h"
+#include "core/key_requests.h"
+#include "core/memory.h"
+#include "core/part.h"
+#include "core/push_check.h"
+#include "core/pushes.h"
+#include "core/results.h"
+#include "core/round.h"
+#include "core/schedule.h"
 #include "core/shares.h"
+#include "core/slots.h"
+#include "core/staging.h"
 #include "core/state.h"
+#include "core/tombstones.h"
+#include "core/training.h"
 
 static enum code no_memory(struct error *error)
 {

@@ -3,9 +3,17 @@
 #include <inttypes.h>
 #include <stdlib.h>
 
+#include "core/idempotency_keys.h"
 #include "core/in_place.h"
+#include "core/part.h"
+#include "core/pushes.h"
+#include "core/recording.h"
+#include "core/results.h"
 #include "core/shares.h"
+#include "core/slots.h"
 #include "core/state.h"
+#include "core/traces.h"
+#include "core/training.h"
 
 static size_t final_words(const struct part *part)
 {
@@ -195,11 +203,6 @@ struct round *round_need(const struct part *part, uint64_t number, const char *v
                   "cannot %s round %" PRIu64 ": it %s; round %" PRIu64 " is open", verb, number,
                   number > open ? "has not begun" : "is retired", open);
     return round;
-}
-
-struct round *round_open(const struct part *part)
-{
-    return list_entry(part->rounds.prev, struct round, link);
 }
 
 struct round *round_newest_closed(const struct part *part)

@@ -82,8 +82,6 @@ struct round *round_find(const struct part *part, uint64_t number);
 struct round *round_need(const struct part *part, uint64_t number, const char *verb,
                          struct error *error);
 
-struct round *round_open(const struct part *part);
-
 /* NULL: the round is the part's oldest. */
 struct round *round_before(const struct round *round);
 

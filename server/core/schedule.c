@@ -4,9 +4,21 @@
  * a node is folded when it has all expected contributions or when its round closes. Only staging.c
  * makes rounds fold earlier. A round has one fold at a time, so that two folds never
  * write to the same accumulator. */
+#include "core/schedule.h"
+
+#include "core/admission.h"
 #include "core/batch.h"
+#include "core/commit.h"
 #include "core/in_place.h"
+#include "core/jobs.h"
+#include "core/part.h"
+#include "core/pulls.h"
+#include "core/recording.h"
+#include "core/results.h"
+#include "core/round.h"
 #include "core/state.h"
+#include "core/traces.h"
+#include <inttypes.h>
 
 enum {
     /* Pause before the sums of a round are stored again, if the store was full. */
@@ -321,4 +333,38 @@ void schedule_restored_sums(struct core *core, struct round *round, uint64_t now
     list_init(&update->actions);
     (void)serve_round(core, update, round, now_ms);
     run_folds(core, update, now_ms);
+}
+
+struct round *jobs_close_round(struct core *core, const struct event *event, struct reply *reply)
+{
+    const struct close_offer *ask = event->close;
+    struct error *error = &reply->error;
+    struct part *part = parts_need(core, ask->job, ask->part, reply);
+    if (part == NULL)
+        return NULL;
+    if (!ask->has_round) {
+        error_set(error, CODE_INVALID_ARGUMENT, "cannot close a round without its number");
+        return NULL;
+    }
+    if (part->elastic) {
+        error_set(error, CODE_INVALID_ARGUMENT,
+                  "cannot close a round of an elastic job: that would change its result. "
+                  "`gradfoldctl status` shows which micro-batches are missing, and why");
+        return NULL;
+    }
+    struct round *round = round_need(part, ask->round, "close", error);
+    if (round != round_open(part))
+        return round;
+    job_use(core, event->peer, part->job);
+    if (record_check_room(core, part, error) != CODE_OK ||
+        admission_continue(core, part, reply) != CODE_OK) {
+        error_prefix(error, "cannot close round %" PRIu64 ": ", round->number);
+        return NULL;
+    }
+    if (!round_start_closing(core, round, event->now_ms)) {
+        error_set(error, CODE_RESOURCE_EXHAUSTED,
+                  "cannot close round %" PRIu64 ": memory is exhausted", round->number);
+        return NULL;
+    }
+    return round;
 }

@@ -145,3 +145,17 @@ bool shares_count(struct round *round, const struct push *push)
         complete_chunk(round, chunk_of_push(push));
     return --shares_need(round->shares, share, round->part->n_chunks)->missing_chunks == 0;
 }
+
+const struct pushed_share *pushed_share_find(const struct pushed_share *pushed, size_t n,
+                                             struct share share)
+{
+    size_t low = 0, high = n;
+    while (low < high) {
+        const size_t middle = low + (high - low) / 2;
+        if (pushed[middle].share.first + pushed[middle].share.microbatches <= share.first)
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    return low < n && shares_overlap(pushed[low].share, share) ? &pushed[low] : NULL;
+}

@@ -10,11 +10,17 @@
 
 #include "base/error.h"
 #include "base/must.h"
-#include "core/dealing.h"
+#include "core/requests.h"
 
 struct part;
 struct push;
 struct round;
+
+/* A share of which a round has at least one chunk. */
+struct pushed_share {
+    struct share share;
+    uint32_t missing_chunks;
+};
 
 /* What the accepted pushes of one chunk add up to. */
 struct chunk_total {
@@ -71,3 +77,17 @@ MUST_USE bool shares_reserve(struct round_shares *shares);
 /* Steps 1 and 2, for an admitted push whose terms are eligible. Returns true if its share now has
  * all chunks. */
 bool shares_count(struct round *round, const struct push *push);
+
+/* Returns the pushed share that overlaps `share`, or the first of several. NULL: there is none. */
+const struct pushed_share *pushed_share_find(const struct pushed_share *pushed, size_t n,
+                                             struct share share);
+
+static inline bool shares_overlap(struct share a, struct share b)
+{
+    return a.first < b.first + b.microbatches && b.first < a.first + a.microbatches;
+}
+
+static inline bool shares_equal(struct share a, struct share b)
+{
+    return a.first == b.first && a.microbatches == b.microbatches;
+}

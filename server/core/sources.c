@@ -1,4 +1,6 @@
 /* Tensors of a push that lie in memory shared by the client. */
+#include "core/sources.h"
+
 #include <inttypes.h>
 #include <stdlib.h>
 

@@ -14,8 +14,19 @@
  * What can go wrong:
  *   5   sums of extreme values need larger accumulators     as 3, and else 6
  *       the same, and the loan stays: no room is left       the pushes of creditors are refused */
+#include "core/staging.h"
+
+#include "core/admission.h"
+#include "core/checkpoint.h"
+#include "core/intake.h"
 #include "core/interrupted.h"
+#include "core/memory.h"
+#include "core/part.h"
+#include "core/pushes.h"
+#include "core/reply.h"
+#include "core/schedule.h"
 #include "core/state.h"
+#include "core/training.h"
 
 enum {
     PILE_MODELS = 8, /* a fold adds so many tensors in one pass; more would only cost memory */

@@ -3,7 +3,10 @@
 #include <string.h>
 #include <xxhash.h>
 
+#include "core/memory.h"
+#include "core/part.h"
 #include "core/state.h"
+#include "core/training.h"
 
 static uint64_t name_hash(const char *job)
 {
@@ -83,41 +86,4 @@ size_t tombstones_of(const struct core *core, const char *job, uint64_t to[stati
         if (noted->part == name)
             to[n++] = noted->round;
     return n;
-}
-
-static void remove_run(struct core *core, struct update *update, struct job *job, uint64_t run)
-{
-    const bool is_coordinator = job->training != NULL && job->training->part->uid == run;
-    list_each (link, &job->parts) {
-        struct part *part = list_entry(link, struct part, of_job);
-        if (part_is_placed(part) ? part->placement.run == run : is_coordinator)
-            remove_part_in_use(core, update, part, "the job was deleted");
-    }
-}
-
-enum code tombstones_learn(struct core *core, struct update *update, const char *job,
-                           const uint64_t *runs, size_t n, struct error *error)
-{
-    if (n > LIMIT_NAMED_RUNS)
-        return error_set(error, CODE_INVALID_ARGUMENT, "a request names at most %d deleted runs",
-                         LIMIT_NAMED_RUNS);
-    for (size_t i = n; i-- > 0;) {
-        struct job *found = core_find_job(core, job);
-        if (!core->store_is_full)
-            tombstones_note(core, job, runs[i]);
-        if (found != NULL)
-            remove_run(core, update, found, runs[i]);
-    }
-    return CODE_OK;
-}
-
-enum code tombstones_meet(struct core *core, struct update *update, const struct part_spec *spec,
-                          struct error *error)
-{
-    if (tombstones_learn(core, update, spec->job, spec->tombstones, spec->n_tombstones, error) !=
-        CODE_OK)
-        return error->code;
-    if (tombstones_have(core, spec->job, spec->has_training ? spec->run : spec->placement.run))
-        return error_set(error, CODE_NOT_FOUND, "job '%.200s' was deleted", spec->job);
-    return CODE_OK;
 }

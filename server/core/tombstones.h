@@ -34,11 +34,3 @@ size_t tombstones_of(const struct core *core, const char *job,
 uint64_t tombstones_at(const struct core *core, uint64_t age);
 
 bool tombstones_have(const struct core *core, const char *job, uint64_t run);
-
-/* Step 2: notes the runs, the newest first, and deletes their parts. */
-MUST_USE enum code tombstones_learn(struct core *core, struct update *update, const char *job,
-                                    const uint64_t *runs, size_t n, struct error *error);
-
-/* Steps 2 and 3, before a part with a training or a placed part is created. */
-MUST_USE enum code tombstones_meet(struct core *core, struct update *update,
-                                   const struct part_spec *spec, struct error *error);

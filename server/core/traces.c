@@ -1,8 +1,11 @@
 /* What a round remembers about its workers, for people who watch the training. Nothing else in the
  * core depends on it. */
+#include "core/traces.h"
+
 #include <stdlib.h>
 #include <string.h>
 
+#include "core/part.h"
 #include "core/state.h"
 
 enum {

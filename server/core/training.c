@@ -5,6 +5,11 @@
 #include <string.h>
 
 #include "base/utf8.h"
+#include "core/checkpoint.h"
+#include "core/jobs.h"
+#include "core/memory.h"
+#include "core/part.h"
+#include "core/recording.h"
 #include "core/state.h"
 
 struct training *training_new(struct part *part, const struct training_spec *spec)
@@ -256,4 +261,16 @@ void training_note_refusal(struct training *training, const struct reply *reply,
         return;
     training->refusal = reply->error;
     training->refusal_ms = now_ms;
+}
+
+struct training *training_need(const struct core *core, const char *job, struct reply *reply)
+{
+    const struct job *found = core_find_job(core, job);
+    if (parts_need(core, job, found != NULL && found->training ? TRAINING_PART : NULL, reply) ==
+        NULL)
+        return NULL;
+    if (reply->part->training == NULL)
+        error_set(&reply->error, CODE_NOT_FOUND,
+                  "job '%.200s' has no checkpoint of an elastic loop", job);
+    return reply->part->training;
 }

@@ -11,8 +11,6 @@
 #include "core/dealing.h"
 #include "core/placements.h"
 
-#define TRAINING_PART "checkpoint"
-
 enum {
     REMEMBERED_DEATHS = 4
 };
@@ -117,27 +115,5 @@ MUST_USE enum code training_admit_round(const struct job *job, uint64_t round, s
 /* Notes a refusal of a request about the job, if it concerns people. */
 void training_note_refusal(struct training *training, const struct reply *reply, uint64_t now_ms);
 
-/* -- claims.c -- */
-
-void claim_take(struct core *core, const struct event *event, struct update *update);
-void claim_load(struct core *core, const struct event *event, struct reply *reply);
-void claim_save(struct core *core, const struct event *event, struct reply *reply);
-
 /* Sets reply->part to the part with the training. NULL: see reply->error. */
 struct training *training_need(const struct core *core, const char *job, struct reply *reply);
-
-/* Commits the checkpoints that are due, and answers the claims that wait. */
-void claims_serve(struct core *core, struct update *update);
-
-void claims_refuse(struct core *core, struct update *update, struct training *training,
-                   enum code code, const char *why);
-
-/* The worker has taken another server for its home. */
-void claims_dismiss(struct core *core, struct update *update, struct worker *worker);
-
-/* The worker's connection is closed. */
-void claims_forget_worker(struct core *core, struct worker *worker);
-
-/* The part whose training the event may change, and the room for its record. NULL: there is none. */
-const struct part *claim_room_needed(const struct core *core, const struct event *event,
-                                     uint64_t *bytes);

@@ -123,18 +123,6 @@ enum code authorize_sharing(struct connection *c, struct error *error)
     return decide(c, &(struct access){VERB_SHARE, "", 0}, error);
 }
 
-void authorize_list(const struct connection *c, Gradfold__V1__ListJobsResult *result)
-{
-    size_t n = 0;
-    for (size_t i = 0; i < result->n_jobs; i++) {
-        if (!visitor_sees(&c->visitor, result->jobs[i]))
-            continue;
-        result->numbers[n] = result->numbers[i];
-        result->jobs[n++] = result->jobs[i];
-    }
-    result->n_jobs = result->n_numbers = n;
-}
-
 enum code authorize_connection(struct connection *c, struct error *error)
 {
     return decide(c, &(struct access){VERB_METRICS, "", 0}, error);

@@ -469,6 +469,23 @@ static bool is_in_frame(const struct connection *c)
     return c->body_left > 0 || frame_reader_in_frame(&c->reader);
 }
 
+enum {
+    PASSING_TURNS = 32 /* per millisecond, so that stalled clients cannot keep the loop busy */
+};
+
+/* Polls the connections that wait until their client has received a file descriptor. */
+static void net_on_soon(uv_timer_t *timer)
+{
+    struct net *net = timer->data;
+    struct list *link;
+    for (int i = 0; i < PASSING_TURNS && (link = list_first(&net->passing)); i++) {
+        list_remove(link);
+        connection_set_dirty(list_entry(link, struct connection, passing));
+    }
+    if (!list_empty(&net->passing))
+        uv_timer_start(timer, net_on_soon, 1, 0);
+}
+
 /* Arranges the next turn. reads: the connection wants more bytes. */
 static void wait(struct connection *c, bool reads)
 {

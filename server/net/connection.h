@@ -199,11 +199,6 @@ static inline void connection_keep_pieces(struct connection *c, uint64_t before)
         connection_keep_body(c, false);
 }
 
-/* -- net.c -- */
-
-/* Gives a turn to the connections that wait until a descriptor has arrived. */
-void net_on_soon(uv_timer_t *timer);
-
 /* -- listener.c -- */
 
 /* Accepts again after a pause. */
@@ -255,9 +250,6 @@ MUST_USE enum code authorize_request(struct connection *connection, const struct
 
 /* Checks a request about shared memory. */
 MUST_USE enum code authorize_sharing(struct connection *connection, struct error *error);
-
-/* Removes the jobs that the client may not read. */
-void authorize_list(const struct connection *connection, Gradfold__V1__ListJobsResult *result);
 
 /* CODE_UNAUTHENTICATED: the token has expired or was revoked. */
 MUST_USE enum code authorize_connection(struct connection *connection, struct error *error);

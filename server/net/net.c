@@ -15,8 +15,7 @@
 
 enum {
     SWEEP_MS_MAX = 250,
-    SWEEPS_PER_IDLE = 4,
-    PASSING_TURNS = 32 /* a millisecond: clients that receive nothing must not keep the loop busy */
+    SWEEPS_PER_IDLE = 4
 };
 
 static void net_on_closed(uv_handle_t *handle)
@@ -49,18 +48,6 @@ static void net_on_idle(uv_idle_t *idle)
     }
     list_move(&rested, &net->again); /* connections that have rested come first next time */
     list_move(&net->again, &rested);
-}
-
-void net_on_soon(uv_timer_t *timer)
-{
-    struct net *net = timer->data;
-    struct list *link;
-    for (int i = 0; i < PASSING_TURNS && (link = list_first(&net->passing)); i++) {
-        list_remove(link);
-        connection_set_dirty(list_entry(link, struct connection, passing));
-    }
-    if (!list_empty(&net->passing))
-        uv_timer_start(timer, net_on_soon, 1, 0);
 }
 
 static void net_on_prepare(uv_prepare_t *prepare)

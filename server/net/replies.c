@@ -148,6 +148,19 @@ static bool has_effect(const struct reply *reply)
     }
 }
 
+/* Removes the jobs that the client may not read. */
+static void authorize_list(const struct connection *c, Gradfold__V1__ListJobsResult *result)
+{
+    size_t n = 0;
+    for (size_t i = 0; i < result->n_jobs; i++) {
+        if (!visitor_sees(&c->visitor, result->jobs[i]))
+            continue;
+        result->numbers[n] = result->numbers[i];
+        result->jobs[n++] = result->jobs[i];
+    }
+    result->n_jobs = result->n_numbers = n;
+}
+
 /* view: NULL sends the sums of a pull as a body. */
 static enum code queue_reply(struct connection *c, struct send_queue *queue,
                              const struct reply *reply, const struct view_reply *view,

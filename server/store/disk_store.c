@@ -42,6 +42,7 @@
 #include <sys/param.h>
 
 #include "base/body_hash.h"
+#include "core/restore.h"
 #include "memory/pool.h"
 
 enum {

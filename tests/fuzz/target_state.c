@@ -5,6 +5,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "core/restore.h"
 #include "core_rig.h"
 #include "fuzz.h"
 #include "memory/pool.h"

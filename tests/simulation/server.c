@@ -2,6 +2,8 @@
 #include <stdlib.h>
 
 #include "core/batch.h"
+#include "core/memory.h"
+#include "core/pulls.h"
 #include "core/state.h"
 #include "shared.h"
 

@@ -5,6 +5,7 @@
 
 #include "base/must.h"
 #include "core/pushes.h"
+#include "core/restore.h"
 #include "memory/pool.h"
 
 struct kept_record {

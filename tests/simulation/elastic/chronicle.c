@@ -18,6 +18,7 @@
 #include <unistd.h>
 
 #include "core/state.h"
+#include "core/training.h"
 #include "world.h"
 
 struct world world;

@@ -13,6 +13,7 @@
 #include <sys/param.h>
 
 #include "core/state.h"
+#include "core/training.h"
 #include "elastic/loop_job.h"
 #include "world.h"
 

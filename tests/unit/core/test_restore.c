@@ -3,6 +3,7 @@
 #include <stdlib.h>
 
 #include "core/part.h"
+#include "core/restore.h"
 #include "fixture.h"
 
 /* The linker redirects these calls of the core and of the record store to this file. */

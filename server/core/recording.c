@@ -2,10 +2,13 @@
  *
  * A push is refused if its record does not fit. But a round with accepted pushes must end. So room
  * is kept for the end of each open round, of each round that closes, and of each part. */
+#include "core/recording.h"
+
 #include <stdlib.h>
 #include <string.h>
 
 #include "core/state.h"
+#include "core/training.h"
 
 static uint64_t tensor_room(uint64_t bytes)
 {

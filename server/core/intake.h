@@ -1,0 +1,21 @@
+/* The state of the push that a connection is receiving. */
+#pragma once
+
+#include "core/core.h"
+
+/* The push has its staging: its body can be read. */
+void intake_grant(struct core *core, struct update *update, struct peer *peer);
+
+/* Ends the intake and returns its push. */
+struct push *intake_take(struct core *core, struct peer *peer);
+
+/* Ends the intake, if there is one, and frees its push. */
+void intake_end(struct core *core, struct peer *peer);
+
+/* Refuses the push, unless that has happened before. A granted intake ends with
+ * EVENT_BODY_DROPPED. */
+void intake_refuse(struct core *core, struct update *update, struct peer *peer, enum code code,
+                   const char *why);
+
+/* Refuses a waiting or granted push with the error in peer->intake.reply. */
+void intake_refuse_with_reply(struct core *core, struct update *update, struct peer *peer);
