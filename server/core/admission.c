@@ -26,7 +26,6 @@
 #include "core/recording.h"
 #include "core/round.h"
 #include "core/state.h"
-#include "core/training.h"
 
 enum {
     /* An exact sum of floats has 8 bytes, and 8 more if its terms differ much in size. */
@@ -213,7 +212,7 @@ bool job_is_gone(const struct core *core, const struct job *job)
     const bool is_silent = core->now_ms - job->used_ms >= core->config.job_timeout_ms;
     const bool is_left =
         job->ended_ms != 0 ? job->n_workers == 0 || is_silent : job->n_workers == 0 && is_silent;
-    return is_left && !training_has_waiting_claim(job->training);
+    return is_left && job->n_waiting_claims == 0;
 }
 
 bool part_is_expendable(const struct core *core, const struct part *part)

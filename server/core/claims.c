@@ -439,6 +439,7 @@ static bool take_facts(struct core *core, struct worker *worker, const struct cl
     worker->busy_ms = within_a_day_ms(claim->busy_ms);
     worker->quiet_ms = within_a_day_ms(claim->quiet_ms);
     worker->deadline_ms = now_ms + within_a_day_ms(claim->wait_ms);
+    training->part->job->n_waiting_claims++;
     *facts = (struct worker_facts){
         .step = claim->step,
         .state = claim->state,

@@ -1,6 +1,7 @@
 #include "core/core.h"
 
 #include <stdlib.h>
+#include <string.h>
 
 #include "core/batch.h"
 #include "core/checkpoint.h"
@@ -60,6 +61,7 @@ struct core *core_new(const struct core_config *config)
     list_init(&core->retired_rounds);
     list_init(&core->deleted_parts);
     list_init(&core->creditors);
+    list_init(&core->changed_jobs);
     list_init(&core->key_state.answered);
     core->key_state.version = config->key_version;
     return core;
@@ -193,6 +195,14 @@ static void expire_graces(struct core *core, uint64_t now_ms)
     }
 }
 
+static void wake_changed_jobs(struct core *core)
+{
+    list_each (link, &core->changed_jobs) {
+        list_remove(link);
+        training_wake(core, list_entry(link, struct job, changed)->training);
+    }
+}
+
 static uint64_t next_wake(const struct core *core, uint64_t now_ms)
 {
     const struct heap *const heaps[] = {&core->pull_deadlines, &core->graces, &core->in_place_waits,
@@ -200,7 +210,8 @@ static uint64_t next_wake(const struct core *core, uint64_t now_ms)
     uint64_t wake = interrupted_wake_ms(core);
     if (key_wake_ms(core) < wake)
         wake = key_wake_ms(core);
-    if (reclaim_is_due(core) || (!list_empty(&core->due_rounds) && has_leftovers(core)))
+    if (reclaim_is_due(core) || !list_empty(&core->changed_jobs) ||
+        (!list_empty(&core->due_rounds) && has_leftovers(core)))
         return now_ms;
     if (core->gone_at_ms < wake)
         wake = core->gone_at_ms;
@@ -248,6 +259,9 @@ uint64_t core_room_needed(const struct core *core, const struct event *event)
     } else if (event->kind == EVENT_CREATE_JOB && (part = event->draft->part) != NULL) {
         const struct job *job = core_find_job(core, event->spec->job);
         bytes = record_room_of_part(part);
+        if (part->training != NULL)
+            bytes +=
+                (1 + LIMIT_NAMED_RUNS) * RECORD_OWN_BYTES + strlen(part->training->spec.settings);
         if (part->training != NULL && job != NULL && job->training != NULL)
             bytes += checkpoints_record_room(&job->training->checkpoints, 0);
     } else if (event->kind == EVENT_CLOSE_ROUND &&
@@ -295,6 +309,7 @@ void core_step(struct core *core, const struct event *event, struct update *upda
     interrupted_expire(core, event->now_ms);
     handle_event(core, event, update);
     schedule_run(core, update, event->now_ms);
+    wake_changed_jobs(core);
     claims_serve(core, update);
     staging_grant(core, update);
     if (event->now_ms >= core->age_at_ms)

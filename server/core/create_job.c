@@ -14,8 +14,19 @@ void core_draft(const struct part_spec *spec, struct draft *draft)
 {
     draft->part = NULL;
     draft->error.code = part_create(spec, &draft->part, &draft->error);
-    if (draft->part != NULL)
-        admission_plan(draft->part);
+    struct part *part = draft->part;
+    if (part == NULL)
+        return;
+    if (spec->has_training) {
+        part->training = training_new(part, &spec->training);
+        part->free_training = training_free;
+        if (part->training == NULL) {
+            draft_free(draft);
+            error_set(&draft->error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
+            return;
+        }
+    }
+    admission_plan(part);
 }
 
 void draft_free(struct draft *draft)
@@ -77,6 +88,8 @@ static enum code create_part(struct core *core, const struct event *event, const
                   event->now_ms, error) != CODE_OK)
         return error->code;
     event->draft->part = NULL;
+    if (part->training != NULL)
+        part->training->left_ms = core->now_ms;
     part->uid = most(core->config.uid_seed + part->id, 1);
     record_add(core, part, &part->record,
                (struct record){.kind = RECORD_PART,
@@ -102,6 +115,9 @@ static enum code confirm_part(struct core *core, const struct event *event, stru
     if (part->training != NULL && event->spec->has_training &&
         training_adopt(core, part->training, &event->spec->training, &reply->error) != CODE_OK)
         return reply->error.code;
+    if (part->training != NULL && event->spec->has_training &&
+        training_compare(&part->training->spec, &event->spec->training, &reply->error) != CODE_OK)
+        return CODE_ALREADY_EXISTS;
     if (part_compare(part, event->spec, &reply->error) != CODE_OK)
         return reply->error.code;
     if (!part->internal || part_is_placed(part))

@@ -10,7 +10,6 @@
 #include "core/recording.h"
 #include "core/round.h"
 #include "core/state.h"
-#include "core/training.h"
 
 static struct list *job_bucket(const struct core *core, const char *name)
 {
@@ -189,6 +188,7 @@ static struct job *job_new(const char *name)
     snprintf(job->name, sizeof job->name, "%s", name);
     list_init(&job->parts);
     list_init(&job->creditor);
+    list_init(&job->changed);
     return job;
 }
 
@@ -202,10 +202,8 @@ static void add_to_job(struct core *core, struct job *job, struct part *part)
     }
     list_append(&job->parts, &part->of_job);
     part->job = job;
-    if (part->training != NULL) {
+    if (part->training != NULL)
         job->training = part->training;
-        job->training->left_ms = core->now_ms;
-    }
     job->refs++;
     job->n_parts++;
 }
@@ -241,12 +239,13 @@ void parts_remove(struct core *core, struct part *part)
     memory_release(&core->memory, part);
     if (job->training == part->training)
         job->training = NULL;
-    training_wake(core, job->training);
+    job_mark_changed(core, job);
     core->kept_record_bytes -= record_room_kept(part);
     if (--job->n_parts > 0)
         return;
     list_remove(&job->link);
     list_remove(&job->bucket);
     list_remove(&job->creditor);
+    list_remove(&job->changed);
     core->stats.jobs--;
 }

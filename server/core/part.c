@@ -8,7 +8,6 @@
 #include "core/key_table.h"
 #include "core/part_check.h"
 #include "core/state.h"
-#include "core/training.h"
 
 /* The rules with defaults and limits. */
 static struct part_rules effective_rules(const struct part_spec *spec)
@@ -74,10 +73,8 @@ static bool build_tape(struct part *part, const struct part_spec *spec)
     return true;
 }
 
-static bool build_elastic(struct part *part, const struct part_spec *spec)
+static bool build_chunks(struct part *part, const struct part_spec *spec)
 {
-    if (spec->has_training)
-        return (part->training = training_new(part, &spec->training)) != NULL;
     if (spec->n_chunks == 0)
         return true;
     part->n_chunks = (uint32_t)spec->n_chunks;
@@ -121,7 +118,7 @@ enum code part_create(const struct part_spec *spec, struct part **part, struct e
     p->retired_pushes = calloc(p->rules.world_size, sizeof *p->retired_pushes);
     p->members = calloc(part_traced_workers(p), sizeof *p->members);
     if (p->name == NULL || p->retired_pushes == NULL || p->members == NULL ||
-        !build_tape(p, spec) || !build_elastic(p, spec)) {
+        !build_tape(p, spec) || !build_chunks(p, spec)) {
         part_unref(p);
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     }
@@ -201,9 +198,6 @@ enum code part_compare(const struct part *part, const struct part_spec *spec, st
         {"the number of chunks", part->n_chunks, spec->n_chunks},
         {"training", part->training != NULL, spec->has_training},
     };
-    if (part->training != NULL && spec->has_training &&
-        training_compare(&part->training->spec, &spec->training, error) != CODE_OK)
-        return CODE_ALREADY_EXISTS;
     for (size_t i = 0; i < sizeof scalars / sizeof *scalars; i++)
         if (scalars[i].is != scalars[i].asked)
             return error_set(error, CODE_ALREADY_EXISTS,
@@ -236,7 +230,8 @@ void part_unref(struct part *part)
     free((void *)(uintptr_t)part->tape.nodes);
     free(part->retired_pushes);
     key_table_free(&part->key_table);
-    training_free(part->training);
+    if (part->training != NULL)
+        part->free_training(part->training);
     free(part->chunk_begins);
     free((void *)(uintptr_t)part->placement.servers);
     free(part->members);
@@ -258,4 +253,10 @@ struct fold_rule part_rule(const struct part *part, size_t node)
 struct round *round_open(const struct part *part)
 {
     return list_entry(part->rounds.prev, struct round, link);
+}
+
+void job_mark_changed(struct core *core, struct job *job)
+{
+    if (job->training != NULL && list_empty(&job->changed))
+        list_append(&core->changed_jobs, &job->changed);
 }

@@ -26,7 +26,9 @@ struct job {
     struct list bucket; /* entry in core.job_buckets, the hash table of names */
     struct list parts;  /* struct part.of_job, oldest first; empty: the job was deleted */
     unsigned n_parts;
-    unsigned n_workers; /* number of peers that have the job in their `jobs` */
+    unsigned n_workers;        /* number of peers that have the job in their `jobs` */
+    unsigned n_waiting_claims; /* claims of an elastic job that have no answer yet */
+    struct list changed;       /* entry in core.changed_jobs */
     /* References from the job's parts, deleted ones included, and its workers. */
     unsigned refs;
     uint64_t used_ms;             /* when a worker last made a request, or left */
@@ -43,6 +45,10 @@ struct job {
 };
 
 void job_unref(struct job *job);
+
+/* Notes that a round of the job has closed, or that a part was deleted. core_step() then reviews
+ * the waiting claims. Does nothing unless the job is elastic. */
+void job_mark_changed(struct core *core, struct job *job);
 
 /* Nodes and rules, with rounds of their own. Most jobs have one part. */
 struct part {
@@ -80,7 +86,8 @@ struct part {
     struct key_table key_table;
 
     /* A part of an elastic job has one of these two. */
-    struct training *training;  /* owned */
+    struct training *training;                        /* owned */
+    void (*free_training)(struct training *training); /* the destructor of `training` */
     uint32_t n_chunks;          /* the part has the means: its workers are micro-batches */
     uint32_t *chunk_begins;     /* the first node of each chunk, and then the number of nodes */
     struct placement placement; /* of the means; owns `servers` */

@@ -8,7 +8,6 @@
 #include <string.h>
 
 #include "core/state.h"
-#include "core/training.h"
 
 static uint64_t tensor_room(uint64_t bytes)
 {
@@ -46,8 +45,6 @@ uint64_t record_room_of_part(const struct part *part)
     uint64_t bytes = RECORD_OWN_BYTES + LIMIT_NAME + part->n_chunks * sizeof(uint32_t);
     if (part->placement.id != 0)
         bytes += RECORD_OWN_BYTES + part->placement.n_servers * sizeof(uint32_t);
-    if (part->training != NULL)
-        bytes += (1 + LIMIT_NAMED_RUNS) * RECORD_OWN_BYTES + strlen(part->training->spec.settings);
     for (size_t i = 0; i < part->tape.size; i++) {
         const struct node *node = &part->tape.nodes[i];
         bytes += RECORD_OWN_BYTES + strlen(node->name) + node->ndim * sizeof *node->shape;

@@ -56,16 +56,21 @@ static enum code restore_part(struct core *core, const struct record *record, ui
                               struct error *error)
 {
     const struct job *job = core_find_job(core, record->spec->job);
-    struct part *part;
     if (part_of(core, record->part) != NULL ||
         (job != NULL && job_find_part(job, record->spec->name) != NULL))
         return contradiction(error, "the job exists already");
-    enum code code = part_create(record->spec, &part, error);
-    if (code != CODE_OK)
-        return code;
+    struct draft draft;
+    core_draft(record->spec, &draft);
+    struct part *part = draft.part;
+    if (part == NULL) {
+        *error = draft.error;
+        return error->code;
+    }
     part->uid = record->uid;
-    admission_plan(part);
-    code = parts_add(core, record->spec->job, part, record->part, record->round, now_ms, error);
+    if (part->training != NULL)
+        part->training->left_ms = core->now_ms;
+    const enum code code =
+        parts_add(core, record->spec->job, part, record->part, record->round, now_ms, error);
     if (code != CODE_OK) {
         part_unref(part);
         return code;

@@ -13,7 +13,6 @@
 #include "core/slots.h"
 #include "core/state.h"
 #include "core/traces.h"
-#include "core/training.h"
 
 static size_t final_words(const struct part *part)
 {
@@ -295,7 +294,7 @@ void round_set_closed(struct core *core, struct round *round, uint64_t now_ms)
     round->state = ROUND_CLOSED;
     round->closed_ms = now_ms;
     if (round->part->n_chunks > 0)
-        training_wake(core, round->part->job->training);
+        job_mark_changed(core, round->part->job);
 }
 
 /* Appends the terms of the push to their slots. */

@@ -58,6 +58,7 @@ struct core {
     struct list interrupted;   /* struct interrupted.link */
     struct list due_rounds;    /* struct round.due: rounds that may have something to fold */
     struct list ready_pulls;   /* struct pull.link: pulls whose sums are ready; ticks answer them */
+    struct list changed_jobs;  /* struct job.changed: see job_mark_changed() */
     struct heap pull_deadlines;
     struct heap graces;         /* struct round.grace: when the round starts to close */
     struct heap in_place_waits; /* struct in_place.deadline */

@@ -169,6 +169,7 @@ void training_end(struct core *core, struct training *training)
     for (size_t i = 0; i < training->n_workers; i++)
         list_entry(training->workers[i], struct worker, facts)->training = NULL;
     training->n_workers = 0;
+    training->part->job->n_waiting_claims = 0;
     training->saver = training->reporter = NULL;
     heap_remove(&core->training_wakes, &training->wake);
     checkpoints_end(core, &training->checkpoints);
@@ -176,8 +177,6 @@ void training_end(struct core *core, struct training *training)
 
 void training_free(struct training *training)
 {
-    if (training == NULL)
-        return;
     free((void *)(uintptr_t)training->spec.settings);
     free(training->workers);
     free(training->scratch);
@@ -203,14 +202,6 @@ uint64_t training_steps_done(const struct training *training)
     const struct part *means = training_means_part(training);
     return means == NULL ? training->checkpoints.current.step
                          : round_open(means)->number - means->n_closing;
-}
-
-bool training_has_waiting_claim(const struct training *training)
-{
-    for (size_t i = 0; training != NULL && i < training->n_workers; i++)
-        if (training->workers[i]->is_waiting)
-            return true;
-    return false;
 }
 
 bool training_has_ended(const struct training *training)

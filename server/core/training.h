@@ -102,12 +102,10 @@ MUST_USE enum code training_admit_part(const struct job *job, const struct part 
 /* The part is deleted: its workers leave it, and its checkpoints are dropped. */
 void training_end(struct core *core, struct training *training);
 
-void training_free(struct training *training); /* NULL is allowed */
+void training_free(struct training *training);
 
 /* Something has happened that may end a step or a checkpoint. NULL is allowed. */
 void training_wake(struct core *core, struct training *training);
-
-bool training_has_waiting_claim(const struct training *training); /* NULL is allowed */
 
 /* Refuses a push to a round that would retire a mean which the checkpoint still needs. */
 MUST_USE enum code training_admit_round(const struct job *job, uint64_t round, struct error *error);

@@ -14,6 +14,13 @@ static struct peer *peer_of_worker(struct worker *worker)
     return list_entry(worker, struct peer, worker);
 }
 
+static void end_wait(struct worker *worker)
+{
+    if (worker->facts.is_waiting)
+        worker->training->part->job->n_waiting_claims--;
+    worker->facts.is_waiting = false;
+}
+
 struct reply *reply_to_claim(struct core *core, struct worker *worker, struct reply *reply)
 {
     const struct event event = {
@@ -22,7 +29,7 @@ struct reply *reply_to_claim(struct core *core, struct worker *worker, struct re
         .peer = peer_of_worker(worker),
         .request_id = worker->request_id,
         .claim = &(struct claim_offer){.job = worker->training->part->job->name}};
-    worker->facts.is_waiting = false;
+    end_wait(worker);
     reply_begin(reply, &event);
     reply->part = worker->training->part;
     reply->claim.order = ORDER_CONTINUE;
@@ -125,8 +132,8 @@ void worker_leave(struct core *core, struct worker *worker)
         training->reporter = NULL;
     training->left_ms = core->now_ms;
     training_wake(core, training);
+    end_wait(worker);
     worker->training = NULL;
-    worker->facts.is_waiting = false;
 }
 
 void claims_dismiss(struct core *core, struct update *update, struct worker *worker)
