@@ -98,7 +98,7 @@ struct activity activity_of(const struct part *part, uint64_t now_ms, bool store
         return plain_activity(part, now_ms);
     if (part->job->training != NULL)
         return training_activity(part->job->training, now_ms, store_is_full);
-    if (part_is_placed(part))
+    if (part->kind == PART_GRADIENT_SHARD)
         return (struct activity){.state = ON_OTHER_SERVER, .since_ms = part->created_ms};
     return (struct activity){
         .state = "cannot resume",

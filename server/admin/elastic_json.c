@@ -143,7 +143,7 @@ void elastic_write_details(struct text *out, const struct part *part, uint64_t n
     }
     text_add(out, "],\"open_microbatches\":[");
     /* While a round closes, the step that is shown has all its micro-batches. */
-    if (training != NULL && part->n_chunks > 0 && part->n_closing == 0 &&
+    if (training != NULL && part_takes_partial_sums(part) && part->n_closing == 0 &&
         !training_is_finished(training))
         workers_write(out, round_open(part), UINT32_MAX, microbatch_is_open);
     text_add(out, "]");

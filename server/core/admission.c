@@ -92,8 +92,9 @@ static uint64_t largest_chunk_bytes(const struct part *part)
 
 void admission_plan(struct part *part)
 {
-    const uint64_t workers =
-        part->n_chunks > 0 ? least(part->rules.world_size, PLANNED_TERMS) : part->rules.world_size;
+    const uint64_t workers = part_takes_partial_sums(part)
+                                 ? least(part->rules.world_size, PLANNED_TERMS)
+                                 : part->rules.world_size;
     const uint64_t declared = least(part->round_bytes, MEMORY_BYTES_MAX);
     const uint64_t models = declared / most(part->grads_bytes, 1) + 1;
     uint64_t bytes = 0, terms = 0;
@@ -105,13 +106,14 @@ void admission_plan(struct part *part)
         bytes = least(bytes + capped_product(each, n->bytes), MEMORY_BYTES_MAX);
         terms = least(terms + each, MEMORY_BYTES_MAX);
     }
-    const uint64_t pushes =
-        part->n_chunks > 0 ? workers * part->n_chunks : workers + least(terms, PLANNED_PUSHES_MAX);
+    const uint64_t pushes = part_takes_partial_sums(part)
+                                ? workers * part->n_chunks
+                                : workers + least(terms, PLANNED_PUSHES_MAX);
     const uint64_t keys = most(pushes, least(workers * KEYS_MIN, PLANNED_PUSHES_MAX));
     const uint64_t all = (declared > 0 ? declared : bytes) + capped_product(terms, TERM_BYTES) +
                          pushes * sizeof(struct push);
     const bool early = is_better_folded_early(part, all);
-    const bool begins_small = part->internal && !part_is_placed(part);
+    const bool begins_small = part->internal && part->kind != PART_GRADIENT_SHARD;
     const bool is_small = all_accumulators(part) <= SMALL_ACCUMULATORS_BYTES && !begins_small &&
                           part->rules.quorum == part->rules.world_size && declared == 0;
     part->list_bytes += rounds_list_bytes(part);

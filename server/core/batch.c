@@ -192,7 +192,7 @@ static struct terms list_staged(struct batch *batch, const struct node *node,
     return (struct terms){.tensors = tensors,
                           .count = n,
                           .first = slot->folded,
-                          .are_partial_sums = batch->round->part->n_chunks > 0};
+                          .are_partial_sums = part_takes_partial_sums(batch->round->part)};
 }
 
 /* The quantization error of the sums of the node. */

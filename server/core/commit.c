@@ -130,7 +130,7 @@ void push_body_complete(struct core *core, const struct event *event, struct upd
     }
     struct push *push = intake->push;
     must(intake->state == INTAKE_GRANTED && intake->check.received == push->body_bytes);
-    if (push->part->training != NULL) {
+    if (push->part->kind == PART_CHECKPOINT) {
         piece_push_complete(core, update, event->peer);
         return;
     }

@@ -259,10 +259,10 @@ uint64_t core_room_needed(const struct core *core, const struct event *event)
     } else if (event->kind == EVENT_CREATE_JOB && (part = event->draft->part) != NULL) {
         const struct job *job = core_find_job(core, event->spec->job);
         bytes = record_room_of_part(part);
-        if (part->training != NULL)
+        if (part->kind == PART_CHECKPOINT)
             bytes +=
                 (1 + LIMIT_NAMED_RUNS) * RECORD_OWN_BYTES + strlen(part->training->spec.settings);
-        if (part->training != NULL && job != NULL && job->training != NULL)
+        if (part->kind == PART_CHECKPOINT && job != NULL && job->training != NULL)
             bytes += checkpoints_record_room(&job->training->checkpoints, 0);
     } else if (event->kind == EVENT_CLOSE_ROUND &&
                (part = parts_find(core, event->close->job, event->close->part)) != NULL) {

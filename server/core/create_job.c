@@ -69,9 +69,9 @@ static enum code check_counts(const struct core *core, const struct job *job, st
 /* The means of an elastic job begin with the step of its checkpoint. */
 static uint64_t first_round_of(const struct job *job, const struct part *part)
 {
-    if (part_is_placed(part))
+    if (part->kind == PART_GRADIENT_SHARD)
         return part->placement.first_step;
-    return part->n_chunks > 0 ? job->training->checkpoints.current.step : 0;
+    return part_takes_partial_sums(part) ? job->training->checkpoints.current.step : 0;
 }
 
 /* Takes the part of the event's draft, if there is room for it. */
@@ -88,7 +88,7 @@ static enum code create_part(struct core *core, const struct event *event, const
                   event->now_ms, error) != CODE_OK)
         return error->code;
     event->draft->part = NULL;
-    if (part->training != NULL)
+    if (part->kind == PART_CHECKPOINT)
         part->training->left_ms = core->now_ms;
     part->uid = most(core->config.uid_seed + part->id, 1);
     record_add(core, part, &part->record,
@@ -96,7 +96,7 @@ static enum code create_part(struct core *core, const struct event *event, const
                                .round = round_open(part)->number,
                                .spec = event->spec,
                                .uid = part->uid});
-    if (part->n_chunks > 0 && !part_is_placed(part))
+    if (part->kind == PART_GRADIENTS)
         placement_begin(part->job->training, &part->placement);
     admission_collect(core, part);
     job_use(core, event->peer, part->job);
@@ -112,15 +112,15 @@ static enum code confirm_part(struct core *core, const struct event *event, stru
                               struct reply *reply)
 {
     struct reservation reservation = part->reservation;
-    if (part->training != NULL && event->spec->has_training &&
+    if (part->kind == PART_CHECKPOINT && event->spec->has_training &&
         training_adopt(core, part->training, &event->spec->training, &reply->error) != CODE_OK)
         return reply->error.code;
-    if (part->training != NULL && event->spec->has_training &&
+    if (part->kind == PART_CHECKPOINT && event->spec->has_training &&
         training_compare(&part->training->spec, &event->spec->training, &reply->error) != CODE_OK)
         return CODE_ALREADY_EXISTS;
     if (part_compare(part, event->spec, &reply->error) != CODE_OK)
         return reply->error.code;
-    if (!part->internal || part_is_placed(part))
+    if (!part->internal || part->kind == PART_GRADIENT_SHARD)
         reservation = admission_reservation_for_round(part);
     if (admission_grow(core, part, &reservation, reply) != CODE_OK)
         return reply->error.code;
@@ -132,7 +132,8 @@ void jobs_create(struct core *core, const struct event *event, struct update *up
                  struct reply *reply)
 {
     const struct part_spec *spec = event->spec;
-    if (event->draft->part != NULL && (spec->has_training || part_is_placed(event->draft->part)) &&
+    if (event->draft->part != NULL &&
+        (spec->has_training || event->draft->part->kind == PART_GRADIENT_SHARD) &&
         tombstones_meet(core, update, spec, &reply->error) != CODE_OK)
         return;
     struct job *job = core_find_job(core, spec->job);

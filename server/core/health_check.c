@@ -12,7 +12,7 @@ static void remove_run(struct core *core, struct update *update, struct job *job
     const bool is_coordinator = job->training != NULL && job->training->part->uid == run;
     list_each (link, &job->parts) {
         struct part *part = list_entry(link, struct part, of_job);
-        if (part_is_placed(part) ? part->placement.run == run : is_coordinator)
+        if (part->kind == PART_GRADIENT_SHARD ? part->placement.run == run : is_coordinator)
             remove_part_in_use(core, update, part, "the job was deleted");
     }
 }
@@ -52,7 +52,8 @@ static bool is_stale(const struct part *part, const struct visit *visit)
     const uint64_t id = part->placement.id;
     if (id == 0 || id == visit->placement)
         return false;
-    if (!part_is_placed(part) && part->job->training != NULL && part->job->training->n_workers > 0)
+    if (part->kind != PART_GRADIENT_SHARD && part->job->training != NULL &&
+        part->job->training->n_workers > 0)
         return false;
     return id == visit->replaced || round_open(part)->number < visit->behind;
 }

@@ -202,7 +202,7 @@ static void add_to_job(struct core *core, struct job *job, struct part *part)
     }
     list_append(&job->parts, &part->of_job);
     part->job = job;
-    if (part->training != NULL)
+    if (part->kind == PART_CHECKPOINT)
         job->training = part->training;
     job->refs++;
     job->n_parts++;

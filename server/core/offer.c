@@ -256,12 +256,12 @@ static enum code check_weight(const struct part *part, uint32_t weight, struct e
 static enum code check_kind_of_push(const struct part *part, const struct push_offer *offer,
                                     struct error *error)
 {
-    if (offer->has_partial_sum != (part->n_chunks > 0))
+    if (offer->has_partial_sum != part_takes_partial_sums(part))
         return error_set(error, CODE_INVALID_ARGUMENT,
                          offer->has_partial_sum
                              ? "a partial sum needs a part with chunks"
                              : "the job is elastic, so only its loop can push to it");
-    if (offer->has_piece != (part->training != NULL))
+    if (offer->has_piece != (part->kind == PART_CHECKPOINT))
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "pieces go to the part '" TRAINING_PART
                          "' of an elastic job, and nothing else does");

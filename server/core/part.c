@@ -92,6 +92,15 @@ static bool build_chunks(struct part *part, const struct part_spec *spec)
     return part->chunk_begins != NULL && servers != NULL;
 }
 
+static enum part_kind kind_of_spec(const struct part_spec *spec)
+{
+    if (spec->has_training)
+        return PART_CHECKPOINT;
+    if (spec->n_chunks == 0)
+        return PART_PLAIN;
+    return spec->name[0] == '\0' ? PART_GRADIENTS : PART_GRADIENT_SHARD;
+}
+
 enum code part_create(const struct part_spec *spec, struct part **part, struct error *error)
 {
     enum code code = part_check(spec, error);
@@ -100,6 +109,7 @@ enum code part_create(const struct part_spec *spec, struct part **part, struct e
     struct part *p = calloc(1, sizeof *p);
     if (p == NULL)
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
+    p->kind = kind_of_spec(spec);
     p->number = spec->number;
     p->internal = spec->internal;
     p->elastic = spec->elastic;
@@ -196,7 +206,7 @@ enum code part_compare(const struct part *part, const struct part_spec *spec, st
         {"the placement", part->placement.id, spec->placement.id},
         {"the number of nodes", part->tape.size, spec->n_nodes},
         {"the number of chunks", part->n_chunks, spec->n_chunks},
-        {"training", part->training != NULL, spec->has_training},
+        {"training", part->kind == PART_CHECKPOINT, spec->has_training},
     };
     for (size_t i = 0; i < sizeof scalars / sizeof *scalars; i++)
         if (scalars[i].is != scalars[i].asked)
@@ -244,7 +254,7 @@ struct fold_rule part_rule(const struct part *part, size_t node)
 {
     /* Workers of an elastic job divide these nodes by their weights themselves. */
     const struct node *own = &part->tape.nodes[node];
-    const bool is_always_mean = part->n_chunks > 0 && own->auxiliary && !own->is_loss;
+    const bool is_always_mean = part_takes_partial_sums(part) && own->auxiliary && !own->is_loss;
     return (struct fold_rule){.dtype = own->dtype,
                               .accumulation = part->rules.accumulation,
                               .reduction = is_always_mean ? REDUCTION_MEAN : part->rules.reduction};

@@ -50,11 +50,19 @@ void job_unref(struct job *job);
  * the waiting claims. Does nothing unless the job is elastic. */
 void job_mark_changed(struct core *core, struct job *job);
 
+enum part_kind {
+    PART_PLAIN,         /* rounds of plain push and pull */
+    PART_CHECKPOINT,    /* the checkpoints and the workers of an elastic job, on its coordinator */
+    PART_GRADIENTS,     /* the gradients of an elastic job, on its coordinator */
+    PART_GRADIENT_SHARD /* some chunks of the gradients, on a shard server */
+};
+
 /* Nodes and rules, with rounds of their own. Most jobs have one part. */
 struct part {
     struct list link;   /* entry in core.parts or core.deleted_parts */
     struct list of_job; /* entry in job.parts */
     struct job *job;
+    enum part_kind kind;
     uint64_t id;  /* names the part in records; no other part gets it */
     uint64_t uid; /* names the part for clients, as `job_id`; differs also between servers */
     char *name;
@@ -85,7 +93,7 @@ struct part {
 
     struct key_table key_table;
 
-    /* A part of an elastic job has one of these two. */
+    /* PART_CHECKPOINT has `training`. PART_GRADIENTS and PART_GRADIENT_SHARD have chunks. */
     struct training *training;                        /* owned */
     void (*free_training)(struct training *training); /* the destructor of `training` */
     uint32_t n_chunks;          /* the part has the means: its workers are micro-batches */
@@ -114,10 +122,10 @@ struct part {
     uint64_t next_norms_ms; /* the first round that begins from then on gets norms */
 };
 
-/* Has the part some means of a job whose home is another server? See core/placements.h. */
-static inline bool part_is_placed(const struct part *part)
+/* True if the rounds of the part are steps of an elastic job, and its workers are micro-batches. */
+static inline bool part_takes_partial_sums(const struct part *part)
 {
-    return part->n_chunks > 0 && part->name[0] != '\0';
+    return part->kind == PART_GRADIENTS || part->kind == PART_GRADIENT_SHARD;
 }
 
 /* The number of workers that part.members and the traces of a round have room for. */

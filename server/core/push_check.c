@@ -14,7 +14,7 @@
 
 enum code push_refuse_key(const struct push *push, struct error *error)
 {
-    if (push->part->n_chunks > 0)
+    if (part_takes_partial_sums(push->part))
         return error_set(error, CODE_CONFLICT,
                          "step %" PRIu64 " has a different sum of these micro-batches",
                          push->round_number);
@@ -80,8 +80,8 @@ enum code push_check_round(const struct part *part, const struct push *push, str
         return error_set(error, CODE_FUTURE_ROUND,
                          "round %" PRIu64 " has not begun; round %" PRIu64 " is open",
                          push->round_number, open->number);
-    if (part->n_chunks > 0)
-        return !part_is_placed(part) &&
+    if (part_takes_partial_sums(part))
+        return part->kind != PART_GRADIENT_SHARD &&
                        training_admit_round(part->job, open->number, error) != CODE_OK
                    ? error->code
                    : shares_admit(open, push, error);

@@ -27,7 +27,7 @@ static void refuse_waiting(struct core *core, struct update *update, struct part
     list_each (link, &part->rounds)
         pull_refuse_all(core, update, list_entry(link, struct round, link), code, why);
     key_refuse_reads(core, update, part, code, why);
-    if (part->training != NULL)
+    if (part->kind == PART_CHECKPOINT)
         claims_refuse(core, update, part->training, code, why);
 }
 
@@ -43,7 +43,7 @@ static void drop_records(struct core *core, const struct part *part)
 /* A round that is being folded or stored is freed when that has ended. */
 void remove_part(struct core *core, struct part *part)
 {
-    if (part->training != NULL)
+    if (part->kind == PART_CHECKPOINT)
         training_end(core, part->training);
     parts_remove(core, part);
     part->deleted = true;
@@ -64,7 +64,7 @@ void remove_part_in_use(struct core *core, struct update *update, struct part *p
                         const char *why)
 {
     refuse_waiting(core, update, part, CODE_NOT_FOUND, why);
-    if (part->training != NULL)
+    if (part->kind == PART_CHECKPOINT)
         tombstones_note(core, part->job->name, part->uid);
     remove_part(core, part);
 }

@@ -67,7 +67,7 @@ static enum code restore_part(struct core *core, const struct record *record, ui
         return error->code;
     }
     part->uid = record->uid;
-    if (part->training != NULL)
+    if (part->kind == PART_CHECKPOINT)
         part->training->left_ms = core->now_ms;
     const enum code code =
         parts_add(core, record->spec->job, part, record->part, record->round, now_ms, error);
@@ -114,9 +114,10 @@ static enum code restore_reservation(struct core *core, struct part *part,
 static bool term_fits(const struct part *part, const struct term *term, uint64_t body_bytes)
 {
     const struct node *node = &part->tape.nodes[term->node];
-    const bool has_dtype = part->n_chunks > 0 ? share_takes_dtype(node, (int)term->dtype)
-                                              : dtype_valid((int)term->dtype) &&
-                                                    dtype_widens(term->dtype, node->dtype);
+    const bool has_dtype =
+        part_takes_partial_sums(part)
+            ? share_takes_dtype(node, (int)term->dtype)
+            : dtype_valid((int)term->dtype) && dtype_widens(term->dtype, node->dtype);
     return has_dtype && term->offset <= body_bytes &&
            dtype_array_bytes(term->dtype, node->elements) <= body_bytes - term->offset;
 }
@@ -383,7 +384,7 @@ enum code core_end_restore(struct core *core, uint64_t newest_part, struct error
         core->parts_made = newest_part;
     list_each (part_link, &core->parts) {
         struct part *part = list_entry(part_link, struct part, link);
-        if (part->training != NULL)
+        if (part->kind == PART_CHECKPOINT)
             end_restore_of_training(core, part);
         admission_collect(core, part);
         list_each (link, &part->rounds) {

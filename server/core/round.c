@@ -44,7 +44,7 @@ static uint64_t unclosed_bytes(const struct part *part)
 {
     return (part->tape.size + 1) * (sizeof(struct slot) + sizeof(uint32_t)) +
            (has_quorum_rule(part) ? part->rules.world_size * sizeof(struct list) : 0) +
-           (part->n_chunks > 0
+           (part_takes_partial_sums(part)
                 ? shares_bytes(part) + 2 * part->rules.world_size * sizeof(struct pushed_share)
                 : 0);
 }
@@ -97,7 +97,7 @@ static bool allocate_lists(struct round *round)
     round->complete = malloc((part->tape.size + 1) * sizeof *round->complete);
     if (has_quorum_rule(part))
         round->held = calloc(part->rules.world_size, sizeof *round->held);
-    if (part->n_chunks > 0 && (round->shares = calloc(1, shares_bytes(part))) == NULL)
+    if (part_takes_partial_sums(part) && (round->shares = calloc(1, shares_bytes(part))) == NULL)
         return false;
     return round->final != NULL && round->pushed != NULL && round->traces != NULL &&
            round->slots != NULL && round->complete != NULL &&
@@ -293,7 +293,7 @@ void round_set_closed(struct core *core, struct round *round, uint64_t now_ms)
     free_unclosed(round);
     round->state = ROUND_CLOSED;
     round->closed_ms = now_ms;
-    if (round->part->n_chunks > 0)
+    if (part_takes_partial_sums(round->part))
         job_mark_changed(core, round->part->job);
 }
 

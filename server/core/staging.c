@@ -79,7 +79,7 @@ static bool can_repay(const struct part *part, uint64_t cost)
 bool staging_has_pile(const struct core *core, const struct part *part)
 {
     const struct round *open = round_open(part);
-    const uint64_t models = part->n_chunks > 0 ? PILE_MODELS_OF_SHARES : PILE_MODELS;
+    const uint64_t models = part_takes_partial_sums(part) ? PILE_MODELS_OF_SHARES : PILE_MODELS;
     const uint64_t pile_bytes = most(models * part->grads_bytes, core->config.pile_bytes_min);
     /* Bodies that arrive count for at most half, so that slow senders keep nobody waiting. */
     return part->reservation.accumulators > 0 && !open->stuck &&
@@ -125,7 +125,7 @@ static bool serve_push(struct core *core, struct update *update, struct peer *pe
                           "values (--memory)");
         return core->has_stuck_loan;
     }
-    if (part->training != NULL) {
+    if (part->kind == PART_CHECKPOINT) {
         serve_piece(core, update, peer);
         return true;
     }

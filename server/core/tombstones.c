@@ -63,7 +63,7 @@ void tombstones_note_rivals(struct core *core, const struct job *job)
         tombstones_note(core, job->name, training->replaced_run);
     list_each (link, &job->parts) {
         const struct part *part = list_entry(link, struct part, of_job);
-        if (part_is_placed(part) && core->tombstones.count < count_max)
+        if (part->kind == PART_GRADIENT_SHARD && core->tombstones.count < count_max)
             tombstones_note(core, job->name, part->placement.run);
     }
     for (size_t i = 0;

@@ -121,7 +121,7 @@ enum code training_compare(const struct training_spec *is, const struct training
 static bool has_only_placed_parts(const struct job *job)
 {
     list_each (link, &job->parts)
-        if (!part_is_placed(list_entry(link, struct part, of_job)))
+        if (list_entry(link, struct part, of_job)->kind != PART_GRADIENT_SHARD)
             return false;
     return true;
 }
@@ -134,19 +134,19 @@ enum code training_admit_part(const struct job *job, const struct part *part, st
         job = NULL;
     }
     const struct training *training = job != NULL ? job->training : NULL;
-    if (part->elastic && part->training == NULL && part->n_chunks == 0)
+    if (part->elastic && part->kind == PART_PLAIN)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "an elastic part needs `training` or `chunks`");
-    if (part->training != NULL && job != NULL && job_main_part(job)->n_chunks > 0)
+    if (part->kind == PART_CHECKPOINT && job != NULL && part_takes_partial_sums(job_main_part(job)))
         return error_set(error, CODE_CONFLICT,
                          "it has means, but no checkpoint. `gradfoldctl delete` frees the name");
-    if (part->training != NULL && job != NULL)
+    if (part->kind == PART_CHECKPOINT && job != NULL)
         return error_set(error, CODE_CONFLICT, "it is no elastic job. Take another name");
-    if (part_is_placed(part))
+    if (part->kind == PART_GRADIENT_SHARD)
         return job == NULL || training != NULL
                    ? CODE_OK
                    : error_set(error, CODE_CONFLICT, "it is no elastic job on this server");
-    if (part->n_chunks == 0)
+    if (!part_takes_partial_sums(part))
         return training == NULL || part->name[0] != '\0'
                    ? CODE_OK
                    : error_set(error, CODE_ALREADY_EXISTS, "an elastic job has this name");
@@ -194,7 +194,8 @@ void training_wake(struct core *core, struct training *training)
 struct part *training_means_part(const struct training *training)
 {
     struct part *part = job_find_part(training->part->job, "");
-    return part != NULL && part->n_chunks > 0 && training->spec.microbatches > 0 ? part : NULL;
+    return part != NULL && part_takes_partial_sums(part) && training->spec.microbatches > 0 ? part
+                                                                                            : NULL;
 }
 
 uint64_t training_steps_done(const struct training *training)
