@@ -2,7 +2,7 @@
 #include <string.h>
 
 #include "access/gate.h"
-#include "core/batch.h"
+#include "core/rounds/batch.h"
 #include "root.h"
 
 static const char *const request_names[] = {[EVENT_CREATE_JOB] = "create_job",

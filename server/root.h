@@ -5,7 +5,7 @@
 
 #include "admin/admin.h"
 #include "admin/history.h"
-#include "core/round.h"
+#include "core/rounds/round.h"
 #include "net/handshake.h"
 #include "net/net.h"
 #include "server.h"

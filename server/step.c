@@ -12,8 +12,8 @@
  *    if it can take them. */
 #include <stdlib.h>
 
-#include "core/batch.h"
-#include "core/pulls.h"
+#include "core/requests/pull.h"
+#include "core/rounds/batch.h"
 #include "root.h"
 #include "store/disk_store.h"
 

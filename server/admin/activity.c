@@ -2,8 +2,8 @@
 #include <sys/param.h>
 
 #include "admin/http.h"
+#include "core/elastic/elastic_job.h"
 #include "core/record.h"
-#include "core/training.h"
 
 enum {
     PATIENCE = 3,      /* times the usual duration of a round */

@@ -5,8 +5,8 @@
 #include <string.h>
 
 #include "admin/http.h"
-#include "core/tombstones.h"
-#include "core/training.h"
+#include "core/elastic/elastic_job.h"
+#include "core/elastic/tombstones.h"
 
 enum {
     WORKERS_SHOWN = 1024 /* more workers would keep the core's mutex for too long */

@@ -8,7 +8,7 @@
 #include "access/gate.h"
 #include "admin/admin.h"
 #include "admin/text.h"
-#include "core/round.h"
+#include "core/rounds/round.h"
 #include "unauthenticated/unauthenticated.h"
 
 struct admin {

@@ -10,7 +10,7 @@
 #include <unistd.h>
 
 #include "admin/http.h"
-#include "core/training.h"
+#include "core/elastic/elastic_job.h"
 
 /* A metric without labels: one uint64_t in a struct. */
 struct metric {

@@ -1,47 +1,47 @@
 gradfold_layer(core
     SOURCES
-        admission.c
-        batch.c
-        body.c
-        checkpoint.c
-        claims.c
-        commit.c
         core.c
-        create_job.c
-        dealing.c
-        health_check.c
-        idempotency_keys.c
-        in_place.c
-        intake.c
-        interrupted.c
-        jobs.c
-        key_requests.c
-        key_table.c
-        memory.c
-        offer.c
-        part.c
-        part_check.c
-        piece_pushes.c
-        placements.c
-        pulls.c
-        push_check.c
-        pushes.c
         reclaim.c
-        recording.c
-        removal.c
-        reply.c
         restore.c
-        results.c
-        round.c
-        schedule.c
-        shares.c
-        slots.c
-        sources.c
-        staging.c
-        tombstones.c
-        traces.c
-        training.c
         watch.c
-        workers.c
+        requests/add_grad_all.c
+        requests/checkpoint_push.c
+        requests/claim.c
+        requests/close_round.c
+        requests/create_job.c
+        requests/delete_job.c
+        requests/health_check.c
+        requests/in_place.c
+        requests/intake.c
+        requests/interrupted.c
+        requests/kv.c
+        requests/pull.c
+        requests/push.c
+        requests/push_check.c
+        requests/reply.c
+        requests/staging.c
+        requests/workers.c
+        elastic/checkpoint.c
+        elastic/elastic_job.c
+        elastic/placements.c
+        elastic/scheduler.c
+        elastic/tombstones.c
+        rounds/admission.c
+        rounds/batch.c
+        rounds/body.c
+        rounds/idempotency_keys.c
+        rounds/jobs.c
+        rounds/key_table.c
+        rounds/memory.c
+        rounds/part.c
+        rounds/part_check.c
+        rounds/partial_sums.c
+        rounds/pushes.c
+        rounds/recording.c
+        rounds/results.c
+        rounds/round.c
+        rounds/slots.c
+        rounds/sources.c
+        rounds/traces.c
     LINKS fold memory base PkgConfig::XXHASH
 )

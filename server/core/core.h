@@ -15,15 +15,16 @@
 
 #include "base/error.h"
 #include "base/list.h"
-#include "core/body.h"
-#include "core/dealing.h"
+#include "core/elastic/scheduler.h"
 #include "core/limits.h"
 #include "core/record.h"
 #include "core/requests.h"
+#include "core/rounds/body.h"
 #include "core/watch.h"
 
 struct core_config {
-    uint64_t memory_bytes; /* bytes that all jobs can reserve: see core/memory.h; 0: no limit */
+    uint64_t
+        memory_bytes; /* bytes that all jobs can reserve: see core/rounds/memory.h; 0: no limit */
     /* Time after which a job without workers is gone; 0: DEFAULT_JOB_TIMEOUT_MS. */
     uint64_t job_timeout_ms;
     uint64_t hash_seed; /* random seed of hash tables, which is secret from clients */
@@ -102,7 +103,7 @@ struct reply {
     uint64_t received;          /* PUSH without a verdict: bytes of the body that the server has */
     uint64_t round;             /* PUSH: the round to which the push was added */
     uint32_t ignored;           /* PUSH: contributions to frozen nodes */
-    struct pull *pull;          /* PULL: read it through core/pulls.h */
+    struct pull *pull;          /* PULL: read it through core/requests/pull.h */
     uint64_t version;           /* PUT: the new version of the key; 0: the condition was not met */
     struct key_choice chosen;   /* READ: the answer has these keys of part.key_table */
     bool without_values;        /* READ, LOAD: the answer has no values, or no pieces */
@@ -206,7 +207,7 @@ struct worker {
     uint32_t dealt_before; /* and of the step before */
 };
 
-/* The pieces of the checkpoint that a connection loads: see core/checkpoint.h. */
+/* The pieces of the checkpoint that a connection loads: see core/elastic/checkpoint.h. */
 struct loan {
     struct checkpoints *from; /* NULL: the loan has ended */
     struct list link;

@@ -11,11 +11,11 @@
 
 #include <string.h>
 
-#include "core/admission.h"
-#include "core/interrupted.h"
-#include "core/memory.h"
-#include "core/removal.h"
-#include "core/results.h"
+#include "core/requests/delete_job.h"
+#include "core/requests/interrupted.h"
+#include "core/rounds/admission.h"
+#include "core/rounds/memory.h"
+#include "core/rounds/results.h"
 #include "core/state.h"
 
 static const char part_was_needed[] = "the part was deleted, because a job needed its memory";

@@ -28,9 +28,9 @@
 #include <stdint.h>
 
 #include "base/list.h"
-#include "core/idempotency_keys.h"
-#include "core/key_table.h"
 #include "core/requests.h"
+#include "core/rounds/idempotency_keys.h"
+#include "core/rounds/key_table.h"
 
 struct term;
 
@@ -72,7 +72,7 @@ struct node_sum {
     double squares;
 };
 
-/* The bytes that a part has reserved: see core/memory.h. */
+/* The bytes that a part has reserved: see core/rounds/memory.h. */
 struct reservation {
     uint64_t sums;         /* bytes reserved for the sums of the part's rounds */
     uint64_t staging;      /* bytes reserved for the bodies of the part's pushes */
@@ -150,7 +150,7 @@ struct record {
         struct {
             struct idempotency_key key; /* worker, sequence, ignored and print */
             struct partial_sum partial; /* all zero if the push is of no share */
-            const struct term *terms;   /* core/slots.h: offset, node and dtype */
+            const struct term *terms;   /* core/rounds/slots.h: offset, node and dtype */
             uint32_t n_terms;           /* 0: no fold needs the body any more */
             unsigned char *body; /* the tensors, of key.print.body_bytes; NULL: n_terms is 0 */
             const struct stored_body *stored; /* intake.stored; NULL: none */

@@ -6,7 +6,7 @@
 #include <stdint.h>
 
 #include "base/mapping.h"
-#include "core/key_table.h"
+#include "core/rounds/key_table.h"
 #include "fold/fold.h"
 #include "fold/tape.h"
 
@@ -44,7 +44,7 @@ struct training_spec {
     uint64_t gradients_hash;
 };
 
-/* Which servers have the means of an elastic job: see core/placements.h. */
+/* Which servers have the means of an elastic job: see core/elastic/placements.h. */
 struct placement {
     uint64_t id; /* 0: the part has no placement */
     uint64_t run;
@@ -84,7 +84,7 @@ struct part_spec {
     struct placement placement;
     bool has_training; /* the part has the checkpoints of an elastic job */
     struct training_spec training;
-    /* What a worker knows of the runs of the job: see core/tombstones.h. A store omits it. */
+    /* What a worker knows of the runs of the job: see core/elastic/tombstones.h. A store omits it. */
     uint64_t run; /* 0: none */
     const uint64_t *tombstones;
     size_t n_tombstones;
@@ -96,7 +96,7 @@ struct share {
     uint32_t microbatches;
 };
 
-/* What a push of a share says about its terms: see core/shares.h. */
+/* What a push of a share says about its terms: see core/rounds/partial_sums.h. */
 struct partial_sum {
     uint32_t weight;          /* sum of the weights of the micro-batches */
     uint32_t loss_weight;     /* sum of the weights of the micro-batches that have a loss */

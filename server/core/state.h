@@ -3,12 +3,12 @@
 
 #include "base/heap.h"
 #include "core/core.h"
-#include "core/key_requests.h"
-#include "core/memory.h"
-#include "core/part.h"
-#include "core/pushes.h"
-#include "core/round.h"
-#include "core/tombstones.h"
+#include "core/elastic/tombstones.h"
+#include "core/requests/kv.h"
+#include "core/rounds/memory.h"
+#include "core/rounds/part.h"
+#include "core/rounds/pushes.h"
+#include "core/rounds/round.h"
 
 enum {
     JOB_BUCKETS = 1024,

@@ -1,6 +1,6 @@
 /* Read access to the core: for the admin interface, the log, and replies that describe parts.
  *
- * Other folders may also read the structures of core/part.h and core/round.h, with the core's mutex
+ * Other folders may also read the structures of core/rounds/part.h and core/rounds/round.h, with the core's mutex
  * held. Only the core changes them. Everything read is valid until the next step. */
 #pragma once
 

@@ -1,7 +1,7 @@
 /* What the client of a connection may do. */
 #include <time.h>
 
-#include "core/shares.h"
+#include "core/rounds/partial_sums.h"
 #include "net/connection.h"
 #include "net/handshake.h"
 #include "tls/channel.h"

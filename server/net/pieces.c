@@ -1,6 +1,6 @@
 #include "net/pieces.h"
 
-#include "core/pulls.h"
+#include "core/requests/pull.h"
 
 enum {
     ZERO_BYTES = 64 << 10

@@ -20,8 +20,8 @@
 #include <stdio.h>
 #include <unistd.h>
 
-#include "core/part.h"
-#include "core/pulls.h"
+#include "core/requests/pull.h"
+#include "core/rounds/part.h"
 #include "net/connection.h"
 #include "net/sharing.h"
 #include "wire/encode.h"

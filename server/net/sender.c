@@ -26,7 +26,7 @@
 #include <unistd.h>
 
 #include "core/limits.h"
-#include "core/pulls.h"
+#include "core/requests/pull.h"
 #include "net/pieces.h"
 #include "proto/frame.h"
 

@@ -3,7 +3,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "core/pulls.h"
+#include "core/requests/pull.h"
 #include "net/sharing.h"
 #include "proto/descriptors.h"
 

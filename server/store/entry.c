@@ -4,7 +4,7 @@
 
 #include "core/limits.h"
 #include "core/requests.h"
-#include "core/slots.h"
+#include "core/rounds/slots.h"
 #include "memory/pool.h"
 
 /* -- The format: changes need a new FORMAT in store/state_log.c -- */

@@ -1,6 +1,6 @@
 #include "wire/decode.h"
 
-#include "core/shares.h"
+#include "core/rounds/partial_sums.h"
 #include "proto/tensor_list.h"
 
 /* protobuf-c gives an absent field the default of the schema. For enums, the schema has none. */

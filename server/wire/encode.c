@@ -4,10 +4,10 @@
 #include <string.h>
 
 #include "base/checked.h"
-#include "core/pulls.h"
-#include "core/round.h"
-#include "core/tombstones.h"
-#include "core/training.h"
+#include "core/elastic/elastic_job.h"
+#include "core/elastic/tombstones.h"
+#include "core/requests/pull.h"
+#include "core/rounds/round.h"
 #include "proto/descriptors.h"
 #include "proto/tensor_list.h"
 

@@ -21,9 +21,9 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "core/body.h"
-#include "core/key_table.h"
-#include "core/memory.h"
+#include "core/rounds/body.h"
+#include "core/rounds/key_table.h"
+#include "core/rounds/memory.h"
 #include "core/state.h"
 #include "core_rig.h"
 #include "fuzz.h"

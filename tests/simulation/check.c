@@ -1,8 +1,8 @@
 /* Checks that do not depend on the event: after each step, and at the end of a history. */
 #include <inttypes.h>
 
-#include "core/memory.h"
 #include "core/reclaim.h"
+#include "core/rounds/memory.h"
 #include "core/state.h"
 #include "sim.h"
 

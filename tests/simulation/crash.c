@@ -1,7 +1,7 @@
 /* The server is killed. Its connections break, and nothing that its core still did matters. */
 #include <stdlib.h>
 
-#include "core/memory.h"
+#include "core/rounds/memory.h"
 #include "core/state.h"
 #include "shared.h"
 

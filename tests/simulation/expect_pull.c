@@ -2,7 +2,7 @@
 #include <inttypes.h>
 #include <string.h>
 
-#include "core/round.h"
+#include "core/rounds/round.h"
 #include "sim.h"
 
 static size_t n_asked(const struct request *r)

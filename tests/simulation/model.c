@@ -3,7 +3,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "core/round.h"
+#include "core/rounds/round.h"
 
 struct model_job *model_find(const struct model *model, const char *name)
 {

@@ -2,7 +2,7 @@
 
 #include <stdio.h>
 
-#include "core/memory.h"
+#include "core/rounds/memory.h"
 #include "core_rig.h"
 
 uint64_t plan_sum_bytes(const struct plan_job *job, uint64_t node)

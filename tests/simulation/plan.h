@@ -2,7 +2,7 @@
 #pragma once
 
 #include "core/core.h"
-#include "core/pushes.h"
+#include "core/rounds/pushes.h"
 #include "values.h"
 
 enum {

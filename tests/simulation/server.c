@@ -1,9 +1,9 @@
 /* Does what server/step.c does, in virtual time. Folds take random times, and end in any order. */
 #include <stdlib.h>
 
-#include "core/batch.h"
-#include "core/memory.h"
-#include "core/pulls.h"
+#include "core/requests/pull.h"
+#include "core/rounds/batch.h"
+#include "core/rounds/memory.h"
 #include "core/state.h"
 #include "shared.h"
 

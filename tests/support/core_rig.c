@@ -4,7 +4,7 @@
 #include <string.h>
 
 #include "base/must.h"
-#include "core/part.h"
+#include "core/rounds/part.h"
 #include "store/disk_store.h"
 
 struct core_config rig_config_of(uint64_t memory_bytes)

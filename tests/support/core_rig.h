@@ -5,10 +5,10 @@
  * rig_decide(). */
 #pragma once
 
-#include "core/batch.h"
 #include "core/core.h"
-#include "core/pulls.h"
-#include "core/pushes.h"
+#include "core/requests/pull.h"
+#include "core/rounds/batch.h"
+#include "core/rounds/pushes.h"
 #include "record_store.h"
 #include "store/store.h"
 

@@ -4,8 +4,8 @@
 #include <string.h>
 
 #include "base/must.h"
-#include "core/pushes.h"
 #include "core/restore.h"
+#include "core/rounds/pushes.h"
 #include "memory/pool.h"
 
 struct kept_record {

@@ -6,7 +6,7 @@ if(NOT GRADFOLD_SANITIZE)
     gradfold_suite(conformance ci verification COMMAND ${here}/conformance/run ${CMAKE_BINARY_DIR}
         PROPERTIES ${alone} ${full_size})
     gradfold_suite(proof_sample ci verification
-        COMMAND ${here}/proof/run --build ${builds}/proof server/core/slots.c)
+        COMMAND ${here}/proof/run --build ${builds}/proof server/core/rounds/slots.c)
     gradfold_suite(proof all verification COMMAND ${here}/proof/run --build ${builds}/proof
         PROPERTIES ${alone} ${full_size})
     gradfold_suite(proof_mutation all verification

@@ -22,8 +22,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "core/part.h"
-#include "core/round.h"
+#include "core/rounds/part.h"
+#include "core/rounds/round.h"
 #include "core_rig.h"
 #include "gradfoldd.h"
 #include "memory/segment.h"

@@ -17,8 +17,8 @@
 #include <sys/param.h>
 #include <unistd.h>
 
+#include "core/elastic/elastic_job.h"
 #include "core/state.h"
-#include "core/training.h"
 #include "world.h"
 
 struct world world;

@@ -5,10 +5,10 @@
 #include <string.h>
 #include <sys/param.h>
 
-#include "core/body.h"
-#include "core/pulls.h"
+#include "core/elastic/elastic_job.h"
+#include "core/requests/pull.h"
+#include "core/rounds/body.h"
 #include "core/state.h"
-#include "core/training.h"
 #include "proto/header.h"
 #include "wire/decode.h"
 #include "wire/encode.h"

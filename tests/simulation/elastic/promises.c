@@ -12,8 +12,8 @@
 #include <string.h>
 #include <sys/param.h>
 
+#include "core/elastic/elastic_job.h"
 #include "core/state.h"
-#include "core/training.h"
 #include "elastic/loop_job.h"
 #include "world.h"
 

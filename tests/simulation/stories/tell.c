@@ -4,7 +4,7 @@
 #include <stdarg.h>
 #include <string.h>
 
-#include "core/round.h"
+#include "core/rounds/round.h"
 
 void tell(struct stage *s, const char *who, const char *arrow, const char *format, ...)
 {

@@ -12,7 +12,7 @@
 #include <unistd.h>
 
 #include "admin/http.h"
-#include "core/part.h"
+#include "core/rounds/part.h"
 #include "fixture.h"
 
 static const uint64_t two_by_three[] = {2, 3};

@@ -3,8 +3,8 @@
 #include <inttypes.h>
 
 #include "base/body_hash.h"
-#include "core/shares.h"
-#include "core/training.h"
+#include "core/elastic/elastic_job.h"
+#include "core/rounds/partial_sums.h"
 #include "fixture.h"
 
 enum {

@@ -1,6 +1,6 @@
 #include "fixture.h"
 
-#include "core/memory.h"
+#include "core/rounds/memory.h"
 
 static const uint64_t shape4[] = {4};
 static const uint64_t shape2[] = {2};

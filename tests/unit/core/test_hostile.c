@@ -5,7 +5,7 @@
 #include <stdlib.h>
 #include <xxhash.h>
 
-#include "core/idempotency_keys.h"
+#include "core/rounds/idempotency_keys.h"
 #include "fixture.h"
 
 /* -- Names -- */

@@ -1,5 +1,5 @@
 /* Tests idempotency_keys.c, and how a repeated push is compared. */
-#include "core/idempotency_keys.h"
+#include "core/rounds/idempotency_keys.h"
 #include "fixture.h"
 
 static void keys_are_found_again_among_many(void **state)

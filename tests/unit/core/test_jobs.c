@@ -1,7 +1,7 @@
-/* Tests core/jobs.c, part.c, part_check.c, removal.c. */
+/* Tests core/rounds/jobs.c, part.c, part_check.c, removal.c. */
 #include <stdio.h>
 
-#include "core/part.h"
+#include "core/rounds/part.h"
 #include "fixture.h"
 
 static struct rig_reply *create(struct fixture *f)

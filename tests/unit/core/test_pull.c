@@ -1,5 +1,5 @@
 /* Tests pulls.c, results.c. */
-#include "core/round.h"
+#include "core/rounds/round.h"
 #include "fixture.h"
 
 static int setup_complete_after_two(void **state)

@@ -1,7 +1,7 @@
 /* Tests round.c. */
 #include <stdlib.h>
 
-#include "core/round.h"
+#include "core/rounds/round.h"
 #include "fixture.h"
 
 /* The linker redirects calloc() of the core to this function. */

@@ -5,7 +5,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 
-#include "core/round.h"
+#include "core/rounds/round.h"
 #include "fixture.h"
 
 enum {

@@ -2,8 +2,8 @@
 /* A core that is killed, and a new one that continues from its records. */
 #include <stdlib.h>
 
-#include "core/part.h"
 #include "core/restore.h"
+#include "core/rounds/part.h"
 #include "fixture.h"
 
 /* The linker redirects these calls of the core and of the record store to this file. */

@@ -1,5 +1,5 @@
 /* Tests round.c, schedule.c, slots.c. */
-#include "core/round.h"
+#include "core/rounds/round.h"
 #include "fixture.h"
 
 static void a_round_closes_when_all_workers_are_final(void **state)

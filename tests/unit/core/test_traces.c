@@ -1,7 +1,7 @@
 /* What a round remembers about its workers: scalars, norms, and who has pushed. */
 #include <stdio.h>
 
-#include "core/round.h"
+#include "core/rounds/round.h"
 #include "core/watch.h"
 #include "fixture.h"
 

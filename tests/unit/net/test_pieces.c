@@ -8,9 +8,9 @@
 
 #include <cmocka.h>
 
-#include "core/part.h"
-#include "core/pulls.h"
-#include "core/results.h"
+#include "core/requests/pull.h"
+#include "core/rounds/part.h"
+#include "core/rounds/results.h"
 #include "net/pieces.h"
 
 enum {

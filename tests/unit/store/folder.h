@@ -9,7 +9,7 @@
 #include <cmocka.h>
 
 #include "core/core.h"
-#include "core/slots.h"
+#include "core/rounds/slots.h"
 #include "store/state_log.h"
 
 struct folder {

@@ -8,7 +8,7 @@
 
 #include <cmocka.h>
 
-#include "core/part.h"
+#include "core/rounds/part.h"
 #include "core/watch.h"
 #include "core_rig.h"
 #include "proto/header.h"

@@ -1,0 +1,114 @@
+/* The checkpoints of an elastic job. A checkpoint is a list of pieces, and a piece is named by its
+ * content. So equal pieces are stored once, within a checkpoint and from one to the next.
+ *
+ * 1. A worker lists the pieces of a new checkpoint, which is then *pending*. The part reserves
+ *    memory for the pieces that it lacks, and the answer names those.
+ * 2. Pushes bring the missing pieces, in any order and from any worker.
+ * 3. core/elastic/elastic_job.c commits the whole checkpoint, in one record. Pieces that it does not list are
+ *    dropped.
+ * 4. A connection that loads a checkpoint gets a *loan* of its pieces. Without that, a slow reader
+ *    would never get a whole checkpoint of a fast job.
+ *
+ * What can go wrong:
+ *   2  the worker is lost     a different worker lists its own state, and sends what is missing
+ *   2  the server restarts    the list is gone, but the pieces stay until the next one
+ *   4  memory is short        all loans end, and their readers begin again */
+#pragma once
+
+#include "core/core.h"
+#include "fold/tape.h"
+
+struct piece {
+    struct piece_name name;
+    struct push *push; /* has the bytes as its body; NULL: the piece is missing */
+    uint64_t serial;   /* names a stored piece in records */
+    struct list link;  /* checkpoints.stored */
+    unsigned refs;     /* references from the table and from pulls */
+    unsigned loans;    /* how often loans list the piece; it stays in the table meanwhile */
+    bool is_marked;    /* for one walk over the pieces */
+    uint64_t words;    /* the shape of `node` */
+    struct node node;  /* describes the piece in the answer to a pull */
+};
+
+struct checkpoint {
+    uint64_t step;
+    uint64_t hash;
+    uint64_t run;          /* pending: the run that it puts back; 0: it is of the job's run */
+    uint64_t non_finite;   /* elements that are NaN or infinite, as its worker has said */
+    struct piece **pieces; /* NULL: there is no such checkpoint */
+    uint64_t *serials;     /* room for the serial of each piece, for records */
+    size_t n_pieces;
+};
+
+struct checkpoints {
+    struct checkpoint current;
+    struct checkpoint pending;
+    uint32_t *missing;    /* for the answer to Save: indices into pending.pieces */
+    size_t n_missing;     /* pieces that the pending checkpoint lacks */
+    uint64_t saved_bytes; /* bytes that were missing of the last checkpoint that was listed */
+
+    struct piece **table; /* all pieces, ascending by name */
+    uint64_t *kept;       /* room for the serial of each piece in the table, for records */
+    size_t n_table;
+    size_t capacity;
+    struct list stored; /* struct piece.link: pieces that have their bytes, ascending by serial */
+    struct list loans;  /* struct loan.link */
+    uint64_t last_serial;
+    uint64_t kept_record_bytes; /* room in the store for the record of the commit */
+    uint64_t spec_bytes;        /* what that record needs for training_change.spec */
+};
+
+void checkpoints_init(struct checkpoints *all);
+
+/* Drops all checkpoints and pieces. */
+void checkpoints_end(struct core *core, struct checkpoints *all);
+
+/* Room in a store for the record of the checkpoints, after a list of so many pieces. */
+uint64_t checkpoints_record_room(const struct checkpoints *all, size_t n_listed);
+
+/* Step 1. reply->part has the checkpoints. After an error, nothing has changed. */
+MUST_USE enum code checkpoints_list(struct core *core, const struct save_offer *offer,
+                                    struct reply *reply);
+
+static inline bool checkpoints_can_commit(const struct checkpoints *all)
+{
+    return all->pending.pieces != NULL && all->n_missing == 0;
+}
+
+/* Step 3, without the record. */
+void checkpoints_commit(struct core *core, struct checkpoints *all);
+
+/* Fills in the fields of a RECORD_TRAINING that are about checkpoints. */
+void checkpoints_describe(struct checkpoints *all, struct training_change *change);
+
+/* Step 4. The loan must have ended. False: there is no memory. */
+MUST_USE bool loan_begin(struct checkpoints *all, struct loan *loan);
+
+/* Does nothing if the loan has ended. */
+void loan_end(struct core *core, struct loan *loan);
+
+/* Returns false if there was no loan. */
+bool loans_end_all(struct core *core, struct checkpoints *all);
+
+/* -- Pieces -- */
+
+/* NULL: no checkpoint lists the piece. */
+struct piece *piece_find(const struct checkpoints *all, struct piece_name name);
+
+/* Step 2: the piece takes over the push with its bytes. */
+void piece_store(struct checkpoints *all, struct piece *piece, struct push *push);
+
+void piece_unref(struct core *core, struct piece *piece); /* NULL is allowed */
+
+/* The name of the piece that a push brings. */
+struct piece_name push_piece_name(const struct push *push);
+
+/* -- Restoring -- */
+
+/* Takes over the push of a RECORD_PIECE. Returns a reason if it cannot, and else NULL. */
+const char *checkpoints_restore_piece(struct checkpoints *all, uint64_t serial, struct push *push);
+
+/* Takes back the checkpoint of a RECORD_TRAINING. Returns a reason if it cannot, and else NULL. */
+const char *checkpoints_restore(struct checkpoints *all, const struct training_change *change);
+
+void checkpoints_end_restore(struct checkpoints *all);

@@ -1,0 +1,75 @@
+/* Decides what a waiting worker of an elastic job does next. The decision is a pure function of what
+ * the workers have reported, and of the shares that the step has pushes of. There is no stored plan.
+ *
+ * The first of these that applies is the decision:
+ * 1. The step needs a checkpoint, and nobody saves it: the worker saves it.
+ * 2. A share has some of its chunks, and nobody holds it: the worker computes that share again.
+ * 3. Micro-batches are free: the worker gets as many as let the step end soonest, if the other
+ *    workers take theirs when they are ready. If pushes are cheap, it gets them in small shares.
+ * 4. The holders of a share, or the worker that saves, are silent or clearly slower: the worker
+ *    does that work, too. These are the backup tasks of MapReduce.
+ * In 1 to 3, the worker gets nothing if a different one is about to come, and would be faster.
+ *
+ * A wrong decision costs only time: core/rounds/partial_sums.h lets each micro-batch count once. */
+#pragma once
+
+#include <stdbool.h>
+#include <stddef.h>
+#include <stdint.h>
+
+#include "core/limits.h"
+#include "core/requests.h"
+#include "core/rounds/partial_sums.h"
+
+/* What the server knows of a worker. All points in time are those of the core's clock. */
+struct worker_facts {
+    uint64_t step;
+    struct state_report state; /* before `step` */
+    bool is_waiting;           /* a claim of the worker waits for an order */
+    bool is_leaving;           /* the worker only waits for a checkpoint, and computes nothing */
+    struct share shares[LIMIT_HELD_SHARES]; /* the shares of `step` that it computes or sends */
+    unsigned n_shares;
+    bool is_computing;      /* the worker computes the last of its shares */
+    uint64_t microbatch_us; /* usual time of a micro-batch; 0: unknown */
+    uint32_t push_ms;       /* usual time for sending the sum of a share; 0: unknown */
+    uint64_t heard_ms;      /* when the worker last sent a claim or got an order */
+    uint32_t quiet_ms;      /* the next claim comes so long after heard_ms; 0: unknown */
+    uint64_t ready_ms;      /* when the worker can begin new work */
+    bool is_sending;        /* the worker has pushes without an answer */
+    uint64_t sending_since_ms;
+    uint64_t link_free_ms; /* when the worker expects all answers to its pushes */
+};
+
+/* A share, with a worker that computes or sends it. */
+struct held_share {
+    struct share share;
+    const struct worker_facts *holder;
+};
+
+/* One step. */
+struct dealing {
+    uint64_t now_ms;
+    uint64_t step;
+    uint32_t microbatches;             /* 0: only the checkpoint is left to do */
+    const struct pushed_share *pushed; /* ascending, and without overlaps */
+    size_t n_pushed;
+    struct worker_facts *const *workers; /* all workers of the job, at any step */
+    size_t n_workers;
+    bool needs_checkpoint;            /* the checkpoint of the step is not whole yet */
+    const struct worker_facts *saver; /* the worker that saves a checkpoint; NULL: none */
+    uint32_t save_pushes;             /* a checkpoint takes about as long as so many pushes */
+    unsigned save_takeovers;          /* how often a saver was replaced since the last checkpoint */
+    struct held_share *scratch;       /* room for LIMIT_HELD_SHARES of each worker */
+};
+
+struct deal {
+    enum order order; /* ORDER_COMPUTE, ORDER_SAVE, or ORDER_CONTINUE for no work */
+    struct share share;
+    uint64_t wake_ms; /* ORDER_CONTINUE: the decision may differ from then on; UINT64_MAX: never */
+};
+
+/* asker: one of the workers, which waits and is at the step. */
+struct deal dealing_decide(const struct dealing *dealing, const struct worker_facts *asker);
+
+/* Is a worker's share still of use? Not if it is complete, or overlaps a different pushed one. */
+bool dealing_needs_share(const struct dealing *dealing, struct share share);

@@ -1,0 +1,174 @@
+/* From the complete body of a push to its verdict.
+ *
+ * 1. The body is complete. The round may have changed since the offer, so the checks of the offer
+ *    are repeated. Then the checksum is compared, and non-finite values are refused.
+ * 2. The push is committed: its key is remembered, its contributions are added, and a store gets
+ *    its record.
+ * 3. The verdict ACCEPTED is sent.
+ *
+ * What can go wrong:
+ *   1'  the push is refused or repeats an earlier one   its staging is freed
+ *   1'  the key was used when the push was offered      only the tensors are compared
+ *   3'  the connection is lost                          the push is kept; a retry is a DUPLICATE */
+#include "core/requests/add_grad_all.h"
+
+#include <inttypes.h>
+
+#include "core/requests/checkpoint_push.h"
+#include "core/requests/in_place.h"
+#include "core/requests/intake.h"
+#include "core/requests/push_check.h"
+#include "core/requests/reply.h"
+#include "core/rounds/admission.h"
+#include "core/rounds/body.h"
+#include "core/rounds/idempotency_keys.h"
+#include "core/rounds/pushes.h"
+#include "core/rounds/recording.h"
+#include "core/rounds/round.h"
+#include "core/rounds/slots.h"
+#include "core/rounds/sources.h"
+#include "core/state.h"
+
+static enum code check_body(const struct intake *intake, struct error *error)
+{
+    const struct push *push = intake->push;
+    const struct body_check *check = &intake->check;
+    if (check->not_stored)
+        return record_refuse(error);
+    if (push->print.has_checksum) {
+        uint64_t is = body_digest(check, push);
+        if (is != push->print.checksum)
+            return error_set(error, CODE_CHECKSUM_MISMATCH,
+                             "the body's XXH3-64 is %016" PRIx64 ", not %016" PRIx64, is,
+                             push->print.checksum);
+    }
+    if (check->non_finite) {
+        const char *name = push->part->tape.nodes[check->bad_node].name;
+        return error_set(error, CODE_NON_FINITE,
+                         "node %" PRIu32 ": element %" PRIu64 " is NaN or infinite%s%s%s",
+                         check->bad_node, check->bad_index, name[0] == '\0' ? "" : " ('", name,
+                         name[0] == '\0' ? "" : "')");
+    }
+    return CODE_OK;
+}
+
+static enum code check_complete_push(const struct core *core, const struct intake *intake,
+                                     struct round **round, const struct idempotency_key **repeated,
+                                     struct error *error)
+{
+    const struct push *push = intake->push;
+    enum code code = push_check_round(push->part, push, round, repeated, error);
+    if (code != CODE_OK || *repeated != NULL)
+        return code;
+    code = push_check_expected(push, *round, error);
+    slots_forget_offered((*round)->slots, push->terms, push->n_terms);
+    if (code == CODE_OK)
+        code = check_body(intake, error);
+    if (code == CODE_OK && (*round)->keys.count >= LIMIT_PUSHES_PER_ROUND)
+        code = error_set(error, CODE_RESOURCE_EXHAUSTED,
+                         "round %" PRIu64 " has %" PRIu32 " pushes, which is the limit",
+                         (*round)->number, LIMIT_PUSHES_PER_ROUND);
+    if (code == CODE_OK && !round_reserve_push(*round))
+        code = error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
+    if (code == CODE_OK)
+        code = record_check_room(core, push->part, error);
+    return code;
+}
+
+/* Adds the push to its round. Its key is new, and the caller has reserved room for it. The caller
+ * has also called reply_to_push(). */
+static void commit_push(struct core *core, struct update *update, struct peer *peer,
+                        struct round *round, struct push *push, uint64_t now_ms)
+{
+    sources_free(push->sources); /* the worker may change that memory now */
+    push->sources = NULL;
+    const struct idempotency_key *key = round_count_push(round, push);
+    bool staged = push->n_terms > 0 && !push->without_body;
+    if (is_recorded(core, round->part)) /* else it would be a waste to fill the record */
+        record_add(core, round->part, &peer->intake.record,
+                   (struct record){.kind = RECORD_PUSH,
+                                   .round = round->number,
+                                   .push = {.key = *key,
+                                            .partial = push->partial,
+                                            .terms = push->terms,
+                                            .n_terms = staged ? push->n_terms : 0,
+                                            .body = staged ? push->body : NULL,
+                                            .stored = peer->intake.stored}});
+    core->stats.pushes_accepted++;
+    core->stats.accepted_bytes += push->body_bytes;
+    core->stats.contributions_accepted += push->n_terms;
+    core->stats.contributions_ignored += push->ignored;
+    struct reply *reply = &peer->intake.reply;
+    reply->verdict = VERDICT_ACCEPTED;
+    reply->round = push->round_number;
+    reply->ignored = push->ignored;
+    reply_send(core, update, &peer->intake.action, reply);
+    round_take_push(core, round, push, now_ms);
+}
+
+/* An accepted push has the same key and the same header. If the tensors are the same, too, the push
+ * is a duplicate. Otherwise it is refused. */
+static void answer_repeated(struct core *core, struct update *update, struct peer *peer)
+{
+    struct push *push = peer->intake.push;
+    struct reply *reply = reply_to_push(peer, push);
+    const struct idempotency_key key = {.ignored = push->ignored};
+    bool same = body_digest(&peer->intake.check, push) == push->print.checksum;
+    if (!same)
+        push_refuse_key(push, &reply->error);
+    intake_take(core, peer);
+    reply_not_counted(core, update, reply, push->worker, push->round_number, same ? &key : NULL);
+    push_end(core, push);
+}
+
+void push_body_complete(struct core *core, const struct event *event, struct update *update)
+{
+    struct intake *intake = &event->peer->intake;
+    if (intake->state == INTAKE_REFUSED) {
+        intake_end(core, event->peer);
+        return;
+    }
+    struct push *push = intake->push;
+    must(intake->state == INTAKE_GRANTED && intake->check.received == push->body_bytes);
+    if (push->part->kind == PART_CHECKPOINT) {
+        piece_push_complete(core, update, event->peer);
+        return;
+    }
+    if (push->repeats) {
+        answer_repeated(core, update, event->peer);
+        return;
+    }
+    if (!push->is_hashed)
+        push->print.checksum = body_digest(&intake->check, push);
+    push->is_hashed = true;
+    push_choose_round(push);
+    struct reply *reply = reply_to_push(event->peer, push);
+    struct round *round = NULL;
+    const struct idempotency_key *repeated = NULL;
+    enum code code = check_complete_push(core, intake, &round, &repeated, &reply->error);
+    /* The push can be in a later round now. */
+    if (code == CODE_OK && repeated == NULL && push->any_round)
+        code = admission_continue(core, push->part, reply);
+    intake_take(core, event->peer);
+    if (code == CODE_OK && repeated == NULL) {
+        commit_push(core, update, event->peer, round, push, event->now_ms);
+        return;
+    }
+    reply_not_counted(core, update, reply, push->worker, push->round_number, repeated);
+    push_end(core, push);
+}
+
+void push_commit_in_place(struct core *core, struct update *update, struct round *round,
+                          uint64_t now_ms)
+{
+    list_each (wait, &round->in_place->pushes) {
+        struct peer *peer = list_entry(list_entry(wait, struct intake, wait), struct peer, intake);
+        struct push *push = intake_take(core, peer);
+        push->in_place = NULL;
+        push->without_body = true;
+        push->print.checksum = atomic_load(&push->in_place_hash);
+        must(idempotency_keys_find(&round->keys, push->worker, push->sequence) == NULL);
+        reply_to_push(peer, push);
+        commit_push(core, update, peer, round, push, now_ms);
+    }
+}

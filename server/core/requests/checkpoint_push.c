@@ -1,0 +1,96 @@
+/* The pushes that bring the pieces of a checkpoint: step 2 of core/elastic/checkpoint.h.
+ *
+ * Such a push gets its staging like any other, and stays there as long as its piece does. */
+#include "core/requests/checkpoint_push.h"
+
+#include <inttypes.h>
+
+#include "core/elastic/checkpoint.h"
+#include "core/elastic/elastic_job.h"
+#include "core/requests/intake.h"
+#include "core/requests/reply.h"
+#include "core/rounds/body.h"
+#include "core/rounds/pushes.h"
+#include "core/rounds/recording.h"
+#include "core/rounds/sources.h"
+#include "core/state.h"
+
+static enum code refuse_unlisted(struct error *error)
+{
+    return error_set(error, CODE_STALE_ROUND, "no checkpoint lists it");
+}
+
+enum code piece_push_check(const struct push_offer *offer, struct push *probe, bool *is_stored,
+                           struct error *error)
+{
+    const struct contribution *tensor = offer->contributions;
+    if (offer->n_contributions != 1 || tensor->dtype != DTYPE_I32 ||
+        contribution_bytes(tensor) != offer->piece.bytes || offer->final || offer->any_round ||
+        offer->n_scalars > 0)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "a piece is one tensor of i32 with %" PRIu32
+                         " bytes, without `final`, `any_round` and scalars",
+                         offer->piece.bytes);
+    const struct piece *piece = piece_find(&probe->part->training->checkpoints, offer->piece);
+    if (piece == NULL)
+        return refuse_unlisted(error);
+    *is_stored = piece->push != NULL;
+    probe->n_terms = 1;
+    probe->print = (struct key_print){.contributions = {offer->piece.hash, offer->piece.check},
+                                      .body_bytes = offer->piece.bytes,
+                                      .weight = 1};
+    return CODE_OK;
+}
+
+static enum code check_piece_body(const struct core *core, const struct intake *intake,
+                                  const struct piece *piece, struct error *error)
+{
+    if (piece == NULL)
+        return refuse_unlisted(error);
+    if (intake->check.not_stored)
+        return record_refuse(error);
+    if (body_digest(&intake->check, intake->push) != piece->name.hash)
+        return error_set(error, CODE_CHECKSUM_MISMATCH, "its bytes do not have its hash");
+    return record_check_room(core, intake->push->part, error);
+}
+
+static void commit_piece(struct core *core, struct peer *peer, struct piece *piece,
+                         struct push *push)
+{
+    struct training *training = push->part->training;
+    sources_free(push->sources);
+    push->sources = NULL;
+    piece_store(&training->checkpoints, piece, push);
+    record_add(core, push->part, &peer->intake.record,
+               (struct record){.kind = RECORD_PIECE,
+                               .round = piece->serial,
+                               .push = {.key.print = push->print,
+                                        .terms = push->terms,
+                                        .n_terms = 1,
+                                        .body = push->body,
+                                        .stored = peer->intake.stored}});
+    core->stats.pushes_accepted++;
+    core->stats.accepted_bytes += push->body_bytes;
+    if (checkpoints_can_commit(&training->checkpoints))
+        training_wake(core, training);
+}
+
+void piece_push_complete(struct core *core, struct update *update, struct peer *peer)
+{
+    struct push *push = peer->intake.push;
+    struct piece *piece = piece_find(&push->part->training->checkpoints, push_piece_name(push));
+    struct reply *reply = reply_to_push(peer, push);
+    const bool is_stored = piece != NULL && piece->push != NULL;
+    const bool counts =
+        !is_stored && check_piece_body(core, &peer->intake, piece, &reply->error) == CODE_OK;
+    intake_take(core, peer);
+    if (counts) {
+        commit_piece(core, peer, piece, push);
+        reply->verdict = VERDICT_ACCEPTED;
+        reply_send(core, update, &peer->intake.action, reply);
+        return;
+    }
+    const struct idempotency_key key = {.ignored = 0};
+    reply_not_counted(core, update, reply, 0, 0, is_stored ? &key : NULL);
+    push_end(core, push);
+}

@@ -1,0 +1,370 @@
+/* When to fold, and when a round is closed.
+ *
+ * A fold of many contributions at once needs half the memory traffic of adding each on arrival. So
+ * a node is folded when it has all expected contributions or when its round closes. Only staging.c
+ * makes rounds fold earlier. A round has one fold at a time, so that two folds never
+ * write to the same accumulator. */
+#include "core/requests/close_round.h"
+
+#include "core/requests/add_grad_all.h"
+#include "core/requests/in_place.h"
+#include "core/requests/pull.h"
+#include "core/rounds/admission.h"
+#include "core/rounds/batch.h"
+#include "core/rounds/jobs.h"
+#include "core/rounds/part.h"
+#include "core/rounds/recording.h"
+#include "core/rounds/results.h"
+#include "core/rounds/round.h"
+#include "core/rounds/traces.h"
+#include "core/state.h"
+#include <inttypes.h>
+
+enum {
+    /* Pause before the sums of a round are stored again, if the store was full. */
+    FULL_STORE_MS = 200,
+    /* If a round's pushes exceed this many models in size, a store keeps its sums instead. */
+    STORED_MODELS_MAX = 4
+};
+
+/* True if all older rounds are closed. */
+static bool is_next_to_close(const struct round *round)
+{
+    const struct round *before = round_before(round);
+    return before == NULL || before->state == ROUND_CLOSED;
+}
+
+static bool may_close(const struct round *round)
+{
+    return round->state == ROUND_CLOSING && is_next_to_close(round);
+}
+
+/* The part has reserved results for one round that is not closed: see admission.c. */
+static bool may_read_out_complete(const struct round *round)
+{
+    return round->n_complete > 0 && is_next_to_close(round);
+}
+
+/* -- Closing -- */
+
+/* A worker can be away until its round is retired, and then repeat a push that has any_round. */
+static void remember_final_pushes(struct part *part, const struct round *round)
+{
+    uint32_t left = round->n_final; /* the final pushes are among the newest keys */
+    for (uint32_t i = round->keys.count; i > 0 && left > 0; i--) {
+        const struct idempotency_key *key = &round->keys.table[i - 1];
+        if (!key->print.final)
+            continue;
+        part->retired_pushes[key->worker] =
+            (struct retired_push){.next_round = round->number + 1, .key = *key};
+        left--;
+    }
+}
+
+/* Retires the rounds before the first one that is retained. */
+static void retire_old_rounds(struct core *core, struct part *part, uint64_t first)
+{
+    list_each (link, &part->rounds) {
+        struct round *round = list_entry(link, struct round, link);
+        if (round->number >= first)
+            return;
+        remember_final_pushes(part, round);
+        list_remove(&round->link);
+        list_append(&core->retired_rounds, &round->link);
+        part_ref(part);
+    }
+}
+
+/* The first round that is not retired when this one is closed. */
+static uint64_t first_retained(const struct round *closed)
+{
+    uint64_t retain_rounds = closed->part->rules.retain_rounds;
+    return closed->number < retain_rounds ? 0 : closed->number + 1 - retain_rounds;
+}
+
+/* The residuals of a round that closes take the place of those of the round before. */
+static void replace_residuals(struct core *core, struct round *round)
+{
+    struct round *before = round_before(round);
+    record_add(core, round->part, &round->residuals_record,
+               (struct record){.kind = RECORD_RESIDUALS,
+                               .round = round->number,
+                               .sums = {.data = round->residuals->data,
+                                        .bytes = round->residuals->bytes,
+                                        .stored = round->copy.stored.residuals}});
+    if (before == NULL)
+        return;
+    results_unref(core, before->residuals);
+    before->residuals = NULL;
+}
+
+/* The pushes in a store cannot give the sums again. */
+static bool store_needs_sums(const struct round *round, bool in_place)
+{
+    return in_place || (round->part->rules.error_feedback && round->results != NULL);
+}
+
+/* The sums would save much space in a store. */
+static bool store_prefers_sums(const struct round *round)
+{
+    return round->results != NULL && !round->keeps_pushes &&
+           round->bytes > STORED_MODELS_MAX * round->part->grads_bytes;
+}
+
+static void close_round(struct core *core, struct update *update, struct round *round,
+                        bool in_place, uint64_t now_ms)
+{
+    const struct results *sums = round->results;
+    round_set_closed(core, round, now_ms);
+    record_add(core, round->part, &round->sums,
+               (struct record){.kind = RECORD_SUMS,
+                               .round = round->number,
+                               .sums = {.data = sums == NULL ? NULL : sums->data,
+                                        .bytes = sums == NULL ? 0 : sums->bytes,
+                                        .nodes = sums == NULL ? NULL : sums->nodes,
+                                        .n_nodes = sums == NULL ? 0 : round->part->tape.size,
+                                        .first_round = first_retained(round),
+                                        .needed = store_needs_sums(round, in_place),
+                                        .replace_pushes = store_needs_sums(round, in_place) ||
+                                                          store_prefers_sums(round),
+                                        .stored = round->copy.stored.sums}});
+    if (round->residuals != NULL)
+        replace_residuals(core, round);
+    core->stats.rounds_closed++;
+    round->action.kind = ACTION_ROUND_CLOSED;
+    round->action.round = round;
+    list_append(&update->actions, &round->action.link);
+    pull_answer_ready(core, update, round);
+    retire_old_rounds(core, round->part, first_retained(round));
+    for (struct list *l = round->link.next; l != &round->part->rounds; l = l->next)
+        round_due(core, list_entry(l, struct round, link));
+}
+
+/* Returns false if the store needs no copy of the sums. in_place: of the fold that has ended. */
+static bool store_sums(struct core *core, struct update *update, struct round *round, bool in_place)
+{
+    const struct results *sums = round->results;
+    if (!is_recorded(core, round->part) || sums == NULL ||
+        !(store_needs_sums(round, in_place) || store_prefers_sums(round)))
+        return false;
+    if (update == &core->restoring) /* a restart only reads the store, and copies no sums to it */
+        return false;
+    round->copy =
+        (struct sums_copy){.action.kind = ACTION_STORE,
+                           .round = round,
+                           .data = sums->data,
+                           .bytes = sums->bytes,
+                           .residuals = round->residuals == NULL ? NULL : round->residuals->data,
+                           .residuals_bytes = round->part->residuals_bytes};
+    round->copy.action.copy = &round->copy;
+    round->storing = true;
+    part_ref(round->part);
+    core->stats.folds_running++;
+    list_append(&update->actions, &round->copy.action.link);
+    return true;
+}
+
+/* -- Folds -- */
+
+/* Starts what the round needs now. Returns false if that must wait for memory. */
+static bool serve_round(struct core *core, struct update *update, struct round *round,
+                        uint64_t now_ms)
+{
+    struct batch *started = NULL;
+    if (round->part->deleted || round->state == ROUND_CLOSED)
+        return true;
+    if (round->state != ROUND_OPEN)
+        in_place_release(core, round);
+    if (round->batch != NULL || round->storing)
+        return true;
+    if (now_ms < round->fold_at_ms)
+        return false;
+    if (may_close(round)) {
+        if (!batch_start(core, update, round, BATCH_CLOSE, &started))
+            return false;
+        if (started == NULL && !store_sums(core, update, round, false))
+            close_round(core, update, round, false, now_ms);
+    } else if (may_read_out_complete(round)) {
+        return batch_start(core, update, round, BATCH_COMPLETE, &started);
+    } else if (in_place_ready(round) && is_next_to_close(round)) {
+        in_place_start(core, update, round);
+    }
+    return true;
+}
+
+void schedule_run(struct core *core, struct update *update, uint64_t now_ms)
+{
+    struct list without_memory;
+    struct list *link;
+    list_init(&without_memory);
+    while ((link = list_first(&core->due_rounds)) != NULL) {
+        list_remove(link);
+        if (!serve_round(core, update, list_entry(link, struct round, due), now_ms))
+            list_append(&without_memory, link);
+    }
+    list_move(&core->due_rounds, &without_memory);
+}
+
+bool schedule_early(struct core *core, struct update *update, struct part *part)
+{
+    struct round *round = round_open(part);
+    if (round->batch != NULL || part->n_closing > 0)
+        return true;
+    if (part->reservation.accumulators > 0 && round->staged_bytes > 0 && !round->stuck) {
+        struct batch *started = NULL;
+        part->accumulators.bytes_max = part->reservation.accumulators;
+        if (batch_start(core, update, round, BATCH_EARLY, &started) && started != NULL)
+            return true;
+        round->stuck = true;
+    }
+    return part->arriving_bytes > 0 || heap_contains(&round->grace) || !list_empty(&round->due);
+}
+
+/* The round has no fold any more, and is not closed. */
+static void go_on(struct core *core, struct update *update, struct round *round)
+{
+    if (round->part->deleted) {
+        round_free(core, round);
+        return;
+    }
+    round->copy.stored = (struct stored_sums){0}; /* the store drops copies without a record */
+    pull_answer_ready(core, update, round);
+    round_due(core, round);
+}
+
+/* Would the round be closed with the sums of this fold, whose tasks have ended? */
+static bool closes_round(const struct batch *batch)
+{
+    if (batch->purpose == BATCH_IN_PLACE)
+        return in_place_is_good(batch);
+    return batch->purpose == BATCH_CLOSE && !batch->round->part->deleted;
+}
+
+/* The tasks have ended, and the store has copied the sums if it needs them. */
+static void end_fold(struct core *core, struct update *update, struct batch *batch, uint64_t now_ms)
+{
+    struct round *round = batch->round;
+    struct part *part = round->part;
+    const bool in_place = batch->purpose == BATCH_IN_PLACE;
+    const bool counts = in_place ? in_place_end(core, batch, now_ms) : !atomic_load(&batch->failed);
+    const bool closes = counts && (in_place || closes_round(batch));
+    if (counts && in_place) /* the pushes must count before their sums do */
+        push_commit_in_place(core, update, round, now_ms);
+    if (counts) {
+        batch_finish(core, batch);
+    } else {
+        traces_reset_squares(round->traces);
+        batch_drop(core, batch);
+    }
+    if (closes)
+        close_round(core, update, round, in_place, now_ms);
+    else
+        go_on(core, update, round);
+    part_unref(part);
+}
+
+void schedule_folded(struct core *core, const struct event *event, struct update *update)
+{
+    struct batch *batch = event->task->batch;
+    core->stats.folds_running--;
+    if (--batch->running > 0)
+        return;
+    if (!closes_round(batch) ||
+        !store_sums(core, update, batch->round, batch->purpose == BATCH_IN_PLACE))
+        end_fold(core, update, batch, event->now_ms);
+}
+
+void schedule_stored(struct core *core, const struct event *event, struct update *update)
+{
+    struct round *round = event->copy->round;
+    struct part *part = round->part;
+    const bool in_place = round->batch != NULL && round->batch->purpose == BATCH_IN_PLACE;
+    const bool failed = round->copy.failed && store_needs_sums(round, in_place);
+    core->stats.folds_running--;
+    round->storing = false;
+    if (round->copy.failed && !failed) { /* a full disk must not keep the round from closing */
+        round->keeps_pushes = true;
+        round->copy.stored = (struct stored_sums){0};
+    }
+    if (failed && !in_place)
+        round->fold_at_ms = event->now_ms + FULL_STORE_MS;
+    if (round->batch != NULL) {
+        if (failed)
+            atomic_store(&round->batch->failed, true);
+        end_fold(core, update, round->batch, event->now_ms);
+    } else if (failed || part->deleted) {
+        go_on(core, update, round);
+    } else {
+        close_round(core, update, round, false, event->now_ms);
+    }
+    part_unref(part);
+}
+
+/* Runs the folds of the update, and those that follow from them. */
+static void run_folds(struct core *core, struct update *update, uint64_t now_ms)
+{
+    struct list *link;
+    while ((link = list_first(&update->actions)) != NULL) {
+        struct action *action = list_entry(link, struct action, link);
+        list_remove(link);
+        if (action->kind != ACTION_FOLD)
+            continue;
+        fold_task_run(action->task);
+        schedule_folded(
+            core, &(struct event){.kind = EVENT_FOLDED, .now_ms = now_ms, .task = action->task},
+            update);
+    }
+}
+
+void schedule_restored_push(struct core *core, struct round *round, uint64_t now_ms)
+{
+    struct update *update = &core->restoring;
+    list_init(&update->actions);
+    if (may_read_out_complete(round))
+        (void)serve_round(core, update, round, now_ms);
+    else
+        schedule_early(core, update, round->part);
+    run_folds(core, update, now_ms);
+}
+
+void schedule_restored_sums(struct core *core, struct round *round, uint64_t now_ms)
+{
+    struct update *update = &core->restoring;
+    list_init(&update->actions);
+    (void)serve_round(core, update, round, now_ms);
+    run_folds(core, update, now_ms);
+}
+
+struct round *jobs_close_round(struct core *core, const struct event *event, struct reply *reply)
+{
+    const struct close_offer *ask = event->close;
+    struct error *error = &reply->error;
+    struct part *part = parts_need(core, ask->job, ask->part, reply);
+    if (part == NULL)
+        return NULL;
+    if (!ask->has_round) {
+        error_set(error, CODE_INVALID_ARGUMENT, "cannot close a round without its number");
+        return NULL;
+    }
+    if (part->elastic) {
+        error_set(error, CODE_INVALID_ARGUMENT,
+                  "cannot close a round of an elastic job: that would change its result. "
+                  "`gradfoldctl status` shows which micro-batches are missing, and why");
+        return NULL;
+    }
+    struct round *round = round_need(part, ask->round, "close", error);
+    if (round != round_open(part))
+        return round;
+    job_use(core, event->peer, part->job);
+    if (record_check_room(core, part, error) != CODE_OK ||
+        admission_continue(core, part, reply) != CODE_OK) {
+        error_prefix(error, "cannot close round %" PRIu64 ": ", round->number);
+        return NULL;
+    }
+    if (!round_start_closing(core, round, event->now_ms)) {
+        error_set(error, CODE_RESOURCE_EXHAUSTED,
+                  "cannot close round %" PRIu64 ": memory is exhausted", round->number);
+        return NULL;
+    }
+    return round;
+}

@@ -1,0 +1,157 @@
+#include "core/requests/create_job.h"
+
+#include "core/elastic/elastic_job.h"
+#include "core/elastic/placements.h"
+#include "core/requests/health_check.h"
+#include "core/rounds/admission.h"
+#include "core/rounds/jobs.h"
+#include "core/rounds/memory.h"
+#include "core/rounds/part.h"
+#include "core/rounds/recording.h"
+#include "core/state.h"
+
+void core_draft(const struct part_spec *spec, struct draft *draft)
+{
+    draft->part = NULL;
+    draft->error.code = part_create(spec, &draft->part, &draft->error);
+    struct part *part = draft->part;
+    if (part == NULL)
+        return;
+    if (spec->has_training) {
+        part->training = training_new(part, &spec->training);
+        part->free_training = training_free;
+        if (part->training == NULL) {
+            draft_free(draft);
+            error_set(&draft->error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
+            return;
+        }
+    }
+    admission_plan(part);
+}
+
+void draft_free(struct draft *draft)
+{
+    if (draft->part != NULL)
+        part_unref(draft->part);
+    draft->part = NULL;
+}
+
+/* A client that starts a new job may need the memory of those that have ended. */
+static void leave_ended_jobs(struct core *core, struct peer *peer)
+{
+    for (size_t i = LIMIT_USED_JOBS; i-- > 0;)
+        if (peer->jobs[i] != NULL && peer->jobs[i]->ended_ms != 0)
+            job_leave(core, peer, peer->jobs[i]);
+}
+
+static bool has_expendable_job(const struct core *core)
+{
+    list_each (link, &core->jobs)
+        if (job_is_expendable(core, list_entry(link, struct job, link)))
+            return true;
+    return false;
+}
+
+/* job: NULL if the part is the first one */
+static enum code check_counts(const struct core *core, const struct job *job, struct reply *reply)
+{
+    struct error *error = &reply->error;
+    if (job == NULL && core->stats.jobs >= LIMIT_JOBS && !has_expendable_job(core)) {
+        reply->lack = LACK_OF_JOBS;
+        return error_set(error, CODE_RESOURCE_EXHAUSTED, "%d jobs exist already", LIMIT_JOBS);
+    }
+    if (job != NULL && job->n_parts >= LIMIT_PARTS)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED, "the job has %d parts already",
+                         LIMIT_PARTS);
+    return CODE_OK;
+}
+
+/* The means of an elastic job begin with the step of its checkpoint. */
+static uint64_t first_round_of(const struct job *job, const struct part *part)
+{
+    if (part->kind == PART_GRADIENT_SHARD)
+        return part->placement.first_step;
+    return part_takes_partial_sums(part) ? job->training->checkpoints.current.step : 0;
+}
+
+/* Takes the part of the event's draft, if there is room for it. */
+static enum code create_part(struct core *core, const struct event *event, const struct job *job,
+                             struct reply *reply)
+{
+    struct error *error = &reply->error;
+    struct part *part = event->draft->part;
+    if (training_admit_part(job, part, error) != CODE_OK ||
+        check_counts(core, job, reply) != CODE_OK ||
+        admission_check(core, job, part, &part->needs, reply) != CODE_OK ||
+        record_check_room(core, part, error) != CODE_OK ||
+        parts_add(core, event->spec->job, part, core->parts_made + 1, first_round_of(job, part),
+                  event->now_ms, error) != CODE_OK)
+        return error->code;
+    event->draft->part = NULL;
+    if (part->kind == PART_CHECKPOINT)
+        part->training->left_ms = core->now_ms;
+    part->uid = most(core->config.uid_seed + part->id, 1);
+    record_add(core, part, &part->record,
+               (struct record){.kind = RECORD_PART,
+                               .round = round_open(part)->number,
+                               .spec = event->spec,
+                               .uid = part->uid});
+    if (part->kind == PART_GRADIENTS)
+        placement_begin(part->job->training, &part->placement);
+    admission_collect(core, part);
+    job_use(core, event->peer, part->job);
+    job_watch(core, part->job);
+    core->has_too_many_jobs = core->stats.jobs > LIMIT_JOBS;
+    reply->part = part;
+    reply->created = true;
+    return CODE_OK;
+}
+
+/* A part that has kept only what it uses gets its reservation back. */
+static enum code confirm_part(struct core *core, const struct event *event, struct part *part,
+                              struct reply *reply)
+{
+    struct reservation reservation = part->reservation;
+    if (part->kind == PART_CHECKPOINT && event->spec->has_training &&
+        training_adopt(core, part->training, &event->spec->training, &reply->error) != CODE_OK)
+        return reply->error.code;
+    if (part->kind == PART_CHECKPOINT && event->spec->has_training &&
+        training_compare(&part->training->spec, &event->spec->training, &reply->error) != CODE_OK)
+        return CODE_ALREADY_EXISTS;
+    if (part_compare(part, event->spec, &reply->error) != CODE_OK)
+        return reply->error.code;
+    if (!part->internal || part->kind == PART_GRADIENT_SHARD)
+        reservation = admission_reservation_for_round(part);
+    if (admission_grow(core, part, &reservation, reply) != CODE_OK)
+        return reply->error.code;
+    reply->part = part;
+    return CODE_OK;
+}
+
+void jobs_create(struct core *core, const struct event *event, struct update *update,
+                 struct reply *reply)
+{
+    const struct part_spec *spec = event->spec;
+    if (event->draft->part != NULL &&
+        (spec->has_training || event->draft->part->kind == PART_GRADIENT_SHARD) &&
+        tombstones_meet(core, update, spec, &reply->error) != CODE_OK)
+        return;
+    struct job *job = core_find_job(core, spec->job);
+    struct part *known = job == NULL ? NULL : job_find_part(job, spec->name);
+    if (job == NULL)
+        leave_ended_jobs(core, event->peer);
+    else
+        job_use(core, event->peer, job);
+    if (event->draft->part == NULL)
+        reply->error = event->draft->error;
+    else if (reply->uid != 0 && (job == NULL || !job_has_uid(job, reply->uid)))
+        error_set(&reply->error, CODE_NOT_FOUND, "the job of this part was deleted");
+    else if (known != NULL)
+        confirm_part(core, event, known, reply);
+    else
+        create_part(core, event, job, reply);
+    if (reply->part == NULL)
+        error_prefix(&reply->error, "cannot create job '%.80s': ", spec->job);
+    else
+        job_resume(core, reply->part);
+}

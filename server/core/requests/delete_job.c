@@ -1,0 +1,141 @@
+/* What ends before it is done: a deleted part, a lost connection, and everything when the server
+ * stops. */
+#include "core/requests/delete_job.h"
+
+#include "core/elastic/checkpoint.h"
+#include "core/elastic/elastic_job.h"
+#include "core/elastic/tombstones.h"
+#include "core/requests/intake.h"
+#include "core/requests/interrupted.h"
+#include "core/requests/kv.h"
+#include "core/requests/pull.h"
+#include "core/requests/workers.h"
+#include "core/rounds/jobs.h"
+#include "core/rounds/part.h"
+#include "core/rounds/recording.h"
+#include "core/rounds/results.h"
+#include "core/rounds/round.h"
+#include "core/state.h"
+
+static void refuse_waiting(struct core *core, struct update *update, struct part *part,
+                           enum code code, const char *why)
+{
+    list_each (link, &part->intakes) {
+        struct intake *intake = list_entry(link, struct intake, link);
+        intake_refuse(core, update, list_entry(intake, struct peer, intake), code, why);
+    }
+    list_each (link, &part->rounds)
+        pull_refuse_all(core, update, list_entry(link, struct round, link), code, why);
+    key_refuse_reads(core, update, part, code, why);
+    if (part->kind == PART_CHECKPOINT)
+        claims_refuse(core, update, part->training, code, why);
+}
+
+/* A round that closes and a request that deletes its part can meet in one step. The record of the
+ * round lies in the memory of the round. */
+static void drop_records(struct core *core, const struct part *part)
+{
+    list_each (link, &core->records)
+        if (list_entry(link, struct record, link)->part == part->id)
+            list_remove(link);
+}
+
+/* A round that is being folded or stored is freed when that has ended. */
+void remove_part(struct core *core, struct part *part)
+{
+    if (part->kind == PART_CHECKPOINT)
+        training_end(core, part->training);
+    parts_remove(core, part);
+    part->deleted = true;
+    drop_records(core, part);
+    list_each (link, &part->rounds) {
+        struct round *round = list_entry(link, struct round, link);
+        heap_remove(&core->graces, &round->grace);
+        if (round->batch == NULL && !round->storing)
+            round_free(core, round);
+    }
+    results_free_spare(core, part);
+    interrupted_end_all(core, part);
+    list_append(&core->deleted_parts, &part->link);
+    record_add(core, part, &part->record, (struct record){.kind = RECORD_GONE});
+}
+
+void remove_part_in_use(struct core *core, struct update *update, struct part *part,
+                        const char *why)
+{
+    refuse_waiting(core, update, part, CODE_NOT_FOUND, why);
+    if (part->kind == PART_CHECKPOINT)
+        tombstones_note(core, part->job->name, part->uid);
+    remove_part(core, part);
+}
+
+void remove_job_request(struct core *core, const struct event *event, struct update *update,
+                        struct reply *reply)
+{
+    const struct part *named = parts_need(core, event->job, event->part, reply);
+    if (named == NULL)
+        return;
+    const struct training *training = named->job->training;
+    if (event->abandons &&
+        (training == NULL || training_steps_done(training) > LIMIT_ABANDONED_STEPS)) {
+        error_set(&reply->error, CODE_CONFLICT,
+                  "cannot abandon job '%.200s': it is no elastic job in its first steps",
+                  event->job);
+        return;
+    }
+    if (event->when_needed) {
+        job_leave(core, event->peer, named->job);
+        job_end(core, named->job);
+        return;
+    }
+    if (event->part == NULL)
+        job_forget_losses(core, named->job->name);
+    if (event->part == NULL && !event->abandons)
+        tombstones_note_rivals(core, named->job);
+    list_each (link, &named->job->parts) {
+        struct part *part = list_entry(link, struct part, of_job);
+        if (event->part == NULL || part == named)
+            remove_part_in_use(core, update, part, "the job was deleted");
+    }
+}
+
+/* The state may be a backup, after which a worker has begun this run. A second first checkpoint would
+ * give the run two models. So the workers must create the job again, with a new run. */
+void remove_unbegun_jobs(struct core *core)
+{
+    core->is_just_restored = false;
+    list_each (link, &core->jobs) {
+        const struct training *training = list_entry(link, struct job, link)->training;
+        if (training == NULL || training->checkpoints.current.pieces != NULL ||
+            training->spec.microbatches == 0) /* an import goes on */
+            continue;
+        struct part *means = training_means_part(training);
+        if (means != NULL && (round_open(means)->number > 0 || round_open(means)->pushes > 0))
+            continue;
+        if (means != NULL)
+            remove_part(core, means);
+        remove_part(core, training->part);
+    }
+}
+
+void remove_peer(struct core *core, struct peer *peer, uint64_t now_ms)
+{
+    interrupted_keep(core, peer, now_ms);
+    while (peer->jobs[0] != NULL)
+        job_leave(core, peer, peer->jobs[0]);
+    key_forget_reads(core, peer);
+    claims_forget_worker(core, &peer->worker);
+    loan_end(core, &peer->loan);
+    list_each (link, &peer->pulls)
+        pull_end(core, list_entry(link, struct pull, peer_link), false);
+}
+
+void remove_all_requests(struct core *core, struct update *update)
+{
+    core->stopping = true;
+    list_each (link, &core->parts) {
+        struct part *part = list_entry(link, struct part, link);
+        refuse_waiting(core, update, part, CODE_UNAVAILABLE, "the server is stopping");
+        results_free_spare(core, part);
+    }
+}

@@ -1,0 +1,21 @@
+/* The request DeleteJob, and the cleanup after a closed connection or at shutdown. */
+#pragma once
+
+#include "core/core.h"
+#include "core/rounds/round.h"
+
+void remove_job_request(struct core *core, const struct event *event, struct update *update,
+                        struct reply *reply);
+void remove_part(struct core *core, struct part *part);
+
+/* Also refuses the requests that wait for the part, with CODE_NOT_FOUND. */
+void remove_part_in_use(struct core *core, struct update *update, struct part *part,
+                        const char *why);
+
+/* Removes the restored elastic jobs that have no checkpoint. Call it in the first step. */
+void remove_unbegun_jobs(struct core *core);
+
+void remove_peer(struct core *core, struct peer *peer, uint64_t now_ms);
+
+/* Refuses all requests that wait, and all later ones. */
+void remove_all_requests(struct core *core, struct update *update);

@@ -1,0 +1,13 @@
+/* The health check that each worker of an elastic job sends to all of its servers. The request also
+ * carries tombstones, and names the placements that are obsolete. */
+#pragma once
+
+#include "core/core.h"
+#include "core/rounds/round.h"
+
+void placement_visit(struct core *core, const struct event *event, struct update *update,
+                     struct reply *reply);
+
+/* Applies the tombstones of a CreateJob. CODE_NOT_FOUND: the run of the new part was deleted. */
+MUST_USE enum code tombstones_meet(struct core *core, struct update *update,
+                                   const struct part_spec *spec, struct error *error);

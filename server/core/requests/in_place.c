@@ -1,0 +1,198 @@
+/* The in-place fold: final pushes are folded where they lie in shared memory.
+ *
+ * 1. Final pushes wait for each other, for IN_PLACE_WAIT_MS at most.
+ * 2. The final pushes of all workers are there. All checks of a complete push are made for all of
+ *    them together. Then the fold of the whole round runs, over staged pushes and shared memory.
+ * 3. A store on a disk copies the sums (ACTION_STORE). So one model is written, not one for each
+ *    worker.
+ * 4. If no sum failed and the round has not changed since step 2, all pushes are committed in this
+ *    step. Nobody reads the shared memory after that.
+ * 5. All workers are final, so the round is closed with these sums, also in this step. A store does
+ *    not get the tensors, so it must get the sums in the same group of records. That is why the
+ *    next round is opened before the pushes are committed: nothing can fail afterwards.
+ *
+ * In every other case the pushes are copied into staging like all others:
+ *   1'  the wait is over, or the round closes on request
+ *   2'  a push would be refused or is a duplicate, or memory is exhausted
+ *   3'  the store has no space
+ *   4'  a sum is out of range or not finite, or a push was accepted or lost since step 2
+ *
+ * Workers can write to their memory during the fold. That spoils the written elements only, as in a
+ * copy. The sums are checked for NaN and infinity, not the tensors: a sum of a NaN or an infinity
+ * is never finite, so a finite sum proves that all added elements were finite. */
+#include "core/requests/in_place.h"
+
+#include <stdlib.h>
+
+#include "core/requests/push_check.h"
+#include "core/requests/staging.h"
+#include "core/rounds/batch.h"
+#include "core/rounds/idempotency_keys.h"
+#include "core/rounds/part.h"
+#include "core/rounds/pushes.h"
+#include "core/rounds/recording.h"
+#include "core/rounds/round.h"
+#include "core/rounds/slots.h"
+#include "core/state.h"
+
+static struct push *waiting_push(struct list *wait)
+{
+    return list_entry(wait, struct intake, wait)->push;
+}
+
+static uint64_t worker_bit(uint32_t worker)
+{
+    return UINT64_C(1) << (worker % 64);
+}
+
+/* -- Waiting -- */
+
+static struct in_place *in_place_new(struct round *round)
+{
+    size_t words = (round->part->rules.world_size + UINT64_C(63)) / 64;
+    struct in_place *p = calloc(1, sizeof *p + words * sizeof *p->workers);
+    if (p == NULL)
+        return NULL;
+    p->round = round;
+    list_init(&p->pushes);
+    list_init(&p->lost);
+    return p;
+}
+
+/* Two pushes of one worker cannot both be accepted as final. The fold hashes what it reads, and it
+ * does not read tensors of frozen nodes. */
+static bool may_join(const struct core *core, const struct round *round, const struct push *push)
+{
+    const struct part *part = push->part;
+    const struct in_place *p = round->in_place;
+    return push->sources != NULL && push->final && push->n_terms > 0 && push->ignored == 0 &&
+           !push->print.has_checksum && !push->repeats && !push->any_round &&
+           list_empty(&part->job->creditor) && push->body_bytes >= core->config.share_bytes_min &&
+           push->round_number == round->number && part->rules.quorum == part->rules.world_size &&
+           (p == NULL || (p->state == IN_PLACE_WAITING &&
+                          (p->workers[push->worker / 64] & worker_bit(push->worker)) == 0));
+}
+
+bool in_place_join(struct core *core, struct intake *intake, uint64_t now_ms)
+{
+    struct push *push = intake->push;
+    struct round *round = round_open(push->part);
+    if (!may_join(core, round, push))
+        return false;
+    if (round->in_place == NULL)
+        round->in_place = in_place_new(round);
+    struct in_place *p = round->in_place;
+    if (p == NULL)
+        return false;
+    if (p->n_waiting++ == 0)
+        heap_insert(&core->in_place_waits, &p->deadline, now_ms + IN_PLACE_WAIT_MS);
+    list_append(&p->pushes, &intake->wait);
+    p->workers[push->worker / 64] |= worker_bit(push->worker);
+    push->in_place = p;
+    core->stats.pushes_waiting_in_place++;
+    round_due(core, round);
+    return true;
+}
+
+static void in_place_stop_waiting(struct core *core, struct push *push)
+{
+    struct in_place *p = push->in_place;
+    push->in_place = NULL;
+    p->workers[push->worker / 64] &= ~worker_bit(push->worker);
+    core->stats.pushes_waiting_in_place--;
+    if (--p->n_waiting == 0)
+        heap_remove(&core->in_place_waits, &p->deadline);
+}
+
+void in_place_leave(struct core *core, struct push *push)
+{
+    if (push->in_place != NULL && push->in_place->state == IN_PLACE_WAITING)
+        in_place_stop_waiting(core, push);
+}
+
+void in_place_release(struct core *core, struct round *round)
+{
+    struct in_place *p = round->in_place;
+    if (p == NULL || p->state != IN_PLACE_WAITING)
+        return;
+    list_each (wait, &p->pushes)
+        in_place_stop_waiting(core, waiting_push(wait));
+    staging_wait_all(core, round->part, &p->pushes);
+}
+
+void in_place_expire(struct core *core, uint64_t now_ms)
+{
+    struct heap_node *first;
+    while ((first = heap_first(&core->in_place_waits)) != NULL && first->key <= now_ms)
+        in_place_release(core, list_entry(first, struct in_place, deadline)->round);
+}
+
+bool in_place_ready(const struct round *round)
+{
+    const struct in_place *p = round->in_place;
+    return p != NULL && p->state == IN_PLACE_WAITING && p->n_waiting > 0 &&
+           round->state == ROUND_OPEN &&
+           round->n_final + p->n_waiting == round->part->rules.world_size;
+}
+
+/* -- The fold -- */
+
+/* Counts the push in slot.offered, beside the pushes that were checked before. */
+static bool would_be_accepted(struct round *round, const struct push *push)
+{
+    const struct idempotency_key *repeated = NULL;
+    struct round *same;
+    return push_check_round(round->part, push, &same, &repeated, NULL) == CODE_OK &&
+           repeated == NULL && push_check_expected(push, round, NULL) == CODE_OK;
+}
+
+void in_place_start(struct core *core, struct update *update, struct round *round)
+{
+    struct in_place *p = round->in_place;
+    struct batch *started = NULL;
+    bool accepted = round->keys.count + p->n_waiting <= LIMIT_PUSHES_PER_ROUND &&
+                    idempotency_keys_reserve(&round->keys, p->n_waiting);
+    list_each (wait, &p->pushes)
+        accepted = accepted && would_be_accepted(round, waiting_push(wait));
+    if (accepted)
+        accepted = batch_start(core, update, round, BATCH_IN_PLACE, &started) && started != NULL;
+    list_each (wait, &p->pushes) {
+        const struct push *push = waiting_push(wait);
+        slots_forget_offered(round->slots, push->terms, push->n_terms);
+    }
+    if (!accepted) {
+        in_place_release(core, round);
+        return;
+    }
+    p->state = IN_PLACE_FOLDING;
+    p->pushes_before = round->pushes;
+    core->stats.pushes_waiting_in_place -= p->n_waiting;
+    heap_remove(&core->in_place_waits, &p->deadline);
+}
+
+bool in_place_is_good(const struct batch *batch)
+{
+    const struct round *round = batch->round;
+    const struct in_place *p = round->in_place;
+    return !atomic_load(&batch->failed) && list_empty(&p->lost) && !round->part->deleted &&
+           round->state == ROUND_OPEN && round->pushes == p->pushes_before;
+}
+
+bool in_place_end(struct core *core, struct batch *batch, uint64_t now_ms)
+{
+    struct round *round = batch->round;
+    struct in_place *p = round->in_place;
+    bool good = in_place_is_good(batch);
+    p->state = IN_PLACE_OVER;
+    list_each (link, &p->lost) {
+        list_remove(link);
+        push_end(core, list_entry(link, struct push, link));
+    }
+    if (good && record_check_room(core, round->part, NULL) == CODE_OK &&
+        round_new(core, round->part, round->number + 1, now_ms) != NULL)
+        return true;
+    list_each (wait, &p->pushes)
+        waiting_push(wait)->in_place = NULL;
+    staging_wait_all(core, round->part, &p->pushes);
+    return false;
+}

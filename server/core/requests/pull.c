@@ -1,0 +1,357 @@
+#include "core/requests/pull.h"
+
+#include <inttypes.h>
+#include <stdio.h>
+#include <stdlib.h>
+
+#include "base/must.h"
+#include "core/elastic/checkpoint.h"
+#include "core/elastic/elastic_job.h"
+#include "core/requests/reply.h"
+#include "core/rounds/jobs.h"
+#include "core/rounds/results.h"
+#include "core/rounds/round.h"
+#include "core/state.h"
+
+static uint32_t node_at(const struct pull *pull, size_t i)
+{
+    return pull->all ? (uint32_t)i : pull->nodes[i];
+}
+
+const struct node *pull_node(const struct pull *pull, size_t i)
+{
+    return pull->piece != NULL ? &pull->piece->node : &pull->part->tape.nodes[node_at(pull, i)];
+}
+
+void pull_gradient(const struct pull *pull, size_t i, struct gradient *gradient)
+{
+    must(i < pull->n_nodes);
+    uint32_t id = node_at(pull, i);
+    const struct node *node = pull_node(pull, i);
+    const struct results *results = pull->results;
+    *gradient = (struct gradient){.node = node, .id = id};
+    if (pull->piece != NULL) {
+        gradient->contributions = gradient->weight = 1;
+        gradient->data = pull->piece->push->body;
+    }
+    if (results == NULL || results->nodes[id].contributions == 0)
+        return;
+    gradient->contributions = results->nodes[id].contributions;
+    gradient->weight = results->nodes[id].weight;
+    gradient->data = results->data + node->offset;
+    if (results->segment != NULL)
+        gradient->offset = (uint64_t)(gradient->data - results->segment->data);
+}
+
+const struct segment *pull_segment(const struct pull *pull)
+{
+    return pull->view && pull->results != NULL ? pull->results->segment : NULL;
+}
+
+bool pull_is_overdue(const struct core *core, const struct pull *pull)
+{
+    return results_are_overdue(core, pull->results);
+}
+
+/* A restarted server can use the id of a part again, but creates or restores it at a different
+ * time. */
+uint64_t pull_origin(const struct pull *pull)
+{
+    return pull->part->created_ms << 20 ^ pull->part->id;
+}
+
+/* Returns how many bytes of the sums the client has already. */
+static uint64_t pull_skip(const struct pull *pull, const struct pull_offer *ask)
+{
+    uint64_t bytes = 0;
+    if (ask->skip == 0 || ask->origin != pull_origin(pull))
+        return 0;
+    for (size_t i = 0; i < pull->n_nodes; i++)
+        bytes += pull_node(pull, i)->bytes;
+    return ask->skip <= bytes ? ask->skip : 0;
+}
+
+/* How many nodes and dimensions the answer names. */
+static uint64_t count_numbers(const struct pull *pull)
+{
+    uint64_t n = pull->n_nodes;
+    for (size_t i = 0; i < pull->n_nodes; i++)
+        n += pull_node(pull, i)->ndim;
+    return n;
+}
+
+/* Does nothing for a pull that does not wait. */
+static void pull_stop_waiting(struct core *core, struct pull *pull)
+{
+    if (list_empty(&pull->peer_link))
+        return;
+    pull->round = NULL;
+    core->stats.pulls_waiting--;
+    pull->reply.peer->n_pulls--;
+    pull->reply.peer->n_pull_nodes -= pull->n_nodes;
+    pull->part->job->waiting_numbers -= pull->numbers;
+    heap_remove(&core->pull_deadlines, &pull->deadline);
+    list_remove(&pull->link);
+    list_remove(&pull->peer_link);
+}
+
+void pull_end(struct core *core, struct pull *pull, bool view_lost)
+{
+    pull_stop_waiting(core, pull);
+    list_remove(&pull->link);
+    if (pull->view && pull->results != NULL)
+        results_end_view(core, pull->results, view_lost);
+    results_unref(core, pull->results);
+    piece_unref(core, pull->piece);
+    part_unref(pull->part);
+    free(pull);
+}
+
+static void refuse_pull(struct core *core, struct update *update, struct pull *pull)
+{
+    pull_stop_waiting(core, pull);
+    list_append(&core->refused_pulls, &pull->link);
+    reply_send(core, update, &pull->action, &pull->reply);
+}
+
+/* True if the sum of the node is final. The sum of a frozen node is always zero. */
+static bool has_final_sum(const struct round *round, uint32_t id)
+{
+    return round->slots[id].complete || !round->part->tape.nodes[id].requires_grad;
+}
+
+static bool pull_ready(struct pull *pull, const struct round *round)
+{
+    if (round->state == ROUND_CLOSED)
+        return true;
+    while (pull->ready < pull->n_nodes && has_final_sum(round, node_at(pull, pull->ready)))
+        pull->ready++;
+    return pull->ready == pull->n_nodes;
+}
+
+/* From now on, the pull does not need the round. */
+static void take_sums(struct core *core, struct pull *pull, const struct round *round)
+{
+    heap_remove(&core->pull_deadlines, &pull->deadline);
+    pull->round = NULL;
+    pull->results = round->results;
+    results_ref(pull->results);
+    pull->view = pull->view && results_begin_view(core, pull->results);
+    pull->number = round->number;
+    pull->state = round->state == ROUND_CLOSED ? ROUND_CLOSED : ROUND_OPEN;
+}
+
+/* Refuses the pull if an integer sum does not fit the type of its node. Returns the cost. */
+static uint64_t answer_pull(struct core *core, struct update *update, struct pull *pull)
+{
+    for (size_t i = 0; i < pull->n_nodes && pull->results != NULL; i++) {
+        const uint32_t id = node_at(pull, i);
+        if (!pull->results->nodes[id].out_of_range)
+            continue;
+        error_set(&pull->reply.error, CODE_OUT_OF_RANGE,
+                  "cannot pull round %" PRIu64 ": node %" PRIu32
+                  ": the sum is out of the range of %s",
+                  pull->number, id, dtype_name((int)pull->part->tape.nodes[id].dtype));
+        refuse_pull(core, update, pull);
+        return i + NUMBERS_PER_PULL;
+    }
+    pull_stop_waiting(core, pull);
+    pull->reply.pull = pull;
+    reply_send(core, update, &pull->action, &pull->reply);
+    return pull->numbers + NUMBERS_PER_PULL;
+}
+
+void pull_answer_ready(struct core *core, struct update *update, struct round *round)
+{
+    uint64_t numbers = 0;
+    list_each (link, &round->pulls) {
+        struct pull *pull = list_entry(link, struct pull, link);
+        if (!pull_ready(pull, round))
+            continue;
+        take_sums(core, pull, round);
+        list_remove(link);
+        if (numbers < STEP_NUMBERS)
+            numbers += answer_pull(core, update, pull);
+        else
+            list_append(&core->ready_pulls, link);
+    }
+}
+
+void pull_answer_more(struct core *core, struct update *update)
+{
+    for (uint64_t numbers = 0; numbers < STEP_NUMBERS && !list_empty(&core->ready_pulls);)
+        numbers += answer_pull(core, update, list_entry(core->ready_pulls.next, struct pull, link));
+}
+
+void pull_refuse_all(struct core *core, struct update *update, struct round *round, enum code code,
+                     const char *why)
+{
+    list_each (link, &round->pulls) {
+        struct pull *pull = list_entry(link, struct pull, link);
+        error_set(&pull->reply.error, code, "cannot pull round %" PRIu64 ": %s", round->number,
+                  why);
+        refuse_pull(core, update, pull);
+    }
+}
+
+/* Looks only at the first workers of a large part, because any client can cause many timeouts. */
+static void explain_timeout(const struct round *round, struct error *error)
+{
+    const uint32_t world_size = round->part->rules.world_size;
+    char missing[64] = "";
+    for (uint32_t w = 0; w < world_size && w < TRACED_WORKERS && missing[0] == '\0'; w++)
+        if (round->state == ROUND_OPEN && round_worker_missing(round, w))
+            snprintf(missing, sizeof missing, ", the final push of worker %" PRIu32 " is missing",
+                     w);
+    error_set(error, CODE_DEADLINE_EXCEEDED,
+              "cannot pull round %" PRIu64 ": it has not closed in time; %" PRIu32 " of %" PRIu32
+              " workers are final%s",
+              round->number, round->n_final, world_size, missing);
+}
+
+void pull_expire(struct core *core, struct update *update, uint64_t now_ms)
+{
+    struct heap_node *first;
+    while ((first = heap_first(&core->pull_deadlines)) != NULL && first->key <= now_ms) {
+        struct pull *pull = list_entry(first, struct pull, deadline);
+        explain_timeout(pull->round, &pull->reply.error);
+        refuse_pull(core, update, pull);
+    }
+}
+
+/* Without a number: the newest closed round, or else the first that will be closed. */
+static struct round *asked_round(const struct part *part, const struct pull_offer *ask,
+                                 struct error *error)
+{
+    if (ask->has_round)
+        return round_need(part, ask->round, "pull", error);
+    struct round *closed = round_newest_closed(part);
+    return closed != NULL ? closed : list_entry(part->rounds.next, struct round, link);
+}
+
+static enum code check_asked_nodes(const struct part *part, const struct pull_offer *ask,
+                                   struct error *error)
+{
+    if (ask->n_nodes > LIMIT_NODES)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED,
+                         "cannot pull %zu nodes at once; the limit is %d", ask->n_nodes,
+                         LIMIT_NODES);
+    for (size_t i = 0; i < ask->n_nodes; i++)
+        if (ask->nodes[i] >= part->tape.size)
+            return error_set(error, CODE_UNKNOWN_NODE,
+                             "cannot pull node %" PRIu64 ": the job has %zu nodes", ask->nodes[i],
+                             part->tape.size);
+    return CODE_OK;
+}
+
+static struct pull *pull_create(struct part *part, const struct pull_offer *ask)
+{
+    struct pull *pull = calloc(1, sizeof *pull + ask->n_nodes * sizeof *pull->nodes);
+    if (pull == NULL)
+        return NULL;
+    list_init(&pull->link);
+    list_init(&pull->peer_link);
+    pull->part = part;
+    part_ref(part);
+    pull->all = ask->n_nodes == 0;
+    pull->view = ask->view;
+    pull->as_list = ask->as_list;
+    pull->n_nodes = pull->all ? part->tape.size : ask->n_nodes;
+    for (size_t i = 0; i < ask->n_nodes; i++)
+        pull->nodes[i] = (uint32_t)ask->nodes[i];
+    pull->skip = pull_skip(pull, ask);
+    return pull;
+}
+
+static void wait_for_round(struct core *core, const struct event *event, struct pull *pull,
+                           struct round *round)
+{
+    uint64_t wait_ms = event->ask->wait_ms < LIMIT_TIME_MS ? event->ask->wait_ms : LIMIT_TIME_MS;
+    pull->round = round;
+    list_append(&round->pulls, &pull->link);
+    list_append(&event->peer->pulls, &pull->peer_link);
+    event->peer->n_pulls++;
+    event->peer->n_pull_nodes += pull->n_nodes;
+    pull->part->job->waiting_numbers += pull->numbers;
+    core->stats.pulls_waiting++;
+    heap_insert(&core->pull_deadlines, &pull->deadline, event->now_ms + wait_ms);
+}
+
+static enum code check_wait(const struct event *event, struct pull *pull, const struct round *round,
+                            struct error *error)
+{
+    if (event->ask->wait_ms == 0)
+        return error_set(error, CODE_DEADLINE_EXCEEDED,
+                         "cannot pull round %" PRIu64 ": it is not closed, and wait_ms is 0",
+                         round->number);
+    if (event->peer->n_pulls >= LIMIT_WAITING_PULLS)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED,
+                         "cannot wait for a pull: %d pulls of this connection already wait",
+                         LIMIT_WAITING_PULLS);
+    if (pull->n_nodes > LIMIT_WAITING_PULL_NODES - event->peer->n_pull_nodes)
+        return error_set(
+            error, CODE_RESOURCE_EXHAUSTED,
+            "cannot wait for a pull of %zu nodes: %d may wait on a connection, %" PRIu64 " do",
+            pull->n_nodes, LIMIT_WAITING_PULL_NODES, event->peer->n_pull_nodes);
+    pull->numbers = count_numbers(pull);
+    if (pull->part->job->waiting_numbers + pull->numbers > LIMIT_WAITING_NUMBERS)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED,
+                         "cannot wait for a pull: the waiting pulls of the job have too many "
+                         "nodes and dimensions");
+    return CODE_OK;
+}
+
+/* Answers at once. A piece is small, so it is always sent whole. */
+static void pull_piece(struct core *core, const struct event *event, struct update *update)
+{
+    struct reply *reply = reply_to(update, event);
+    const struct training *training = training_need(core, event->ask->job, reply);
+    struct piece *piece = training ? piece_find(&training->checkpoints, event->ask->piece) : NULL;
+    struct pull *pull = NULL;
+    if (training != NULL && (piece == NULL || piece->push == NULL))
+        error_set(&reply->error, CODE_STALE_ROUND, "cannot pull a piece: no checkpoint has it");
+    else if (training != NULL && (pull = pull_create(reply->part, &(struct pull_offer){0})) == NULL)
+        error_set(&reply->error, CODE_RESOURCE_EXHAUSTED, "cannot pull: memory is exhausted");
+    if (pull == NULL) {
+        reply_send(core, update, &update->action, reply);
+        return;
+    }
+    piece->refs++;
+    pull->piece = piece;
+    pull->n_nodes = 1;
+    pull->as_list = event->ask->as_list;
+    pull->state = ROUND_CLOSED;
+    pull->reply = *reply;
+    answer_pull(core, update, pull);
+}
+
+void pull_ask(struct core *core, const struct event *event, struct update *update)
+{
+    if (event->ask->has_piece) {
+        pull_piece(core, event, update);
+        return;
+    }
+    struct reply *reply = reply_to(update, event);
+    struct part *part = parts_need(core, event->ask->job, event->ask->part, reply);
+    struct round *round = part == NULL ? NULL : asked_round(part, event->ask, &reply->error);
+    if (round == NULL || check_asked_nodes(part, event->ask, &reply->error) != CODE_OK) {
+        reply_send(core, update, &update->action, reply);
+        return;
+    }
+    job_use(core, event->peer, part->job);
+    struct pull *pull = pull_create(part, event->ask);
+    if (pull == NULL) {
+        error_set(&reply->error, CODE_RESOURCE_EXHAUSTED, "cannot pull: memory is exhausted");
+        reply_send(core, update, &update->action, reply);
+        return;
+    }
+    pull->reply = *reply;
+    if (pull_ready(pull, round)) {
+        take_sums(core, pull, round);
+        answer_pull(core, update, pull);
+    } else if (check_wait(event, pull, round, &pull->reply.error) == CODE_OK) {
+        wait_for_round(core, event, pull, round);
+    } else {
+        refuse_pull(core, update, pull);
+    }
+}

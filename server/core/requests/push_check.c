@@ -1,0 +1,117 @@
+/* The checks of a push that are made twice: when it is offered, and when its body is complete. The
+ * round may have changed in between. */
+#include "core/requests/push_check.h"
+
+#include <inttypes.h>
+
+#include "core/elastic/elastic_job.h"
+#include "core/rounds/idempotency_keys.h"
+#include "core/rounds/part.h"
+#include "core/rounds/partial_sums.h"
+#include "core/rounds/round.h"
+#include "core/rounds/slots.h"
+#include "core/state.h"
+
+enum code push_refuse_key(const struct push *push, struct error *error)
+{
+    if (part_takes_partial_sums(push->part))
+        return error_set(error, CODE_CONFLICT,
+                         "step %" PRIu64 " has a different sum of these micro-batches",
+                         push->round_number);
+    return error_set(
+        error, CODE_CONFLICT,
+        "round %" PRIu64 ", sequence %" PRIu64
+        ": these numbers were used for a different push. If an unfinished run has left "
+        "this job, delete the job or take a different name",
+        push->round_number, push->sequence);
+}
+
+/* Decides about a push whose key was used before. */
+static enum code check_used_key(const struct push *push, const struct idempotency_key *key,
+                                const struct idempotency_key **repeated, struct error *error)
+{
+    struct key_print print = push->print;
+    if (!push->is_hashed)
+        print.checksum = key->print.checksum;
+    if (!key_print_equal(&key->print, &print))
+        return push_refuse_key(push, error);
+    *repeated = key;
+    return CODE_OK;
+}
+
+/* NULL: the push is not the last final one that the worker has sent to a retired round. */
+static const struct retired_push *find_retired(const struct push *push)
+{
+    const struct retired_push *last = &push->part->retired_pushes[push->worker];
+    bool found = push->any_round && last->next_round > 0 && last->key.sequence == push->sequence;
+    return found ? last : NULL;
+}
+
+void push_choose_round(struct push *push)
+{
+    const struct retired_push *retired = find_retired(push);
+    if (!push->any_round)
+        return;
+    push->round_number = retired != NULL ? retired->next_round - 1 : round_open(push->part)->number;
+    list_each (link, &push->part->rounds) {
+        const struct round *round = list_entry(link, struct round, link);
+        if (idempotency_keys_find(&round->keys, push->worker, push->sequence) != NULL)
+            push->round_number = round->number;
+    }
+}
+
+enum code push_check_round(const struct part *part, const struct push *push, struct round **round,
+                           const struct idempotency_key **repeated, struct error *error)
+{
+    struct round *open = round_open(part);
+    *round = round_find(part, push->round_number);
+    const struct retired_push *retired = find_retired(push);
+    const struct idempotency_key *key = retired == NULL ? NULL : &retired->key;
+    if (*round != NULL)
+        key = idempotency_keys_find(&(*round)->keys, push->worker, push->sequence);
+    if (key != NULL)
+        return check_used_key(push, key, repeated, error);
+    if (push->round_number < open->number)
+        return error_set(error, CODE_STALE_ROUND,
+                         "round %" PRIu64 " is over. Continue with round %" PRIu64
+                         ", or for a new run, delete the job or use a different name",
+                         push->round_number, open->number);
+    if (push->round_number > open->number)
+        return error_set(error, CODE_FUTURE_ROUND,
+                         "round %" PRIu64 " has not begun; round %" PRIu64 " is open",
+                         push->round_number, open->number);
+    if (part_takes_partial_sums(part))
+        return part->kind != PART_GRADIENT_SHARD &&
+                       training_admit_round(part->job, open->number, error) != CODE_OK
+                   ? error->code
+                   : shares_admit(open, push, error);
+    if (round_worker_final(open, push->worker))
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "round %" PRIu64 ": the worker has already sent its final push",
+                         push->round_number);
+    return CODE_OK;
+}
+
+enum code push_check_node(struct round *round, const struct push *push, uint32_t id,
+                          struct error *error)
+{
+    const uint32_t weight = push->print.weight;
+    struct slot *slot = &round->slots[id];
+    enum code code = slot_offer(&round->part->tape.nodes[id], slot, id, error);
+    if (code == CODE_OK && round->shares != NULL)
+        return share_check_node(push, id, slot->offered, error);
+    if (code == CODE_OK && slot->accepted_weight + (uint64_t)slot->offered * weight > UINT32_MAX)
+        code = error_set(error, CODE_RESOURCE_EXHAUSTED,
+                         "node %" PRIu32 ": its contributions may have a weight of %" PRIu32
+                         " in all; they have %" PRIu64 " already",
+                         id, UINT32_MAX, slot->accepted_weight);
+    return code;
+}
+
+enum code push_check_expected(const struct push *push, struct round *round, struct error *error)
+{
+    enum code code = CODE_OK;
+    for (uint32_t i = 0; i < push->n_terms && code == CODE_OK; i++)
+        code = push_check_node(round, push, push->terms[i].node, error);
+    return code;
+}

@@ -1,0 +1,220 @@
+/* Memory for the bodies of pushes. The pushes of a part get it in the order of their offers.
+ *
+ * For the first waiting push of each part, the first of these that is possible happens:
+ * 1. The push waits for an early fold, if PILE_MODELS are staged.
+ * 2. The push fits the reservation of its part, or borrows memory that a fold can give back.
+ * 3. The round has more pushes than the part has room for: the part asks for a larger reservation.
+ * 4. The part drops an interrupted push.
+ * 5. The push waits for a fold or for other bodies of its part. An early fold starts if it can.
+ * 6. The push is refused, because it would wait for ever.
+ *
+ * A new reservation can include memory that is lent. Its job is then a creditor: its pushes wait,
+ * and all parts with loans fold early.
+ *
+ * What can go wrong:
+ *   5   sums of extreme values need larger accumulators     as 3, and else 6
+ *       the same, and the loan stays: no room is left       the pushes of creditors are refused */
+#include "core/requests/staging.h"
+
+#include "core/elastic/checkpoint.h"
+#include "core/elastic/elastic_job.h"
+#include "core/requests/close_round.h"
+#include "core/requests/intake.h"
+#include "core/requests/interrupted.h"
+#include "core/requests/reply.h"
+#include "core/rounds/admission.h"
+#include "core/rounds/memory.h"
+#include "core/rounds/part.h"
+#include "core/rounds/pushes.h"
+#include "core/state.h"
+
+enum {
+    PILE_MODELS = 8, /* a fold adds so many tensors in one pass; more would only cost memory */
+    PILE_MODELS_OF_SHARES = 4 /* the workers have added most of the micro-batches already */
+};
+
+/* A repeated push is only compared. An empty one may be the final push that lets others continue.
+ * So both overtake all pushes that wait. */
+static bool needs_no_staging(const struct push *push)
+{
+    return push->repeats || (push->body_bytes == 0 && push->n_terms == 0);
+}
+
+void staging_wait(struct core *core, struct intake *intake)
+{
+    struct part *part = intake->push->part;
+    list_append(needs_no_staging(intake->push) ? part->waiting.next : &part->waiting,
+                &intake->wait);
+    if (list_empty(&part->queued))
+        list_append(&core->staging_queue, &part->queued);
+}
+
+static void grant_staging(struct core *core, struct update *update, struct peer *peer)
+{
+    struct intake *intake = &peer->intake;
+    if (!push_take_staging(core, intake->push)) {
+        intake_refuse(core, update, peer, CODE_RESOURCE_EXHAUSTED,
+                      "the system has no memory for the body");
+        return;
+    }
+    list_remove(&intake->wait);
+    core->stats.pushes_waiting--;
+    intake_grant(core, update, peer);
+}
+
+/* The staging that stays in use until the open round closes or is folded early. */
+static uint64_t open_bytes(const struct part *part)
+{
+    return round_open(part)->staged_bytes + part->arriving_bytes;
+}
+
+/* True if folds can bring the part back into its reservation, with a push of this cost. */
+static bool can_repay(const struct part *part, uint64_t cost)
+{
+    if (part->reservation.accumulators > 0 && !round_open(part)->stuck)
+        return cost <= part->reservation.staging;
+    return open_bytes(part) + cost <= part->reservation.staging;
+}
+
+bool staging_has_pile(const struct core *core, const struct part *part)
+{
+    const struct round *open = round_open(part);
+    const uint64_t models = part_takes_partial_sums(part) ? PILE_MODELS_OF_SHARES : PILE_MODELS;
+    const uint64_t pile_bytes = most(models * part->grads_bytes, core->config.pile_bytes_min);
+    /* Bodies that arrive count for at most half, so that slow senders keep nobody waiting. */
+    return part->reservation.accumulators > 0 && !open->stuck &&
+           open->staged_bytes + least(part->arriving_bytes, pile_bytes / 2) >= pile_bytes;
+}
+
+/* Step 1. Returns true if a fold will make the pile smaller, or must end before that. */
+static bool folds_pile(struct core *core, struct update *update, struct part *part)
+{
+    return staging_has_pile(core, part) && schedule_early(core, update, part) &&
+           !round_open(part)->stuck;
+}
+
+/* No fold can give back the staging of a piece, so it borrows none. Its checkpoint has reserved room,
+ * unless several workers send the piece, or readers keep old ones. That passes. */
+static void serve_piece(struct core *core, struct update *update, struct peer *peer)
+{
+    const struct push *push = peer->intake.push;
+    struct part *part = push->part;
+    struct reply *reply = reply_to_push(peer, push);
+    struct reservation reservation = part->reservation;
+    reservation.staging = most(reservation.staging, part->staged_bytes + push_cost(push));
+    if (admission_grow(core, part, &reservation, reply) != CODE_OK) {
+        if (loans_end_all(core, &part->training->checkpoints))
+            return; /* the push is served again */
+        reply->error.code = CODE_UNAVAILABLE;
+        intake_refuse_with_reply(core, update, peer);
+    } else if (list_empty(&part->job->creditor)) {
+        grant_staging(core, update, peer);
+    }
+}
+
+/* Steps 1 to 6. Returns false if the push has to wait. */
+static bool serve_push(struct core *core, struct update *update, struct peer *peer)
+{
+    const struct push *push = peer->intake.push;
+    struct part *part = push->part;
+    const uint64_t cost = push_cost(push);
+    if (!needs_no_staging(push) && !list_empty(&part->job->creditor)) {
+        if (core->has_stuck_loan)
+            intake_refuse(core, update, peer, CODE_RESOURCE_EXHAUSTED,
+                          "the memory of the job is still lent to a round whose sums have extreme "
+                          "values (--memory)");
+        return core->has_stuck_loan;
+    }
+    if (part->kind == PART_CHECKPOINT) {
+        serve_piece(core, update, peer);
+        return true;
+    }
+    if (!needs_no_staging(push) && folds_pile(core, update, part))
+        return false;
+    if (needs_no_staging(push) || memory_fits_reservation(part, USE_STAGING, cost) ||
+        (can_repay(part, cost) && memory_can_lend(&core->memory, cost))) {
+        grant_staging(core, update, peer);
+        return true;
+    }
+    struct reply *reply = reply_to_push(peer, push);
+    if (!can_repay(part, cost)) {
+        const struct reservation reservation =
+            admission_reservation_for_pushes(part, open_bytes(part), cost);
+        if (admission_grow(core, part, &reservation, reply) == CODE_OK)
+            return true;
+    }
+    if (interrupted_end_first(core, part))
+        return true;
+    const bool was_stuck = round_open(part)->stuck;
+    if (schedule_early(core, update, part))
+        return false;
+    if (round_open(part)->stuck && !was_stuck) /* no accumulator could be made */
+        return true;
+    must(reply->error.code != CODE_OK);
+    error_prefix(&reply->error, "%s: ",
+                 was_stuck ? "the sums have extreme values" : "the round is larger than planned");
+    intake_refuse_with_reply(core, update, peer);
+    return true;
+}
+
+/* Makes the part give back the staging that it has borrowed. Larger accumulators for a few extreme
+ * values may exceed the memory a little. */
+static void recall_loan(struct core *core, struct update *update, struct part *part)
+{
+    while (!memory_fits_reservation(part, USE_STAGING, 0) && interrupted_end_first(core, part))
+        ;
+    while (!memory_fits_reservation(part, USE_STAGING, 0) && !schedule_early(core, update, part)) {
+        const struct reservation reservation =
+            admission_reservation_for_pushes(part, part->staged_bytes, 0);
+        const uint64_t more = reservation_bytes(part, &reservation) - part->reserved_bytes;
+        struct memory *memory = &core->memory;
+        const bool is_expendable = part_is_expendable(core, part);
+        if (round_open(part)->stuck && !is_expendable &&
+            memory->reserved + memory->pinned + more > memory->max + memory->max / 32) {
+            core->has_stuck_loan = true;
+            return;
+        }
+        admission_set_reservation(core, part, &reservation);
+        if (is_expendable && memory_is_overbooked(memory)) {
+            memory->need = NEED_ADMISSION;
+            return;
+        }
+    }
+}
+
+static void recall_loans(struct core *core, struct update *update)
+{
+    list_each (link, &core->parts)
+        if (memory_is_overdrawn(&core->memory))
+            recall_loan(core, update, list_entry(link, struct part, link));
+    if (memory_is_overdrawn(&core->memory))
+        return;
+    core->has_stuck_loan = false;
+    list_each (link, &core->creditors)
+        list_remove(link);
+}
+
+static void serve_parts(struct core *core, struct update *update)
+{
+    list_each (link, &core->staging_queue) {
+        struct part *part = list_entry(link, struct part, queued);
+        struct list *first;
+        while ((first = list_first(&part->waiting)) != NULL &&
+               serve_push(core, update, list_entry(first, struct peer, intake.wait)))
+            ;
+        if (first == NULL)
+            list_remove(link);
+    }
+}
+
+void staging_grant(struct core *core, struct update *update)
+{
+    bool has_recalled;
+    do {
+        core->has_stuck_loan = false;
+        if (!list_empty(&core->creditors))
+            recall_loans(core, update);
+        has_recalled = !list_empty(&core->creditors);
+        serve_parts(core, update);
+    } while (!has_recalled && !list_empty(&core->creditors));
+}

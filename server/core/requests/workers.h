@@ -1,0 +1,39 @@
+/* The membership of an elastic job: workers join, leave, and get the answers to their claims. */
+#pragma once
+
+#include "core/elastic/elastic_job.h"
+
+static inline struct worker *worker_at(const struct training *training, size_t i)
+{
+    return list_entry(training->workers[i], struct worker, facts);
+}
+
+/* Allocates room for one more worker, so that worker_join() cannot fail. */
+enum code reserve_worker(struct training *training, struct error *error);
+
+/* Adds the peer to the workers of the job, after reserve_worker(). */
+void worker_join(struct core *core, struct update *update, struct training *training,
+                 struct peer *peer);
+
+/* Removes the worker from its job. Its micro-batches can then be reassigned. */
+void worker_leave(struct core *core, struct worker *worker);
+
+/* Ends the wait of the claim, and prepares `reply` with ORDER_CONTINUE. */
+struct reply *reply_to_claim(struct core *core, struct worker *worker, struct reply *reply);
+
+/* Sends the scheduler's decision to a waiting worker. */
+void answer_claim(struct core *core, struct update *update, struct worker *worker, struct deal deal,
+                  const struct dealing *dealing);
+
+/* Answers a waiting claim with an error. */
+void refuse_claim(struct core *core, struct update *update, struct worker *worker, enum code code,
+                  const char *why);
+
+void claims_refuse(struct core *core, struct update *update, struct training *training,
+                   enum code code, const char *why);
+
+/* The worker has taken another server for its home. */
+void claims_dismiss(struct core *core, struct update *update, struct worker *worker);
+
+/* The worker's connection is closed. */
+void claims_forget_worker(struct core *core, struct worker *worker);

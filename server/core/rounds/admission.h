@@ -1,0 +1,52 @@
+/* Admission control: decides whether a part gets the memory that it asks for. */
+#pragma once
+
+#include "core/core.h"
+#include "core/rounds/round.h"
+
+/* Sets part.needs of a new part. Any thread can call it. */
+void admission_plan(struct part *part);
+
+/* The reservation with which the open round of the part can take one more push, and close. */
+struct reservation admission_reservation_for_round(const struct part *part);
+
+/* The next larger reservation for a push of this cost, beside open_bytes of pushes in the open
+ * round. */
+struct reservation admission_reservation_for_pushes(const struct part *part, uint64_t open_bytes,
+                                                    uint64_t cost);
+
+/* The reservation of the part, with so many bytes for the keys that clients put. */
+struct reservation admission_reservation_for_keys(const struct part *part, uint64_t bytes);
+
+/* The reservation that the part needs as long as no request comes. */
+struct reservation admission_used_reservation(const struct part *part);
+
+/* May the part have the reservation? Else returns CODE_RESOURCE_EXHAUSTED in the reply. job: as for
+ * memory_of_job() */
+MUST_USE enum code admission_check(const struct core *core, const struct job *job,
+                                   const struct part *part, const struct reservation *reservation,
+                                   struct reply *reply);
+
+/* Gives the part the reservation without a check, and records that. */
+void admission_set_reservation(struct core *core, struct part *part,
+                               const struct reservation *reservation);
+
+/* The part has got more memory. Notes what others have to give up or give back for that. */
+void admission_collect(struct core *core, struct part *part);
+
+/* The three functions above, for a part that exists. */
+MUST_USE enum code admission_grow(struct core *core, struct part *part,
+                                  const struct reservation *reservation, struct reply *reply);
+
+/* Makes sure of admission_reservation_for_round(). CODE_UNAVAILABLE: too many rounds are
+ * closing. */
+MUST_USE enum code admission_continue(struct core *core, struct part *part, struct reply *reply);
+
+/* True if the job has ended and has no worker. Also true if it has one of the two, and no worker
+ * has made a request for core_config.job_timeout_ms. */
+bool job_is_gone(const struct core *core, const struct job *job);
+
+/* May the server delete the part for its memory? Its job must be gone, and either the job has ended
+ * or the part is only in memory. A job is expendable if all of its parts are. */
+bool part_is_expendable(const struct core *core, const struct part *part);
+bool job_is_expendable(const struct core *core, const struct job *job);

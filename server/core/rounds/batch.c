@@ -1,0 +1,494 @@
+#include "core/rounds/batch.h"
+
+#include <stdlib.h>
+
+#include "core/requests/in_place.h"
+#include "core/rounds/memory.h"
+#include "core/rounds/part.h"
+#include "core/rounds/pushes.h"
+#include "core/rounds/results.h"
+#include "core/rounds/round.h"
+#include "core/rounds/sources.h"
+#include "core/rounds/traces.h"
+#include "core/state.h"
+
+enum {
+    TASK_BYTES_MIN = 256 * 1024, /* a smaller task costs more than it saves */
+    SMALL_BYTES_MAX = 4 << 20,   /* see batch.is_small */
+    TENSOR_COST_BYTES = 256,     /* the fixed cost of a tensor, as bytes that are read */
+    CACHED_BLOCKS = 32,          /* blocks that are folded, measured and checked together */
+    MEASURED_PUSHES = 16,        /* nodes with more contributions a worker give no norms */
+};
+
+/* -- Running -- */
+
+static bool fold_blocks_of(struct fold_item *item, uint64_t block, uint64_t blocks)
+{
+    if (item->out == NULL)
+        return accumulator_add(item->sum, &item->terms, block, blocks);
+    if (item->feedback.after != NULL) {
+        fold_read_with_feedback(&item->rule, &item->feedback, item->sum, &item->terms,
+                                item->contributions, item->elements, item->out, block, blocks);
+        return true;
+    }
+    return fold_read(&item->rule, item->sum, &item->terms, item->contributions, item->elements,
+                     item->out, block, blocks);
+}
+
+/* The sums of a failed in-place fold are not used. So other tasks stop. */
+static void check_in_place(struct batch *batch, struct fold_item *item, uint64_t block,
+                           uint64_t blocks)
+{
+    if (atomic_load(&item->failed) ||
+        (batch->round->part->rules.non_finite == NON_FINITE_REJECT &&
+         !fold_result_finite(item->rule.dtype, item->out, item->elements, block, blocks)))
+        atomic_store(&batch->failed, true);
+}
+
+/* Hashes the tensors in shared memory while these blocks of them are in the cache. */
+static void hash_in_place(const struct batch *batch, const struct fold_item *item, uint64_t block,
+                          uint64_t blocks)
+{
+    const struct tensor_source *sources = batch->sources + (item->terms.tensors - batch->tensors);
+    const uint64_t all_blocks = fold_blocks(item->elements);
+    for (size_t i = 0; i < item->terms.count; i++) {
+        if (sources[i].push == NULL)
+            continue;
+        const uint64_t bytes = sources[i].push->sources->tensors[sources[i].index].iov_len;
+        const uint64_t block_bytes = (bytes + all_blocks - 1) / all_blocks;
+        sources_hash(sources[i].push, sources[i].index, least(block * block_bytes, bytes),
+                     least((block + blocks) * block_bytes, bytes));
+    }
+}
+
+static void measure(const struct batch *batch, struct fold_item *item, uint64_t block,
+                    uint64_t blocks)
+{
+    struct traces *traces = batch->round->traces;
+    const struct terms *terms = &item->terms;
+    const uint32_t *places = batch->places + (terms->tensors - batch->tensors);
+    if (!batch->measures || batch->round->part->tape.nodes[item->node_id].auxiliary)
+        return;
+    if (item->out != NULL)
+        add_squares(&item->squares,
+                    fold_squares(item->rule.dtype, item->out, item->elements, block, blocks));
+    if (terms->count > batch->measured_max)
+        return;
+    for (size_t i = 0; i < terms->count; i++)
+        if (places[i] < TRACED_WORKERS)
+            add_squares(&traces->workers[places[i]].squares,
+                        fold_squares(terms->tensors[i].dtype, terms->tensors[i].data,
+                                     item->elements, block, blocks));
+}
+
+static void fold_item_blocks(struct batch *batch, struct fold_item *item, uint64_t block,
+                             uint64_t blocks)
+{
+    bool in_place = batch->purpose == BATCH_IN_PLACE;
+    while (blocks > 0 && !(in_place && atomic_load(&batch->failed))) {
+        uint64_t n = blocks < CACHED_BLOCKS ? blocks : CACHED_BLOCKS;
+        if (fold_blocks_of(item, block, n))
+            measure(batch, item, block, n);
+        else
+            atomic_store(&item->failed, true);
+        if (in_place) {
+            hash_in_place(batch, item, block, n);
+            check_in_place(batch, item, block, n);
+        }
+        block += n;
+        blocks -= n;
+    }
+}
+
+void fold_task_run(struct fold_task *task)
+{
+    struct batch *batch = task->batch;
+    uint64_t left = task->blocks;
+    uint64_t block = task->block;
+    for (struct fold_item *item = &batch->items[task->item]; left > 0; item++, block = 0) {
+        uint64_t n = fold_blocks(item->elements) - block;
+        if (n > left)
+            n = left;
+        fold_item_blocks(batch, item, block, n);
+        left -= n;
+    }
+}
+
+/* -- Making -- */
+
+/* The quantization error of the round before, which is closed. NULL: no error feedback. */
+static struct results *residuals_before(const struct round *round)
+{
+    return round_before(round) == NULL ? NULL : round_before(round)->residuals;
+}
+
+/* all: nodes without contributions take part, too, with error feedback. */
+static bool takes_part(const struct round *round, uint32_t id, enum batch_purpose purpose, bool all)
+{
+    const struct slot *slot = &round->slots[id];
+    if (purpose == BATCH_EARLY)
+        return slot->first != NULL;
+    return !slot->complete && (slot->eligible + slot->offered > 0 ||
+                               (all && round->part->tape.nodes[id].has_residuals));
+}
+
+/* The i-th node that may take part: of the complete nodes, or of all. */
+static uint32_t candidate(const struct round *round, enum batch_purpose purpose, size_t i)
+{
+    return purpose == BATCH_COMPLETE ? round->complete[i] : (uint32_t)i;
+}
+
+static size_t n_candidates(const struct round *round, enum batch_purpose purpose)
+{
+    return purpose == BATCH_COMPLETE ? round->n_complete : round->part->tape.size;
+}
+
+static void count_items(const struct round *round, enum batch_purpose purpose, bool all,
+                        size_t *items, size_t *tensors)
+{
+    *items = 0;
+    *tensors = 0;
+    for (size_t i = 0; i < n_candidates(round, purpose); i++) {
+        uint32_t id = candidate(round, purpose, i);
+        if (!takes_part(round, id, purpose, all))
+            continue;
+        *items += 1;
+        const struct slot *slot = &round->slots[id];
+        *tensors += slot->eligible + slot->offered - slot->folded;
+    }
+}
+
+/* The batch and its arrays share one allocation. */
+static struct batch *batch_new(size_t items, size_t tensors, unsigned tasks, bool in_place)
+{
+    const size_t sources = in_place ? tensors : 0;
+    struct batch *batch =
+        calloc(1, sizeof *batch + items * sizeof *batch->items + tasks * sizeof *batch->tasks +
+                      sources * sizeof *batch->sources +
+                      tensors * (sizeof *batch->tensors + sizeof *batch->places));
+    if (batch == NULL)
+        return NULL;
+    batch->items = (void *)(batch + 1);
+    batch->tasks = (void *)(batch->items + items);
+    batch->tensors = (void *)(batch->tasks + tasks);
+    struct tensor_source *after_tensors = (void *)(batch->tensors + tensors);
+    batch->sources = in_place ? after_tensors : NULL;
+    batch->places = (void *)(after_tensors + sources);
+    return batch;
+}
+
+/* Lists the slot's staged contributions at `tensors`. */
+static struct terms list_staged(struct batch *batch, const struct node *node,
+                                const struct slot *slot, struct tensor *tensors)
+{
+    size_t n = 0;
+    uint32_t *places = batch->places + (tensors - batch->tensors);
+    for (const struct term *t = slot->first; t != NULL; t = t->next) {
+        places[n] = t->push->place;
+        tensors[n++] = (struct tensor){
+            .data = t->push->body + t->offset, .dtype = t->dtype, .weight = term_factor(t)};
+        batch->bytes += dtype_array_bytes(t->dtype, node->elements);
+    }
+    return (struct terms){.tensors = tensors,
+                          .count = n,
+                          .first = slot->folded,
+                          .are_partial_sums = part_takes_partial_sums(batch->round->part)};
+}
+
+/* The quantization error of the sums of the node. */
+static float *residuals_of(const struct results *results, const struct node *node)
+{
+    return (float *)(void *)(results->data + node->residuals_offset);
+}
+
+/* Skips the node of an early fold if there is no memory for its accumulator. */
+static void add_item(struct batch *batch, uint32_t id, struct tensor **tensors)
+{
+    struct round *round = batch->round;
+    const struct node *node = &round->part->tape.nodes[id];
+    struct slot *slot = &round->slots[id];
+    struct fold_rule rule = part_rule(round->part, id);
+    if (batch->purpose == BATCH_EARLY && slot->sum == NULL && node->elements > 0) {
+        slot->sum = accumulator_new(&rule, node->elements, &round->part->accumulators);
+        if (slot->sum == NULL)
+            return;
+    }
+    struct fold_item *item = &batch->items[batch->n_items++];
+    item->slot = slot;
+    item->node_id = id;
+    item->rule = rule;
+    item->elements = node->elements;
+    item->contributions = slot->eligible + slot->offered;
+    item->weight = slot->weight;
+    item->sum = slot->sum;
+    item->terms = list_staged(batch, node, slot, *tensors);
+    item->out = batch->purpose == BATCH_EARLY ? NULL : round->results->data + node->offset;
+    if (item->out != NULL && node->has_residuals)
+        item->feedback.after = residuals_of(round->residuals, node);
+    if (item->feedback.after != NULL && batch->before != NULL)
+        item->feedback.before = residuals_of(batch->before, node);
+    *tensors += item->terms.count + slot->offered;
+}
+
+static struct fold_item *item_of(struct batch *batch, uint32_t id)
+{
+    size_t low = 0;
+    size_t high = batch->n_items;
+    while (high - low > 1) {
+        size_t middle = low + (high - low) / 2;
+        if (batch->items[middle].node_id <= id)
+            low = middle;
+        else
+            high = middle;
+    }
+    return &batch->items[low];
+}
+
+/* Appends the tensors of a push in shared memory to the lists of their items. */
+static void add_in_place(struct batch *batch, struct push *push)
+{
+    const struct node *nodes = push->part->tape.nodes;
+    const uint32_t place = traces_place(batch->round->traces, push->part, push->worker);
+    for (uint32_t i = 0; i < push->n_terms; i++) {
+        const struct term *t = &push->terms[i];
+        struct fold_item *item = item_of(batch, t->node);
+        size_t at = (size_t)(item->terms.tensors - batch->tensors) + item->terms.count++;
+        batch->tensors[at] = (struct tensor){.data = push->sources->tensors[i].iov_base,
+                                             .dtype = t->dtype,
+                                             .weight = push->print.weight};
+        batch->sources[at] = (struct tensor_source){push, i};
+        item->weight += push->print.weight;
+        batch->places[at] = place;
+        batch->bytes += dtype_array_bytes(t->dtype, nodes[t->node].elements);
+    }
+}
+
+static uint64_t common_divisor(uint64_t a, uint64_t b)
+{
+    while (b != 0) {
+        uint64_t rest = a % b;
+        a = b;
+        b = rest;
+    }
+    return a;
+}
+
+/* Sets the weight that a mean is divided by. Only the ratio of the weights matters to a mean. So
+ * equal weights become 1, which is the fastest. */
+static void reduce_weights(struct batch *batch, struct fold_item *item)
+{
+    struct tensor *tensors = batch->tensors + (item->terms.tensors - batch->tensors);
+    uint64_t divisor = item->weight;
+    item->terms.weight = item->weight;
+    if (item->rule.reduction != REDUCTION_MEAN || item->sum != NULL || item->out == NULL)
+        return;
+    for (size_t i = 0; i < item->terms.count && divisor != 1; i++)
+        divisor = common_divisor(tensors[i].weight, divisor);
+    if (divisor <= 1)
+        return;
+    for (size_t i = 0; i < item->terms.count; i++)
+        tensors[i].weight /= divisor;
+    item->terms.weight /= divisor;
+}
+
+/* The work of one block: each tensor is read, and the sum is written. */
+static uint64_t block_work(const struct fold_item *item)
+{
+    return item->terms.count + 1;
+}
+
+/* Counts the sums, too: a fold without tensors may still read accumulators. */
+static bool is_small(const struct batch *batch)
+{
+    uint64_t bytes = batch->bytes;
+    for (size_t i = 0; i < batch->n_items && bytes <= SMALL_BYTES_MAX; i++)
+        bytes += batch->items[i].elements * sizeof(float) +
+                 block_work(&batch->items[i]) * TENSOR_COST_BYTES;
+    return bytes <= SMALL_BYTES_MAX;
+}
+
+/* The work of one task. A batch has fewer tasks than tasks_max if it is small. */
+static uint64_t task_work(const struct batch *batch, unsigned tasks_max)
+{
+    const uint64_t tasks = batch->bytes / TASK_BYTES_MIN + 1;
+    uint64_t total = 0;
+    for (size_t i = 0; i < batch->n_items; i++)
+        total += fold_blocks(batch->items[i].elements) * block_work(&batch->items[i]);
+    return total / (tasks < tasks_max ? tasks : tasks_max) + 1;
+}
+
+/* Gives the blocks of all items to a task until it has its work, and then to the next task. */
+static void cut_into_tasks(struct batch *batch, unsigned tasks_max)
+{
+    const uint64_t share = task_work(batch, tasks_max);
+    struct fold_task *task = batch->tasks;
+    uint64_t given = 0; /* work of this task */
+    *task = (struct fold_task){.batch = batch};
+    for (size_t i = 0; i < batch->n_items; i++) {
+        const uint64_t work = block_work(&batch->items[i]);
+        const uint64_t blocks = fold_blocks(batch->items[i].elements);
+        for (uint64_t block = 0, n; block < blocks; block += n) {
+            if (given >= share) {
+                task++;
+                must(task < batch->tasks + tasks_max);
+                *task = (struct fold_task){.batch = batch, .item = i, .block = block};
+                given = 0;
+            }
+            n = (share - given + work - 1) / work;
+            n = n < blocks - block ? n : blocks - block;
+            task->blocks += n;
+            given += n * work;
+        }
+    }
+    batch->n_tasks = (unsigned)(task - batch->tasks) + 1;
+}
+
+static void fold_batch(struct core *core, struct update *update, struct batch *batch)
+{
+    batch->round->batch = batch;
+    results_ref(batch->before);
+    part_ref(batch->round->part);
+    core->stats.folds++;
+    core->stats.folds_early += batch->purpose == BATCH_EARLY;
+    core->stats.folds_in_place += batch->purpose == BATCH_IN_PLACE;
+    batch->running = batch->n_tasks;
+    core->stats.folds_running += batch->n_tasks;
+    for (unsigned i = 0; i < batch->n_tasks; i++) {
+        struct action *action = &batch->tasks[i].action;
+        action->kind = ACTION_FOLD;
+        action->task = &batch->tasks[i];
+        list_append(&update->actions, &action->link);
+    }
+}
+
+static bool ensure_results(struct core *core, struct round *round)
+{
+    if (round->results == NULL)
+        round->results = results_new(core, round->part);
+    const bool has_residuals = round->part->residuals_bytes > 0;
+    if (has_residuals && round->results != NULL && round->residuals == NULL)
+        round->residuals = results_new_residuals(core, round->part);
+    return round->results != NULL && (!has_residuals || round->residuals != NULL);
+}
+
+bool batch_start(struct core *core, struct update *update, struct round *round,
+                 enum batch_purpose purpose, struct batch **started)
+{
+    size_t items;
+    size_t tensors;
+    *started = NULL;
+    count_items(round, purpose, false, &items, &tensors);
+    const bool all = round->part->rules.error_feedback &&
+                     (purpose == BATCH_CLOSE || purpose == BATCH_IN_PLACE) &&
+                     (items > 0 || round->results != NULL || residuals_before(round) != NULL);
+    if (all)
+        count_items(round, purpose, true, &items, &tensors);
+    if (items == 0)
+        return true;
+    if (purpose != BATCH_EARLY && !ensure_results(core, round))
+        return false;
+    struct batch *batch =
+        batch_new(items, tensors, core->config.fold_tasks, purpose == BATCH_IN_PLACE);
+    if (batch == NULL)
+        return false;
+    batch->round = round;
+    batch->purpose = purpose;
+    if (purpose != BATCH_EARLY)
+        batch->before = residuals_before(round);
+    struct tensor *at = batch->tensors;
+    for (size_t i = 0; i < n_candidates(round, purpose); i++) {
+        uint32_t id = candidate(round, purpose, i);
+        if (takes_part(round, id, purpose, all))
+            add_item(batch, id, &at);
+    }
+    if (batch->n_items == 0) { /* no accumulator could be made */
+        free(batch);
+        return false;
+    }
+    if (purpose == BATCH_COMPLETE)
+        round->n_complete = 0;
+    if (purpose == BATCH_IN_PLACE)
+        list_each (wait, &round->in_place->pushes)
+            add_in_place(batch, list_entry(wait, struct intake, wait)->push);
+    for (size_t i = 0; i < batch->n_items; i++) {
+        reduce_weights(batch, &batch->items[i]);
+        if (batch->items[i].weight > UINT32_MAX) /* the pushes were only checked one by one */
+            atomic_store(&batch->failed, true);
+    }
+    batch->measures = !round->traces->skips_norms;
+    if (round->shares == NULL) /* terms are no gradients of workers */
+        batch->measured_max = (uint64_t)MEASURED_PUSHES * round->traces->n_workers;
+    batch->is_small = is_small(batch);
+    cut_into_tasks(batch, batch->is_small ? 1 : core->config.fold_tasks);
+    fold_batch(core, update, batch);
+    *started = batch;
+    return true;
+}
+
+/* -- Finishing -- */
+
+void batch_drop(struct core *core, struct batch *batch)
+{
+    results_unref(core, batch->before);
+    batch->round->batch = NULL;
+    free(batch);
+}
+
+/* Removes the first n terms of the slot, which are in a sum now. Frees pushes without terms. */
+static uint64_t drop_terms(struct core *core, struct round *round, struct slot *slot, uint64_t n)
+{
+    uint64_t freed = 0;
+    slot->folded += n;
+    for (; n > 0; n--) {
+        struct term *term = slot->first;
+        struct push *push = term->push;
+        slot->first = term->next;
+        if (slot->first == NULL)
+            slot->last = NULL;
+        if (--push->unfolded > 0)
+            continue;
+        round->staged_bytes -= push_cost(push);
+        freed += push_cost(push);
+        push_end(core, push);
+    }
+    return freed;
+}
+
+static uint64_t finish_early(struct core *core, struct round *round, struct fold_item *item)
+{
+    uint64_t taken = item->terms.count;
+    if (item->sum != NULL)
+        taken = accumulator_floor(item->sum) - item->terms.first;
+    return drop_terms(core, round, item->slot, taken);
+}
+
+static void finish_read(struct core *core, struct round *round, struct fold_item *item)
+{
+    struct slot *slot = item->slot;
+    drop_terms(core, round, slot, item->terms.count);
+    accumulator_free(slot->sum);
+    slot->sum = NULL;
+    slot->complete = true;
+    round->results->nodes[item->node_id] =
+        (struct node_sum){.contributions = (uint32_t)item->contributions,
+                          .weight = (uint32_t)item->weight,
+                          .out_of_range = atomic_load(&item->failed),
+                          .squares = atomic_load(&item->squares)};
+}
+
+void batch_finish(struct core *core, struct batch *batch)
+{
+    struct round *round = batch->round;
+    uint64_t freed = 0;
+    for (size_t i = 0; i < batch->n_items; i++) {
+        if (batch->purpose == BATCH_EARLY)
+            freed += finish_early(core, round, &batch->items[i]);
+        else
+            finish_read(core, round, &batch->items[i]);
+    }
+    if (batch->purpose == BATCH_EARLY && freed == 0)
+        round->stuck = true;
+    core->stats.folded_bytes += batch->bytes;
+    core->stats.rounds_in_place += batch->purpose == BATCH_IN_PLACE;
+    batch_drop(core, batch);
+}

@@ -1,0 +1,272 @@
+#include "core/rounds/part.h"
+
+#include <inttypes.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/shape.h"
+#include "core/rounds/key_table.h"
+#include "core/rounds/part_check.h"
+#include "core/state.h"
+
+/* The rules with defaults and limits. */
+static struct part_rules effective_rules(const struct part_spec *spec)
+{
+    struct part_rules rules = spec->rules;
+    if (rules.quorum == 0)
+        rules.quorum = rules.world_size;
+    if (rules.grace_ms > LIMIT_TIME_MS)
+        rules.grace_ms = LIMIT_TIME_MS;
+    return rules;
+}
+
+/* Clients can read sums in a segment, so each node is aligned. */
+static uint64_t aligned(uint64_t offset, enum dtype dtype)
+{
+    uint64_t size = dtype_alignment(dtype);
+    return (offset + size - 1) / size * size;
+}
+
+/* Nodes, shapes and names share one allocation. */
+static bool build_tape(struct part *part, const struct part_spec *spec)
+{
+    size_t n_dims = 0;
+    size_t n_chars = 1;
+    for (size_t i = 0; i < spec->n_nodes; i++) {
+        n_dims += spec->nodes[i].ndim;
+        n_chars += strlen(spec->nodes[i].name) + 1;
+    }
+    part->list_bytes = spec->n_nodes * sizeof(struct node) + n_dims * sizeof(uint64_t) + n_chars;
+    struct node *nodes = malloc(part->list_bytes);
+    if (nodes == NULL)
+        return false;
+    uint64_t *shapes = (void *)(nodes + spec->n_nodes);
+    char *names = (void *)(shapes + n_dims);
+    uint64_t offset = 0;
+    for (size_t i = 0; i < spec->n_nodes; i++) {
+        const struct node_spec *s = &spec->nodes[i];
+        struct node *n = &nodes[i];
+        size_t name_size = strlen(s->name) + 1;
+        *n = (struct node){.name = names,
+                           .shape = shapes,
+                           .ndim = s->ndim,
+                           .dtype = (enum dtype)s->dtype,
+                           .requires_grad = s->requires_grad,
+                           .auxiliary = s->auxiliary,
+                           .is_loss = s->is_loss,
+                           .expected = s->expected,
+                           .offset = aligned(offset, (enum dtype)s->dtype)};
+        if (s->ndim > 0)
+            memcpy(shapes, s->shape, s->ndim * sizeof *shapes);
+        memcpy(names, s->name, name_size);
+        must(shape_size(n->dtype, n->shape, n->ndim, &n->elements, &n->bytes));
+        if (n->requires_grad)
+            offset = n->offset + n->bytes;
+        n->has_residuals = part_residuals_bytes(spec, i) > 0;
+        n->residuals_offset = part->residuals_bytes;
+        part->residuals_bytes += part_residuals_bytes(spec, i);
+        shapes += s->ndim;
+        names += name_size;
+    }
+    part->tape = (struct tape){.nodes = nodes, .size = spec->n_nodes};
+    part->grads_bytes = offset;
+    return true;
+}
+
+static bool build_chunks(struct part *part, const struct part_spec *spec)
+{
+    if (spec->n_chunks == 0)
+        return true;
+    part->n_chunks = (uint32_t)spec->n_chunks;
+    part->chunk_begins = calloc(spec->n_chunks + 1, sizeof *part->chunk_begins);
+    part->list_bytes += (spec->n_chunks + 1) * sizeof *part->chunk_begins;
+    for (size_t i = 0; part->chunk_begins != NULL && i < spec->n_chunks; i++)
+        part->chunk_begins[i + 1] = part->chunk_begins[i] + spec->chunks[i];
+    const size_t servers_bytes = spec->placement.n_servers * sizeof *spec->placement.servers;
+    uint32_t *servers = malloc(servers_bytes + 1);
+    if (servers != NULL && servers_bytes > 0)
+        memcpy(servers, spec->placement.servers, servers_bytes);
+    part->placement = spec->placement;
+    part->placement.servers = servers;
+    part->list_bytes += servers_bytes;
+    return part->chunk_begins != NULL && servers != NULL;
+}
+
+static enum part_kind kind_of_spec(const struct part_spec *spec)
+{
+    if (spec->has_training)
+        return PART_CHECKPOINT;
+    if (spec->n_chunks == 0)
+        return PART_PLAIN;
+    return spec->name[0] == '\0' ? PART_GRADIENTS : PART_GRADIENT_SHARD;
+}
+
+enum code part_create(const struct part_spec *spec, struct part **part, struct error *error)
+{
+    enum code code = part_check(spec, error);
+    if (code != CODE_OK)
+        return code;
+    struct part *p = calloc(1, sizeof *p);
+    if (p == NULL)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
+    p->kind = kind_of_spec(spec);
+    p->number = spec->number;
+    p->internal = spec->internal;
+    p->elastic = spec->elastic;
+    p->round_bytes = spec->round_bytes;
+    p->rules = effective_rules(spec);
+    p->refs = 1;
+    list_init(&p->link);
+    list_init(&p->of_job);
+    list_init(&p->rounds);
+    list_init(&p->intakes);
+    list_init(&p->waiting);
+    list_init(&p->queued);
+    list_init(&p->spare);
+    list_init(&p->key_table.reads);
+    p->name = strdup(spec->name);
+    p->retired_pushes = calloc(p->rules.world_size, sizeof *p->retired_pushes);
+    p->members = calloc(part_traced_workers(p), sizeof *p->members);
+    if (p->name == NULL || p->retired_pushes == NULL || p->members == NULL ||
+        !build_tape(p, spec) || !build_chunks(p, spec)) {
+        part_unref(p);
+        return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
+    }
+    p->list_bytes += p->rules.world_size * sizeof *p->retired_pushes +
+                     part_traced_workers(p) * sizeof *p->members;
+    *part = p;
+    return CODE_OK;
+}
+
+static enum code compare_node(const struct node *n, const struct node_spec *s, size_t i,
+                              struct error *error)
+{
+    char is[SHAPE_TEXT_MAX];
+    char asked[SHAPE_TEXT_MAX];
+    const char *exists = "the job exists with a different spec";
+    if (strcmp(n->name, s->name) != 0)
+        return error_set(error, CODE_ALREADY_EXISTS, "%s: node %zu: name is '%.80s', not '%.80s'",
+                         exists, i, n->name, s->name);
+    if ((int)n->dtype != s->dtype)
+        return error_set(error, CODE_ALREADY_EXISTS, "%s: node %zu: dtype is %s, not %s", exists, i,
+                         dtype_name((int)n->dtype), dtype_name(s->dtype));
+    if (!shape_equal(n->shape, n->ndim, s->shape, s->ndim))
+        return error_set(error, CODE_ALREADY_EXISTS, "%s: node %zu: shape is %s, not %s", exists, i,
+                         shape_text(is, n->shape, n->ndim), shape_text(asked, s->shape, s->ndim));
+    if (n->requires_grad != s->requires_grad)
+        return error_set(error, CODE_ALREADY_EXISTS, "%s: node %zu: requires_grad is %s", exists, i,
+                         n->requires_grad ? "true" : "false");
+    if (n->expected != s->expected)
+        return error_set(error, CODE_ALREADY_EXISTS,
+                         "%s: node %zu: the number of expected contributions is %" PRIu32
+                         ", not %" PRIu32,
+                         exists, i, n->expected, s->expected);
+    if (n->auxiliary != s->auxiliary)
+        return error_set(error, CODE_ALREADY_EXISTS, "%s: node %zu: auxiliary is %s", exists, i,
+                         n->auxiliary ? "true" : "false");
+    if (n->is_loss != s->is_loss)
+        return error_set(error, CODE_ALREADY_EXISTS, "%s: node %zu: loss is %s", exists, i,
+                         n->is_loss ? "true" : "false");
+    return CODE_OK;
+}
+
+/* The part has as many chunks as the spec. */
+static enum code compare_chunks(const struct part *part, const struct part_spec *spec,
+                                struct error *error)
+{
+    for (size_t i = 0; i < spec->n_chunks; i++)
+        if (part->chunk_begins[i + 1] - part->chunk_begins[i] != spec->chunks[i])
+            return error_set(error, CODE_ALREADY_EXISTS,
+                             "the job exists with a different spec: chunk %zu has other nodes", i);
+    return CODE_OK;
+}
+
+enum code part_compare(const struct part *part, const struct part_spec *spec, struct error *error)
+{
+    const struct part_rules *is = &part->rules;
+    const struct part_rules asked = effective_rules(spec);
+    const struct {
+        const char *what;
+        uint64_t is;
+        uint64_t asked;
+    } scalars[] = {
+        {"world_size", is->world_size, asked.world_size},
+        {"quorum", is->quorum, asked.quorum},
+        {"grace_ms", is->grace_ms, asked.grace_ms},
+        {"reduction", is->reduction, asked.reduction},
+        {"accumulation", is->accumulation, asked.accumulation},
+        {"non_finite", is->non_finite, asked.non_finite},
+        {"retain_rounds", is->retain_rounds, asked.retain_rounds},
+        {"durability", is->durability, asked.durability},
+        {"error_feedback", is->error_feedback, asked.error_feedback},
+        {"internal", part->internal, spec->internal},
+        {"elastic", part->elastic, spec->elastic},
+        {"round_bytes", part->round_bytes, spec->round_bytes},
+        {"the number of the part", part->number, spec->number},
+        {"the placement", part->placement.id, spec->placement.id},
+        {"the number of nodes", part->tape.size, spec->n_nodes},
+        {"the number of chunks", part->n_chunks, spec->n_chunks},
+        {"training", part->kind == PART_CHECKPOINT, spec->has_training},
+    };
+    for (size_t i = 0; i < sizeof scalars / sizeof *scalars; i++)
+        if (scalars[i].is != scalars[i].asked)
+            return error_set(error, CODE_ALREADY_EXISTS,
+                             "the job exists with a different spec: %s is %" PRIu64
+                             ", not %" PRIu64,
+                             scalars[i].what, scalars[i].is, scalars[i].asked);
+    for (size_t i = 0; i < part->tape.size; i++)
+        if (compare_node(&part->tape.nodes[i], &spec->nodes[i], i, error) != CODE_OK)
+            return CODE_ALREADY_EXISTS;
+    return compare_chunks(part, spec, error);
+}
+
+void part_ref(struct part *part)
+{
+    part->refs++;
+}
+
+void job_unref(struct job *job)
+{
+    if (job != NULL && --job->refs == 0)
+        free(job);
+}
+
+void part_unref(struct part *part)
+{
+    if (--part->refs > 0)
+        return;
+    must(list_empty(&part->rounds) && part->sums_bytes == 0 && part->staged_bytes == 0);
+    list_remove(&part->queued);
+    free((void *)(uintptr_t)part->tape.nodes);
+    free(part->retired_pushes);
+    key_table_free(&part->key_table);
+    if (part->training != NULL)
+        part->free_training(part->training);
+    free(part->chunk_begins);
+    free((void *)(uintptr_t)part->placement.servers);
+    free(part->members);
+    free(part->name);
+    job_unref(part->job);
+    free(part);
+}
+
+struct fold_rule part_rule(const struct part *part, size_t node)
+{
+    /* Workers of an elastic job divide these nodes by their weights themselves. */
+    const struct node *own = &part->tape.nodes[node];
+    const bool is_always_mean = part_takes_partial_sums(part) && own->auxiliary && !own->is_loss;
+    return (struct fold_rule){.dtype = own->dtype,
+                              .accumulation = part->rules.accumulation,
+                              .reduction = is_always_mean ? REDUCTION_MEAN : part->rules.reduction};
+}
+
+struct round *round_open(const struct part *part)
+{
+    return list_entry(part->rounds.prev, struct round, link);
+}
+
+void job_mark_changed(struct core *core, struct job *job)
+{
+    if (job->training != NULL && list_empty(&job->changed))
+        list_append(&core->changed_jobs, &job->changed);
+}

@@ -1,0 +1,148 @@
+/* Jobs and their parts. */
+#pragma once
+
+#include "base/error.h"
+#include "base/list.h"
+#include "base/must.h"
+#include "core/core.h"
+#include "core/record.h"
+#include "core/requests.h"
+#include "core/watch.h"
+#include "fold/budget.h"
+#include "fold/fold.h"
+#include "fold/tape.h"
+
+#define TRAINING_PART "checkpoint"
+
+/* The last final push that a worker has sent to a retired round. */
+struct retired_push {
+    uint64_t next_round; /* 1 + the round of the push; 0: there is no such push */
+    struct idempotency_key key;
+};
+
+/* What a user starts and names. It exists as long as it has parts. */
+struct job {
+    struct list link;   /* entry in core.jobs, oldest first */
+    struct list bucket; /* entry in core.job_buckets, the hash table of names */
+    struct list parts;  /* struct part.of_job, oldest first; empty: the job was deleted */
+    unsigned n_parts;
+    unsigned n_workers;        /* number of peers that have the job in their `jobs` */
+    unsigned n_waiting_claims; /* claims of an elastic job that have no answer yet */
+    struct list changed;       /* entry in core.changed_jobs */
+    /* References from the job's parts, deleted ones included, and its workers. */
+    unsigned refs;
+    uint64_t used_ms;             /* when a worker last made a request, or left */
+    uint64_t ended_ms;            /* when the job ended; 0: the job has not ended */
+    struct training *training;    /* that of one of its parts; NULL: the job is not elastic */
+    struct record end;            /* RECORD_ENDED or RECORD_RESUMED */
+    uint64_t reserved_bytes;      /* see core/rounds/memory.h */
+    uint64_t pinned_bytes;        /* bytes of sums that open views keep in memory */
+    struct list creditor;         /* entry in core.creditors */
+    bool is_shrunk;               /* the workers are gone, and the parts keep only what they use */
+    uint64_t waiting_numbers;     /* nodes and dimensions in all waiting pulls of the job */
+    uint64_t refused[CODE_COUNT]; /* number of refused requests, by code */
+    char name[LIMIT_NAME + 1];
+};
+
+void job_unref(struct job *job);
+
+/* Notes that a round of the job has closed, or that a part was deleted. core_step() then reviews
+ * the waiting claims. Does nothing unless the job is elastic. */
+void job_mark_changed(struct core *core, struct job *job);
+
+enum part_kind {
+    PART_PLAIN,         /* rounds of plain push and pull */
+    PART_CHECKPOINT,    /* the checkpoints and the workers of an elastic job, on its coordinator */
+    PART_GRADIENTS,     /* the gradients of an elastic job, on its coordinator */
+    PART_GRADIENT_SHARD /* some chunks of the gradients, on a shard server */
+};
+
+/* Nodes and rules, with rounds of their own. Most jobs have one part. */
+struct part {
+    struct list link;   /* entry in core.parts or core.deleted_parts */
+    struct list of_job; /* entry in job.parts */
+    struct job *job;
+    enum part_kind kind;
+    uint64_t id;  /* names the part in records; no other part gets it */
+    uint64_t uid; /* names the part for clients, as `job_id`; differs also between servers */
+    char *name;
+    uint32_t number; /* decides which of several servers has the part */
+    bool internal;   /* the part is for coordination, and its sums are of no interest to users */
+    bool elastic;    /* the part belongs to an elastic job */
+    struct part_rules rules;
+    struct tape tape;     /* owned, with its names and shapes */
+    uint64_t grads_bytes; /* size of the sums of one round */
+    uint64_t
+        residuals_bytes;     /* size of the rounding residuals of one round; 0: no error_feedback */
+    uint64_t elements;       /* number of elements in all nodes that have sums */
+    uint64_t round_bytes;    /* size of all pushes of one round: a copy of part_spec.round_bytes */
+    uint64_t created_ms;     /* when this server created or restored the part */
+    bool restored;           /* an earlier server created the part */
+    uint64_t restored_round; /* the round that was open when the part was restored */
+    uint64_t restored_pushes; /* accepted pushes that restored_round had then */
+
+    struct list rounds;    /* struct round, ascending; the last one is open */
+    struct list waiting;   /* struct intake.wait: pushes that wait for staging */
+    struct list queued;    /* entry in core.staging_queue */
+    struct list intakes;   /* struct intake.link: pushes that wait, or whose body is arriving */
+    struct list spare;     /* struct results: unused memory for the sums of later rounds */
+    unsigned n_closing;    /* number of rounds that are closing */
+    struct record record;  /* RECORD_PART or RECORD_GONE */
+    struct action taken;   /* ACTION_PART_TAKEN */
+    const char *taken_for; /* why the server has deleted the part; static storage */
+
+    struct key_table key_table;
+
+    /* PART_CHECKPOINT has `training`. PART_GRADIENTS and PART_GRADIENT_SHARD have chunks. */
+    struct training *training;                        /* owned */
+    void (*free_training)(struct training *training); /* the destructor of `training` */
+    uint32_t n_chunks;          /* the part has the means: its workers are micro-batches */
+    uint32_t *chunk_begins;     /* the first node of each chunk, and then the number of nodes */
+    struct placement placement; /* of the means; owns `servers` */
+    uint64_t skipped;           /* micro-batches with the weight 0 that this server has accepted */
+
+    /* Memory: see core/rounds/memory.h. */
+    struct reservation needs;       /* the reservation with which the part begins */
+    struct reservation reservation; /* what the part has reserved */
+    uint64_t list_bytes;            /* size of the nodes and rounds, without tensors and keys */
+    uint64_t reserved_bytes;    /* reservation_bytes() of `reservation`; 0: the part is in no job */
+    uint64_t sums_bytes;        /* sums and residuals that exist and are not pinned */
+    uint64_t staged_bytes;      /* staging that pushes use */
+    uint64_t arriving_bytes;    /* staging of the pushes whose bodies are arriving */
+    struct budget accumulators; /* limits early folds to reservation.accumulators */
+    struct record reservation_record; /* RECORD_RESERVATION */
+    uint64_t reservation_step;        /* core.steps when reservation_record was last listed */
+
+    bool deleted;
+    unsigned refs; /* references from the core, pushes, pulls, folds and readers */
+
+    struct retired_push *retired_pushes; /* one for each worker */
+    struct member *members; /* the first TRACED_WORKERS workers that have offered a push */
+    uint32_t n_members;
+    uint64_t next_norms_ms; /* the first round that begins from then on gets norms */
+};
+
+/* True if the rounds of the part are steps of an elastic job, and its workers are micro-batches. */
+static inline bool part_takes_partial_sums(const struct part *part)
+{
+    return part->kind == PART_GRADIENTS || part->kind == PART_GRADIENT_SHARD;
+}
+
+/* The number of workers that part.members and the traces of a round have room for. */
+static inline uint32_t part_traced_workers(const struct part *part)
+{
+    return part->rules.world_size < TRACED_WORKERS ? part->rules.world_size : TRACED_WORKERS;
+}
+
+/* Checks the spec and makes a part without rounds. Sets *part only if it returns CODE_OK. */
+MUST_USE enum code part_create(const struct part_spec *spec, struct part **part,
+                               struct error *error);
+
+/* Returns CODE_OK if a valid spec describes the part, else CODE_ALREADY_EXISTS and the first
+ * difference. */
+MUST_USE enum code part_compare(const struct part *part, const struct part_spec *spec,
+                                struct error *error);
+
+struct fold_rule part_rule(const struct part *part, size_t node);
+
+struct round *round_open(const struct part *part);

@@ -1,0 +1,74 @@
+/* A push and its memory, from its offer until its last contribution is folded. */
+#pragma once
+
+#include "base/body_hash.h"
+#include "core/core.h"
+#include "core/rounds/idempotency_keys.h"
+#include "core/rounds/round.h"
+
+/* Where the tensors of a push lie in shared memory. */
+struct pinned_sources {
+    size_t n;
+    struct mapping **mappings; /* one reference per tensor, which keeps its memory mapped */
+    struct iovec tensors[];
+};
+
+struct push {
+    struct list link;  /* entry in round.held[worker] or round.staged */
+    struct part *part; /* the push holds a reference to its part */
+    /* The push's round: fixed at the offer, or with any_round when it is added. */
+    uint64_t round_number;
+    bool any_round;
+    uint64_t request_id;
+    uint64_t sequence;
+    uint32_t worker;
+    uint32_t ignored; /* contributions to frozen nodes */
+    bool final;
+    /* The idempotency key was used before: tensors are only compared with `print`. */
+    bool repeats;
+    bool is_hashed; /* print.checksum is complete */
+    struct key_print print;
+    struct partial_sum partial;     /* all zero if the push is of no share */
+    struct in_place *in_place;      /* where the push waits or is being folded */
+    _Atomic uint64_t in_place_hash; /* body_hash() of what the in-place fold has read so far */
+    struct pinned_sources *sources; /* where to copy the tensors from; NULL: they are the body */
+    unsigned char *body;            /* the staging of the tensors */
+    uint64_t body_bytes;
+    uint64_t own_bytes;          /* size of this structure, the terms and a small body */
+    bool granted;                /* the push has staging, which is included in part.staged_bytes */
+    bool without_body;           /* the push was folded in place and has no staging */
+    struct kept_scalar *scalars; /* scalars of the offer, until the push is added; NULL: none */
+    uint32_t n_scalars;
+    uint32_t place; /* index of the worker in the round's traces, once the push is added */
+    uint32_t n_terms;
+    uint32_t unfolded; /* terms that still need the body */
+    struct term terms[];
+};
+
+/* How often a term is added. */
+static inline uint64_t term_factor(const struct term *term)
+{
+    const struct push *push = term->push;
+    return term - push->terms < push->partial.high_components ? FOLD_HIGH_FACTOR
+                                                              : push->print.weight;
+}
+
+enum {
+    /* Bytes of staging for a repeated push, outside of any reservation. */
+    REPEATED_BYTES = BODY_PIECE_BYTES
+};
+
+/* Makes a push like the other one, with room for terms and for a small body. NULL: no memory. */
+struct push *push_new(const struct push *like, uint32_t n_terms, uint64_t body_bytes);
+
+/* What the push takes of the staging. */
+uint64_t push_cost(const struct push *push);
+
+/* Counts the push in the staging, and takes memory for the body. False: the system has none. */
+bool push_take_staging(struct core *core, struct push *push);
+
+/* Counts the push in the staging. Takes over a large body, and copies a small one. */
+void push_restore_staging(struct core *core, struct push *push, unsigned char *body);
+
+/* Frees the push and its staging; an in-place fold that reads its tensors delays that. */
+void push_end(struct core *core, struct push *push);

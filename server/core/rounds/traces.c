@@ -1,0 +1,166 @@
+/* What a round remembers about its workers, for people who watch the training. Nothing else in the
+ * core depends on it. */
+#include "core/rounds/traces.h"
+
+#include <stdlib.h>
+#include <string.h>
+
+#include "core/rounds/part.h"
+#include "core/state.h"
+
+enum {
+    SCALARS_BYTES = LIMIT_SCALARS * sizeof(struct kept_scalar),
+    NORMS_MS = 100 /* norms can cost as much as the fold, and nobody reads them faster */
+};
+
+uint64_t traces_bytes(const struct part *part)
+{
+    return sizeof(struct traces) +
+           part_traced_workers(part) * (sizeof(struct worker_trace) + SCALARS_BYTES);
+}
+
+struct traces *traces_new(const struct part *part)
+{
+    return calloc(1,
+                  sizeof(struct traces) + part_traced_workers(part) * sizeof(struct worker_trace));
+}
+
+void traces_free(struct traces *traces)
+{
+    for (uint32_t i = 0; traces != NULL && i < traces->n_workers; i++)
+        free(traces->workers[i].scalars);
+    free(traces);
+}
+
+uint32_t traces_place(struct traces *traces, const struct part *part, uint32_t worker)
+{
+    uint32_t i = worker; /* the worker's index if all workers come in their order */
+    if (i < traces->n_workers && traces->workers[i].worker == worker)
+        return i;
+    for (i = 0; i < traces->n_workers; i++)
+        if (traces->workers[i].worker == worker)
+            return i;
+    if (i == part_traced_workers(part))
+        return TRACED_WORKERS;
+    traces->workers[i].worker = worker;
+    traces->n_workers++;
+    return i;
+}
+
+/* -- Scalars -- */
+
+static bool allocate_scalars(struct worker_trace *trace)
+{
+    if (trace->scalars == NULL)
+        trace->scalars = malloc(SCALARS_BYTES);
+    return trace->scalars != NULL;
+}
+
+/* A later scalar with the same name replaces the earlier one. */
+static void add_scalar(struct worker_trace *trace, const struct kept_scalar *scalar)
+{
+    uint32_t i = 0;
+    while (i < trace->n_scalars && strcmp(trace->scalars[i].name, scalar->name) != 0)
+        i++;
+    if (i == LIMIT_SCALARS)
+        return;
+    trace->scalars[i] = *scalar;
+    trace->n_scalars += i == trace->n_scalars;
+}
+
+enum code scalars_check(const struct push_offer *offer, struct error *error)
+{
+    if (offer->n_scalars > LIMIT_SCALARS)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "a push can have at most %d scalars, not %zu", LIMIT_SCALARS,
+                         offer->n_scalars);
+    for (size_t i = 0; i < offer->n_scalars; i++) {
+        const char *name = offer->scalars[i].name;
+        size_t n = strlen(name);
+        if (n == 0 || n > LIMIT_SCALAR_NAME || name_span(name) < n)
+            return error_set(error, CODE_INVALID_ARGUMENT,
+                             "the name of a scalar has 1 to %d of the characters A-Z a-z 0-9 . _ -",
+                             LIMIT_SCALAR_NAME);
+    }
+    return CODE_OK;
+}
+
+bool scalars_copy(struct push *push, const struct push_offer *offer)
+{
+    if (offer->n_scalars == 0)
+        return true;
+    push->scalars = calloc(offer->n_scalars, sizeof *push->scalars);
+    if (push->scalars == NULL)
+        return false;
+    push->n_scalars = (uint32_t)offer->n_scalars;
+    for (uint32_t i = 0; i < push->n_scalars; i++) {
+        push->scalars[i].value = offer->scalars[i].value;
+        memcpy(push->scalars[i].name, offer->scalars[i].name, strlen(offer->scalars[i].name));
+    }
+    return true;
+}
+
+/* -- Pushes -- */
+
+static void decide_on_norms(struct traces *traces, struct part *part, uint64_t now_ms)
+{
+    if (traces->has_offers)
+        return;
+    traces->has_offers = true;
+    traces->skips_norms = now_ms < part->next_norms_ms;
+    if (!traces->skips_norms)
+        part->next_norms_ms = now_ms + NORMS_MS;
+}
+
+void traces_heard(struct part *part, const struct peer *peer, uint32_t worker, uint64_t now_ms)
+{
+    decide_on_norms(round_open(part)->traces, part, now_ms);
+    uint32_t i = worker; /* the worker's index if all workers come in their order */
+    if (i >= part->n_members || part->members[i].worker != worker)
+        for (i = 0; i < part->n_members && part->members[i].worker != worker;)
+            i++;
+    if (i == part_traced_workers(part))
+        return;
+    part->n_members += i == part->n_members;
+    part->members[i].worker = worker;
+    part->members[i].heard_ms = now_ms;
+    memcpy(part->members[i].host, peer->host, sizeof peer->host);
+}
+
+void traces_push(struct traces *traces, struct push *push, uint64_t now_ms)
+{
+    push->place = traces_place(traces, push->part, push->worker);
+    traces->pushed_ms = now_ms;
+    if (push->place < TRACED_WORKERS) {
+        struct worker_trace *trace = &traces->workers[push->place];
+        if (push->final)
+            trace->final_ms = now_ms;
+        if (push->n_scalars > 0 && allocate_scalars(trace))
+            for (uint32_t i = 0; i < push->n_scalars; i++)
+                add_scalar(trace, &push->scalars[i]);
+    }
+    free(push->scalars);
+    push->scalars = NULL;
+    push->n_scalars = 0;
+}
+
+void traces_repeat(const struct part *part, uint32_t worker)
+{
+    struct traces *traces = round_open(part)->traces;
+    const uint32_t place = traces_place(traces, part, worker);
+    if (place < TRACED_WORKERS)
+        traces->workers[place].repeats++;
+}
+
+void traces_reset_squares(struct traces *traces)
+{
+    for (uint32_t i = 0; i < traces->n_workers; i++)
+        atomic_store(&traces->workers[i].squares, 0);
+}
+
+void add_squares(_Atomic double *to, double squares)
+{
+    double before = atomic_load_explicit(to, memory_order_relaxed);
+    while (!atomic_compare_exchange_weak(to, &before, before + squares))
+        ;
+}

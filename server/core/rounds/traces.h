@@ -1,0 +1,34 @@
+/* Per-worker statistics of a round, for monitoring. */
+#pragma once
+
+#include "core/core.h"
+#include "core/rounds/round.h"
+
+/* What the traces of a round need at most. */
+uint64_t traces_bytes(const struct part *part);
+
+struct traces *traces_new(const struct part *part); /* NULL: no memory */
+void traces_free(struct traces *traces);            /* NULL is allowed */
+
+/* Returns the place of the worker in traces.workers, or TRACED_WORKERS if it has none. */
+uint32_t traces_place(struct traces *traces, const struct part *part, uint32_t worker);
+
+/* The peer has offered a push as this worker: updates part.members. */
+void traces_heard(struct part *part, const struct peer *peer, uint32_t worker, uint64_t now_ms);
+
+/* The push is added to its round. Takes its scalars, unless there is no memory for them. */
+void traces_push(struct traces *traces, struct push *push, uint64_t now_ms);
+
+/* The worker has repeated a push, which counts only once. */
+void traces_repeat(const struct part *part, uint32_t worker);
+
+MUST_USE enum code scalars_check(const struct push_offer *offer, struct error *error);
+
+/* Copies the scalars of an offer, after scalars_check(). Returns false without memory. */
+MUST_USE bool scalars_copy(struct push *push, const struct push_offer *offer);
+
+/* Forgets the norms of the workers, because all tensors will be folded and measured again. */
+void traces_reset_squares(struct traces *traces);
+
+/* Adds to a number that several threads may change. */
+void add_squares(_Atomic double *to, double squares);
