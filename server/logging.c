@@ -1,7 +1,7 @@
 /* Writes log lines for the start of the server, and for what the core does. */
 #include <string.h>
 
-#include "access/gate.h"
+#include "access/authenticator.h"
 #include "core/rounds/batch.h"
 #include "root.h"
 
@@ -83,7 +83,7 @@ static enum log_level refusal_level(const struct server *s, const struct reply *
 {
     const enum code code = reply->error.code;
     const bool is_second = code == CODE_ALREADY_EXISTS || code == CODE_STALE_ROUND;
-    if (is_second && reply->request == EVENT_PUSH && reply->part != NULL && reply->part->elastic)
+    if (is_second && reply->request == EVENT_PUSH && reply->part != NULL && reply->part->is_elastic)
         return LOG_LEVEL_DEBUG; /* another worker has done the same work */
     if (code == CODE_INTERNAL)
         return LOG_LEVEL_ERROR;
@@ -126,14 +126,14 @@ static void logging_created(struct server *s, const struct part *part)
         return;
     log_at(s->log, level, LOG_GROUP_CORE, "job created", LOG_TEXT("job", part->job->name),
            LOG_TEXT("part", log_if_set(part->name)), LOG_UINT("nodes", part->tape.size),
-           LOG_UINT(part->elastic ? "microbatches" : "world_size", part->rules.world_size),
+           LOG_UINT(part->is_elastic ? "microbatches" : "world_size", part->rules.world_size),
            LOG_UINT("gradient_bytes", part->grads_bytes));
 }
 
 /* Writes who has changed a job by hand. */
 static void logging_change(struct server *s, const struct reply *reply, const char *change)
 {
-    const struct visitor *v = net_peer_visitor(reply->peer);
+    const struct principal *v = net_peer_principal(reply->peer);
     if (!log_takes(s->log, LOG_LEVEL_INFO))
         return;
     log_info(s->log, LOG_GROUP_ACCESS, change, LOG_TEXT("job", reply->job_name),

@@ -12,7 +12,7 @@
 #include "root.h"
 
 enum {
-    FAREWELL_MS = 1000 /* time that a stop allows for replies that are still being sent */
+    GRACEFUL_CLOSE_MS = 1000 /* time that a stop allows for replies that are still being sent */
 };
 
 /* -- New -- */
@@ -116,7 +116,7 @@ void loops_close(struct server *s)
 {
     for (unsigned i = 0; i < s->n_loops; i++) {
         struct io_loop *l = &s->loops[i];
-        net_close(l->net, FAREWELL_MS, loop_on_net_closed, l);
+        net_close(l->net, GRACEFUL_CLOSE_MS, loop_on_net_closed, l);
         if (i > 0 && !l->threaded)
             uv_run(l->uv, UV_RUN_DEFAULT);
     }

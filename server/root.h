@@ -110,7 +110,7 @@ void server_numbers(void *server, struct admin_numbers *numbers);
 
 /* -- secrets.c -- */
 
-/* Sets handshakes.credentials and handshakes.gate, unless the server needs none. */
+/* Sets handshakes.credentials and handshakes.authenticator, unless the server needs none. */
 MUST_USE enum code secrets_open(struct server *server, struct error *error);
 void secrets_free(struct server *server);
 

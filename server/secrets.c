@@ -12,7 +12,7 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "access/gate.h"
+#include "access/authenticator.h"
 #include "base/folders.h"
 #include "proto/transport.h"
 #include "root.h"
@@ -89,7 +89,7 @@ static void refresh_certificate(struct server *s)
     }
     log_info(s->log, LOG_GROUP_SERVER, "new connections get the new certificate", LOG_NONE);
     credentials_pin(s->handshakes.credentials, pin);
-    if (gate_set_pin(s->handshakes.gate, pin, &error) != CODE_OK)
+    if (authenticator_set_pin(s->handshakes.authenticator, pin, &error) != CODE_OK)
         log_error(s->log, LOG_GROUP_SERVER, "new tokens will not match the new certificate",
                   LOG_TEXT("reason", name_folder(s, &error)));
 }
@@ -98,7 +98,7 @@ static void refresh_certificate(struct server *s)
 static void refresh_tokens(struct server *s)
 {
     struct error error;
-    bool broken = gate_refresh(s->handshakes.gate, &error) != CODE_OK;
+    bool broken = authenticator_refresh(s->handshakes.authenticator, &error) != CODE_OK;
     if (!atomic_exchange(&s->tokens_are_broken, broken) && broken)
         log_error(s->log, LOG_GROUP_SERVER,
                   "cannot read tokens; the ones that were read before stay in use",
@@ -107,7 +107,7 @@ static void refresh_tokens(struct server *s)
 
 void server_refresh(struct server *s)
 {
-    if (!s->handshakes.gate)
+    if (!s->handshakes.authenticator)
         return;
     refresh_certificate(s);
     refresh_tokens(s);
@@ -117,7 +117,7 @@ void secrets_check_folder(struct server *s)
 {
     struct stat named, held;
     const bool was_replaced = s->identity_is_replaced;
-    s->identity_is_replaced = s->handshakes.gate && stat(s->identity, &named) == 0 &&
+    s->identity_is_replaced = s->handshakes.authenticator && stat(s->identity, &named) == 0 &&
                               stat(s->held_identity, &held) == 0 &&
                               (named.st_dev != held.st_dev || named.st_ino != held.st_ino);
     if (s->identity_is_replaced && !was_replaced)
@@ -157,12 +157,12 @@ enum code secrets_open(struct server *s, struct error *error)
     }
     unsigned char pin[PIN_BYTES];
     credentials_pin(s->handshakes.credentials, pin);
-    s->handshakes.gate = gate_new(s->held_identity, pin, error);
+    s->handshakes.authenticator = authenticator_new(s->held_identity, pin, error);
     s->handshakes.local_needs_token = o->local_needs_token;
     s->handshakes.answered_places = (unsigned)o->answered_places;
     s->handshakes.refresh = server_refresh;
     s->handshakes.server = s;
-    if (s->handshakes.gate)
+    if (s->handshakes.authenticator)
         return CODE_OK;
     name_folder(s, error);
     return error->code;
@@ -183,7 +183,7 @@ void secrets_reserve_ports(struct server *s)
 void secrets_free(struct server *s)
 {
     credentials_free(s->handshakes.credentials);
-    gate_free(s->handshakes.gate);
+    authenticator_free(s->handshakes.authenticator);
     while (s->n_guards > 0)
         close(s->guards[--s->n_guards]);
 }

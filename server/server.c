@@ -225,7 +225,7 @@ static enum code start_admin(struct server *s, struct error *error)
         .history = s->history,
         .log = s->log,
         .credentials = s->handshakes.credentials,
-        .gate = s->handshakes.gate,
+        .authenticator = s->handshakes.authenticator,
         .local_needs_token = s->handshakes.local_needs_token,
         .key = s->options->admin_key[0] ? s->options->admin_key : NULL,
         .version = GRADFOLD_VERSION,

@@ -9,8 +9,8 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "access/authenticator.h"
 #include "access/environment.h"
-#include "access/gate.h"
 #include "command.h"
 #include "tls/credentials.h"
 #include "tls/identity.h"
@@ -351,7 +351,7 @@ static enum exit_status init_folder(const struct command_line *line)
     bool made;
     unsigned char pin[PIN_BYTES];
     struct error error;
-    struct gate *gate = NULL;
+    struct authenticator *authenticator = NULL;
     struct credentials *credentials = NULL;
     const char *folder = line->operands[1];
     if (line->n_operands != 2)
@@ -363,11 +363,12 @@ static enum exit_status init_folder(const struct command_line *line)
     }
     if (credentials != NULL) {
         credentials_pin(credentials, pin);
-        gate = gate_new(folder, pin, &error);
+        authenticator = authenticator_new(folder, pin, &error);
     }
-    enum exit_status status =
-        gate != NULL ? STATUS_DONE : fail(STATUS_FILE, "make the secrets of a server", &error);
-    gate_free(gate);
+    enum exit_status status = authenticator != NULL
+                                  ? STATUS_DONE
+                                  : fail(STATUS_FILE, "make the secrets of a server", &error);
+    authenticator_free(authenticator);
     credentials_free(credentials);
     return status;
 }

@@ -4,7 +4,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "access/gate.h"
+#include "access/authenticator.h"
 #include "link/link.h"
 #include "link/report.h"
 #include "tls/channel.h"

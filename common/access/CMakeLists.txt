@@ -1,3 +1,3 @@
-gradfold_layer(access SOURCES environment.c gate.c rights.c token.c
+gradfold_layer(access SOURCES environment.c authenticator.c rights.c token.c
     LINKS tls base Threads::Threads
 )

@@ -161,7 +161,7 @@ static const char *const switch_words[] = {"off", "on", "false", "true", "no",
                                            "yes", "0",  "1",     NULL};
 
 /* Writes "expected a size from 1MiB to 4GiB". */
-static void say_expected(const struct command_option *option, char out[static 256])
+static void describe_expected(const struct command_option *option, char out[static 256])
 {
     static const char *const things[] = {[OPTION_COUNT] = "whole number",
                                          [OPTION_BYTES] = "size",
@@ -229,7 +229,7 @@ static enum command_line_outcome set_value(struct command_line *line,
     line->given[line->n_given++] = (struct option_given){.option = option, .text = text};
     if (option_accepts(option, text, &value->number))
         return COMMAND_LINE_READ;
-    say_expected(option, why);
+    describe_expected(option, why);
     return command_line_refuse(line, option->name, text, why);
 }
 

@@ -6,9 +6,9 @@
 #include "core/record.h"
 
 enum {
-    PATIENCE = 3,      /* times the usual duration of a round */
-    WAIT_MS = 2000,    /* shorter waits are normal */
-    SILENCE_MS = 10000 /* a shorter silence is normal */
+    TIMEOUT_ROUNDS = 3, /* times the usual duration of a round */
+    WAIT_MS = 2000,     /* shorter waits are normal */
+    SILENCE_MS = 10000  /* a shorter silence is normal */
 };
 
 #define ON_OTHER_SERVER "dealt elsewhere" /* the home of an elastic job */
@@ -28,7 +28,7 @@ static uint64_t usual_ms(const struct part *part)
 static uint64_t unusual_silence_ms(const struct part *part, uint64_t since_ms, uint64_t now_ms)
 {
     const uint64_t silence_ms = age_at(now_ms, since_ms);
-    return silence_ms > SILENCE_MS + PATIENCE * usual_ms(part) ? silence_ms : 0;
+    return silence_ms > SILENCE_MS + TIMEOUT_ROUNDS * usual_ms(part) ? silence_ms : 0;
 }
 
 static struct activity plain_activity(const struct part *part, uint64_t now_ms)
@@ -39,7 +39,7 @@ static struct activity plain_activity(const struct part *part, uint64_t now_ms)
         return (struct activity){.state = "finished", .since_ms = part->job->ended_ms};
     if (open->pushes > 0) {
         const uint64_t waited_ms = age_at(now_ms, open->traces->pushed_ms);
-        const bool waits = waited_ms > WAIT_MS + PATIENCE * usual_ms(part);
+        const bool waits = waited_ms > WAIT_MS + TIMEOUT_ROUNDS * usual_ms(part);
         return (struct activity){.state = waits ? "waiting" : "running",
                                  .since_ms = open->traces->pushed_ms,
                                  .silent_ms = waits ? waited_ms : 0,
@@ -54,34 +54,34 @@ static struct activity plain_activity(const struct part *part, uint64_t now_ms)
 }
 
 /* When a worker last began a micro-batch or worked on a checkpoint. 0: none does so now. */
-static uint64_t last_work_ms(const struct training *training)
+static uint64_t last_work_ms(const struct elastic_job *elastic)
 {
-    uint64_t work_ms = training->saver != NULL ? training->saver->facts.heard_ms : 0;
-    for (size_t i = 0; i < training->n_workers; i++)
-        if (training->workers[i]->is_computing)
-            work_ms = MAX(work_ms, training->workers[i]->heard_ms);
+    uint64_t work_ms = elastic->saver != NULL ? elastic->saver->status.heard_ms : 0;
+    for (size_t i = 0; i < elastic->n_workers; i++)
+        if (elastic->workers[i]->is_computing)
+            work_ms = MAX(work_ms, elastic->workers[i]->heard_ms);
     return work_ms;
 }
 
-static struct activity training_activity(const struct training *training, uint64_t now_ms,
-                                         bool store_is_full)
+static struct activity elastic_job_activity(const struct elastic_job *elastic, uint64_t now_ms,
+                                            bool store_is_full)
 {
-    const struct part *part = job_main_part(training->part->job);
+    const struct part *part = job_main_part(elastic->part->job);
     const struct round *open = round_open(part);
     const uint64_t pushed_ms = open->pushes > 0 ? open->traces->pushed_ms : open->opened_ms;
-    if (training_is_finished(training))
+    if (elastic_job_is_finished(elastic))
         return (struct activity){.state = "finished", .since_ms = pushed_ms};
-    if (training->is_outdated)
-        return (struct activity){.state = ON_OTHER_SERVER, .since_ms = training->left_ms};
+    if (elastic->is_outdated)
+        return (struct activity){.state = ON_OTHER_SERVER, .since_ms = elastic->left_ms};
     const bool lacks_space = store_is_full && part->rules.durability == DURABILITY_SERVER;
     const char *reason = lacks_space ? RECORD_STORE_IS_FULL : NULL;
     /* The silence begins with the last push, so that workers that crash in a loop do not end it. */
-    if (training->n_workers == 0)
+    if (elastic->n_workers == 0)
         return (struct activity){.state = "no workers",
                                  .reason = reason,
-                                 .since_ms = training->left_ms,
+                                 .since_ms = elastic->left_ms,
                                  .silent_ms = unusual_silence_ms(part, pushed_ms, now_ms)};
-    const uint64_t work_ms = lacks_space ? 0 : last_work_ms(training);
+    const uint64_t work_ms = lacks_space ? 0 : last_work_ms(elastic);
     const uint64_t progress_ms = MAX(pushed_ms, work_ms);
     const uint64_t silent_ms = unusual_silence_ms(part, progress_ms, now_ms);
     return (struct activity){.state = lacks_space || silent_ms > 0 ? "waiting" : "running",
@@ -94,10 +94,10 @@ struct activity activity_of(const struct part *part, uint64_t now_ms, bool store
 {
     if (part->deleted)
         return (struct activity){.state = "deleted", .since_ms = now_ms};
-    if (!part->elastic)
+    if (!part->is_elastic)
         return plain_activity(part, now_ms);
-    if (part->job->training != NULL)
-        return training_activity(part->job->training, now_ms, store_is_full);
+    if (part->job->elastic != NULL)
+        return elastic_job_activity(part->job->elastic, now_ms, store_is_full);
     if (part->kind == PART_GRADIENT_SHARD)
         return (struct activity){.state = ON_OTHER_SERVER, .since_ms = part->created_ms};
     return (struct activity){

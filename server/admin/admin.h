@@ -48,7 +48,7 @@ struct admin_numbers {
 };
 
 struct credentials;
-struct gate;
+struct authenticator;
 struct history;
 
 /* All pointers are borrowed until the admin server is closed. */
@@ -61,9 +61,9 @@ struct admin_config {
     struct log *log; /* may be NULL */
     /* For https. Clients on other machines must use it, and need a token. NULL: they need not. */
     struct credentials *credentials;
-    struct gate *gate;      /* checks tokens; NULL without credentials */
-    bool local_needs_token; /* clients on this machine need a token, too */
-    const char *key;        /* the secret start of all paths, without slashes; NULL: none */
+    struct authenticator *authenticator; /* checks tokens; NULL without credentials */
+    bool local_needs_token;              /* clients on this machine need a token, too */
+    const char *key; /* the secret start of all paths, without slashes; NULL: none */
     const char *version;
     const char *kernels;
     struct admin_limits limits;

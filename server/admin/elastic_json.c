@@ -12,9 +12,9 @@ enum {
     WORKERS_SHOWN = 1024 /* more workers would keep the core's mutex for too long */
 };
 
-bool part_shows_training(const struct part *part)
+bool part_shows_elastic_job(const struct part *part)
 {
-    return part->elastic && !part->deleted && part == job_main_part(part->job);
+    return part->is_elastic && !part->deleted && part == job_main_part(part->job);
 }
 
 /* The node is checked, because a client can mark any node as the loss. */
@@ -35,14 +35,14 @@ double elastic_loss(const struct round *closed)
     return loss;
 }
 
-const struct death *elastic_death(const struct training *training)
+const struct death *elastic_death(const struct elastic_job *elastic)
 {
-    return training_is_finished(training) ? NULL : training_worst_death(training);
+    return elastic_job_is_finished(elastic) ? NULL : elastic_job_worst_death(elastic);
 }
 
-static void write_problems(struct text *out, const struct training *training, uint64_t now_ms)
+static void write_problems(struct text *out, const struct elastic_job *elastic, uint64_t now_ms)
 {
-    const struct death *death = elastic_death(training);
+    const struct death *death = elastic_death(elastic);
     if (death != NULL) {
         text_add(out, ",\"deaths\":{\"workers\":");
         text_uint(out, death->count);
@@ -50,11 +50,11 @@ static void write_problems(struct text *out, const struct training *training, ui
         text_number(out, "microbatch", death->microbatch);
         text_add(out, "}");
     }
-    if (training->refusal.code != CODE_OK && !training_is_finished(training)) {
+    if (elastic->refusal.code != CODE_OK && !elastic_job_is_finished(elastic)) {
         text_add(out, ",\"refusal\":{\"code\":");
-        text_json(out, code_name((int)training->refusal.code));
-        text_string(out, "message", training->refusal.message);
-        text_number(out, "age_ms", age_at(now_ms, training->refusal_ms));
+        text_json(out, code_name((int)elastic->refusal.code));
+        text_string(out, "message", elastic->refusal.message);
+        text_number(out, "age_ms", age_at(now_ms, elastic->refusal_ms));
         text_add(out, "}");
     }
 }
@@ -79,52 +79,52 @@ void elastic_write_tombstones(struct text *out, const struct core *core)
 
 void elastic_write_summary(struct text *out, const struct part *part, uint64_t now_ms)
 {
-    const struct training *training = part->job->training;
+    const struct elastic_job *elastic = part->job->elastic;
     text_bool(out, "elastic", true);
     text_key(out, "loss");
     text_real(out, elastic_loss(round_newest_closed(part)));
     text_number(out, "step",
-                training != NULL ? training_steps_done(training) : round_open(part)->number);
-    text_number(out, "live_workers", training != NULL ? training->n_workers : 0);
-    if (training == NULL)
+                elastic != NULL ? elastic_job_steps_done(elastic) : round_open(part)->number);
+    text_number(out, "live_workers", elastic != NULL ? elastic->n_workers : 0);
+    if (elastic == NULL)
         return;
     text_key(out, "run");
-    write_run_id(out, training->part->uid);
-    if (training->planned_steps > 0)
-        text_number(out, "planned_steps", training->planned_steps);
-    if (training->checkpoints.current.pieces != NULL)
-        text_number(out, "checkpoint_step", training->checkpoints.current.step);
-    text_number(out, "microbatches", training->spec.microbatches);
+    write_run_id(out, elastic->part->uid);
+    if (elastic->planned_steps > 0)
+        text_number(out, "planned_steps", elastic->planned_steps);
+    if (elastic->checkpoints.current.blobs != NULL)
+        text_number(out, "checkpoint_step", elastic->checkpoints.current.step);
+    text_number(out, "microbatches", elastic->spec.microbatches);
     text_number(out, "skipped_microbatches", part->skipped);
-    write_problems(out, training, now_ms);
+    write_problems(out, elastic, now_ms);
 }
 
 static const char *worker_activity(const struct worker *worker)
 {
-    if (worker->facts.is_computing)
+    if (worker->status.is_computing)
         return "computing";
-    if (worker->training->saver == worker)
+    if (worker->elastic->saver == worker)
         return "saving";
-    if (worker->facts.is_sending)
+    if (worker->status.is_sending)
         return "sending";
-    if (worker->facts.is_waiting)
+    if (worker->status.is_waiting)
         return "waiting";
-    return worker->facts.is_leaving ? "idle" : "updating";
+    return worker->status.is_leaving ? "idle" : "updating";
 }
 
 static void write_live_worker(struct text *out, const struct worker *worker, uint64_t now_ms)
 {
     text_add(out, "{\"name\":");
     text_json(out, worker->name);
-    text_number(out, "step", worker->facts.step);
+    text_number(out, "step", worker->status.step);
     text_string(out, "activity", worker_activity(worker));
-    if (worker->facts.is_computing)
+    if (worker->status.is_computing)
         text_number(out, "microbatch", worker->computing);
-    text_number(out, "microbatch_us", worker->facts.microbatch_us);
-    text_number(out, "microbatches", worker->dealt);
-    text_number(out, "microbatches_before", worker->dealt_before);
+    text_number(out, "microbatch_us", worker->status.microbatch_us);
+    text_number(out, "microbatches", worker->assigned);
+    text_number(out, "microbatches_before", worker->assigned_before);
     text_number(out, "silent_ms",
-                worker->facts.is_waiting ? 0 : age_at(now_ms, worker->facts.heard_ms));
+                worker->status.is_waiting ? 0 : age_at(now_ms, worker->status.heard_ms));
     text_add(out, "}");
 }
 
@@ -135,16 +135,16 @@ static bool microbatch_is_open(const struct round *round, uint32_t microbatch)
 
 void elastic_write_details(struct text *out, const struct part *part, uint64_t now_ms)
 {
-    const struct training *training = part->job->training;
+    const struct elastic_job *elastic = part->job->elastic;
     text_add(out, ",\"workers\":[");
-    for (size_t i = 0; training != NULL && i < training->n_workers && i < WORKERS_SHOWN; i++) {
+    for (size_t i = 0; elastic != NULL && i < elastic->n_workers && i < WORKERS_SHOWN; i++) {
         text_add(out, i == 0 ? "" : ",");
-        write_live_worker(out, training_worker(training, i), now_ms);
+        write_live_worker(out, elastic_job_worker(elastic, i), now_ms);
     }
     text_add(out, "],\"open_microbatches\":[");
     /* While a round closes, the step that is shown has all its micro-batches. */
-    if (training != NULL && part_takes_partial_sums(part) && part->n_closing == 0 &&
-        !training_is_finished(training))
+    if (elastic != NULL && part_takes_partial_sums(part) && part->n_closing == 0 &&
+        !elastic_job_is_finished(elastic))
         workers_write(out, round_open(part), UINT32_MAX, microbatch_is_open);
     text_add(out, "]");
 }

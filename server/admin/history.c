@@ -217,7 +217,7 @@ void history_add_round(struct history *h, const struct round *round)
     text_real(&object, (double)(round->closed_ms - round->opened_ms) / 1000);
     text_number(&object, "pushes", round->pushes);
     text_number(&object, "bytes", round->bytes);
-    if (part_shows_training(part)) {
+    if (part_shows_elastic_job(part)) {
         text_add(&object, ",\"workers\":[]");
         text_key(&object, "loss");
         text_real(&object, elastic_loss(round));

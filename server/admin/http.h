@@ -5,7 +5,7 @@
 
 #include <microhttpd.h>
 
-#include "access/gate.h"
+#include "access/authenticator.h"
 #include "admin/admin.h"
 #include "admin/text.h"
 #include "core/rounds/round.h"
@@ -14,9 +14,9 @@
 struct admin {
     struct admin_config config;
     enum admin_state state;
-    double started_s;       /* seconds since 1970 */
-    struct visitor visitor; /* the client whose request is handled now */
-    unsigned open;          /* libuv handles and tunnels; the last one frees the admin */
+    double started_s;           /* seconds since 1970 */
+    struct principal principal; /* the client whose request is handled now */
+    unsigned open;              /* libuv handles and tunnels; the last one frees the admin */
     void (*closed)(void *context);
     void *closed_context;
 
@@ -135,19 +135,19 @@ struct MHD_Response *answer_response(struct long_answer *answer);
 struct death;
 
 /* The part is the main part of an elastic job, so its "workers" are micro-batches. The job has no
- * struct training if it cannot resume. */
-bool part_shows_training(const struct part *part);
+ * struct elastic_job if it cannot resume. */
+bool part_shows_elastic_job(const struct part *part);
 
 /* Returns NAN if the round has no loss, or if `closed` is NULL. */
 double elastic_loss(const struct round *closed);
 
 /* The micro-batch in which most workers were lost. NULL: there is none, or the job is finished. */
-const struct death *elastic_death(const struct training *training);
+const struct death *elastic_death(const struct elastic_job *elastic);
 
 /* Adds a first member with its comma to a JSON object, unless no run was deleted. */
 void elastic_write_tombstones(struct text *out, const struct core *core);
 
-/* Both add members to the JSON object of a part for which part_shows_training() is true. The
+/* Both add members to the JSON object of a part for which part_shows_elastic_job() is true. The
  * details are the live workers and the open micro-batches. */
 void elastic_write_summary(struct text *out, const struct part *part, uint64_t now_ms);
 void elastic_write_details(struct text *out, const struct part *part, uint64_t now_ms);

@@ -68,7 +68,7 @@ static void write_part(struct text *out, const struct core *core, const struct p
         write_notice(out, part->job);
     if (activity->reason != NULL)
         text_string(out, "reason", activity->reason);
-    if (part_shows_training(part))
+    if (part_shows_elastic_job(part))
         elastic_write_summary(out, part, now_ms);
     if (!part->restored)
         return;
@@ -266,7 +266,7 @@ static void stream_job(struct job_stream *s)
     text_number(&s->answer.text, "gradient_bytes", s->part->grads_bytes);
     if (!s->part->deleted)
         write_missing(&s->answer.text, s->part, s->now_ms);
-    if (part_shows_training(s->part))
+    if (part_shows_elastic_job(s->part))
         elastic_write_details(&s->answer.text, s->part, s->now_ms);
     text_add(&s->answer.text, ",\"rounds\":[");
     s->next = stream_rounds;
@@ -317,7 +317,7 @@ struct MHD_Response *jobs_response(const struct admin *admin, bool parts)
     elastic_write_tombstones(&s->answer.text, admin->config.core);
     text_add(&s->answer.text, "\"jobs\":[");
     for (const struct job *job = NULL; (job = core_next_job(admin->config.core, job)) != NULL;)
-        if (visitor_sees(&admin->visitor, job->name))
+        if (principal_sees(&admin->principal, job->name))
             text_add_bytes(&s->names, job->name, strlen(job->name) + 1);
     admin_unlock(admin);
     s->answer.text.failed |= s->names.failed;

@@ -61,7 +61,7 @@ static const struct metric core_metrics[] = {
           "Memory that all jobs can reserve together, most of --memory."),
     COUNTER(core_stats, memory_refusals, "memory_refusals",
             "Requests that were refused because their job could not reserve more memory."),
-    GAUGE(core_stats, memory_lent, "memory_lent_bytes",
+    GAUGE(core_stats, memory_borrowed, "memory_lent_bytes",
           "Unreserved memory that jobs have borrowed for pushes and sums."),
     GAUGE(core_stats, memory_kept, "memory_kept_bytes",
           "Free memory that the server keeps for the next pushes and sums."),
@@ -266,22 +266,22 @@ static void set_figure(struct job_figures *figures, enum job_metric metric, uint
     figures->values[metric] = value;
 }
 
-static void read_training(const struct training *training, uint64_t now_ms,
-                          struct job_figures *figures)
+static void read_elastic_job(const struct elastic_job *elastic, uint64_t now_ms,
+                             struct job_figures *figures)
 {
-    const struct part *part = job_main_part(training->part->job);
-    const struct death *death = elastic_death(training);
-    set_figure(figures, JOB_STEP, training_steps_done(training));
-    if (training->planned_steps > 0)
-        set_figure(figures, JOB_PLANNED_STEPS, training->planned_steps);
-    if (training->checkpoints.current.pieces != NULL)
-        set_figure(figures, JOB_CHECKPOINT_STEP, training->checkpoints.current.step);
-    set_figure(figures, JOB_FINISHED, training_is_finished(training));
-    set_figure(figures, JOB_LIVE_WORKERS, training->n_workers);
+    const struct part *part = job_main_part(elastic->part->job);
+    const struct death *death = elastic_death(elastic);
+    set_figure(figures, JOB_STEP, elastic_job_steps_done(elastic));
+    if (elastic->planned_steps > 0)
+        set_figure(figures, JOB_PLANNED_STEPS, elastic->planned_steps);
+    if (elastic->checkpoints.current.blobs != NULL)
+        set_figure(figures, JOB_CHECKPOINT_STEP, elastic->checkpoints.current.step);
+    set_figure(figures, JOB_FINISHED, elastic_job_is_finished(elastic));
+    set_figure(figures, JOB_LIVE_WORKERS, elastic->n_workers);
     set_figure(figures, JOB_DEATHS, death != NULL ? death->count : 0);
     set_figure(figures, JOB_SKIPPED, part->skipped);
-    if (training->refusal.code != CODE_OK)
-        set_figure(figures, JOB_REFUSAL_AGE, age_at(now_ms, training->refusal_ms) / 1000);
+    if (elastic->refusal.code != CODE_OK)
+        set_figure(figures, JOB_REFUSAL_AGE, age_at(now_ms, elastic->refusal_ms) / 1000);
     figures->loss = elastic_loss(round_newest_closed(part));
 }
 
@@ -291,9 +291,9 @@ static void read_figures(const struct core *core, const struct job *job,
     const uint64_t now_ms = numbers->now_ms;
     const struct round *open = round_open(job_main_part(job));
     const struct activity activity = activity_of(open->part, now_ms, numbers->state_full != 0);
-    const bool is_elastic = part_shows_training(open->part);
+    const bool is_elastic = part_shows_elastic_job(open->part);
     const bool is_finished =
-        job->training != NULL ? training_is_finished(job->training) : job->ended_ms != 0;
+        job->elastic != NULL ? elastic_job_is_finished(job->elastic) : job->ended_ms != 0;
     *figures = (struct job_figures){.loss = NAN};
     memcpy(figures->name, job->name, sizeof job->name);
     if (!is_elastic)
@@ -304,8 +304,8 @@ static void read_figures(const struct core *core, const struct job *job,
                is_finished ? 0 : age_at(now_ms, open->opened_ms) / 1000);
     set_figure(figures, JOB_SILENT, activity.silent_ms / 1000);
     set_figure(figures, JOB_MEMORY, core_memory_held(core, job));
-    if (job->training != NULL)
-        read_training(job->training, now_ms, figures);
+    if (job->elastic != NULL)
+        read_elastic_job(job->elastic, now_ms, figures);
     for (size_t i = 0; i < COUNT(faults); i++)
         figures->refused[i] = job->refused[faults[i]];
 }
@@ -318,7 +318,7 @@ static size_t read_jobs(const struct admin *admin, const struct admin_numbers *n
     size_t n = 0;
     admin_lock(admin);
     while (n < most && (job = core_next_job(admin->config.core, job)) != NULL)
-        if (visitor_sees(&admin->visitor, job->name))
+        if (principal_sees(&admin->principal, job->name))
             read_figures(admin->config.core, job, numbers, &jobs[n++]);
     admin_unlock(admin);
     return n;

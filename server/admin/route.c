@@ -90,23 +90,23 @@ static enum code admit_token(const struct http_request *r, struct error *error)
     char *password = NULL;
     char *user = MHD_basic_auth_get_username_password(r->connection, &password);
     const bool is_bearer = strncasecmp(given, bearer, sizeof bearer - 1) == 0;
-    enum code code =
-        gate_admit(r->admin->config.gate, is_bearer ? given + sizeof bearer - 1 : password,
-                   (uint64_t)time(NULL), &r->admin->visitor, error);
+    enum code code = authenticator_admit(r->admin->config.authenticator,
+                                         is_bearer ? given + sizeof bearer - 1 : password,
+                                         (uint64_t)time(NULL), &r->admin->principal, error);
     free(user);
     free(password);
     return code;
 }
 
-/* Sets admin.visitor. Returns 0, or the status of the refusal; `error` says why. */
-static unsigned find_visitor(const struct http_request *r, struct error *error)
+/* Sets admin.principal. Returns 0, or the status of the refusal; `error` says why. */
+static unsigned find_principal(const struct http_request *r, struct error *error)
 {
     const struct admin_config *config = &r->admin->config;
     const union MHD_ConnectionInfo *info =
         MHD_get_connection_info(r->connection, MHD_CONNECTION_INFO_CLIENT_ADDRESS);
     const bool near = info != NULL && address_is_loopback(info->client_addr);
     const char *host = header_of(r, "Host");
-    visitor_trusted(&r->admin->visitor);
+    principal_trusted(&r->admin->principal);
     /* A page of another site can load answers as pictures or frames, and see whether that works.
      * Its links may lead here. */
     if (strcmp(header_of(r, "Sec-Fetch-Site"), "cross-site") == 0 &&
@@ -115,7 +115,7 @@ static unsigned find_visitor(const struct http_request *r, struct error *error)
         return MHD_HTTP_FORBIDDEN;
     }
     const bool needs_token = config->key == NULL && (!near || config->local_needs_token);
-    if (config->gate != NULL && (header_of(r, "Authorization")[0] != '\0' || needs_token))
+    if (config->authenticator != NULL && (header_of(r, "Authorization")[0] != '\0' || needs_token))
         return admit_token(r, error) == CODE_OK ? 0 : MHD_HTTP_UNAUTHORIZED;
     if (!near || host[0] == '\0' || dashboard_allows_host(host))
         return 0;
@@ -180,7 +180,7 @@ static enum MHD_Result get_file(const struct http_request *r)
 /* The server may not show the job to this client. */
 static enum MHD_Result hide_job(const struct http_request *r, const char *name)
 {
-    const struct visitor *v = &r->admin->visitor;
+    const struct principal *v = &r->admin->principal;
     struct error error;
     access_explain(DENIED_JOB, &v->rights, v->id, VERB_READ, name, 0, 0, &error);
     return send_http_error(r, MHD_HTTP_FORBIDDEN, error.message);
@@ -223,7 +223,7 @@ static enum MHD_Result get_job(const struct http_request *r)
         return send_http_error(r, MHD_HTTP_BAD_REQUEST, "the argument 'nodes' must be a number");
     if (!decode_name(r->name, name, &page))
         return send_http_error(r, MHD_HTTP_NOT_FOUND, "no such job");
-    if (!visitor_sees(&r->admin->visitor, name))
+    if (!principal_sees(&r->admin->principal, name))
         return hide_job(r, name);
     if (strcmp(page, "/rounds") == 0)
         return get_rounds(r, name);
@@ -283,9 +283,9 @@ enum MHD_Result route_request(struct admin *admin, struct MHD_Connection *connec
     if (route->is_public)
         return route->get(&r);
     const struct access asked = {route->verb, "", 0};
-    unsigned status = find_visitor(&r, &error);
-    if (status == 0 &&
-        gate_decide(admin->config.gate, &admin->visitor, &asked, 0, &error) != CODE_OK)
+    unsigned status = find_principal(&r, &error);
+    if (status == 0 && authenticator_decide(admin->config.authenticator, &admin->principal, &asked,
+                                            0, &error) != CODE_OK)
         status = MHD_HTTP_FORBIDDEN;
     return status == 0 ? route->get(&r) : send_http_error(&r, status, error.message);
 }

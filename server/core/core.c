@@ -37,8 +37,8 @@ struct core *core_new(const struct core_config *config)
         core->config.share_bytes_min = DEFAULT_SHARE_BYTES_MIN;
     if (config->segments_max == 0 || config->segments_max > LIMIT_SEGMENTS)
         core->config.segments_max = LIMIT_SEGMENTS;
-    if (config->pile_bytes_min == 0)
-        core->config.pile_bytes_min = DEFAULT_PILE_BYTES_MIN;
+    if (config->backlog_bytes_min == 0)
+        core->config.backlog_bytes_min = DEFAULT_BACKLOG_BYTES_MIN;
     if (config->continue_bytes_min == 0)
         core->config.continue_bytes_min = DEFAULT_CONTINUE_BYTES_MIN;
     if (config->job_timeout_ms == 0)
@@ -60,10 +60,10 @@ struct core *core_new(const struct core_config *config)
     list_init(&core->refused_pulls);
     list_init(&core->retired_rounds);
     list_init(&core->deleted_parts);
-    list_init(&core->creditors);
+    list_init(&core->waiting_jobs);
     list_init(&core->changed_jobs);
-    list_init(&core->key_state.answered);
-    core->key_state.version = config->key_version;
+    list_init(&core->kv_state.answered);
+    core->kv_state.version = config->key_version;
     return core;
 }
 
@@ -76,7 +76,7 @@ static bool has_leftovers(const struct core *core)
 /* Frees what the actions of the last step could name. */
 static void free_leftovers(struct core *core)
 {
-    key_free_answered(core);
+    kv_free_answered(core);
     list_each (link, &core->refused_pulls)
         pull_end(core, list_entry(link, struct pull, link), false);
     list_each (link, &core->retired_rounds) {
@@ -100,7 +100,7 @@ void core_free(struct core *core)
     list_each (link, &core->parts)
         remove_part(core, list_entry(link, struct part, link));
     free_leftovers(core);
-    must(core->memory.used == 0 && core->memory.reserved == 0 && core->memory.lent == 0);
+    must(core->memory.used == 0 && core->memory.reserved == 0 && core->memory.borrowed == 0);
     pool_trim(&core->memory.pool, 0);
     free(core);
 }
@@ -131,11 +131,11 @@ static void answer_request(struct core *core, const struct event *event, struct 
     else if (event->kind == EVENT_CLOSE_ROUND)
         reply->closed = jobs_close_round(core, event, reply);
     else if (event->kind == EVENT_PUT)
-        key_put(core, event, update, reply);
+        kv_put(core, event, update, reply);
     else if (event->kind == EVENT_SAVE)
         claim_save(core, event, reply);
-    else if (event->kind == EVENT_LOAD && event->visit != NULL)
-        placement_visit(core, event, update, reply);
+    else if (event->kind == EVENT_LOAD && event->health_check != NULL)
+        health_check_answer(core, event, update, reply);
     else if (event->kind == EVENT_LOAD)
         claim_load(core, event, reply);
     reply_send(core, update, &update->action, reply);
@@ -151,10 +151,10 @@ static void handle_event(struct core *core, const struct event *event, struct up
         interrupted_keep(core, event->peer, event->now_ms);
         break;
     case EVENT_FOLDED:
-        schedule_folded(core, event, update);
+        folds_on_folded(core, event, update);
         break;
     case EVENT_STORED:
-        schedule_stored(core, event, update);
+        folds_on_stored(core, event, update);
         break;
     case EVENT_SENT:
         pull_end(core, event->pull, false);
@@ -167,7 +167,7 @@ static void handle_event(struct core *core, const struct event *event, struct up
         break;
     case EVENT_TICK:
         pull_answer_more(core, update);
-        key_tick(core, update, event->now_ms);
+        kv_tick(core, update, event->now_ms);
         break;
     case EVENT_STOP:
         remove_all_requests(core, update);
@@ -178,7 +178,7 @@ static void handle_event(struct core *core, const struct event *event, struct up
         else if (event->kind == EVENT_PULL && !core->stopping)
             pull_ask(core, event, update);
         else if (event->kind == EVENT_READ && !core->stopping)
-            key_read(core, event, update);
+            kv_read(core, event, update);
         else if (event->kind == EVENT_CLAIM && !core->stopping)
             claim_take(core, event, update);
         else
@@ -199,17 +199,17 @@ static void wake_changed_jobs(struct core *core)
 {
     list_each (link, &core->changed_jobs) {
         list_remove(link);
-        training_wake(core, list_entry(link, struct job, changed)->training);
+        elastic_job_wake(core, list_entry(link, struct job, changed)->elastic);
     }
 }
 
 static uint64_t next_wake(const struct core *core, uint64_t now_ms)
 {
     const struct heap *const heaps[] = {&core->pull_deadlines, &core->graces, &core->in_place_waits,
-                                        &core->training_wakes};
+                                        &core->elastic_wakes};
     uint64_t wake = interrupted_wake_ms(core);
-    if (key_wake_ms(core) < wake)
-        wake = key_wake_ms(core);
+    if (kv_wake_ms(core) < wake)
+        wake = kv_wake_ms(core);
     if (reclaim_is_due(core) || !list_empty(&core->changed_jobs) ||
         (!list_empty(&core->due_rounds) && has_leftovers(core)))
         return now_ms;
@@ -261,9 +261,9 @@ uint64_t core_room_needed(const struct core *core, const struct event *event)
         bytes = record_room_of_part(part);
         if (part->kind == PART_CHECKPOINT)
             bytes +=
-                (1 + LIMIT_NAMED_RUNS) * RECORD_OWN_BYTES + strlen(part->training->spec.settings);
-        if (part->kind == PART_CHECKPOINT && job != NULL && job->training != NULL)
-            bytes += checkpoints_record_room(&job->training->checkpoints, 0);
+                (1 + LIMIT_NAMED_RUNS) * RECORD_OWN_BYTES + strlen(part->elastic->spec.settings);
+        if (part->kind == PART_CHECKPOINT && job != NULL && job->elastic != NULL)
+            bytes += checkpoints_record_room(&job->elastic->checkpoints, 0);
     } else if (event->kind == EVENT_CLOSE_ROUND &&
                (part = parts_find(core, event->close->job, event->close->part)) != NULL) {
         bytes = record_room_of_end(part);
@@ -271,9 +271,9 @@ uint64_t core_room_needed(const struct core *core, const struct event *event)
                (part = parts_find(core, event->job, event->part)) != NULL) {
         part = record_part_of(core, part->job);
     } else if (event->kind == EVENT_PUT) {
-        part = key_room_needed(core, event, &bytes);
-    } else if (event->kind == EVENT_LOAD && event->visit != NULL && core->config.records &&
-               event->visit->n_tombstones > 0) {
+        part = kv_room_needed(core, event, &bytes);
+    } else if (event->kind == EVENT_LOAD && event->health_check != NULL && core->config.records &&
+               event->health_check->n_tombstones > 0) {
         return core->kept_record_bytes + LIMIT_NAMED_RUNS * RECORD_OWN_BYTES;
     } else if (event->kind == EVENT_CLAIM || event->kind == EVENT_SAVE) {
         part = claim_room_needed(core, event, &bytes);
@@ -293,7 +293,7 @@ void core_step(struct core *core, const struct event *event, struct update *upda
     if (has_leftovers(core))
         free_leftovers(core);
     if (core->is_just_restored)
-        remove_unbegun_jobs(core);
+        remove_unstarted_jobs(core);
     /* This comes first, because nothing may be answered to a lost peer. */
     if (event->kind == EVENT_PEER_LOST)
         remove_peer(core, event->peer, event->now_ms);
@@ -308,7 +308,7 @@ void core_step(struct core *core, const struct event *event, struct update *upda
         core->lost_bytes = 0;
     interrupted_expire(core, event->now_ms);
     handle_event(core, event, update);
-    schedule_run(core, update, event->now_ms);
+    folds_start_due(core, update, event->now_ms);
     wake_changed_jobs(core);
     claims_serve(core, update);
     staging_grant(core, update);

@@ -36,9 +36,9 @@ struct core_config {
     uint64_t segments_max;    /* limit of segments, which need descriptors; 0: LIMIT_SEGMENTS */
     /* Smaller pushes do not continue after a lost connection. 0: DEFAULT_CONTINUE_BYTES_MIN */
     uint64_t continue_bytes_min;
-    uint64_t pile_bytes_min; /* less staging needs no early fold; 0: DEFAULT_PILE_BYTES_MIN */
-    bool records;            /* fill update.records for a store, and send it ACTION_STORE */
-    bool uses_segments;      /* large sums lie in segments, which clients can map */
+    uint64_t backlog_bytes_min; /* less staging needs no early fold; 0: DEFAULT_BACKLOG_BYTES_MIN */
+    bool records;               /* fill update.records for a store, and send it ACTION_STORE */
+    bool uses_segments;         /* large sums lie in segments, which clients can map */
 };
 
 enum event_kind {
@@ -81,8 +81,8 @@ enum lack {
 struct claim_answer {
     bool is_reporter;
     enum order order;
-    struct share share; /* ORDER_COMPUTE */
-    uint32_t deaths;    /* workers that were lost in micro-batch `fatal` of the share */
+    struct assignment assignment; /* ORDER_COMPUTE */
+    uint32_t deaths;              /* workers that were lost in micro-batch `fatal` of the share */
     uint32_t fatal;
 };
 
@@ -107,9 +107,9 @@ struct reply {
     uint64_t version;           /* PUT: the new version of the key; 0: the condition was not met */
     struct key_choice chosen;   /* READ: the answer has these keys of part.key_table */
     bool without_values;        /* READ, LOAD: the answer has no values, or no pieces */
-    bool is_visit;              /* LOAD: `part` is NULL */
-    uint64_t visited_placement; /* LOAD: visit.placement */
-    struct claim_answer claim;  /* CLAIM. The answers to SAVE and LOAD are in part.training */
+    bool is_health_check;       /* LOAD: `part` is NULL */
+    uint64_t checked_placement; /* LOAD: visit.placement */
+    struct claim_answer claim;  /* CLAIM. The answers to SAVE and LOAD are in part.elastic */
     char job_name[LIMIT_NAME + 1]; /* a copy, because the job can be gone; "": all jobs */
     struct error error;
 };
@@ -185,8 +185,8 @@ struct quota {
 
 /* A connection that has claimed work of an elastic job. */
 struct worker {
-    struct worker_facts facts;
-    struct training *training; /* NULL: the connection is no such worker */
+    struct worker_status status;
+    struct elastic_job *elastic; /* NULL: the connection is no such worker */
     char name[LIMIT_HOST + 1];
 
     /* From the last claim. */
@@ -203,23 +203,23 @@ struct worker {
     struct action action;
     struct reply reply;
 
-    uint32_t dealt;        /* micro-batches that the worker has got of its step */
-    uint32_t dealt_before; /* and of the step before */
+    uint32_t assigned;        /* micro-batches that the worker has got of its step */
+    uint32_t assigned_before; /* and of the step before */
 };
 
 /* The pieces of the checkpoint that a connection loads: see core/elastic/checkpoint.h. */
-struct loan {
+struct blob_pin {
     struct checkpoints *from; /* NULL: the loan has ended */
     struct list link;
-    struct piece **pieces;
-    size_t n_pieces;
+    struct blob **blobs;
+    size_t n_blobs;
 };
 
 /* Part of the connection's own structure. Call peer_init() first. */
 struct peer {
     struct intake intake;
     struct worker worker;
-    struct loan loan;
+    struct blob_pin blob_pin;
     /* The jobs of which this peer is a worker, the newest first. Holds a reference to each. */
     struct job *jobs[LIMIT_USED_JOBS];
     struct quota quota; /* the memory quota of the client's token */
@@ -260,8 +260,8 @@ struct event {
             const char *part; /* NULL: DESCRIBE_JOB the main part, DELETE_JOB all parts */
             bool when_needed; /* DELETE_JOB: delete only when other jobs need the job's memory */
             bool abandons;    /* DELETE_JOB: only an elastic job in its first steps */
-            bool without_blobs;        /* LOAD */
-            const struct visit *visit; /* LOAD; NULL: it is none */
+            bool without_blobs;                      /* LOAD */
+            const struct health_check *health_check; /* LOAD; NULL: it is none */
         };
         const struct push_offer *offer;
         const struct pull_offer *ask;

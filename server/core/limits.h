@@ -82,7 +82,7 @@ enum {
 };
 
 /* A round with less staging is folded early only if memory is short. */
-#define DEFAULT_PILE_BYTES_MIN (UINT64_C(1) << 20)
+#define DEFAULT_BACKLOG_BYTES_MIN (UINT64_C(1) << 20)
 
 /* Smaller bodies are sent again from the beginning after a lost connection. */
 #define DEFAULT_CONTINUE_BYTES_MIN (UINT64_C(1) << 20)
@@ -106,13 +106,13 @@ enum {
 
 enum {
     LIMIT_WORKERS = 1024,
-    LIMIT_HELD_SHARES = 2, /* a worker sends one share while it computes the next */
+    LIMIT_HELD_ASSIGNMENTS = 2, /* a worker sends one share while it computes the next */
     LIMIT_CHUNKS = 1024,
     LIMIT_SERVERS = 64,        /* in a placement, or in a claim */
     LIMIT_TOMBSTONES = 1024,   /* the server remembers so many, of all jobs together */
     LIMIT_NAMED_RUNS = 8,      /* deleted runs in one message */
     LIMIT_ABANDONED_STEPS = 3, /* a worker can delete a job that has done no more steps */
-    LIMIT_PIECES = 1 << 17,    /* pieces of one checkpoint; their list fits a header */
+    LIMIT_BLOBS = 1 << 17,     /* pieces of one checkpoint; their list fits a header */
     LIMIT_SETTINGS = 1 << 20
 };
 

@@ -111,7 +111,7 @@ static struct job *oldest_expendable_job(const struct core *core)
 void reclaim_memory(struct core *core, struct update *update)
 {
     struct memory *memory = &core->memory;
-    while (memory->need != NEED_NONE && memory_is_overbooked(memory) &&
+    while (memory->need != NEED_NONE && memory_is_overcommitted(memory) &&
            take_least(core, update, memory->need))
         ;
     while (memory->wanted > 0 && !memory_can_lend(memory, memory->wanted) &&

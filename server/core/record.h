@@ -93,24 +93,24 @@ struct key_change {
 };
 
 /* What an elastic job keeps beside its means. Pieces are named by their serials. */
-struct training_change {
+struct elastic_change {
     uint64_t run;  /* the uid of the part from now on */
     bool has_spec; /* the part was imported, and has got its spec since */
-    struct training_spec spec;
+    struct elastic_spec spec;
     uint64_t planned_steps;
     bool has_finish;
     uint64_t finish_step;
     uint64_t step; /* of the checkpoint */
     uint64_t hash;
     uint64_t non_finite;
-    const uint64_t *pieces; /* the checkpoint */
-    size_t n_pieces;        /* 0: there is no checkpoint */
-    const uint64_t *kept;   /* ascending: all pieces of earlier records that are still needed */
+    const uint64_t *blobs; /* the checkpoint */
+    size_t n_blobs;        /* 0: there is no checkpoint */
+    const uint64_t *kept;  /* ascending: all pieces of earlier records that are still needed */
     size_t n_kept;
 };
 
 /* Does the record of this change keep the piece of an earlier record? */
-bool training_change_keeps(const struct training_change *change, uint64_t serial);
+bool elastic_change_keeps(const struct elastic_change *change, uint64_t serial);
 
 enum record_kind {
     RECORD_PART,        /* a part was created */
@@ -123,15 +123,15 @@ enum record_kind {
     RECORD_RESERVATION, /* the reservation of the part has changed; only the newest one is needed */
     RECORD_RESUMED,     /* the job of the part has resumed after RECORD_ENDED */
     RECORD_KEYS,        /* keys of the part were put or deleted */
-    RECORD_PIECE,       /* a piece of a checkpoint has come, with the fields of a push */
-    RECORD_TRAINING,    /* the plan or the checkpoint of an elastic job has changed */
-    RECORD_DELETED_RUN, /* `round` is the run, and `part` the hash of the name of its job */
+    RECORD_BLOB,        /* a piece of a checkpoint has come, with the fields of a push */
+    RECORD_ELASTIC_JOB, /* the plan or the checkpoint of an elastic job has changed */
+    RECORD_TOMBSTONE,   /* `round` is the run, and `part` the hash of the name of its job */
 };
 
 /* True for the kinds that have the fields of a push. */
 static inline bool record_kind_has_body(enum record_kind kind)
 {
-    return kind == RECORD_PUSH || kind == RECORD_PIECE;
+    return kind == RECORD_PUSH || kind == RECORD_BLOB;
 }
 
 struct record {
@@ -144,15 +144,15 @@ struct record {
             const struct part_spec *spec;
             uint64_t uid;
         };
-        struct reservation reservation;  /* the field of RECORD_RESERVATION */
-        struct key_change keys;          /* the field of RECORD_KEYS */
-        struct training_change training; /* the field of RECORD_TRAINING */
+        struct reservation reservation; /* the field of RECORD_RESERVATION */
+        struct key_change keys;         /* the field of RECORD_KEYS */
+        struct elastic_change elastic;  /* the field of RECORD_ELASTIC_JOB */
         struct {
             struct idempotency_key key; /* worker, sequence, ignored and print */
             struct partial_sum partial; /* all zero if the push is of no share */
             const struct term *terms;   /* core/rounds/slots.h: offset, node and dtype */
             uint32_t n_terms;           /* 0: no fold needs the body any more */
-            unsigned char *body; /* the tensors, of key.print.body_bytes; NULL: n_terms is 0 */
+            unsigned char *body; /* the tensors, of key.digest.body_bytes; NULL: n_terms is 0 */
             const struct stored_body *stored; /* intake.stored; NULL: none */
         } push;
         struct {

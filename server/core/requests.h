@@ -37,7 +37,7 @@ struct node_spec {
 };
 
 /* What all workers of an elastic job must agree on. */
-struct training_spec {
+struct elastic_spec {
     uint32_t microbatches; /* 0: the job is imported, and its first worker sets all of this */
     uint32_t checkpoint_every;
     const char *settings;
@@ -73,7 +73,7 @@ struct part_spec {
     uint32_t number;  /* decides which of several servers has the part */
     /* The part is for coordination, and its sums are of no interest to users. */
     bool internal;
-    bool elastic;         /* the part belongs to an elastic job */
+    bool is_elastic;      /* the part belongs to an elastic job */
     uint64_t round_bytes; /* size of all pushes of one round; 0: computed from the nodes */
     const struct node_spec *nodes;
     size_t n_nodes;
@@ -82,8 +82,8 @@ struct part_spec {
     const uint32_t *chunks;
     size_t n_chunks;
     struct placement placement;
-    bool has_training; /* the part has the checkpoints of an elastic job */
-    struct training_spec training;
+    bool has_elastic_spec; /* the part has the checkpoints of an elastic job */
+    struct elastic_spec elastic_spec;
     /* What a worker knows of the runs of the job: see core/elastic/tombstones.h. A store omits it. */
     uint64_t run; /* 0: none */
     const uint64_t *tombstones;
@@ -91,7 +91,7 @@ struct part_spec {
 };
 
 /* Micro-batches of a step that one worker adds and pushes together. */
-struct share {
+struct assignment {
     uint32_t first;
     uint32_t microbatches;
 };
@@ -105,7 +105,7 @@ struct partial_sum {
 };
 
 /* Names a piece of a checkpoint by its content. */
-struct piece_name {
+struct blob_name {
     uint64_t hash; /* body_hash() */
     uint64_t check;
     uint32_t bytes;
@@ -145,10 +145,11 @@ struct push_offer {
     const struct source *sources; /* one for each contribution; NULL: the tensors are the body */
     const struct scalar *scalars;
     size_t n_scalars;
-    bool has_partial_sum; /* `worker` is the first micro-batch of a share: see share_sequence() */
+    bool
+        has_partial_sum; /* `worker` is the first micro-batch of a share: see partial_sum_sequence() */
     struct partial_sum partial;
-    bool has_piece; /* the body is a piece of a checkpoint */
-    struct piece_name piece;
+    bool has_blob; /* the body is a piece of a checkpoint */
+    struct blob_name blob;
 };
 
 struct pull_offer {
@@ -163,8 +164,8 @@ struct pull_offer {
     bool as_list;    /* the client reads a TensorList; the core only passes this on */
     uint64_t skip;   /* bytes of the sums that the client has from a connection that was lost */
     uint64_t origin; /* pull_origin() of the sums that the client has partly received */
-    bool has_piece;  /* the pull asks for a piece of a checkpoint instead of sums */
-    struct piece_name piece;
+    bool has_blob;   /* the pull asks for a piece of a checkpoint instead of sums */
+    struct blob_name blob;
 };
 
 struct close_offer {
@@ -229,8 +230,8 @@ struct claim_offer {
     uint64_t planned_steps;
     bool is_finish;
     const char *name;
-    const struct share *shares;
-    size_t n_shares;
+    const struct assignment *assignments;
+    size_t n_assignments;
     bool is_computing;
     uint32_t computing;
     uint64_t microbatch_us;
@@ -246,7 +247,7 @@ struct claim_offer {
 };
 
 /* The message Visit of proto/gradfold.proto explains the fields. */
-struct visit {
+struct health_check {
     uint64_t run;
     const uint64_t *tombstones;
     size_t n_tombstones;
@@ -260,8 +261,8 @@ struct save_offer {
     const char *job;
     uint64_t step;
     uint64_t hash;
-    const struct piece_name *pieces;
-    size_t n_pieces;
+    const struct blob_name *blobs;
+    size_t n_blobs;
 };
 
 /* Returns how many characters at the start of a name are valid. */

@@ -68,7 +68,7 @@ static enum code restore_part(struct core *core, const struct record *record, ui
     }
     part->uid = record->uid;
     if (part->kind == PART_CHECKPOINT)
-        part->training->left_ms = core->now_ms;
+        part->elastic->left_ms = core->now_ms;
     const enum code code =
         parts_add(core, record->spec->job, part, record->part, record->round, now_ms, error);
     if (code != CODE_OK) {
@@ -86,7 +86,7 @@ static void fit_pushes(struct core *core, struct round *round, uint64_t now_ms)
     struct part *part = round->part;
     while (round->staged_bytes > part->reservation.staging && memory_is_overdrawn(&core->memory)) {
         const uint64_t before = round->staged_bytes;
-        schedule_restored_push(core, round, now_ms);
+        folds_restore_push(core, round, now_ms);
         if (round->staged_bytes < before)
             continue;
         if (part->reservation.accumulators > 0 && !round->stuck)
@@ -116,7 +116,7 @@ static bool term_fits(const struct part *part, const struct term *term, uint64_t
     const struct node *node = &part->tape.nodes[term->node];
     const bool has_dtype =
         part_takes_partial_sums(part)
-            ? share_takes_dtype(node, (int)term->dtype)
+            ? partial_sum_takes_dtype(node, (int)term->dtype)
             : dtype_valid((int)term->dtype) && dtype_widens(term->dtype, node->dtype);
     return has_dtype && term->offset <= body_bytes &&
            dtype_array_bytes(term->dtype, node->elements) <= body_bytes - term->offset;
@@ -126,7 +126,7 @@ static bool term_fits(const struct part *part, const struct term *term, uint64_t
 static enum code check_restored_terms(const struct record *record, const struct push *push,
                                       struct round *round, struct error *error)
 {
-    const struct key_print *print = &record->push.key.print;
+    const struct request_digest *digest = &record->push.key.digest;
     const struct term *terms = record->push.terms;
     const struct part *part = round->part;
     const uint32_t weight_max =
@@ -134,9 +134,9 @@ static enum code check_restored_terms(const struct record *record, const struct 
     for (uint32_t i = 0; i < record->push.n_terms; i++) {
         if (terms[i].node >= part->tape.size)
             return contradiction(error, "a push has a contribution to a node that does not exist");
-        if (!term_fits(part, &terms[i], print->body_bytes))
+        if (!term_fits(part, &terms[i], digest->body_bytes))
             return contradiction(error, "a push has a contribution that does not fit its node");
-        if (print->weight == 0 || print->weight > weight_max)
+        if (digest->weight == 0 || digest->weight > weight_max)
             return contradiction(error, "a push has an invalid weight");
     }
     enum code code = CODE_OK;
@@ -146,12 +146,13 @@ static enum code check_restored_terms(const struct record *record, const struct 
     return code;
 }
 
-static enum code check_restored_share(const struct push *push, const struct round *round,
-                                      struct error *error)
+static enum code check_restored_partial_sum(const struct push *push, const struct round *round,
+                                            struct error *error)
 {
     if (idempotency_keys_find(&round->keys, push->worker, push->sequence) != NULL)
         return contradiction(error, "two pushes have the same key");
-    return share_check(push, error) != CODE_OK ? error->code : shares_admit(round, push, error);
+    return partial_sum_check(push, error) != CODE_OK ? error->code
+                                                     : partial_sums_admit(round, push, error);
 }
 
 static enum code restore_push(struct core *core, const struct record *record, struct round *round,
@@ -166,16 +167,17 @@ static enum code restore_push(struct core *core, const struct record *record, st
                         .worker = key->worker,
                         .sequence = key->sequence,
                         .ignored = key->ignored,
-                        .final = key->print.final,
-                        .print = key->print};
-    if (round->shares != NULL)
+                        .final = key->digest.final,
+                        .digest = key->digest};
+    if (round->partial_sums != NULL)
         like.partial = record->push.partial;
-    if ((round->shares != NULL && check_restored_share(&like, round, error) != CODE_OK) ||
+    if ((round->partial_sums != NULL &&
+         check_restored_partial_sum(&like, round, error) != CODE_OK) ||
         check_restored_terms(record, &like, round, error) != CODE_OK)
         return error->code;
     if (!round_reserve_push(round))
         return no_memory(error);
-    struct push *push = push_new(&like, n_terms, n_terms == 0 ? 0 : key->print.body_bytes);
+    struct push *push = push_new(&like, n_terms, n_terms == 0 ? 0 : key->digest.body_bytes);
     if (push == NULL)
         return no_memory(error);
     for (uint32_t i = 0; i < n_terms; i++) {
@@ -189,8 +191,8 @@ static enum code restore_push(struct core *core, const struct record *record, st
     push_restore_staging(core, push, record->push.body);
     round_count_push(round, push);
     round_take_push(core, round, push, now_ms);
-    if (staging_has_pile(core, round->part))
-        schedule_restored_push(core, round_open(round->part), now_ms);
+    if (staging_has_backlog(core, round->part))
+        folds_restore_push(core, round_open(round->part), now_ms);
     return CODE_OK;
 }
 
@@ -212,7 +214,7 @@ static enum code restore_sums(struct core *core, const struct record *record, st
         return contradiction(error, "a round has two records of its sums, or one before its end");
     if (record->sums.fold_again) {
         round->keeps_pushes = true; /* a second record must agree with this one */
-        schedule_restored_sums(core, round, now_ms);
+        folds_restore_sums(core, round, now_ms);
         return CODE_OK;
     }
     if (record->sums.nodes != NULL) {
@@ -240,18 +242,18 @@ static enum code restore_residuals(struct core *core, const struct record *recor
     return round->residuals == NULL ? no_memory(error) : CODE_OK;
 }
 
-static enum code restore_piece(struct core *core, const struct record *record, struct part *part,
-                               struct error *error)
+static enum code restore_blob(struct core *core, const struct record *record, struct part *part,
+                              struct error *error)
 {
-    const struct push like = {.part = part, .print = record->push.key.print};
-    const uint64_t bytes = like.print.body_bytes;
+    const struct push like = {.part = part, .digest = record->push.key.digest};
+    const uint64_t bytes = like.digest.body_bytes;
     if (record->push.n_terms != 1 || bytes == 0 || bytes > UINT32_MAX ||
         bytes % sizeof(int32_t) != 0)
         return contradiction(error, "a piece of a checkpoint has an invalid size");
     struct push *push = push_new(&like, 1, bytes);
     if (push == NULL)
         return no_memory(error);
-    const char *why = checkpoints_restore_piece(&part->training->checkpoints, record->round, push);
+    const char *why = checkpoints_restore_blob(&part->elastic->checkpoints, record->round, push);
     if (why != NULL) {
         push_end(core, push);
         return contradiction(error, why);
@@ -260,20 +262,20 @@ static enum code restore_piece(struct core *core, const struct record *record, s
     return CODE_OK;
 }
 
-static enum code restore_training(struct training *training, const struct training_change *change,
-                                  struct error *error)
+static enum code restore_elastic_job(struct elastic_job *elastic,
+                                     const struct elastic_change *change, struct error *error)
 {
-    const struct training_spec *spec = &change->spec;
+    const struct elastic_spec *spec = &change->spec;
     if (change->has_spec && (spec->microbatches == 0 || spec->microbatches > LIMIT_WORLD_SIZE ||
                              spec->checkpoint_every == 0))
         return contradiction(error, "an imported job has an invalid spec");
-    if (change->has_spec && !training_set_spec(training, spec))
+    if (change->has_spec && !elastic_job_set_spec(elastic, spec))
         return no_memory(error);
-    const char *why = checkpoints_restore(&training->checkpoints, change);
-    training->part->uid = change->run;
-    training->planned_steps = change->planned_steps;
-    training->has_finish = change->has_finish;
-    training->finish_step = change->finish_step;
+    const char *why = checkpoints_restore(&elastic->checkpoints, change);
+    elastic->part->uid = change->run;
+    elastic->planned_steps = change->planned_steps;
+    elastic->has_finish = change->has_finish;
+    elastic->finish_step = change->finish_step;
     return why == NULL ? CODE_OK : contradiction(error, why);
 }
 
@@ -289,12 +291,13 @@ static enum code restore(struct core *core, const struct record *record, uint64_
         return key_restore(core, part, record) ? CODE_OK : no_memory(error);
     if (record->kind == RECORD_RESERVATION)
         return restore_reservation(core, part, record->reservation, error);
-    if ((record->kind == RECORD_PIECE || record->kind == RECORD_TRAINING) && part->training == NULL)
+    if ((record->kind == RECORD_BLOB || record->kind == RECORD_ELASTIC_JOB) &&
+        part->elastic == NULL)
         return contradiction(error, "a checkpoint belongs to a job that is not elastic");
-    if (record->kind == RECORD_PIECE)
-        return restore_piece(core, record, part, error);
-    if (record->kind == RECORD_TRAINING)
-        return restore_training(part->training, &record->training, error);
+    if (record->kind == RECORD_BLOB)
+        return restore_blob(core, record, part, error);
+    if (record->kind == RECORD_ELASTIC_JOB)
+        return restore_elastic_job(part->elastic, &record->elastic, error);
     if (record->kind == RECORD_ENDED || record->kind == RECORD_RESUMED) {
         part->job->ended_ms = record->kind == RECORD_ENDED ? now_ms : 0;
         return CODE_OK;
@@ -335,13 +338,13 @@ enum code core_restore(struct core *core, const struct record *record, uint64_t 
                        struct error *error)
 {
     core->now_ms = now_ms;
-    if (record->kind == RECORD_DELETED_RUN) {
+    if (record->kind == RECORD_TOMBSTONE) {
         tombstones_restore(core, record);
         return CODE_OK;
     }
     enum code code = restore(core, record, now_ms, error);
     const bool residuals_follow = record->kind == RECORD_SUMS; /* the next round needs them */
-    if (code == CODE_OK && !residuals_follow && core->memory.lent > 0 &&
+    if (code == CODE_OK && !residuals_follow && core->memory.borrowed > 0 &&
         memory_is_overdrawn(&core->memory))
         list_each (link, &core->parts)
             fit_pushes(core, round_open(list_entry(link, struct part, link)), now_ms);
@@ -369,12 +372,12 @@ static bool keys_differ(const struct idempotency_keys *keys)
 }
 
 /* No fold can give back what the pieces have borrowed. */
-static void end_restore_of_training(struct core *core, struct part *part)
+static void end_restore_of_elastic_job(struct core *core, struct part *part)
 {
     struct reservation reservation = part->reservation;
     reservation.staging = most(reservation.staging, part->staged_bytes);
     admission_set_reservation(core, part, &reservation);
-    checkpoints_end_restore(&part->training->checkpoints);
+    checkpoints_end_restore(&part->elastic->checkpoints);
 }
 
 enum code core_end_restore(struct core *core, uint64_t newest_part, struct error *error)
@@ -385,7 +388,7 @@ enum code core_end_restore(struct core *core, uint64_t newest_part, struct error
     list_each (part_link, &core->parts) {
         struct part *part = list_entry(part_link, struct part, link);
         if (part->kind == PART_CHECKPOINT)
-            end_restore_of_training(core, part);
+            end_restore_of_elastic_job(core, part);
         admission_collect(core, part);
         list_each (link, &part->rounds) {
             const struct round *round = list_entry(link, struct round, link);

@@ -30,9 +30,10 @@ struct core {
     uint64_t steps;  /* number of this step */
 
     struct memory memory;
-    struct list creditors; /* struct job.creditor: jobs whose reservation is still lent to others */
-    bool has_stuck_loan;   /* jobs in `creditors` would wait for ever for their lent memory */
-    bool has_too_many_jobs; /* the next step deletes an expendable job: see LIMIT_JOBS */
+    struct list
+        waiting_jobs; /* struct job.waiting_for_memory: jobs whose reservation is still lent to others */
+    bool has_stuck_borrower; /* jobs in `waiting_jobs` would wait for ever for their lent memory */
+    bool has_too_many_jobs;  /* the next step deletes an expendable job: see LIMIT_JOBS */
     /* Ring buffer of the parts that were deleted last. */
     struct lost_part losses[REMEMBERED_LOSSES];
     unsigned n_losses;
@@ -62,9 +63,9 @@ struct core {
     struct heap pull_deadlines;
     struct heap graces;         /* struct round.grace: when the round starts to close */
     struct heap in_place_waits; /* struct in_place.deadline */
-    struct heap training_wakes; /* struct training.wake */
+    struct heap elastic_wakes;  /* struct elastic_job.wake */
 
-    struct key_state key_state;
+    struct kv_state kv_state;
     struct tombstones tombstones;
 
     /* Named by actions of the last step; the next step frees them. */

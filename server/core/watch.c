@@ -19,7 +19,7 @@ void core_stats(const struct core *core, struct core_stats *stats)
     *stats = core->stats;
     stats->memory_max = core->memory.max;
     stats->memory_used = core_memory_used(core);
-    stats->memory_lent = core->memory.lent;
+    stats->memory_borrowed = core->memory.borrowed;
     stats->memory_kept = core->memory.pool.kept;
     stats->view_bytes = stats->results_used = core->memory.pinned;
     list_each (link, &core->parts) {

@@ -91,7 +91,7 @@ struct core_stats {
     uint64_t jobs_removed;    /* jobs that were deleted, because their workers were gone */
     uint64_t memory_max;      /* bytes that jobs can reserve */
     uint64_t memory_used;     /* core_memory_used() */
-    uint64_t memory_lent;     /* bytes that parts use beyond their reservations */
+    uint64_t memory_borrowed; /* bytes that parts use beyond their reservations */
     uint64_t memory_kept;     /* bytes of free blocks that are kept for later */
     uint64_t memory_refusals; /* requests that did not get the memory that they needed */
     uint64_t pushes_accepted, pushes_duplicate;

@@ -7,9 +7,9 @@
 #include "tls/channel.h"
 #include "tls/credentials.h"
 
-static struct gate *gate_of(const struct connection *c)
+static struct authenticator *authenticator_of(const struct connection *c)
 {
-    return c->net->config.handshakes->gate;
+    return c->net->config.handshakes->authenticator;
 }
 
 /* Tokens end at a time of the calendar. */
@@ -31,10 +31,10 @@ static enum code admit(struct connection *c, const char *token, struct error *er
     if (code != CODE_OK)
         return code;
     if (rules[0] == '\0')
-        return gate_admit(gate_of(c), token, now_s(), &c->visitor, error);
-    if (visitor_from_rules(rules, &c->visitor, error) == CODE_OK) {
-        if (end_s < c->visitor.rights.until_s)
-            c->visitor.rights.until_s = end_s;
+        return authenticator_admit(authenticator_of(c), token, now_s(), &c->principal, error);
+    if (principal_from_rules(rules, &c->principal, error) == CODE_OK) {
+        if (end_s < c->principal.rights.until_s)
+            c->principal.rights.until_s = end_s;
         return CODE_OK;
     }
     error_prefix(error, "cannot use the certificate of this client: ");
@@ -43,7 +43,7 @@ static enum code admit(struct connection *c, const char *token, struct error *er
 
 enum code authorize_hello(struct connection *c, const char *token, struct error *error)
 {
-    const struct visitor *v = &c->visitor;
+    const struct principal *v = &c->principal;
     char may[RIGHTS_TEXT_MAX];
     enum code code = admit(c, token, error);
     c->peer.quota = (struct quota){v->quota.bytes, v->rights.job, v->quota.job_bytes};
@@ -63,9 +63,10 @@ static bool is_named(const char *part)
     return part != NULL && part[0] != '\0';
 }
 
-static bool can_delete(const struct visit *visit)
+static bool can_delete(const struct health_check *health_check)
 {
-    return visit != NULL && (visit->n_tombstones > 0 || visit->replaced != 0 || visit->behind > 0);
+    return health_check != NULL && (health_check->n_tombstones > 0 || health_check->replaced != 0 ||
+                                    health_check->behind > 0);
 }
 
 static struct access access_of(const struct event *event)
@@ -77,7 +78,8 @@ static struct access access_of(const struct event *event)
     case EVENT_LIST_JOBS:
         return (struct access){VERB_READ, event->job, 0};
     case EVENT_LOAD:
-        return (struct access){can_delete(event->visit) ? VERB_PART : VERB_READ, event->job, 0};
+        return (struct access){can_delete(event->health_check) ? VERB_PART : VERB_READ, event->job,
+                               0};
     case EVENT_DELETE_JOB:
         return (struct access){is_named(event->part) || event->when_needed || event->abandons
                                    ? VERB_PART
@@ -104,8 +106,9 @@ static struct access access_of(const struct event *event)
 
 static enum code decide(struct connection *c, const struct access *asked, struct error *error)
 {
-    return c->visitor.trusted ? CODE_OK
-                              : gate_decide(gate_of(c), &c->visitor, asked, now_s(), error);
+    return c->principal.trusted
+               ? CODE_OK
+               : authenticator_decide(authenticator_of(c), &c->principal, asked, now_s(), error);
 }
 
 enum code authorize_request(struct connection *c, const struct event *event, struct error *error)
@@ -114,7 +117,8 @@ enum code authorize_request(struct connection *c, const struct event *event, str
     const enum code code = decide(c, &asked, error);
     if (code != CODE_OK || event->kind != EVENT_PUSH || !event->offer->has_partial_sum)
         return code;
-    asked.worker += share_microbatches(event->offer->sequence) - 1; /* the core checks the range */
+    asked.worker +=
+        partial_sum_microbatches(event->offer->sequence) - 1; /* the core checks the range */
     return decide(c, &asked, error);
 }
 

@@ -436,7 +436,7 @@ static bool waits_for_records(struct connection *c)
     return waits || sender_held(&c->sender);
 }
 
-static void say_goodbye(struct connection *c)
+static void send_shutdown_notice(struct connection *c)
 {
     struct stream *stream = &c->socket.stream;
     if (waits_for_records(c)) /* net_release() wakes only connections that the core knows */
@@ -540,7 +540,7 @@ static void act_on_notes(struct connection *c, bool readable)
     }
     receive(c, readable || arrives); /* a request can follow the handshake at once */
     if (c->state == CONNECTION_GOODBYE)
-        say_goodbye(c);
+        send_shutdown_notice(c);
     if (is_over(c) && leave_core(c))
         connection_close(c);
     else
@@ -575,7 +575,7 @@ void connection_turn(struct connection *c, bool readable)
     const uint64_t began_ms = c->must_authenticate ? coarse_now_ms() : 0;
     act_on_notes(c, readable);
     if (began_ms > 0 && coarse_now_ms() > began_ms)
-        c->net->strangers_rest = true;
+        c->net->unauthenticated_paused = true;
     if (balance_wants_move(c)) {
         c->is_moving = true;
         list_remove(&c->again);
@@ -601,7 +601,7 @@ void connection_reject(struct connection *c, const struct error *error)
     connection_set_dirty(c);
 }
 
-void connection_farewell(struct connection *c)
+void connection_close_gracefully(struct connection *c)
 {
     bool quiet = c->state == CONNECTION_OPEN && c->intake == INTAKE_NONE && c->body_left == 0 &&
                  c->input.n == 0 && sender_idle(&c->sender) && !frame_reader_in_frame(&c->reader);

@@ -7,7 +7,7 @@
  * connection_turn() acts on the notes. */
 #pragma once
 
-#include "access/gate.h"
+#include "access/authenticator.h"
 #include "base/arena.h"
 #include "core/core.h"
 #include "lossless/sections.h"
@@ -54,8 +54,8 @@ struct net {
     struct long_headers long_headers;
     struct description description;
     struct compressor compressor;
-    bool strangers_rest;  /* strangers have had their time in this pass of the loop */
-    uint64_t close_by_ms; /* when the last connections are closed; 0: net is not closing */
+    bool unauthenticated_paused; /* strangers have had their time in this pass of the loop */
+    uint64_t close_by_ms;        /* when the last connections are closed; 0: net is not closing */
 
     /* Used with the core's mutex held, by all loops. */
     struct arena replies;      /* the reply that is being packed */
@@ -63,7 +63,7 @@ struct net {
     struct list accepted;      /* struct connection.link: to be opened by this loop */
     void (*closed)(void *ctx); /* NULL: net_close() was not called */
     void *closed_ctx;
-    uint64_t farewell_ms;
+    uint64_t graceful_close_ms;
 
     /* All connections read into this buffer. Bytes that are not handled at once are copied. */
     unsigned char shared[READ_BYTES];
@@ -104,10 +104,10 @@ struct connection {
     char name[NET_NAME_MAX]; /* the client's address, for the log */
 
     enum connection_state state;
-    struct visitor visitor; /* the client and its rights */
-    bool must_authenticate; /* the client must show who it is (handshake.h) */
-    bool is_answered;       /* the client has entered handshakes.answered, and is silent since */
-    bool is_admitted;       /* the connection counts in handshakes.admitted */
+    struct principal principal; /* the client and its rights */
+    bool must_authenticate;     /* the client must show who it is (handshake.h) */
+    bool is_answered; /* the client has entered handshakes.answered, and is silent since */
+    bool is_admitted; /* the connection counts in handshakes.admitted */
     /* The connection's place among the unauthenticated ones; under the core's mutex. */
     struct unauthenticated_place place;
     uint64_t opened_ms;
@@ -172,7 +172,7 @@ static inline void connection_set_dirty(struct connection *c)
 /* A stranger does not rest while others wait for the descriptor of its connection. */
 static inline bool connection_rests(const struct connection *c)
 {
-    return c->must_authenticate && c->net->strangers_rest && !c->must_close;
+    return c->must_authenticate && c->net->unauthenticated_paused && !c->must_close;
 }
 
 /* Gives an event to the core. */
@@ -221,7 +221,7 @@ void connection_turn(struct connection *connection, bool readable);
 void connection_reject(struct connection *connection, const struct error *error);
 
 /* Ends the connection after its queued responses, because the server stops. */
-void connection_farewell(struct connection *connection);
+void connection_close_gracefully(struct connection *connection);
 
 /* Ends the connection if it made too little progress. */
 void connection_sweep(struct connection *connection, uint64_t now_ms);

@@ -67,8 +67,8 @@ static bool is_unknown(const struct net *net, const struct stream *stream)
 }
 
 /* A client of the Unix socket can choose any address, so it counts by its user. */
-static struct unauthenticated_owner *owner_of_stranger(struct unauthenticated *set,
-                                                       const struct stream *stream)
+static struct unauthenticated_owner *owner_of_unauthenticated(struct unauthenticated *set,
+                                                              const struct stream *stream)
 {
     const struct sockaddr_storage address = peer_address(stream);
     struct ucred process = {0};
@@ -104,7 +104,7 @@ static void enter(struct connection *c, struct unauthenticated *set)
     char name[NET_NAME_MAX] = "";
     uv_mutex_lock(c->net->config.mutex);
     if (!c->must_close) {
-        struct unauthenticated_owner *own = owner_of_stranger(set, &c->socket.stream);
+        struct unauthenticated_owner *own = owner_of_unauthenticated(set, &c->socket.stream);
         if (own->n >= HANDSHAKES_PER_ADDRESS)
             remove_oldest(own, name);
         else if (set->n >= HANDSHAKES_MAX)
@@ -128,7 +128,8 @@ static void enter_answered(struct connection *c)
         if (answered->n >= places)
             remove_oldest(unauthenticated_most(answered, places / 2), name);
         unauthenticated_leave(&c->place);
-        unauthenticated_enter(answered, owner_of_stranger(answered, &c->socket.stream), &c->place);
+        unauthenticated_enter(answered, owner_of_unauthenticated(answered, &c->socket.stream),
+                              &c->place);
     }
     uv_mutex_unlock(c->net->config.mutex);
     warn_replaced(c->net, name);
@@ -174,14 +175,14 @@ void handshake_begin(struct connection *c)
     const bool is_unix = c->socket.stream.transport != &transport_tcp;
     const bool has_tls = !is_unix && c->net->config.handshakes->credentials;
     c->state = has_tls ? CONNECTION_ARRIVING : CONNECTION_OPEN;
-    visitor_trusted(&c->visitor);
+    principal_trusted(&c->principal);
     if (c->rejected)
         return;
     if (!is_unknown(c->net, &c->socket.stream)) {
         c->must_close = !take_place(c); /* another loop can have taken the last place */
         return;
     }
-    c->visitor = (struct visitor){.trusted = false};
+    c->principal = (struct principal){.trusted = false};
     c->must_authenticate = true;
     c->reader.limits = (struct frame_limits){HELLO_HEADER_BYTES, 0};
     enter(c, &c->net->config.handshakes->unknown);
@@ -283,7 +284,7 @@ enum code handshake_check(struct connection *c, const Gradfold__V1__Request *mes
 }
 
 /* How long may a client stay unknown? */
-static unsigned patience_ms(const struct connection *c)
+static unsigned timeout_ms(const struct connection *c)
 {
     uv_mutex_lock(c->net->config.mutex);
     bool is_busy = c->net->config.handshakes->unknown.n > HANDSHAKES_MAX / 2;
@@ -295,7 +296,7 @@ void handshake_sweep(struct connection *c, uint64_t now_ms)
 {
     struct error error;
     bool arrives = c->state == CONNECTION_ARRIVING && (c->rejected || c->socket.stream.tls);
-    if ((!c->must_authenticate && !arrives) || now_ms - c->opened_ms < patience_ms(c))
+    if ((!c->must_authenticate && !arrives) || now_ms - c->opened_ms < timeout_ms(c))
         return;
     error_set(&error, CODE_UNAUTHENTICATED, "no Hello in time");
     net_warn(c->net, not_admitted, c->name, &error);

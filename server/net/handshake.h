@@ -28,10 +28,10 @@ struct handshakes {
     /* Set before the first listener. */
     /* TLS credentials; NULL: all connections are plain, and all clients are known. */
     struct credentials *credentials;
-    struct gate *gate;                /* checks tokens; NULL if `credentials` is NULL */
-    bool local_needs_token;           /* clients on this machine must authenticate, too */
-    unsigned answered_places;         /* the most clients in `answered` */
-    void (*refresh)(struct server *); /* reads changed files; called before a handshake */
+    struct authenticator *authenticator; /* checks tokens; NULL if `credentials` is NULL */
+    bool local_needs_token;              /* clients on this machine must authenticate, too */
+    unsigned answered_places;            /* the most clients in `answered` */
+    void (*refresh)(struct server *);    /* reads changed files; called before a handshake */
     struct server *server;
 
     /* The connections of all nets. Used with the core's mutex held. */

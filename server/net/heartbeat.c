@@ -26,7 +26,7 @@ static bool client_waits(struct connection *c)
         frame_reader_in_frame(&c->reader))
         return true;
     uv_mutex_lock(c->net->config.mutex);
-    bool waits = peer_waits(&c->peer) || c->peer.worker.facts.is_waiting || !list_empty(&c->held);
+    bool waits = peer_waits(&c->peer) || c->peer.worker.status.is_waiting || !list_empty(&c->held);
     uv_mutex_unlock(c->net->config.mutex);
     return waits || sender_held(&c->sender);
 }
@@ -38,10 +38,10 @@ static void heartbeat_send(struct connection *c, uint64_t now_ms)
     const bool is_full = full_until_ms && now_ms < atomic_load(full_until_ms);
     struct send_queue queue;
     struct encoded parts;
-    struct error trouble;
+    struct error stall_reason;
     send_queue_init(&queue, c->net->config.headers);
     encode_heartbeat(&parts, is_full ? RECORD_STORE_IS_FULL : NULL);
-    if (send_queue_add(&queue, &parts.response, NULL, 0, NO_DESCRIPTOR, &trouble) != CODE_OK)
+    if (send_queue_add(&queue, &parts.response, NULL, 0, NO_DESCRIPTOR, &stall_reason) != CODE_OK)
         return;
     send_queue_move(&queue, &c->sender.queue);
     send_queue_move(&c->sender.queue, &queue);

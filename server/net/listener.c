@@ -127,7 +127,7 @@ static int accepts_in_turn(const struct listener *l)
     getsockopt(l->fd, IPPROTO_TCP, TCP_INFO, &info, &(socklen_t){sizeof info});
     if (info.tcpi_unacked > BACKLOG / 2) /* for a listener, this is the length of its queue */
         return HANDSHAKES_MAX;
-    return l->net->strangers_rest ? ACCEPTS_PER_TURN / 8 : ACCEPTS_PER_TURN;
+    return l->net->unauthenticated_paused ? ACCEPTS_PER_TURN / 8 : ACCEPTS_PER_TURN;
 }
 
 static void listener_on_readable(uv_poll_t *poll, int status, int events)
@@ -196,8 +196,8 @@ enum code net_listen_unix(struct net *net, const char *path, mode_t mode, struct
 {
     struct unix_file file;
     int fd;
-    const bool has_strangers = net->config.handshakes->local_needs_token;
-    if (unix_file_listen(&file, path, mode, has_strangers, BACKLOG, &fd, error) != CODE_OK)
+    const bool has_other_users = net->config.handshakes->local_needs_token;
+    if (unix_file_listen(&file, path, mode, has_other_users, BACKLOG, &fd, error) != CODE_OK)
         return error->code;
     if (file.mode != mode)
         log_warn(net->config.log, LOG_GROUP_NET,

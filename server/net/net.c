@@ -37,7 +37,7 @@ static void net_on_idle(uv_idle_t *idle)
     list_init(&again);
     list_init(&rested);
     list_move(&again, &net->again);
-    net->strangers_rest = false;
+    net->unauthenticated_paused = false;
     while ((link = list_first(&again))) {
         struct connection *c = list_entry(link, struct connection, again);
         list_remove(link);
@@ -56,7 +56,7 @@ static void net_on_prepare(uv_prepare_t *prepare)
     struct list *link;
     while ((link = list_first(&net->dirty)))
         connection_turn(list_entry(link, struct connection, dirty), false);
-    if (list_empty(&net->again) && !net->strangers_rest)
+    if (list_empty(&net->again) && !net->unauthenticated_paused)
         uv_idle_stop(&net->idle);
     else
         uv_idle_start(&net->idle, net_on_idle);
@@ -111,10 +111,10 @@ static void net_on_wakeup(uv_async_t *wakeup)
     }
     if (!close)
         return;
-    net->close_by_ms = uv_now(net->loop) + net->farewell_ms;
+    net->close_by_ms = uv_now(net->loop) + net->graceful_close_ms;
     net_stop_listening(net);
     list_each (link, &net->connections)
-        connection_farewell(list_entry(link, struct connection, link));
+        connection_close_gracefully(list_entry(link, struct connection, link));
 }
 
 struct net *net_new(const struct net_config *config)
@@ -170,11 +170,11 @@ void net_start(struct net *net, uv_loop_t *loop)
     uv_timer_start(&net->sweep, net_on_sweep, period, period);
 }
 
-void net_close(struct net *net, uint64_t farewell_ms, void (*closed)(void *ctx), void *ctx)
+void net_close(struct net *net, uint64_t graceful_close_ms, void (*closed)(void *ctx), void *ctx)
 {
     uv_mutex_lock(net->config.mutex);
     must(!net->closed);
-    net->farewell_ms = farewell_ms;
+    net->graceful_close_ms = graceful_close_ms;
     net->closed = closed;
     net->config.counters->is_closing = true;
     net->closed_ctx = ctx;
@@ -187,7 +187,7 @@ const char *net_peer_name(const struct peer *peer)
     return list_entry(peer, struct connection, peer)->name;
 }
 
-const struct visitor *net_peer_visitor(const struct peer *peer)
+const struct principal *net_peer_principal(const struct peer *peer)
 {
-    return &list_entry(peer, struct connection, peer)->visitor;
+    return &list_entry(peer, struct connection, peer)->principal;
 }

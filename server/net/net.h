@@ -20,7 +20,7 @@
 
 struct handshakes;
 struct net;
-struct visitor;
+struct principal;
 
 /* Counters of one net. Any thread can read them. */
 struct net_counters {
@@ -127,7 +127,7 @@ void net_forget(struct peer *peer);
 const char *net_peer_name(const struct peer *peer);
 
 /* The client of the peer. The same rules apply. */
-const struct visitor *net_peer_visitor(const struct peer *peer);
+const struct principal *net_peer_principal(const struct peer *peer);
 
 /* -- The end -- */
 
@@ -135,6 +135,6 @@ const struct visitor *net_peer_visitor(const struct peer *peer);
 void net_stop_listening(struct net *net);
 
 /* Ends all connections: idle ones at once, others when their responses have left, or after
- * farewell_ms. Then `closed` is called once, in the loop's thread, and the net is gone. Any thread
+ * graceful_close_ms. Then `closed` is called once, in the loop's thread, and the net is gone. Any thread
  * can call this. */
-void net_close(struct net *net, uint64_t farewell_ms, void (*closed)(void *ctx), void *ctx);
+void net_close(struct net *net, uint64_t graceful_close_ms, void (*closed)(void *ctx), void *ctx);

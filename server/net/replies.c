@@ -86,9 +86,9 @@ static void queue_error(struct connection *c, struct send_queue *queue, uint64_t
                         const struct error *error)
 {
     struct encoded parts;
-    struct error trouble;
+    struct error stall_reason;
     encode_status(&parts, request_id, error->code, error->message);
-    if (send_queue_add(queue, &parts.response, NULL, 0, NO_DESCRIPTOR, &trouble) != CODE_OK)
+    if (send_queue_add(queue, &parts.response, NULL, 0, NO_DESCRIPTOR, &stall_reason) != CODE_OK)
         c->must_close = true;
     if (c->rejected)
         net_warn(c->net, "connection refused", c->name, error);
@@ -100,7 +100,7 @@ static void queue_error(struct connection *c, struct send_queue *queue, uint64_t
 /* A refused token or right is counted for the job of the token. */
 static void count_for_job(const struct connection *c, enum code code)
 {
-    const struct rights *rights = &c->visitor.rights;
+    const struct rights *rights = &c->principal.rights;
     if (rights->job_bytes == 0 || rights->job_goes_on)
         return;
     uv_mutex_lock(c->net->config.mutex);
@@ -123,8 +123,8 @@ void connection_refuse(struct connection *c, uint64_t request_id, const struct e
 
 void connection_answer(struct connection *c, const Gradfold__V1__Response *response, int fd)
 {
-    struct error trouble;
-    if (send_queue_add(&c->sender.queue, response, NULL, 0, fd, &trouble) == CODE_OK)
+    struct error stall_reason;
+    if (send_queue_add(&c->sender.queue, response, NULL, 0, fd, &stall_reason) == CODE_OK)
         return;
     c->must_close = true;
     if (fd != NO_DESCRIPTOR)
@@ -153,7 +153,7 @@ static void authorize_list(const struct connection *c, Gradfold__V1__ListJobsRes
 {
     size_t n = 0;
     for (size_t i = 0; i < result->n_jobs; i++) {
-        if (!visitor_sees(&c->visitor, result->jobs[i]))
+        if (!principal_sees(&c->principal, result->jobs[i]))
             continue;
         result->numbers[n] = result->numbers[i];
         result->jobs[n++] = result->jobs[i];
@@ -290,8 +290,8 @@ void net_forget(struct peer *peer)
 
 /* The job that holds most memory, of those that the client may know and that hold less than
  * `below`. NULL: there is none. */
-static const struct job *largest_holder(const struct connection *c, const struct job *below,
-                                        bool without_workers)
+static const struct job *largest_consumer(const struct connection *c, const struct job *below,
+                                          bool without_workers)
 {
     const struct core *core = c->net->config.core;
     const uint64_t most = below == NULL ? UINT64_MAX : core_memory_held(core, below);
@@ -301,7 +301,7 @@ static const struct job *largest_holder(const struct connection *c, const struct
     for (const struct job *job = NULL; (job = core_next_job(core, job)) != NULL;) {
         const uint64_t bytes = core_memory_held(core, job);
         if (bytes > largest_bytes && (bytes < most || (bytes == most && is_later)) &&
-            !(without_workers && job->n_workers > 0) && visitor_sees(&c->visitor, job->name)) {
+            !(without_workers && job->n_workers > 0) && principal_sees(&c->principal, job->name)) {
             largest = job;
             largest_bytes = bytes;
         }
@@ -316,8 +316,8 @@ enum {
 };
 
 /* Adds to the error who holds the memory, as far as `spare` bytes of the message stay free. */
-static void name_holders(const struct connection *c, enum lack lack, size_t spare,
-                         struct error *error)
+static void name_consumers(const struct connection *c, enum lack lack, size_t spare,
+                           struct error *error)
 {
     const struct core *core = c->net->config.core;
     const struct job *job = NULL;
@@ -325,7 +325,7 @@ static void name_holders(const struct connection *c, enum lack lack, size_t spar
     while ((job = core_next_job(core, job)) != NULL)
         others += core_memory_held(core, job);
     struct error longer;
-    for (unsigned n = 0; n < NAMED_MAX && (job = largest_holder(c, job, false)) != NULL; n++) {
+    for (unsigned n = 0; n < NAMED_MAX && (job = largest_consumer(c, job, false)) != NULL; n++) {
         error_set(&longer, error->code, "%s; job '%.60s' holds %" PRIu64, error->message, job->name,
                   core_memory_held(core, job));
         if (strlen(longer.message) + spare >= sizeof longer.message)
@@ -345,7 +345,7 @@ static void name_jobs_without_workers(const struct connection *c, char *names, s
     const struct job *job = NULL;
     size_t used = 0;
     names[0] = '\0';
-    for (unsigned n = 0; n < NAMED_MAX && (job = largest_holder(c, job, true)) != NULL; n++)
+    for (unsigned n = 0; n < NAMED_MAX && (job = largest_consumer(c, job, true)) != NULL; n++)
         if (used + 1 + strlen(job->name) < room)
             used += (size_t)snprintf(names + used, room - used, " %s", job->name);
 }
@@ -357,20 +357,20 @@ static void explain_lack(const struct connection *c, enum lack lack, struct erro
     const size_t used = strlen(error->message) + REMEDY_BYTES;
     name_jobs_without_workers(c, names, used < sizeof names ? sizeof names - used : 0);
     if (lack != LACK_OF_JOBS)
-        name_holders(c, lack, REMEDY_BYTES + strlen(names), error);
-    const struct error facts = *error;
+        name_consumers(c, lack, REMEDY_BYTES + strlen(names), error);
+    const struct error status = *error;
     const char *or_else = lack == LACK_OF_QUOTA    ? ", or use a token with more"
                           : lack == LACK_OF_MEMORY ? ", or use a server with more"
                                                    : "";
     if (names[0] != '\0')
-        error_set(error, facts.code,
-                  "%s. Delete jobs without workers with 'gradfoldctl delete%s'%s", facts.message,
+        error_set(error, status.code,
+                  "%s. Delete jobs without workers with 'gradfoldctl delete%s'%s", status.message,
                   names, or_else);
-    else if (largest_holder(c, NULL, false) != NULL)
-        error_set(error, facts.code, "%s. Free memory with 'gradfoldctl delete JOB'%s",
-                  facts.message, or_else);
+    else if (largest_consumer(c, NULL, false) != NULL)
+        error_set(error, status.code, "%s. Free memory with 'gradfoldctl delete JOB'%s",
+                  status.message, or_else);
     else
-        error_set(error, facts.code, "%s. Use a %s with more", facts.message,
+        error_set(error, status.code, "%s. Use a %s with more", status.message,
                   lack == LACK_OF_QUOTA ? "token" : "server");
 }
 

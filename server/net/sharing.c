@@ -118,7 +118,7 @@ static enum code end_view(struct sharing *s, uint64_t id, struct error *error)
 const struct buffers *sharing_buffers(const struct connection *c)
 {
     const bool may_share =
-        access_allows(&c->visitor.rights, VERB_SHARE, "", 0, 0) == DENIED_NOTHING;
+        access_allows(&c->principal.rights, VERB_SHARE, "", 0, 0) == DENIED_NOTHING;
     return c->sharing && may_share ? &c->sharing->buffers : NULL;
 }
 
@@ -167,7 +167,7 @@ void sharing_lose_views(struct sharing *s)
 {
     const struct net_config *config = &s->connection->net->config;
     uv_mutex_lock(config->mutex);
-    for (size_t i = 0; i < s->views.n_known && !s->connection->visitor.trusted; i++)
+    for (size_t i = 0; i < s->views.n_known && !s->connection->principal.trusted; i++)
         core_expose_segment(config->core, s->views.known[i]);
     uv_mutex_unlock(config->mutex);
     while (s->views.n > 0)

@@ -54,7 +54,7 @@ static const char *bind_to(int fd, const struct sockaddr_un *address)
 }
 
 enum code unix_file_listen(struct unix_file *file, const char *path, mode_t mode,
-                           bool has_strangers, int backlog, int *fd, struct error *error)
+                           bool has_other_users, int backlog, int *fd, struct error *error)
 {
     struct sockaddr_un address = {.sun_family = AF_UNIX};
     size_t n = strlen(path);
@@ -67,7 +67,7 @@ enum code unix_file_listen(struct unix_file *file, const char *path, mode_t mode
     *fd = unix_socket();
     if (*fd < 0)
         return error_system(error, "listen on unix:%s", path);
-    if (setsockopt(*fd, SOL_SOCKET, SO_PASSRIGHTS, &(int){0}, sizeof(int)) != 0 && has_strangers)
+    if (setsockopt(*fd, SOL_SOCKET, SO_PASSRIGHTS, &(int){0}, sizeof(int)) != 0 && has_other_users)
         mode &= S_IRWXU;
     fchmod(*fd, mode); /* bind() creates the file with at most this mode */
     const char *why = bind_to(*fd, &address);

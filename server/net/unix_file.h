@@ -21,9 +21,10 @@ struct unix_file {
 /* Binds a new non-blocking socket to the path, gives the file this mode, and listens. The socket
  * file of a killed server is replaced. CODE_INVALID_ARGUMENT: the path is too long.
  * CODE_UNAVAILABLE: another server listens there, the file is no socket, or the system refuses.
- * has_strangers: if the kernel cannot refuse descriptors, only the file's owner may connect. */
+ * has_other_users: if the kernel cannot refuse descriptors, only the file's owner may connect. */
 MUST_USE enum code unix_file_listen(struct unix_file *file, const char *path, mode_t mode,
-                                    bool has_strangers, int backlog, int *fd, struct error *error);
+                                    bool has_other_users, int backlog, int *fd,
+                                    struct error *error);
 
 /* Removes the file, unless another server has replaced it. A second call is harmless. */
 void unix_file_remove(struct unix_file *file);

@@ -62,7 +62,7 @@ struct disk_store_sizes disk_store_sizes_for(uint64_t memory_bytes)
         .piece = 1 << 20,
         .block = DISK_BLOCK,
         .ahead = 1 << 20,
-        .renew = bodies / 2,
+        .compact = bodies / 2,
         .log_max = MIN(memory_bytes / 3 * 2 + 2 * bodies, STATE_LOG_BYTES_MAX / 2)};
 }
 
@@ -111,14 +111,14 @@ struct disk_store {
 
     /* Batches. A running task uses the log. */
     struct disk_log log;
-    uint64_t taken;          /* the end of the last batch in the copy */
-    uint64_t batches;        /* number of batches that this process has begun */
-    bool writing;            /* a task writes a batch now */
-    bool renews;             /* the next batch begins a new log */
-    bool has_bodies;         /* the next batch names new bodies */
-    bool can_shrink;         /* a round was closed or a part deleted since the last renewal */
-    uint64_t renew_at;       /* length of the file at which the log is renewed */
-    uint64_t renew_early_at; /* replaces renew_at if the disk has little space */
+    uint64_t taken;            /* the end of the last batch in the copy */
+    uint64_t batches;          /* number of batches that this process has begun */
+    bool writing;              /* a task writes a batch now */
+    bool compacts;             /* the next batch begins a new log */
+    bool has_bodies;           /* the next batch names new bodies */
+    bool can_shrink;           /* a round was closed or a part deleted since the last renewal */
+    uint64_t compact_at;       /* length of the file at which the log is renewed */
+    uint64_t compact_early_at; /* replaces compact_at if the disk has little space */
 };
 
 static struct disk_store *on_disk(struct store *store)
@@ -391,12 +391,12 @@ static void end_pushes(struct disk_store *w, uint64_t part, uint64_t round)
     }
 }
 
-static void end_pieces(struct disk_store *w, const struct record *training)
+static void end_blobs(struct disk_store *w, const struct record *elastic)
 {
-    list_each (link, &w->parts[training->part % PART_LISTS]) {
+    list_each (link, &w->parts[elastic->part % PART_LISTS]) {
         struct disk_body *body = list_entry(link, struct disk_body, list);
-        if (body->part == training->part && body->kind == RECORD_PIECE &&
-            !training_change_keeps(&training->training, body->round))
+        if (body->part == elastic->part && body->kind == RECORD_BLOB &&
+            !elastic_change_keeps(&elastic->elastic, body->round))
             end_body(w, body);
     }
 }
@@ -430,10 +430,10 @@ bool disk_store_write(struct store *store, const struct list *records)
             end_bodies(w, record->part, record->round, true);
         else if (record->kind == RECORD_GONE)
             end_bodies(w, record->part, UINT64_MAX, false);
-        else if (record->kind == RECORD_TRAINING)
-            end_pieces(w, record);
+        else if (record->kind == RECORD_ELASTIC_JOB)
+            end_blobs(w, record);
         w->can_shrink |= record->kind == RECORD_SUMS || record->kind == RECORD_GONE ||
-                         record->kind == RECORD_TRAINING;
+                         record->kind == RECORD_ELASTIC_JOB;
         /* Without this record, a restart folds the round again. So no reply has to wait for it. */
         if (record->kind != RECORD_SUMS || record->sums.needed)
             w->progress.needed = w->batches + 1;
@@ -450,7 +450,7 @@ static bool new_log_fits(const struct disk_store *w, const struct state_log *cop
 }
 
 /* Drops from the copy what is over. */
-static bool renew_copy(struct disk_store *w, struct state_log *old, struct error *error)
+static bool compact_copy(struct disk_store *w, struct state_log *old, struct error *error)
 {
     struct state_log copy;
     if (state_log_create(&copy, error) != CODE_OK)
@@ -463,28 +463,28 @@ static bool renew_copy(struct disk_store *w, struct state_log *old, struct error
     state_log_close(&w->copy);
     w->copy = copy;
     w->taken = STATE_LOG_HEAD_BYTES;
-    w->renews = true;
+    w->compacts = true;
     w->can_shrink = false;
     const uint64_t end = copy.head->end;
     const uint64_t left = w->sizes.log_max - MIN(end, w->sizes.log_max);
-    w->renew_at = end + MIN(w->sizes.renew + end, left / 2 + w->sizes.ahead);
-    w->renew_early_at = 2 * end + w->sizes.ahead;
+    w->compact_at = end + MIN(w->sizes.compact + end, left / 2 + w->sizes.ahead);
+    w->compact_early_at = 2 * end + w->sizes.ahead;
     return true;
 }
 
 /* The file can be 128 times as long as the copy, because each batch takes whole blocks. It must be
  * renewed before it fills the disk, because the new log needs space, too. */
-static void renew_if_due(struct disk_store *w)
+static void compact_if_due(struct disk_store *w)
 {
     struct error error;
     const uint64_t end = w->log.end + w->copy.head->end - w->taken;
-    const bool is_due = end > w->renew_at || (w->refused && w->can_shrink) ||
-                        (end > w->renew_early_at && disk_free_bytes(w->disk) / 4 < end);
-    if (!is_due || (disk_create_log(w->disk) == 0 && renew_copy(w, &w->copy, &error)))
+    const bool is_due = end > w->compact_at || (w->refused && w->can_shrink) ||
+                        (end > w->compact_early_at && disk_free_bytes(w->disk) / 4 < end);
+    if (!is_due || (disk_create_log(w->disk) == 0 && compact_copy(w, &w->copy, &error)))
         return;
     /* There is no descriptor, memory or space. The old log stays in use. */
-    w->renew_at = end + w->sizes.renew;
-    w->renew_early_at = end + end / 8 + w->sizes.ahead;
+    w->compact_at = end + w->sizes.compact;
+    w->compact_early_at = end + end / 8 + w->sizes.ahead;
 }
 
 /* Is a batch due, even if there is no new record? */
@@ -492,7 +492,7 @@ static bool has_upkeep(const struct disk_store *w)
 {
     /* The disk may have more space now. */
     const bool look_again = w->refused && (w->almost_full || w->can_shrink);
-    return !w->writing && (w->renews || look_again);
+    return !w->writing && (w->compacts || look_again);
 }
 
 static bool has_batch(const struct disk_store *w)
@@ -514,16 +514,16 @@ static bool take_batch(struct disk_store *w, struct disk_task *task)
 {
     if (!has_batch(w))
         return false;
-    if (!w->renews && !w->full)
-        renew_if_due(w);
+    if (!w->compacts && !w->full)
+        compact_if_due(w);
     *task = (struct disk_task){.store = w,
                                .data = (const char *)w->copy.head + w->taken,
                                .bytes = w->copy.head->end - w->taken,
                                .number = ++w->batches,
-                               .renews = w->renews,
+                               .compacts = w->compacts,
                                .has_bodies = w->has_bodies};
     w->writing = true;
-    w->renews = w->has_bodies = w->refused = false;
+    w->compacts = w->has_bodies = w->refused = false;
     return true;
 }
 
@@ -561,22 +561,22 @@ static bool is_full(int error)
 static int run_batch(struct disk_task *task)
 {
     struct disk_store *w = task->store;
-    const enum disk_file file = task->renews ? DISK_NEW_LOG : DISK_LOG;
+    const enum disk_file file = task->compacts ? DISK_NEW_LOG : DISK_LOG;
     const uint64_t batch_bytes = disk_log_batch_bytes(task->data, task->bytes);
     int error = 0;
     if (task->has_bodies && disk_sync(w->disk, DISK_TENSORS) != 0)
         return EIO;
-    if (task->renews)
+    if (task->compacts)
         error = disk_log_create(&w->log, w->disk, &w->copy);
     if (error == 0)
         error = disk_log_reserve(&w->log, w->disk, file, batch_bytes, w->sizes.ahead);
     task->almost_full = is_full(error) && disk_log_fits(&w->log, batch_bytes);
     if (task->almost_full)
         error = 0;
-    if (error == 0 && (task->renews || task->bytes > 0))
+    if (error == 0 && (task->compacts || task->bytes > 0))
         error =
             disk_log_append(&w->log, w->disk, file, w->copy.head->seed, task->data, task->bytes);
-    if (error == 0 && task->renews && disk_replace_log(w->disk) != 0)
+    if (error == 0 && task->compacts && disk_replace_log(w->disk) != 0)
         return EIO;
     return error;
 }
@@ -607,7 +607,7 @@ static enum disk_news end_batch(struct disk_store *w, const struct disk_task *ta
     w->full = is_full(task->error);
     w->almost_full = task->almost_full;
     if (w->full) { /* the next batch has the same records, and more */
-        w->renews |= task->renews;
+        w->compacts |= task->compacts;
         return DISK_FULL;
     }
     if (task->error != 0)
@@ -723,7 +723,7 @@ static enum code restore_from_disk(struct feeding *feeding, struct record *recor
     if (record->kind == RECORD_SUMS)
         record->sums.fold_again = record->sums.nodes == NULL;
     if (record_kind_has_body(record->kind) && record->push.stored != NULL)
-        load(w, record, record->push.stored, record->push.key.print.body_bytes, &record->push.body,
+        load(w, record, record->push.stored, record->push.key.digest.body_bytes, &record->push.body,
              error);
     if ((record->kind == RECORD_SUMS || record->kind == RECORD_RESIDUALS) &&
         record->sums.stored != NULL)
@@ -766,7 +766,7 @@ static enum code check_on_disk(struct feeding *feeding, struct record *record, s
     uint64_t length = 0;
     if (record_kind_has_body(record->kind)) {
         stored = record->push.stored;
-        length = record->push.key.print.body_bytes;
+        length = record->push.key.digest.body_bytes;
         if (length > PUSH_INLINE_BYTES)
             pool_free_block(record->push.body, length);
     } else if (record->kind == RECORD_SUMS || record->kind == RECORD_RESIDUALS) {
@@ -825,7 +825,7 @@ enum code disk_store_restore(struct store *store, struct core *core, uint64_t no
         code = state_log_delete_lost(&old, summary->lost, sizeof summary->lost, error);
     if (code == CODE_OK || code == CODE_NOT_FOUND) {
         error_clear(error);
-        (void)renew_copy(w, code == CODE_OK ? &old : NULL, error);
+        (void)compact_copy(w, code == CODE_OK ? &old : NULL, error);
     }
     state_log_close(&old);
     if (error->code != CODE_OK)
@@ -856,7 +856,7 @@ void disk_store_free(struct store *store)
     struct error error;
     list_each (link, &w->queue) /* the core that had these bodies and sums is gone */
         list_remove(link);
-    if (w->restored && renew_copy(w, &w->copy, &error) && run_tasks(w) == 0)
+    if (w->restored && compact_copy(w, &w->copy, &error) && run_tasks(w) == 0)
         trim_bodies(w);
     list_each (link, &w->bodies)
         free_body(w, body_at(link));

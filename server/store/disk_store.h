@@ -15,7 +15,7 @@ struct disk_store_sizes {
     uint64_t piece;          /* a body is written in pieces of this length */
     uint64_t block;          /* ranges for bodies are multiples of it */
     uint64_t ahead;          /* bytes of zeros that are kept behind the end of the log */
-    uint64_t renew;          /* a log with fewer bytes is not renewed while the disk has space */
+    uint64_t compact;        /* a log with fewer bytes is not renewed while the disk has space */
     uint64_t log_max;        /* bytes of entries beyond which the store is full */
 };
 
@@ -70,7 +70,7 @@ struct disk_task {
     uint64_t at;      /* offset of the piece in the file `tensors` */
     uint64_t hash;    /* hash of the piece */
     bool is_small;    /* the piece belongs to a small body */
-    bool renews;      /* the batch begins a new log */
+    bool compacts;    /* the batch begins a new log */
     bool has_bodies;  /* the batch names new bodies */
     bool almost_full; /* the batch fits the log, but there is little space for more */
     int error;

@@ -31,9 +31,9 @@ struct entry_part {
 
 enum {
     PART_ELASTIC = 2,
-    PART_HAS_CHUNKS = 4,    /* their number, and the number of nodes of each */
-    PART_HAS_TRAINING = 8,  /* struct entry_training_spec */
-    PART_HAS_PLACEMENT = 16 /* struct entry_placement */
+    PART_HAS_CHUNKS = 4,       /* their number, and the number of nodes of each */
+    PART_HAS_ELASTIC_SPEC = 8, /* struct entry_elastic_spec */
+    PART_HAS_PLACEMENT = 16    /* struct entry_placement */
 };
 
 struct entry_placement { /* followed by the servers */
@@ -43,7 +43,7 @@ struct entry_placement { /* followed by the servers */
     uint64_t n_servers;
 };
 
-struct entry_training_spec { /* followed by the settings */
+struct entry_elastic_spec { /* followed by the settings */
     uint32_t microbatches;
     uint32_t checkpoint_every;
     uint64_t gradients_hash;
@@ -139,7 +139,7 @@ struct entry_value { /* followed by the key and the data */
 };
 
 /* Followed by the serials of the checkpoint, the kept ones, and with `has_spec` the spec. */
-struct entry_training {
+struct entry_elastic_job {
     struct entry head;
     uint64_t run;
     uint64_t has_spec;
@@ -149,7 +149,7 @@ struct entry_training {
     uint64_t step;
     uint64_t hash;
     uint64_t non_finite;
-    uint64_t n_pieces;
+    uint64_t n_blobs;
     uint64_t n_kept;
 };
 
@@ -199,9 +199,9 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
                               .retain_rounds = rules->retain_rounds,
                               .error_feedback = rules->error_feedback,
                               .internal = spec->internal,
-                              .flags = (spec->elastic ? PART_ELASTIC : 0u) |
+                              .flags = (spec->is_elastic ? PART_ELASTIC : 0u) |
                                        (spec->n_chunks > 0 ? PART_HAS_CHUNKS : 0u) |
-                                       (spec->has_training ? PART_HAS_TRAINING : 0u) |
+                                       (spec->has_elastic_spec ? PART_HAS_ELASTIC_SPEC : 0u) |
                                        (spec->placement.id != 0 ? PART_HAS_PLACEMENT : 0u),
                               .number = spec->number,
                               .n_nodes = spec->n_nodes};
@@ -222,10 +222,10 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
     }
 }
 
-static void put_training_spec(struct entry_room *room, const struct training_spec *from)
+static void put_elastic_spec(struct entry_room *room, const struct elastic_spec *from)
 {
-    const struct entry_training_spec spec = {from->microbatches, from->checkpoint_every,
-                                             from->gradients_hash};
+    const struct entry_elastic_spec spec = {from->microbatches, from->checkpoint_every,
+                                            from->gradients_hash};
     put_bytes(room, &spec, sizeof spec);
     put_name(room, from->settings);
 }
@@ -242,34 +242,34 @@ static void put_elastic(struct entry_room *room, const struct part_spec *spec)
         put_bytes(room, &placement, sizeof placement);
         put_bytes(room, p->servers, p->n_servers * sizeof *p->servers);
     }
-    if (spec->has_training)
-        put_training_spec(room, &spec->training);
+    if (spec->has_elastic_spec)
+        put_elastic_spec(room, &spec->elastic_spec);
 }
 
-static void put_training(struct entry_room *room, const struct training_change *change)
+static void put_elastic_job(struct entry_room *room, const struct elastic_change *change)
 {
-    const struct entry_training training = {.run = change->run,
-                                            .has_spec = change->has_spec,
-                                            .planned_steps = change->planned_steps,
-                                            .has_finish = change->has_finish,
-                                            .finish_step = change->finish_step,
-                                            .step = change->step,
-                                            .hash = change->hash,
-                                            .non_finite = change->non_finite,
-                                            .n_pieces = change->n_pieces,
-                                            .n_kept = change->n_kept};
-    put_bytes(room, &training, sizeof training);
-    put_bytes(room, change->pieces, change->n_pieces * sizeof *change->pieces);
+    const struct entry_elastic_job elastic = {.run = change->run,
+                                              .has_spec = change->has_spec,
+                                              .planned_steps = change->planned_steps,
+                                              .has_finish = change->has_finish,
+                                              .finish_step = change->finish_step,
+                                              .step = change->step,
+                                              .hash = change->hash,
+                                              .non_finite = change->non_finite,
+                                              .n_blobs = change->n_blobs,
+                                              .n_kept = change->n_kept};
+    put_bytes(room, &elastic, sizeof elastic);
+    put_bytes(room, change->blobs, change->n_blobs * sizeof *change->blobs);
     put_bytes(room, change->kept, change->n_kept * sizeof *change->kept);
     if (change->has_spec)
-        put_training_spec(room, &change->spec);
+        put_elastic_spec(room, &change->spec);
 }
 
 static void put_push(struct entry_room *room, const struct record *record)
 {
     const struct idempotency_key *key = &record->push.key;
     uint32_t n_terms = record->push.n_terms;
-    uint64_t body_bytes = n_terms == 0 ? 0 : key->print.body_bytes;
+    uint64_t body_bytes = n_terms == 0 ? 0 : key->digest.body_bytes;
     const struct stored_body *stored = n_terms == 0 ? NULL : record->push.stored;
     const struct partial_sum *partial = &record->push.partial;
     const bool has_partial_sum = memcmp(partial, &(struct partial_sum){0}, sizeof *partial) != 0;
@@ -277,16 +277,16 @@ static void put_push(struct entry_room *room, const struct record *record)
     if (push == NULL)
         return;
     push->sequence = key->sequence;
-    push->contributions[0] = key->print.contributions[0];
-    push->contributions[1] = key->print.contributions[1];
-    push->body_bytes = key->print.body_bytes;
-    push->checksum = key->print.checksum;
+    push->contributions[0] = key->digest.contributions[0];
+    push->contributions[1] = key->digest.contributions[1];
+    push->body_bytes = key->digest.body_bytes;
+    push->checksum = key->digest.checksum;
     push->worker = key->worker;
     push->ignored = key->ignored;
-    push->checksum_kind = key->print.has_checksum ? CHECKSUM_OF_CLIENT : CHECKSUM_BODY_HASH;
+    push->checksum_kind = key->digest.has_checksum ? CHECKSUM_OF_CLIENT : CHECKSUM_BODY_HASH;
     push->flags =
-        (key->print.final ? PUSH_FINAL : 0u) | (has_partial_sum ? PUSH_HAS_PARTIAL_SUM : 0u);
-    push->weight = key->print.weight;
+        (key->digest.final ? PUSH_FINAL : 0u) | (has_partial_sum ? PUSH_HAS_PARTIAL_SUM : 0u);
+    push->weight = key->digest.weight;
     push->n_terms = n_terms;
     push->offset = stored != NULL ? stored->offset : IN_ENTRY;
     push->hash = stored == NULL ? 0 : stored->hash;
@@ -374,11 +374,11 @@ void entry_write(struct entry_room *room, const struct record *record)
         put_elastic(room, record->spec);
         break;
     case RECORD_PUSH:
-    case RECORD_PIECE:
+    case RECORD_BLOB:
         put_push(room, record);
         break;
-    case RECORD_TRAINING:
-        put_training(room, &record->training);
+    case RECORD_ELASTIC_JOB:
+        put_elastic_job(room, &record->elastic);
         break;
     case RECORD_SUMS:
     case RECORD_RESIDUALS:
@@ -394,7 +394,7 @@ void entry_write(struct entry_room *room, const struct record *record)
     case RECORD_CLOSING:
     case RECORD_ENDED:
     case RECORD_RESUMED:
-    case RECORD_DELETED_RUN:
+    case RECORD_TOMBSTONE:
         put_room(room, sizeof(struct entry));
         break;
     }
@@ -469,10 +469,10 @@ enum entry_role entry_part_role(const struct entry *entry)
 {
     const struct entry_part *part = (const void *)entry;
     const uint32_t flags = entry->bytes >= sizeof *part ? part->flags : 0;
-    if (flags & PART_HAS_TRAINING)
+    if (flags & PART_HAS_ELASTIC_SPEC)
         return ENTRY_CHECKPOINTS;
     if ((flags & PART_HAS_CHUNKS) && part->internal)
-        return ENTRY_PLACED_MEANS;
+        return ENTRY_GRADIENT_SHARD;
     return flags & PART_HAS_CHUNKS ? ENTRY_MEANS : ENTRY_PLAIN_PART;
 }
 
@@ -498,37 +498,37 @@ bool entry_has_sums(const struct entry *entry)
     return entry->kind == RECORD_SUMS && entry->bytes >= sizeof *sums && sums->n_nodes > 0;
 }
 
-static bool get_training_spec(struct entry_rest *rest, struct training_spec *spec)
+static bool get_elastic_spec(struct entry_rest *rest, struct elastic_spec *spec)
 {
-    const struct entry_training_spec *from = get_bytes(rest, sizeof *from);
+    const struct entry_elastic_spec *from = get_bytes(rest, sizeof *from);
     const char *settings = from == NULL ? NULL : get_name(rest);
     if (settings != NULL)
-        *spec = (struct training_spec){from->microbatches, from->checkpoint_every, settings,
-                                       from->gradients_hash};
+        *spec = (struct elastic_spec){from->microbatches, from->checkpoint_every, settings,
+                                      from->gradients_hash};
     return settings != NULL;
 }
 
-bool entry_training(const struct entry *entry, struct training_change *change)
+bool entry_elastic_job(const struct entry *entry, struct elastic_change *change)
 {
     struct entry_rest rest = {.at = (const unsigned char *)entry, .bytes = entry->bytes};
-    const struct entry_training *from = get_bytes(&rest, sizeof *from);
-    const uint64_t *pieces = from == NULL ? NULL : get_array(&rest, from->n_pieces, sizeof *pieces);
-    const uint64_t *kept = pieces == NULL ? NULL : get_array(&rest, from->n_kept, sizeof *kept);
+    const struct entry_elastic_job *from = get_bytes(&rest, sizeof *from);
+    const uint64_t *blobs = from == NULL ? NULL : get_array(&rest, from->n_blobs, sizeof *blobs);
+    const uint64_t *kept = blobs == NULL ? NULL : get_array(&rest, from->n_kept, sizeof *kept);
     if (kept == NULL)
         return false;
-    *change = (struct training_change){.run = from->run,
-                                       .has_spec = from->has_spec != 0,
-                                       .planned_steps = from->planned_steps,
-                                       .has_finish = from->has_finish != 0,
-                                       .finish_step = from->finish_step,
-                                       .step = from->step,
-                                       .hash = from->hash,
-                                       .non_finite = from->non_finite,
-                                       .pieces = pieces,
-                                       .n_pieces = from->n_pieces,
-                                       .kept = kept,
-                                       .n_kept = from->n_kept};
-    return !change->has_spec || get_training_spec(&rest, &change->spec);
+    *change = (struct elastic_change){.run = from->run,
+                                      .has_spec = from->has_spec != 0,
+                                      .planned_steps = from->planned_steps,
+                                      .has_finish = from->has_finish != 0,
+                                      .finish_step = from->finish_step,
+                                      .step = from->step,
+                                      .hash = from->hash,
+                                      .non_finite = from->non_finite,
+                                      .blobs = blobs,
+                                      .n_blobs = from->n_blobs,
+                                      .kept = kept,
+                                      .n_kept = from->n_kept};
+    return !change->has_spec || get_elastic_spec(&rest, &change->spec);
 }
 
 static const char too_short[] = "an entry is too short";
@@ -550,8 +550,9 @@ static const char *read_elastic(struct entry_rest *rest, uint32_t flags, struct 
             return too_short;
         spec->placement = (struct placement){p->id, p->run, p->first_step, servers, p->n_servers};
     }
-    spec->has_training = (flags & PART_HAS_TRAINING) != 0;
-    return !spec->has_training || get_training_spec(rest, &spec->training) ? NULL : too_short;
+    spec->has_elastic_spec = (flags & PART_HAS_ELASTIC_SPEC) != 0;
+    return !spec->has_elastic_spec || get_elastic_spec(rest, &spec->elastic_spec) ? NULL
+                                                                                  : too_short;
 }
 
 static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch,
@@ -585,7 +586,7 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
                                .name = name,
                                .number = part->number,
                                .internal = part->internal != 0,
-                               .elastic = (part->flags & PART_ELASTIC) != 0,
+                               .is_elastic = (part->flags & PART_ELASTIC) != 0,
                                .round_bytes = part->round_bytes,
                                .nodes = nodes,
                                .n_nodes = part->n_nodes,
@@ -650,12 +651,12 @@ static const char *read_push(struct entry_rest *rest, struct arena *scratch, str
         .sequence = push->sequence,
         .worker = push->worker,
         .ignored = push->ignored,
-        .print = {.contributions = {push->contributions[0], push->contributions[1]},
-                  .body_bytes = push->body_bytes,
-                  .checksum = push->checksum,
-                  .has_checksum = push->checksum_kind == CHECKSUM_OF_CLIENT,
-                  .final = (push->flags & PUSH_FINAL) != 0,
-                  .weight = (uint32_t)push->weight}};
+        .digest = {.contributions = {push->contributions[0], push->contributions[1]},
+                   .body_bytes = push->body_bytes,
+                   .checksum = push->checksum,
+                   .has_checksum = push->checksum_kind == CHECKSUM_OF_CLIENT,
+                   .final = (push->flags & PUSH_FINAL) != 0,
+                   .weight = (uint32_t)push->weight}};
     record->push.n_terms = (uint32_t)push->n_terms;
     if (push->n_terms == 0)
         return NULL;
@@ -753,10 +754,10 @@ const char *entry_read(const struct entry *entry, struct arena *scratch, struct 
     case RECORD_PART:
         return read_part_spec(&rest, scratch, record);
     case RECORD_PUSH:
-    case RECORD_PIECE:
+    case RECORD_BLOB:
         return read_push(&rest, scratch, record);
-    case RECORD_TRAINING:
-        return entry_training(entry, &record->training) ? NULL : too_short;
+    case RECORD_ELASTIC_JOB:
+        return entry_elastic_job(entry, &record->elastic) ? NULL : too_short;
     case RECORD_SUMS:
     case RECORD_RESIDUALS:
         return read_sums(&rest, scratch, record);
@@ -768,7 +769,7 @@ const char *entry_read(const struct entry *entry, struct arena *scratch, struct 
     case RECORD_CLOSING:
     case RECORD_ENDED:
     case RECORD_RESUMED:
-    case RECORD_DELETED_RUN:
+    case RECORD_TOMBSTONE:
         return NULL;
     default:
         return "an entry has an unknown kind";

@@ -43,9 +43,9 @@ const char *entry_job(const struct entry *entry);
 
 enum entry_role {
     ENTRY_PLAIN_PART,
-    ENTRY_CHECKPOINTS, /* the part has the checkpoints of an elastic job */
-    ENTRY_MEANS,       /* the part has the means of an elastic job, and needs the checkpoints */
-    ENTRY_PLACED_MEANS /* the part has some means of a job whose home is another server */
+    ENTRY_CHECKPOINTS,   /* the part has the checkpoints of an elastic job */
+    ENTRY_MEANS,         /* the part has the means of an elastic job, and needs the checkpoints */
+    ENTRY_GRADIENT_SHARD /* the part has some means of a job whose home is another server */
 };
 
 /* The role of a part's entry in its job. */
@@ -63,7 +63,7 @@ uint32_t entry_final_worker(const struct entry *entry);
 bool entry_has_sums(const struct entry *entry);
 
 /* Reads an entry of a training. *change points into it. False: the entry is too short. */
-bool entry_training(const struct entry *entry, struct training_change *change);
+bool entry_elastic_job(const struct entry *entry, struct elastic_change *change);
 
 /* Makes a record of an entry that fits. Tensors that follow the entry get a pool_new_block(), which
  * the core takes over, but a body of at most PUSH_INLINE_BYTES stays in the log. The caller reads

@@ -43,7 +43,7 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
         .name = text_or_empty(from->part),
         .number = from->number,
         .internal = from->internal,
-        .elastic = from->elastic,
+        .is_elastic = from->elastic,
         .round_bytes = from->round_bytes,
         .nodes = nodes,
         .n_nodes = from->n_nodes,
@@ -59,13 +59,13 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
                   .error_feedback = from->error_feedback},
         .chunks = from->chunks,
         .n_chunks = from->n_chunks,
-        .has_training = from->elastic_spec != NULL,
+        .has_elastic_spec = from->elastic_spec != NULL,
         .run = message->run,
         .tombstones = message->tombstones,
         .n_tombstones = message->n_tombstones,
     };
     if (from->elastic_spec)
-        to->spec.training = (struct training_spec){
+        to->spec.elastic_spec = (struct elastic_spec){
             .microbatches = from->elastic_spec->microbatches,
             .checkpoint_every = from->elastic_spec->checkpoint_every,
             .settings = text_or_empty(from->elastic_spec->settings),
@@ -162,16 +162,15 @@ static enum code decode_tensor_list(struct arena *arena, const Gradfold__V1__Pus
     return CODE_OK;
 }
 
-static struct piece_name decode_piece(const Gradfold__V1__Blob *from)
+static struct blob_name decode_blob(const Gradfold__V1__Blob *from)
 {
-    return from ? (struct piece_name){from->hash, from->check, from->bytes}
-                : (struct piece_name){0};
+    return from ? (struct blob_name){from->hash, from->check, from->bytes} : (struct blob_name){0};
 }
 
 static void decode_partial_sum(const Gradfold__V1__PartialSum *from, struct push_offer *to)
 {
     to->has_partial_sum = true;
-    to->sequence = share_sequence(from->microbatches, from->chunk);
+    to->sequence = partial_sum_sequence(from->microbatches, from->chunk);
     to->partial =
         (struct partial_sum){from->weight, from->loss_weight, from->high_components, from->skipped};
 }
@@ -215,8 +214,8 @@ static enum code decode_push(struct arena *arena, const Gradfold__V1__Request *m
         .sources = tensors.sources,
         .scalars = scalars,
         .n_scalars = from->n_scalars,
-        .has_piece = from->blob != NULL,
-        .piece = decode_piece(from->blob),
+        .has_blob = from->blob != NULL,
+        .blob = decode_blob(from->blob),
     };
     if (from->partial_sum)
         decode_partial_sum(from->partial_sum, &to->push);
@@ -239,8 +238,8 @@ static void decode_pull(const Gradfold__V1__Request *message, bool can_share, st
         .as_list = from->as_list,
         .skip = message->skip,
         .origin = from->origin,
-        .has_piece = from->blob != NULL,
-        .piece = decode_piece(from->blob),
+        .has_blob = from->blob != NULL,
+        .blob = decode_blob(from->blob),
     };
     to->event.ask = &to->pull;
 }
@@ -290,11 +289,12 @@ static void decode_read(const Gradfold__V1__Read *from, struct decoded *to)
 static enum code decode_claim(struct arena *arena, const Gradfold__V1__Claim *from,
                               struct decoded *to, struct error *error)
 {
-    struct share *shares = arena_alloc(arena, from->n_assignments * sizeof *shares);
-    if (!shares)
+    struct assignment *assignments = arena_alloc(arena, from->n_assignments * sizeof *assignments);
+    if (!assignments)
         return refuse_header_size(error);
     for (size_t i = 0; i < from->n_assignments; i++)
-        shares[i] = (struct share){from->assignments[i]->first, from->assignments[i]->microbatches};
+        assignments[i] =
+            (struct assignment){from->assignments[i]->first, from->assignments[i]->microbatches};
     to->claim = (struct claim_offer){
         .job = text_or_empty(from->job),
         .step = from->step,
@@ -303,8 +303,8 @@ static enum code decode_claim(struct arena *arena, const Gradfold__V1__Claim *fr
         .planned_steps = from->planned_steps,
         .is_finish = from->finish,
         .name = text_or_empty(from->name),
-        .shares = shares,
-        .n_shares = from->n_assignments,
+        .assignments = assignments,
+        .n_assignments = from->n_assignments,
         .is_computing = from->has_computing,
         .computing = from->computing,
         .microbatch_us = from->microbatch_us,
@@ -327,30 +327,31 @@ static void decode_load(const Gradfold__V1__Load *from, struct decoded *to)
 {
     to->event.job = text_or_empty(from->job);
     to->event.without_blobs = from->without_blobs;
-    to->event.visit = from->health_check ? &to->visit : NULL;
+    to->event.health_check = from->health_check ? &to->health_check : NULL;
     if (from->health_check)
-        to->visit = (struct visit){.run = from->health_check->run,
-                                   .tombstones = from->health_check->tombstones,
-                                   .n_tombstones = from->health_check->n_tombstones,
-                                   .placement = from->health_check->placement,
-                                   .replaced = from->health_check->replaced,
-                                   .behind = from->health_check->behind,
-                                   .is_coordinator = from->health_check->is_coordinator};
+        to->health_check =
+            (struct health_check){.run = from->health_check->run,
+                                  .tombstones = from->health_check->tombstones,
+                                  .n_tombstones = from->health_check->n_tombstones,
+                                  .placement = from->health_check->placement,
+                                  .replaced = from->health_check->replaced,
+                                  .behind = from->health_check->behind,
+                                  .is_coordinator = from->health_check->is_coordinator};
 }
 
 static enum code decode_save(struct arena *arena, const Gradfold__V1__Save *from,
                              struct decoded *to, struct error *error)
 {
-    struct piece_name *pieces = arena_alloc(arena, from->n_blobs * sizeof *pieces);
-    if (!pieces)
+    struct blob_name *blobs = arena_alloc(arena, from->n_blobs * sizeof *blobs);
+    if (!blobs)
         return refuse_header_size(error);
     for (size_t i = 0; i < from->n_blobs; i++)
-        pieces[i] = decode_piece(from->blobs[i]);
+        blobs[i] = decode_blob(from->blobs[i]);
     to->save = (struct save_offer){.job = text_or_empty(from->job),
                                    .step = from->step,
                                    .hash = from->hash,
-                                   .pieces = pieces,
-                                   .n_pieces = from->n_blobs};
+                                   .blobs = blobs,
+                                   .n_blobs = from->n_blobs};
     to->event.save = &to->save;
     return CODE_OK;
 }

@@ -17,7 +17,7 @@ struct decoded {
         struct read_offer read;
         struct claim_offer claim;
         struct save_offer save;
-        struct visit visit;
+        struct health_check health_check;
     };
 };
 

@@ -165,11 +165,11 @@ static bool encode_elastic(struct arena *arena, const struct part *part, Gradfol
     to->chunks = arena_alloc(arena, part->n_chunks * sizeof *to->chunks);
     for (uint32_t i = 0; to->chunks && i < part->n_chunks; i++)
         to->chunks[i] = part->chunk_begins[i + 1] - part->chunk_begins[i];
-    if (!part->training || !to->chunks)
+    if (!part->elastic || !to->chunks)
         return to->chunks;
     if (!(to->elastic_spec = arena_alloc(arena, sizeof *to->elastic_spec)))
         return false;
-    const struct training_spec *from = &part->training->spec;
+    const struct elastic_spec *from = &part->elastic->spec;
     gradfold__v1__elastic_spec__init(to->elastic_spec);
     SET(to->elastic_spec, microbatches, from->microbatches);
     SET(to->elastic_spec, checkpoint_every, from->checkpoint_every);
@@ -191,13 +191,13 @@ static Gradfold__V1__JobStatus *encode_part(struct arena *arena, const struct pa
     if (!to || !spec || !rounds)
         return NULL;
     gradfold__v1__job_spec__init(spec);
-    if (part->elastic && !encode_elastic(arena, part, spec))
+    if (part->is_elastic && !encode_elastic(arena, part, spec))
         return NULL;
     spec->name = (char *)part->job->name;
     spec->part = (char *)part->name;
     SET(spec, number, part->number);
     SET(spec, internal, part->internal);
-    if (part->elastic)
+    if (part->is_elastic)
         SET(spec, elastic, true);
     if (part->round_bytes > 0)
         SET(spec, round_bytes, part->round_bytes);
@@ -373,29 +373,29 @@ static bool encode_tombstones(struct arena *arena, const struct core *core, cons
     return *to;
 }
 
-static bool encode_excluded(struct arena *arena, const struct training *training, uint32_t **to,
+static bool encode_excluded(struct arena *arena, const struct elastic_job *elastic, uint32_t **to,
                             size_t *n)
 {
-    if (training->server_uses.n == 0)
+    if (elastic->server_uses.n == 0)
         return true;
     if ((*to = arena_alloc(arena, LIMIT_SERVERS * sizeof **to)))
-        *n = placement_excluded(training, *to);
+        *n = placement_excluded(elastic, *to);
     return *to;
 }
 
 /* Leaves *to NULL if there is no checkpoint. */
-static bool encode_head(struct arena *arena, const struct training *training,
+static bool encode_head(struct arena *arena, const struct elastic_job *elastic,
                         Gradfold__V1__CheckpointHead **to)
 {
-    const struct checkpoint *current = &training->checkpoints.current;
-    if (!current->pieces)
+    const struct checkpoint *current = &elastic->checkpoints.current;
+    if (!current->blobs)
         return true;
     if (!(*to = arena_alloc(arena, sizeof **to)))
         return false;
     gradfold__v1__checkpoint_head__init(*to);
     SET(*to, step, current->step);
     SET(*to, hash, current->hash);
-    SET(*to, finish, training_has_ended(training));
+    SET(*to, finish, elastic_job_has_ended(elastic));
     return true;
 }
 
@@ -404,8 +404,8 @@ static bool encode_claim(struct arena *arena, const struct reply *reply,
 {
     const struct claim_answer *answer = &reply->claim;
     SET(to, order, (Gradfold__V1__Order)answer->order);
-    SET(to, means, training_steps_done(reply->part->training));
-    SET(to, workers, (uint32_t)reply->part->training->n_workers);
+    SET(to, means, elastic_job_steps_done(reply->part->elastic));
+    SET(to, workers, (uint32_t)reply->part->elastic->n_workers);
     SET(to, is_reporter, answer->is_reporter);
     if (answer->deaths > 0) {
         SET(to, deaths, answer->deaths);
@@ -415,46 +415,46 @@ static bool encode_claim(struct arena *arena, const struct reply *reply,
         if (!(to->assignment = arena_alloc(arena, sizeof *to->assignment)))
             return false;
         gradfold__v1__assignment__init(to->assignment);
-        SET(to->assignment, first, answer->share.first);
-        SET(to->assignment, microbatches, answer->share.microbatches);
+        SET(to->assignment, first, answer->assignment.first);
+        SET(to->assignment, microbatches, answer->assignment.microbatches);
     }
-    return encode_head(arena, reply->part->training, &to->checkpoint) &&
-           encode_excluded(arena, reply->part->training, &to->excluded, &to->n_excluded);
+    return encode_head(arena, reply->part->elastic, &to->checkpoint) &&
+           encode_excluded(arena, reply->part->elastic, &to->excluded, &to->n_excluded);
 }
 
 /* part: that with the training */
 static bool encode_load(struct arena *arena, const struct reply *reply, const struct part *part,
                         Gradfold__V1__LoadResult *to)
 {
-    const struct checkpoint *current = &part->training->checkpoints.current;
-    to->n_blobs = reply->without_values ? 0 : current->n_pieces;
+    const struct checkpoint *current = &part->elastic->checkpoints.current;
+    to->n_blobs = reply->without_values ? 0 : current->n_blobs;
     to->blobs = arena_alloc(arena, to->n_blobs * sizeof *to->blobs);
-    Gradfold__V1__Blob *pieces = arena_alloc(arena, to->n_blobs * sizeof *pieces);
-    if (!pieces || !to->blobs)
+    Gradfold__V1__Blob *blobs = arena_alloc(arena, to->n_blobs * sizeof *blobs);
+    if (!blobs || !to->blobs)
         return false;
     for (size_t i = 0; i < to->n_blobs; i++) {
-        const struct piece_name *name = &current->pieces[i]->name;
-        gradfold__v1__blob__init(to->blobs[i] = &pieces[i]);
-        SET(&pieces[i], hash, name->hash);
-        SET(&pieces[i], check, name->check);
-        SET(&pieces[i], bytes, name->bytes);
+        const struct blob_name *name = &current->blobs[i]->name;
+        gradfold__v1__blob__init(to->blobs[i] = &blobs[i]);
+        SET(&blobs[i], hash, name->hash);
+        SET(&blobs[i], check, name->check);
+        SET(&blobs[i], bytes, name->bytes);
     }
-    SET(to, means, training_steps_done(part->training));
+    SET(to, means, elastic_job_steps_done(part->elastic));
     SET(to, job_id, part->uid);
-    return encode_head(arena, part->training, &to->checkpoint) &&
-           encode_placement(arena, training_means_part(part->training), &to->placement) &&
-           encode_excluded(arena, part->training, &to->excluded, &to->n_excluded);
+    return encode_head(arena, part->elastic, &to->checkpoint) &&
+           encode_placement(arena, elastic_job_gradients(part->elastic), &to->placement) &&
+           encode_excluded(arena, part->elastic, &to->excluded, &to->n_excluded);
 }
 
-static bool encode_visit(struct arena *arena, const struct core *core, const struct reply *reply,
-                         Gradfold__V1__LoadResult *to)
+static bool encode_health_check(struct arena *arena, const struct core *core,
+                                const struct reply *reply, Gradfold__V1__LoadResult *to)
 {
     const struct job *job = core_find_job(core, reply->job_name);
-    const struct part *placed = job ? placement_find(job, reply->visited_placement) : NULL;
+    const struct part *placed = job ? placement_find(job, reply->checked_placement) : NULL;
     if (placed)
         SET(to, placed_step, round_open(placed)->number);
     return encode_tombstones(arena, core, reply->job_name, &to->tombstones, &to->n_tombstones) &&
-           (!job || !job->training || encode_load(arena, reply, job->training->part, to));
+           (!job || !job->elastic || encode_load(arena, reply, job->elastic->part, to));
 }
 
 /* -- Responses -- */
@@ -479,7 +479,7 @@ static bool encode_result(struct arena *arena, const struct core *core, const st
         SET(&to->create_job, created, reply->created);
         to->create_job.job = encode_part(arena, reply->part, reply->now_ms);
         return to->create_job.job &&
-               (!reply->part->training ||
+               (!reply->part->elastic ||
                 encode_tombstones(arena, core, reply->job_name, &to->create_job.tombstones,
                                   &to->create_job.n_tombstones));
     case EVENT_DESCRIBE_JOB:
@@ -518,13 +518,13 @@ static bool encode_result(struct arena *arena, const struct core *core, const st
         return encode_claim(arena, reply, &to->claim);
     case EVENT_SAVE:
         RESULT(to, save, SAVE, gradfold__v1__save_result__init);
-        to->save.missing = reply->part->training->checkpoints.missing;
-        to->save.n_missing = reply->part->training->checkpoints.n_missing;
+        to->save.missing = reply->part->elastic->checkpoints.missing;
+        to->save.n_missing = reply->part->elastic->checkpoints.n_missing;
         return true;
     case EVENT_LOAD:
         RESULT(to, load, LOAD, gradfold__v1__load_result__init);
-        return reply->is_visit ? encode_visit(arena, core, reply, &to->load)
-                               : encode_load(arena, reply, reply->part, &to->load);
+        return reply->is_health_check ? encode_health_check(arena, core, reply, &to->load)
+                                      : encode_load(arena, reply, reply->part, &to->load);
     default: /* no request */
         break;
     }

@@ -60,7 +60,7 @@ static bool may_use_deleted_parts(const struct rig *rig)
 static void check_accounts(const struct rig *rig)
 {
     const struct core *core = rig->core;
-    uint64_t reserved = 0, lent = 0;
+    uint64_t reserved = 0, borrowed = 0;
     for (const struct job *job = NULL; (job = core_next_job(core, job)) != NULL;) {
         must(job->reserved_bytes == memory_of_job(job, NULL, NULL));
         reserved += job->reserved_bytes;
@@ -68,13 +68,14 @@ static void check_accounts(const struct rig *rig)
             must(p->reserved_bytes == reservation_bytes(p, &p->reservation));
             must(key_table_bytes(&p->key_table) <= p->reservation.values);
             must(atomic_load(&p->accumulators.bytes_used) <= p->reservation.accumulators);
-            lent += left_of(p->sums_bytes, p->reservation.sums) +
-                    left_of(p->staged_bytes, p->reservation.staging);
+            borrowed += left_of(p->sums_bytes, p->reservation.sums) +
+                        left_of(p->staged_bytes, p->reservation.staging);
         }
     }
     must(core->memory.reserved == reserved);
     must(reserved <= core->memory.max);
-    must(may_use_deleted_parts(rig) ? core->memory.lent >= lent : core->memory.lent == lent);
+    must(may_use_deleted_parts(rig) ? core->memory.borrowed >= borrowed
+                                    : core->memory.borrowed == borrowed);
 }
 
 static void check(const struct story *s)
@@ -266,7 +267,7 @@ static void finish(struct story *s)
         lose(s, &s->rig.peers[i]);
     core_stats(s->rig.core, &stats);
     must(stats.staging_used == 0 && stats.results_used == 0 && stats.accumulators_used == 0);
-    must(stats.memory_used == 0 && stats.memory_lent == 0 && s->rig.core->memory.used == 0);
+    must(stats.memory_used == 0 && stats.memory_borrowed == 0 && s->rig.core->memory.used == 0);
     must(stats.pushes_waiting == 0 && stats.pulls_waiting == 0 && stats.folds_running == 0);
     must(core_idle(s->rig.core));
     rig_free(&s->rig);

@@ -44,8 +44,8 @@ static void free_tensors(const struct record *record)
     if (record->kind == RECORD_SUMS || record->kind == RECORD_RESIDUALS)
         pool_free_block(record->sums.data, record->sums.bytes);
     else if (record_kind_has_body(record->kind) &&
-             record->push.key.print.body_bytes > PUSH_INLINE_BYTES)
-        pool_free_block(record->push.body, record->push.key.print.body_bytes);
+             record->push.key.digest.body_bytes > PUSH_INLINE_BYTES)
+        pool_free_block(record->push.body, record->push.key.digest.body_bytes);
 }
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t n)

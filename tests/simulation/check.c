@@ -52,17 +52,17 @@ static void check_memory(struct sim *sim, const struct core_stats *s)
     const struct core *core = sim->rig.core;
     const struct memory *m = &core->memory;
     const uint64_t max = m->max + s->bodies_receiving * sizeof(struct push);
-    sim->killed_in_debt &= memory_is_overbooked(m);
-    const bool is_settled = list_empty(&core->creditors) && !reclaim_is_due(core) &&
+    sim->killed_in_debt &= memory_is_overcommitted(m);
+    const bool is_settled = list_empty(&core->waiting_jobs) && !reclaim_is_due(core) &&
                             !sim->killed_in_debt &&
-                            !(memory_is_overbooked(m) && plan_has_extreme_values(&sim->plan));
+                            !(memory_is_overcommitted(m) && plan_has_extreme_values(&sim->plan));
     const uint64_t tensors = s->staging_used + s->results_used + s->accumulators_used;
-    sim->recalls += !list_empty(&core->creditors);
-    if (is_settled && m->reserved + m->pinned + m->lent > max)
+    sim->recalls += !list_empty(&core->waiting_jobs);
+    if (is_settled && m->reserved + m->pinned + m->borrowed > max)
         sim_fail(sim,
                  "%" PRIu64 " bytes are reserved, %" PRIu64 " pinned and %" PRIu64
                  " lent, of %" PRIu64,
-                 m->reserved, m->pinned, m->lent, m->max);
+                 m->reserved, m->pinned, m->borrowed, m->max);
     if (tensors + s->memory_kept > max && !reclaim_is_due(core))
         sim_fail(sim, "tensors use %" PRIu64 " bytes and the pool %" PRIu64 ", of %" PRIu64,
                  tensors, s->memory_kept, m->max);

@@ -65,7 +65,7 @@ void crash_restart(struct sim *sim)
     struct error error;
     sim_say(sim, "the server is killed");
     sim->crashes++;
-    sim->killed_in_debt = memory_is_overbooked(&sim->rig.core->memory);
+    sim->killed_in_debt = memory_is_overcommitted(&sim->rig.core->memory);
     for (struct wire *w = sim->wires; w != NULL; w = w->next)
         wire_cut(sim, w);
     kill_core(sim);

@@ -180,5 +180,5 @@ void plan_make(struct plan *plan, struct random *r)
     plan->stops = random_one_in(r, 12);
     plan->deletes = random_one_in(r, 2);
     plan->config.continue_bytes_min = random_one_in(r, 2); /* 0: no push is so large */
-    plan->config.pile_bytes_min = random_one_in(r, 2);     /* 0: hardly a round is so large */
+    plan->config.backlog_bytes_min = random_one_in(r, 2);  /* 0: hardly a round is so large */
 }

@@ -91,7 +91,7 @@ static void forget_part(struct record_store *store, uint64_t part)
 /* Of a retired round, only the last final push of each worker stays, without its body. */
 static void retire(struct record_store *store, struct kept_record *k)
 {
-    if (k->record.kind != RECORD_PUSH || !k->record.push.key.print.final) {
+    if (k->record.kind != RECORD_PUSH || !k->record.push.key.digest.final) {
         forget(k);
         return;
     }
@@ -115,8 +115,8 @@ static void close_round(struct record_store *store, uint64_t part, uint64_t clos
     list_each (link, &store->kept) {
         struct kept_record *k = list_entry(link, struct kept_record, link);
         if (k->record.part != part || k->record.kind == RECORD_PART ||
-            k->record.kind == RECORD_RESERVATION || k->record.kind == RECORD_PIECE ||
-            k->record.kind == RECORD_TRAINING)
+            k->record.kind == RECORD_RESERVATION || k->record.kind == RECORD_BLOB ||
+            k->record.kind == RECORD_ELASTIC_JOB)
             continue;
         if (k->record.round < created->round || k->record.kind == RECORD_RESIDUALS)
             retire(store, k);
@@ -134,13 +134,13 @@ static void keep(struct record_store *store, const struct record *record)
         keep_list(k, k->spec.nodes, k->spec.n_nodes * sizeof *k->spec.nodes);
         k->spec.nodes = k->list;
         k->spec.chunks = k->chunks = copy_of(k->spec.chunks, k->spec.n_chunks * sizeof *k->chunks);
-        if (k->spec.has_training)
-            k->spec.training.settings = k->settings =
-                copy_of(k->spec.training.settings, strlen(k->spec.training.settings) + 1);
+        if (k->spec.has_elastic_spec)
+            k->spec.elastic_spec.settings = k->settings =
+                copy_of(k->spec.elastic_spec.settings, strlen(k->spec.elastic_spec.settings) + 1);
         k->record.spec = &k->spec;
-    } else if (record->kind == RECORD_TRAINING) {
-        struct training_change *change = &k->record.training;
-        change->pieces = keep_list(k, change->pieces, change->n_pieces * sizeof(uint64_t));
+    } else if (record->kind == RECORD_ELASTIC_JOB) {
+        struct elastic_change *change = &k->record.elastic;
+        change->blobs = keep_list(k, change->blobs, change->n_blobs * sizeof(uint64_t));
         change->kept = NULL;
         change->n_kept = 0;
         if (change->has_spec)
@@ -148,7 +148,7 @@ static void keep(struct record_store *store, const struct record *record)
                 copy_of(change->spec.settings, strlen(change->spec.settings) + 1);
     } else if (record_kind_has_body(record->kind)) {
         keep_list(k, record->push.terms, record->push.n_terms * sizeof(struct term));
-        k->bytes = record->push.n_terms == 0 ? 0 : record->push.key.print.body_bytes;
+        k->bytes = record->push.n_terms == 0 ? 0 : record->push.key.digest.body_bytes;
         k->copy = copy_of(record->push.body, k->bytes);
     } else if (record->kind == RECORD_SUMS && !record->sums.replace_pushes) {
         k->record.sums.fold_again = true;
@@ -165,7 +165,7 @@ void record_store_copy(struct record_store *to, const struct record_store *from)
 {
     list_each (link, &from->kept) {
         const struct kept_record *original = list_entry(link, struct kept_record, link);
-        if (original->record.kind == RECORD_PART || original->record.kind == RECORD_TRAINING) {
+        if (original->record.kind == RECORD_PART || original->record.kind == RECORD_ELASTIC_JOB) {
             keep(to, &original->record);
             continue;
         }
@@ -191,10 +191,10 @@ static void forget_training(struct record_store *store, const struct record *new
 {
     list_each (link, &store->kept) {
         struct kept_record *k = list_entry(link, struct kept_record, link);
-        const bool is_dropped_piece = k->record.kind == RECORD_PIECE &&
-                                      !training_change_keeps(&newer->training, k->record.round);
+        const bool is_dropped_piece = k->record.kind == RECORD_BLOB &&
+                                      !elastic_change_keeps(&newer->elastic, k->record.round);
         if (k->record.part == newer->part &&
-            (k->record.kind == RECORD_TRAINING || is_dropped_piece))
+            (k->record.kind == RECORD_ELASTIC_JOB || is_dropped_piece))
             forget(k);
     }
 }
@@ -219,7 +219,7 @@ void record_store_write(struct record_store *store, const struct list *records)
         }
         if (record->kind == RECORD_RESERVATION)
             forget_reservation(store, record->part);
-        if (record->kind == RECORD_TRAINING)
+        if (record->kind == RECORD_ELASTIC_JOB)
             forget_training(store, record);
         if (record->kind == RECORD_SUMS && record->sums.replace_pushes)
             forget_bodies(store, record);

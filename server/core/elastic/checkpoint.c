@@ -11,15 +11,15 @@
 #include "core/state.h"
 
 enum {
-    PIECE_OWN_BYTES = 1024, /* the structures of a piece, and its records in a store's memory */
-    SPARE_PIECES = 2        /* room for pieces that arrive twice, or that a pull still reads */
+    BLOB_OWN_BYTES = 1024, /* the structures of a piece, and its records in a store's memory */
+    SPARE_BLOBS = 2        /* room for pieces that arrive twice, or that a pull still reads */
 };
 
 static const char no_memory[] = "memory is exhausted";
 
 /* -- Pieces -- */
 
-static int compare_piece_names(const struct piece_name *a, const struct piece_name *b)
+static int compare_blob_names(const struct blob_name *a, const struct blob_name *b)
 {
     if (a->hash != b->hash)
         return a->hash < b->hash ? -1 : 1;
@@ -31,26 +31,26 @@ static int compare_piece_names(const struct piece_name *a, const struct piece_na
 /* Both point to a pointer to a name. A piece begins with its name. */
 static int compare_name_pointers(const void *a, const void *b)
 {
-    return compare_piece_names(*(void *const *)a, *(void *const *)b);
+    return compare_blob_names(*(void *const *)a, *(void *const *)b);
 }
 
-static struct piece *find_among(struct piece *const *table, size_t n, struct piece_name name)
+static struct blob *find_among(struct blob *const *table, size_t n, struct blob_name name)
 {
     const void *key = &name;
-    struct piece *const *found =
+    struct blob *const *found =
         n == 0 ? NULL : bsearch(&key, table, n, sizeof *table, compare_name_pointers);
     return found == NULL ? NULL : *found;
 }
 
-struct piece *piece_find(const struct checkpoints *all, struct piece_name name)
+struct blob *blob_find(const struct checkpoints *all, struct blob_name name)
 {
     return find_among(all->table, all->n_table, name);
 }
 
-struct piece_name push_piece_name(const struct push *push)
+struct blob_name push_blob_name(const struct push *push)
 {
-    return (struct piece_name){push->print.contributions[0], push->print.contributions[1],
-                               (uint32_t)push->body_bytes};
+    return (struct blob_name){push->digest.contributions[0], push->digest.contributions[1],
+                              (uint32_t)push->body_bytes};
 }
 
 static bool table_reserve(struct checkpoints *all, size_t more)
@@ -58,7 +58,7 @@ static bool table_reserve(struct checkpoints *all, size_t more)
     if (all->n_table + more <= all->capacity)
         return true;
     const size_t capacity = most(all->n_table + more, all->capacity + all->capacity / 2);
-    struct piece **table = realloc(all->table, capacity * sizeof *table);
+    struct blob **table = realloc(all->table, capacity * sizeof *table);
     all->table = table != NULL ? table : all->table;
     uint64_t *kept = realloc(all->kept, capacity * sizeof *kept);
     all->kept = kept != NULL ? kept : all->kept;
@@ -68,20 +68,20 @@ static bool table_reserve(struct checkpoints *all, size_t more)
 }
 
 /* Appends a missing piece to the table, which must have room. NULL: there is no memory. */
-static struct piece *table_append(struct checkpoints *all, struct piece_name name)
+static struct blob *table_append(struct checkpoints *all, struct blob_name name)
 {
-    struct piece *piece = malloc(sizeof *piece);
-    if (piece == NULL)
+    struct blob *blob = malloc(sizeof *blob);
+    if (blob == NULL)
         return NULL;
-    *piece = (struct piece){.name = name, .refs = 1, .words = name.bytes / sizeof(int32_t)};
-    piece->node = (struct node){.name = "",
-                                .shape = &piece->words,
-                                .ndim = 1,
-                                .dtype = DTYPE_I32,
-                                .elements = piece->words,
-                                .bytes = name.bytes};
-    list_init(&piece->link);
-    return all->table[all->n_table++] = piece;
+    *blob = (struct blob){.name = name, .refs = 1, .words = name.bytes / sizeof(int32_t)};
+    blob->node = (struct node){.name = "",
+                               .shape = &blob->words,
+                               .ndim = 1,
+                               .dtype = DTYPE_I32,
+                               .elements = blob->words,
+                               .bytes = name.bytes};
+    list_init(&blob->link);
+    return all->table[all->n_table++] = blob;
 }
 
 static void table_sort(struct checkpoints *all)
@@ -90,32 +90,32 @@ static void table_sort(struct checkpoints *all)
         qsort(all->table, all->n_table, sizeof *all->table, compare_name_pointers);
 }
 
-void piece_store(struct checkpoints *all, struct piece *piece, struct push *push)
+void blob_store(struct checkpoints *all, struct blob *blob, struct push *push)
 {
-    piece->push = push;
-    piece->serial = ++all->last_serial;
-    list_append(&all->stored, &piece->link);
+    blob->push = push;
+    blob->serial = ++all->last_serial;
+    list_append(&all->stored, &blob->link);
     all->n_missing--;
 }
 
-void piece_unref(struct core *core, struct piece *piece)
+void blob_unref(struct core *core, struct blob *blob)
 {
-    if (piece == NULL || --piece->refs > 0)
+    if (blob == NULL || --blob->refs > 0)
         return;
-    if (piece->push != NULL)
-        push_end(core, piece->push);
-    free(piece);
+    if (blob->push != NULL)
+        push_end(core, blob->push);
+    free(blob);
 }
 
 /* Marks the pieces of the checkpoint. Returns the staging of those that were not marked before. */
-static uint64_t mark_pieces(const struct checkpoint *checkpoint)
+static uint64_t mark_blobs(const struct checkpoint *checkpoint)
 {
     uint64_t bytes = 0;
-    for (size_t i = 0; i < checkpoint->n_pieces; i++) {
-        struct piece *piece = checkpoint->pieces[i];
-        if (!piece->is_marked)
-            bytes += piece->name.bytes + sizeof(struct push) + sizeof(struct term);
-        piece->is_marked = true;
+    for (size_t i = 0; i < checkpoint->n_blobs; i++) {
+        struct blob *blob = checkpoint->blobs[i];
+        if (!blob->is_marked)
+            bytes += blob->name.bytes + sizeof(struct push) + sizeof(struct term);
+        blob->is_marked = true;
     }
     return bytes;
 }
@@ -126,16 +126,16 @@ static void drop_unlisted(struct core *core, struct checkpoints *all)
     size_t n = 0;
     for (size_t i = 0; i < all->n_table; i++)
         all->table[i]->is_marked = false;
-    mark_pieces(&all->current);
-    mark_pieces(&all->pending);
+    mark_blobs(&all->current);
+    mark_blobs(&all->pending);
     for (size_t i = 0; i < all->n_table; i++) {
-        struct piece *piece = all->table[i];
-        if (piece->is_marked || piece->loans > 0) {
-            piece->is_marked = false;
-            all->table[n++] = piece;
+        struct blob *blob = all->table[i];
+        if (blob->is_marked || blob->blob_pins > 0) {
+            blob->is_marked = false;
+            all->table[n++] = blob;
         } else {
-            list_remove(&piece->link);
-            piece_unref(core, piece);
+            list_remove(&blob->link);
+            blob_unref(core, blob);
         }
     }
     all->n_table = n;
@@ -145,17 +145,17 @@ static void drop_unlisted(struct core *core, struct checkpoints *all)
 
 static void checkpoint_free(struct checkpoint *checkpoint)
 {
-    free(checkpoint->pieces);
+    free(checkpoint->blobs);
     free(checkpoint->serials);
-    *checkpoint = (struct checkpoint){.pieces = NULL};
+    *checkpoint = (struct checkpoint){.blobs = NULL};
 }
 
-static bool checkpoint_allocate(struct checkpoint *checkpoint, size_t n_pieces)
+static bool checkpoint_allocate(struct checkpoint *checkpoint, size_t n_blobs)
 {
-    checkpoint->pieces = malloc(n_pieces * sizeof *checkpoint->pieces);
-    checkpoint->serials = malloc(n_pieces * sizeof *checkpoint->serials);
-    checkpoint->n_pieces = n_pieces;
-    return checkpoint->pieces != NULL && checkpoint->serials != NULL;
+    checkpoint->blobs = malloc(n_blobs * sizeof *checkpoint->blobs);
+    checkpoint->serials = malloc(n_blobs * sizeof *checkpoint->serials);
+    checkpoint->n_blobs = n_blobs;
+    return checkpoint->blobs != NULL && checkpoint->serials != NULL;
 }
 
 static void keep_record_room(struct core *core, struct checkpoints *all, uint64_t bytes)
@@ -168,12 +168,12 @@ void checkpoints_init(struct checkpoints *all)
 {
     *all = (struct checkpoints){.table = NULL};
     list_init(&all->stored);
-    list_init(&all->loans);
+    list_init(&all->blob_pins);
 }
 
 void checkpoints_end(struct core *core, struct checkpoints *all)
 {
-    loans_end_all(core, all);
+    blob_pins_end_all(core, all);
     checkpoint_free(&all->current);
     checkpoint_free(&all->pending);
     drop_unlisted(core, all);
@@ -187,41 +187,41 @@ void checkpoints_end(struct core *core, struct checkpoints *all)
 uint64_t checkpoints_record_room(const struct checkpoints *all, size_t n_listed)
 {
     return 2 * RECORD_OWN_BYTES + all->spec_bytes +
-           (all->n_table + all->current.n_pieces + 2 * n_listed) * sizeof(uint64_t);
+           (all->n_table + all->current.n_blobs + 2 * n_listed) * sizeof(uint64_t);
 }
 
-static enum code check_listed_pieces(const struct save_offer *offer, struct error *error)
+static enum code check_listed_blobs(const struct save_offer *offer, struct error *error)
 {
-    if (offer->n_pieces == 0 || offer->n_pieces > LIMIT_PIECES)
+    if (offer->n_blobs == 0 || offer->n_blobs > LIMIT_BLOBS)
         return error_set(error, CODE_INVALID_ARGUMENT, "a checkpoint has 1 to %d pieces, not %zu",
-                         LIMIT_PIECES, offer->n_pieces);
-    for (size_t i = 0; i < offer->n_pieces; i++)
-        if (offer->pieces[i].bytes == 0 || offer->pieces[i].bytes % sizeof(int32_t) != 0)
+                         LIMIT_BLOBS, offer->n_blobs);
+    for (size_t i = 0; i < offer->n_blobs; i++)
+        if (offer->blobs[i].bytes == 0 || offer->blobs[i].bytes % sizeof(int32_t) != 0)
             return error_set(error, CODE_INVALID_ARGUMENT,
                              "piece %zu has %" PRIu32 " bytes, which is no positive multiple of 4",
-                             i, offer->pieces[i].bytes);
+                             i, offer->blobs[i].bytes);
     return CODE_OK;
 }
 
 /* Fills listed->pieces, and appends the unknown ones to the table. False: there is no memory. */
-static bool resolve_pieces(struct checkpoints *all, const struct save_offer *offer,
-                           struct checkpoint *listed)
+static bool resolve_blobs(struct checkpoints *all, const struct save_offer *offer,
+                          struct checkpoint *listed)
 {
-    const size_t n = offer->n_pieces, n_known = all->n_table;
-    const struct piece_name **sorted = malloc(n * sizeof *sorted);
+    const size_t n = offer->n_blobs, n_known = all->n_table;
+    const struct blob_name **sorted = malloc(n * sizeof *sorted);
     bool has_memory = sorted != NULL && table_reserve(all, n);
     for (size_t i = 0; has_memory && i < n; i++)
-        sorted[i] = &offer->pieces[i];
+        sorted[i] = &offer->blobs[i];
     if (has_memory)
         qsort(sorted, n, sizeof *sorted, compare_name_pointers);
-    struct piece *piece = NULL;
+    struct blob *blob = NULL;
     for (size_t i = 0; has_memory && i < n; i++) {
-        if (piece == NULL || compare_piece_names(&piece->name, sorted[i]) != 0)
-            piece = find_among(all->table, n_known, *sorted[i]);
-        if (piece == NULL)
-            piece = table_append(all, *sorted[i]);
-        listed->pieces[sorted[i] - offer->pieces] = piece;
-        has_memory = piece != NULL;
+        if (blob == NULL || compare_blob_names(&blob->name, sorted[i]) != 0)
+            blob = find_among(all->table, n_known, *sorted[i]);
+        if (blob == NULL)
+            blob = table_append(all, *sorted[i]);
+        listed->blobs[sorted[i] - offer->blobs] = blob;
+        has_memory = blob != NULL;
     }
     free(sorted);
     table_sort(all);
@@ -232,16 +232,16 @@ static bool resolve_pieces(struct checkpoints *all, const struct save_offer *off
 static uint64_t list_missing(const struct checkpoint *listed, uint32_t *missing, size_t *n_missing)
 {
     uint64_t bytes = 0;
-    for (size_t i = 0; i < listed->n_pieces; i++) {
-        struct piece *piece = listed->pieces[i];
-        if (piece->push != NULL || piece->is_marked)
+    for (size_t i = 0; i < listed->n_blobs; i++) {
+        struct blob *blob = listed->blobs[i];
+        if (blob->push != NULL || blob->is_marked)
             continue;
-        piece->is_marked = true;
+        blob->is_marked = true;
         missing[(*n_missing)++] = (uint32_t)i;
-        bytes += piece->name.bytes;
+        bytes += blob->name.bytes;
     }
     for (size_t i = 0; i < *n_missing; i++)
-        listed->pieces[missing[i]]->is_marked = false;
+        listed->blobs[missing[i]]->is_marked = false;
     return bytes;
 }
 
@@ -251,32 +251,32 @@ static struct reservation reservation_for_list(const struct part *part,
                                                const struct checkpoint *listed,
                                                uint64_t missing_bytes)
 {
-    const struct checkpoints *all = &part->training->checkpoints;
+    const struct checkpoints *all = &part->elastic->checkpoints;
     struct reservation reservation = part->reservation;
     uint64_t largest = 0;
-    for (size_t i = 0; i < listed->n_pieces; i++)
-        largest = most(largest, listed->pieces[i]->name.bytes);
-    const uint64_t new_bytes = mark_pieces(listed), old_bytes = mark_pieces(&all->current);
-    const uint64_t other_bytes = all->current.pieces == NULL ? 0 : most(old_bytes, missing_bytes);
+    for (size_t i = 0; i < listed->n_blobs; i++)
+        largest = most(largest, listed->blobs[i]->name.bytes);
+    const uint64_t new_bytes = mark_blobs(listed), old_bytes = mark_blobs(&all->current);
+    const uint64_t other_bytes = all->current.blobs == NULL ? 0 : most(old_bytes, missing_bytes);
     const uint64_t needed = new_bytes + other_bytes;
     if (needed + largest > reservation.staging) /* the spare room takes small changes */
-        reservation.staging = needed + SPARE_PIECES * largest + needed / 64;
-    reservation.keys = most(reservation.keys, 2 * listed->n_pieces * PIECE_OWN_BYTES);
+        reservation.staging = needed + SPARE_BLOBS * largest + needed / 64;
+    reservation.keys = most(reservation.keys, 2 * listed->n_blobs * BLOB_OWN_BYTES);
     return reservation;
 }
 
 enum code checkpoints_list(struct core *core, const struct save_offer *offer, struct reply *reply)
 {
-    struct checkpoints *all = &reply->part->training->checkpoints;
-    if (check_listed_pieces(offer, &reply->error) != CODE_OK)
+    struct checkpoints *all = &reply->part->elastic->checkpoints;
+    if (check_listed_blobs(offer, &reply->error) != CODE_OK)
         return reply->error.code;
     struct checkpoint listed = {.step = offer->step, .hash = offer->hash};
-    uint32_t *missing = malloc(offer->n_pieces * sizeof *missing);
+    uint32_t *missing = malloc(offer->n_blobs * sizeof *missing);
     size_t n_missing = 0;
     uint64_t missing_bytes = 0;
     enum code code;
-    if (checkpoint_allocate(&listed, offer->n_pieces) && missing != NULL &&
-        resolve_pieces(all, offer, &listed)) {
+    if (checkpoint_allocate(&listed, offer->n_blobs) && missing != NULL &&
+        resolve_blobs(all, offer, &listed)) {
         missing_bytes = list_missing(&listed, missing, &n_missing);
         const struct reservation needed = reservation_for_list(reply->part, &listed, missing_bytes);
         code = admission_grow(core, reply->part, &needed, reply);
@@ -290,7 +290,7 @@ enum code checkpoints_list(struct core *core, const struct save_offer *offer, st
         all->missing = missing;
         all->n_missing = n_missing;
         all->saved_bytes = missing_bytes;
-        keep_record_room(core, all, checkpoints_record_room(all, listed.n_pieces));
+        keep_record_room(core, all, checkpoints_record_room(all, listed.n_blobs));
     }
     drop_unlisted(core, all);
     return code;
@@ -300,103 +300,103 @@ void checkpoints_commit(struct core *core, struct checkpoints *all)
 {
     checkpoint_free(&all->current);
     all->current = all->pending;
-    all->pending = (struct checkpoint){.pieces = NULL};
+    all->pending = (struct checkpoint){.blobs = NULL};
     drop_unlisted(core, all);
     keep_record_room(core, all, 0);
 }
 
-void checkpoints_describe(struct checkpoints *all, struct training_change *change)
+void checkpoints_describe(struct checkpoints *all, struct elastic_change *change)
 {
     struct checkpoint *current = &all->current;
-    for (size_t i = 0; i < current->n_pieces; i++)
-        current->serials[i] = current->pieces[i]->serial;
+    for (size_t i = 0; i < current->n_blobs; i++)
+        current->serials[i] = current->blobs[i]->serial;
     change->step = current->step;
     change->hash = current->hash;
     change->non_finite = current->non_finite;
-    change->pieces = current->serials;
-    change->n_pieces = current->n_pieces;
+    change->blobs = current->serials;
+    change->n_blobs = current->n_blobs;
     change->kept = all->kept;
     change->n_kept = 0;
     list_each (link, &all->stored)
-        all->kept[change->n_kept++] = list_entry(link, struct piece, link)->serial;
+        all->kept[change->n_kept++] = list_entry(link, struct blob, link)->serial;
 }
 
 /* -- Loans -- */
 
-bool loan_begin(struct checkpoints *all, struct loan *loan)
+bool blob_pin_begin(struct checkpoints *all, struct blob_pin *blob_pin)
 {
     const struct checkpoint *current = &all->current;
-    if (current->pieces == NULL)
+    if (current->blobs == NULL)
         return true;
-    if ((loan->pieces = malloc(current->n_pieces * sizeof *loan->pieces)) == NULL)
+    if ((blob_pin->blobs = malloc(current->n_blobs * sizeof *blob_pin->blobs)) == NULL)
         return false;
-    loan->from = all;
-    loan->n_pieces = current->n_pieces;
-    for (size_t i = 0; i < loan->n_pieces; i++)
-        (loan->pieces[i] = current->pieces[i])->loans++;
-    list_append(&all->loans, &loan->link);
+    blob_pin->from = all;
+    blob_pin->n_blobs = current->n_blobs;
+    for (size_t i = 0; i < blob_pin->n_blobs; i++)
+        (blob_pin->blobs[i] = current->blobs[i])->blob_pins++;
+    list_append(&all->blob_pins, &blob_pin->link);
     return true;
 }
 
-void loan_end(struct core *core, struct loan *loan)
+void blob_pin_end(struct core *core, struct blob_pin *blob_pin)
 {
-    if (loan->from == NULL)
+    if (blob_pin->from == NULL)
         return;
-    for (size_t i = 0; i < loan->n_pieces; i++)
-        loan->pieces[i]->loans--;
-    drop_unlisted(core, loan->from);
-    list_remove(&loan->link);
-    free(loan->pieces);
-    *loan = (struct loan){.from = NULL};
+    for (size_t i = 0; i < blob_pin->n_blobs; i++)
+        blob_pin->blobs[i]->blob_pins--;
+    drop_unlisted(core, blob_pin->from);
+    list_remove(&blob_pin->link);
+    free(blob_pin->blobs);
+    *blob_pin = (struct blob_pin){.from = NULL};
 }
 
-bool loans_end_all(struct core *core, struct checkpoints *all)
+bool blob_pins_end_all(struct core *core, struct checkpoints *all)
 {
-    const bool has_loans = !list_empty(&all->loans);
-    list_each (link, &all->loans)
-        loan_end(core, list_entry(link, struct loan, link));
-    return has_loans;
+    const bool has_blob_pins = !list_empty(&all->blob_pins);
+    list_each (link, &all->blob_pins)
+        blob_pin_end(core, list_entry(link, struct blob_pin, link));
+    return has_blob_pins;
 }
 
 /* -- Restoring: until its end, the table is ascending by serial -- */
 
-const char *checkpoints_restore_piece(struct checkpoints *all, uint64_t serial, struct push *push)
+const char *checkpoints_restore_blob(struct checkpoints *all, uint64_t serial, struct push *push)
 {
     if (serial <= all->last_serial || serial == UINT64_MAX)
         return "the pieces of a checkpoint are not in their order";
-    struct piece *piece = table_reserve(all, 1) ? table_append(all, push_piece_name(push)) : NULL;
-    if (piece == NULL)
+    struct blob *blob = table_reserve(all, 1) ? table_append(all, push_blob_name(push)) : NULL;
+    if (blob == NULL)
         return no_memory;
     all->last_serial = serial - 1;
     all->n_missing = 1;
-    piece_store(all, piece, push);
+    blob_store(all, blob, push);
     return NULL;
 }
 
-static int compare_serial(const void *serial, const void *piece)
+static int compare_serial(const void *serial, const void *blob)
 {
-    const uint64_t a = *(const uint64_t *)serial, b = (*(struct piece *const *)piece)->serial;
+    const uint64_t a = *(const uint64_t *)serial, b = (*(struct blob *const *)blob)->serial;
     return (a > b) - (a < b);
 }
 
-const char *checkpoints_restore(struct checkpoints *all, const struct training_change *change)
+const char *checkpoints_restore(struct checkpoints *all, const struct elastic_change *change)
 {
     struct checkpoint *current = &all->current;
     checkpoint_free(current);
-    if (change->n_pieces == 0)
+    if (change->n_blobs == 0)
         return NULL;
     *current = (struct checkpoint){
         .step = change->step, .hash = change->hash, .non_finite = change->non_finite};
-    const char *why = checkpoint_allocate(current, change->n_pieces) ? NULL : no_memory;
-    for (size_t i = 0; why == NULL && i < change->n_pieces; i++) {
-        struct piece **found = all->n_table == 0
-                                   ? NULL
-                                   : bsearch(&change->pieces[i], all->table, all->n_table,
-                                             sizeof *found, compare_serial);
+    const char *why = checkpoint_allocate(current, change->n_blobs) ? NULL : no_memory;
+    for (size_t i = 0; why == NULL && i < change->n_blobs; i++) {
+        struct blob **found = all->n_table == 0
+                                  ? NULL
+                                  : bsearch(&change->blobs[i], all->table, all->n_table,
+                                            sizeof *found, compare_serial);
         if (found == NULL)
             why = "a checkpoint lacks a piece";
         else
-            current->pieces[i] = *found;
+            current->blobs[i] = *found;
     }
     if (why != NULL)
         checkpoint_free(current);

@@ -18,44 +18,44 @@
 #include "core/core.h"
 #include "fold/tape.h"
 
-struct piece {
-    struct piece_name name;
-    struct push *push; /* has the bytes as its body; NULL: the piece is missing */
-    uint64_t serial;   /* names a stored piece in records */
-    struct list link;  /* checkpoints.stored */
-    unsigned refs;     /* references from the table and from pulls */
-    unsigned loans;    /* how often loans list the piece; it stays in the table meanwhile */
-    bool is_marked;    /* for one walk over the pieces */
-    uint64_t words;    /* the shape of `node` */
-    struct node node;  /* describes the piece in the answer to a pull */
+struct blob {
+    struct blob_name name;
+    struct push *push;  /* has the bytes as its body; NULL: the piece is missing */
+    uint64_t serial;    /* names a stored piece in records */
+    struct list link;   /* checkpoints.stored */
+    unsigned refs;      /* references from the table and from pulls */
+    unsigned blob_pins; /* how often loans list the piece; it stays in the table meanwhile */
+    bool is_marked;     /* for one walk over the pieces */
+    uint64_t words;     /* the shape of `node` */
+    struct node node;   /* describes the piece in the answer to a pull */
 };
 
 struct checkpoint {
     uint64_t step;
     uint64_t hash;
-    uint64_t run;          /* pending: the run that it puts back; 0: it is of the job's run */
-    uint64_t non_finite;   /* elements that are NaN or infinite, as its worker has said */
-    struct piece **pieces; /* NULL: there is no such checkpoint */
-    uint64_t *serials;     /* room for the serial of each piece, for records */
-    size_t n_pieces;
+    uint64_t run;        /* pending: the run that it puts back; 0: it is of the job's run */
+    uint64_t non_finite; /* elements that are NaN or infinite, as its worker has said */
+    struct blob **blobs; /* NULL: there is no such checkpoint */
+    uint64_t *serials;   /* room for the serial of each piece, for records */
+    size_t n_blobs;
 };
 
 struct checkpoints {
     struct checkpoint current;
     struct checkpoint pending;
-    uint32_t *missing;    /* for the answer to Save: indices into pending.pieces */
+    uint32_t *missing;    /* for the answer to Save: indices into pending.blobs */
     size_t n_missing;     /* pieces that the pending checkpoint lacks */
     uint64_t saved_bytes; /* bytes that were missing of the last checkpoint that was listed */
 
-    struct piece **table; /* all pieces, ascending by name */
-    uint64_t *kept;       /* room for the serial of each piece in the table, for records */
+    struct blob **table; /* all pieces, ascending by name */
+    uint64_t *kept;      /* room for the serial of each piece in the table, for records */
     size_t n_table;
     size_t capacity;
-    struct list stored; /* struct piece.link: pieces that have their bytes, ascending by serial */
-    struct list loans;  /* struct loan.link */
+    struct list stored;    /* struct blob.link: pieces that have their bytes, ascending by serial */
+    struct list blob_pins; /* struct blob_pin.link */
     uint64_t last_serial;
     uint64_t kept_record_bytes; /* room in the store for the record of the commit */
-    uint64_t spec_bytes;        /* what that record needs for training_change.spec */
+    uint64_t spec_bytes;        /* what that record needs for elastic_change.spec */
 };
 
 void checkpoints_init(struct checkpoints *all);
@@ -72,43 +72,43 @@ MUST_USE enum code checkpoints_list(struct core *core, const struct save_offer *
 
 static inline bool checkpoints_can_commit(const struct checkpoints *all)
 {
-    return all->pending.pieces != NULL && all->n_missing == 0;
+    return all->pending.blobs != NULL && all->n_missing == 0;
 }
 
 /* Step 3, without the record. */
 void checkpoints_commit(struct core *core, struct checkpoints *all);
 
-/* Fills in the fields of a RECORD_TRAINING that are about checkpoints. */
-void checkpoints_describe(struct checkpoints *all, struct training_change *change);
+/* Fills in the fields of a RECORD_ELASTIC_JOB that are about checkpoints. */
+void checkpoints_describe(struct checkpoints *all, struct elastic_change *change);
 
 /* Step 4. The loan must have ended. False: there is no memory. */
-MUST_USE bool loan_begin(struct checkpoints *all, struct loan *loan);
+MUST_USE bool blob_pin_begin(struct checkpoints *all, struct blob_pin *blob_pin);
 
 /* Does nothing if the loan has ended. */
-void loan_end(struct core *core, struct loan *loan);
+void blob_pin_end(struct core *core, struct blob_pin *blob_pin);
 
 /* Returns false if there was no loan. */
-bool loans_end_all(struct core *core, struct checkpoints *all);
+bool blob_pins_end_all(struct core *core, struct checkpoints *all);
 
 /* -- Pieces -- */
 
 /* NULL: no checkpoint lists the piece. */
-struct piece *piece_find(const struct checkpoints *all, struct piece_name name);
+struct blob *blob_find(const struct checkpoints *all, struct blob_name name);
 
 /* Step 2: the piece takes over the push with its bytes. */
-void piece_store(struct checkpoints *all, struct piece *piece, struct push *push);
+void blob_store(struct checkpoints *all, struct blob *blob, struct push *push);
 
-void piece_unref(struct core *core, struct piece *piece); /* NULL is allowed */
+void blob_unref(struct core *core, struct blob *blob); /* NULL is allowed */
 
 /* The name of the piece that a push brings. */
-struct piece_name push_piece_name(const struct push *push);
+struct blob_name push_blob_name(const struct push *push);
 
 /* -- Restoring -- */
 
-/* Takes over the push of a RECORD_PIECE. Returns a reason if it cannot, and else NULL. */
-const char *checkpoints_restore_piece(struct checkpoints *all, uint64_t serial, struct push *push);
+/* Takes over the push of a RECORD_BLOB. Returns a reason if it cannot, and else NULL. */
+const char *checkpoints_restore_blob(struct checkpoints *all, uint64_t serial, struct push *push);
 
-/* Takes back the checkpoint of a RECORD_TRAINING. Returns a reason if it cannot, and else NULL. */
-const char *checkpoints_restore(struct checkpoints *all, const struct training_change *change);
+/* Takes back the checkpoint of a RECORD_ELASTIC_JOB. Returns a reason if it cannot, and else NULL. */
+const char *checkpoints_restore(struct checkpoints *all, const struct elastic_change *change);
 
 void checkpoints_end_restore(struct checkpoints *all);

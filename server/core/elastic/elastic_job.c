@@ -12,66 +12,66 @@
 #include "core/rounds/recording.h"
 #include "core/state.h"
 
-struct training *training_new(struct part *part, const struct training_spec *spec)
+struct elastic_job *elastic_job_new(struct part *part, const struct elastic_spec *spec)
 {
-    struct training *training = calloc(1, sizeof *training);
-    char *settings = training != NULL ? strdup(spec->settings) : NULL;
+    struct elastic_job *elastic = calloc(1, sizeof *elastic);
+    char *settings = elastic != NULL ? strdup(spec->settings) : NULL;
     if (settings == NULL) {
-        free(training);
+        free(elastic);
         return NULL;
     }
-    training->part = part;
-    training->spec = *spec;
-    training->spec.settings = settings;
-    checkpoints_init(&training->checkpoints);
-    part->list_bytes += sizeof *training + strlen(settings);
-    return training;
+    elastic->part = part;
+    elastic->spec = *spec;
+    elastic->spec.settings = settings;
+    checkpoints_init(&elastic->checkpoints);
+    part->list_bytes += sizeof *elastic + strlen(settings);
+    return elastic;
 }
 
-void training_record(struct core *core, struct training *training)
+void elastic_job_record(struct core *core, struct elastic_job *elastic)
 {
-    struct training_change change = {.run = training->part->uid,
-                                     .has_spec = training->has_adopted,
-                                     .spec = training->spec,
-                                     .planned_steps = training->planned_steps,
-                                     .has_finish = training->has_finish,
-                                     .finish_step = training->finish_step};
-    checkpoints_describe(&training->checkpoints, &change);
-    if (training->record_step == core->steps)
-        training->record.training = change;
+    struct elastic_change change = {.run = elastic->part->uid,
+                                    .has_spec = elastic->has_adopted,
+                                    .spec = elastic->spec,
+                                    .planned_steps = elastic->planned_steps,
+                                    .has_finish = elastic->has_finish,
+                                    .finish_step = elastic->finish_step};
+    checkpoints_describe(&elastic->checkpoints, &change);
+    if (elastic->record_step == core->steps)
+        elastic->record.elastic = change;
     else
-        record_add(core, training->part, &training->record,
-                   (struct record){.kind = RECORD_TRAINING, .training = change});
-    training->record_step = core->steps;
+        record_add(core, elastic->part, &elastic->record,
+                   (struct record){.kind = RECORD_ELASTIC_JOB, .elastic = change});
+    elastic->record_step = core->steps;
 }
 
-bool training_set_spec(struct training *training, const struct training_spec *spec)
+bool elastic_job_set_spec(struct elastic_job *elastic, const struct elastic_spec *spec)
 {
     char *settings = strdup(spec->settings);
     if (settings == NULL)
         return false;
-    free((void *)(uintptr_t)training->spec.settings);
-    training->spec = *spec;
-    training->spec.settings = settings;
-    training->has_adopted = true;
-    training->checkpoints.spec_bytes = RECORD_OWN_BYTES + strlen(settings);
+    free((void *)(uintptr_t)elastic->spec.settings);
+    elastic->spec = *spec;
+    elastic->spec.settings = settings;
+    elastic->has_adopted = true;
+    elastic->checkpoints.spec_bytes = RECORD_OWN_BYTES + strlen(settings);
     return true;
 }
 
-enum code training_adopt(struct core *core, struct training *training,
-                         const struct training_spec *spec, struct error *error)
+enum code elastic_job_adopt(struct core *core, struct elastic_job *elastic,
+                            const struct elastic_spec *spec, struct error *error)
 {
-    if (training->spec.microbatches > 0 || spec->microbatches == 0)
+    if (elastic->spec.microbatches > 0 || spec->microbatches == 0)
         return CODE_OK;
-    if (training->checkpoints.current.pieces == NULL)
+    if (elastic->checkpoints.current.blobs == NULL)
         return error_set(error, CODE_CONFLICT,
                          "its import has not ended. Wait for that, or delete the job and import it "
                          "again");
-    if (record_check_room(core, training->part, error) != CODE_OK)
+    if (record_check_room(core, elastic->part, error) != CODE_OK)
         return error->code;
-    if (!training_set_spec(training, spec))
+    if (!elastic_job_set_spec(elastic, spec))
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
-    training_record(core, training);
+    elastic_job_record(core, elastic);
     return CODE_OK;
 }
 
@@ -98,8 +98,8 @@ static enum code refuse_settings(const char *is, const char *asked, struct error
     return CODE_ALREADY_EXISTS;
 }
 
-enum code training_compare(const struct training_spec *is, const struct training_spec *asked,
-                           struct error *error)
+enum code elastic_job_compare(const struct elastic_spec *is, const struct elastic_spec *asked,
+                              struct error *error)
 {
     /* The settings come first, because they name the cause of the other differences. */
     if (is->microbatches > 0 && asked->microbatches > 0 &&
@@ -118,7 +118,7 @@ enum code training_compare(const struct training_spec *is, const struct training
     return CODE_OK;
 }
 
-static bool has_only_placed_parts(const struct job *job)
+static bool has_only_shards(const struct job *job)
 {
     list_each (link, &job->parts)
         if (list_entry(link, struct part, of_job)->kind != PART_GRADIENT_SHARD)
@@ -126,15 +126,16 @@ static bool has_only_placed_parts(const struct job *job)
     return true;
 }
 
-enum code training_admit_part(const struct job *job, const struct part *part, struct error *error)
+enum code elastic_job_admit_part(const struct job *job, const struct part *part,
+                                 struct error *error)
 {
-    if (job != NULL && has_only_placed_parts(job)) {
-        if (!part->elastic)
+    if (job != NULL && has_only_shards(job)) {
+        if (!part->is_elastic)
             return error_set(error, CODE_ALREADY_EXISTS, "an elastic job has this name");
         job = NULL;
     }
-    const struct training *training = job != NULL ? job->training : NULL;
-    if (part->elastic && part->kind == PART_PLAIN)
+    const struct elastic_job *elastic = job != NULL ? job->elastic : NULL;
+    if (part->is_elastic && part->kind == PART_PLAIN)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "an elastic part needs `training` or `chunks`");
     if (part->kind == PART_CHECKPOINT && job != NULL && part_takes_partial_sums(job_main_part(job)))
@@ -143,101 +144,100 @@ enum code training_admit_part(const struct job *job, const struct part *part, st
     if (part->kind == PART_CHECKPOINT && job != NULL)
         return error_set(error, CODE_CONFLICT, "it is no elastic job. Take another name");
     if (part->kind == PART_GRADIENT_SHARD)
-        return job == NULL || training != NULL
+        return job == NULL || elastic != NULL
                    ? CODE_OK
                    : error_set(error, CODE_CONFLICT, "it is no elastic job on this server");
     if (!part_takes_partial_sums(part))
-        return training == NULL || part->name[0] != '\0'
+        return elastic == NULL || part->name[0] != '\0'
                    ? CODE_OK
                    : error_set(error, CODE_ALREADY_EXISTS, "an elastic job has this name");
-    if (training == NULL)
-        return error_set(error, CODE_NOT_FOUND, "the job has no part '" TRAINING_PART "'");
-    if (part->rules.world_size != training->spec.microbatches ||
-        part->rules.retain_rounds <= training->spec.checkpoint_every)
+    if (elastic == NULL)
+        return error_set(error, CODE_NOT_FOUND, "the job has no part '" CHECKPOINT_PART "'");
+    if (part->rules.world_size != elastic->spec.microbatches ||
+        part->rules.retain_rounds <= elastic->spec.checkpoint_every)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "the means need a worker for each micro-batch, and more retained rounds "
                          "than checkpoint_every");
-    if (part->placement.id != 0 && (part->placement.run != training->part->uid ||
-                                    part->placement.first_step != training_steps_done(training)))
+    if (part->placement.id != 0 && (part->placement.run != elastic->part->uid ||
+                                    part->placement.first_step != elastic_job_steps_done(elastic)))
         return error_set(error, CODE_NOT_FOUND,
                          "a placement begins with the checkpoint, which has been replaced");
     return CODE_OK;
 }
 
-void training_end(struct core *core, struct training *training)
+void elastic_job_end(struct core *core, struct elastic_job *elastic)
 {
-    for (size_t i = 0; i < training->n_workers; i++)
-        list_entry(training->workers[i], struct worker, facts)->training = NULL;
-    training->n_workers = 0;
-    training->part->job->n_waiting_claims = 0;
-    training->saver = training->reporter = NULL;
-    heap_remove(&core->training_wakes, &training->wake);
-    checkpoints_end(core, &training->checkpoints);
+    for (size_t i = 0; i < elastic->n_workers; i++)
+        list_entry(elastic->workers[i], struct worker, status)->elastic = NULL;
+    elastic->n_workers = 0;
+    elastic->part->job->n_waiting_claims = 0;
+    elastic->saver = elastic->reporter = NULL;
+    heap_remove(&core->elastic_wakes, &elastic->wake);
+    checkpoints_end(core, &elastic->checkpoints);
 }
 
-void training_free(struct training *training)
+void elastic_job_free(struct elastic_job *elastic)
 {
-    free((void *)(uintptr_t)training->spec.settings);
-    free(training->workers);
-    free(training->scratch);
-    free(training);
+    free((void *)(uintptr_t)elastic->spec.settings);
+    free(elastic->workers);
+    free(elastic->scratch);
+    free(elastic);
 }
 
-void training_wake(struct core *core, struct training *training)
+void elastic_job_wake(struct core *core, struct elastic_job *elastic)
 {
-    if (training == NULL)
+    if (elastic == NULL)
         return;
-    heap_remove(&core->training_wakes, &training->wake);
-    heap_insert(&core->training_wakes, &training->wake, core->now_ms);
+    heap_remove(&core->elastic_wakes, &elastic->wake);
+    heap_insert(&core->elastic_wakes, &elastic->wake, core->now_ms);
 }
 
-struct part *training_means_part(const struct training *training)
+struct part *elastic_job_gradients(const struct elastic_job *elastic)
 {
-    struct part *part = job_find_part(training->part->job, "");
-    return part != NULL && part_takes_partial_sums(part) && training->spec.microbatches > 0 ? part
-                                                                                            : NULL;
+    struct part *part = job_find_part(elastic->part->job, "");
+    return part != NULL && part_takes_partial_sums(part) && elastic->spec.microbatches > 0 ? part
+                                                                                           : NULL;
 }
 
-uint64_t training_steps_done(const struct training *training)
+uint64_t elastic_job_steps_done(const struct elastic_job *elastic)
 {
-    const struct part *means = training_means_part(training);
-    return means == NULL ? training->checkpoints.current.step
+    const struct part *means = elastic_job_gradients(elastic);
+    return means == NULL ? elastic->checkpoints.current.step
                          : round_open(means)->number - means->n_closing;
 }
 
-bool training_has_ended(const struct training *training)
+bool elastic_job_has_ended(const struct elastic_job *elastic)
 {
-    const struct checkpoint *current = &training->checkpoints.current;
-    return training->has_finish && current->pieces != NULL &&
-           current->step >= training->finish_step;
+    const struct checkpoint *current = &elastic->checkpoints.current;
+    return elastic->has_finish && current->blobs != NULL && current->step >= elastic->finish_step;
 }
 
-bool training_is_finished(const struct training *training)
+bool elastic_job_is_finished(const struct elastic_job *elastic)
 {
-    const uint64_t done = training_steps_done(training);
-    const struct checkpoint *current = &training->checkpoints.current;
-    return training_has_ended(training) ||
-           (current->pieces != NULL && current->step >= done && training->planned_steps > 0 &&
-            done >= training->planned_steps);
+    const uint64_t done = elastic_job_steps_done(elastic);
+    const struct checkpoint *current = &elastic->checkpoints.current;
+    return elastic_job_has_ended(elastic) ||
+           (current->blobs != NULL && current->step >= done && elastic->planned_steps > 0 &&
+            done >= elastic->planned_steps);
 }
 
-const struct death *training_worst_death(const struct training *training)
+const struct death *elastic_job_worst_death(const struct elastic_job *elastic)
 {
     const struct death *worst = NULL;
-    for (const struct death *d = training->deaths; d < training->deaths + REMEMBERED_DEATHS; d++)
-        if (d->count > 0 && d->step >= training_steps_done(training) &&
+    for (const struct death *d = elastic->deaths; d < elastic->deaths + REMEMBERED_DEATHS; d++)
+        if (d->count > 0 && d->step >= elastic_job_steps_done(elastic) &&
             (worst == NULL || d->count > worst->count))
             worst = d;
     return worst;
 }
 
-enum code training_admit_round(const struct job *job, uint64_t round, struct error *error)
+enum code elastic_job_admit_round(const struct job *job, uint64_t round, struct error *error)
 {
-    const struct training *training = job->training;
-    if (training == NULL || training->checkpoints.current.pieces == NULL)
+    const struct elastic_job *elastic = job->elastic;
+    if (elastic == NULL || elastic->checkpoints.current.blobs == NULL)
         return error_set(error, CODE_NOT_FOUND, "the elastic job has no checkpoint");
-    const uint64_t step = training->checkpoints.current.step;
-    if (round > step + training->spec.checkpoint_every)
+    const uint64_t step = elastic->checkpoints.current.step;
+    if (round > step + elastic->spec.checkpoint_every)
         return error_set(error, CODE_FUTURE_ROUND,
                          "step %" PRIu64 " needs a newer checkpoint than that of step %" PRIu64,
                          round, step);
@@ -245,24 +245,25 @@ enum code training_admit_round(const struct job *job, uint64_t round, struct err
 }
 
 /* The other codes are normal when two workers do the same work. */
-void training_note_refusal(struct training *training, const struct reply *reply, uint64_t now_ms)
+void elastic_job_note_refusal(struct elastic_job *elastic, const struct reply *reply,
+                              uint64_t now_ms)
 {
     const enum code code = reply->error.code;
     if (code != CODE_UNAVAILABLE && code != CODE_RESOURCE_EXHAUSTED && code != CODE_NON_FINITE &&
         code != CODE_CHECKSUM_MISMATCH)
         return;
-    training->refusal = reply->error;
-    training->refusal_ms = now_ms;
+    elastic->refusal = reply->error;
+    elastic->refusal_ms = now_ms;
 }
 
-struct training *training_need(const struct core *core, const char *job, struct reply *reply)
+struct elastic_job *elastic_job_need(const struct core *core, const char *job, struct reply *reply)
 {
     const struct job *found = core_find_job(core, job);
-    if (parts_need(core, job, found != NULL && found->training ? TRAINING_PART : NULL, reply) ==
+    if (parts_need(core, job, found != NULL && found->elastic ? CHECKPOINT_PART : NULL, reply) ==
         NULL)
         return NULL;
-    if (reply->part->training == NULL)
+    if (reply->part->elastic == NULL)
         error_set(&reply->error, CODE_NOT_FOUND,
                   "job '%.200s' has no checkpoint of an elastic loop", job);
-    return reply->part->training;
+    return reply->part->elastic;
 }

@@ -1,7 +1,7 @@
 /* What the server knows of an elastic job: its plan, its workers and its checkpoints.
  * docs/design/elastic.md tells one step as a sequence of messages.
  *
- * An elastic job has two parts. TRAINING_PART has this structure. The part without a name has the
+ * An elastic job has two parts. CHECKPOINT_PART has this structure. The part without a name has the
  * means: a round for each step, which core/rounds/partial_sums.h fills. */
 #pragma once
 
@@ -22,24 +22,24 @@ struct death {
     uint32_t count; /* 0: the entry is not in use */
 };
 
-struct training {
+struct elastic_job {
     struct part *part;
-    struct training_spec spec; /* owns `settings` */
-    bool has_adopted;          /* the part was imported, and a worker has set `spec` */
-    uint64_t planned_steps;    /* 0: no worker has told them */
-    bool has_finish;           /* the first checkpoint from finish_step on is the last one */
+    struct elastic_spec spec; /* owns `settings` */
+    bool has_adopted;         /* the part was imported, and a worker has set `spec` */
+    uint64_t planned_steps;   /* 0: no worker has told them */
+    bool has_finish;          /* the first checkpoint from finish_step on is the last one */
     uint64_t finish_step;
     struct checkpoints checkpoints;
     uint64_t replaced_run; /* the last one that a worker has replaced by its own; 0: none */
 
-    struct worker_facts **workers; /* each is that of a struct worker, in the order of joining */
-    struct held_share *scratch;    /* for struct dealing */
+    struct worker_status **workers;  /* each is that of a struct worker, in the order of joining */
+    struct held_assignment *scratch; /* for struct scheduler */
     size_t n_workers;
     size_t capacity;
-    struct worker *saver;    /* the worker that was told to save a checkpoint; NULL: none */
-    struct worker *reporter; /* the worker that logs for the job; NULL: none */
-    unsigned save_takeovers; /* how often a saver was replaced since the last checkpoint */
-    struct heap_node wake;   /* core.training_wakes: when claims that wait are looked at again */
+    struct worker *saver;        /* the worker that was told to save a checkpoint; NULL: none */
+    struct worker *reporter;     /* the worker that logs for the job; NULL: none */
+    unsigned save_reassignments; /* how often a saver was replaced since the last checkpoint */
+    struct heap_node wake;       /* core.elastic_wakes: when claims that wait are looked at again */
 
     struct server_uses server_uses;
 
@@ -50,68 +50,70 @@ struct training {
     uint64_t refusal_ms;
     uint64_t left_ms; /* when the last worker left, or the part was created or restored */
 
-    struct record record; /* RECORD_TRAINING */
+    struct record record; /* RECORD_ELASTIC_JOB */
     uint64_t record_step; /* core.steps when `record` was last listed */
 };
 
 /* -- For all folders: see core/watch.h -- */
 
-static inline const struct worker *training_worker(const struct training *training, size_t i)
+static inline const struct worker *elastic_job_worker(const struct elastic_job *elastic, size_t i)
 {
-    return list_entry(training->workers[i], struct worker, facts);
+    return list_entry(elastic->workers[i], struct worker, status);
 }
 
 /* The part with the means. NULL: it is not created yet, or was deleted. */
-struct part *training_means_part(const struct training *training);
+struct part *elastic_job_gradients(const struct elastic_job *elastic);
 
 /* The number of steps that have their mean. */
-uint64_t training_steps_done(const struct training *training);
+uint64_t elastic_job_steps_done(const struct elastic_job *elastic);
 
 /* Has a program ended the training for good, with the checkpoint that the job has? */
-bool training_has_ended(const struct training *training);
+bool elastic_job_has_ended(const struct elastic_job *elastic);
 
 /* Are the planned steps done, or has a program ended the training? And is the result saved? */
-bool training_is_finished(const struct training *training);
+bool elastic_job_is_finished(const struct elastic_job *elastic);
 
 /* The micro-batch of an unfinished step in which most workers were lost. NULL: there is none. */
-const struct death *training_worst_death(const struct training *training);
+const struct death *elastic_job_worst_death(const struct elastic_job *elastic);
 
 /* -- For the core's own files -- */
 
 /* Makes the training of a new part. NULL: there is no memory. */
-struct training *training_new(struct part *part, const struct training_spec *spec);
+struct elastic_job *elastic_job_new(struct part *part, const struct elastic_spec *spec);
 
 /* Returns CODE_ALREADY_EXISTS and the first difference, in the words of the elastic loop. */
-MUST_USE enum code training_compare(const struct training_spec *is,
-                                    const struct training_spec *asked, struct error *error);
+MUST_USE enum code elastic_job_compare(const struct elastic_spec *is,
+                                       const struct elastic_spec *asked, struct error *error);
 
 /* An imported job takes the spec of its first worker. Does nothing for other jobs. */
-MUST_USE enum code training_adopt(struct core *core, struct training *training,
-                                  const struct training_spec *spec, struct error *error);
+MUST_USE enum code elastic_job_adopt(struct core *core, struct elastic_job *elastic,
+                                     const struct elastic_spec *spec, struct error *error);
 
 /* Replaces the spec of an imported job. False: there is no memory. */
-MUST_USE bool training_set_spec(struct training *training, const struct training_spec *spec);
+MUST_USE bool elastic_job_set_spec(struct elastic_job *elastic, const struct elastic_spec *spec);
 
-/* Adds the RECORD_TRAINING to the records of this step, or updates it there. */
-void training_record(struct core *core, struct training *training);
+/* Adds the RECORD_ELASTIC_JOB to the records of this step, or updates it there. */
+void elastic_job_record(struct core *core, struct elastic_job *elastic);
 
 /* May the job get this new part, as far as elastic jobs are concerned? job NULL: it is new, too. */
-MUST_USE enum code training_admit_part(const struct job *job, const struct part *part,
-                                       struct error *error);
+MUST_USE enum code elastic_job_admit_part(const struct job *job, const struct part *part,
+                                          struct error *error);
 
 /* The part is deleted: its workers leave it, and its checkpoints are dropped. */
-void training_end(struct core *core, struct training *training);
+void elastic_job_end(struct core *core, struct elastic_job *elastic);
 
-void training_free(struct training *training);
+void elastic_job_free(struct elastic_job *elastic);
 
 /* Something has happened that may end a step or a checkpoint. NULL is allowed. */
-void training_wake(struct core *core, struct training *training);
+void elastic_job_wake(struct core *core, struct elastic_job *elastic);
 
 /* Refuses a push to a round that would retire a mean which the checkpoint still needs. */
-MUST_USE enum code training_admit_round(const struct job *job, uint64_t round, struct error *error);
+MUST_USE enum code elastic_job_admit_round(const struct job *job, uint64_t round,
+                                           struct error *error);
 
 /* Notes a refusal of a request about the job, if it concerns people. */
-void training_note_refusal(struct training *training, const struct reply *reply, uint64_t now_ms);
+void elastic_job_note_refusal(struct elastic_job *elastic, const struct reply *reply,
+                              uint64_t now_ms);
 
 /* Sets reply->part to the part with the training. NULL: see reply->error. */
-struct training *training_need(const struct core *core, const char *job, struct reply *reply);
+struct elastic_job *elastic_job_need(const struct core *core, const char *job, struct reply *reply);

@@ -41,14 +41,14 @@ static bool claim_lists(const struct claim_offer *claim, uint32_t server_id)
 
 /* A server that comes later waits like one that has failed: it may have lost its disk, and may do so
  * again. And the other workers have not told yet whether they reach it. */
-void placement_note_claim(struct training *training, const struct claim_offer *claim,
+void placement_note_claim(struct elastic_job *elastic, const struct claim_offer *claim,
                           uint64_t now_ms)
 {
-    struct server_uses *uses = &training->server_uses;
-    const struct part *means = training_means_part(training);
+    struct server_uses *uses = &elastic->server_uses;
+    const struct part *means = elastic_job_gradients(elastic);
     /* After one step, the server would be back before the worker can claim again. */
-    const uint64_t later_step =
-        most(claim->step, training_steps_done(training)) + most(training->spec.checkpoint_every, 2);
+    const uint64_t later_step = most(claim->step, elastic_job_steps_done(elastic)) +
+                                most(elastic->spec.checkpoint_every, 2);
     for (size_t i = 0; means != NULL && i < means->placement.n_servers; i++)
         use_need(uses, (struct server_use){means->placement.servers[i], 0, now_ms});
     const uint64_t from_step = uses->n == 0 && means == NULL ? 0 : later_step;
@@ -59,21 +59,21 @@ void placement_note_claim(struct training *training, const struct claim_offer *c
             claim_lists(claim, use->server_id) ? least(use->from_step, later_step) : later_step;
 }
 
-void placement_begin(struct training *training, const struct placement *placement)
+void placement_begin(struct elastic_job *elastic, const struct placement *placement)
 {
     for (size_t i = 0; i < placement->n_servers; i++) {
-        struct server_use *use = use_find(&training->server_uses, placement->servers[i]);
+        struct server_use *use = use_find(&elastic->server_uses, placement->servers[i]);
         if (use != NULL)
             use->from_step = 0;
     }
 }
 
-size_t placement_excluded(const struct training *training, uint32_t to[static LIMIT_SERVERS])
+size_t placement_excluded(const struct elastic_job *elastic, uint32_t to[static LIMIT_SERVERS])
 {
-    const struct server_uses *uses = &training->server_uses;
+    const struct server_uses *uses = &elastic->server_uses;
     size_t n = 0;
     for (size_t i = 0; i < uses->n; i++)
-        if (uses->list[i].from_step > training_steps_done(training))
+        if (uses->list[i].from_step > elastic_job_steps_done(elastic))
             to[n++] = uses->list[i].server_id;
     return n;
 }

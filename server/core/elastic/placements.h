@@ -23,10 +23,10 @@ struct server_uses {
     size_t n;
 };
 
-struct training;
+struct elastic_job;
 
 /* Writes the servers that are left out, and returns their number. */
-size_t placement_excluded(const struct training *training, uint32_t to[static LIMIT_SERVERS]);
+size_t placement_excluded(const struct elastic_job *elastic, uint32_t to[static LIMIT_SERVERS]);
 
 /* The means of a placement that this server has of the job. NULL: it has none. */
 const struct part *placement_find(const struct job *job, uint64_t id);
@@ -34,8 +34,8 @@ const struct part *placement_find(const struct job *job, uint64_t id);
 /* -- For the core's own files -- */
 
 /* Step 1. */
-void placement_note_claim(struct training *training, const struct claim_offer *claim,
+void placement_note_claim(struct elastic_job *elastic, const struct claim_offer *claim,
                           uint64_t now_ms);
 
 /* The home has got the means of a new placement. None of its servers is left out any more. */
-void placement_begin(struct training *training, const struct placement *placement);
+void placement_begin(struct elastic_job *elastic, const struct placement *placement);

@@ -10,17 +10,17 @@ enum {
     SLACK_US = 20 * 1000,     /* the scheduler and the network make short times uncertain */
     UNKNOWN_US = 1000 * 1000, /* the guess for a time that no worker has measured */
     DOUBLINGS_MAX = 6,        /* the patience with a share doubles at most so often */
-    SMALL_SHARES = 8,         /* a worker gets at most about so many shares of a step */
-    PUSHES_IN_SHARE = 8       /* a share that is cut short computes for at least so many pushes */
+    SMALL_ASSIGNMENTS = 8,    /* a worker gets at most about so many shares of a step */
+    PUSHES_IN_ASSIGNMENT = 8  /* a share that is cut short computes for at least so many pushes */
 };
 #define NEVER_US (UINT64_C(1) << 62)
 
-static uint64_t us_until(const struct dealing *d, uint64_t at_ms)
+static uint64_t us_until(const struct scheduler *d, uint64_t at_ms)
 {
     return left_of(at_ms, d->now_ms) * 1000;
 }
 
-static uint64_t us_since(const struct dealing *d, uint64_t at_ms)
+static uint64_t us_since(const struct scheduler *d, uint64_t at_ms)
 {
     return left_of(d->now_ms, at_ms) * 1000;
 }
@@ -38,63 +38,68 @@ static uint64_t first_known(uint64_t first, uint64_t second)
 
 /* -- Shares -- */
 
-bool dealing_needs_share(const struct dealing *d, struct share share)
+bool scheduler_needs_assignment(const struct scheduler *d, struct assignment assignment)
 {
-    const struct pushed_share *pushed = pushed_share_find(d->pushed, d->n_pushed, share);
+    const struct pushed_assignment *pushed =
+        pushed_assignment_find(d->pushed, d->n_pushed, assignment);
     return d->microbatches > 0 &&
-           (pushed == NULL || (shares_equal(pushed->share, share) && pushed->missing_chunks > 0));
+           (pushed == NULL ||
+            (assignments_equal(pushed->assignment, assignment) && pushed->missing_chunks > 0));
 }
 
 static int compare_held(const void *left, const void *right)
 {
-    const struct held_share *a = left, *b = right;
-    return (a->share.first > b->share.first) - (a->share.first < b->share.first);
+    const struct held_assignment *a = left, *b = right;
+    return (a->assignment.first > b->assignment.first) -
+           (a->assignment.first < b->assignment.first);
 }
 
 /* Who does what in the step. */
-struct survey {
-    const struct held_share *held; /* ascending */
+struct scan {
+    const struct held_assignment *held; /* ascending */
     size_t n_held;
-    struct share orphan; /* the first share with missing chunks and no holder; else empty */
-    struct share gap;    /* the first run of free micro-batches; else empty */
-    uint32_t n_free;     /* micro-batches that are neither held nor pushed */
-    unsigned n_senders;  /* workers that are sending */
+    struct assignment orphan; /* the first share with missing chunks and no holder; else empty */
+    struct assignment gap;    /* the first run of free micro-batches; else empty */
+    uint32_t n_free;          /* micro-batches that are neither held nor pushed */
+    unsigned n_senders;       /* workers that are sending */
 };
 
-static void survey_gap(struct survey *survey, uint32_t begin, uint32_t end)
+static void scan_gap(struct scan *scan, uint32_t begin, uint32_t end)
 {
     if (begin >= end)
         return;
-    if (survey->n_free == 0)
-        survey->gap = (struct share){begin, end - begin};
-    survey->n_free += end - begin;
+    if (scan->n_free == 0)
+        scan->gap = (struct assignment){begin, end - begin};
+    scan->n_free += end - begin;
 }
 
-static struct survey survey_step(const struct dealing *d)
+static struct scan scan_step(const struct scheduler *d)
 {
-    struct survey survey = {.held = d->scratch};
+    struct scan scan = {.held = d->scratch};
     for (size_t w = 0; w < d->n_workers; w++) {
-        const struct worker_facts *worker = d->workers[w];
-        survey.n_senders += worker->is_sending;
-        for (unsigned i = 0; worker->step == d->step && i < worker->n_shares; i++)
-            if (dealing_needs_share(d, worker->shares[i]))
-                d->scratch[survey.n_held++] = (struct held_share){worker->shares[i], worker};
+        const struct worker_status *worker = d->workers[w];
+        scan.n_senders += worker->is_sending;
+        for (unsigned i = 0; worker->step == d->step && i < worker->n_assignments; i++)
+            if (scheduler_needs_assignment(d, worker->assignments[i]))
+                d->scratch[scan.n_held++] =
+                    (struct held_assignment){worker->assignments[i], worker};
     }
-    qsort(d->scratch, survey.n_held, sizeof *d->scratch, compare_held);
+    qsort(d->scratch, scan.n_held, sizeof *d->scratch, compare_held);
     uint32_t end = 0; /* all micro-batches below it are surveyed */
-    for (size_t h = 0, p = 0; h < survey.n_held || p < d->n_pushed;) {
+    for (size_t h = 0, p = 0; h < scan.n_held || p < d->n_pushed;) {
         const bool is_held =
             p == d->n_pushed ||
-            (h < survey.n_held && survey.held[h].share.first <= d->pushed[p].share.first);
+            (h < scan.n_held && scan.held[h].assignment.first <= d->pushed[p].assignment.first);
         const bool is_incomplete = !is_held && d->pushed[p].missing_chunks > 0;
-        const struct share share = is_held ? survey.held[h++].share : d->pushed[p++].share;
-        survey_gap(&survey, end, share.first);
-        if (is_incomplete && share.first >= end && survey.orphan.microbatches == 0)
-            survey.orphan = share;
-        end = (uint32_t)most(end, share.first + share.microbatches);
+        const struct assignment assignment =
+            is_held ? scan.held[h++].assignment : d->pushed[p++].assignment;
+        scan_gap(&scan, end, assignment.first);
+        if (is_incomplete && assignment.first >= end && scan.orphan.microbatches == 0)
+            scan.orphan = assignment;
+        end = (uint32_t)most(end, assignment.first + assignment.microbatches);
     }
-    survey_gap(&survey, end, d->microbatches);
-    return survey;
+    scan_gap(&scan, end, d->microbatches);
+    return scan;
 }
 
 /* -- When a worker would have pushed more micro-batches -- */
@@ -108,8 +113,8 @@ struct forecast {
 
 /* A worker that is late is expected as much later again. So a short delay changes little, and a
  * frozen worker is soon left out. */
-static struct forecast forecast_of(const struct dealing *d, const struct worker_facts *worker,
-                                   const struct worker_facts *asker)
+static struct forecast forecast_of(const struct scheduler *d, const struct worker_status *worker,
+                                   const struct worker_status *asker)
 {
     const uint64_t late_us = worker == asker ? 0 : us_since(d, worker->heard_ms + worker->quiet_ms);
     /* Workers that share a link get very unequal parts of it, and other ones in each step. */
@@ -140,8 +145,8 @@ static uint64_t forecast_count(const struct forecast *f, uint64_t end)
 
 /* Will this other worker ask for work in the step? One that has not heard of the end of the step
  * before is included. */
-static bool is_expected(const struct dealing *d, const struct worker_facts *worker,
-                        const struct worker_facts *asker)
+static bool is_expected(const struct scheduler *d, const struct worker_status *worker,
+                        const struct worker_status *asker)
 {
     return worker != asker && !worker->is_leaving &&
            (worker->step == d->step || (worker->step + 1 == d->step && !worker->is_computing));
@@ -149,11 +154,11 @@ static bool is_expected(const struct dealing *d, const struct worker_facts *work
 
 /* -- Rules 1 to 3 -- */
 
-static bool has_better_saver(const struct dealing *d, const struct worker_facts *asker)
+static bool has_better_saver(const struct scheduler *d, const struct worker_status *asker)
 {
     const uint64_t own_us = UINT64_C(1000) * asker->push_ms * d->save_pushes;
     for (size_t w = 0; w < d->n_workers; w++) {
-        const struct worker_facts *other = d->workers[w];
+        const struct worker_status *other = d->workers[w];
         const struct forecast f = forecast_of(d, other, asker);
         if (is_expected(d, other, asker) && !other->is_waiting &&
             with_margin(most(f.start, f.link_free) + f.push_us * d->save_pushes) < own_us)
@@ -162,12 +167,12 @@ static bool has_better_saver(const struct dealing *d, const struct worker_facts 
     return false;
 }
 
-static bool has_better_computer(const struct dealing *d, const struct worker_facts *asker,
+static bool has_better_computer(const struct scheduler *d, const struct worker_status *asker,
                                 uint32_t microbatches)
 {
     const struct forecast own = forecast_of(d, asker, asker);
     for (size_t w = 0; w < d->n_workers; w++) {
-        const struct worker_facts *other = d->workers[w];
+        const struct worker_status *other = d->workers[w];
         const struct forecast f = forecast_of(d, other, asker);
         if (is_expected(d, other, asker) && !other->is_waiting &&
             with_margin(forecast_end(&f, microbatches)) < forecast_end(&own, microbatches))
@@ -178,7 +183,7 @@ static bool has_better_computer(const struct dealing *d, const struct worker_fac
 
 /* The most micro-batches that the asker can take without making the step end later than it must.
  * with_waiting: the other workers that wait take their part, too. */
-static uint32_t fair_count(const struct dealing *d, const struct worker_facts *asker,
+static uint32_t fair_count(const struct scheduler *d, const struct worker_status *asker,
                            uint32_t n_free, bool with_waiting)
 {
     const struct forecast own = forecast_of(d, asker, asker);
@@ -188,7 +193,7 @@ static uint32_t fair_count(const struct dealing *d, const struct worker_facts *a
         const uint64_t end = forecast_end(&own, count);
         uint64_t sooner = forecast_count(&own, end - 1); /* what all can push before `end` */
         for (size_t w = 0; w < d->n_workers; w++) {
-            const struct worker_facts *other = d->workers[w];
+            const struct worker_status *other = d->workers[w];
             if (!is_expected(d, other, asker) || (other->is_waiting && !with_waiting))
                 continue;
             const struct forecast f = forecast_of(d, other, asker);
@@ -208,8 +213,8 @@ static uint64_t divided_up(uint64_t a, uint64_t b)
 }
 
 /* Small shares make a death cheap, and correct a wrong speed. But each share is one more push. */
-static uint32_t share_size(const struct dealing *d, const struct worker_facts *asker,
-                           uint32_t count)
+static uint32_t assignment_size(const struct scheduler *d, const struct worker_status *asker,
+                                uint32_t count)
 {
     uint64_t n_workers = 1;
     for (size_t w = 0; w < d->n_workers; w++)
@@ -217,25 +222,25 @@ static uint32_t share_size(const struct dealing *d, const struct worker_facts *a
     if (asker->microbatch_us == 0)
         return 1;
     const uint64_t push_us = UINT64_C(1000) * asker->push_ms;
-    uint64_t size = divided_up(d->microbatches, SMALL_SHARES * n_workers);
+    uint64_t size = divided_up(d->microbatches, SMALL_ASSIGNMENTS * n_workers);
     if (push_us > asker->microbatch_us) /* the next micro-batch does not hide the push */
-        size = most(size, divided_up(PUSHES_IN_SHARE * push_us, asker->microbatch_us));
+        size = most(size, divided_up(PUSHES_IN_ASSIGNMENT * push_us, asker->microbatch_us));
     return count < 2 * size ? count : (uint32_t)size;
 }
 
 /* Waiting workers must not leave the work to each other. So they never take all of it away. */
-static uint32_t free_count(const struct dealing *d, const struct worker_facts *asker,
-                           const struct survey *survey)
+static uint32_t free_count(const struct scheduler *d, const struct worker_status *asker,
+                           const struct scan *scan)
 {
-    uint32_t count = fair_count(d, asker, survey->n_free, true);
-    if (count == 0 &&
-        (asker->microbatch_us == 0 || fair_count(d, asker, survey->n_free, false) > 0))
+    uint32_t count = fair_count(d, asker, scan->n_free, true);
+    if (count == 0 && (asker->microbatch_us == 0 || fair_count(d, asker, scan->n_free, false) > 0))
         count = 1;
-    return count == 0 ? 0 : (uint32_t)least(share_size(d, asker, count), survey->gap.microbatches);
+    return count == 0 ? 0
+                      : (uint32_t)least(assignment_size(d, asker, count), scan->gap.microbatches);
 }
 
 /* The asker has left work to other workers. Returns when the first of them is late. */
-static uint64_t first_lateness(const struct dealing *d, const struct worker_facts *asker)
+static uint64_t first_lateness(const struct scheduler *d, const struct worker_status *asker)
 {
     uint64_t first = NEVER_US;
     for (size_t w = 0; w < d->n_workers; w++)
@@ -248,90 +253,91 @@ static uint64_t first_lateness(const struct dealing *d, const struct worker_fact
 
 /* Work that the asker could do in place of its holder. */
 struct backup {
-    const struct worker_facts *holder;
+    const struct worker_status *assignee;
     uint32_t microbatches; /* 0: the work is a checkpoint */
     bool is_computed;      /* the holder only has to send it */
     unsigned doublings;    /* of the patience, one for each earlier takeover */
 };
 
 /* Returns when the asker should begin the work, too, unless the holder reports progress. */
-static uint64_t takeover_time(const struct dealing *d, const struct survey *survey,
-                              const struct worker_facts *asker, struct backup backup)
+static uint64_t reassignment_time(const struct scheduler *d, const struct scan *scan,
+                                  const struct worker_status *asker, struct backup backup)
 {
-    const struct worker_facts *holder = backup.holder;
+    const struct worker_status *assignee = backup.assignee;
     const uint64_t microbatch_us =
-        first_known(asker->microbatch_us, first_known(holder->microbatch_us, UNKNOWN_US));
+        first_known(asker->microbatch_us, first_known(assignee->microbatch_us, UNKNOWN_US));
     const uint64_t push_us =
-        first_known(UINT64_C(1000) * first_known(asker->push_ms, holder->push_ms), UNKNOWN_US);
+        first_known(UINT64_C(1000) * first_known(asker->push_ms, assignee->push_ms), UNKNOWN_US);
     /* All senders may share one link. A further push would then slow each of them. */
     const uint64_t link_us = least(push_us * (backup.microbatches > 0 ? 1 : d->save_pushes),
                                    NEVER_US / LIMIT_WORKERS / 256) *
-                             (survey->n_senders + 1 - asker->is_sending);
+                             (scan->n_senders + 1 - asker->is_sending);
     const uint64_t own_us =
         most(backup.microbatches * microbatch_us, us_until(d, asker->link_free_ms)) + link_us;
 
     /* The more a takeover costs, the longer a silence must be. The patience doubles, because all
      * idle workers would otherwise soon compute a micro-batch that merely takes long. */
-    const uint64_t quiet_us = first_known(UINT64_C(1000) * holder->quiet_ms, microbatch_us);
-    const uint64_t patience_us = quiet_us * 3 / 2 + SLACK_US + left_of(own_us, microbatch_us) / 2;
-    const uint64_t silent = left_of(patience_us << least(backup.doublings, DOUBLINGS_MAX),
-                                    us_since(d, holder->heard_ms));
+    const uint64_t quiet_us = first_known(UINT64_C(1000) * assignee->quiet_ms, microbatch_us);
+    const uint64_t timeout_us = quiet_us * 3 / 2 + SLACK_US + left_of(own_us, microbatch_us) / 2;
+    const uint64_t unresponsive = left_of(timeout_us << least(backup.doublings, DOUBLINGS_MAX),
+                                          us_since(d, assignee->heard_ms));
     if (!backup.is_computed) {
         const bool is_sooner = asker->microbatch_us != 0 &&
-                               with_margin(own_us) < us_until(d, holder->ready_ms) + push_us;
-        return is_sooner ? 0 : silent;
+                               with_margin(own_us) < us_until(d, assignee->ready_ms) + push_us;
+        return is_sooner ? 0 : unresponsive;
     }
     /* A sender's first estimates are rough, so it gets the time that the asker would need. */
     const bool is_save = backup.microbatches == 0;
     const uint64_t needed_us = least(with_margin(own_us), NEVER_US >> DOUBLINGS_MAX >> 2)
                                << (is_save ? least(backup.doublings, DOUBLINGS_MAX) : 0);
-    const uint64_t watched = left_of(needed_us, us_since(d, holder->sending_since_ms));
+    const uint64_t watched = left_of(needed_us, us_since(d, assignee->sending_since_ms));
     /* The takeover of a save can drop all that was sent. So a guess is no reason for it. */
-    const bool is_slow = holder->is_sending && !(is_save && asker->push_ms == 0) &&
-                         watched + needed_us < us_until(d, holder->link_free_ms);
-    return is_slow ? least(watched, silent) : silent;
+    const bool is_slow = assignee->is_sending && !(is_save && asker->push_ms == 0) &&
+                         watched + needed_us < us_until(d, assignee->link_free_ms);
+    return is_slow ? least(watched, unresponsive) : unresponsive;
 }
 
 /* Returns when all holders of a share are worth a takeover. held: the first of n holders */
-static uint64_t share_takeover_time(const struct dealing *d, const struct survey *survey,
-                                    const struct worker_facts *asker, const struct held_share *held,
-                                    unsigned n)
+static uint64_t speculation_time(const struct scheduler *d, const struct scan *scan,
+                                 const struct worker_status *asker,
+                                 const struct held_assignment *held, unsigned n)
 {
     uint64_t time = 0;
     for (unsigned i = 0; i < n; i++) {
-        const struct worker_facts *holder = held[i].holder;
-        if (holder == asker)
+        const struct worker_status *assignee = held[i].assignee;
+        if (assignee == asker)
             return NEVER_US;
-        const bool is_last = shares_equal(holder->shares[holder->n_shares - 1], held->share);
-        const struct backup backup = {.holder = holder,
-                                      .microbatches = held->share.microbatches,
-                                      .is_computed = !(holder->is_computing && is_last),
+        const bool is_last =
+            assignments_equal(assignee->assignments[assignee->n_assignments - 1], held->assignment);
+        const struct backup backup = {.assignee = assignee,
+                                      .microbatches = held->assignment.microbatches,
+                                      .is_computed = !(assignee->is_computing && is_last),
                                       .doublings = n - 1};
-        time = most(time, takeover_time(d, survey, asker, backup));
+        time = most(time, reassignment_time(d, scan, asker, backup));
     }
     return time;
 }
 
 /* Sets the takeover that is due first, and returns when it is due. */
-static uint64_t first_takeover(const struct dealing *d, const struct survey *survey,
-                               const struct worker_facts *asker, struct deal *deal)
+static uint64_t first_reassignment(const struct scheduler *d, const struct scan *scan,
+                                   const struct worker_status *asker, struct decision *decision)
 {
     uint64_t first = NEVER_US;
     if (d->needs_checkpoint && d->saver != NULL && d->saver != asker) {
         const struct backup backup = {
-            .holder = d->saver, .is_computed = true, .doublings = d->save_takeovers};
-        first = takeover_time(d, survey, asker, backup);
-        *deal = (struct deal){.order = ORDER_SAVE};
+            .assignee = d->saver, .is_computed = true, .doublings = d->save_reassignments};
+        first = reassignment_time(d, scan, asker, backup);
+        *decision = (struct decision){.order = ORDER_SAVE};
     }
-    for (size_t i = 0, end; i < survey->n_held; i = end) {
-        const struct held_share *held = &survey->held[i];
+    for (size_t i = 0, end; i < scan->n_held; i = end) {
+        const struct held_assignment *held = &scan->held[i];
         for (end = i + 1;
-             end < survey->n_held && survey->held[end].share.first == held->share.first;)
+             end < scan->n_held && scan->held[end].assignment.first == held->assignment.first;)
             end++;
-        const uint64_t time = share_takeover_time(d, survey, asker, held, (unsigned)(end - i));
+        const uint64_t time = speculation_time(d, scan, asker, held, (unsigned)(end - i));
         if (time < first) {
             first = time;
-            *deal = (struct deal){.order = ORDER_COMPUTE, .share = held->share};
+            *decision = (struct decision){.order = ORDER_COMPUTE, .assignment = held->assignment};
         }
     }
     return first;
@@ -339,29 +345,28 @@ static uint64_t first_takeover(const struct dealing *d, const struct survey *sur
 
 /* -- The decision -- */
 
-struct deal dealing_decide(const struct dealing *d, const struct worker_facts *asker)
+struct decision scheduler_decide(const struct scheduler *d, const struct worker_status *asker)
 {
     const bool lacks_saver = d->needs_checkpoint && d->saver == NULL;
     if (lacks_saver && !has_better_saver(d, asker))
-        return (struct deal){.order = ORDER_SAVE};
+        return (struct decision){.order = ORDER_SAVE};
 
-    struct survey survey = survey_step(d);
-    if (asker->is_leaving || asker->n_shares == LIMIT_HELD_SHARES)
-        survey = (struct survey){.n_senders = survey.n_senders};
-    if (survey.orphan.microbatches > 0 &&
-        !has_better_computer(d, asker, survey.orphan.microbatches))
-        return (struct deal){.order = ORDER_COMPUTE, .share = survey.orphan};
-    const uint32_t count = survey.n_free > 0 ? free_count(d, asker, &survey) : 0;
+    struct scan scan = scan_step(d);
+    if (asker->is_leaving || asker->n_assignments == LIMIT_HELD_ASSIGNMENTS)
+        scan = (struct scan){.n_senders = scan.n_senders};
+    if (scan.orphan.microbatches > 0 && !has_better_computer(d, asker, scan.orphan.microbatches))
+        return (struct decision){.order = ORDER_COMPUTE, .assignment = scan.orphan};
+    const uint32_t count = scan.n_free > 0 ? free_count(d, asker, &scan) : 0;
     if (count > 0)
-        return (struct deal){.order = ORDER_COMPUTE, .share = {survey.gap.first, count}};
+        return (struct decision){.order = ORDER_COMPUTE, .assignment = {scan.gap.first, count}};
 
-    struct deal takeover;
-    uint64_t wake = first_takeover(d, &survey, asker, &takeover);
+    struct decision reassignment;
+    uint64_t wake = first_reassignment(d, &scan, asker, &reassignment);
     if (wake == 0)
-        return takeover;
-    if (lacks_saver || survey.orphan.microbatches > 0 || survey.n_free > 0)
+        return reassignment;
+    if (lacks_saver || scan.orphan.microbatches > 0 || scan.n_free > 0)
         wake = least(wake, first_lateness(d, asker));
-    return (struct deal){.order = ORDER_CONTINUE,
-                         .wake_ms =
-                             wake >= NEVER_US ? UINT64_MAX : d->now_ms + divided_up(wake, 1000)};
+    return (struct decision){.order = ORDER_CONTINUE,
+                             .wake_ms = wake >= NEVER_US ? UINT64_MAX
+                                                         : d->now_ms + divided_up(wake, 1000)};
 }

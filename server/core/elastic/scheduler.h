@@ -22,13 +22,14 @@
 #include "core/rounds/partial_sums.h"
 
 /* What the server knows of a worker. All points in time are those of the core's clock. */
-struct worker_facts {
+struct worker_status {
     uint64_t step;
     struct state_report state; /* before `step` */
     bool is_waiting;           /* a claim of the worker waits for an order */
     bool is_leaving;           /* the worker only waits for a checkpoint, and computes nothing */
-    struct share shares[LIMIT_HELD_SHARES]; /* the shares of `step` that it computes or sends */
-    unsigned n_shares;
+    struct assignment
+        assignments[LIMIT_HELD_ASSIGNMENTS]; /* the shares of `step` that it computes or sends */
+    unsigned n_assignments;
     bool is_computing;      /* the worker computes the last of its shares */
     uint64_t microbatch_us; /* usual time of a micro-batch; 0: unknown */
     uint32_t push_ms;       /* usual time for sending the sum of a share; 0: unknown */
@@ -41,35 +42,36 @@ struct worker_facts {
 };
 
 /* A share, with a worker that computes or sends it. */
-struct held_share {
-    struct share share;
-    const struct worker_facts *holder;
+struct held_assignment {
+    struct assignment assignment;
+    const struct worker_status *assignee;
 };
 
 /* One step. */
-struct dealing {
+struct scheduler {
     uint64_t now_ms;
     uint64_t step;
-    uint32_t microbatches;             /* 0: only the checkpoint is left to do */
-    const struct pushed_share *pushed; /* ascending, and without overlaps */
+    uint32_t microbatches;                  /* 0: only the checkpoint is left to do */
+    const struct pushed_assignment *pushed; /* ascending, and without overlaps */
     size_t n_pushed;
-    struct worker_facts *const *workers; /* all workers of the job, at any step */
+    struct worker_status *const *workers; /* all workers of the job, at any step */
     size_t n_workers;
-    bool needs_checkpoint;            /* the checkpoint of the step is not whole yet */
-    const struct worker_facts *saver; /* the worker that saves a checkpoint; NULL: none */
-    uint32_t save_pushes;             /* a checkpoint takes about as long as so many pushes */
-    unsigned save_takeovers;          /* how often a saver was replaced since the last checkpoint */
-    struct held_share *scratch;       /* room for LIMIT_HELD_SHARES of each worker */
+    bool needs_checkpoint;             /* the checkpoint of the step is not whole yet */
+    const struct worker_status *saver; /* the worker that saves a checkpoint; NULL: none */
+    uint32_t save_pushes;              /* a checkpoint takes about as long as so many pushes */
+    unsigned save_reassignments;     /* how often a saver was replaced since the last checkpoint */
+    struct held_assignment *scratch; /* room for LIMIT_HELD_ASSIGNMENTS of each worker */
 };
 
-struct deal {
+struct decision {
     enum order order; /* ORDER_COMPUTE, ORDER_SAVE, or ORDER_CONTINUE for no work */
-    struct share share;
+    struct assignment assignment;
     uint64_t wake_ms; /* ORDER_CONTINUE: the decision may differ from then on; UINT64_MAX: never */
 };
 
 /* asker: one of the workers, which waits and is at the step. */
-struct deal dealing_decide(const struct dealing *dealing, const struct worker_facts *asker);
+struct decision scheduler_decide(const struct scheduler *scheduler,
+                                 const struct worker_status *asker);
 
 /* Is a worker's share still of use? Not if it is complete, or overlaps a different pushed one. */
-bool dealing_needs_share(const struct dealing *dealing, struct share share);
+bool scheduler_needs_assignment(const struct scheduler *scheduler, struct assignment assignment);

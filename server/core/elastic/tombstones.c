@@ -40,7 +40,7 @@ bool tombstones_have(const struct core *core, const char *job, uint64_t run)
 static struct record *append(struct tombstones *all, uint64_t name, uint64_t run)
 {
     struct record *record = &all->ring[all->count++ % LIMIT_TOMBSTONES];
-    *record = (struct record){.kind = RECORD_DELETED_RUN, .part = name, .round = run};
+    *record = (struct record){.kind = RECORD_TOMBSTONE, .part = name, .round = run};
     return record;
 }
 
@@ -53,22 +53,22 @@ void tombstones_note(struct core *core, const char *job, uint64_t run)
         list_append(&core->records, &record->link);
 }
 
-void tombstones_note_rivals(struct core *core, const struct job *job)
+void tombstones_note_related(struct core *core, const struct job *job)
 {
-    const struct training *training = job->training;
+    const struct elastic_job *elastic = job->elastic;
     const uint64_t count_max = core->tombstones.count + LIMIT_NAMED_RUNS - 1;
     if (core->store_is_full)
         return;
-    if (training != NULL)
-        tombstones_note(core, job->name, training->replaced_run);
+    if (elastic != NULL)
+        tombstones_note(core, job->name, elastic->replaced_run);
     list_each (link, &job->parts) {
         const struct part *part = list_entry(link, struct part, of_job);
         if (part->kind == PART_GRADIENT_SHARD && core->tombstones.count < count_max)
             tombstones_note(core, job->name, part->placement.run);
     }
     for (size_t i = 0;
-         training != NULL && i < training->n_workers && core->tombstones.count < count_max; i++)
-        tombstones_note(core, job->name, training->workers[i]->state.run);
+         elastic != NULL && i < elastic->n_workers && core->tombstones.count < count_max; i++)
+        tombstones_note(core, job->name, elastic->workers[i]->state.run);
 }
 
 void tombstones_restore(struct core *core, const struct record *record)

@@ -12,7 +12,7 @@
 struct job;
 
 struct tombstones {
-    /* A ring of RECORD_DELETED_RUN, in which `part` is the hash of the job's name. */
+    /* A ring of RECORD_TOMBSTONE, in which `part` is the hash of the job's name. */
     struct record ring[LIMIT_TOMBSTONES];
     uint64_t count;
 };
@@ -22,7 +22,7 @@ void tombstones_note(struct core *core, const char *job, uint64_t run);
 
 /* Notes the runs that workers are putting back, those of placed parts, and the one that was last
  * replaced. Only a user's deletion means these: a worker that abandons its job must not end a trained model. */
-void tombstones_note_rivals(struct core *core, const struct job *job);
+void tombstones_note_related(struct core *core, const struct job *job);
 
 void tombstones_restore(struct core *core, const struct record *record);
 

@@ -35,12 +35,12 @@ static enum code check_body(const struct intake *intake, struct error *error)
     const struct body_check *check = &intake->check;
     if (check->not_stored)
         return record_refuse(error);
-    if (push->print.has_checksum) {
+    if (push->digest.has_checksum) {
         uint64_t is = body_digest(check, push);
-        if (is != push->print.checksum)
+        if (is != push->digest.checksum)
             return error_set(error, CODE_CHECKSUM_MISMATCH,
                              "the body's XXH3-64 is %016" PRIx64 ", not %016" PRIx64, is,
-                             push->print.checksum);
+                             push->digest.checksum);
     }
     if (check->non_finite) {
         const char *name = push->part->tape.nodes[check->bad_node].name;
@@ -77,8 +77,8 @@ static enum code check_complete_push(const struct core *core, const struct intak
 
 /* Adds the push to its round. Its key is new, and the caller has reserved room for it. The caller
  * has also called reply_to_push(). */
-static void commit_push(struct core *core, struct update *update, struct peer *peer,
-                        struct round *round, struct push *push, uint64_t now_ms)
+static void add_grad_all(struct core *core, struct update *update, struct peer *peer,
+                         struct round *round, struct push *push, uint64_t now_ms)
 {
     sources_free(push->sources); /* the worker may change that memory now */
     push->sources = NULL;
@@ -113,7 +113,7 @@ static void answer_repeated(struct core *core, struct update *update, struct pee
     struct push *push = peer->intake.push;
     struct reply *reply = reply_to_push(peer, push);
     const struct idempotency_key key = {.ignored = push->ignored};
-    bool same = body_digest(&peer->intake.check, push) == push->print.checksum;
+    bool same = body_digest(&peer->intake.check, push) == push->digest.checksum;
     if (!same)
         push_refuse_key(push, &reply->error);
     intake_take(core, peer);
@@ -131,7 +131,7 @@ void push_body_complete(struct core *core, const struct event *event, struct upd
     struct push *push = intake->push;
     must(intake->state == INTAKE_GRANTED && intake->check.received == push->body_bytes);
     if (push->part->kind == PART_CHECKPOINT) {
-        piece_push_complete(core, update, event->peer);
+        blob_push_complete(core, update, event->peer);
         return;
     }
     if (push->repeats) {
@@ -139,7 +139,7 @@ void push_body_complete(struct core *core, const struct event *event, struct upd
         return;
     }
     if (!push->is_hashed)
-        push->print.checksum = body_digest(&intake->check, push);
+        push->digest.checksum = body_digest(&intake->check, push);
     push->is_hashed = true;
     push_choose_round(push);
     struct reply *reply = reply_to_push(event->peer, push);
@@ -151,7 +151,7 @@ void push_body_complete(struct core *core, const struct event *event, struct upd
         code = admission_continue(core, push->part, reply);
     intake_take(core, event->peer);
     if (code == CODE_OK && repeated == NULL) {
-        commit_push(core, update, event->peer, round, push, event->now_ms);
+        add_grad_all(core, update, event->peer, round, push, event->now_ms);
         return;
     }
     reply_not_counted(core, update, reply, push->worker, push->round_number, repeated);
@@ -166,9 +166,9 @@ void push_commit_in_place(struct core *core, struct update *update, struct round
         struct push *push = intake_take(core, peer);
         push->in_place = NULL;
         push->without_body = true;
-        push->print.checksum = atomic_load(&push->in_place_hash);
+        push->digest.checksum = atomic_load(&push->in_place_hash);
         must(idempotency_keys_find(&round->keys, push->worker, push->sequence) == NULL);
         reply_to_push(peer, push);
-        commit_push(core, update, peer, round, push, now_ms);
+        add_grad_all(core, update, peer, round, push, now_ms);
     }
 }

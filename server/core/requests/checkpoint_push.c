@@ -20,72 +20,71 @@ static enum code refuse_unlisted(struct error *error)
     return error_set(error, CODE_STALE_ROUND, "no checkpoint lists it");
 }
 
-enum code piece_push_check(const struct push_offer *offer, struct push *probe, bool *is_stored,
-                           struct error *error)
+enum code blob_push_check(const struct push_offer *offer, struct push *probe, bool *is_stored,
+                          struct error *error)
 {
     const struct contribution *tensor = offer->contributions;
     if (offer->n_contributions != 1 || tensor->dtype != DTYPE_I32 ||
-        contribution_bytes(tensor) != offer->piece.bytes || offer->final || offer->any_round ||
+        contribution_bytes(tensor) != offer->blob.bytes || offer->final || offer->any_round ||
         offer->n_scalars > 0)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "a piece is one tensor of i32 with %" PRIu32
                          " bytes, without `final`, `any_round` and scalars",
-                         offer->piece.bytes);
-    const struct piece *piece = piece_find(&probe->part->training->checkpoints, offer->piece);
-    if (piece == NULL)
+                         offer->blob.bytes);
+    const struct blob *blob = blob_find(&probe->part->elastic->checkpoints, offer->blob);
+    if (blob == NULL)
         return refuse_unlisted(error);
-    *is_stored = piece->push != NULL;
+    *is_stored = blob->push != NULL;
     probe->n_terms = 1;
-    probe->print = (struct key_print){.contributions = {offer->piece.hash, offer->piece.check},
-                                      .body_bytes = offer->piece.bytes,
-                                      .weight = 1};
+    probe->digest = (struct request_digest){.contributions = {offer->blob.hash, offer->blob.check},
+                                            .body_bytes = offer->blob.bytes,
+                                            .weight = 1};
     return CODE_OK;
 }
 
-static enum code check_piece_body(const struct core *core, const struct intake *intake,
-                                  const struct piece *piece, struct error *error)
+static enum code check_blob_body(const struct core *core, const struct intake *intake,
+                                 const struct blob *blob, struct error *error)
 {
-    if (piece == NULL)
+    if (blob == NULL)
         return refuse_unlisted(error);
     if (intake->check.not_stored)
         return record_refuse(error);
-    if (body_digest(&intake->check, intake->push) != piece->name.hash)
+    if (body_digest(&intake->check, intake->push) != blob->name.hash)
         return error_set(error, CODE_CHECKSUM_MISMATCH, "its bytes do not have its hash");
     return record_check_room(core, intake->push->part, error);
 }
 
-static void commit_piece(struct core *core, struct peer *peer, struct piece *piece,
-                         struct push *push)
+static void commit_blob(struct core *core, struct peer *peer, struct blob *blob, struct push *push)
 {
-    struct training *training = push->part->training;
+    struct elastic_job *elastic = push->part->elastic;
     sources_free(push->sources);
     push->sources = NULL;
-    piece_store(&training->checkpoints, piece, push);
+    blob_store(&elastic->checkpoints, blob, push);
     record_add(core, push->part, &peer->intake.record,
-               (struct record){.kind = RECORD_PIECE,
-                               .round = piece->serial,
-                               .push = {.key.print = push->print,
+               (struct record){.kind = RECORD_BLOB,
+                               .round = blob->serial,
+                               .push = {.key.digest = push->digest,
                                         .terms = push->terms,
                                         .n_terms = 1,
                                         .body = push->body,
                                         .stored = peer->intake.stored}});
     core->stats.pushes_accepted++;
     core->stats.accepted_bytes += push->body_bytes;
-    if (checkpoints_can_commit(&training->checkpoints))
-        training_wake(core, training);
+    if (checkpoints_can_commit(&elastic->checkpoints))
+        elastic_job_wake(core, elastic);
 }
 
-void piece_push_complete(struct core *core, struct update *update, struct peer *peer)
+void blob_push_complete(struct core *core, struct update *update, struct peer *peer)
 {
     struct push *push = peer->intake.push;
-    struct piece *piece = piece_find(&push->part->training->checkpoints, push_piece_name(push));
+    struct blob *blob = blob_find(&push->part->elastic->checkpoints, push_blob_name(push));
     struct reply *reply = reply_to_push(peer, push);
-    const bool is_stored = piece != NULL && piece->push != NULL;
+    const bool is_stored = blob != NULL && blob->push != NULL;
     const bool counts =
-        !is_stored && check_piece_body(core, &peer->intake, piece, &reply->error) == CODE_OK;
+        !is_stored && check_blob_body(core, &peer->intake, blob, &reply->error) == CODE_OK;
     intake_take(core, peer);
     if (counts) {
-        commit_piece(core, peer, piece, push);
+        commit_blob(core, peer, blob, push);
         reply->verdict = VERDICT_ACCEPTED;
         reply_send(core, update, &peer->intake.action, reply);
         return;

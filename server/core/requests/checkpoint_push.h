@@ -5,8 +5,8 @@
 
 /* Checks the push of a piece, and describes it in *probe, which has its part. *is_stored: the part
  * has the piece already. */
-MUST_USE enum code piece_push_check(const struct push_offer *offer, struct push *probe,
-                                    bool *is_stored, struct error *error);
+MUST_USE enum code blob_push_check(const struct push_offer *offer, struct push *probe,
+                                   bool *is_stored, struct error *error);
 
 /* The body of the peer's push is complete: stores the piece, and answers. */
-void piece_push_complete(struct core *core, struct update *update, struct peer *peer);
+void blob_push_complete(struct core *core, struct update *update, struct peer *peer);

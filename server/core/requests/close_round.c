@@ -53,7 +53,7 @@ static void remember_final_pushes(struct part *part, const struct round *round)
     uint32_t left = round->n_final; /* the final pushes are among the newest keys */
     for (uint32_t i = round->keys.count; i > 0 && left > 0; i--) {
         const struct idempotency_key *key = &round->keys.table[i - 1];
-        if (!key->print.final)
+        if (!key->digest.final)
             continue;
         part->retired_pushes[key->worker] =
             (struct retired_push){.next_round = round->number + 1, .key = *key};
@@ -192,7 +192,7 @@ static bool serve_round(struct core *core, struct update *update, struct round *
     return true;
 }
 
-void schedule_run(struct core *core, struct update *update, uint64_t now_ms)
+void folds_start_due(struct core *core, struct update *update, uint64_t now_ms)
 {
     struct list without_memory;
     struct list *link;
@@ -205,7 +205,7 @@ void schedule_run(struct core *core, struct update *update, uint64_t now_ms)
     list_move(&core->due_rounds, &without_memory);
 }
 
-bool schedule_early(struct core *core, struct update *update, struct part *part)
+bool folds_start_early(struct core *core, struct update *update, struct part *part)
 {
     struct round *round = round_open(part);
     if (round->batch != NULL || part->n_closing > 0)
@@ -263,7 +263,7 @@ static void end_fold(struct core *core, struct update *update, struct batch *bat
     part_unref(part);
 }
 
-void schedule_folded(struct core *core, const struct event *event, struct update *update)
+void folds_on_folded(struct core *core, const struct event *event, struct update *update)
 {
     struct batch *batch = event->task->batch;
     core->stats.folds_running--;
@@ -274,7 +274,7 @@ void schedule_folded(struct core *core, const struct event *event, struct update
         end_fold(core, update, batch, event->now_ms);
 }
 
-void schedule_stored(struct core *core, const struct event *event, struct update *update)
+void folds_on_stored(struct core *core, const struct event *event, struct update *update)
 {
     struct round *round = event->copy->round;
     struct part *part = round->part;
@@ -310,24 +310,24 @@ static void run_folds(struct core *core, struct update *update, uint64_t now_ms)
         if (action->kind != ACTION_FOLD)
             continue;
         fold_task_run(action->task);
-        schedule_folded(
+        folds_on_folded(
             core, &(struct event){.kind = EVENT_FOLDED, .now_ms = now_ms, .task = action->task},
             update);
     }
 }
 
-void schedule_restored_push(struct core *core, struct round *round, uint64_t now_ms)
+void folds_restore_push(struct core *core, struct round *round, uint64_t now_ms)
 {
     struct update *update = &core->restoring;
     list_init(&update->actions);
     if (may_read_out_complete(round))
         (void)serve_round(core, update, round, now_ms);
     else
-        schedule_early(core, update, round->part);
+        folds_start_early(core, update, round->part);
     run_folds(core, update, now_ms);
 }
 
-void schedule_restored_sums(struct core *core, struct round *round, uint64_t now_ms)
+void folds_restore_sums(struct core *core, struct round *round, uint64_t now_ms)
 {
     struct update *update = &core->restoring;
     list_init(&update->actions);
@@ -346,7 +346,7 @@ struct round *jobs_close_round(struct core *core, const struct event *event, str
         error_set(error, CODE_INVALID_ARGUMENT, "cannot close a round without its number");
         return NULL;
     }
-    if (part->elastic) {
+    if (part->is_elastic) {
         error_set(error, CODE_INVALID_ARGUMENT,
                   "cannot close a round of an elastic job: that would change its result. "
                   "`gradfoldctl status` shows which micro-batches are missing, and why");

@@ -5,21 +5,21 @@
 #include "core/rounds/round.h"
 
 /* Starts all folds that are due and have memory; closes rounds without a fold. */
-void schedule_run(struct core *core, struct update *update, uint64_t now_ms);
+void folds_start_due(struct core *core, struct update *update, uint64_t now_ms);
 
 /* Folds the staged pushes of the open round, if the part has room for accumulators. False: neither
  * that nor anything in progress can free staging of the part. */
-bool schedule_early(struct core *core, struct update *update, struct part *part);
+bool folds_start_early(struct core *core, struct update *update, struct part *part);
 
-void schedule_folded(struct core *core, const struct event *event, struct update *update);
-void schedule_stored(struct core *core, const struct event *event, struct update *update);
+void folds_on_folded(struct core *core, const struct event *event, struct update *update);
+void folds_on_stored(struct core *core, const struct event *event, struct update *update);
 
 /* Folds before the first step. The restored pushes of the open round exceed its staging: folds
  * what can be folded. */
-void schedule_restored_push(struct core *core, struct round *round, uint64_t now_ms);
+void folds_restore_push(struct core *core, struct round *round, uint64_t now_ms);
 
 /* The round was closed: closes it again. If memory is lacking, a later step does that. */
-void schedule_restored_sums(struct core *core, struct round *round, uint64_t now_ms);
+void folds_restore_sums(struct core *core, struct round *round, uint64_t now_ms);
 
 /* Returns a round that is closing or closed. NULL: see reply->error. */
 struct round *jobs_close_round(struct core *core, const struct event *event, struct reply *reply);

@@ -17,10 +17,10 @@ void core_draft(const struct part_spec *spec, struct draft *draft)
     struct part *part = draft->part;
     if (part == NULL)
         return;
-    if (spec->has_training) {
-        part->training = training_new(part, &spec->training);
-        part->free_training = training_free;
-        if (part->training == NULL) {
+    if (spec->has_elastic_spec) {
+        part->elastic = elastic_job_new(part, &spec->elastic_spec);
+        part->free_elastic_job = elastic_job_free;
+        if (part->elastic == NULL) {
             draft_free(draft);
             error_set(&draft->error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
             return;
@@ -71,7 +71,7 @@ static uint64_t first_round_of(const struct job *job, const struct part *part)
 {
     if (part->kind == PART_GRADIENT_SHARD)
         return part->placement.first_step;
-    return part_takes_partial_sums(part) ? job->training->checkpoints.current.step : 0;
+    return part_takes_partial_sums(part) ? job->elastic->checkpoints.current.step : 0;
 }
 
 /* Takes the part of the event's draft, if there is room for it. */
@@ -80,7 +80,7 @@ static enum code create_part(struct core *core, const struct event *event, const
 {
     struct error *error = &reply->error;
     struct part *part = event->draft->part;
-    if (training_admit_part(job, part, error) != CODE_OK ||
+    if (elastic_job_admit_part(job, part, error) != CODE_OK ||
         check_counts(core, job, reply) != CODE_OK ||
         admission_check(core, job, part, &part->needs, reply) != CODE_OK ||
         record_check_room(core, part, error) != CODE_OK ||
@@ -89,7 +89,7 @@ static enum code create_part(struct core *core, const struct event *event, const
         return error->code;
     event->draft->part = NULL;
     if (part->kind == PART_CHECKPOINT)
-        part->training->left_ms = core->now_ms;
+        part->elastic->left_ms = core->now_ms;
     part->uid = most(core->config.uid_seed + part->id, 1);
     record_add(core, part, &part->record,
                (struct record){.kind = RECORD_PART,
@@ -97,7 +97,7 @@ static enum code create_part(struct core *core, const struct event *event, const
                                .spec = event->spec,
                                .uid = part->uid});
     if (part->kind == PART_GRADIENTS)
-        placement_begin(part->job->training, &part->placement);
+        placement_begin(part->job->elastic, &part->placement);
     admission_collect(core, part);
     job_use(core, event->peer, part->job);
     job_watch(core, part->job);
@@ -112,11 +112,13 @@ static enum code confirm_part(struct core *core, const struct event *event, stru
                               struct reply *reply)
 {
     struct reservation reservation = part->reservation;
-    if (part->kind == PART_CHECKPOINT && event->spec->has_training &&
-        training_adopt(core, part->training, &event->spec->training, &reply->error) != CODE_OK)
+    if (part->kind == PART_CHECKPOINT && event->spec->has_elastic_spec &&
+        elastic_job_adopt(core, part->elastic, &event->spec->elastic_spec, &reply->error) !=
+            CODE_OK)
         return reply->error.code;
-    if (part->kind == PART_CHECKPOINT && event->spec->has_training &&
-        training_compare(&part->training->spec, &event->spec->training, &reply->error) != CODE_OK)
+    if (part->kind == PART_CHECKPOINT && event->spec->has_elastic_spec &&
+        elastic_job_compare(&part->elastic->spec, &event->spec->elastic_spec, &reply->error) !=
+            CODE_OK)
         return CODE_ALREADY_EXISTS;
     if (part_compare(part, event->spec, &reply->error) != CODE_OK)
         return reply->error.code;
@@ -133,8 +135,8 @@ void jobs_create(struct core *core, const struct event *event, struct update *up
 {
     const struct part_spec *spec = event->spec;
     if (event->draft->part != NULL &&
-        (spec->has_training || event->draft->part->kind == PART_GRADIENT_SHARD) &&
-        tombstones_meet(core, update, spec, &reply->error) != CODE_OK)
+        (spec->has_elastic_spec || event->draft->part->kind == PART_GRADIENT_SHARD) &&
+        tombstones_apply(core, update, spec, &reply->error) != CODE_OK)
         return;
     struct job *job = core_find_job(core, spec->job);
     struct part *known = job == NULL ? NULL : job_find_part(job, spec->name);

@@ -26,9 +26,9 @@ static void refuse_waiting(struct core *core, struct update *update, struct part
     }
     list_each (link, &part->rounds)
         pull_refuse_all(core, update, list_entry(link, struct round, link), code, why);
-    key_refuse_reads(core, update, part, code, why);
+    kv_refuse_reads(core, update, part, code, why);
     if (part->kind == PART_CHECKPOINT)
-        claims_refuse(core, update, part->training, code, why);
+        claims_refuse(core, update, part->elastic, code, why);
 }
 
 /* A round that closes and a request that deletes its part can meet in one step. The record of the
@@ -44,7 +44,7 @@ static void drop_records(struct core *core, const struct part *part)
 void remove_part(struct core *core, struct part *part)
 {
     if (part->kind == PART_CHECKPOINT)
-        training_end(core, part->training);
+        elastic_job_end(core, part->elastic);
     parts_remove(core, part);
     part->deleted = true;
     drop_records(core, part);
@@ -75,9 +75,9 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
     const struct part *named = parts_need(core, event->job, event->part, reply);
     if (named == NULL)
         return;
-    const struct training *training = named->job->training;
+    const struct elastic_job *elastic = named->job->elastic;
     if (event->abandons &&
-        (training == NULL || training_steps_done(training) > LIMIT_ABANDONED_STEPS)) {
+        (elastic == NULL || elastic_job_steps_done(elastic) > LIMIT_ABANDONED_STEPS)) {
         error_set(&reply->error, CODE_CONFLICT,
                   "cannot abandon job '%.200s': it is no elastic job in its first steps",
                   event->job);
@@ -91,7 +91,7 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
     if (event->part == NULL)
         job_forget_losses(core, named->job->name);
     if (event->part == NULL && !event->abandons)
-        tombstones_note_rivals(core, named->job);
+        tombstones_note_related(core, named->job);
     list_each (link, &named->job->parts) {
         struct part *part = list_entry(link, struct part, of_job);
         if (event->part == NULL || part == named)
@@ -101,20 +101,20 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
 
 /* The state may be a backup, after which a worker has begun this run. A second first checkpoint would
  * give the run two models. So the workers must create the job again, with a new run. */
-void remove_unbegun_jobs(struct core *core)
+void remove_unstarted_jobs(struct core *core)
 {
     core->is_just_restored = false;
     list_each (link, &core->jobs) {
-        const struct training *training = list_entry(link, struct job, link)->training;
-        if (training == NULL || training->checkpoints.current.pieces != NULL ||
-            training->spec.microbatches == 0) /* an import goes on */
+        const struct elastic_job *elastic = list_entry(link, struct job, link)->elastic;
+        if (elastic == NULL || elastic->checkpoints.current.blobs != NULL ||
+            elastic->spec.microbatches == 0) /* an import goes on */
             continue;
-        struct part *means = training_means_part(training);
+        struct part *means = elastic_job_gradients(elastic);
         if (means != NULL && (round_open(means)->number > 0 || round_open(means)->pushes > 0))
             continue;
         if (means != NULL)
             remove_part(core, means);
-        remove_part(core, training->part);
+        remove_part(core, elastic->part);
     }
 }
 
@@ -123,9 +123,9 @@ void remove_peer(struct core *core, struct peer *peer, uint64_t now_ms)
     interrupted_keep(core, peer, now_ms);
     while (peer->jobs[0] != NULL)
         job_leave(core, peer, peer->jobs[0]);
-    key_forget_reads(core, peer);
-    claims_forget_worker(core, &peer->worker);
-    loan_end(core, &peer->loan);
+    kv_forget_reads(core, peer);
+    worker_disconnect(core, &peer->worker);
+    blob_pin_end(core, &peer->blob_pin);
     list_each (link, &peer->pulls)
         pull_end(core, list_entry(link, struct pull, peer_link), false);
 }

@@ -13,7 +13,7 @@ void remove_part_in_use(struct core *core, struct update *update, struct part *p
                         const char *why);
 
 /* Removes the restored elastic jobs that have no checkpoint. Call it in the first step. */
-void remove_unbegun_jobs(struct core *core);
+void remove_unstarted_jobs(struct core *core);
 
 void remove_peer(struct core *core, struct peer *peer, uint64_t now_ms);
 

@@ -9,7 +9,7 @@
 
 static void remove_run(struct core *core, struct update *update, struct job *job, uint64_t run)
 {
-    const bool is_coordinator = job->training != NULL && job->training->part->uid == run;
+    const bool is_coordinator = job->elastic != NULL && job->elastic->part->uid == run;
     list_each (link, &job->parts) {
         struct part *part = list_entry(link, struct part, of_job);
         if (part->kind == PART_GRADIENT_SHARD ? part->placement.run == run : is_coordinator)
@@ -34,51 +34,51 @@ static enum code tombstones_learn(struct core *core, struct update *update, cons
     return CODE_OK;
 }
 
-enum code tombstones_meet(struct core *core, struct update *update, const struct part_spec *spec,
-                          struct error *error)
+enum code tombstones_apply(struct core *core, struct update *update, const struct part_spec *spec,
+                           struct error *error)
 {
     if (tombstones_learn(core, update, spec->job, spec->tombstones, spec->n_tombstones, error) !=
         CODE_OK)
         return error->code;
-    if (tombstones_have(core, spec->job, spec->has_training ? spec->run : spec->placement.run))
+    if (tombstones_have(core, spec->job, spec->has_elastic_spec ? spec->run : spec->placement.run))
         return error_set(error, CODE_NOT_FOUND, "job '%.200s' was deleted", spec->job);
     return CODE_OK;
 }
 
 /* Means that are further than the visitor's checkpoint may belong to a home that it does not reach.
  * And workers that reach only this server must keep its own means, however far behind they are. */
-static bool is_stale(const struct part *part, const struct visit *visit)
+static bool is_stale(const struct part *part, const struct health_check *health_check)
 {
     const uint64_t id = part->placement.id;
-    if (id == 0 || id == visit->placement)
+    if (id == 0 || id == health_check->placement)
         return false;
-    if (part->kind != PART_GRADIENT_SHARD && part->job->training != NULL &&
-        part->job->training->n_workers > 0)
+    if (part->kind != PART_GRADIENT_SHARD && part->job->elastic != NULL &&
+        part->job->elastic->n_workers > 0)
         return false;
-    return id == visit->replaced || round_open(part)->number < visit->behind;
+    return id == health_check->replaced || round_open(part)->number < health_check->behind;
 }
 
-void placement_visit(struct core *core, const struct event *event, struct update *update,
-                     struct reply *reply)
+void health_check_answer(struct core *core, const struct event *event, struct update *update,
+                         struct reply *reply)
 {
-    const struct visit *visit = event->visit;
-    reply->is_visit = reply->without_values = reply->unrecorded = true;
-    reply->visited_placement = visit->placement;
-    if (tombstones_learn(core, update, event->job, visit->tombstones, visit->n_tombstones,
-                         &reply->error) != CODE_OK)
+    const struct health_check *health_check = event->health_check;
+    reply->is_health_check = reply->without_values = reply->unrecorded = true;
+    reply->checked_placement = health_check->placement;
+    if (tombstones_learn(core, update, event->job, health_check->tombstones,
+                         health_check->n_tombstones, &reply->error) != CODE_OK)
         return;
     struct job *job = core_find_job(core, event->job);
-    if (job == NULL || tombstones_have(core, event->job, visit->run))
+    if (job == NULL || tombstones_have(core, event->job, health_check->run))
         return;
-    struct training *training = job->training;
-    if (training != NULL && event->peer->worker.training == training && !visit->is_coordinator)
-        claims_dismiss(core, update, &event->peer->worker);
-    if (training != NULL && training->n_workers == 0 &&
-        training->checkpoints.current.step < visit->behind)
-        training->is_outdated = true;
+    struct elastic_job *elastic = job->elastic;
+    if (elastic != NULL && event->peer->worker.elastic == elastic && !health_check->is_coordinator)
+        worker_dismiss(core, update, &event->peer->worker);
+    if (elastic != NULL && elastic->n_workers == 0 &&
+        elastic->checkpoints.current.step < health_check->behind)
+        elastic->is_outdated = true;
     list_each (link, &job->parts) {
         struct part *part = list_entry(link, struct part, of_job);
-        if (is_stale(part, visit))
+        if (is_stale(part, health_check))
             remove_part_in_use(core, update, part, "the job has gone on with other servers");
     }
 }

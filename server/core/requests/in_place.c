@@ -66,8 +66,9 @@ static bool may_join(const struct core *core, const struct round *round, const s
     const struct part *part = push->part;
     const struct in_place *p = round->in_place;
     return push->sources != NULL && push->final && push->n_terms > 0 && push->ignored == 0 &&
-           !push->print.has_checksum && !push->repeats && !push->any_round &&
-           list_empty(&part->job->creditor) && push->body_bytes >= core->config.share_bytes_min &&
+           !push->digest.has_checksum && !push->repeats && !push->any_round &&
+           list_empty(&part->job->waiting_for_memory) &&
+           push->body_bytes >= core->config.share_bytes_min &&
            push->round_number == round->number && part->rules.quorum == part->rules.world_size &&
            (p == NULL || (p->state == IN_PLACE_WAITING &&
                           (p->workers[push->worker / 64] & worker_bit(push->worker)) == 0));

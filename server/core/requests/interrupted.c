@@ -33,7 +33,7 @@ static bool can_continue(const struct core *core, const struct intake *intake)
 {
     const struct push *push = intake->push;
     return intake->state == INTAKE_GRANTED && push->sources == NULL && !push->repeats &&
-           push->part->training == NULL && push->body_bytes >= core->config.continue_bytes_min;
+           push->part->elastic == NULL && push->body_bytes >= core->config.continue_bytes_min;
 }
 
 static bool has_same_key(const struct push *a, const struct push *b)
@@ -44,7 +44,7 @@ static bool has_same_key(const struct push *a, const struct push *b)
 
 static bool has_same_header(const struct push *a, const struct push *b)
 {
-    return has_same_key(a, b) && key_print_equal(&a->print, &b->print);
+    return has_same_key(a, b) && request_digest_equal(&a->digest, &b->digest);
 }
 
 /* A key has one interrupted push at most. NULL: it has none. */

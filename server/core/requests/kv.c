@@ -29,7 +29,7 @@ enum {
 };
 
 struct waiting_read {
-    struct list link;      /* key_table.reads, or key_state.answered */
+    struct list link;      /* key_table.reads, or kv_state.answered */
     struct list peer_link; /* peer.reads */
     struct heap_node deadline;
     struct action action;
@@ -60,7 +60,7 @@ static enum code check_key_length(const char *key, struct error *error)
 
 static void stop_waiting(struct core *core, struct waiting_read *read)
 {
-    heap_remove(&core->key_state.read_deadlines, &read->deadline);
+    heap_remove(&core->kv_state.read_deadlines, &read->deadline);
     list_remove(&read->link);
     list_remove(&read->peer_link);
     read->reply.peer->n_reads--;
@@ -69,7 +69,7 @@ static void stop_waiting(struct core *core, struct waiting_read *read)
 static void answer_waiting_read(struct core *core, struct update *update, struct waiting_read *read)
 {
     stop_waiting(core, read);
-    list_append(&core->key_state.answered, &read->link);
+    list_append(&core->kv_state.answered, &read->link);
     reply_send(core, update, &read->action, &read->reply);
 }
 
@@ -113,12 +113,12 @@ static enum code begin_waiting(struct core *core, const struct event *event, str
     list_append(&reply->part->key_table.reads, &read->link);
     list_append(&event->peer->reads, &read->peer_link);
     event->peer->n_reads++;
-    heap_insert(&core->key_state.read_deadlines, &read->deadline,
+    heap_insert(&core->kv_state.read_deadlines, &read->deadline,
                 event->now_ms + within_limit_ms(offer->wait_ms));
     return CODE_OK;
 }
 
-void key_read(struct core *core, const struct event *event, struct update *update)
+void kv_read(struct core *core, const struct event *event, struct update *update)
 {
     const struct read_offer *offer = event->read;
     struct reply *reply = reply_to(update, event);
@@ -136,8 +136,8 @@ void key_read(struct core *core, const struct event *event, struct update *updat
     reply_send(core, update, &update->action, reply);
 }
 
-void key_refuse_reads(struct core *core, struct update *update, struct part *part, enum code code,
-                      const char *why)
+void kv_refuse_reads(struct core *core, struct update *update, struct part *part, enum code code,
+                     const char *why)
 {
     list_each (link, &part->key_table.reads) {
         struct waiting_read *read = list_entry(link, struct waiting_read, link);
@@ -146,7 +146,7 @@ void key_refuse_reads(struct core *core, struct update *update, struct part *par
     }
 }
 
-void key_forget_reads(struct core *core, struct peer *peer)
+void kv_forget_reads(struct core *core, struct peer *peer)
 {
     list_each (link, &peer->reads) {
         struct waiting_read *read = list_entry(link, struct waiting_read, peer_link);
@@ -155,11 +155,11 @@ void key_forget_reads(struct core *core, struct peer *peer)
     }
 }
 
-void key_free_answered(struct core *core)
+void kv_free_answered(struct core *core)
 {
-    list_each (link, &core->key_state.answered)
+    list_each (link, &core->kv_state.answered)
         free(list_entry(link, struct waiting_read, link));
-    list_init(&core->key_state.answered);
+    list_init(&core->kv_state.answered);
 }
 
 /* -- Changes -- */
@@ -168,7 +168,7 @@ void key_free_answered(struct core *core)
 static void next_version(struct core *core, struct key_table *table, bool deletes)
 {
     const bool is_first = table->version == 0;
-    table->version = ++core->key_state.version;
+    table->version = ++core->kv_state.version;
     if (deletes || is_first)
         table->deleted_version = table->version;
 }
@@ -194,7 +194,7 @@ static void record_change(struct core *core, struct key_table *table, struct key
         table->recorded_bytes = change_bytes(&change);
     }
     change.version = table->version;
-    record_add(core, part_of_table(table), &core->key_state.record,
+    record_add(core, part_of_table(table), &core->kv_state.record,
                (struct record){.kind = RECORD_KEYS, .round = table->generation, .keys = change});
 }
 
@@ -314,8 +314,8 @@ static enum code take_put(struct core *core, const struct event *event, struct u
     return decide_put(core, event, update, reply);
 }
 
-void key_put(struct core *core, const struct event *event, struct update *update,
-             struct reply *reply)
+void kv_put(struct core *core, const struct event *event, struct update *update,
+            struct reply *reply)
 {
     if (take_put(core, event, update, reply) != CODE_OK)
         error_prefix(&reply->error, "cannot put key '%.80s': ", event->put->key);
@@ -323,15 +323,15 @@ void key_put(struct core *core, const struct event *event, struct update *update
 
 /* -- Time -- */
 
-uint64_t key_wake_ms(const struct core *core)
+uint64_t kv_wake_ms(const struct core *core)
 {
-    const struct heap_node *read = heap_first(&core->key_state.read_deadlines);
+    const struct heap_node *read = heap_first(&core->kv_state.read_deadlines);
     return read != NULL ? read->key : NO_WAKE;
 }
 
-void key_tick(struct core *core, struct update *update, uint64_t now_ms)
+void kv_tick(struct core *core, struct update *update, uint64_t now_ms)
 {
-    struct key_state *state = &core->key_state;
+    struct kv_state *state = &core->kv_state;
     struct heap_node *first;
     while ((first = heap_first(&state->read_deadlines)) != NULL && first->key <= now_ms)
         answer_waiting_read(core, update, list_entry(first, struct waiting_read, deadline));
@@ -339,8 +339,8 @@ void key_tick(struct core *core, struct update *update, uint64_t now_ms)
 
 /* -- Records -- */
 
-const struct part *key_room_needed(const struct core *core, const struct event *event,
-                                   uint64_t *bytes)
+const struct part *kv_room_needed(const struct core *core, const struct event *event,
+                                  uint64_t *bytes)
 {
     const struct part *part = parts_find(core, event->put->job, event->put->part);
     if (part != NULL)
@@ -372,7 +372,7 @@ bool key_restore(struct core *core, struct part *part, const struct record *reco
     table->version = table->deleted_version = change->version;
     table->generation = record->round;
     table->recorded_bytes += change_bytes(change);
-    if (core->key_state.version < change->version)
-        core->key_state.version = change->version;
+    if (core->kv_state.version < change->version)
+        core->kv_state.version = change->version;
     return true;
 }

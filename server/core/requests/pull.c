@@ -20,7 +20,7 @@ static uint32_t node_at(const struct pull *pull, size_t i)
 
 const struct node *pull_node(const struct pull *pull, size_t i)
 {
-    return pull->piece != NULL ? &pull->piece->node : &pull->part->tape.nodes[node_at(pull, i)];
+    return pull->blob != NULL ? &pull->blob->node : &pull->part->tape.nodes[node_at(pull, i)];
 }
 
 void pull_gradient(const struct pull *pull, size_t i, struct gradient *gradient)
@@ -30,9 +30,9 @@ void pull_gradient(const struct pull *pull, size_t i, struct gradient *gradient)
     const struct node *node = pull_node(pull, i);
     const struct results *results = pull->results;
     *gradient = (struct gradient){.node = node, .id = id};
-    if (pull->piece != NULL) {
+    if (pull->blob != NULL) {
         gradient->contributions = gradient->weight = 1;
-        gradient->data = pull->piece->push->body;
+        gradient->data = pull->blob->push->body;
     }
     if (results == NULL || results->nodes[id].contributions == 0)
         return;
@@ -102,7 +102,7 @@ void pull_end(struct core *core, struct pull *pull, bool view_lost)
     if (pull->view && pull->results != NULL)
         results_end_view(core, pull->results, view_lost);
     results_unref(core, pull->results);
-    piece_unref(core, pull->piece);
+    blob_unref(core, pull->blob);
     part_unref(pull->part);
     free(pull);
 }
@@ -302,22 +302,22 @@ static enum code check_wait(const struct event *event, struct pull *pull, const 
 }
 
 /* Answers at once. A piece is small, so it is always sent whole. */
-static void pull_piece(struct core *core, const struct event *event, struct update *update)
+static void pull_blob(struct core *core, const struct event *event, struct update *update)
 {
     struct reply *reply = reply_to(update, event);
-    const struct training *training = training_need(core, event->ask->job, reply);
-    struct piece *piece = training ? piece_find(&training->checkpoints, event->ask->piece) : NULL;
+    const struct elastic_job *elastic = elastic_job_need(core, event->ask->job, reply);
+    struct blob *blob = elastic ? blob_find(&elastic->checkpoints, event->ask->blob) : NULL;
     struct pull *pull = NULL;
-    if (training != NULL && (piece == NULL || piece->push == NULL))
+    if (elastic != NULL && (blob == NULL || blob->push == NULL))
         error_set(&reply->error, CODE_STALE_ROUND, "cannot pull a piece: no checkpoint has it");
-    else if (training != NULL && (pull = pull_create(reply->part, &(struct pull_offer){0})) == NULL)
+    else if (elastic != NULL && (pull = pull_create(reply->part, &(struct pull_offer){0})) == NULL)
         error_set(&reply->error, CODE_RESOURCE_EXHAUSTED, "cannot pull: memory is exhausted");
     if (pull == NULL) {
         reply_send(core, update, &update->action, reply);
         return;
     }
-    piece->refs++;
-    pull->piece = piece;
+    blob->refs++;
+    pull->blob = blob;
     pull->n_nodes = 1;
     pull->as_list = event->ask->as_list;
     pull->state = ROUND_CLOSED;
@@ -327,8 +327,8 @@ static void pull_piece(struct core *core, const struct event *event, struct upda
 
 void pull_ask(struct core *core, const struct event *event, struct update *update)
 {
-    if (event->ask->has_piece) {
-        pull_piece(core, event, update);
+    if (event->ask->has_blob) {
+        pull_blob(core, event, update);
         return;
     }
     struct reply *reply = reply_to(update, event);

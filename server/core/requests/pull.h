@@ -13,7 +13,7 @@ struct pull {
     struct round *round;       /* the round that the pull waits for; NULL: none */
     /* The sums, with a reference; NULL: not answered, or all sums are zero. */
     struct results *results;
-    struct piece *piece;    /* the answer in place of sums, with a reference; NULL: none */
+    struct blob *blob;      /* the answer in place of sums, with a reference; NULL: none */
     uint64_t number;        /* number of the round whose sums are the answer */
     enum round_state state; /* CLOSED; OPEN: the nodes were complete before the round closed */
     bool all;               /* the pull asks for all nodes, ascending */

@@ -82,16 +82,16 @@ static XXH128_hash_t hash_contributions(const struct push_offer *offer)
     return XXH3_128bits_digest(&hash.state);
 }
 
-static struct key_print make_print(const struct push_offer *offer)
+static struct request_digest make_digest(const struct push_offer *offer)
 {
     XXH128_hash_t hash = hash_contributions(offer);
-    return (struct key_print){.contributions = {hash.low64, hash.high64},
-                              .body_bytes =
-                                  offer->sources != NULL ? sources_bytes(offer) : offer->body_bytes,
-                              .checksum = offer->has_checksum ? offer->checksum : 0,
-                              .has_checksum = offer->has_checksum,
-                              .final = offer->final,
-                              .weight = offer->weight};
+    return (struct request_digest){.contributions = {hash.low64, hash.high64},
+                                   .body_bytes = offer->sources != NULL ? sources_bytes(offer)
+                                                                        : offer->body_bytes,
+                                   .checksum = offer->has_checksum ? offer->checksum : 0,
+                                   .has_checksum = offer->has_checksum,
+                                   .final = offer->final,
+                                   .weight = offer->weight};
 }
 
 /* Adds the name of the node to an error about a shape or a dtype. The name comes last, because a
@@ -113,7 +113,7 @@ static size_t decide_terms(const struct tape *tape, const struct contribution *l
 {
     for (size_t i = 0; i < n; i++) {
         struct contribution c = list[i];
-        if (c.node < tape->size && share_takes_dtype(&tape->nodes[c.node], c.dtype))
+        if (c.node < tape->size && partial_sum_takes_dtype(&tape->nodes[c.node], c.dtype))
             c.dtype = (int)tape->nodes[c.node].dtype;
         if (grad_decide(tape, &c, error) == GRAD_ERROR)
             return i;
@@ -129,7 +129,7 @@ static size_t decide_terms(const struct tape *tape, const struct contribution *l
 static enum code check_body_bytes(struct push *probe, const struct push_offer *offer,
                                   struct error *error)
 {
-    probe->body_bytes = offer->sources != NULL ? probe->print.body_bytes : sources_bytes(offer);
+    probe->body_bytes = offer->sources != NULL ? probe->digest.body_bytes : sources_bytes(offer);
     if (probe->body_bytes == UINT64_MAX)
         return error_set(error, CODE_MALFORMED, "the tensors' sizes overflow");
     if (offer->sources != NULL)
@@ -198,7 +198,7 @@ static struct push *push_create(struct core *core, const struct event *event,
         push_end(core, push);
         return NULL;
     }
-    if (offer->has_piece)
+    if (offer->has_blob)
         push->terms[0] = (struct term){.push = push, .dtype = DTYPE_I32};
     else
         fill_terms(push, offer);
@@ -211,9 +211,9 @@ static bool begin_body_check(struct intake *intake, const struct push_offer *off
     bool repeats = intake->push->repeats;
     intake->check =
         (struct body_check){.reject_non_finite = part->rules.non_finite == NON_FINITE_REJECT &&
-                                                 !repeats && !offer->has_piece,
+                                                 !repeats && !offer->has_blob,
                             .unrecorded = part->rules.durability == DURABILITY_MEMORY || repeats};
-    if (!intake->push->print.has_checksum)
+    if (!intake->push->digest.has_checksum)
         return true;
     intake->check.xxh3 = XXH3_createState();
     if (intake->check.xxh3 == NULL)
@@ -261,9 +261,9 @@ static enum code check_kind_of_push(const struct part *part, const struct push_o
                          offer->has_partial_sum
                              ? "a partial sum needs a part with chunks"
                              : "the job is elastic, so only its loop can push to it");
-    if (offer->has_piece != (part->kind == PART_CHECKPOINT))
+    if (offer->has_blob != (part->kind == PART_CHECKPOINT))
         return error_set(error, CODE_INVALID_ARGUMENT,
-                         "pieces go to the part '" TRAINING_PART
+                         "pieces go to the part '" CHECKPOINT_PART
                          "' of an elastic job, and nothing else does");
     return CODE_OK;
 }
@@ -298,11 +298,11 @@ static enum code make_probe(struct core *core, const struct event *event, struct
                       .worker = offer->worker,
                       .sequence = offer->sequence,
                       .final = offer->final,
-                      .print = make_print(offer),
+                      .digest = make_digest(offer),
                       .partial = offer->partial};
-    probe->is_hashed = offer->has_checksum || probe->print.body_bytes == 0;
+    probe->is_hashed = offer->has_checksum || probe->digest.body_bytes == 0;
     push_choose_round(probe);
-    if (offer->has_partial_sum && share_check(probe, error) != CODE_OK)
+    if (offer->has_partial_sum && partial_sum_check(probe, error) != CODE_OK)
         return error->code;
     return check_weight(part, offer->weight, error);
 }
@@ -317,13 +317,13 @@ static enum code begin_push(struct core *core, const struct event *event, const 
 }
 
 /* A piece has no round and no key. It is small, so it begins again after a lost connection. */
-static void offer_piece(struct core *core, struct update *update, const struct event *event,
-                        struct push *probe, struct reply *reply)
+static void offer_blob(struct core *core, struct update *update, const struct event *event,
+                       struct push *probe, struct reply *reply)
 {
     const struct push_offer *offer = event->offer;
     struct error *error = &reply->error;
     bool is_stored = false;
-    if (piece_push_check(offer, probe, &is_stored, error) != CODE_OK ||
+    if (blob_push_check(offer, probe, &is_stored, error) != CODE_OK ||
         check_body_bytes(probe, offer, error) != CODE_OK ||
         (!is_stored && offer->skip == 0 && begin_push(core, event, probe, error) != CODE_OK))
         reply_not_counted(core, update, reply, 0, 0, NULL);
@@ -361,12 +361,12 @@ static void answer_skipped_repeat(struct core *core, struct update *update,
                                   const struct idempotency_key *used)
 {
     struct reply *reply = &update->reply;
-    if (!offer->has_skip_hash || offer->skip != used->print.body_bytes) {
-        reply->received = offer->has_skip_hash ? used->print.body_bytes : 0;
+    if (!offer->has_skip_hash || offer->skip != used->digest.body_bytes) {
+        reply->received = offer->has_skip_hash ? used->digest.body_bytes : 0;
         reply_send(core, update, &update->action, reply);
         return;
     }
-    const bool same = offer->skip_hash == used->print.checksum;
+    const bool same = offer->skip_hash == used->digest.checksum;
     if (!same)
         push_refuse_key(probe, &reply->error);
     reply_not_counted(core, update, reply, probe->worker, probe->round_number, same ? used : NULL);
@@ -380,8 +380,8 @@ void push_offer(struct core *core, const struct event *event, struct update *upd
     struct round *round;
     struct push probe;
     const enum code code = make_probe(core, event, &probe, reply);
-    if (code == CODE_OK && event->offer->has_piece) {
-        offer_piece(core, update, event, &probe, reply);
+    if (code == CODE_OK && event->offer->has_blob) {
+        offer_blob(core, update, event, &probe, reply);
         return;
     }
     if (code != CODE_OK ||
@@ -399,7 +399,7 @@ void push_offer(struct core *core, const struct event *event, struct update *upd
     }
     if (used != NULL) { /* the verdict needs the tensors */
         probe.repeats = true;
-        probe.print = used->print;
+        probe.digest = used->digest;
     }
     if (admit_push(core, update, event, &probe, probe.repeats ? NULL : round, reply) != CODE_OK)
         reply_not_counted(core, update, reply, worker, 0, NULL);

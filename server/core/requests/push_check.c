@@ -30,10 +30,10 @@ enum code push_refuse_key(const struct push *push, struct error *error)
 static enum code check_used_key(const struct push *push, const struct idempotency_key *key,
                                 const struct idempotency_key **repeated, struct error *error)
 {
-    struct key_print print = push->print;
+    struct request_digest digest = push->digest;
     if (!push->is_hashed)
-        print.checksum = key->print.checksum;
-    if (!key_print_equal(&key->print, &print))
+        digest.checksum = key->digest.checksum;
+    if (!request_digest_equal(&key->digest, &digest))
         return push_refuse_key(push, error);
     *repeated = key;
     return CODE_OK;
@@ -82,9 +82,9 @@ enum code push_check_round(const struct part *part, const struct push *push, str
                          push->round_number, open->number);
     if (part_takes_partial_sums(part))
         return part->kind != PART_GRADIENT_SHARD &&
-                       training_admit_round(part->job, open->number, error) != CODE_OK
+                       elastic_job_admit_round(part->job, open->number, error) != CODE_OK
                    ? error->code
-                   : shares_admit(open, push, error);
+                   : partial_sums_admit(open, push, error);
     if (round_worker_final(open, push->worker))
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "round %" PRIu64 ": the worker has already sent its final push",
@@ -95,11 +95,11 @@ enum code push_check_round(const struct part *part, const struct push *push, str
 enum code push_check_node(struct round *round, const struct push *push, uint32_t id,
                           struct error *error)
 {
-    const uint32_t weight = push->print.weight;
+    const uint32_t weight = push->digest.weight;
     struct slot *slot = &round->slots[id];
     enum code code = slot_offer(&round->part->tape.nodes[id], slot, id, error);
-    if (code == CODE_OK && round->shares != NULL)
-        return share_check_node(push, id, slot->offered, error);
+    if (code == CODE_OK && round->partial_sums != NULL)
+        return partial_sum_check_node(push, id, slot->offered, error);
     if (code == CODE_OK && slot->accepted_weight + (uint64_t)slot->offered * weight > UINT32_MAX)
         code = error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "node %" PRIu32 ": its contributions may have a weight of %" PRIu32

@@ -96,8 +96,8 @@ void reply_send(struct core *core, struct update *update, struct action *action,
     struct job *job = reply->error.code != CODE_OK ? core_find_job(core, reply->job_name) : NULL;
     if (job != NULL)
         job->refused[reply->error.code]++;
-    if (job != NULL && job->training != NULL && !core->stopping)
-        training_note_refusal(job->training, reply, core->now_ms);
+    if (job != NULL && job->elastic != NULL && !core->stopping)
+        elastic_job_note_refusal(job->elastic, reply, core->now_ms);
     action->kind = ACTION_REPLY;
     action->reply = reply;
     list_append(&update->actions, &action->link);

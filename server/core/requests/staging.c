@@ -1,7 +1,7 @@
 /* Memory for the bodies of pushes. The pushes of a part get it in the order of their offers.
  *
  * For the first waiting push of each part, the first of these that is possible happens:
- * 1. The push waits for an early fold, if PILE_MODELS are staged.
+ * 1. The push waits for an early fold, if BACKLOG_MODELS are staged.
  * 2. The push fits the reservation of its part, or borrows memory that a fold can give back.
  * 3. The round has more pushes than the part has room for: the part asks for a larger reservation.
  * 4. The part drops an interrupted push.
@@ -29,8 +29,8 @@
 #include "core/state.h"
 
 enum {
-    PILE_MODELS = 8, /* a fold adds so many tensors in one pass; more would only cost memory */
-    PILE_MODELS_OF_SHARES = 4 /* the workers have added most of the micro-batches already */
+    BACKLOG_MODELS = 8, /* a fold adds so many tensors in one pass; more would only cost memory */
+    BACKLOG_MODELS_ELASTIC = 4 /* the workers have added most of the micro-batches already */
 };
 
 /* A repeated push is only compared. An empty one may be the final push that lets others continue.
@@ -76,26 +76,26 @@ static bool can_repay(const struct part *part, uint64_t cost)
     return open_bytes(part) + cost <= part->reservation.staging;
 }
 
-bool staging_has_pile(const struct core *core, const struct part *part)
+bool staging_has_backlog(const struct core *core, const struct part *part)
 {
     const struct round *open = round_open(part);
-    const uint64_t models = part_takes_partial_sums(part) ? PILE_MODELS_OF_SHARES : PILE_MODELS;
-    const uint64_t pile_bytes = most(models * part->grads_bytes, core->config.pile_bytes_min);
+    const uint64_t models = part_takes_partial_sums(part) ? BACKLOG_MODELS_ELASTIC : BACKLOG_MODELS;
+    const uint64_t backlog_bytes = most(models * part->grads_bytes, core->config.backlog_bytes_min);
     /* Bodies that arrive count for at most half, so that slow senders keep nobody waiting. */
     return part->reservation.accumulators > 0 && !open->stuck &&
-           open->staged_bytes + least(part->arriving_bytes, pile_bytes / 2) >= pile_bytes;
+           open->staged_bytes + least(part->arriving_bytes, backlog_bytes / 2) >= backlog_bytes;
 }
 
 /* Step 1. Returns true if a fold will make the pile smaller, or must end before that. */
-static bool folds_pile(struct core *core, struct update *update, struct part *part)
+static bool folds_backlog(struct core *core, struct update *update, struct part *part)
 {
-    return staging_has_pile(core, part) && schedule_early(core, update, part) &&
+    return staging_has_backlog(core, part) && folds_start_early(core, update, part) &&
            !round_open(part)->stuck;
 }
 
 /* No fold can give back the staging of a piece, so it borrows none. Its checkpoint has reserved room,
  * unless several workers send the piece, or readers keep old ones. That passes. */
-static void serve_piece(struct core *core, struct update *update, struct peer *peer)
+static void serve_blob(struct core *core, struct update *update, struct peer *peer)
 {
     const struct push *push = peer->intake.push;
     struct part *part = push->part;
@@ -103,11 +103,11 @@ static void serve_piece(struct core *core, struct update *update, struct peer *p
     struct reservation reservation = part->reservation;
     reservation.staging = most(reservation.staging, part->staged_bytes + push_cost(push));
     if (admission_grow(core, part, &reservation, reply) != CODE_OK) {
-        if (loans_end_all(core, &part->training->checkpoints))
+        if (blob_pins_end_all(core, &part->elastic->checkpoints))
             return; /* the push is served again */
         reply->error.code = CODE_UNAVAILABLE;
         intake_refuse_with_reply(core, update, peer);
-    } else if (list_empty(&part->job->creditor)) {
+    } else if (list_empty(&part->job->waiting_for_memory)) {
         grant_staging(core, update, peer);
     }
 }
@@ -118,18 +118,18 @@ static bool serve_push(struct core *core, struct update *update, struct peer *pe
     const struct push *push = peer->intake.push;
     struct part *part = push->part;
     const uint64_t cost = push_cost(push);
-    if (!needs_no_staging(push) && !list_empty(&part->job->creditor)) {
-        if (core->has_stuck_loan)
+    if (!needs_no_staging(push) && !list_empty(&part->job->waiting_for_memory)) {
+        if (core->has_stuck_borrower)
             intake_refuse(core, update, peer, CODE_RESOURCE_EXHAUSTED,
                           "the memory of the job is still lent to a round whose sums have extreme "
                           "values (--memory)");
-        return core->has_stuck_loan;
+        return core->has_stuck_borrower;
     }
     if (part->kind == PART_CHECKPOINT) {
-        serve_piece(core, update, peer);
+        serve_blob(core, update, peer);
         return true;
     }
-    if (!needs_no_staging(push) && folds_pile(core, update, part))
+    if (!needs_no_staging(push) && folds_backlog(core, update, part))
         return false;
     if (needs_no_staging(push) || memory_fits_reservation(part, USE_STAGING, cost) ||
         (can_repay(part, cost) && memory_can_lend(&core->memory, cost))) {
@@ -146,7 +146,7 @@ static bool serve_push(struct core *core, struct update *update, struct peer *pe
     if (interrupted_end_first(core, part))
         return true;
     const bool was_stuck = round_open(part)->stuck;
-    if (schedule_early(core, update, part))
+    if (folds_start_early(core, update, part))
         return false;
     if (round_open(part)->stuck && !was_stuck) /* no accumulator could be made */
         return true;
@@ -159,11 +159,12 @@ static bool serve_push(struct core *core, struct update *update, struct peer *pe
 
 /* Makes the part give back the staging that it has borrowed. Larger accumulators for a few extreme
  * values may exceed the memory a little. */
-static void recall_loan(struct core *core, struct update *update, struct part *part)
+static void reclaim_borrowed(struct core *core, struct update *update, struct part *part)
 {
     while (!memory_fits_reservation(part, USE_STAGING, 0) && interrupted_end_first(core, part))
         ;
-    while (!memory_fits_reservation(part, USE_STAGING, 0) && !schedule_early(core, update, part)) {
+    while (!memory_fits_reservation(part, USE_STAGING, 0) &&
+           !folds_start_early(core, update, part)) {
         const struct reservation reservation =
             admission_reservation_for_pushes(part, part->staged_bytes, 0);
         const uint64_t more = reservation_bytes(part, &reservation) - part->reserved_bytes;
@@ -171,26 +172,26 @@ static void recall_loan(struct core *core, struct update *update, struct part *p
         const bool is_expendable = part_is_expendable(core, part);
         if (round_open(part)->stuck && !is_expendable &&
             memory->reserved + memory->pinned + more > memory->max + memory->max / 32) {
-            core->has_stuck_loan = true;
+            core->has_stuck_borrower = true;
             return;
         }
         admission_set_reservation(core, part, &reservation);
-        if (is_expendable && memory_is_overbooked(memory)) {
+        if (is_expendable && memory_is_overcommitted(memory)) {
             memory->need = NEED_ADMISSION;
             return;
         }
     }
 }
 
-static void recall_loans(struct core *core, struct update *update)
+static void reclaim_all_borrowed(struct core *core, struct update *update)
 {
     list_each (link, &core->parts)
         if (memory_is_overdrawn(&core->memory))
-            recall_loan(core, update, list_entry(link, struct part, link));
+            reclaim_borrowed(core, update, list_entry(link, struct part, link));
     if (memory_is_overdrawn(&core->memory))
         return;
-    core->has_stuck_loan = false;
-    list_each (link, &core->creditors)
+    core->has_stuck_borrower = false;
+    list_each (link, &core->waiting_jobs)
         list_remove(link);
 }
 
@@ -211,10 +212,10 @@ void staging_grant(struct core *core, struct update *update)
 {
     bool has_recalled;
     do {
-        core->has_stuck_loan = false;
-        if (!list_empty(&core->creditors))
-            recall_loans(core, update);
-        has_recalled = !list_empty(&core->creditors);
+        core->has_stuck_borrower = false;
+        if (!list_empty(&core->waiting_jobs))
+            reclaim_all_borrowed(core, update);
+        has_recalled = !list_empty(&core->waiting_jobs);
         serve_parts(core, update);
-    } while (!has_recalled && !list_empty(&core->creditors));
+    } while (!has_recalled && !list_empty(&core->waiting_jobs));
 }

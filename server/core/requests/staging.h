@@ -19,4 +19,4 @@ static inline void staging_wait_all(struct core *core, struct part *part, struct
 void staging_grant(struct core *core, struct update *update);
 
 /* True if the open round has staged so many pushes that it should fold them early. */
-bool staging_has_pile(const struct core *core, const struct part *part);
+bool staging_has_backlog(const struct core *core, const struct part *part);

@@ -3,16 +3,16 @@
 
 #include "core/elastic/elastic_job.h"
 
-static inline struct worker *worker_at(const struct training *training, size_t i)
+static inline struct worker *worker_at(const struct elastic_job *elastic, size_t i)
 {
-    return list_entry(training->workers[i], struct worker, facts);
+    return list_entry(elastic->workers[i], struct worker, status);
 }
 
 /* Allocates room for one more worker, so that worker_join() cannot fail. */
-enum code reserve_worker(struct training *training, struct error *error);
+enum code reserve_worker(struct elastic_job *elastic, struct error *error);
 
 /* Adds the peer to the workers of the job, after reserve_worker(). */
-void worker_join(struct core *core, struct update *update, struct training *training,
+void worker_join(struct core *core, struct update *update, struct elastic_job *elastic,
                  struct peer *peer);
 
 /* Removes the worker from its job. Its micro-batches can then be reassigned. */
@@ -22,18 +22,18 @@ void worker_leave(struct core *core, struct worker *worker);
 struct reply *reply_to_claim(struct core *core, struct worker *worker, struct reply *reply);
 
 /* Sends the scheduler's decision to a waiting worker. */
-void answer_claim(struct core *core, struct update *update, struct worker *worker, struct deal deal,
-                  const struct dealing *dealing);
+void answer_claim(struct core *core, struct update *update, struct worker *worker,
+                  struct decision decision, const struct scheduler *scheduler);
 
 /* Answers a waiting claim with an error. */
 void refuse_claim(struct core *core, struct update *update, struct worker *worker, enum code code,
                   const char *why);
 
-void claims_refuse(struct core *core, struct update *update, struct training *training,
+void claims_refuse(struct core *core, struct update *update, struct elastic_job *elastic,
                    enum code code, const char *why);
 
 /* The worker has taken another server for its home. */
-void claims_dismiss(struct core *core, struct update *update, struct worker *worker);
+void worker_dismiss(struct core *core, struct update *update, struct worker *worker);
 
 /* The worker's connection is closed. */
-void claims_forget_worker(struct core *core, struct worker *worker);
+void worker_disconnect(struct core *core, struct worker *worker);

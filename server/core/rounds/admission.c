@@ -211,9 +211,9 @@ void admission_set_reservation(struct core *core, struct part *part,
 
 bool job_is_gone(const struct core *core, const struct job *job)
 {
-    const bool is_silent = core->now_ms - job->used_ms >= core->config.job_timeout_ms;
-    const bool is_left =
-        job->ended_ms != 0 ? job->n_workers == 0 || is_silent : job->n_workers == 0 && is_silent;
+    const bool has_timed_out = core->now_ms - job->used_ms >= core->config.job_timeout_ms;
+    const bool is_left = job->ended_ms != 0 ? job->n_workers == 0 || has_timed_out
+                                            : job->n_workers == 0 && has_timed_out;
     return is_left && job->n_waiting_claims == 0;
 }
 
@@ -304,10 +304,10 @@ enum code admission_check(const struct core *core, const struct job *job, const 
 void admission_collect(struct core *core, struct part *part)
 {
     struct memory *memory = &core->memory;
-    if (memory_is_overbooked(memory))
+    if (memory_is_overcommitted(memory))
         memory->need = NEED_ADMISSION;
-    if (memory_is_overdrawn(memory) && list_empty(&part->job->creditor))
-        list_append(&core->creditors, &part->job->creditor);
+    if (memory_is_overdrawn(memory) && list_empty(&part->job->waiting_for_memory))
+        list_append(&core->waiting_jobs, &part->job->waiting_for_memory);
 }
 
 enum code admission_grow(struct core *core, struct part *part,

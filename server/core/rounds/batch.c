@@ -255,9 +255,9 @@ static void add_in_place(struct batch *batch, struct push *push)
         size_t at = (size_t)(item->terms.tensors - batch->tensors) + item->terms.count++;
         batch->tensors[at] = (struct tensor){.data = push->sources->tensors[i].iov_base,
                                              .dtype = t->dtype,
-                                             .weight = push->print.weight};
+                                             .weight = push->digest.weight};
         batch->sources[at] = (struct tensor_source){push, i};
-        item->weight += push->print.weight;
+        item->weight += push->digest.weight;
         batch->places[at] = place;
         batch->bytes += dtype_array_bytes(t->dtype, nodes[t->node].elements);
     }
@@ -416,7 +416,7 @@ bool batch_start(struct core *core, struct update *update, struct round *round,
             atomic_store(&batch->failed, true);
     }
     batch->measures = !round->traces->skips_norms;
-    if (round->shares == NULL) /* terms are no gradients of workers */
+    if (round->partial_sums == NULL) /* terms are no gradients of workers */
         batch->measured_max = (uint64_t)MEASURED_PUSHES * round->traces->n_workers;
     batch->is_small = is_small(batch);
     cut_into_tasks(batch, batch->is_small ? 1 : core->config.fold_tasks);

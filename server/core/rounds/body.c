@@ -87,7 +87,7 @@ void body_received(struct intake *intake, uint64_t n)
     const unsigned char *arrived = staged_at(push, check->received);
     check->received += n;
     must(check->received <= push->body_bytes);
-    if (push->print.has_checksum)
+    if (push->digest.has_checksum)
         XXH3_64bits_update(check->xxh3, arrived, n);
     else
         hash_whole_pieces(check, push);

@@ -34,7 +34,7 @@ static uint32_t bucket_at(uint32_t worker, uint64_t sequence, uint64_t seed, uin
     return scale(hash(worker, sequence / RUN, seed) + offset, n_buckets);
 }
 
-bool key_print_equal(const struct key_print *a, const struct key_print *b)
+bool request_digest_equal(const struct request_digest *a, const struct request_digest *b)
 {
     return a->contributions[0] == b->contributions[0] &&
            a->contributions[1] == b->contributions[1] && a->body_bytes == b->body_bytes &&

@@ -12,7 +12,7 @@
 #include "base/must.h"
 
 /* A repeated key is the same push if its print is equal. */
-struct key_print {
+struct request_digest {
     uint64_t contributions[2]; /* XXH3-128 of all nodes, dtypes and shapes in order */
     uint64_t body_bytes;
     uint64_t checksum; /* the client's checksum of the tensors, or else their body_hash() */
@@ -25,7 +25,7 @@ struct idempotency_key {
     uint64_t sequence;
     uint32_t worker;
     uint32_t ignored; /* contributions to frozen nodes, for the reply to a retry */
-    struct key_print print;
+    struct request_digest digest;
     int32_t older; /* 1 + the index of the next older key in the same bucket, or 0 */
 };
 
@@ -43,7 +43,7 @@ struct idempotency_keys {
     uint32_t hint; /* the expected number of keys, which is the first capacity of the table */
 };
 
-bool key_print_equal(const struct key_print *a, const struct key_print *b);
+bool request_digest_equal(const struct request_digest *a, const struct request_digest *b);
 
 /* Returns NULL for a new key. The pointer is valid until idempotency_keys_reserve(). */
 struct idempotency_key *idempotency_keys_find(const struct idempotency_keys *keys, uint32_t worker,

@@ -187,7 +187,7 @@ static struct job *job_new(const char *name)
         return NULL;
     snprintf(job->name, sizeof job->name, "%s", name);
     list_init(&job->parts);
-    list_init(&job->creditor);
+    list_init(&job->waiting_for_memory);
     list_init(&job->changed);
     return job;
 }
@@ -203,7 +203,7 @@ static void add_to_job(struct core *core, struct job *job, struct part *part)
     list_append(&job->parts, &part->of_job);
     part->job = job;
     if (part->kind == PART_CHECKPOINT)
-        job->training = part->training;
+        job->elastic = part->elastic;
     job->refs++;
     job->n_parts++;
 }
@@ -237,15 +237,15 @@ void parts_remove(struct core *core, struct part *part)
     list_remove(&part->link);
     list_remove(&part->of_job);
     memory_release(&core->memory, part);
-    if (job->training == part->training)
-        job->training = NULL;
+    if (job->elastic == part->elastic)
+        job->elastic = NULL;
     job_mark_changed(core, job);
     core->kept_record_bytes -= record_room_kept(part);
     if (--job->n_parts > 0)
         return;
     list_remove(&job->link);
     list_remove(&job->bucket);
-    list_remove(&job->creditor);
+    list_remove(&job->waiting_for_memory);
     list_remove(&job->changed);
     core->stats.jobs--;
 }

@@ -26,7 +26,7 @@ uint64_t memory_of_job(const struct job *job, const struct part *part,
 }
 
 /* What the part uses beyond its reservation. */
-static uint64_t lent_to(const struct part *part)
+static uint64_t borrowed_by(const struct part *part)
 {
     return left_of(part->sums_bytes, part->reservation.sums) +
            left_of(part->staged_bytes, part->reservation.staging);
@@ -43,11 +43,11 @@ static void set_reservation(struct memory *memory, struct part *part,
         part->reserved_bytes - part->reservation.sums - part->reservation.staging;
     memory->used -= uncounted;
     memory->freed += left_of(uncounted, own - reservation->sums - reservation->staging);
-    memory->lent -= lent_to(part);
+    memory->borrowed -= borrowed_by(part);
     part->reservation = *reservation;
     part->reserved_bytes = own;
     memory->used += part->reserved_bytes - part->reservation.sums - part->reservation.staging;
-    memory->lent += lent_to(part);
+    memory->borrowed += borrowed_by(part);
 
     memory->reserved -= job->reserved_bytes;
     job->reserved_bytes = memory_of_job(job, NULL, NULL);
@@ -70,14 +70,14 @@ uint64_t memory_unreserved(const struct memory *memory)
     return left_of(memory->max, memory->reserved + memory->pinned);
 }
 
-bool memory_is_overbooked(const struct memory *memory)
+bool memory_is_overcommitted(const struct memory *memory)
 {
     return memory->reserved + memory->pinned > memory->max;
 }
 
 bool memory_is_overdrawn(const struct memory *memory)
 {
-    return memory->lent > memory_unreserved(memory);
+    return memory->borrowed > memory_unreserved(memory);
 }
 
 /* -- Tensors -- */
@@ -90,7 +90,7 @@ bool memory_fits_reservation(const struct part *part, enum use use, uint64_t byt
 
 bool memory_can_lend(struct memory *memory, uint64_t bytes)
 {
-    if (memory->lent + bytes <= memory_unreserved(memory))
+    if (memory->borrowed + bytes <= memory_unreserved(memory))
         return true;
     memory->wanted = most(memory->wanted, bytes);
     return false;
@@ -99,9 +99,9 @@ bool memory_can_lend(struct memory *memory, uint64_t bytes)
 /* bytes: modulo 2^64 */
 static void add_use(struct memory *memory, struct part *part, enum use use, uint64_t bytes)
 {
-    memory->lent -= lent_to(part);
+    memory->borrowed -= borrowed_by(part);
     *(use == USE_SUMS ? &part->sums_bytes : &part->staged_bytes) += bytes;
-    memory->lent += lent_to(part);
+    memory->borrowed += borrowed_by(part);
 }
 
 void memory_use(struct memory *memory, struct part *part, enum use use, uint64_t bytes)

@@ -28,7 +28,7 @@ struct memory {
     uint64_t max;
     uint64_t reserved; /* sum of job.reserved_bytes */
     uint64_t pinned;   /* bytes of sums that open views keep in memory */
-    uint64_t lent;     /* bytes that parts use beyond their reservations */
+    uint64_t borrowed; /* bytes that parts use beyond their reservations */
     /* Bytes of existing tensors, and bytes set aside for lists and accumulators. */
     uint64_t used;
     /* Freed bytes of small blocks, lists and accumulators, which malloc() may keep. */
@@ -74,7 +74,7 @@ void memory_release(struct memory *memory, struct part *part);
 uint64_t memory_unreserved(const struct memory *memory);
 
 /* True if reservations and pinned sums exceed the memory. */
-bool memory_is_overbooked(const struct memory *memory);
+bool memory_is_overcommitted(const struct memory *memory);
 
 /* True if reservations and loans together exceed the memory. */
 bool memory_is_overdrawn(const struct memory *memory);

@@ -94,7 +94,7 @@ static bool build_chunks(struct part *part, const struct part_spec *spec)
 
 static enum part_kind kind_of_spec(const struct part_spec *spec)
 {
-    if (spec->has_training)
+    if (spec->has_elastic_spec)
         return PART_CHECKPOINT;
     if (spec->n_chunks == 0)
         return PART_PLAIN;
@@ -112,7 +112,7 @@ enum code part_create(const struct part_spec *spec, struct part **part, struct e
     p->kind = kind_of_spec(spec);
     p->number = spec->number;
     p->internal = spec->internal;
-    p->elastic = spec->elastic;
+    p->is_elastic = spec->is_elastic;
     p->round_bytes = spec->round_bytes;
     p->rules = effective_rules(spec);
     p->refs = 1;
@@ -200,13 +200,13 @@ enum code part_compare(const struct part *part, const struct part_spec *spec, st
         {"durability", is->durability, asked.durability},
         {"error_feedback", is->error_feedback, asked.error_feedback},
         {"internal", part->internal, spec->internal},
-        {"elastic", part->elastic, spec->elastic},
+        {"elastic", part->is_elastic, spec->is_elastic},
         {"round_bytes", part->round_bytes, spec->round_bytes},
         {"the number of the part", part->number, spec->number},
         {"the placement", part->placement.id, spec->placement.id},
         {"the number of nodes", part->tape.size, spec->n_nodes},
         {"the number of chunks", part->n_chunks, spec->n_chunks},
-        {"training", part->kind == PART_CHECKPOINT, spec->has_training},
+        {"training", part->kind == PART_CHECKPOINT, spec->has_elastic_spec},
     };
     for (size_t i = 0; i < sizeof scalars / sizeof *scalars; i++)
         if (scalars[i].is != scalars[i].asked)
@@ -240,8 +240,8 @@ void part_unref(struct part *part)
     free((void *)(uintptr_t)part->tape.nodes);
     free(part->retired_pushes);
     key_table_free(&part->key_table);
-    if (part->training != NULL)
-        part->free_training(part->training);
+    if (part->elastic != NULL)
+        part->free_elastic_job(part->elastic);
     free(part->chunk_begins);
     free((void *)(uintptr_t)part->placement.servers);
     free(part->members);
@@ -267,6 +267,6 @@ struct round *round_open(const struct part *part)
 
 void job_mark_changed(struct core *core, struct job *job)
 {
-    if (job->training != NULL && list_empty(&job->changed))
+    if (job->elastic != NULL && list_empty(&job->changed))
         list_append(&core->changed_jobs, &job->changed);
 }

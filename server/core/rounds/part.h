@@ -12,7 +12,7 @@
 #include "fold/fold.h"
 #include "fold/tape.h"
 
-#define TRAINING_PART "checkpoint"
+#define CHECKPOINT_PART "checkpoint"
 
 /* The last final push that a worker has sent to a retired round. */
 struct retired_push {
@@ -31,13 +31,13 @@ struct job {
     struct list changed;       /* entry in core.changed_jobs */
     /* References from the job's parts, deleted ones included, and its workers. */
     unsigned refs;
-    uint64_t used_ms;             /* when a worker last made a request, or left */
-    uint64_t ended_ms;            /* when the job ended; 0: the job has not ended */
-    struct training *training;    /* that of one of its parts; NULL: the job is not elastic */
-    struct record end;            /* RECORD_ENDED or RECORD_RESUMED */
-    uint64_t reserved_bytes;      /* see core/rounds/memory.h */
-    uint64_t pinned_bytes;        /* bytes of sums that open views keep in memory */
-    struct list creditor;         /* entry in core.creditors */
+    uint64_t used_ms;               /* when a worker last made a request, or left */
+    uint64_t ended_ms;              /* when the job ended; 0: the job has not ended */
+    struct elastic_job *elastic;    /* that of one of its parts; NULL: the job is not elastic */
+    struct record end;              /* RECORD_ENDED or RECORD_RESUMED */
+    uint64_t reserved_bytes;        /* see core/rounds/memory.h */
+    uint64_t pinned_bytes;          /* bytes of sums that open views keep in memory */
+    struct list waiting_for_memory; /* entry in core.waiting_jobs */
     bool is_shrunk;               /* the workers are gone, and the parts keep only what they use */
     uint64_t waiting_numbers;     /* nodes and dimensions in all waiting pulls of the job */
     uint64_t refused[CODE_COUNT]; /* number of refused requests, by code */
@@ -68,7 +68,7 @@ struct part {
     char *name;
     uint32_t number; /* decides which of several servers has the part */
     bool internal;   /* the part is for coordination, and its sums are of no interest to users */
-    bool elastic;    /* the part belongs to an elastic job */
+    bool is_elastic; /* the part belongs to an elastic job */
     struct part_rules rules;
     struct tape tape;     /* owned, with its names and shapes */
     uint64_t grads_bytes; /* size of the sums of one round */
@@ -93,9 +93,9 @@ struct part {
 
     struct key_table key_table;
 
-    /* PART_CHECKPOINT has `training`. PART_GRADIENTS and PART_GRADIENT_SHARD have chunks. */
-    struct training *training;                        /* owned */
-    void (*free_training)(struct training *training); /* the destructor of `training` */
+    /* PART_CHECKPOINT has `elastic`. PART_GRADIENTS and PART_GRADIENT_SHARD have chunks. */
+    struct elastic_job *elastic;                           /* owned */
+    void (*free_elastic_job)(struct elastic_job *elastic); /* the destructor of `elastic` */
     uint32_t n_chunks;          /* the part has the means: its workers are micro-batches */
     uint32_t *chunk_begins;     /* the first node of each chunk, and then the number of nodes */
     struct placement placement; /* of the means; owns `servers` */

@@ -183,14 +183,14 @@ static enum code check_model_bytes(const struct part_spec *s, struct error *erro
     return CODE_OK;
 }
 
-static enum code check_training(const struct part_spec *s, struct error *error)
+static enum code check_elastic_spec(const struct part_spec *s, struct error *error)
 {
-    const struct training_spec *t = &s->training;
-    if (!s->elastic || !s->internal || s->n_nodes > 0 || s->n_chunks > 0 ||
-        strcmp(s->name, TRAINING_PART) != 0)
+    const struct elastic_spec *t = &s->elastic_spec;
+    if (!s->is_elastic || !s->internal || s->n_nodes > 0 || s->n_chunks > 0 ||
+        strcmp(s->name, CHECKPOINT_PART) != 0)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "a part with `training` is elastic and internal, has the name "
-                         "'" TRAINING_PART "', and has no nodes");
+                         "'" CHECKPOINT_PART "', and has no nodes");
     if (t->microbatches == 0 && t->checkpoint_every == 0 && t->settings[0] == '\0') /* an import */
         return CODE_OK;
     if (t->microbatches == 0 || t->microbatches > LIMIT_WORLD_SIZE)
@@ -209,19 +209,19 @@ static enum code check_chunks(const struct part_spec *s, struct error *error)
 {
     const struct part_rules *r = &s->rules;
     uint64_t nodes = 0;
-    const bool is_placed = s->name[0] != '\0';
+    const bool is_shard = s->name[0] != '\0';
     if (s->placement.n_servers >= LIMIT_SERVERS || s->placement.first_step > INT64_MAX / 2 ||
         (s->placement.id == 0 && s->placement.n_servers > 0))
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "a placement has an id, a first step below 2^62, and fewer than %d other "
                          "servers",
                          LIMIT_SERVERS);
-    if (is_placed && (s->placement.id == 0 || s->placement.run == 0 || !s->internal ||
-                      s->number == 0 || strcmp(s->name, TRAINING_PART) == 0))
+    if (is_shard && (s->placement.id == 0 || s->placement.run == 0 || !s->internal ||
+                     s->number == 0 || strcmp(s->name, CHECKPOINT_PART) == 0))
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "a part with chunks has no name, unless it is internal, has a number, and "
                          "has a placement with a run");
-    if (!s->elastic || s->internal != is_placed || r->error_feedback ||
+    if (!s->is_elastic || s->internal != is_shard || r->error_feedback ||
         r->accumulation != ACCUMULATION_EXACT || (r->quorum != 0 && r->quorum != r->world_size))
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "a part with chunks is elastic, and takes the exact sum of all workers, "
@@ -259,8 +259,8 @@ enum code part_check(const struct part_spec *spec, struct error *error)
         code = check_names_unique(spec, error);
     if (code == CODE_OK)
         code = check_model_bytes(spec, error);
-    if (code == CODE_OK && spec->has_training)
-        code = check_training(spec, error);
+    if (code == CODE_OK && spec->has_elastic_spec)
+        code = check_elastic_spec(spec, error);
     if (code == CODE_OK && spec->n_chunks > 0)
         code = check_chunks(spec, error);
     return code;

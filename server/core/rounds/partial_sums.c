@@ -6,21 +6,21 @@
 
 #include "core/rounds/pushes.h"
 
-uint64_t shares_bytes(const struct part *part)
+uint64_t partial_sums_bytes(const struct part *part)
 {
-    return sizeof(struct round_shares) + part->n_chunks * sizeof(struct chunk_total);
+    return sizeof(struct partial_sums) + part->n_chunks * sizeof(struct chunk_total);
 }
 
-void shares_free(struct round_shares *shares)
+void partial_sums_free(struct partial_sums *partial_sums)
 {
-    if (shares != NULL)
-        free(shares->list);
-    free(shares);
+    if (partial_sums != NULL)
+        free(partial_sums->list);
+    free(partial_sums);
 }
 
-struct share share_of_push(const struct push *push)
+struct assignment assignment_of_push(const struct push *push)
 {
-    return (struct share){push->worker, share_microbatches(push->sequence)};
+    return (struct assignment){push->worker, partial_sum_microbatches(push->sequence)};
 }
 
 static uint32_t chunk_of_push(const struct push *push)
@@ -28,33 +28,34 @@ static uint32_t chunk_of_push(const struct push *push)
     return (uint32_t)push->sequence;
 }
 
-enum code share_check(const struct push *push, struct error *error)
+enum code partial_sum_check(const struct push *push, struct error *error)
 {
     const struct part *part = push->part;
-    const struct share share = share_of_push(push);
-    if (share.microbatches == 0 || share.microbatches > part->rules.world_size - share.first)
+    const struct assignment assignment = assignment_of_push(push);
+    if (assignment.microbatches == 0 ||
+        assignment.microbatches > part->rules.world_size - assignment.first)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "a share of %" PRIu32
                          " micro-batches does not fit into a step of %" PRIu32,
-                         share.microbatches, part->rules.world_size);
+                         assignment.microbatches, part->rules.world_size);
     if (chunk_of_push(push) >= part->n_chunks)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "there is no chunk %" PRIu32 ": the job has %" PRIu32 " chunks",
                          chunk_of_push(push), part->n_chunks);
-    if (push->partial.skipped > share.microbatches)
+    if (push->partial.skipped > assignment.microbatches)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "a share cannot skip more micro-batches than it has");
     if (push->final || push->any_round)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "a partial sum can have neither `final` nor `any_round`");
-    if (push->partial.high_components > 0 && push->print.weight > 1)
+    if (push->partial.high_components > 0 && push->digest.weight > 1)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "a partial sum cannot have both high terms and a factor in `weight`");
     return CODE_OK;
 }
 
-enum code share_check_node(const struct push *push, uint64_t node, uint32_t n_terms,
-                           struct error *error)
+enum code partial_sum_check_node(const struct push *push, uint64_t node, uint32_t n_terms,
+                                 struct error *error)
 {
     const struct part *part = push->part;
     const uint32_t chunk = chunk_of_push(push);
@@ -71,18 +72,21 @@ enum code share_check_node(const struct push *push, uint64_t node, uint32_t n_te
     return CODE_OK;
 }
 
-enum code shares_admit(const struct round *round, const struct push *push, struct error *error)
+enum code partial_sums_admit(const struct round *round, const struct push *push,
+                             struct error *error)
 {
-    const struct round_shares *shares = round->shares;
-    const struct share share = share_of_push(push);
-    const struct pushed_share *known = pushed_share_find(shares->list, shares->n, share);
-    const struct chunk_total *total = &shares->chunks[chunk_of_push(push)];
-    if (known != NULL && !shares_equal(known->share, share))
+    const struct partial_sums *partial_sums = round->partial_sums;
+    const struct assignment assignment = assignment_of_push(push);
+    const struct pushed_assignment *known =
+        pushed_assignment_find(partial_sums->list, partial_sums->n, assignment);
+    const struct chunk_total *total = &partial_sums->chunks[chunk_of_push(push)];
+    if (known != NULL && !assignments_equal(known->assignment, assignment))
         return error_set(error, CODE_ALREADY_EXISTS,
                          "the micro-batches %" PRIu32 " to %" PRIu32 " of step %" PRIu64
                          " overlap the share %" PRIu32 " to %" PRIu32 ", which was pushed first",
-                         share.first, share.first + share.microbatches - 1, round->number,
-                         known->share.first, known->share.first + known->share.microbatches - 1);
+                         assignment.first, assignment.first + assignment.microbatches - 1,
+                         round->number, known->assignment.first,
+                         known->assignment.first + known->assignment.microbatches - 1);
     if (push->partial.weight > UINT32_MAX - total->weight ||
         push->partial.loss_weight > UINT32_MAX - total->loss_weight)
         return error_set(error, CODE_INVALID_ARGUMENT,
@@ -92,38 +96,40 @@ enum code shares_admit(const struct round *round, const struct push *push, struc
     return CODE_OK;
 }
 
-bool shares_reserve(struct round_shares *shares)
+bool partial_sums_reserve(struct partial_sums *partial_sums)
 {
-    if (shares->n < shares->capacity)
+    if (partial_sums->n < partial_sums->capacity)
         return true;
-    const size_t capacity = 2 * shares->capacity + 8;
-    struct pushed_share *list = realloc(shares->list, capacity * sizeof *list);
+    const size_t capacity = 2 * partial_sums->capacity + 8;
+    struct pushed_assignment *list = realloc(partial_sums->list, capacity * sizeof *list);
     if (list == NULL)
         return false;
-    shares->list = list;
-    shares->capacity = capacity;
+    partial_sums->list = list;
+    partial_sums->capacity = capacity;
     return true;
 }
 
 /* Finds the share in the list, or inserts it. */
-static struct pushed_share *shares_need(struct round_shares *shares, struct share share,
-                                        uint32_t n_chunks)
+static struct pushed_assignment *partial_sums_need(struct partial_sums *partial_sums,
+                                                   struct assignment assignment, uint32_t n_chunks)
 {
-    const struct share rest = {share.first, LIMIT_WORLD_SIZE};
-    const struct pushed_share *next = pushed_share_find(shares->list, shares->n, rest);
-    const size_t at = next == NULL ? shares->n : (size_t)(next - shares->list);
-    if (next == NULL || !shares_equal(next->share, share)) {
-        must(shares->n < shares->capacity);
-        memmove(&shares->list[at + 1], &shares->list[at], (shares->n++ - at) * sizeof *next);
-        shares->list[at] = (struct pushed_share){share, n_chunks};
+    const struct assignment rest = {assignment.first, LIMIT_WORLD_SIZE};
+    const struct pushed_assignment *next =
+        pushed_assignment_find(partial_sums->list, partial_sums->n, rest);
+    const size_t at = next == NULL ? partial_sums->n : (size_t)(next - partial_sums->list);
+    if (next == NULL || !assignments_equal(next->assignment, assignment)) {
+        must(partial_sums->n < partial_sums->capacity);
+        memmove(&partial_sums->list[at + 1], &partial_sums->list[at],
+                (partial_sums->n++ - at) * sizeof *next);
+        partial_sums->list[at] = (struct pushed_assignment){assignment, n_chunks};
     }
-    return &shares->list[at];
+    return &partial_sums->list[at];
 }
 
 static void complete_chunk(struct round *round, uint32_t chunk)
 {
     const struct part *part = round->part;
-    const struct chunk_total *total = &round->shares->chunks[chunk];
+    const struct chunk_total *total = &round->partial_sums->chunks[chunk];
     for (uint32_t id = part->chunk_begins[chunk]; id < part->chunk_begins[chunk + 1]; id++) {
         struct slot *slot = &round->slots[id];
         slot->weight = part->tape.nodes[id].is_loss ? total->loss_weight : total->weight;
@@ -134,28 +140,30 @@ static void complete_chunk(struct round *round, uint32_t chunk)
     }
 }
 
-bool shares_count(struct round *round, const struct push *push)
+bool partial_sums_count(struct round *round, const struct push *push)
 {
-    const struct share share = share_of_push(push);
-    struct chunk_total *total = &round->shares->chunks[chunk_of_push(push)];
-    total->microbatches += share.microbatches;
+    const struct assignment assignment = assignment_of_push(push);
+    struct chunk_total *total = &round->partial_sums->chunks[chunk_of_push(push)];
+    total->microbatches += assignment.microbatches;
     total->weight += push->partial.weight;
     total->loss_weight += push->partial.loss_weight;
     if (total->microbatches == round->part->rules.world_size)
         complete_chunk(round, chunk_of_push(push));
-    return --shares_need(round->shares, share, round->part->n_chunks)->missing_chunks == 0;
+    return --partial_sums_need(round->partial_sums, assignment, round->part->n_chunks)
+                 ->missing_chunks == 0;
 }
 
-const struct pushed_share *pushed_share_find(const struct pushed_share *pushed, size_t n,
-                                             struct share share)
+const struct pushed_assignment *pushed_assignment_find(const struct pushed_assignment *pushed,
+                                                       size_t n, struct assignment assignment)
 {
     size_t low = 0, high = n;
     while (low < high) {
         const size_t middle = low + (high - low) / 2;
-        if (pushed[middle].share.first + pushed[middle].share.microbatches <= share.first)
+        if (pushed[middle].assignment.first + pushed[middle].assignment.microbatches <=
+            assignment.first)
             low = middle + 1;
         else
             high = middle;
     }
-    return low < n && shares_overlap(pushed[low].share, share) ? &pushed[low] : NULL;
+    return low < n && assignments_overlap(pushed[low].assignment, assignment) ? &pushed[low] : NULL;
 }

@@ -17,8 +17,8 @@ struct push;
 struct round;
 
 /* A share of which a round has at least one chunk. */
-struct pushed_share {
-    struct share share;
+struct pushed_assignment {
+    struct assignment assignment;
     uint32_t missing_chunks;
 };
 
@@ -29,65 +29,65 @@ struct chunk_total {
     uint32_t loss_weight;
 };
 
-struct round_shares {
-    struct pushed_share *list; /* ascending */
+struct partial_sums {
+    struct pushed_assignment *list; /* ascending */
     size_t n;
     size_t capacity;
     struct chunk_total chunks[];
 };
 
 /* The size of the structure for a round of the part, without `list`. */
-uint64_t shares_bytes(const struct part *part);
+uint64_t partial_sums_bytes(const struct part *part);
 
-void shares_free(struct round_shares *shares); /* NULL is allowed */
+void partial_sums_free(struct partial_sums *partial_sums); /* NULL is allowed */
 
 /* The `sequence` of a push, which makes its idempotency key that of its share and chunk. */
-static inline uint64_t share_sequence(uint32_t microbatches, uint32_t chunk)
+static inline uint64_t partial_sum_sequence(uint32_t microbatches, uint32_t chunk)
 {
     return (uint64_t)microbatches << 32 | chunk;
 }
 
-static inline uint32_t share_microbatches(uint64_t sequence)
+static inline uint32_t partial_sum_microbatches(uint64_t sequence)
 {
     return (uint32_t)(sequence >> 32);
 }
 
-struct share share_of_push(const struct push *push);
+struct assignment assignment_of_push(const struct push *push);
 
 /* Checks the share, the chunk and the weights of a push. This needs no round. */
-MUST_USE enum code share_check(const struct push *push, struct error *error);
+MUST_USE enum code partial_sum_check(const struct push *push, struct error *error);
 
 /* Checks that a node with so many terms in a valid push is in its chunk, and has a weight. */
-MUST_USE enum code share_check_node(const struct push *push, uint64_t node, uint32_t n_terms,
-                                    struct error *error);
+MUST_USE enum code partial_sum_check_node(const struct push *push, uint64_t node, uint32_t n_terms,
+                                          struct error *error);
 
 /* May a term of the node have this dtype? */
-static inline bool share_takes_dtype(const struct node *node, int dtype)
+static inline bool partial_sum_takes_dtype(const struct node *node, int dtype)
 {
     return dtype == (int)node->dtype || dtype == (int)fold_term_dtype(node->dtype);
 }
 
 /* Checks a valid push against the open round. CODE_ALREADY_EXISTS: see step 1. */
-MUST_USE enum code shares_admit(const struct round *round, const struct push *push,
-                                struct error *error);
+MUST_USE enum code partial_sums_admit(const struct round *round, const struct push *push,
+                                      struct error *error);
 
-/* Lets the next shares_count() succeed. False: there is no memory. */
-MUST_USE bool shares_reserve(struct round_shares *shares);
+/* Lets the next partial_sums_count() succeed. False: there is no memory. */
+MUST_USE bool partial_sums_reserve(struct partial_sums *partial_sums);
 
 /* Steps 1 and 2, for an admitted push whose terms are eligible. Returns true if its share now has
  * all chunks. */
-bool shares_count(struct round *round, const struct push *push);
+bool partial_sums_count(struct round *round, const struct push *push);
 
-/* Returns the pushed share that overlaps `share`, or the first of several. NULL: there is none. */
-const struct pushed_share *pushed_share_find(const struct pushed_share *pushed, size_t n,
-                                             struct share share);
+/* Returns the pushed share that overlaps `assignment`, or the first of several. NULL: there is none. */
+const struct pushed_assignment *pushed_assignment_find(const struct pushed_assignment *pushed,
+                                                       size_t n, struct assignment assignment);
 
-static inline bool shares_overlap(struct share a, struct share b)
+static inline bool assignments_overlap(struct assignment a, struct assignment b)
 {
     return a.first < b.first + b.microbatches && b.first < a.first + a.microbatches;
 }
 
-static inline bool shares_equal(struct share a, struct share b)
+static inline bool assignments_equal(struct assignment a, struct assignment b)
 {
     return a.first == b.first && a.microbatches == b.microbatches;
 }

@@ -24,10 +24,10 @@ struct push {
     uint32_t worker;
     uint32_t ignored; /* contributions to frozen nodes */
     bool final;
-    /* The idempotency key was used before: tensors are only compared with `print`. */
+    /* The idempotency key was used before: tensors are only compared with `digest`. */
     bool repeats;
     bool is_hashed; /* print.checksum is complete */
-    struct key_print print;
+    struct request_digest digest;
     struct partial_sum partial;     /* all zero if the push is of no share */
     struct in_place *in_place;      /* where the push waits or is being folded */
     _Atomic uint64_t in_place_hash; /* body_hash() of what the in-place fold has read so far */
@@ -50,7 +50,7 @@ static inline uint64_t term_factor(const struct term *term)
 {
     const struct push *push = term->push;
     return term - push->terms < push->partial.high_components ? FOLD_HIGH_FACTOR
-                                                              : push->print.weight;
+                                                              : push->digest.weight;
 }
 
 enum {

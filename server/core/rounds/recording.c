@@ -81,7 +81,7 @@ static int compare_serials(const void *a, const void *b)
     return (x > y) - (x < y);
 }
 
-bool training_change_keeps(const struct training_change *change, uint64_t serial)
+bool elastic_change_keeps(const struct elastic_change *change, uint64_t serial)
 {
     return change->n_kept > 0 &&
            bsearch(&serial, change->kept, change->n_kept, sizeof serial, compare_serials) != NULL;

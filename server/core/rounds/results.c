@@ -169,7 +169,7 @@ void results_free_spare(struct core *core, struct part *part)
 
 bool core_readers_hurry(const struct core *core)
 {
-    return !list_empty(&core->due_rounds) || !list_empty(&core->creditors);
+    return !list_empty(&core->due_rounds) || !list_empty(&core->waiting_jobs);
 }
 
 void results_retire(struct core *core, struct results *results)
@@ -184,7 +184,7 @@ bool results_are_overdue(const struct core *core, const struct results *results)
     if (results == NULL || !results->retired || results->views > 0)
         return false;
     const struct part *part = results->part;
-    if (!list_empty(&core->creditors) && !memory_fits_reservation(part, USE_SUMS, 0))
+    if (!list_empty(&core->waiting_jobs) && !memory_fits_reservation(part, USE_SUMS, 0))
         return true;
     list_each (link, &core->due_rounds) /* these rounds have found no memory */
         if (list_entry(link, struct round, due)->part == part)

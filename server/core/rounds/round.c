@@ -45,7 +45,8 @@ static uint64_t unclosed_bytes(const struct part *part)
     return (part->tape.size + 1) * (sizeof(struct slot) + sizeof(uint32_t)) +
            (has_quorum_rule(part) ? part->rules.world_size * sizeof(struct list) : 0) +
            (part_takes_partial_sums(part)
-                ? shares_bytes(part) + 2 * part->rules.world_size * sizeof(struct pushed_share)
+                ? partial_sums_bytes(part) +
+                      2 * part->rules.world_size * sizeof(struct pushed_assignment)
                 : 0);
 }
 
@@ -68,8 +69,8 @@ static void free_unclosed(struct round *round)
     free(round->slots);
     free(round->complete);
     free(round->held);
-    shares_free(round->shares);
-    round->shares = NULL;
+    partial_sums_free(round->partial_sums);
+    round->partial_sums = NULL;
     round->slots = NULL;
     round->complete = NULL;
     round->held = NULL;
@@ -97,7 +98,8 @@ static bool allocate_lists(struct round *round)
     round->complete = malloc((part->tape.size + 1) * sizeof *round->complete);
     if (has_quorum_rule(part))
         round->held = calloc(part->rules.world_size, sizeof *round->held);
-    if (part_takes_partial_sums(part) && (round->shares = calloc(1, shares_bytes(part))) == NULL)
+    if (part_takes_partial_sums(part) &&
+        (round->partial_sums = calloc(1, partial_sums_bytes(part))) == NULL)
         return false;
     return round->final != NULL && round->pushed != NULL && round->traces != NULL &&
            round->slots != NULL && round->complete != NULL &&
@@ -233,7 +235,7 @@ bool round_worker_unfinished(const struct round *round, uint32_t worker)
 bool round_worker_missing(const struct round *round, uint32_t worker)
 {
     const struct round *before = round_before(round);
-    if (round->part->elastic || round_worker_final(round, worker))
+    if (round->part->is_elastic || round_worker_final(round, worker))
         return false;
     if (!has_quorum_rule(round->part) || round->number == 0)
         return true;
@@ -310,7 +312,7 @@ static void make_eligible(struct core *core, struct round *round, struct push *p
             slot->last->next = term;
         slot->last = term;
         slot->eligible++;
-        slot->weight += push->print.weight; /* core/rounds/partial_sums.h replaces that */
+        slot->weight += push->digest.weight; /* core/rounds/partial_sums.h replaces that */
         if (nodes[term->node].expected > 0 && slot->eligible == nodes[term->node].expected)
             round->complete[round->n_complete++] = term->node;
     }
@@ -340,7 +342,7 @@ static void hold_push(struct round *round, struct push *push)
 bool round_reserve_push(struct round *round)
 {
     return idempotency_keys_reserve(&round->keys, 1) &&
-           (round->shares == NULL || shares_reserve(round->shares));
+           (round->partial_sums == NULL || partial_sums_reserve(round->partial_sums));
 }
 
 const struct idempotency_key *round_count_push(struct round *round, const struct push *push)
@@ -348,35 +350,35 @@ const struct idempotency_key *round_count_push(struct round *round, const struct
     struct idempotency_keys *keys = &round->keys;
     must(keys->count < keys->n_buckets);
     struct idempotency_key *key = idempotency_keys_insert(keys, push->worker, push->sequence);
-    key->print = push->print;
+    key->digest = push->digest;
     key->ignored = push->ignored;
     round->pushed[push->worker / 64] |= UINT64_C(1) << (push->worker % 64);
     round->pushes++;
     round->terms += push->n_terms;
-    round->bytes += push->print.body_bytes;
+    round->bytes += push->digest.body_bytes;
     slots_accept(round->slots, push->terms, push->n_terms);
     for (uint32_t i = 0; i < push->n_terms; i++)
-        round->slots[push->terms[i].node].accepted_weight += push->print.weight;
+        round->slots[push->terms[i].node].accepted_weight += push->digest.weight;
     return key;
 }
 
 /* Like round_take_push(), for one chunk of a share. */
 static void take_chunk(struct core *core, struct round *round, struct push *push, uint64_t now_ms)
 {
-    const struct share share = share_of_push(push);
+    const struct assignment assignment = assignment_of_push(push);
     if (push->n_terms > 0) {
         round->staged_bytes += push_cost(push);
         make_eligible(core, round, push);
     }
-    const bool is_whole = shares_count(round, push);
+    const bool is_whole = partial_sums_count(round, push);
     if (is_whole) {
         round->skipped += push->partial.skipped;
         round->part->skipped += push->partial.skipped;
     }
     if (push->n_terms == 0)
         push_end(core, push);
-    for (uint32_t i = 0; is_whole && i < share.microbatches; i++)
-        set_final(core, round, share.first + i, now_ms);
+    for (uint32_t i = 0; is_whole && i < assignment.microbatches; i++)
+        set_final(core, round, assignment.first + i, now_ms);
     if (round->n_final == round->part->rules.world_size)
         round_start_closing(core, round, now_ms);
     else if (round->n_complete > 0)
@@ -387,7 +389,7 @@ void round_take_push(struct core *core, struct round *round, struct push *push, 
 {
     uint32_t worker = push->worker;
     traces_push(round->traces, push, now_ms);
-    if (round->shares != NULL) {
+    if (round->partial_sums != NULL) {
         take_chunk(core, round, push, now_ms);
         return;
     }

@@ -42,8 +42,8 @@ struct round {
     uint64_t staged_bytes; /* staging that the pushes in `staged` and `held` use */
     uint32_t *complete;    /* nodes that have all expected contributions, to be folded now */
     uint32_t n_complete;
-    struct round_shares *shares; /* NULL: the part has no chunks, or the round is closed */
-    uint32_t skipped;            /* micro-batches with the weight 0, in a part with chunks */
+    struct partial_sums *partial_sums; /* NULL: the part has no chunks, or the round is closed */
+    uint32_t skipped;                  /* micro-batches with the weight 0, in a part with chunks */
 
     struct list due;           /* entry in core.due_rounds */
     struct batch *batch;       /* the fold that runs */
@@ -88,7 +88,7 @@ struct round *round_before(const struct round *round);
 /* NULL: no round is closed. */
 struct round *round_newest_closed(const struct part *part);
 
-/* The round may have something to fold, or may be ready to close. schedule_run() will see. */
+/* The round may have something to fold, or may be ready to close. folds_start_due() will see. */
 void round_due(struct core *core, struct round *round);
 
 /* OPEN -> CLOSING, and opens the next round. Without memory for that it returns false; the round

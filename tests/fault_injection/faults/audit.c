@@ -179,7 +179,7 @@ static void delete_all(struct rig *rig)
 static bool all_is_back(const struct rig *rig)
 {
     const struct core_stats *s = &rig->stats;
-    return s->jobs == 0 && s->memory_used == 0 && s->memory_lent == 0 && s->staging_used == 0 &&
+    return s->jobs == 0 && s->memory_used == 0 && s->memory_borrowed == 0 && s->staging_used == 0 &&
            s->results_used == 0 && s->accumulators_used == 0 && s->pushes_waiting == 0 &&
            s->pulls_waiting == 0 && s->bodies_receiving == 0 && s->folds_running == 0 &&
            rig->numbers.connections == 0;

@@ -514,7 +514,7 @@ static bool start_server(void)
     const uint64_t time_ms = p.rig.now_ms;
     p.has_plenty = p.calm || below(3) == 0;
     struct core_config config = rig_config_of(p.has_plenty ? PLENTY_BYTES : 20000 + below(150000));
-    config.pile_bytes_min = 1;
+    config.backlog_bytes_min = 1;
     config.share_bytes_min = 1;
     config.uses_segments = below(4) == 0;
     rig_init_stored(&p.rig, config, disk_store_new(&p.sizes));
@@ -585,7 +585,7 @@ static void play(uint64_t seed, uint64_t losses)
                                         .piece = 512 * (1 + below(3)),
                                         .block = 512, /* longer bodies are multiples of it */
                                         .ahead = below(2) * 8192,
-                                        .renew = DISK_BLOCK * (4 + below(60)),
+                                        .compact = DISK_BLOCK * (4 + below(60)),
                                         .log_bodies_max = below(2) << 30,
                                         .log_max = 1 << 30};
     sim_disk_reset(seed);

@@ -76,7 +76,7 @@ static struct host *home_or(struct host *chosen)
 {
     uint64_t best = 0;
     for (struct host *host = world.hosts; host < world.hosts + world.n_hosts; host++) {
-        const struct training *its = host_training(host);
+        const struct elastic_job *its = host_training(host);
         const uint64_t rank =
             its != NULL ? 1 + its->checkpoints.current.step * 100 + its->n_workers : 0;
         chosen = rank > best ? host : chosen;
@@ -143,7 +143,7 @@ static void restart_host(void)
 
 static uint64_t steps_done_on(const struct host *host)
 {
-    return host_training(host) != NULL ? training_steps_done(host_training(host)) : 0;
+    return host_training(host) != NULL ? elastic_job_steps_done(host_training(host)) : 0;
 }
 
 /* Returns while the means of a step are on their way to the workers. */

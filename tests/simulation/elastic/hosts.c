@@ -130,7 +130,7 @@ static void host_step(struct host *host, struct event first)
         rig_decide(host->rig, events[i], &update);
         list_each (link, &update.records) {
             const struct record *record = list_entry(link, struct record, link);
-            if (record->kind == RECORD_DELETED_RUN)
+            if (record->kind == RECORD_TOMBSTONE)
                 deletions_add(&host->disk.deletions, record->round);
             world.n_placements += record->kind == RECORD_PART && record->spec->name[0] == '\0';
         }
@@ -169,8 +169,8 @@ static void serve_request(struct session *session)
 {
     struct host *host = session->cable->host;
     const struct frame_reader *reader = &session->reader;
-    const struct training *training = host_training(host);
-    const uint64_t run = training != NULL ? training->part->uid : 0;
+    const struct elastic_job *elastic = host_training(host);
+    const uint64_t run = elastic != NULL ? elastic->part->uid : 0;
     Gradfold__V1__Request *message;
     struct decoded request = {.event.kind = EVENT_TICK};
     struct arena arena;
@@ -272,7 +272,7 @@ static void session_sweep(struct session *session)
         session_close(session);
     } else if (now >= session->spoken + HEARTBEAT / 2 &&
                (is_in_frame || peer->intake.state != INTAKE_NONE || peer_waits(peer) ||
-                peer->worker.facts.is_waiting)) {
+                peer->worker.status.is_waiting)) {
         encode_heartbeat(&parts, NULL);
         send_header(session, &parts, 0);
     }
@@ -349,9 +349,9 @@ void host_replace_disk(struct host *host, const struct backup *backup)
     backup_copy(&host->disk, backup, &backup->records);
 }
 
-const struct training *host_training(const struct host *host)
+const struct elastic_job *host_training(const struct host *host)
 {
     const struct job *job = host->rig != NULL ? core_find_job(host->rig->core, JOB) : NULL;
-    const struct training *training = job != NULL ? job->training : NULL;
-    return training != NULL && training->checkpoints.current.pieces != NULL ? training : NULL;
+    const struct elastic_job *elastic = job != NULL ? job->elastic : NULL;
+    return elastic != NULL && elastic->checkpoints.current.blobs != NULL ? elastic : NULL;
 }

@@ -30,11 +30,11 @@ static struct run_facts {
 
 static struct run_facts *facts_of(uint64_t run)
 {
-    struct run_facts *facts = runs;
-    while (facts->id != run && facts->id != 0)
-        must(++facts < runs + RUNS_MAX);
-    facts->id = run;
-    return facts;
+    struct run_facts *status = runs;
+    while (status->id != run && status->id != 0)
+        must(++status < runs + RUNS_MAX);
+    status->id = run;
+    return status;
 }
 
 /* Runs have short numbers in the story. */
@@ -83,16 +83,16 @@ void promise_state(struct trainer *trainer, uint64_t step)
     const struct model_state *state = trainer->state;
     const unsigned who = trainer->process->number;
     const uint64_t run = run_of(trainer);
-    struct run_facts *facts = facts_of(run);
+    struct run_facts *status = facts_of(run);
     tell("worker %u has step %" PRIu64 " of run %d", who, step, number_of(run));
     if (state->steps != step || weights_hash(state) != plain_loop_hash(state->origin, step))
         broken("wrong model: worker %u has wrong weights at step %" PRIu64, who, step);
-    if (facts->origin != 0 && facts->origin != state->origin)
+    if (status->origin != 0 && status->origin != state->origin)
         broken("two results: run %d has the weights of workers %" PRIu64 " and %" PRIu64,
-               number_of(run), facts->origin, state->origin);
-    facts->origin = state->origin;
-    facts->steps = MAX(facts->steps, step);
-    if ((run == trainer->run ? step : facts->steps) < trainer->step)
+               number_of(run), status->origin, state->origin);
+    status->origin = state->origin;
+    status->steps = MAX(status->steps, step);
+    if ((run == trainer->run ? step : status->steps) < trainer->step)
         broken("lost steps: worker %u went from step %" PRIu64 " of run %d to step %" PRIu64
                " of run %d",
                who, trainer->step, number_of(trainer->run), step, number_of(run));
@@ -113,16 +113,16 @@ void promise_failure(const struct trainer *trainer, const gf_error *error)
 void promise_host(struct host *host)
 {
     static uint64_t told[HOSTS_MAX];
-    const struct training *training = host_training(host);
-    const uint64_t run = training != NULL ? training->part->uid : 0;
+    const struct elastic_job *elastic = host_training(host);
+    const uint64_t run = elastic != NULL ? elastic->part->uid : 0;
     if (run != host->held_run)
         host->held_since = virtual_now();
     host->held_run = run;
-    if (training == NULL)
+    if (elastic == NULL)
         return;
-    const uint64_t step = training->checkpoints.current.step;
-    struct run_facts *facts = facts_of(run);
-    facts->steps = MAX(facts->steps, MAX(step, training_steps_done(training)));
+    const uint64_t step = elastic->checkpoints.current.step;
+    struct run_facts *status = facts_of(run);
+    status->steps = MAX(status->steps, MAX(step, elastic_job_steps_done(elastic)));
     if (told[host->number] != run + step)
         tell("server %u has checkpoint %" PRIu64 " of run %d", host->number, step, number_of(run));
     told[host->number] = run + step;
@@ -157,9 +157,9 @@ void promise_deletions_spread(void)
                 broken("deleted run: worker %u keeps run %d, of whose deletion server %u knows",
                        trainer->process->number, number_of(run_of(trainer)), source->number);
             for (const struct host *host = world.hosts; host < end; host++) {
-                const struct training *training = host_training(host);
-                if (training != NULL && path_open_time(machine, host) > news_time(trainer) &&
-                    has_had_news(trainer, source, training->part->uid))
+                const struct elastic_job *elastic = host_training(host);
+                if (elastic != NULL && path_open_time(machine, host) > news_time(trainer) &&
+                    has_had_news(trainer, source, elastic->part->uid))
                     broken("deleted run: worker %u does not tell server %u what server %u knows",
                            trainer->process->number, host->number, source->number);
             }
@@ -170,12 +170,12 @@ void promise_deletions_spread(void)
 void promise_tidy_hosts(void)
 {
     for (const struct host *host = world.hosts; host < world.hosts + world.n_hosts; host++) {
-        const struct training *training = host_training(host);
-        if (training == NULL || training->checkpoints.current.step != world.steps)
+        const struct elastic_job *elastic = host_training(host);
+        if (elastic == NULL || elastic->checkpoints.current.step != world.steps)
             broken("stale part: server %u lacks the last checkpoint", host->number);
-        const struct job *job = training->part->job;
+        const struct job *job = elastic->part->job;
         for (const struct part *part = NULL; (part = job_next_part(job, part)) != NULL;)
-            if (part != training->part && part != training_means_part(training))
+            if (part != elastic->part && part != elastic_job_gradients(elastic))
                 broken("stale part: server %u keeps '%s'", host->number, part->name);
     }
 }

@@ -115,7 +115,7 @@ void host_back_up(const struct host *host, struct backup *to);
 void host_replace_disk(struct host *host, const struct backup *backup);
 
 /* NULL: the server is not running, or has no checkpoint of the job. */
-const struct training *host_training(const struct host *host);
+const struct elastic_job *host_training(const struct host *host);
 
 void session_accept(struct cable *cable);
 void session_receive(struct session *session);

@@ -33,9 +33,9 @@ static void require_ok(const struct elastic_sim *sim, const struct error *error)
                  code_name(error->code), error->message);
 }
 
-static const struct training *training_of(const struct elastic_sim *sim)
+static const struct elastic_job *training_of(const struct elastic_sim *sim)
 {
-    return core_find_job(sim->rig.core, "job")->training;
+    return core_find_job(sim->rig.core, "job")->elastic;
 }
 
 /* -- The data. All values are small integers, so their sums in a double are exact. -- */
@@ -53,30 +53,31 @@ static double value_of(uint64_t step, uint32_t microbatch, uint32_t node, unsign
     return random_from(&r, -1000, 1000);
 }
 
-static uint32_t share_weight(uint64_t step, struct share share, uint32_t node)
+static uint32_t share_weight(uint64_t step, struct assignment assignment, uint32_t node)
 {
     uint32_t weight = 0;
-    for (uint32_t m = share.first; m < share.first + share.microbatches; m++)
+    for (uint32_t m = assignment.first; m < assignment.first + assignment.microbatches; m++)
         weight += weight_of(step, m, node);
     return weight;
 }
 
-static double share_sum(uint64_t step, struct share share, uint32_t node, unsigned element)
+static double share_sum(uint64_t step, struct assignment assignment, uint32_t node,
+                        unsigned element)
 {
     double sum = 0;
-    for (uint32_t m = share.first; m < share.first + share.microbatches; m++)
+    for (uint32_t m = assignment.first; m < assignment.first + assignment.microbatches; m++)
         sum += weight_of(step, m, node) * value_of(step, m, node, element);
     return sum;
 }
 
 /* Pieces 0 and 1 are equal and never change, piece 2 changes seldom, and the others always. */
-static struct piece_name make_piece(uint64_t step, uint32_t index, uint32_t *words)
+static struct blob_name make_piece(uint64_t step, uint32_t index, uint32_t *words)
 {
     const uint32_t n = index % 2 == 0 && index > 0 ? PIECE_WORDS_MAX : 3;
     const uint64_t version = index < 2 ? 0 : index + 8 * (index == 2 ? step / 4 : step);
     for (uint32_t i = 0; i < n; i++)
         words[i] = (uint32_t)version + i;
-    return (struct piece_name){body_hash(words, 0, 4 * n), version, 4 * n};
+    return (struct blob_name){body_hash(words, 0, 4 * n), version, 4 * n};
 }
 
 /* -- Requests and replies -- */
@@ -97,14 +98,14 @@ static void on_action(struct rig *rig, const struct action *action)
     } else if (reply->request == EVENT_CLAIM) {
         require(sim, reply->claim.order == ORDER_CONTINUE);
     } else if (reply->request == EVENT_SAVE && reply->error.code == CODE_OK) {
-        const struct checkpoints *all = &reply->part->training->checkpoints;
+        const struct checkpoints *all = &reply->part->elastic->checkpoints;
         sim->n_missing = all->n_missing;
         memcpy(sim->missing, all->missing, all->n_missing * sizeof *all->missing);
-    } else if (reply->request == EVENT_PULL && reply->pull != NULL && reply->pull->piece != NULL) {
-        struct gradient piece;
-        pull_gradient(reply->pull, 0, &piece);
-        sim->pulled.bytes = (uint32_t)piece.node->bytes;
-        sim->pulled.hash = body_hash(piece.data, 0, piece.node->bytes);
+    } else if (reply->request == EVENT_PULL && reply->pull != NULL && reply->pull->blob != NULL) {
+        struct gradient blob;
+        pull_gradient(reply->pull, 0, &blob);
+        sim->pulled.bytes = (uint32_t)blob.node->bytes;
+        sim->pulled.hash = body_hash(blob.data, 0, blob.node->bytes);
     }
 }
 
@@ -118,7 +119,7 @@ static const struct rig_reply *reply_of(struct rig *rig, enum event_kind request
 
 static void check_mean(struct elastic_sim *sim, uint64_t step)
 {
-    const struct share all = {0, sim->microbatches};
+    const struct assignment all = {0, sim->microbatches};
     rig_forget(&sim->rig);
     rig_pull(&sim->rig, 0, &(struct pull_offer){.job = "job", .has_round = true, .round = step});
     const struct rig_reply *reply = reply_of(&sim->rig, EVENT_PULL);
@@ -137,21 +138,20 @@ static void check_what_a_new_worker_needs(struct elastic_sim *sim)
 {
     const struct checkpoint *current = &training_of(sim)->checkpoints.current;
     uint32_t words[PIECE_WORDS_MAX];
-    if (current->pieces == NULL) {
-        require(sim, training_steps_done(training_of(sim)) == 0);
+    if (current->blobs == NULL) {
+        require(sim, elastic_job_steps_done(training_of(sim)) == 0);
         return;
     }
-    require(sim, current->n_pieces == PIECES && current->hash == current->step + 1);
+    require(sim, current->n_blobs == PIECES && current->hash == current->step + 1);
     for (uint32_t i = 0; i < PIECES; i++) {
-        const struct piece_name name = make_piece(current->step, i, words);
-        require(sim, current->pieces[i]->name.hash == name.hash);
+        const struct blob_name name = make_piece(current->step, i, words);
+        require(sim, current->blobs[i]->name.hash == name.hash);
         rig_forget(&sim->rig);
-        rig_pull(&sim->rig, 0,
-                 &(struct pull_offer){.job = "job", .has_piece = true, .piece = name});
+        rig_pull(&sim->rig, 0, &(struct pull_offer){.job = "job", .has_blob = true, .blob = name});
         require_ok(sim, &reply_of(&sim->rig, EVENT_PULL)->error);
         require(sim, sim->pulled.hash == name.hash && sim->pulled.bytes == name.bytes);
     }
-    for (uint64_t step = current->step; step < training_steps_done(training_of(sim)); step++)
+    for (uint64_t step = current->step; step < elastic_job_steps_done(training_of(sim)); step++)
         check_mean(sim, step);
 }
 
@@ -166,11 +166,11 @@ static void append_send(struct elastic_sim *sim, struct elastic_worker *w, struc
 }
 
 /* Removes the sends of a share, or all pieces for an empty share. A push that has begun stays. */
-static void remove_sends(struct elastic_worker *w, struct share share)
+static void remove_sends(struct elastic_worker *w, struct assignment assignment)
 {
     unsigned n = w->has_offered;
     for (unsigned i = n; i < w->n_sends; i++)
-        if (!shares_equal(w->sends[i].share, share))
+        if (!assignments_equal(w->sends[i].assignment, assignment))
             w->sends[n++] = w->sends[i];
     w->n_sends = n;
 }
@@ -199,23 +199,25 @@ static void make_chunk_push(struct sim_send send, struct sim_push *push)
     struct push_offer *offer = &push->offer;
     offer->has_round = offer->has_partial_sum = true;
     offer->round = send.step;
-    offer->worker = send.share.first;
-    offer->sequence = share_sequence(send.share.microbatches, send.index);
-    offer->partial = (struct partial_sum){.weight = share_weight(send.step, send.share, 0),
-                                          .loss_weight = share_weight(send.step, send.share, LOSS)};
+    offer->worker = send.assignment.first;
+    offer->sequence = partial_sum_sequence(send.assignment.microbatches, send.index);
+    offer->partial =
+        (struct partial_sum){.weight = share_weight(send.step, send.assignment, 0),
+                             .loss_weight = share_weight(send.step, send.assignment, LOSS)};
     if (offer->partial.weight == 0)
         return;
-    const bool is_raw = send.share.microbatches == 1;
+    const bool is_raw = send.assignment.microbatches == 1;
     offer->weight = is_raw ? offer->partial.weight : 1;
     float terms[2][ELEMENTS];
     for (unsigned i = 0; i < ELEMENTS; i++) {
         terms[1][i] = is_raw ? 0 : 0.25F;
         terms[0][i] =
-            (float)(share_sum(send.step, send.share, send.index, i) / offer->weight) - terms[1][i];
+            (float)(share_sum(send.step, send.assignment, send.index, i) / offer->weight) -
+            terms[1][i];
     }
     for (int term = 0; term < (is_raw ? 1 : 2); term++)
         append_term(push, send.index, terms[term], sizeof terms[term]);
-    const double loss = share_sum(send.step, send.share, LOSS, 0) / offer->weight;
+    const double loss = share_sum(send.step, send.assignment, LOSS, 0) / offer->weight;
     if (send.index == SIM_CHUNKS - 1 && offer->partial.loss_weight > 0)
         append_term(push, LOSS, &loss, sizeof loss);
 }
@@ -223,16 +225,16 @@ static void make_chunk_push(struct sim_send send, struct sim_push *push)
 static void make_push(struct sim_send send, struct sim_push *push)
 {
     push->offer = (struct push_offer){.job = "job", .weight = 1, .contributions = push->tensors};
-    if (send.share.microbatches > 0) {
+    if (send.assignment.microbatches > 0) {
         make_chunk_push(send, push);
         return;
     }
-    push->offer.part = TRAINING_PART;
-    push->offer.has_piece = true;
-    push->offer.piece = make_piece(send.step, send.index, push->body);
-    push->offer.body_bytes = push->offer.piece.bytes;
+    push->offer.part = CHECKPOINT_PART;
+    push->offer.has_blob = true;
+    push->offer.blob = make_piece(send.step, send.index, push->body);
+    push->offer.body_bytes = push->offer.blob.bytes;
     push->offer.n_contributions = 1;
-    push->words = push->offer.piece.bytes / 4;
+    push->words = push->offer.blob.bytes / 4;
     push->tensors[0] = (struct contribution){.dtype = DTYPE_I32, .shape = &push->words, .ndim = 1};
 }
 
@@ -243,10 +245,10 @@ static void end_send(struct elastic_sim *sim, struct elastic_worker *w)
     memmove(w->sends, w->sends + 1, --w->n_sends * sizeof send);
     w->has_offered = false;
     if (code == CODE_ALREADY_EXISTS || code == CODE_STALE_ROUND)
-        remove_sends(w, send.share);
+        remove_sends(w, send.assignment);
     else
         require_ok(sim, &w->verdict.error);
-    const bool ends_share = send.share.microbatches > 0 && send.index == SIM_CHUNKS - 1;
+    const bool ends_share = send.assignment.microbatches > 0 && send.index == SIM_CHUNKS - 1;
     if (ends_share && code == CODE_OK)
         w->known_push_ms = (uint32_t)(sim->rig.now_ms - w->share_since_ms);
     if ((ends_share || w->n_sends == 0) && !w->order.has_come)
@@ -292,9 +294,9 @@ static bool wants_checkpoint(const struct elastic_worker *w)
 static void send_claim(struct elastic_sim *sim, int i)
 {
     struct elastic_worker *w = &sim->workers[i];
-    struct share shares[SIM_SENDS_MAX + 1];
-    const bool computes = w->share.microbatches > 0, sends = w->n_sends > 0;
-    const uint32_t left = w->share.first + w->share.microbatches - w->computing;
+    struct assignment assignments[SIM_SENDS_MAX + 1];
+    const bool computes = w->assignment.microbatches > 0, sends = w->n_sends > 0;
+    const uint32_t left = w->assignment.first + w->assignment.microbatches - w->computing;
     struct claim_offer claim = {
         .job = "job",
         .name = "worker",
@@ -304,7 +306,7 @@ static void send_claim(struct elastic_sim *sim, int i)
                                       : WANT_WORK,
         .wait_ms = sends ? 20 + w->known_push_ms / 4 : WAIT_MS,
         .planned_steps = SIM_STEPS,
-        .shares = shares,
+        .assignments = assignments,
         .is_computing = computes,
         .computing = w->computing,
         .microbatch_us = UINT64_C(1000) * w->known_microbatch_ms,
@@ -315,13 +317,13 @@ static void send_claim(struct elastic_sim *sim, int i)
         .sending_ms = sends ? (uint32_t)(sim->rig.now_ms - w->sending_since_ms) + 1 : 0,
         .backlog_ms = w->n_sends * w->known_push_ms / SIM_CHUNKS};
     for (const struct sim_send *s = w->sends; s < w->sends + w->n_sends; s++)
-        if (s->step == w->step && s->share.microbatches > 0 && s->index == SIM_CHUNKS - 1)
-            shares[claim.n_shares++] = s->share;
+        if (s->step == w->step && s->assignment.microbatches > 0 && s->index == SIM_CHUNKS - 1)
+            assignments[claim.n_assignments++] = s->assignment;
     if (computes)
-        shares[claim.n_shares++] = w->share;
-    if (claim.n_shares > LIMIT_HELD_SHARES) { /* the server has dropped the oldest ones */
-        claim.shares += claim.n_shares - LIMIT_HELD_SHARES;
-        claim.n_shares = LIMIT_HELD_SHARES;
+        assignments[claim.n_assignments++] = w->assignment;
+    if (claim.n_assignments > LIMIT_HELD_ASSIGNMENTS) { /* the server has dropped the oldest ones */
+        claim.assignments += claim.n_assignments - LIMIT_HELD_ASSIGNMENTS;
+        claim.n_assignments = LIMIT_HELD_ASSIGNMENTS;
     }
     w->claim_id = ++sim->rig.next_id;
     rig_forget(&sim->rig);
@@ -334,7 +336,7 @@ static void send_claim(struct elastic_sim *sim, int i)
 static void save_checkpoint(struct elastic_sim *sim, int i)
 {
     struct elastic_worker *w = &sim->workers[i];
-    struct piece_name names[PIECES];
+    struct blob_name names[PIECES];
     uint32_t words[PIECE_WORDS_MAX];
     for (uint32_t index = 0; index < PIECES; index++)
         names[index] = make_piece(w->step, index, words);
@@ -347,24 +349,26 @@ static void save_checkpoint(struct elastic_sim *sim, int i)
         return;
     require_ok(sim, error);
     require(sim, sim->n_missing <= (w->step == 0 ? PIECES - 1 : PIECES - 2));
-    remove_sends(w, (struct share){0, 0});
+    remove_sends(w, (struct assignment){0, 0});
     for (size_t k = 0; k < sim->n_missing; k++)
         append_send(sim, w, (struct sim_send){.step = w->step, .index = sim->missing[k]});
 }
 
-static void begin_share(struct elastic_sim *sim, struct elastic_worker *w, struct share share)
+static void begin_share(struct elastic_sim *sim, struct elastic_worker *w,
+                        struct assignment assignment)
 {
-    require(sim, share.microbatches > 0 && share.first + share.microbatches <= sim->microbatches);
+    require(sim, assignment.microbatches > 0 &&
+                     assignment.first + assignment.microbatches <= sim->microbatches);
     if (w->n_sends > SIM_SENDS_MAX / 2) /* the server ignores shares that are of no use any more */
         return;
     if (sim->wrong_plan_one_in > 0 && random_one_in(&sim->random, sim->wrong_plan_one_in)) {
-        share.first = (uint32_t)random_below(&sim->random, sim->microbatches);
-        share.microbatches =
-            1 + (uint32_t)random_below(&sim->random, sim->microbatches - share.first);
+        assignment.first = (uint32_t)random_below(&sim->random, sim->microbatches);
+        assignment.microbatches =
+            1 + (uint32_t)random_below(&sim->random, sim->microbatches - assignment.first);
     }
     sim->shares_dealt++;
-    w->share = share;
-    w->computing = share.first;
+    w->assignment = assignment;
+    w->computing = assignment.first;
     w->busy_until_ms = sim->rig.now_ms + w->microbatch_ms;
 }
 
@@ -372,16 +376,16 @@ static void end_step(struct elastic_sim *sim, int i)
 {
     struct elastic_worker *w = &sim->workers[i];
     const struct checkpoint *current = &training_of(sim)->checkpoints.current;
-    w->share = (struct share){0, 0};
+    w->assignment = (struct assignment){0, 0};
     w->n_sends = w->has_offered;
     w->busy_until_ms = sim->rig.now_ms + UPDATE_MS;
-    require(sim, current->pieces != NULL);
+    require(sim, current->blobs != NULL);
     if (w->step == SIM_STEPS) {
         require(sim, sim_is_finished(sim));
         sim_kill(sim, i);
         return;
     }
-    require(sim, w->is_beginning || w->step < training_steps_done(training_of(sim)));
+    require(sim, w->is_beginning || w->step < elastic_job_steps_done(training_of(sim)));
     w->step += !w->is_beginning;
     w->is_beginning = false;
 }
@@ -394,14 +398,14 @@ static void follow_order(struct elastic_sim *sim, int i)
     w->order.has_come = false;
     w->claim_id = 0;
     if (answer.order == ORDER_COMPUTE)
-        begin_share(sim, w, answer.share);
+        begin_share(sim, w, answer.assignment);
     else if (answer.order == ORDER_SAVE)
         save_checkpoint(sim, i);
     else if (answer.order == ORDER_DONE)
         end_step(sim, i);
     else if (answer.order == ORDER_DROP)
-        w->share = (struct share){0, 0};
-    else if (w->share.microbatches > 0)
+        w->assignment = (struct assignment){0, 0};
+    else if (w->assignment.microbatches > 0)
         w->busy_until_ms = sim->rig.now_ms + w->microbatch_ms;
 }
 
@@ -409,18 +413,18 @@ static void end_microbatch(struct elastic_sim *sim, struct elastic_worker *w)
 {
     w->computed++;
     w->known_microbatch_ms = w->microbatch_ms;
-    if (++w->computing < w->share.first + w->share.microbatches)
+    if (++w->computing < w->assignment.first + w->assignment.microbatches)
         return;
     for (uint32_t chunk = 0; chunk < SIM_CHUNKS; chunk++)
-        append_send(sim, w, (struct sim_send){w->step, w->share, chunk});
-    w->share = (struct share){0, 0};
+        append_send(sim, w, (struct sim_send){w->step, w->assignment, chunk});
+    w->assignment = (struct assignment){0, 0};
 }
 
 static void run_worker(struct elastic_sim *sim, int i)
 {
     struct elastic_worker *w = &sim->workers[i];
     if (w->claim_id == 0 && sim->rig.now_ms >= w->busy_until_ms) {
-        if (w->share.microbatches > 0)
+        if (w->assignment.microbatches > 0)
             end_microbatch(sim, w);
         send_claim(sim, i);
     }
@@ -453,7 +457,7 @@ void sim_tick(struct elastic_sim *sim)
         run_sender(sim, i, sim->shares_link && n_senders > 1 ? 1.0 / n_senders : 1);
         run_worker(sim, i);
     }
-    while (sim->steps_done < training_steps_done(training_of(sim))) {
+    while (sim->steps_done < elastic_job_steps_done(training_of(sim))) {
         check_mean(sim, sim->steps_done);
         check_what_a_new_worker_needs(sim);
         sim->done_ms[sim->steps_done++] = rig->now_ms;
@@ -462,8 +466,8 @@ void sim_tick(struct elastic_sim *sim)
 
 bool sim_is_finished(const struct elastic_sim *sim)
 {
-    const struct training *training = training_of(sim);
-    return training->checkpoints.current.step == SIM_STEPS && training_is_finished(training);
+    const struct elastic_job *elastic = training_of(sim);
+    return elastic->checkpoints.current.step == SIM_STEPS && elastic_job_is_finished(elastic);
 }
 
 void sim_join(struct elastic_sim *sim, int worker, uint32_t microbatch_ms, uint32_t chunk_ms)
@@ -482,7 +486,7 @@ static void forget_connections(struct elastic_worker *w)
 {
     w->claim_id = 0;
     w->order.has_come = w->has_offered = false;
-    remove_sends(w, (struct share){0, 0});
+    remove_sends(w, (struct assignment){0, 0});
 }
 
 void sim_reconnect(struct elastic_sim *sim, int worker)
@@ -507,17 +511,17 @@ static void create_parts(struct elastic_sim *sim)
         {"b", DTYPE_F32, gradient_shape, 1, .requires_grad = true},
         {"c", DTYPE_F32, gradient_shape, 1, .requires_grad = true},
         {"loss", DTYPE_F64, gradient_shape, 0, .requires_grad = true, .is_loss = true}};
-    const struct part_spec training = {
+    const struct part_spec elastic = {
         .job = "job",
-        .name = TRAINING_PART,
-        .elastic = true,
+        .name = CHECKPOINT_PART,
+        .is_elastic = true,
         .internal = true,
         .rules = rig_rules(1),
-        .has_training = true,
-        .training = {sim->microbatches, sim->checkpoint_every, "", 0}};
+        .has_elastic_spec = true,
+        .elastic_spec = {sim->microbatches, sim->checkpoint_every, "", 0}};
     struct part_spec means = {.job = "job",
                               .name = "",
-                              .elastic = true,
+                              .is_elastic = true,
                               .nodes = nodes,
                               .n_nodes = LOSS + 1,
                               .rules = rig_rules(sim->microbatches),
@@ -525,7 +529,7 @@ static void create_parts(struct elastic_sim *sim)
                               .n_chunks = SIM_CHUNKS};
     means.rules.reduction = REDUCTION_MEAN;
     means.rules.retain_rounds = sim->checkpoint_every + 1;
-    rig_create(&sim->rig, 0, &training);
+    rig_create(&sim->rig, 0, &elastic);
     require_ok(sim, &rig_last(&sim->rig)->error);
     rig_create(&sim->rig, 0, &means);
     require_ok(sim, &rig_last(&sim->rig)->error);
@@ -536,7 +540,7 @@ void sim_restart_server(struct elastic_sim *sim)
     const uint64_t step = training_of(sim)->checkpoints.current.step;
     const uint64_t planned_steps = training_of(sim)->planned_steps;
     const bool holds_folds = sim->rig.hold_folds;
-    const bool has_begun = training_of(sim)->checkpoints.current.pieces != NULL;
+    const bool has_begun = training_of(sim)->checkpoints.current.blobs != NULL;
     struct error error = {.code = CODE_OK};
     rig_kill(&sim->rig);
     if (rig_revive(&sim->rig, &sim->config, &error) != CODE_OK)
@@ -553,7 +557,7 @@ void sim_restart_server(struct elastic_sim *sim)
     }
     require(sim, training_of(sim)->checkpoints.current.step == step);
     require(sim, training_of(sim)->planned_steps == planned_steps);
-    require(sim, training_steps_done(training_of(sim)) >= sim->steps_done);
+    require(sim, elastic_job_steps_done(training_of(sim)) >= sim->steps_done);
     check_what_a_new_worker_needs(sim);
 }
 
@@ -566,7 +570,7 @@ void sim_begin(struct elastic_sim *sim, uint64_t seed, uint32_t microbatches,
                                 .microbatches = microbatches,
                                 .checkpoint_every = checkpoint_every};
     sim->config.records = true;
-    sim->config.pile_bytes_min = seed % 2; /* 1: the core folds early */
+    sim->config.backlog_bytes_min = seed % 2; /* 1: the core folds early */
     assert_true(rig_init(&sim->rig, &sim->config));
     sim->rig.now_ms = 1;
     sim->rig.watch = on_action;

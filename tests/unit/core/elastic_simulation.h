@@ -17,8 +17,8 @@ enum {
 /* One push: a chunk of a share, or else a piece of a checkpoint. */
 struct sim_send {
     uint64_t step;
-    struct share share; /* empty for a piece */
-    uint32_t index;     /* of the chunk or the piece */
+    struct assignment assignment; /* empty for a piece */
+    uint32_t index;               /* of the chunk or the piece */
 };
 
 /* A reply that a worker has not read yet. */
@@ -39,7 +39,7 @@ struct elastic_worker {
     uint64_t step;
     uint64_t claim_id; /* the claim that has no answer; 0: none */
     struct sim_mail order, verdict;
-    struct share share; /* that the worker computes; empty: none */
+    struct assignment assignment; /* that the worker computes; empty: none */
     uint32_t computing;
     uint64_t busy_until_ms;
     struct sim_send sends[SIM_SENDS_MAX];
@@ -69,7 +69,7 @@ struct elastic_sim {
     unsigned shares_dealt;
     uint32_t missing[SIM_SENDS_MAX]; /* the answer to the last Save */
     size_t n_missing;
-    struct piece_name pulled; /* what the last pull of a piece has got */
+    struct blob_name pulled; /* what the last pull of a piece has got */
 };
 
 /* Creates the job, without workers. */

@@ -115,11 +115,11 @@ static void healthy_workers_compute_nothing_twice(void **state)
         struct elastic_sim *sim = begin_four_workers(microbatches[i % 4], 50, chunk_ms[i / 4 % 4]);
         sim->shares_link = i >= 16;
         run_steps(sim, WARM_STEPS);
-        const unsigned dealt = sim->shares_dealt;
+        const unsigned assigned = sim->shares_dealt;
         run_steps(sim, SIM_STEPS);
         assert_int_equal(all_computed(sim), SIM_STEPS * sim->microbatches);
         if (sim->workers[0].chunk_ms >= 50) /* a push is expensive, so a worker gets one share */
-            assert_in_range(sim->shares_dealt - dealt, 0, 4 * (SIM_STEPS - WARM_STEPS));
+            assert_in_range(sim->shares_dealt - assigned, 0, 4 * (SIM_STEPS - WARM_STEPS));
         finish(sim);
     }
 }

@@ -277,7 +277,7 @@ static void borrow(struct fixture *f, const float values[static 3])
     for (uint32_t w = 0; w < 8; w++)
         assert_int_equal(push_value(f, offer_of("borrower", w, 1, true), values[w % 3]), CODE_OK);
     assert_int_equal(stats(f).folds_early, 0);
-    assert_in_range(stats(f).memory_lent, 6 * MODEL, 8 * MODEL);
+    assert_in_range(stats(f).memory_borrowed, 6 * MODEL, 8 * MODEL);
     f->spec.rules.world_size = 2;
 }
 
@@ -292,7 +292,7 @@ static void a_new_job_gets_lent_memory_when_the_borrower_has_folded(void **state
     assert_int_equal(f->rig.peers[1].intake.state, INTAKE_WAITING);
     rig_run_folds(&f->rig);
     assert_int_equal(f->rig.peers[1].intake.state, INTAKE_GRANTED);
-    assert_int_equal(stats(f).memory_lent, 0);
+    assert_int_equal(stats(f).memory_borrowed, 0);
     assert_in_range(stats(f).memory_kept, 0, MEMORY - stats(f).accumulators_used - MODEL);
 }
 
@@ -347,7 +347,7 @@ static void a_restart_recalls_a_loan_before_a_later_job_fills_its_room(void **st
     take_memory(f, 0);
     rig_kill(&f->rig);
     assert_int_equal(rig_revive(&f->rig, &config, NULL), CODE_OK);
-    assert_int_equal(stats(f).memory_lent, 0);
+    assert_int_equal(stats(f).memory_borrowed, 0);
 }
 
 /* Round 1 is complete while round 0 closes. 256 + 1 is no bf16, so round 1 must get the 1. */
@@ -366,7 +366,7 @@ static void a_restart_with_less_memory_carries_on_what_rounding_took_away(void *
     f->nodes[W] = (struct node_spec){"w", DTYPE_BF16, shape, 1, true, WORKERS, false, false};
     f->spec.rules = rig_rules(WORKERS);
     f->spec.rules.error_feedback = true;
-    config.pile_bytes_min = MEMORY; /* no push waits for an early fold */
+    config.backlog_bytes_min = MEMORY; /* no push waits for an early fold */
     rig_restart(&f->rig, &config);
     create(f, 0, "job", 0);
     f->rig.hold_folds = true;

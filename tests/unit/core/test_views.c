@@ -184,7 +184,7 @@ static void what_a_view_shows_stays_until_it_is_ended(void **state)
     assert_shows(f->rig.viewed[1], 1);
     rig_end_view(&f->rig, 0, EVENT_SENT);
     assert_int_equal(stats(f).views, 1);
-    assert_int_equal(stats(f).memory_lent, 0);
+    assert_int_equal(stats(f).memory_borrowed, 0);
 }
 
 /* Two jobs. A worker holds views of all rounds of the first job for ever. */
@@ -222,7 +222,7 @@ static void a_segment_that_comes_back_after_its_round_is_used_again(void **state
         }
     }
     assert_true(last <= ROUNDS_KEPT + 3);
-    assert_int_equal(stats(f).memory_lent, 0);
+    assert_int_equal(stats(f).memory_borrowed, 0);
 }
 
 static void a_lost_view_is_never_written_again(void **state)

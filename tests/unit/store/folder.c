@@ -59,13 +59,13 @@ void sample_records(struct record records[SAMPLES], struct list *all, uint64_t j
     }
     struct record push = {
         .kind = RECORD_PUSH,
-        .push = {.key = {.sequence = 7, .print = {.body_bytes = sizeof body, .weight = 1}},
+        .push = {.key = {.sequence = 7, .digest = {.body_bytes = sizeof body, .weight = 1}},
                  .terms = &term,
                  .n_terms = 1,
                  .body = (unsigned char *)body}};
     records[0] = (struct record){.kind = RECORD_PART, .spec = spec};
     records[1] = push;
-    records[1].push.key.print.final = true;
+    records[1].push.key.digest.final = true;
     records[2] = (struct record){.kind = RECORD_CLOSING};
     records[3] = (struct record){
         .kind = RECORD_SUMS,

@@ -126,7 +126,7 @@ static void start(uint64_t now_ms, uint64_t key_version)
     struct core_config config = rig_config_of(1 << 30);
     struct store_summary summary;
     struct error error;
-    sizes.renew = 64 << 10;
+    sizes.compact = 64 << 10;
     sizes.ahead = 16 << 10;
     config.key_version = key_version;
     struct store *store = disk_store_new(&sizes);

@@ -57,7 +57,7 @@ static void records_come_back_as_they_were_written(void **state)
             assert_int_equal(record.spec->nodes[0].shape[0], SAMPLE_ELEMENTS);
         } else if (record.kind == RECORD_PUSH) {
             assert_int_equal(record.push.key.sequence, records[n].push.key.sequence);
-            assert_int_equal(record.push.key.print.final, records[n].push.key.print.final);
+            assert_int_equal(record.push.key.digest.final, records[n].push.key.digest.final);
             assert_memory_equal(record.push.body, records[n].push.body,
                                 SAMPLE_ELEMENTS * sizeof(float));
             free(record.push.body);
@@ -103,7 +103,7 @@ static void entries_with_any_contents_are_read_safely(void **state)
             }
             bool good = entry_read(copy, &scratch, &record) == NULL;
             if (good && record_kind_has_body(record.kind) && record.push.n_terms > 0 &&
-                record.push.key.print.body_bytes > PUSH_INLINE_BYTES)
+                record.push.key.digest.body_bytes > PUSH_INLINE_BYTES)
                 free(record.push.body);
             if (good && (record.kind == RECORD_SUMS || record.kind == RECORD_RESIDUALS))
                 free(record.sums.data);

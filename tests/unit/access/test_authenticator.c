@@ -10,7 +10,7 @@
 
 #include <cmocka.h>
 
-#include "access/gate.h"
+#include "access/authenticator.h"
 
 enum {
     NOW = 1000
@@ -21,7 +21,7 @@ static const unsigned char new_pin[PIN_BYTES] = {2};
 
 struct place {
     char folder[64];
-    struct gate *gate;
+    struct authenticator *authenticator;
 };
 
 static int setup(void **state)
@@ -31,8 +31,8 @@ static int setup(void **state)
     *state = p;
     if (mkdtemp(p->folder) == NULL)
         return -1;
-    p->gate = gate_new(p->folder, pin, NULL);
-    return p->gate == NULL;
+    p->authenticator = authenticator_new(p->folder, pin, NULL);
+    return p->authenticator == NULL;
 }
 
 static int teardown(void **state)
@@ -44,7 +44,7 @@ static int teardown(void **state)
         snprintf(path, sizeof path, "%s/%s", p->folder, files[i]);
         unlink(path);
     }
-    gate_free(p->gate);
+    authenticator_free(p->authenticator);
     int failed = rmdir(p->folder); /* fails if a temporary file was left */
     free(p);
     return failed;
@@ -75,15 +75,15 @@ static void a_second_server_accepts_the_same_tokens(void **state)
 {
     struct place *p = *state;
     char text[TOKEN_TEXT_MAX];
-    struct visitor visitor;
+    struct principal principal;
     struct stat file;
     make(p, "role=worker,job=a,note=alice", text);
-    struct gate *second = gate_new(p->folder, pin, NULL);
+    struct authenticator *second = authenticator_new(p->folder, pin, NULL);
     assert_non_null(second);
-    assert_int_equal(gate_admit(second, text, NOW, &visitor, NULL), CODE_OK);
-    assert_string_equal(visitor.note, "alice");
-    assert_int_equal(visitor.rights.role, ROLE_WORKER);
-    gate_free(second);
+    assert_int_equal(authenticator_admit(second, text, NOW, &principal, NULL), CODE_OK);
+    assert_string_equal(principal.note, "alice");
+    assert_int_equal(principal.rights.role, ROLE_WORKER);
+    authenticator_free(second);
     snprintf(text, sizeof text, "%s/" ROOT_TOKEN_FILE, p->folder);
     assert_int_equal(stat(text, &file), 0);
     assert_int_equal(file.st_mode & 0777, 0600);
@@ -95,7 +95,7 @@ static void strangers_are_refused_with_the_reason(void **state)
     char good[TOKEN_TEXT_MAX];
     char root[TOKEN_TEXT_MAX];
     struct error error;
-    struct visitor visitor;
+    struct principal principal;
     static const unsigned char other_key[TOKEN_KEY_BYTES] = {5};
     make(p, "until=2026-12-24T12:00Z", good);
     token_root(pin, other_key, root);
@@ -111,17 +111,20 @@ static void strangers_are_refused_with_the_reason(void **state)
         {good, 1798113600, "was valid until 2026-12-24 12:00 UTC"},
     };
     for (size_t i = 0; i < sizeof cases / sizeof *cases; i++) {
-        assert_int_equal(gate_admit(p->gate, cases[i].text, cases[i].now_s, &visitor, &error),
+        assert_int_equal(authenticator_admit(p->authenticator, cases[i].text, cases[i].now_s,
+                                             &principal, &error),
                          CODE_UNAUTHENTICATED);
         if (strstr(error.message, cases[i].message) == NULL)
             fail_msg("%s", error.message);
     }
-    assert_int_equal(gate_admit(p->gate, good, 1798113599, &visitor, &error), CODE_OK);
+    assert_int_equal(authenticator_admit(p->authenticator, good, 1798113599, &principal, &error),
+                     CODE_OK);
 }
 
-static enum code recheck(struct place *p, struct visitor *visitor, struct error *error)
+static enum code recheck(struct place *p, struct principal *principal, struct error *error)
 {
-    return gate_decide(p->gate, visitor, &(struct access){VERB_READ, "", 0}, NOW, error);
+    return authenticator_decide(p->authenticator, principal, &(struct access){VERB_READ, "", 0},
+                                NOW, error);
 }
 
 static void revoking_a_token_revokes_all_that_came_from_it(void **state)
@@ -130,20 +133,23 @@ static void revoking_a_token_revokes_all_that_came_from_it(void **state)
     char parent[TOKEN_TEXT_MAX];
     char child[TOKEN_TEXT_MAX];
     char other[TOKEN_TEXT_MAX];
-    struct visitor visitors[2];
+    struct principal visitors[2];
     struct error error;
     make(p, "job=a*", parent);
     make(p, "job=a", other);
     assert_int_equal(token_narrow(parent, "worker=1", child, sizeof child, NULL), CODE_OK);
-    assert_int_equal(gate_admit(p->gate, child, NOW, &visitors[0], NULL), CODE_OK);
-    assert_int_equal(gate_admit(p->gate, other, NOW, &visitors[1], NULL), CODE_OK);
+    assert_int_equal(authenticator_admit(p->authenticator, child, NOW, &visitors[0], NULL),
+                     CODE_OK);
+    assert_int_equal(authenticator_admit(p->authenticator, other, NOW, &visitors[1], NULL),
+                     CODE_OK);
     assert_int_equal(token_revoke(p->folder, id_of(parent), NULL), CODE_OK);
     assert_int_equal(recheck(p, &visitors[0], &error), CODE_OK); /* not read yet */
-    assert_int_equal(gate_refresh(p->gate, NULL), CODE_OK);
+    assert_int_equal(authenticator_refresh(p->authenticator, NULL), CODE_OK);
     assert_int_equal(recheck(p, &visitors[0], &error), CODE_UNAUTHENTICATED);
     assert_non_null(strstr(error.message, "was revoked"));
     assert_int_equal(recheck(p, &visitors[1], &error), CODE_OK);
-    assert_int_equal(gate_admit(p->gate, child, NOW, &visitors[0], NULL), CODE_UNAUTHENTICATED);
+    assert_int_equal(authenticator_admit(p->authenticator, child, NOW, &visitors[0], NULL),
+                     CODE_UNAUTHENTICATED);
 }
 
 /* The server must be able to read what root has written to its folder. */
@@ -171,12 +177,12 @@ static void a_new_root_token_ends_all_tokens(void **state)
     struct place *p = *state;
     static const unsigned char key[TOKEN_KEY_BYTES] = {7};
     char text[TOKEN_TEXT_MAX];
-    struct visitor visitor;
+    struct principal principal;
     make(p, "job=a", text);
-    assert_int_equal(gate_admit(p->gate, text, NOW, &visitor, NULL), CODE_OK);
+    assert_int_equal(authenticator_admit(p->authenticator, text, NOW, &principal, NULL), CODE_OK);
     assert_int_equal(root_token_write(p->folder, pin, key, NULL), CODE_OK);
-    assert_int_equal(gate_refresh(p->gate, NULL), CODE_OK);
-    assert_int_equal(recheck(p, &visitor, NULL), CODE_UNAUTHENTICATED);
+    assert_int_equal(authenticator_refresh(p->authenticator, NULL), CODE_OK);
+    assert_int_equal(recheck(p, &principal, NULL), CODE_UNAUTHENTICATED);
 }
 
 static void a_new_certificate_changes_the_pin_and_no_key(void **state)
@@ -185,13 +191,13 @@ static void a_new_certificate_changes_the_pin_and_no_key(void **state)
     char old[TOKEN_TEXT_MAX];
     char text[TOKEN_TEXT_MAX];
     struct token token;
-    struct visitor visitor;
+    struct principal principal;
     make(p, "job=a", old);
-    assert_int_equal(gate_set_pin(p->gate, new_pin, NULL), CODE_OK);
+    assert_int_equal(authenticator_set_pin(p->authenticator, new_pin, NULL), CODE_OK);
     make(p, "job=a", text);
     assert_int_equal(token_parse(text, &token, NULL), CODE_OK);
     assert_memory_equal(token.pin, new_pin, sizeof new_pin);
-    assert_int_equal(gate_admit(p->gate, old, NOW, &visitor, NULL), CODE_OK);
+    assert_int_equal(authenticator_admit(p->authenticator, old, NOW, &principal, NULL), CODE_OK);
 }
 
 static void broken_files_change_nothing(void **state)
@@ -199,35 +205,35 @@ static void broken_files_change_nothing(void **state)
     struct place *p = *state;
     char path[128];
     char text[TOKEN_TEXT_MAX];
-    struct visitor visitor;
+    struct principal principal;
     struct error error;
     make(p, "job=a", text);
-    assert_int_equal(gate_admit(p->gate, text, NOW, &visitor, NULL), CODE_OK);
+    assert_int_equal(authenticator_admit(p->authenticator, text, NOW, &principal, NULL), CODE_OK);
     snprintf(path, sizeof path, "%s/" REVOKED_FILE, p->folder);
     FILE *file = fopen(path, "w");
     fputs("# comment\n\nnot an id\n", file);
     fclose(file);
-    assert_int_equal(gate_refresh(p->gate, &error), CODE_MALFORMED);
+    assert_int_equal(authenticator_refresh(p->authenticator, &error), CODE_MALFORMED);
     snprintf(path, sizeof path, "%s/" ROOT_TOKEN_FILE, p->folder);
     assert_int_equal(truncate(path, 20), 0);
-    assert_int_equal(gate_refresh(p->gate, &error), CODE_INVALID_ARGUMENT);
+    assert_int_equal(authenticator_refresh(p->authenticator, &error), CODE_INVALID_ARGUMENT);
     assert_non_null(strstr(error.message, ROOT_TOKEN_FILE));
-    assert_int_equal(recheck(p, &visitor, NULL), CODE_OK);
-    assert_int_equal(gate_admit(p->gate, text, NOW, &visitor, NULL), CODE_OK);
+    assert_int_equal(recheck(p, &principal, NULL), CODE_OK);
+    assert_int_equal(authenticator_admit(p->authenticator, text, NOW, &principal, NULL), CODE_OK);
 }
 
 static void rights_of_a_certificate_use_the_same_rules(void **state)
 {
     (void)state;
-    struct visitor visitor;
+    struct principal principal;
     struct error error;
-    assert_int_equal(visitor_from_rules("role=worker,job=a-*,worker=0-3,note=bob", &visitor, NULL),
-                     CODE_OK);
-    assert_int_equal(access_allows(&visitor.rights, VERB_PUSH, "a-1", 4, NOW), DENIED_WORKER);
-    assert_string_equal(visitor.note, "bob");
-    assert_int_equal(visitor_from_rules("colour=red", &visitor, &error), CODE_INVALID_ARGUMENT);
-    assert_int_equal(visitor_from_rules("", &visitor, &error), CODE_INVALID_ARGUMENT);
-    assert_int_equal(visitor_from_rules("role=worker,key=abc", &visitor, &error),
+    assert_int_equal(
+        principal_from_rules("role=worker,job=a-*,worker=0-3,note=bob", &principal, NULL), CODE_OK);
+    assert_int_equal(access_allows(&principal.rights, VERB_PUSH, "a-1", 4, NOW), DENIED_WORKER);
+    assert_string_equal(principal.note, "bob");
+    assert_int_equal(principal_from_rules("colour=red", &principal, &error), CODE_INVALID_ARGUMENT);
+    assert_int_equal(principal_from_rules("", &principal, &error), CODE_INVALID_ARGUMENT);
+    assert_int_equal(principal_from_rules("role=worker,key=abc", &principal, &error),
                      CODE_INVALID_ARGUMENT);
 }
 
@@ -241,7 +247,7 @@ static void too_many_revoked_tokens_are_an_error(void **state)
     for (unsigned id = 0; id < 101000; id++)
         fprintf(file, "%08x\n", id);
     fclose(file);
-    assert_int_equal(gate_refresh(p->gate, &error), CODE_RESOURCE_EXHAUSTED);
+    assert_int_equal(authenticator_refresh(p->authenticator, &error), CODE_RESOURCE_EXHAUSTED);
 }
 
 #define IN_A_PLACE(test) cmocka_unit_test_setup_teardown(test, setup, teardown)

@@ -1,8 +1,8 @@
-/* 1. gate_new() reads root.token. If the file is missing, it is made with a random key. link()
+/* 1. authenticator_new() reads root.token. If the file is missing, it is made with a random key. link()
  *    gives it its name, so two servers with one folder agree on the key.
- * 2. gate_refresh() reads the files again. If one has changed, the version changes.
- * 3. gate_decide() sees the new version, and looks for the token among the revoked ones. */
-#include "access/gate.h"
+ * 2. authenticator_refresh() reads the files again. If one has changed, the version changes.
+ * 3. authenticator_decide() sees the new version, and looks for the token among the revoked ones. */
+#include "access/authenticator.h"
 
 #include <errno.h>
 #include <fcntl.h>
@@ -30,7 +30,7 @@ struct revoked {
     size_t n;
 };
 
-struct gate {
+struct authenticator {
     char folder[PATH_ROOM - 40];
     char root_path[PATH_ROOM], revoked_path[PATH_ROOM];
     pthread_mutex_t lock; /* protects the fields up to `revoked` */
@@ -156,187 +156,192 @@ static enum code read_root(const char *path, struct token *root, struct error *e
 }
 
 /* The gate is locked. */
-static enum code read_token_files(struct gate *gate, struct error *error)
+static enum code read_token_files(struct authenticator *authenticator, struct error *error)
 {
     struct token root;
     struct revoked revoked = {NULL, 0};
-    enum code code = read_root(gate->root_path, &root, error);
+    enum code code = read_root(authenticator->root_path, &root, error);
     if (code == CODE_OK)
-        code = read_revoked(gate->revoked_path, &revoked, error);
+        code = read_revoked(authenticator->revoked_path, &revoked, error);
     if (code == CODE_OK) {
-        memcpy(gate->key, root.key, sizeof root.key);
-        memcpy(gate->pin, root.pin, sizeof root.pin);
-        gate->has_pin = root.has_pin;
-        struct revoked old = gate->revoked;
-        gate->revoked = revoked;
+        memcpy(authenticator->key, root.key, sizeof root.key);
+        memcpy(authenticator->pin, root.pin, sizeof root.pin);
+        authenticator->has_pin = root.has_pin;
+        struct revoked old = authenticator->revoked;
+        authenticator->revoked = revoked;
         revoked = old;
-        atomic_fetch_add(&gate->version, 1);
+        atomic_fetch_add(&authenticator->version, 1);
     }
     free(revoked.ids);
     OPENSSL_cleanse(&root, sizeof root);
     return code;
 }
 
-enum code gate_refresh(struct gate *gate, struct error *error)
+enum code authenticator_refresh(struct authenticator *authenticator, struct error *error)
 {
     enum code code = CODE_OK;
-    pthread_mutex_lock(&gate->lock);
+    pthread_mutex_lock(&authenticator->lock);
     /* Unknown peers cause this check with each connection, so it must be cheap. */
-    const bool root_changed = stamp_renew(&gate->root_stamp, gate->root_path);
-    if (stamp_renew(&gate->revoked_stamp, gate->revoked_path) || root_changed)
-        code = read_token_files(gate, error);
+    const bool root_changed = stamp_renew(&authenticator->root_stamp, authenticator->root_path);
+    if (stamp_renew(&authenticator->revoked_stamp, authenticator->revoked_path) || root_changed)
+        code = read_token_files(authenticator, error);
     if (code != CODE_OK)
-        gate->root_stamp.size = -1; /* no file has this size: the next call reads them again */
-    pthread_mutex_unlock(&gate->lock);
+        authenticator->root_stamp.size =
+            -1; /* no file has this size: the next call reads them again */
+    pthread_mutex_unlock(&authenticator->lock);
     return code;
 }
 
-enum code gate_set_pin(struct gate *gate, const unsigned char pin[static PIN_BYTES],
-                       struct error *error)
+enum code authenticator_set_pin(struct authenticator *authenticator,
+                                const unsigned char pin[static PIN_BYTES], struct error *error)
 {
-    enum code code = gate_refresh(gate, error); /* the tool may have written a new key */
-    pthread_mutex_lock(&gate->lock);
-    if (code == CODE_OK && (!gate->has_pin || memcmp(gate->pin, pin, PIN_BYTES) != 0))
-        code = write_root(gate->folder, pin, gate->key, true, error);
+    enum code code =
+        authenticator_refresh(authenticator, error); /* the tool may have written a new key */
+    pthread_mutex_lock(&authenticator->lock);
+    if (code == CODE_OK &&
+        (!authenticator->has_pin || memcmp(authenticator->pin, pin, PIN_BYTES) != 0))
+        code = write_root(authenticator->folder, pin, authenticator->key, true, error);
     if (code == CODE_OK) {
-        memcpy(gate->pin, pin, PIN_BYTES);
-        gate->has_pin = true;
+        memcpy(authenticator->pin, pin, PIN_BYTES);
+        authenticator->has_pin = true;
     }
-    pthread_mutex_unlock(&gate->lock);
+    pthread_mutex_unlock(&authenticator->lock);
     return code;
 }
 
-struct gate *gate_new(const char *folder, const unsigned char pin[static PIN_BYTES],
-                      struct error *error)
+struct authenticator *authenticator_new(const char *folder,
+                                        const unsigned char pin[static PIN_BYTES],
+                                        struct error *error)
 {
     unsigned char key[TOKEN_KEY_BYTES];
-    struct gate *gate = calloc(1, sizeof *gate);
-    if (gate == NULL || RAND_bytes(key, sizeof key) != 1) {
+    struct authenticator *authenticator = calloc(1, sizeof *authenticator);
+    if (authenticator == NULL || RAND_bytes(key, sizeof key) != 1) {
         error_set(error, CODE_UNAVAILABLE, "no memory for tokens");
-        free(gate);
+        free(authenticator);
         return NULL;
     }
-    snprintf(gate->folder, sizeof gate->folder, "%s", folder);
-    snprintf(gate->root_path, PATH_ROOM, "%s/" ROOT_TOKEN_FILE, folder);
-    snprintf(gate->revoked_path, PATH_ROOM, "%s/" REVOKED_FILE, folder);
-    pthread_mutex_init(&gate->lock, NULL);
+    snprintf(authenticator->folder, sizeof authenticator->folder, "%s", folder);
+    snprintf(authenticator->root_path, PATH_ROOM, "%s/" ROOT_TOKEN_FILE, folder);
+    snprintf(authenticator->revoked_path, PATH_ROOM, "%s/" REVOKED_FILE, folder);
+    pthread_mutex_init(&authenticator->lock, NULL);
     enum code code = CODE_OK;
-    if (access(gate->root_path, F_OK) != 0)
-        code = write_root(gate->folder, pin, key, false, error);
+    if (access(authenticator->root_path, F_OK) != 0)
+        code = write_root(authenticator->folder, pin, key, false, error);
     OPENSSL_cleanse(key, sizeof key);
     if (code == CODE_OK)
-        code = gate_set_pin(gate, pin, error);
+        code = authenticator_set_pin(authenticator, pin, error);
     if (code == CODE_OK)
-        return gate;
-    gate_free(gate);
+        return authenticator;
+    authenticator_free(authenticator);
     return NULL;
 }
 
-void gate_free(struct gate *gate)
+void authenticator_free(struct authenticator *authenticator)
 {
-    if (gate == NULL)
+    if (authenticator == NULL)
         return;
-    pthread_mutex_destroy(&gate->lock);
-    free(gate->revoked.ids);
-    OPENSSL_cleanse(gate->key, sizeof gate->key);
-    free(gate);
+    pthread_mutex_destroy(&authenticator->lock);
+    free(authenticator->revoked.ids);
+    OPENSSL_cleanse(authenticator->key, sizeof authenticator->key);
+    free(authenticator);
 }
 
 /* -- Visitors -- */
 
-void visitor_trusted(struct visitor *visitor)
+void principal_trusted(struct principal *principal)
 {
-    *visitor = (struct visitor){.trusted = true};
-    rights_all(&visitor->rights);
+    *principal = (struct principal){.trusted = true};
+    rights_all(&principal->rights);
 }
 
-static void visitor_set(struct visitor *visitor, const struct token *token)
+static void principal_set(struct principal *principal, const struct token *token)
 {
-    visitor->rights = token->rights;
-    visitor->quota = token->quota;
-    memcpy(visitor->note, token->note, sizeof visitor->note);
+    principal->rights = token->rights;
+    principal->quota = token->quota;
+    memcpy(principal->note, token->note, sizeof principal->note);
 }
 
 /* The lock is held. */
-static bool is_revoked(const struct gate *gate, const struct token_ids *ids)
+static bool is_revoked(const struct authenticator *authenticator, const struct token_ids *ids)
 {
     if (ids->n == 0) /* a certificate */
         return false;
-    if (ids->at[0] != token_id(gate->key))
+    if (ids->at[0] != token_id(authenticator->key))
         return true;
-    for (size_t i = 0; i < gate->revoked.n; i++)
+    for (size_t i = 0; i < authenticator->revoked.n; i++)
         for (size_t k = 0; k < ids->n; k++)
-            if (gate->revoked.ids[i] == ids->at[k])
+            if (authenticator->revoked.ids[i] == ids->at[k])
                 return true;
     return false;
 }
 
-static enum code refuse_revoked(const struct visitor *visitor, struct error *error)
+static enum code refuse_revoked(const struct principal *principal, struct error *error)
 {
     return error_set(error, CODE_UNAUTHENTICATED,
                      "the token %s was revoked; make a new one with 'gradfoldctl token new'",
-                     visitor->id);
+                     principal->id);
 }
 
-enum code gate_admit(struct gate *gate, const char *text, uint64_t now_s, struct visitor *visitor,
-                     struct error *error)
+enum code authenticator_admit(struct authenticator *authenticator, const char *text, uint64_t now_s,
+                              struct principal *principal, struct error *error)
 {
     struct token token;
-    *visitor = (struct visitor){.version = atomic_load(&gate->version)};
+    *principal = (struct principal){.version = atomic_load(&authenticator->version)};
     if (text == NULL || text[0] == '\0')
         return error_set(error, CODE_UNAUTHENTICATED, TOKEN_IS_MISSING);
     if (token_parse(text, &token, error) != CODE_OK)
         return error->code = CODE_UNAUTHENTICATED;
-    token_id_text(token_id(token.key), visitor->id);
+    token_id_text(token_id(token.key), principal->id);
     if (token.unknown.n > 0)
         return error_set(error, CODE_UNAUTHENTICATED,
                          "the token %s has the rule '%.*s', which this server does not support; "
                          "upgrade the server",
-                         visitor->id, (int)token.unknown.n, token.unknown.text);
-    pthread_mutex_lock(&gate->lock);
-    bool right = token_verify(&token, gate->key, &visitor->ids);
-    bool revoked = right && is_revoked(gate, &visitor->ids);
-    pthread_mutex_unlock(&gate->lock);
+                         principal->id, (int)token.unknown.n, token.unknown.text);
+    pthread_mutex_lock(&authenticator->lock);
+    bool right = token_verify(&token, authenticator->key, &principal->ids);
+    bool revoked = right && is_revoked(authenticator, &principal->ids);
+    pthread_mutex_unlock(&authenticator->lock);
     if (right)
-        visitor_set(visitor, &token);
+        principal_set(principal, &token);
     OPENSSL_cleanse(&token, sizeof token);
     if (!right)
         return error_set(
             error, CODE_UNAUTHENTICATED,
             "the token %s was not issued by this server; make a new one with 'gradfold "
             "token new'",
-            visitor->id);
+            principal->id);
     if (revoked)
-        return refuse_revoked(visitor, error);
-    return gate_decide(gate, visitor, &(struct access){VERB_METRICS, "", 0}, now_s, error);
+        return refuse_revoked(principal, error);
+    return authenticator_decide(authenticator, principal, &(struct access){VERB_METRICS, "", 0},
+                                now_s, error);
 }
 
-enum code gate_decide(struct gate *gate, struct visitor *visitor, const struct access *asked,
-                      uint64_t now_s, struct error *error)
+enum code authenticator_decide(struct authenticator *authenticator, struct principal *principal,
+                               const struct access *asked, uint64_t now_s, struct error *error)
 {
-    if (visitor->trusted)
+    if (principal->trusted)
         return CODE_OK;
-    unsigned version = atomic_load_explicit(&gate->version, memory_order_relaxed);
-    if (visitor->version != version) {
-        pthread_mutex_lock(&gate->lock);
-        bool revoked = is_revoked(gate, &visitor->ids);
-        pthread_mutex_unlock(&gate->lock);
+    unsigned version = atomic_load_explicit(&authenticator->version, memory_order_relaxed);
+    if (principal->version != version) {
+        pthread_mutex_lock(&authenticator->lock);
+        bool revoked = is_revoked(authenticator, &principal->ids);
+        pthread_mutex_unlock(&authenticator->lock);
         if (revoked)
-            return refuse_revoked(visitor, error);
-        visitor->version = version;
+            return refuse_revoked(principal, error);
+        principal->version = version;
     }
     enum denial denial =
-        access_allows(&visitor->rights, asked->verb, asked->job, asked->worker, now_s);
-    return access_explain(denial, &visitor->rights, visitor->id, asked->verb, asked->job,
+        access_allows(&principal->rights, asked->verb, asked->job, asked->worker, now_s);
+    return access_explain(denial, &principal->rights, principal->id, asked->verb, asked->job,
                           asked->worker, now_s, error);
 }
 
-enum code visitor_from_rules(const char *rules, struct visitor *visitor, struct error *error)
+enum code principal_from_rules(const char *rules, struct principal *principal, struct error *error)
 {
     struct token token;
     enum code code = token_parse_rules(rules, &token, error);
-    *visitor = (struct visitor){.trusted = false};
+    *principal = (struct principal){.trusted = false};
     if (code == CODE_OK)
-        visitor_set(visitor, &token);
+        principal_set(principal, &token);
     return code;
 }

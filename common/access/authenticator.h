@@ -14,7 +14,7 @@
 #define REVOKED_FILE    "revoked"
 
 /* The owner of a connection or of an HTTP request. */
-struct visitor {
+struct principal {
     bool trusted; /* the client may do everything without a token */
     struct rights rights;
     struct token_quota quota;
@@ -24,33 +24,36 @@ struct visitor {
     unsigned version;          /* gate.version at the last check for revocation */
 };
 
-struct gate;
+struct authenticator;
 
 /* Reads the files, or makes them. pin: of the server's key, for the root token. Returns NULL on
  * failure. */
-MUST_USE struct gate *gate_new(const char *folder, const unsigned char pin[static PIN_BYTES],
-                               struct error *error);
+MUST_USE struct authenticator *authenticator_new(const char *folder,
+                                                 const unsigned char pin[static PIN_BYTES],
+                                                 struct error *error);
 
 /* NULL is allowed. */
-void gate_free(struct gate *gate);
+void authenticator_free(struct authenticator *authenticator);
 
 /* Reads the files again. On failure the gate keeps what it has. */
-MUST_USE enum code gate_refresh(struct gate *gate, struct error *error);
+MUST_USE enum code authenticator_refresh(struct authenticator *authenticator, struct error *error);
 
 /* Writes the pin of a new certificate into the root token. */
-MUST_USE enum code gate_set_pin(struct gate *gate, const unsigned char pin[static PIN_BYTES],
-                                struct error *error);
+MUST_USE enum code authenticator_set_pin(struct authenticator *authenticator,
+                                         const unsigned char pin[static PIN_BYTES],
+                                         struct error *error);
 
 /* A client without a token that may do everything. */
-void visitor_trusted(struct visitor *visitor);
+void principal_trusted(struct principal *principal);
 
 /* Checks a token. text: NULL or "" for none. CODE_UNAUTHENTICATED: the message says why. */
-MUST_USE enum code gate_admit(struct gate *gate, const char *text, uint64_t now_s,
-                              struct visitor *visitor, struct error *error);
+MUST_USE enum code authenticator_admit(struct authenticator *authenticator, const char *text,
+                                       uint64_t now_s, struct principal *principal,
+                                       struct error *error);
 
 /* The rights of a client certificate, written like the rules of a token. */
-MUST_USE enum code visitor_from_rules(const char *rules, struct visitor *visitor,
-                                      struct error *error);
+MUST_USE enum code principal_from_rules(const char *rules, struct principal *principal,
+                                        struct error *error);
 
 /* What a client wants to do. See access_allows(). */
 struct access {
@@ -63,13 +66,14 @@ struct access {
  * about a connection that is open already. Cheap, unless the files have changed.
  * CODE_UNAUTHENTICATED: the token has expired or was revoked. CODE_PERMISSION_DENIED: it does not
  * allow this. */
-MUST_USE enum code gate_decide(struct gate *gate, struct visitor *visitor,
-                               const struct access *asked, uint64_t now_s, struct error *error);
+MUST_USE enum code authenticator_decide(struct authenticator *authenticator,
+                                        struct principal *principal, const struct access *asked,
+                                        uint64_t now_s, struct error *error);
 
 /* Answers of the server name only jobs that the visitor sees. Its role was checked before. */
-static inline bool visitor_sees(const struct visitor *visitor, const char *job)
+static inline bool principal_sees(const struct principal *principal, const char *job)
 {
-    return access_allows(&visitor->rights, VERB_METRICS, job, 0, 0) == DENIED_NOTHING;
+    return access_allows(&principal->rights, VERB_METRICS, job, 0, 0) == DENIED_NOTHING;
 }
 
 /* -- For the tool, which changes the files while the server runs -- */
