@@ -141,7 +141,7 @@ static void logging_change(struct server *s, const struct reply *reply, const ch
              LOG_TEXT("peer", net_peer_name(reply->peer)));
 }
 
-/* -- The story of a push, at the level debug. These lines are not limited. -- */
+/* -- The trace of a push, at the level debug. These lines are not limited. -- */
 
 void logging_push_event(const struct server *s, const struct event *event)
 {

@@ -8,7 +8,8 @@
  *
  * What can go wrong:
  *   3  the state is damaged: step 3 begins again without it, or without the damaged job
- *   3  an I/O loop is stuck: systemd gets no more signs of life, and restarts the process */
+ *   3  an I/O loop is stuck: systemd gets no more watchdog notifications, and restarts the
+ *      process */
 #include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
@@ -70,7 +71,7 @@ static void raise_descriptor_limit(struct server_options *options, struct log *l
     struct rlimit limit;
     uint64_t wanted = options->max_connections + SPARE_DESCRIPTORS;
     wanted += wanted / (DESCRIPTORS_PER_SEGMENT - 1);
-    /* Clients can fill all places at once. */
+    /* Clients can open the maximum number of connections at once. */
     const uint64_t ample = wanted + 4 * SPARE_DESCRIPTORS + options->answered_places;
     if (getrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur >= ample)
         return;
@@ -78,7 +79,7 @@ static void raise_descriptor_limit(struct server_options *options, struct log *l
     setrlimit(RLIMIT_NOFILE, &limit);
     if (getrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur >= ample)
         return;
-    /* Handshakes keep their least places, unless that would take half of all descriptors. */
+    /* Handshakes keep their minimum of descriptors, unless that is half of all descriptors. */
     const uint64_t usable = limit.rlim_cur - limit.rlim_cur / DESCRIPTORS_PER_SEGMENT;
     const uint64_t with_places = 2 * SPARE_DESCRIPTORS + LIMIT_ANSWERED / 2;
     options->answered_places = usable > 2 * with_places ? LIMIT_ANSWERED / 2 : 0;
@@ -126,7 +127,7 @@ static void delete_old_sockets(void)
     globfree(&found);
 }
 
-/* Without --unix, the socket lies in a new folder that only this user can enter. The folder is
+/* Without --unix, the socket is in a new folder that only this user can enter. The folder is
  * locked until the process ends. Without a folder, there is no socket, and workers on this host
  * send their tensors. Returns the descriptor of the folder, or -1. */
 static int choose_socket(struct server_options *options, char *folder)

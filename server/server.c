@@ -1,4 +1,4 @@
-/* The life of a server.
+/* The lifecycle of a server.
  *
  * 1. server_new() makes the core, the loops and the timers.
  * 2. server_start() restores the state, starts the I/O threads, opens the listeners and writes the
@@ -11,7 +11,7 @@
  * What can go wrong:
  *   2  an address is in use: server_start() returns an error, and the caller stops the server
  *   2  the state directory cannot be used: the same
- *   2  the state is damaged: its files are kept aside, and what is not whole is deleted. The caller
+ *   2  the state is damaged: its files are kept aside, and what is damaged is deleted. The caller
  *      makes a new server
  *   4  a fold takes long: step 5 waits for it */
 #include "server.h"
@@ -75,7 +75,8 @@ static bool make_core(struct server *s)
         .job_timeout_ms = o->job_timeout_ms,
         .hash_seed = hash_seed,
         .uid_seed = uid_seed,
-        /* No server makes a version in each microsecond, so a later one repeats none. */
+        /* Versions grow more slowly than the clock in microseconds, so a restart never reuses
+         * one. */
         .key_version = s->started_us,
         .fold_tasks = (unsigned)o->threads,
         .segments_max = descriptors.rlim_cur / DESCRIPTORS_PER_SEGMENT,

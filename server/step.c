@@ -118,8 +118,8 @@ static void carry_out_action(struct io_loop *l, const struct event *event, struc
     }
 }
 
-/* Nobody may hear of a step that is not written. So a failure ends the process; the next server
- * continues with all earlier steps. */
+/* No reply may reveal a step that is not logged. So a failed write ends the process, and the next
+ * server recovers all earlier steps. */
 static void write_records(struct server *s)
 {
     bool written = disk_store_write(s->store, &s->update.records);

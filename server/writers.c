@@ -3,13 +3,13 @@
  * 1. A writer is woken for sums, for a piece of a body, and when a reply waits for records. Other
  *    records wait for such a reply, or for a second at most. So a small round needs one write.
  * 2. The writer takes a task from the store, runs it without the mutex, and ends it.
- * 3. Replies that have waited for these records are sent. A connection whose body is written goes
- *    on. A round whose sums are written is closed.
+ * 3. Replies that have waited for these records are sent. A connection whose body is written
+ *    continues. A round whose sums are written is closed.
  *
  * What can go wrong:
  *   2  the disk is full       the store keeps the records, and the writer tries again. The log and
  *                             the heartbeats of waiting clients say so
- *   2  any other I/O error    the process ends at once, so that no client hears of lost records */
+ *   2  any other I/O error    the process ends at once, so that no client learns of lost records */
 #include <sched.h>
 #include <string.h>
 #include <unistd.h>

@@ -138,7 +138,7 @@ static enum code read_revoked(const char *path, struct revoked *revoked, struct 
     return code;
 }
 
-/* -- The gate -- */
+/* -- The authenticator -- */
 
 static enum code read_root(const char *path, struct token *root, struct error *error)
 {
@@ -155,7 +155,7 @@ static enum code read_root(const char *path, struct token *root, struct error *e
     return code;
 }
 
-/* The gate is locked. */
+/* The authenticator is locked. */
 static enum code read_token_files(struct authenticator *authenticator, struct error *error)
 {
     struct token root;
@@ -246,7 +246,7 @@ void authenticator_free(struct authenticator *authenticator)
     free(authenticator);
 }
 
-/* -- Visitors -- */
+/* -- Principals -- */
 
 void principal_trusted(struct principal *principal)
 {

@@ -13,7 +13,7 @@
 #define ROOT_TOKEN_FILE "root.token"
 #define REVOKED_FILE    "revoked"
 
-/* The owner of a connection or of an HTTP request. */
+/* The authenticated client of a connection or of an HTTP request. */
 struct principal {
     bool trusted; /* the client may do everything without a token */
     struct rights rights;
@@ -21,7 +21,7 @@ struct principal {
     char id[TOKEN_ID_MAX];     /* id of the client's token; "": there is none */
     char note[TOKEN_NOTE_MAX]; /* who the client's token is for; "": unknown */
     struct token_ids ids;      /* ids of the token and of those it was made from */
-    unsigned version;          /* gate.version at the last check for revocation */
+    unsigned version;          /* authenticator.version at the last check for revocation */
 };
 
 struct authenticator;
@@ -35,7 +35,7 @@ MUST_USE struct authenticator *authenticator_new(const char *folder,
 /* NULL is allowed. */
 void authenticator_free(struct authenticator *authenticator);
 
-/* Reads the files again. On failure the gate keeps what it has. */
+/* Reads the files again. On failure the authenticator keeps what it has. */
 MUST_USE enum code authenticator_refresh(struct authenticator *authenticator, struct error *error);
 
 /* Writes the pin of a new certificate into the root token. */
@@ -62,15 +62,15 @@ struct access {
     uint32_t worker;
 };
 
-/* Decides about each request of an admitted visitor. Asked for VERB_METRICS and no job, it decides
- * about a connection that is open already. Cheap, unless the files have changed.
- * CODE_UNAUTHENTICATED: the token has expired or was revoked. CODE_PERMISSION_DENIED: it does not
- * allow this. */
+/* Authorizes one request of an authenticated client. With VERB_METRICS and no job, only checks that
+ * an open connection is still authorized. Cheap, unless the token files have changed.
+ * CODE_UNAUTHENTICATED: the token has expired or was revoked. CODE_PERMISSION_DENIED: the token
+ * does not allow the request. */
 MUST_USE enum code authenticator_decide(struct authenticator *authenticator,
                                         struct principal *principal, const struct access *asked,
                                         uint64_t now_s, struct error *error);
 
-/* Answers of the server name only jobs that the visitor sees. Its role was checked before. */
+/* True if replies to this client may mention the job. The caller has checked the role. */
 static inline bool principal_sees(const struct principal *principal, const char *job)
 {
     return access_allows(&principal->rights, VERB_METRICS, job, 0, 0) == DENIED_NOTHING;

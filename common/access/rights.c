@@ -31,7 +31,7 @@ static enum role role_for(enum verb verb)
     return verb <= VERB_PART ? ROLE_WORKER : ROLE_ADMIN;
 }
 
-/* Only a push belongs to one worker. What concerns all workers needs a token for all. */
+/* Only a push is tied to one worker. Other requests need a token for all workers. */
 static bool worker_is_covered(const struct rights *rights, enum verb verb, uint32_t worker)
 {
     if (verb == VERB_PUSH)

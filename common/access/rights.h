@@ -53,7 +53,7 @@ struct rights {
     uint64_t until_s; /* seconds since 1970; TIME_FOREVER: no end */
 };
 
-/* All rights, for ever. */
+/* All rights, forever. */
 void rights_all(struct rights *rights);
 
 /* Removes from `rights` what `other` does not have. Two jobs, or two ranges of workers, that have

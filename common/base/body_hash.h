@@ -20,7 +20,7 @@ enum {
 uint64_t body_hash(const void *data, uint64_t offset, uint64_t n);
 
 /* Like body_hash(), for bytes that are scattered over vectors. The first `skip` bytes of the
- * vectors are left out. The vectors must have skip + n bytes. */
+ * vectors are omitted. The vectors must have skip + n bytes. */
 uint64_t body_hash_scattered(const struct iovec *vectors, uint64_t skip, uint64_t offset,
                              uint64_t n);
 

@@ -382,7 +382,8 @@ PART bool batch_requantize(enum dtype format, size_t n_arrays, const struct fuse
                            uint8_t *out)
 {
     const size_t each = dtype_scale_elements(format);
-    const bool divides = (in->divisor & (in->divisor - 1)) != 0; /* else `unit` does so, exactly */
+    /* False: multiplying by `unit` does the division exactly. */
+    const bool divides = (in->divisor & (in->divisor - 1)) != 0;
     const double divisor = in->divisor, unit = divides ? 1 : 1 / divisor;
     struct unrounded unrounded;
     for (size_t block = 0; block < batch->n / each; block++) {

@@ -536,7 +536,7 @@ static double take_element(struct accumulator *acc, uint64_t block, unsigned i, 
     double term = *hi;
     if (is_high && !element_is_large(acc, block, i))
         return 0;
-    if (!isfinite(term)) { /* it makes the finite contributions meaningless */
+    if (!isfinite(term)) { /* a NaN or an infinity overrides the finite contributions */
         *hi = 0;
         if (tier == 1)
             *state_lo(acc, block, i) = 0;

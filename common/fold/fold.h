@@ -155,7 +155,7 @@ MUST_USE bool fold_read(const struct fold_rule *rule, const struct accumulator *
                         uint64_t block, uint64_t n_blocks);
 
 /* The quantization error of the sums of a node: an f32 for each element. It is added to the
- * next sums, so that small values are not lost for ever. */
+ * next sums, so that small values are not lost forever. */
 struct feedback {
     const float *before; /* the residuals of the round before; NULL: none */
     float *after;        /* gets the residuals of this round */

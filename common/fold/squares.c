@@ -1,4 +1,4 @@
-/* The size of gradients, for people who watch a training. */
+/* Estimates gradient norms for monitoring. */
 #include "fold/fold.h"
 #include "fold/kernels.h"
 

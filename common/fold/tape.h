@@ -17,7 +17,7 @@ struct node {
     size_t ndim;
     enum dtype dtype;
     bool requires_grad;
-    bool auxiliary;    /* the node is no gradient, so its norm is not shown */
+    bool auxiliary;    /* the node is not a gradient, so its norm is not shown */
     bool is_loss;      /* the node is the loss of an elastic job, and has its own weight */
     uint32_t expected; /* contributions that complete the node early; 0: only the close does */
     uint64_t elements;

@@ -42,7 +42,7 @@ struct heuristic {
 
 /* The processor time that the connections of a thread have used. All zero: a new one. */
 struct allowance {
-    uint64_t repaid_ns; /* the time at which the link will have repaid all compression so far */
+    uint64_t repaid_ns; /* when the encoder's CPU time so far is back within its allowance */
     uint64_t read_ns;   /* the time at which `times` were read */
     struct core_times times;
     bool has_idle_cores; /* cores were idle between the last two readings */

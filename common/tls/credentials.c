@@ -95,7 +95,7 @@ static enum code use_key(SSL_CTX *context, const char *path, const char *certifi
 
 /* Clients without a certificate, or with a wrong one, complete the handshake. So the server can
  * refuse them with a message that says what is wrong. The check ends at the first fault, because
- * the signatures of a stranger can take much time. */
+ * the signatures of an unauthenticated client can take much time. */
 static int on_client_certificate(X509_STORE_CTX *store, void *unused)
 {
     (void)unused;
@@ -127,7 +127,7 @@ static bool read_pin(SSL_CTX *context, unsigned char pin[static PIN_BYTES])
     return pin_of(last, pin);
 }
 
-/* Only TLS 1.3. Nothing that makes a connection faster by repeating an earlier one. */
+/* Only TLS 1.3, without session resumption or early data. */
 static SSL_CTX *make_context(void)
 {
     SSL_CTX *context = SSL_CTX_new(TLS_server_method());

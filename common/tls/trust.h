@@ -21,7 +21,7 @@ struct trust_options {
 
 struct trust;
 
-/* For clients without a token, whoever notices it. */
+/* The message for a client without a token. Both the client and the server use it. */
 #define TOKEN_IS_MISSING                                                                           \
     "this server wants a token; on its machine, run 'gradfoldctl token new --job NAME', then set " \
     "GRADFOLD_TOKEN here"

@@ -1,4 +1,4 @@
-/* What a job does now, in a word for people. */
+/* Summarizes the state of a job in one word, for `gradfoldctl status` and the dashboard. */
 #include <sys/param.h>
 
 #include "admin/http.h"
@@ -8,10 +8,10 @@
 enum {
     TIMEOUT_ROUNDS = 3, /* times the usual duration of a round */
     WAIT_MS = 2000,     /* shorter waits are normal */
-    SILENCE_MS = 10000  /* a shorter silence is normal */
+    SILENCE_MS = 10000  /* a shorter time without progress is normal */
 };
 
-#define ON_OTHER_SERVER "dealt elsewhere" /* the home of an elastic job */
+#define ON_OTHER_SERVER "dealt elsewhere" /* another server is the job's coordinator */
 
 /* The mean time of a round since the part was created or restored. 0: no round has closed. */
 static uint64_t usual_ms(const struct part *part)
@@ -75,7 +75,7 @@ static struct activity elastic_job_activity(const struct elastic_job *elastic, u
         return (struct activity){.state = ON_OTHER_SERVER, .since_ms = elastic->left_ms};
     const bool lacks_space = store_is_full && part->rules.durability == DURABILITY_SERVER;
     const char *reason = lacks_space ? RECORD_STORE_IS_FULL : NULL;
-    /* The silence begins with the last push, so that workers that crash in a loop do not end it. */
+    /* Idle time is measured from the last push, so workers in a crash loop do not reset it. */
     if (elastic->n_workers == 0)
         return (struct activity){.state = "no workers",
                                  .reason = reason,

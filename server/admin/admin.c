@@ -1,4 +1,4 @@
-/* The life of the admin server.
+/* The lifecycle of the admin server.
  *
  * 1. admin_new() listens on the address. http.c answers requests on the libuv loop.
  * 2. At most limits.connections clients are connected. A further client replaces the one that has

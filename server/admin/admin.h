@@ -24,7 +24,7 @@
 /* Limits for HTTP clients. 0 selects the default. */
 struct admin_limits {
     unsigned connections; /* limit of open connections; default 64 */
-    unsigned idle_s;      /* seconds until a silent connection is closed; default 10 */
+    unsigned idle_s;      /* seconds until an unresponsive connection is closed; default 10 */
     uint64_t request_ms;  /* time for one request and its answer; default 60,000 */
     uint64_t stop_ms;     /* time for answers in progress during a stop; default 1,000 */
 };

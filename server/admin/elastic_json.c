@@ -1,4 +1,4 @@
-/* What people see of an elastic job: its progress, its workers, and what keeps it from finishing. */
+/* The status of an elastic job as JSON: its progress, its workers, and what blocks it. */
 #include <inttypes.h>
 #include <math.h>
 #include <stdio.h>

@@ -236,7 +236,8 @@ void http_drop_oldest(struct admin *admin)
 void http_add(struct admin *admin, int fd, const struct ip_address *peer)
 {
     MHD_add_connection(admin->daemon, fd, &peer->any, peer->length); /* closes fd on failure */
-    uv_idle_start(&admin->again, http_on_turn); /* a run can be long: newcomers share one */
+    /* A run can take long, so new connections share one. */
+    uv_idle_start(&admin->again, http_on_turn);
 }
 
 void http_on_closed(uv_handle_t *handle)

@@ -144,7 +144,7 @@ double elastic_loss(const struct round *closed);
 /* The micro-batch in which most workers were lost. NULL: there is none, or the job is finished. */
 const struct death *elastic_death(const struct elastic_job *elastic);
 
-/* Adds a first member with its comma to a JSON object, unless no run was deleted. */
+/* Writes the tombstones, if any, as the first member of a JSON object, with a comma. */
 void elastic_write_tombstones(struct text *out, const struct core *core);
 
 /* Both add members to the JSON object of a part for which part_shows_elastic_job() is true. The

@@ -27,7 +27,7 @@ static uint64_t sums_bytes(const struct round *round)
     return round->results == NULL ? 0 : round->results->bytes;
 }
 
-/* Clients tell people what goes wrong in the key "notice" of the part "keys". */
+/* Clients publish warnings for the operator under the key "notice" of the part "keys". */
 static void write_notice(struct text *out, const struct job *job)
 {
     const struct part *part = job_find_part(job, "keys");
@@ -165,7 +165,7 @@ void job_write_node(struct text *out, const struct node *node, size_t id)
     text_add(out, "}");
 }
 
-/* The workers that the round waits for, as far as the server has heard of them. */
+/* The workers that the round waits for, as far as the server has learned of them. */
 static void write_missing(struct text *out, const struct part *part, uint64_t now_ms)
 {
     const char *separator = "";

@@ -73,7 +73,7 @@ static bool has_leftovers(const struct core *core)
            !list_empty(&core->deleted_parts);
 }
 
-/* Frees what the actions of the last step could name. */
+/* Frees the objects that were kept because actions of the previous step referred to them. */
 static void free_leftovers(struct core *core)
 {
     kv_free_answered(core);
@@ -163,7 +163,7 @@ static void handle_event(struct core *core, const struct event *event, struct up
         core->lost_until_ms = event->now_ms + LOST_VIEW_MS;
         pull_end(core, event->pull, true);
         break;
-    case EVENT_PEER_LOST: /* has been handled */
+    case EVENT_PEER_LOST: /* core_step() has handled this event */
         break;
     case EVENT_TICK:
         pull_answer_more(core, update);

@@ -2,7 +2,7 @@
  * out. The core has no clock, socket, thread or file; time and shared memory come from outside.
  *
  * Carry out the actions of a step in their order, before the next step. What an action points to is
- * valid until the next step. These are lent for longer:
+ * valid until the next step. These are borrowed for longer:
  *   - granted staging, until EVENT_BODY_COMPLETE, EVENT_BODY_DROPPED or EVENT_PEER_LOST;
  *   - a fold task, until EVENT_FOLDED;
  *   - sums for a store, until EVENT_STORED;
@@ -31,14 +31,15 @@ struct core_config {
     uint64_t uid_seed;  /* random: the uids of new parts begin above it */
     /* Versions of keys begin above this number, which no earlier core has reached. */
     uint64_t key_version;
-    unsigned fold_tasks;      /* one fold is cut into at most so many tasks (1 …) */
-    uint64_t share_bytes_min; /* smaller results are not shared; 0: DEFAULT_SHARE_BYTES_MIN */
-    uint64_t segments_max;    /* limit of segments, which need descriptors; 0: LIMIT_SEGMENTS */
+    unsigned fold_tasks; /* one fold is cut into at most this many tasks (1 …) */
+    /* Smaller sums are not put in shared memory; 0: DEFAULT_SHARE_BYTES_MIN. */
+    uint64_t share_bytes_min;
+    uint64_t segments_max; /* limit of segments, which need descriptors; 0: LIMIT_SEGMENTS */
     /* Smaller pushes do not continue after a lost connection. 0: DEFAULT_CONTINUE_BYTES_MIN */
     uint64_t continue_bytes_min;
     uint64_t backlog_bytes_min; /* less staging needs no early fold; 0: DEFAULT_BACKLOG_BYTES_MIN */
     bool records;               /* fill update.records for a store, and send it ACTION_STORE */
-    bool uses_segments;         /* large sums lie in segments, which clients can map */
+    bool uses_segments;         /* large sums are in segments, which clients can map */
 };
 
 enum event_kind {
@@ -62,7 +63,7 @@ enum event_kind {
     /* The store has written event.copy, and can drop it if no record of the step names it. */
     EVENT_STORED,
     EVENT_SENT,      /* the reply to event.pull is sent: nobody reads its results any more */
-    EVENT_VIEW_LOST, /* pull: its client may read the segment for ever; never write it again */
+    EVENT_VIEW_LOST, /* pull: its client may read the segment forever; never write it again */
     /* Everything else. */
     EVENT_PEER_LOST, /* peer: its connection is closed, and nobody writes to its staging */
     EVENT_TICK,      /* time has passed */
@@ -82,7 +83,7 @@ struct claim_answer {
     bool is_reporter;
     enum order order;
     struct assignment assignment; /* ORDER_COMPUTE */
-    uint32_t deaths;              /* workers that were lost in micro-batch `fatal` of the share */
+    uint32_t deaths; /* workers that were lost in micro-batch `fatal` of the assignment */
     uint32_t fatal;
 };
 
@@ -106,9 +107,9 @@ struct reply {
     struct pull *pull;          /* PULL: read it through core/requests/pull.h */
     uint64_t version;           /* PUT: the new version of the key; 0: the condition was not met */
     struct key_choice chosen;   /* READ: the answer has these keys of part.key_table */
-    bool without_values;        /* READ, LOAD: the answer has no values, or no pieces */
+    bool without_values;        /* READ, LOAD: the answer has no values, or no blobs */
     bool is_health_check;       /* LOAD: `part` is NULL */
-    uint64_t checked_placement; /* LOAD: visit.placement */
+    uint64_t checked_placement; /* LOAD: health_check.placement */
     struct claim_answer claim;  /* CLAIM. The answers to SAVE and LOAD are in part.elastic */
     char job_name[LIMIT_NAME + 1]; /* a copy, because the job can be gone; "": all jobs */
     struct error error;
@@ -186,12 +187,12 @@ struct quota {
 /* A connection that has claimed work of an elastic job. */
 struct worker {
     struct worker_status status;
-    struct elastic_job *elastic; /* NULL: the connection is no such worker */
+    struct elastic_job *elastic; /* NULL: the connection is not an elastic worker */
     char name[LIMIT_HOST + 1];
 
     /* From the last claim. */
     uint64_t planned_steps;
-    uint32_t computing; /* the micro-batch that the worker computes, if facts.is_computing */
+    uint32_t computing; /* the micro-batch that the worker computes, if status.is_computing */
     uint32_t microbatch_max_ms;
     uint32_t busy_ms;
     uint32_t quiet_ms;
@@ -203,13 +204,13 @@ struct worker {
     struct action action;
     struct reply reply;
 
-    uint32_t assigned;        /* micro-batches that the worker has got of its step */
-    uint32_t assigned_before; /* and of the step before */
+    uint32_t assigned;        /* micro-batches assigned to the worker in its current step */
+    uint32_t assigned_before; /* micro-batches assigned to the worker in the previous step */
 };
 
-/* The pieces of the checkpoint that a connection loads: see core/elastic/checkpoint.h. */
+/* Keeps the blobs of a checkpoint in memory while a connection loads them. */
 struct blob_pin {
-    struct checkpoints *from; /* NULL: the loan has ended */
+    struct checkpoints *from; /* NULL: nothing is pinned */
     struct list link;
     struct blob **blobs;
     size_t n_blobs;
@@ -260,8 +261,9 @@ struct event {
             const char *part; /* NULL: DESCRIBE_JOB the main part, DELETE_JOB all parts */
             bool when_needed; /* DELETE_JOB: delete only when other jobs need the job's memory */
             bool abandons;    /* DELETE_JOB: only an elastic job in its first steps */
-            bool without_blobs;                      /* LOAD */
-            const struct health_check *health_check; /* LOAD; NULL: it is none */
+            bool without_blobs; /* LOAD */
+            /* LOAD; NULL: the request is not a health check. */
+            const struct health_check *health_check;
         };
         const struct push_offer *offer;
         const struct pull_offer *ask;
@@ -292,7 +294,7 @@ struct update {
 /* Returns NULL if memory is exhausted. */
 struct core *core_new(const struct core_config *config);
 
-/* All folds, bodies and lent pulls must have ended. NULL is allowed. */
+/* All folds, bodies and borrowed pulls must have ended. NULL is allowed. */
 void core_free(struct core *core);
 
 /* The part that a CREATE_JOB asks for. Making it takes up to 0.2 s, but changes nothing in the
@@ -328,7 +330,7 @@ uint64_t core_memory_used(const struct core *core);
 /* The bytes that a new job can reserve. */
 uint64_t core_memory_left(const struct core *core);
 
-/* The bytes that the job keeps from a new job. */
+/* The bytes of the job's reservation that cannot be reclaimed for a new job. */
 uint64_t core_memory_held(const struct core *core, const struct job *job);
 
 /* False: no later pull is answered with the segment of that number. */

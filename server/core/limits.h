@@ -106,22 +106,22 @@ enum {
 
 enum {
     LIMIT_WORKERS = 1024,
-    LIMIT_HELD_ASSIGNMENTS = 2, /* a worker sends one share while it computes the next */
+    LIMIT_HELD_ASSIGNMENTS = 2, /* a worker sends one assignment while it computes the next */
     LIMIT_CHUNKS = 1024,
     LIMIT_SERVERS = 64,        /* in a placement, or in a claim */
     LIMIT_TOMBSTONES = 1024,   /* the server remembers so many, of all jobs together */
-    LIMIT_NAMED_RUNS = 8,      /* deleted runs in one message */
+    LIMIT_NAMED_RUNS = 8,      /* tombstones in one message */
     LIMIT_ABANDONED_STEPS = 3, /* a worker can delete a job that has done no more steps */
-    LIMIT_BLOBS = 1 << 17,     /* pieces of one checkpoint; their list fits a header */
+    LIMIT_BLOBS = 1 << 17,     /* blobs of one checkpoint; their list fits a header */
     LIMIT_SETTINGS = 1 << 20
 };
 
-/* -- Strangers: see net/handshake.c -- */
+/* -- Unauthenticated clients: see net/handshake.c -- */
 
-/* Most unauthenticated clients that are silent after the server's TLS answer. */
+/* Most unauthenticated clients that are unresponsive after the server's TLS answer. */
 #define LIMIT_ANSWERED 1024
 
-/* -- The keys of a part, which clients put and read -- */
+/* -- The key-value store of a part -- */
 
 #define LIMIT_KEY_TABLE_BYTES \
     (UINT64_C(64) << 20) /* all keys and values, with KEY_OWN_BYTES each */

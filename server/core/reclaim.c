@@ -69,7 +69,7 @@ static void take_job(struct core *core, struct update *update, struct job *job)
                                      : part_was_needed);
 }
 
-/* Returns false if nobody has anything to give. */
+/* Returns false if no memory can be reclaimed. */
 static bool take_least(struct core *core, struct update *update, enum need need)
 {
     struct part *victim = NULL;

@@ -10,7 +10,7 @@ static inline bool reclaim_is_due(const struct core *core)
     return core->memory.need != NEED_NONE || core->has_too_many_jobs;
 }
 
-/* Takes from others what the last step has promised to a part. */
+/* Frees the memory of inactive jobs that the previous step has granted to another part. */
 void reclaim_memory(struct core *core, struct update *update);
 
 /* Deletes the jobs that have ended more than ENDED_JOB_MS ago. */

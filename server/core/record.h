@@ -1,4 +1,4 @@
-/* What a store must write down so that a new core can continue where an old one ended.
+/* The records of the write-ahead log, with which a new core can continue where an old one ended.
  *
  * A step lists its records in update.records. A store writes all records of a step as one group,
  * before any action of the step is carried out. Requests without an answer are not recorded:
@@ -11,15 +11,15 @@
  *
  * Before a step, the store makes room for core_room_needed(), or sets event.store_is_full.
  *
- * core_restore() takes the records back in their order, with these changes:
- *   - records of deleted parts and of retired rounds are left out. A round is retired when
+ * core_restore() replays the records in their order, with these changes:
+ *   - records of deleted parts and of retired rounds are omitted. A round is retired when
  *     retain_rounds newer ones are closed. But the last final push of each worker is kept, in
  *     whichever round it was;
  *   - only the newest closed round of a part has its residuals;
  *   - of the records of a part's keys, only those with the highest `round` are kept;
  *   - only the newest RESERVATION of a part is needed, and the newest of its ENDED and RESUMED;
- *   - only the newest TRAINING of a part is needed, with the pieces that it keeps and later ones;
- *   - only the newest LIMIT_TOMBSTONES of DELETED_RUN are needed, which belong to no part;
+ *   - only the newest ELASTIC_JOB of a part is needed, with the blobs that it keeps and later ones;
+ *   - only the newest LIMIT_TOMBSTONES of TOMBSTONE are needed, which belong to no part;
  *   - a push has no terms and no body if its round is retired, or if sums have replaced it. */
 #pragma once
 
@@ -45,10 +45,10 @@ enum {
 
 #define RECORD_STORE_IS_FULL "the state directory of the server is full (--state-dir)"
 
-/* How far a store has come that writes records behind the steps, in batches. */
+/* The progress of the store, which writes the records asynchronously, in batches. */
 struct record_progress {
     uint64_t needed;       /* number of the batch that new replies must wait for */
-    _Atomic uint64_t safe; /* the last batch that is safe; any thread can read it */
+    _Atomic uint64_t safe; /* the last batch that is durable; any thread can read it */
 };
 
 /* A store's own copy of a body, or of the sums of a round. */
@@ -92,7 +92,7 @@ struct key_change {
     size_t n_answers;
 };
 
-/* What an elastic job keeps beside its means. Pieces are named by their serials. */
+/* What an elastic job keeps beside its mean gradients. Blobs are named by their serials. */
 struct elastic_change {
     uint64_t run;  /* the uid of the part from now on */
     bool has_spec; /* the part was imported, and has got its spec since */
@@ -105,11 +105,11 @@ struct elastic_change {
     uint64_t non_finite;
     const uint64_t *blobs; /* the checkpoint */
     size_t n_blobs;        /* 0: there is no checkpoint */
-    const uint64_t *kept;  /* ascending: all pieces of earlier records that are still needed */
+    const uint64_t *kept;  /* ascending: all blobs of earlier records that are still needed */
     size_t n_kept;
 };
 
-/* Does the record of this change keep the piece of an earlier record? */
+/* Does the record of this change keep the blob of an earlier record? */
 bool elastic_change_keeps(const struct elastic_change *change, uint64_t serial);
 
 enum record_kind {
@@ -123,7 +123,7 @@ enum record_kind {
     RECORD_RESERVATION, /* the reservation of the part has changed; only the newest one is needed */
     RECORD_RESUMED,     /* the job of the part has resumed after RECORD_ENDED */
     RECORD_KEYS,        /* keys of the part were put or deleted */
-    RECORD_BLOB,        /* a piece of a checkpoint has come, with the fields of a push */
+    RECORD_BLOB,        /* a blob of a checkpoint has come, with the fields of a push */
     RECORD_ELASTIC_JOB, /* the plan or the checkpoint of an elastic job has changed */
     RECORD_TOMBSTONE,   /* `round` is the run, and `part` the hash of the name of its job */
 };
@@ -138,7 +138,7 @@ struct record {
     struct list link; /* entry in update.records */
     enum record_kind kind;
     uint64_t part;  /* the id of the part; no other part gets it */
-    uint64_t round; /* PART: the first round that is not retired. PIECE: its serial */
+    uint64_t round; /* PART: the first round that is not retired. BLOB: its serial */
     union {
         struct { /* the fields of RECORD_PART */
             const struct part_spec *spec;
@@ -148,8 +148,8 @@ struct record {
         struct key_change keys;         /* the field of RECORD_KEYS */
         struct elastic_change elastic;  /* the field of RECORD_ELASTIC_JOB */
         struct {
-            struct idempotency_key key; /* worker, sequence, ignored and print */
-            struct partial_sum partial; /* all zero if the push is of no share */
+            struct idempotency_key key; /* worker, sequence, ignored and digest */
+            struct partial_sum partial; /* all zero if the push is of no assignment */
             const struct term *terms;   /* core/rounds/slots.h: offset, node and dtype */
             uint32_t n_terms;           /* 0: no fold needs the body any more */
             unsigned char *body; /* the tensors, of key.digest.body_bytes; NULL: n_terms is 0 */

@@ -32,7 +32,7 @@ struct node_spec {
     size_t ndim;
     bool requires_grad;
     uint32_t expected;
-    bool auxiliary; /* the node is no gradient, so its norm is not shown */
+    bool auxiliary; /* the node is not a gradient, so its norm is not shown */
     bool is_loss;   /* the node is the loss of an elastic job, and has its own weight */
 };
 
@@ -44,12 +44,12 @@ struct elastic_spec {
     uint64_t gradients_hash;
 };
 
-/* Which servers have the means of an elastic job: see core/elastic/placements.h. */
+/* Which servers have the mean gradients of an elastic job: see core/elastic/placements.h. */
 struct placement {
     uint64_t id; /* 0: the part has no placement */
     uint64_t run;
     uint64_t first_step;
-    const uint32_t *servers; /* the server_id of each besides the home */
+    const uint32_t *servers; /* the server_id of each besides the coordinator */
     size_t n_servers;
 };
 
@@ -78,13 +78,14 @@ struct part_spec {
     const struct node_spec *nodes;
     size_t n_nodes;
     struct part_rules rules;
-    /* The number of nodes in each chunk, if the part has the means of an elastic job. */
+    /* The number of nodes in each chunk, if the part has the mean gradients of an elastic job. */
     const uint32_t *chunks;
     size_t n_chunks;
     struct placement placement;
     bool has_elastic_spec; /* the part has the checkpoints of an elastic job */
     struct elastic_spec elastic_spec;
-    /* What a worker knows of the runs of the job: see core/elastic/tombstones.h. A store omits it. */
+    /* What a worker knows of the runs of the job: see core/elastic/tombstones.h. A store omits
+     * it. */
     uint64_t run; /* 0: none */
     const uint64_t *tombstones;
     size_t n_tombstones;
@@ -96,22 +97,23 @@ struct assignment {
     uint32_t microbatches;
 };
 
-/* What a push of a share says about its terms: see core/rounds/partial_sums.h. */
+/* What a push of an assignment says about its components: see core/rounds/partial_sums.h. */
 struct partial_sum {
-    uint32_t weight;          /* sum of the weights of the micro-batches */
-    uint32_t loss_weight;     /* sum of the weights of the micro-batches that have a loss */
-    uint32_t high_components; /* so many terms at the beginning have the factor FOLD_HIGH_FACTOR */
-    uint32_t skipped;         /* micro-batches with the weight 0 */
+    uint32_t weight;      /* sum of the weights of the micro-batches */
+    uint32_t loss_weight; /* sum of the weights of the micro-batches that have a loss */
+    /* So many components at the beginning have the factor FOLD_HIGH_FACTOR. */
+    uint32_t high_components;
+    uint32_t skipped; /* micro-batches with the weight 0 */
 };
 
-/* Names a piece of a checkpoint by its content. */
+/* Names a blob of a checkpoint by its content. */
 struct blob_name {
     uint64_t hash; /* body_hash() */
     uint64_t check;
     uint32_t bytes;
 };
 
-/* Where a tensor lies in memory that its client shares. */
+/* Where a tensor is in memory that its client shares. */
 struct source {
     struct mapping *mapping; /* NULL: the connection has no buffer of that number */
     uint64_t buffer;         /* the client's number for the buffer */
@@ -139,16 +141,16 @@ struct push_offer {
     const struct contribution *contributions;
     size_t n_contributions;
     uint64_t body_bytes; /* size of the whole body, the skipped bytes included */
-    uint64_t skip;       /* bytes left out: they came on a connection that was lost */
+    uint64_t skip;       /* bytes omitted: they came on a connection that was lost */
     bool has_skip_hash;
-    uint64_t skip_hash;           /* body_hash() of the bytes that are left out */
+    uint64_t skip_hash;           /* body_hash() of the bytes that are omitted */
     const struct source *sources; /* one for each contribution; NULL: the tensors are the body */
     const struct scalar *scalars;
     size_t n_scalars;
-    bool
-        has_partial_sum; /* `worker` is the first micro-batch of a share: see partial_sum_sequence() */
+    /* `worker` is the first micro-batch of an assignment: see partial_sum_sequence(). */
+    bool has_partial_sum;
     struct partial_sum partial;
-    bool has_blob; /* the body is a piece of a checkpoint */
+    bool has_blob; /* the body is a blob of a checkpoint */
     struct blob_name blob;
 };
 
@@ -164,7 +166,7 @@ struct pull_offer {
     bool as_list;    /* the client reads a TensorList; the core only passes this on */
     uint64_t skip;   /* bytes of the sums that the client has from a connection that was lost */
     uint64_t origin; /* pull_origin() of the sums that the client has partly received */
-    bool has_blob;   /* the pull asks for a piece of a checkpoint instead of sums */
+    bool has_blob;   /* the pull asks for a blob of a checkpoint instead of sums */
     struct blob_name blob;
 };
 
@@ -217,7 +219,7 @@ struct state_report {
     bool is_known;
     uint64_t hash;
     uint64_t non_finite; /* elements that are NaN or infinite */
-    uint64_t run;        /* the worker puts this run back; 0: the state is of the job's run */
+    uint64_t run;        /* the run to recover from this worker; 0: the state is of the job's run */
     uint64_t replaces;   /* with `run`: the placement that the worker cannot use; 0: none */
 };
 
@@ -246,7 +248,7 @@ struct claim_offer {
     size_t n_servers;
 };
 
-/* The message Visit of proto/gradfold.proto explains the fields. */
+/* The message HealthCheck of proto/gradfold.proto explains the fields. */
 struct health_check {
     uint64_t run;
     const uint64_t *tombstones;

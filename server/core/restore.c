@@ -1,7 +1,7 @@
-/* Takes back the records of an earlier core, in their order.
+/* Restores the records of an earlier core, in their order.
  *
- * A restored push goes the way of a new one from its commit on. So the last final push closes its
- * round, and a quorum starts its grace.
+ * A restored push is handled like a new one from its commit on. So the last final push closes its
+ * round, and a quorum starts its grace period.
  *
  * Closed rounds are folded again, one after the other. So their pushes never need memory together.
  * What an earlier core had is never refused: a part gets the reservation that its records need. So
@@ -371,7 +371,7 @@ static bool keys_differ(const struct idempotency_keys *keys)
     return true;
 }
 
-/* No fold can give back what the pieces have borrowed. */
+/* Blobs must fit the reservation, because no fold would free memory that they borrow. */
 static void end_restore_of_elastic_job(struct core *core, struct part *part)
 {
     struct reservation reservation = part->reservation;

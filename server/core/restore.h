@@ -3,8 +3,8 @@
 
 #include "core/core.h"
 
-/* Takes back the next record of an earlier core. Call this function before the first step; then
- * send EVENT_TICK, which continues the folds. Quorums get their whole grace again.
+/* Restores the next record of an earlier core. Call this function before the first step; then
+ * send EVENT_TICK, which continues the folds. Quorums get their whole grace period again.
  *
  * The core takes over the memory of sums, and of bodies that are larger than PUSH_INLINE_BYTES. It
  * must come from pool_new_block(). The reservations may exceed the memory. After an error the core

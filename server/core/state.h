@@ -30,9 +30,9 @@ struct core {
     uint64_t steps;  /* number of this step */
 
     struct memory memory;
-    struct list
-        waiting_jobs; /* struct job.waiting_for_memory: jobs whose reservation is still lent to others */
-    bool has_stuck_borrower; /* jobs in `waiting_jobs` would wait for ever for their lent memory */
+    /* struct job.waiting_for_memory: jobs whose reserved memory other jobs have borrowed. */
+    struct list waiting_jobs;
+    bool has_stuck_borrower; /* a borrower cannot free the memory that `waiting_jobs` need */
     bool has_too_many_jobs;  /* the next step deletes an expendable job: see LIMIT_JOBS */
     /* Ring buffer of the parts that were deleted last. */
     struct lost_part losses[REMEMBERED_LOSSES];

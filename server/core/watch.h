@@ -1,7 +1,8 @@
 /* Read access to the core: for the admin interface, the log, and replies that describe parts.
  *
- * Other folders may also read the structures of core/rounds/part.h and core/rounds/round.h, with the core's mutex
- * held. Only the core changes them. Everything read is valid until the next step. */
+ * Other folders may also read the structures of core/rounds/part.h and core/rounds/round.h, with
+ * the core's mutex held. Only the core changes them. Everything read is valid until the next
+ * step. */
 #pragma once
 
 #include <stdbool.h>
@@ -65,7 +66,7 @@ void core_count_refusal(const struct core *core, const char *job, enum code code
 /* NULL: the job has no part of that name. */
 struct part *job_find_part(const struct job *job, const char *name);
 
-/* The newest part with sums that people care about. Of several parts of a model, the first one. */
+/* The newest part that is not internal. If a model has several parts, the first of them. */
 struct part *job_main_part(const struct job *job);
 
 /* The part created after `part`, or the first one for NULL. NULL: there is none. */

@@ -96,7 +96,7 @@ static void format_time(char out[static 40], const struct timespec *now)
 static const char *const level_names[] = {"error", "warn", "info", "debug"};
 static const char *const group_names[] = {"server", "net", "core", "admin", "access"};
 
-/* Returns false if the field is left out because the line has no room. */
+/* Returns false if the field is omitted because the line has no room. */
 static bool line_put_field(struct line *line, const struct log_field *field)
 {
     const size_t before = line->length;

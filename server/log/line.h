@@ -1,4 +1,4 @@
-/* One log line in a buffer of fixed size. A field that does not fit is left out. */
+/* One log line in a buffer of fixed size. A field that does not fit is omitted. */
 #pragma once
 
 #include <stddef.h>

@@ -102,7 +102,7 @@ bool log_wants(const struct log *log, enum log_level level);
  * the log takes a burst, then a few a second, and all errors, which are faults of the server. */
 bool log_takes(struct log *log, enum log_level level);
 
-/* Call it once a second. Writes how many lines log_takes() has left out, if any. */
+/* Call it once a second. Writes how many lines log_takes() has omitted, if any. */
 void log_count(struct log *log);
 
 /* `fields` ends with LOG_NONE. */

@@ -12,7 +12,7 @@ static struct authenticator *authenticator_of(const struct connection *c)
     return c->net->config.handshakes->authenticator;
 }
 
-/* Tokens end at a time of the calendar. */
+/* Tokens expire by the wall clock. */
 static uint64_t now_s(void)
 {
     struct timespec now;

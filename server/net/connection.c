@@ -7,7 +7,7 @@
  * 3. The header becomes an event of the core (incoming.c). The thread pool reads long headers.
  * 4. The core decides what happens to the body of a push (connection.intake):
  *    - INTAKE_WAITING: there is no staging yet. Nothing is read until there is.
- *    - INTAKE_GRANTED, fill_staging: the next reads go directly into staging. Tensors that lie in
+ *    - INTAKE_GRANTED, fill_staging: the next reads go directly into staging. Tensors that are in
  *      buffers are copied there. A store on a disk writes the body meanwhile. When the body is
  *      complete and written, the core gets an event.
  *    - INTAKE_REFUSED: the push was refused while its body was being received. Staging is
@@ -173,7 +173,7 @@ static bool fill_staging(struct connection *c)
         connection_submit(c, &(struct event){.kind = EVENT_BODY_COMPLETE, .peer = &c->peer});
         return true;
     }
-    if (c->body_left == 0) { /* the tensors lie in buffers */
+    if (c->body_left == 0) { /* the tensors are in buffers */
         sharing_copy(c->sharing);
         return !is_copying(c);
     }
@@ -556,8 +556,8 @@ static void connection_on_unpolled(uv_handle_t *handle)
     }
 }
 
-/* A handshake costs much more than a request. So all strangers together get one tick of the coarse
- * clock, a few milliseconds, in each pass of the loop. */
+/* A handshake costs much more than a request. So all unauthenticated clients together get one tick
+ * of the coarse clock, a few milliseconds, in each pass of the loop. */
 void connection_turn(struct connection *c, bool readable)
 {
     if (c->is_moving) { /* connection_open() gives it a turn */

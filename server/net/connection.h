@@ -54,7 +54,7 @@ struct net {
     struct long_headers long_headers;
     struct description description;
     struct compressor compressor;
-    bool unauthenticated_paused; /* strangers have had their time in this pass of the loop */
+    bool unauthenticated_paused; /* unauthenticated clients have used up their time slice */
     uint64_t close_by_ms;        /* when the last connections are closed; 0: net is not closing */
 
     /* Used with the core's mutex held, by all loops. */
@@ -106,7 +106,7 @@ struct connection {
     enum connection_state state;
     struct principal principal; /* the client and its rights */
     bool must_authenticate;     /* the client must show who it is (handshake.h) */
-    bool is_answered; /* the client has entered handshakes.answered, and is silent since */
+    bool is_answered; /* the client has entered handshakes.answered, and is unresponsive since */
     bool is_admitted; /* the connection counts in handshakes.admitted */
     /* The connection's place among the unauthenticated ones; under the core's mutex. */
     struct unauthenticated_place place;
@@ -169,7 +169,7 @@ static inline void connection_set_dirty(struct connection *c)
         list_append(&c->net->dirty, &c->dirty);
 }
 
-/* A stranger does not rest while others wait for the descriptor of its connection. */
+/* An unauthenticated connection is not throttled while others wait for its descriptor. */
 static inline bool connection_rests(const struct connection *c)
 {
     return c->must_authenticate && c->net->unauthenticated_paused && !c->must_close;

@@ -1,15 +1,15 @@
-/* How a client becomes known, if the server has credentials.
+/* How a client is authenticated, if the server has credentials.
  *
  * 1. The address tells whether the client must authenticate: it is on another machine, or all
  *    clients need a token (--local token). There is only limited room for unauthenticated clients.
  * 2. The first byte tells the protocol. 0x16 begins a TLS handshake. Everything else is plain.
  *    After an answer of TLS, a client needs a round trip, in which a flood would replace it. So it
  *    waits in the large set `answered`. With its next byte, it changes to `returned`, which is as
- *    small as `unknown`. So the work of strangers forms no long queue, and newcomers replace only
- *    clients that have made no progress.
+ *    small as `unknown`. So the work of unauthenticated clients forms no long queue, and new
+ *    clients replace only clients that have made no progress.
  * 3. HTTP clients are told that this is the port for workers.
  * 4. The first request of an unauthenticated client must be Hello, over TLS. Then the client is
- *    known, and gets the usual limits. There is room for max_connections known clients.
+ *    known, and gets the usual limits. There is room for max_connections authenticated clients.
  * 5. The token of a later Hello is ignored. Pulls belong to the first token, and must end with it.
  *
  * What can go wrong:
@@ -18,8 +18,9 @@
  *   2  a set is full: as in step 1
  *   2  the handshake fails: the connection is closed, and the log has the reason
  *   4  a plain client: the request is refused with advice
- *   4  too many known clients: the Hello is refused
- *   -  an unauthenticated client is silent or slow: the connection is closed after HANDSHAKE_MS */
+ *   4  too many authenticated clients: the Hello is refused
+ *   -  an unauthenticated client is unresponsive or slow: the connection is closed after
+ *      HANDSHAKE_MS */
 #include "net/handshake.h"
 
 #include <errno.h>

@@ -37,10 +37,10 @@ struct handshakes {
     /* The connections of all nets. Used with the core's mutex held. */
     struct unauthenticated unknown; /* unauthenticated clients, by their address */
     struct unauthenticated
-        answered; /* unauthenticated clients that are silent since an answer of TLS */
+        answered; /* unauthenticated clients that are unresponsive since an answer of TLS */
     struct unauthenticated
         returned;      /* unauthenticated clients that have sent bytes after an answer */
-    unsigned admitted; /* known clients, for --max-connections */
+    unsigned admitted; /* authenticated clients, for --max-connections */
 };
 
 /* Is there room for a new connection? Any thread can call this function. */
@@ -54,7 +54,7 @@ void handshake_begin(struct connection *connection);
  * the descriptor until this call. */
 void handshake_leave(struct connection *connection);
 
-/* Call it before the turn of a connection that `is_answered`, also if the connection rests. */
+/* Call it before the turn of a connection that `is_answered`, even if it is throttled. */
 void handshake_wake(struct connection *connection);
 
 /* Continues with the first byte and the handshake. Returns true when requests can be read, or when

@@ -4,7 +4,7 @@
  * 1. The socket is readable: some connections are accepted, see accepts_in_turn().
  * 2. A TCP connection goes to the first net with few connections, or else to the net that has the
  *    fewest. A connection of a Unix socket stays in this loop.
- * 3. If the server has max_connections already, the newcomer gets an error and is disconnected.
+ * 3. If the server has max_connections already, the new client gets an error and is disconnected.
  *
  * What can go wrong:
  *   1  no descriptor or memory: accepting pauses until the next sweep; clients wait in the kernel
@@ -99,7 +99,7 @@ static void accept_client(struct listener *l, int fd)
 {
     struct stream stream = stream_of(l->transport, fd);
     struct net *chosen = choose_net(l->net);
-    /* On a Unix socket, frames are short, because tensors lie in shared memory. Waking another
+    /* On a Unix socket, frames are short, because tensors are in shared memory. Waking another
      * thread would take longer than handling them. */
     if (l->transport == &transport_unix_server)
         chosen = l->net;
@@ -119,8 +119,8 @@ static bool lacks_resources(int reason)
     return reason == EMFILE || reason == ENFILE || reason == ENOBUFS || reason == ENOMEM;
 }
 
-/* More newcomers would replace the clients whose handshakes wait for a turn. But if turns are long,
- * a flood fills the queue of the kernel, which then drops the clients of all addresses. */
+/* More new clients would replace the clients whose handshakes wait for a turn. But if turns are
+ * long, a flood fills the queue of the kernel, which then drops the clients of all addresses. */
 static int accepts_in_turn(const struct listener *l)
 {
     struct tcp_info info = {0};

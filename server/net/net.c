@@ -46,7 +46,7 @@ static void net_on_idle(uv_idle_t *idle)
         else
             connection_turn(c, true);
     }
-    list_move(&rested, &net->again); /* connections that have rested come first next time */
+    list_move(&rested, &net->again); /* throttled connections come first next time */
     list_move(&net->again, &rested);
 }
 

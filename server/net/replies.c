@@ -8,8 +8,8 @@
  * 4. A loop collects its mail before it gives an event to the core. So an event of a connection is
  *    never based on an old decision of the core.
  *
- * 5. With a store on a disk, a response leaves when the records are safe that it rests on. Until
- *    then, its connection is on the list of held ones.
+ * 5. With a store on a disk, a response leaves when the records are durable that it depends on.
+ *    Until then, its connection is on the list of held ones.
  *
  * 6. The description of a job is packed after the step, without the core's mutex. It can be long.
  *
@@ -259,7 +259,7 @@ static enum code queue_result(struct connection *c, struct send_queue *queue,
     return queue_reply(c, queue, reply, NULL, error);
 }
 
-/* UNAVAILABLE says nothing about jobs, so a client can hear of a full disk at once. */
+/* UNAVAILABLE does not wait for the write-ahead log, so a client learns of a full disk at once. */
 static void wait_for_records(struct connection *c, struct send_queue *queue,
                              const struct reply *reply)
 {

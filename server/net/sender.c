@@ -8,7 +8,7 @@
  *    get their turn.
  * 5. One descriptor of a connection is under way at a time. The system limits how many descriptors
  *    of a user are, so a client that receives none could keep others from theirs.
- * 6. With a store on a disk, a frame also waits until the records that it rests on are safe.
+ * 6. With a store on a disk, a frame also waits until the records that it depends on are durable.
  * 7. A client can let a response wait for the next one. The owner then does not flush.
  *
  * What can go wrong:
@@ -41,7 +41,7 @@ enum {
 struct send_item {
     struct list link;
     int fd;              /* sent along with the first byte */
-    uint64_t needed;     /* the batch of records that must be safe before sending */
+    uint64_t needed;     /* the batch of records that must be durable before sending */
     struct pull *pull;   /* NULL: headers only */
     struct pieces body;  /* what is left of the pull's body */
     struct pieces ahead; /* what is left of the body after the current write */

@@ -19,7 +19,7 @@ struct pull;
 struct send_queue {
     struct list items;
     struct budget *budget; /* memory for headers beyond LIMIT_OUTGOING_BYTES; all queues share it */
-    uint64_t needed;       /* the next frames must wait until this batch of a store is safe */
+    uint64_t needed;       /* the next frames must wait until this batch of a store is durable */
     uint64_t bytes;        /* size of all queued prefixes and headers */
     unsigned pulls;        /* pulls whose bodies are not sent yet */
     bool is_urgent;        /* false: all frames may wait for the next one; see Request.defer */
@@ -32,7 +32,7 @@ struct sender {
     bool blocked; /* the socket takes nothing; the owner clears it when the socket is writable */
     bool full;    /* too many responses are unsent; see sender_full() */
     bool passing; /* the client may not have received the last descriptor yet */
-    const _Atomic uint64_t *safe; /* the last batch that is safe; NULL: no frame has to wait */
+    const _Atomic uint64_t *safe; /* the last batch that is durable; NULL: no frame has to wait */
     bool begun;                   /* sender_begin() has sent the first byte of the next frame */
     uint64_t sent;                /* bytes sent since the connection began */
     uint64_t moved_ms; /* when bytes were sent last, or the first frame was queued; 0: no frames */

@@ -1,7 +1,7 @@
 /* Memory that a connection shares with its client.
  *
  * The server makes all shared memory, and sends its descriptors. It accepts no descriptors: closing
- * one can block for ever, if it belongs to a file system of the client.
+ * one can block forever, if it belongs to a file system of the client.
  *
  * A buffer is memory that the client writes and the server reads in place:
  * 1. AddBuffer asks for a buffer, and the answer brings its descriptor. The server keeps the buffer

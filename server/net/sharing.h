@@ -53,7 +53,7 @@ void sharing_lose_views(struct sharing *sharing);
 
 /* -- views.c -- */
 
-/* Prepares the reply to a pull whose sums lie in the segment. *view borrows from the views and the
+/* Prepares the reply to a pull whose sums are in the segment. *view borrows from the views and the
  * core. False: there is no memory or no descriptor, so the sums must be sent. */
 MUST_USE bool views_show(struct views *views, const struct core *core,
                          const struct segment *segment, struct view_reply *view);

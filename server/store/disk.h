@@ -35,7 +35,7 @@ uint64_t disk_free_bytes(const struct disk *disk);
 MUST_USE int disk_read(struct disk *disk, enum disk_file file, uint64_t at, void *to,
                        uint64_t bytes);
 
-/* Writes all bytes. They are safe after the next disk_sync() that begins later. */
+/* Writes all bytes. They are durable after the next disk_sync() that begins later. */
 MUST_USE int disk_write(struct disk *disk, enum disk_file file, uint64_t at, const void *from,
                         uint64_t bytes);
 MUST_USE int disk_sync(struct disk *disk, enum disk_file file);
@@ -43,7 +43,7 @@ MUST_USE int disk_sync(struct disk *disk, enum disk_file file);
 /* Makes the new log, which is empty then. A second call needs no further descriptor. */
 MUST_USE int disk_create_log(struct disk *disk);
 
-/* The new log, which must be safe, takes the place of the log. All names are safe then. */
+/* The new log, which must be durable, takes the place of the log. All names are durable then. */
 MUST_USE int disk_replace_log(struct disk *disk);
 
 /* Frees the space of the file behind the first `bytes`. A failure only wastes space. */

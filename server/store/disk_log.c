@@ -143,7 +143,7 @@ static int write_batch(struct disk *disk, enum disk_file file, uint64_t at, uint
     return error != 0 || is_short ? error : disk_write(disk, file, at, batch, sizeof *batch);
 }
 
-/* Writes an empty batch, which shows that the last batch has been safe. Nothing depends on it
+/* Writes an empty batch, which shows that the last batch has been durable. Nothing depends on it
  * unless the file gets damaged, so it needs no sync, and an error does not matter. */
 static void confirm_batch(const struct disk_log *log, struct disk *disk, enum disk_file file,
                           uint64_t seed)
@@ -167,7 +167,7 @@ int disk_log_append(struct disk_log *log, struct disk *disk, enum disk_file file
     if (error != 0)
         return error;
     if (disk_sync(disk, file) != 0)
-        return EIO; /* whatever the reason is, a second sync would not tell the truth */
+        return EIO; /* after a failed fsync, a retry could falsely report success */
     log->end = next_end(log, disk_log_batch_bytes(entries, bytes));
     log->batches++;
     log->safe_blocks = blocks;
@@ -257,7 +257,7 @@ static int find_later_batch(struct log_reading *r, bool *has_bytes)
     return ENODATA;
 }
 
-/* Reads the whole spans of a damaged batch, and marks the parts of the other spans. ENODATA: any
+/* Reads the intact spans of a damaged batch, and marks the parts of the other spans. ENODATA: any
  * part may have lost entries. */
 static int read_spans(const struct log_reading *r)
 {

@@ -1,13 +1,13 @@
-/* The log of a state directory as a file: the head of a state_log, and batches of its entries.
+/* The write-ahead log as a file: the head of a state_log, and batches of its entries.
  *
  * A batch is written and synced before the next one begins. Each begins with a block of its own, so
- * that no write touches a block that is safe already. A batch is valid if its hash is right. So
+ * that no write touches a block that is durable already. A batch is valid if its hash is right. So
  * after a loss of power only the last batch can be incomplete, and it is dropped as a whole.
  *
- * An invalid batch is damaged, and not incomplete, if it has been safe:
- *   - The first batch was safe before the file got its name.
- *   - A batch was safe if a valid one follows. So an empty batch is written behind each batch after
- *     its sync. The next real batch replaces the empty one.
+ * An invalid batch is damaged, and not incomplete, if it has been durable:
+ *   - The first batch was durable before the file got its name.
+ *   - A batch was durable if a valid one follows. So an empty batch is written behind each batch
+ *     after its sync. The next real batch replaces the empty one.
  *   - Each batch tells how long the file has been. The file is zeroed in advance, so one that has
  *     lost its end is shorter than its last batch says.
  *
@@ -51,14 +51,14 @@ bool disk_log_fits(const struct disk_log *log, uint64_t bytes);
 MUST_USE int disk_log_append(struct disk_log *log, struct disk *disk, enum disk_file file,
                              uint64_t seed, const void *entries, uint64_t bytes);
 
-/* What disk_log_read() has left out. */
+/* What disk_log_read() has omitted. */
 struct disk_log_faults {
     bool dropped;        /* the last batch is incomplete */
     bool is_cut;         /* the file has lost all from `damaged_at` on */
     uint64_t damaged_at; /* offset of the first damaged batch; 0: there is none */
 };
 
-/* Reads all whole entries to a new copy in memory, and marks the parts that have lost entries: see
+/* Reads all intact entries to a new copy in memory, and marks the parts that have lost entries: see
  * state_log_mark_lost(). CODE_NOT_FOUND: there is no log. */
 MUST_USE enum code disk_log_read(struct disk *disk, struct state_log *copy,
                                  struct disk_log_faults *faults, struct error *error);

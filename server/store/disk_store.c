@@ -9,19 +9,19 @@
  *    appended to a copy of the log in memory.
  * 3. One task at a time syncs the bodies, and then appends all new records to the log as a batch.
  *    Records of later steps wait for the next batch.
- * 4. A reply leaves when the last batch that it rests on is safe. So a client never hears of
+ * 4. A reply leaves when the last batch that it depends on is durable. So a client never learns of
  *    something that a restart forgets.
  * 5. Bodies are kept until their round is retired, and a restart folds closed rounds again. But the
  *    core can let the sums of a round replace its bodies: see core/record.h. The sums are written
  *    first, and then their record. The space of bodies is used again when the record that ends them
- *    is safe. Residuals are kept until the next round is closed, and the pieces of checkpoints
- *    until a record of their training does not keep them.
- * 6. If the log has grown, its copy is renewed without what is over, and written to a new file that
+ *    is durable. Residuals are kept until the next round is closed, and the blobs of checkpoints
+ *    until a record of their elastic job does not keep them.
+ * 6. If the log has grown, its copy is compacted, and written to a new file that
  *    replaces the old one.
  *
  * What can go wrong:
  *   any  power is lost        an incomplete last batch is dropped; no client was told of it
- *   6    power is lost        the old log is complete until the new one is safe
+ *   6    power is lost        the old log is complete until the new one is durable
  *   6    the disk is full     the old log stays in use, as it does if there is no descriptor
  *   2    the copy is too long new pushes and jobs are refused, until rounds are retired or jobs are
  *                             deleted. Accepted pushes can still be summed
@@ -30,7 +30,7 @@
  *                             that is used up, nobody gets a reply until there is space
  *   any  another error        the process must end: what a disk has after a failed sync can only
  *                             be found out by reading it again
- *   any  a file is damaged    the restart checks all bodies, deletes the parts that are not whole
+ *   any  a file is damaged    the restart checks all bodies, deletes the parts that are damaged
  *                             from the log, and begins again */
 #include "store/disk_store.h"
 
@@ -52,7 +52,7 @@ enum {
 };
 
 /* The copy of the log is in memory. Jobs reserve that for their lists, so these fit, up to 2 GiB.
- * Small bodies and records that are over come on top. */
+ * Small bodies and records that are obsolete come on top. */
 struct disk_store_sizes disk_store_sizes_for(uint64_t memory_bytes)
 {
     const uint64_t bodies = MIN(MAX(memory_bytes / 32, 8 << 20), 128 << 20);
@@ -77,7 +77,7 @@ struct disk_body {
     enum record_kind kind; /* kind of the record that names the body */
     /* The body's memory is not aligned, and ends before its last block does. */
     bool is_small;
-    uint64_t over_after; /* the range is free when this batch is safe */
+    uint64_t over_after; /* the range is free when this batch is durable */
 
     /* While the body is being written. */
     struct peer *peer;      /* NULL: the push counts or was dropped, or these are sums */
@@ -116,8 +116,8 @@ struct disk_store {
     bool writing;              /* a task writes a batch now */
     bool compacts;             /* the next batch begins a new log */
     bool has_bodies;           /* the next batch names new bodies */
-    bool can_shrink;           /* a round was closed or a part deleted since the last renewal */
-    uint64_t compact_at;       /* length of the file at which the log is renewed */
+    bool can_shrink;           /* a round was closed or a part deleted since the last compaction */
+    uint64_t compact_at;       /* length of the file at which the log is compacted */
     uint64_t compact_early_at; /* replaces compact_at if the disk has little space */
 };
 
@@ -202,8 +202,8 @@ static void free_body(struct disk_store *w, struct disk_body *body)
     free(body);
 }
 
-/* The body is over. Its space stays in the file for the next body, unless the file is longer than
- * the disk has room: otherwise a client could fill the disk with gaps that no body fits. */
+/* The body is obsolete. Its space stays in the file for the next body, unless the file is longer
+ * than the disk has room: otherwise a client could fill the disk with gaps that no body fits. */
 static void release_body(struct disk_store *w, struct disk_body *body)
 {
     if (disk_free_bytes(w->disk) < disk_bytes(w->disk, DISK_TENSORS))
@@ -359,7 +359,7 @@ static void take_over_body(struct disk_store *w, const struct record *record)
     w->has_bodies = true;
 }
 
-/* The space of the body is free when the records of this step are safe. */
+/* The space of the body is free when the records of this step are durable. */
 static void end_body(struct disk_store *w, struct disk_body *body)
 {
     list_remove(&body->list);
@@ -443,13 +443,13 @@ bool disk_store_write(struct store *store, const struct list *records)
 
 /* -- Tasks -- */
 
-/* Both logs need space until the new one is safe, and bodies may come meanwhile. */
+/* Both logs need space until the new one is durable, and bodies may come meanwhile. */
 static bool new_log_fits(const struct disk_store *w, const struct state_log *copy)
 {
     return disk_free_bytes(w->disk) / 2 > copy->head->end + w->sizes.ahead;
 }
 
-/* Drops from the copy what is over. */
+/* Removes the obsolete entries from the log in memory. */
 static bool compact_copy(struct disk_store *w, struct state_log *old, struct error *error)
 {
     struct state_log copy;
@@ -473,7 +473,7 @@ static bool compact_copy(struct disk_store *w, struct state_log *old, struct err
 }
 
 /* The file can be 128 times as long as the copy, because each batch takes whole blocks. It must be
- * renewed before it fills the disk, because the new log needs space, too. */
+ * compacted before it fills the disk, because the new log needs space, too. */
 static void compact_if_due(struct disk_store *w)
 {
     struct error error;
@@ -758,7 +758,7 @@ enum code disk_store_open(struct store *store, struct error *error)
                : error_set(error, CODE_UNAVAILABLE, "cannot open its files: %s", strerror(failure));
 }
 
-/* Marks the part of the record as lost if its tensors in the file are not whole. */
+/* Marks the part of the record as lost if its tensors in the file are damaged. */
 static enum code check_on_disk(struct feeding *feeding, struct record *record, struct error *error)
 {
     struct disk_store *w = feeding->store;
@@ -790,7 +790,7 @@ static enum code check_on_disk(struct feeding *feeding, struct record *record, s
     return error->code;
 }
 
-/* Deletes all that is not whole from the copy in memory. *error has the first damage, and keeps it
+/* Deletes all that is damaged from the copy in memory. *error has the first damage, and keeps it
  * unless there is a new error. The core may have lost parts already, so only a new core can restore
  * the rest. */
 static enum code delete_damaged(struct disk_store *w, struct store_summary *summary,

@@ -11,11 +11,11 @@
 /* Sizes that tests make small. */
 struct disk_store_sizes {
     uint64_t body_min;       /* bodies with fewer bytes are small; at most 64 KiB */
-    uint64_t log_bodies_max; /* small bodies lie in the log while it has fewer bytes */
+    uint64_t log_bodies_max; /* small bodies are in the log while it has fewer bytes */
     uint64_t piece;          /* a body is written in pieces of this length */
     uint64_t block;          /* ranges for bodies are multiples of it */
     uint64_t ahead;          /* bytes of zeros that are kept behind the end of the log */
-    uint64_t compact;        /* a log with fewer bytes is not renewed while the disk has space */
+    uint64_t compact;        /* a log with fewer bytes is not compacted while the disk has space */
     uint64_t log_max;        /* bytes of entries beyond which the store is full */
 };
 

@@ -75,7 +75,7 @@ enum {
 
 _Static_assert(sizeof(struct partial_sum) == 16, "entries contain it as it is");
 
-struct entry_push { /* followed by the partial sum, the terms and a small body; also a piece */
+struct entry_push { /* followed by the partial sum, the terms and a small body; also a blob */
     struct entry head;
     uint64_t sequence;
     uint64_t contributions[2];
@@ -614,7 +614,7 @@ struct entry_tensors {
     uint64_t bytes;
 };
 
-/* Sets *stored if the tensors lie in the file, else sets *data to a block with them. */
+/* Sets *stored if the tensors are in the file, else sets *data to a block with them. */
 static const char *read_tensors(struct entry_rest *rest, struct arena *scratch,
                                 struct entry_tensors t, const struct stored_body **stored,
                                 unsigned char **data)

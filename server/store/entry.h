@@ -1,9 +1,9 @@
-/* An entry is a record of the core as bytes, in the log of a state directory.
+/* An entry is a record of the core as bytes, in the write-ahead log.
  *
  * All numbers have the byte order of the machine, because the directory does not leave it. Entries
  * and all arrays in them begin at multiples of 8 bytes.
  *
- * Tensors of small bodies and sums follow their entry. Large ones lie in the file `tensors`, and
+ * Tensors of small bodies and sums follow their entry. Large ones are in the file `tensors`, and
  * the entry has their offset. */
 #pragma once
 
@@ -43,9 +43,9 @@ const char *entry_job(const struct entry *entry);
 
 enum entry_role {
     ENTRY_PLAIN_PART,
-    ENTRY_CHECKPOINTS,   /* the part has the checkpoints of an elastic job */
-    ENTRY_MEANS,         /* the part has the means of an elastic job, and needs the checkpoints */
-    ENTRY_GRADIENT_SHARD /* the part has some means of a job whose home is another server */
+    ENTRY_CHECKPOINTS, /* the part has the checkpoints of an elastic job */
+    ENTRY_MEANS, /* the part has the mean gradients of an elastic job, and needs the checkpoints */
+    ENTRY_GRADIENT_SHARD /* a gradient shard of a job whose coordinator is another server */
 };
 
 /* The role of a part's entry in its job. */
@@ -62,11 +62,11 @@ uint32_t entry_final_worker(const struct entry *entry);
 /* True if the entry closes a round, and has its sums. */
 bool entry_has_sums(const struct entry *entry);
 
-/* Reads an entry of a training. *change points into it. False: the entry is too short. */
+/* Reads a RECORD_ELASTIC_JOB. *change points into the entry. False: the entry is too short. */
 bool entry_elastic_job(const struct entry *entry, struct elastic_change *change);
 
 /* Makes a record of an entry that fits. Tensors that follow the entry get a pool_new_block(), which
  * the core takes over, but a body of at most PUSH_INLINE_BYTES stays in the log. The caller reads
- * what push.stored or sums.stored describes. Everything else lies in the log or in scratch. Returns
+ * what push.stored or sums.stored describes. Everything else is in the log or in scratch. Returns
  * NULL, or the reason why there is no record. */
 const char *entry_read(const struct entry *entry, struct arena *scratch, struct record *record);

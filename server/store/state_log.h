@@ -1,7 +1,7 @@
-/* The log of a state directory as it is in memory: a head and entries, from the oldest to the
+/* The write-ahead log as it is in memory: a head and entries, from the oldest to the
  * newest. store/disk_log.h tells how it gets to the file `log`, and back.
  *
- * The log knows which entries are over, so it can be copied without them. */
+ * The log knows which entries are obsolete, so it can be copied without them. */
 #pragma once
 
 #include "core/core.h"
@@ -24,7 +24,7 @@ enum {
 };
 
 /* Entries that follow each other and have the same kind, part and round. A final push is alone, and
- * so are a reservation, a training and the end of a job. */
+ * so are a reservation, a RECORD_ELASTIC_JOB and the end of a job. */
 struct log_run {
     uint64_t at; /* offset of the run's first entry in the file */
     uint64_t part;
@@ -68,9 +68,9 @@ void state_log_mark_lost(struct state_log *log, uint64_t part);
 /* Any part that has begun so far may have lost entries. */
 void state_log_mark_all_lost(struct state_log *log);
 
-/* Appends RECORD_GONE for the marked parts. An elastic job with whole checkpoints loses only these
- * parts. Other jobs lose all their parts. No run is noted as deleted, so workers can put an elastic
- * job back. Appends what is lost to the text `lost`, which has room for `lost_bytes`. */
+/* Appends RECORD_GONE for the marked parts. An elastic job with intact checkpoints loses only these
+ * parts. Other jobs lose all their parts. No tombstone is written, so workers can recover an
+ * elastic job. Appends what is lost to the text `lost`, which has room for `lost_bytes`. */
 MUST_USE enum code state_log_delete_lost(struct state_log *log, char *lost, size_t lost_bytes,
                                          struct error *error);
 

@@ -13,7 +13,7 @@ struct store_summary {
     uint64_t log_bytes;        /* size of the earlier server's log; 0: the directory is new */
     uint32_t server_id;        /* stays the same as long as the directory does */
     bool dropped;              /* the last records were incomplete; no client was told of them */
-    bool is_repaired;          /* the directory was damaged, and now has only what is whole */
+    bool is_repaired;          /* the directory was damaged, and now has only what is intact */
     char lost[2 * LIMIT_NAME]; /* what the repair has deleted, for the operator; can be cut */
     int copy_error;            /* errno of the copy of the damaged files; 0: the copy exists */
 };
@@ -42,8 +42,8 @@ MUST_USE enum code store_open(struct store *store, const char *path, uint64_t wa
 
 /* Gives the state to the core, which must be new. After an error, the core and the store can only
  * be freed. CODE_INTERNAL: the state is damaged. With summary->is_repaired, the files are copied to
- * `log.damaged` and `tensors.damaged`, and a new store can restore all that is whole. Otherwise the
- * directory stays as it is. */
+ * `log.damaged` and `tensors.damaged`, and a new store can restore all that is intact. Otherwise
+ * the directory stays as it is. */
 MUST_USE enum code store_restore(struct store *store, struct core *core, uint64_t now_ms,
                                  struct store_summary *summary, struct error *error);
 

@@ -1,6 +1,6 @@
-/* The connections of strangers, by owner: an address, or a user of this machine. If there are too
- * many, a newcomer replaces a connection of the owner that has most. So no stranger can keep others
- * out by holding many.
+/* The connections of unauthenticated clients, by owner: an address, or a user of this machine. If
+ * there are too many, a new client replaces a connection of the owner that has most. So no client
+ * can keep others out by holding many.
  *
  * All functions need the core's mutex, if several threads use the set. */
 #pragma once
@@ -56,5 +56,5 @@ struct unauthenticated_owner *unauthenticated_most(struct unauthenticated *set, 
 void unauthenticated_enter(struct unauthenticated *set, struct unauthenticated_owner *owner,
                            struct unauthenticated_place *place);
 
-/* Does nothing if the connection is nowhere. */
+/* Does nothing if the connection is in no set. */
 void unauthenticated_leave(struct unauthenticated_place *place);

@@ -96,7 +96,7 @@ static bool tensors_allocate(struct arena *arena, size_t n, bool in_buffers, str
     return to->contributions && (to->sources || !in_buffers);
 }
 
-/* Most tensors lie in the buffer of the tensor before. */
+/* Most tensors are in the buffer of the tensor before. */
 static void set_source(struct source *sources, size_t i, const struct buffers *buffers,
                        uint64_t buffer, uint64_t offset)
 {

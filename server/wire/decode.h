@@ -24,7 +24,7 @@ struct decoded {
 /* Fills *to, which must not be moved afterwards. *to borrows from the message, the arena and the
  * buffers. buffers NULL: the connection cannot share memory. The core checks the values: absent
  * strings are "" and absent numbers are 0, except where the schema has a default.
- * CODE_INVALID_ARGUMENT: the request has no known operation, or only some tensors of a push lie in
+ * CODE_INVALID_ARGUMENT: the request has no known operation, or only some tensors of a push are in
  * buffers. CODE_RESOURCE_EXHAUSTED: the arena is full. */
 MUST_USE enum code decode_request(struct arena *arena, const Gradfold__V1__Request *message,
                                   uint64_t body_bytes, const struct buffers *buffers,

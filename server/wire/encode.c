@@ -422,7 +422,7 @@ static bool encode_claim(struct arena *arena, const struct reply *reply,
            encode_excluded(arena, reply->part->elastic, &to->excluded, &to->n_excluded);
 }
 
-/* part: that with the training */
+/* part: the checkpoint part */
 static bool encode_load(struct arena *arena, const struct reply *reply, const struct part *part,
                         Gradfold__V1__LoadResult *to)
 {

@@ -8,7 +8,7 @@
 /* Sets an optional field. */
 #define SET(message, name, value) ((message)->has_##name = true, (message)->name = (value))
 
-/* A response, packed with gradfold__v1__response__pack(). Lists lie in an arena. */
+/* A response, packed with gradfold__v1__response__pack(). Lists are in an arena. */
 struct encoded {
     Gradfold__V1__Response response;
     Gradfold__V1__Status status;

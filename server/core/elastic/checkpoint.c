@@ -11,13 +11,13 @@
 #include "core/state.h"
 
 enum {
-    BLOB_OWN_BYTES = 1024, /* the structures of a piece, and its records in a store's memory */
-    SPARE_BLOBS = 2        /* room for pieces that arrive twice, or that a pull still reads */
+    BLOB_OWN_BYTES = 1024, /* the structures of a blob, and its records in a store's memory */
+    SPARE_BLOBS = 2        /* room for blobs that arrive twice, or that a pull still reads */
 };
 
 static const char no_memory[] = "memory is exhausted";
 
-/* -- Pieces -- */
+/* -- Blobs -- */
 
 static int compare_blob_names(const struct blob_name *a, const struct blob_name *b)
 {
@@ -28,7 +28,7 @@ static int compare_blob_names(const struct blob_name *a, const struct blob_name 
     return (a->bytes > b->bytes) - (a->bytes < b->bytes);
 }
 
-/* Both point to a pointer to a name. A piece begins with its name. */
+/* Both point to a pointer to a name. A blob begins with its name. */
 static int compare_name_pointers(const void *a, const void *b)
 {
     return compare_blob_names(*(void *const *)a, *(void *const *)b);
@@ -67,7 +67,7 @@ static bool table_reserve(struct checkpoints *all, size_t more)
     return table != NULL && kept != NULL;
 }
 
-/* Appends a missing piece to the table, which must have room. NULL: there is no memory. */
+/* Appends a missing blob to the table, which must have room. NULL: there is no memory. */
 static struct blob *table_append(struct checkpoints *all, struct blob_name name)
 {
     struct blob *blob = malloc(sizeof *blob);
@@ -107,7 +107,7 @@ void blob_unref(struct core *core, struct blob *blob)
     free(blob);
 }
 
-/* Marks the pieces of the checkpoint. Returns the staging of those that were not marked before. */
+/* Marks the blobs of the checkpoint. Returns the staging of those that were not marked before. */
 static uint64_t mark_blobs(const struct checkpoint *checkpoint)
 {
     uint64_t bytes = 0;
@@ -120,7 +120,7 @@ static uint64_t mark_blobs(const struct checkpoint *checkpoint)
     return bytes;
 }
 
-/* Drops the pieces that no checkpoint and no loan lists, and leaves no piece marked. */
+/* Drops the blobs that no checkpoint and no pin lists, and leaves no blob marked. */
 static void drop_unlisted(struct core *core, struct checkpoints *all)
 {
     size_t n = 0;
@@ -203,7 +203,7 @@ static enum code check_listed_blobs(const struct save_offer *offer, struct error
     return CODE_OK;
 }
 
-/* Fills listed->pieces, and appends the unknown ones to the table. False: there is no memory. */
+/* Fills listed->blobs, and appends the unknown ones to the table. False: there is no memory. */
 static bool resolve_blobs(struct checkpoints *all, const struct save_offer *offer,
                           struct checkpoint *listed)
 {
@@ -228,7 +228,7 @@ static bool resolve_blobs(struct checkpoints *all, const struct save_offer *offe
     return has_memory;
 }
 
-/* Sets `missing` to the first index of each missing piece. Returns the bytes of these pieces. */
+/* Sets `missing` to the first index of each missing blob. Returns the bytes of these blobs. */
 static uint64_t list_missing(const struct checkpoint *listed, uint32_t *missing, size_t *n_missing)
 {
     uint64_t bytes = 0;
@@ -245,8 +245,8 @@ static uint64_t list_missing(const struct checkpoint *listed, uint32_t *missing,
     return bytes;
 }
 
-/* The next checkpoint will lack about as much as this one. To reserve that now refuses a state that
- * is too large in the first steps, when little is lost. */
+/* The next checkpoint will need about as many new bytes as this one. Reserving them now makes a
+ * state that is too large fail in the first steps, when little work is lost. */
 static struct reservation reservation_for_list(const struct part *part,
                                                const struct checkpoint *listed,
                                                uint64_t missing_bytes)
@@ -321,7 +321,7 @@ void checkpoints_describe(struct checkpoints *all, struct elastic_change *change
         all->kept[change->n_kept++] = list_entry(link, struct blob, link)->serial;
 }
 
-/* -- Loans -- */
+/* -- Pins -- */
 
 bool blob_pin_begin(struct checkpoints *all, struct blob_pin *blob_pin)
 {

@@ -1,18 +1,18 @@
-/* The checkpoints of an elastic job. A checkpoint is a list of pieces, and a piece is named by its
- * content. So equal pieces are stored once, within a checkpoint and from one to the next.
+/* The checkpoints of an elastic job. A checkpoint is a list of blobs, and a blob is named by its
+ * content. So equal blobs are stored once, within a checkpoint and from one to the next.
  *
- * 1. A worker lists the pieces of a new checkpoint, which is then *pending*. The part reserves
- *    memory for the pieces that it lacks, and the answer names those.
- * 2. Pushes bring the missing pieces, in any order and from any worker.
- * 3. core/elastic/elastic_job.c commits the whole checkpoint, in one record. Pieces that it does not list are
- *    dropped.
- * 4. A connection that loads a checkpoint gets a *loan* of its pieces. Without that, a slow reader
+ * 1. A worker lists the blobs of a new checkpoint, which is then *pending*. The part reserves
+ *    memory for the blobs that it lacks, and the answer names those.
+ * 2. Pushes bring the missing blobs, in any order and from any worker.
+ * 3. core/elastic/elastic_job.c commits the whole checkpoint, in one record. Blobs that it does not
+ *    list are dropped.
+ * 4. A connection that loads a checkpoint *pins* its blobs. Without that, a slow reader
  *    would never get a whole checkpoint of a fast job.
  *
  * What can go wrong:
  *   2  the worker is lost     a different worker lists its own state, and sends what is missing
- *   2  the server restarts    the list is gone, but the pieces stay until the next one
- *   4  memory is short        all loans end, and their readers begin again */
+ *   2  the server restarts    the list is gone, but the blobs stay until the next one
+ *   4  memory is short        all pins are released, and their readers begin again */
 #pragma once
 
 #include "core/core.h"
@@ -20,23 +20,23 @@
 
 struct blob {
     struct blob_name name;
-    struct push *push;  /* has the bytes as its body; NULL: the piece is missing */
-    uint64_t serial;    /* names a stored piece in records */
+    struct push *push;  /* has the bytes as its body; NULL: the blob is missing */
+    uint64_t serial;    /* names a stored blob in records */
     struct list link;   /* checkpoints.stored */
     unsigned refs;      /* references from the table and from pulls */
-    unsigned blob_pins; /* how often loans list the piece; it stays in the table meanwhile */
-    bool is_marked;     /* for one walk over the pieces */
+    unsigned blob_pins; /* number of pins, which keep the blob in the table */
+    bool is_marked;     /* for one walk over the blobs */
     uint64_t words;     /* the shape of `node` */
-    struct node node;   /* describes the piece in the answer to a pull */
+    struct node node;   /* describes the blob in the answer to a pull */
 };
 
 struct checkpoint {
     uint64_t step;
     uint64_t hash;
-    uint64_t run;        /* pending: the run that it puts back; 0: it is of the job's run */
+    uint64_t run;        /* of a pending checkpoint: the run to recover; 0: the job's current run */
     uint64_t non_finite; /* elements that are NaN or infinite, as its worker has said */
     struct blob **blobs; /* NULL: there is no such checkpoint */
-    uint64_t *serials;   /* room for the serial of each piece, for records */
+    uint64_t *serials;   /* room for the serial of each blob, for records */
     size_t n_blobs;
 };
 
@@ -44,14 +44,14 @@ struct checkpoints {
     struct checkpoint current;
     struct checkpoint pending;
     uint32_t *missing;    /* for the answer to Save: indices into pending.blobs */
-    size_t n_missing;     /* pieces that the pending checkpoint lacks */
+    size_t n_missing;     /* blobs that the pending checkpoint lacks */
     uint64_t saved_bytes; /* bytes that were missing of the last checkpoint that was listed */
 
-    struct blob **table; /* all pieces, ascending by name */
-    uint64_t *kept;      /* room for the serial of each piece in the table, for records */
+    struct blob **table; /* all blobs, ascending by name */
+    uint64_t *kept;      /* room for the serial of each blob in the table, for records */
     size_t n_table;
     size_t capacity;
-    struct list stored;    /* struct blob.link: pieces that have their bytes, ascending by serial */
+    struct list stored;    /* struct blob.link: blobs that have their bytes, ascending by serial */
     struct list blob_pins; /* struct blob_pin.link */
     uint64_t last_serial;
     uint64_t kept_record_bytes; /* room in the store for the record of the commit */
@@ -60,10 +60,10 @@ struct checkpoints {
 
 void checkpoints_init(struct checkpoints *all);
 
-/* Drops all checkpoints and pieces. */
+/* Drops all checkpoints and blobs. */
 void checkpoints_end(struct core *core, struct checkpoints *all);
 
-/* Room in a store for the record of the checkpoints, after a list of so many pieces. */
+/* Room in a store for the record of the checkpoints, after a list of so many blobs. */
 uint64_t checkpoints_record_room(const struct checkpoints *all, size_t n_listed);
 
 /* Step 1. reply->part has the checkpoints. After an error, nothing has changed. */
@@ -81,26 +81,26 @@ void checkpoints_commit(struct core *core, struct checkpoints *all);
 /* Fills in the fields of a RECORD_ELASTIC_JOB that are about checkpoints. */
 void checkpoints_describe(struct checkpoints *all, struct elastic_change *change);
 
-/* Step 4. The loan must have ended. False: there is no memory. */
+/* Pins the blobs of the current checkpoint. The pin must be unused. False: there is no memory. */
 MUST_USE bool blob_pin_begin(struct checkpoints *all, struct blob_pin *blob_pin);
 
-/* Does nothing if the loan has ended. */
+/* Releases the pin, if it is in use. */
 void blob_pin_end(struct core *core, struct blob_pin *blob_pin);
 
-/* Returns false if there was no loan. */
+/* Releases all pins. Returns false if there were none. */
 bool blob_pins_end_all(struct core *core, struct checkpoints *all);
 
-/* -- Pieces -- */
+/* -- Blobs -- */
 
-/* NULL: no checkpoint lists the piece. */
+/* NULL: no checkpoint lists the blob. */
 struct blob *blob_find(const struct checkpoints *all, struct blob_name name);
 
-/* Step 2: the piece takes over the push with its bytes. */
+/* Step 2: the blob takes over the push with its bytes. */
 void blob_store(struct checkpoints *all, struct blob *blob, struct push *push);
 
 void blob_unref(struct core *core, struct blob *blob); /* NULL is allowed */
 
-/* The name of the piece that a push brings. */
+/* The name of the blob that a push brings. */
 struct blob_name push_blob_name(const struct push *push);
 
 /* -- Restoring -- */
@@ -108,7 +108,7 @@ struct blob_name push_blob_name(const struct push *push);
 /* Takes over the push of a RECORD_BLOB. Returns a reason if it cannot, and else NULL. */
 const char *checkpoints_restore_blob(struct checkpoints *all, uint64_t serial, struct push *push);
 
-/* Takes back the checkpoint of a RECORD_ELASTIC_JOB. Returns a reason if it cannot, and else NULL. */
+/* Restores the checkpoint of a RECORD_ELASTIC_JOB. Returns a reason if it cannot, and else NULL. */
 const char *checkpoints_restore(struct checkpoints *all, const struct elastic_change *change);
 
 void checkpoints_end_restore(struct checkpoints *all);

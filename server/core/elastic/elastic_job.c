@@ -75,8 +75,8 @@ enum code elastic_job_adopt(struct core *core, struct elastic_job *elastic,
     return CODE_OK;
 }
 
-/* Shows both texts from the line of their first difference. Of a text with one line, the part before
- * the difference may be long. */
+/* Shows both texts from the line of their first difference. Of a text with one line, the part
+ * before the difference may be long. */
 static enum code refuse_settings(const char *is, const char *asked, struct error *error)
 {
     enum {

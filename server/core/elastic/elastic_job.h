@@ -2,7 +2,7 @@
  * docs/design/elastic.md tells one step as a sequence of messages.
  *
  * An elastic job has two parts. CHECKPOINT_PART has this structure. The part without a name has the
- * means: a round for each step, which core/rounds/partial_sums.h fills. */
+ * mean gradients: a round for each step, which core/rounds/partial_sums.h fills. */
 #pragma once
 
 #include "base/heap.h"
@@ -26,11 +26,11 @@ struct elastic_job {
     struct part *part;
     struct elastic_spec spec; /* owns `settings` */
     bool has_adopted;         /* the part was imported, and a worker has set `spec` */
-    uint64_t planned_steps;   /* 0: no worker has told them */
+    uint64_t planned_steps;   /* 0: no worker has reported a number */
     bool has_finish;          /* the first checkpoint from finish_step on is the last one */
     uint64_t finish_step;
     struct checkpoints checkpoints;
-    uint64_t replaced_run; /* the last one that a worker has replaced by its own; 0: none */
+    uint64_t replaced_run; /* the run that the last recovery replaced; 0: none */
 
     struct worker_status **workers;  /* each is that of a struct worker, in the order of joining */
     struct held_assignment *scratch; /* for struct scheduler */
@@ -43,10 +43,11 @@ struct elastic_job {
 
     struct server_uses server_uses;
 
-    /* For people. */
-    bool is_outdated; /* a visitor has told of a newer checkpoint, and no worker has come since */
+    /* For status reports only. */
+    /* A health check reported a newer checkpoint, and no worker has joined since. */
+    bool is_outdated;
     struct death deaths[REMEMBERED_DEATHS];
-    struct error refusal; /* the last refusal that keeps the training from going on; else CODE_OK */
+    struct error refusal; /* the last error that blocks the training; CODE_OK: none */
     uint64_t refusal_ms;
     uint64_t left_ms; /* when the last worker left, or the part was created or restored */
 
@@ -61,13 +62,13 @@ static inline const struct worker *elastic_job_worker(const struct elastic_job *
     return list_entry(elastic->workers[i], struct worker, status);
 }
 
-/* The part with the means. NULL: it is not created yet, or was deleted. */
+/* The part with the mean gradients. NULL: it is not created yet, or was deleted. */
 struct part *elastic_job_gradients(const struct elastic_job *elastic);
 
 /* The number of steps that have their mean. */
 uint64_t elastic_job_steps_done(const struct elastic_job *elastic);
 
-/* Has a program ended the training for good, with the checkpoint that the job has? */
+/* True if a worker has called finish(), and the final checkpoint is committed. */
 bool elastic_job_has_ended(const struct elastic_job *elastic);
 
 /* Are the planned steps done, or has a program ended the training? And is the result saved? */
@@ -78,7 +79,7 @@ const struct death *elastic_job_worst_death(const struct elastic_job *elastic);
 
 /* -- For the core's own files -- */
 
-/* Makes the training of a new part. NULL: there is no memory. */
+/* Allocates the state of a new elastic job. NULL: there is no memory. */
 struct elastic_job *elastic_job_new(struct part *part, const struct elastic_spec *spec);
 
 /* Returns CODE_ALREADY_EXISTS and the first difference, in the words of the elastic loop. */
@@ -104,16 +105,16 @@ void elastic_job_end(struct core *core, struct elastic_job *elastic);
 
 void elastic_job_free(struct elastic_job *elastic);
 
-/* Something has happened that may end a step or a checkpoint. NULL is allowed. */
+/* Schedules a review of the job's waiting claims and pending checkpoint. NULL is allowed. */
 void elastic_job_wake(struct core *core, struct elastic_job *elastic);
 
 /* Refuses a push to a round that would retire a mean which the checkpoint still needs. */
 MUST_USE enum code elastic_job_admit_round(const struct job *job, uint64_t round,
                                            struct error *error);
 
-/* Notes a refusal of a request about the job, if it concerns people. */
+/* Keeps the error of a reply for status reports, unless workers handle it themselves. */
 void elastic_job_note_refusal(struct elastic_job *elastic, const struct reply *reply,
                               uint64_t now_ms);
 
-/* Sets reply->part to the part with the training. NULL: see reply->error. */
+/* Finds an elastic job, and sets reply->part to its checkpoint part. NULL: see reply->error. */
 struct elastic_job *elastic_job_need(const struct core *core, const char *job, struct reply *reply);

@@ -39,8 +39,8 @@ static bool claim_lists(const struct claim_offer *claim, uint32_t server_id)
     return false;
 }
 
-/* A server that comes later waits like one that has failed: it may have lost its disk, and may do so
- * again. And the other workers have not told yet whether they reach it. */
+/* A server that comes later waits like one that has failed: it may have lost its disk, and may do
+ * so again. And the other workers have not told yet whether they reach it. */
 void placement_note_claim(struct elastic_job *elastic, const struct claim_offer *claim,
                           uint64_t now_ms)
 {

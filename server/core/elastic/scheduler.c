@@ -5,13 +5,14 @@
 #include "core/rounds/memory.h"
 #include "core/rounds/partial_sums.h"
 
-/* All times in this file are microseconds, and those without a unit in their name begin now. */
+/* All times in this file are in microseconds. Those without a unit in their name are relative to
+ * now. */
 enum {
-    SLACK_US = 20 * 1000,     /* the scheduler and the network make short times uncertain */
+    SLACK_US = 20 * 1000,     /* allows for jitter of the operating system and the network */
     UNKNOWN_US = 1000 * 1000, /* the guess for a time that no worker has measured */
-    DOUBLINGS_MAX = 6,        /* the patience with a share doubles at most so often */
-    SMALL_ASSIGNMENTS = 8,    /* a worker gets at most about so many shares of a step */
-    PUSHES_IN_ASSIGNMENT = 8  /* a share that is cut short computes for at least so many pushes */
+    DOUBLINGS_MAX = 6,        /* limit of the exponential backoff of an assignment's timeout */
+    SMALL_ASSIGNMENTS = 8,    /* a worker gets at most about so many assignments of a step */
+    PUSHES_IN_ASSIGNMENT = 8  /* the least compute time of a shortened assignment, in push times */
 };
 #define NEVER_US (UINT64_C(1) << 62)
 
@@ -36,7 +37,7 @@ static uint64_t first_known(uint64_t first, uint64_t second)
     return first != 0 ? first : second;
 }
 
-/* -- Shares -- */
+/* -- Assignments -- */
 
 bool scheduler_needs_assignment(const struct scheduler *d, struct assignment assignment)
 {
@@ -58,10 +59,11 @@ static int compare_held(const void *left, const void *right)
 struct scan {
     const struct held_assignment *held; /* ascending */
     size_t n_held;
-    struct assignment orphan; /* the first share with missing chunks and no holder; else empty */
-    struct assignment gap;    /* the first run of free micro-batches; else empty */
-    uint32_t n_free;          /* micro-batches that are neither held nor pushed */
-    unsigned n_senders;       /* workers that are sending */
+    /* The first assignment with missing chunks and no assignee; else empty. */
+    struct assignment orphan;
+    struct assignment gap; /* the first run of free micro-batches; else empty */
+    uint32_t n_free;       /* micro-batches that are neither held nor pushed */
+    unsigned n_senders;    /* workers that are sending */
 };
 
 static void scan_gap(struct scan *scan, uint32_t begin, uint32_t end)
@@ -85,7 +87,7 @@ static struct scan scan_step(const struct scheduler *d)
                     (struct held_assignment){worker->assignments[i], worker};
     }
     qsort(d->scratch, scan.n_held, sizeof *d->scratch, compare_held);
-    uint32_t end = 0; /* all micro-batches below it are surveyed */
+    uint32_t end = 0; /* the scan has covered all micro-batches below this one */
     for (size_t h = 0, p = 0; h < scan.n_held || p < d->n_pushed;) {
         const bool is_held =
             p == d->n_pushed ||
@@ -111,13 +113,13 @@ struct forecast {
     uint64_t push_us;
 };
 
-/* A worker that is late is expected as much later again. So a short delay changes little, and a
- * frozen worker is soon left out. */
+/* A worker that is overdue by some time is expected to need that time again. So a short delay
+ * changes little, and the schedule soon ignores a frozen worker. */
 static struct forecast forecast_of(const struct scheduler *d, const struct worker_status *worker,
                                    const struct worker_status *asker)
 {
     const uint64_t late_us = worker == asker ? 0 : us_since(d, worker->heard_ms + worker->quiet_ms);
-    /* Workers that share a link get very unequal parts of it, and other ones in each step. */
+    /* Workers on one network link get very unequal bandwidth, which changes from step to step. */
     const bool has_similar_link = worker->push_ms / 2 <= asker->push_ms &&
                                   (asker->push_ms / 2 <= worker->push_ms || worker->push_ms == 0);
     struct forecast forecast = {
@@ -143,7 +145,7 @@ static uint64_t forecast_count(const struct forecast *f, uint64_t end)
     return end < forecast_end(f, 1) ? 0 : (end - f->push_us - f->start) / f->microbatch_us;
 }
 
-/* Will this other worker ask for work in the step? One that has not heard of the end of the step
+/* Will this other worker ask for work in the step? One that has not learned of the end of the step
  * before is included. */
 static bool is_expected(const struct scheduler *d, const struct worker_status *worker,
                         const struct worker_status *asker)
@@ -212,7 +214,8 @@ static uint64_t divided_up(uint64_t a, uint64_t b)
     return (a + b - 1) / b;
 }
 
-/* Small shares make a death cheap, and correct a wrong speed. But each share is one more push. */
+/* Small assignments lose little work in a crash, and limit the effect of a wrong speed estimate.
+ * But each assignment costs one more push. */
 static uint32_t assignment_size(const struct scheduler *d, const struct worker_status *asker,
                                 uint32_t count)
 {
@@ -223,12 +226,12 @@ static uint32_t assignment_size(const struct scheduler *d, const struct worker_s
         return 1;
     const uint64_t push_us = UINT64_C(1000) * asker->push_ms;
     uint64_t size = divided_up(d->microbatches, SMALL_ASSIGNMENTS * n_workers);
-    if (push_us > asker->microbatch_us) /* the next micro-batch does not hide the push */
+    if (push_us > asker->microbatch_us) /* the push takes longer than the next micro-batch */
         size = most(size, divided_up(PUSHES_IN_ASSIGNMENT * push_us, asker->microbatch_us));
     return count < 2 * size ? count : (uint32_t)size;
 }
 
-/* Waiting workers must not leave the work to each other. So they never take all of it away. */
+/* The asker never leaves all work to other waiting workers, because they could do the same. */
 static uint32_t free_count(const struct scheduler *d, const struct worker_status *asker,
                            const struct scan *scan)
 {
@@ -251,15 +254,15 @@ static uint64_t first_lateness(const struct scheduler *d, const struct worker_st
 
 /* -- Rule 4 -- */
 
-/* Work that the asker could do in place of its holder. */
+/* A straggler's work, which the asker could execute speculatively. */
 struct backup {
     const struct worker_status *assignee;
     uint32_t microbatches; /* 0: the work is a checkpoint */
-    bool is_computed;      /* the holder only has to send it */
-    unsigned doublings;    /* of the patience, one for each earlier takeover */
+    bool is_computed;      /* the assignee only has to send it */
+    unsigned doublings;    /* of the timeout: one for each earlier reassignment */
 };
 
-/* Returns when the asker should begin the work, too, unless the holder reports progress. */
+/* Returns when the asker should begin the work, too, unless the assignee reports progress. */
 static uint64_t reassignment_time(const struct scheduler *d, const struct scan *scan,
                                   const struct worker_status *asker, struct backup backup)
 {
@@ -275,8 +278,8 @@ static uint64_t reassignment_time(const struct scheduler *d, const struct scan *
     const uint64_t own_us =
         most(backup.microbatches * microbatch_us, us_until(d, asker->link_free_ms)) + link_us;
 
-    /* The more a takeover costs, the longer a silence must be. The patience doubles, because all
-     * idle workers would otherwise soon compute a micro-batch that merely takes long. */
+    /* The more a reassignment costs, the longer the timeout. The timeout doubles each time, or else
+     * all idle workers would soon duplicate a micro-batch that is merely slow. */
     const uint64_t quiet_us = first_known(UINT64_C(1000) * assignee->quiet_ms, microbatch_us);
     const uint64_t timeout_us = quiet_us * 3 / 2 + SLACK_US + left_of(own_us, microbatch_us) / 2;
     const uint64_t unresponsive = left_of(timeout_us << least(backup.doublings, DOUBLINGS_MAX),
@@ -291,13 +294,14 @@ static uint64_t reassignment_time(const struct scheduler *d, const struct scan *
     const uint64_t needed_us = least(with_margin(own_us), NEVER_US >> DOUBLINGS_MAX >> 2)
                                << (is_save ? least(backup.doublings, DOUBLINGS_MAX) : 0);
     const uint64_t watched = left_of(needed_us, us_since(d, assignee->sending_since_ms));
-    /* The takeover of a save can drop all that was sent. So a guess is no reason for it. */
+    /* Reassigning a checkpoint can discard all that was uploaded, so a mere estimate does not
+     * justify it. */
     const bool is_slow = assignee->is_sending && !(is_save && asker->push_ms == 0) &&
                          watched + needed_us < us_until(d, assignee->link_free_ms);
     return is_slow ? least(watched, unresponsive) : unresponsive;
 }
 
-/* Returns when all holders of a share are worth a takeover. held: the first of n holders */
+/* Returns when all n assignees in `held` count as stragglers. */
 static uint64_t speculation_time(const struct scheduler *d, const struct scan *scan,
                                  const struct worker_status *asker,
                                  const struct held_assignment *held, unsigned n)
@@ -318,7 +322,7 @@ static uint64_t speculation_time(const struct scheduler *d, const struct scan *s
     return time;
 }
 
-/* Sets the takeover that is due first, and returns when it is due. */
+/* Sets the reassignment that is due first, and returns when it is due. */
 static uint64_t first_reassignment(const struct scheduler *d, const struct scan *scan,
                                    const struct worker_status *asker, struct decision *decision)
 {

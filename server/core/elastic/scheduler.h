@@ -1,13 +1,16 @@
-/* Decides what a waiting worker of an elastic job does next. The decision is a pure function of what
- * the workers have reported, and of the shares that the step has pushes of. There is no stored plan.
+/* Decides what a waiting worker of an elastic job does next. The decision is a pure function of
+ * what the workers have reported, and of the assignments that the step has pushes of. There is no
+ * stored plan.
  *
  * The first of these that applies is the decision:
  * 1. The step needs a checkpoint, and nobody saves it: the worker saves it.
- * 2. A share has some of its chunks, and nobody holds it: the worker computes that share again.
+ * 2. An assignment has some of its chunks, and nobody holds it: the worker computes that assignment
+ *    again.
  * 3. Micro-batches are free: the worker gets as many as let the step end soonest, if the other
- *    workers take theirs when they are ready. If pushes are cheap, it gets them in small shares.
- * 4. The holders of a share, or the worker that saves, are silent or clearly slower: the worker
- *    does that work, too. These are the backup tasks of MapReduce.
+ *    workers take theirs when they are ready. If pushes are cheap, it gets them in small
+ *    assignments.
+ * 4. The assignees of an assignment, or the worker that saves, are unresponsive or clearly slower:
+ *    the worker does that work, too. This is speculative execution, as in MapReduce.
  * In 1 to 3, the worker gets nothing if a different one is about to come, and would be faster.
  *
  * A wrong decision costs only time: core/rounds/partial_sums.h lets each micro-batch count once. */
@@ -27,12 +30,12 @@ struct worker_status {
     struct state_report state; /* before `step` */
     bool is_waiting;           /* a claim of the worker waits for an order */
     bool is_leaving;           /* the worker only waits for a checkpoint, and computes nothing */
-    struct assignment
-        assignments[LIMIT_HELD_ASSIGNMENTS]; /* the shares of `step` that it computes or sends */
+    /* The assignments of `step` that it computes or sends. */
+    struct assignment assignments[LIMIT_HELD_ASSIGNMENTS];
     unsigned n_assignments;
-    bool is_computing;      /* the worker computes the last of its shares */
+    bool is_computing;      /* the worker computes the last of its assignments */
     uint64_t microbatch_us; /* usual time of a micro-batch; 0: unknown */
-    uint32_t push_ms;       /* usual time for sending the sum of a share; 0: unknown */
+    uint32_t push_ms;       /* usual time for sending the sum of an assignment; 0: unknown */
     uint64_t heard_ms;      /* when the worker last sent a claim or got an order */
     uint32_t quiet_ms;      /* the next claim comes so long after heard_ms; 0: unknown */
     uint64_t ready_ms;      /* when the worker can begin new work */
@@ -41,13 +44,13 @@ struct worker_status {
     uint64_t link_free_ms; /* when the worker expects all answers to its pushes */
 };
 
-/* A share, with a worker that computes or sends it. */
+/* An assignment, with a worker that computes or sends it. */
 struct held_assignment {
     struct assignment assignment;
     const struct worker_status *assignee;
 };
 
-/* One step. */
+/* The input of a scheduling decision: the state of one training step. */
 struct scheduler {
     uint64_t now_ms;
     uint64_t step;
@@ -73,5 +76,6 @@ struct decision {
 struct decision scheduler_decide(const struct scheduler *scheduler,
                                  const struct worker_status *asker);
 
-/* Is a worker's share still of use? Not if it is complete, or overlaps a different pushed one. */
+/* Is a worker's assignment still of use? Not if it is complete, or overlaps a different pushed
+ * one. */
 bool scheduler_needs_assignment(const struct scheduler *scheduler, struct assignment assignment);

@@ -3,23 +3,25 @@
  * 1. A claim replaces all that the server knew of its worker.
  * 2. If the worker's step has its mean and its checkpoint, the answer is ORDER_DONE. A claim that
  *    wants nothing is answered at once, too.
- * 3. Otherwise the claim waits until core/elastic/scheduler.h has work for it, until its step ends, or until
- *    its time is over. Whatever can change one of these wakes the training.
+ * 3. Otherwise the claim waits until core/elastic/scheduler.h has work for it, until its step ends,
+ *    or until its time is over. Whatever can change one of these wakes the job.
  * 4. A pending checkpoint is committed when it is whole and its step has its mean. Until then, the
  *    checkpoint before stays. A worker that begins or ends has no step to wait for.
  * 5. A checkpoint is only committed while a worker has its state: the worker that has saved it may
  *    have ended because of that state. And of two states of one step, the one with fewer NaNs and
  *    infinities counts, also if the other is committed. A state that has got more of them waits for
  *    the workers that have not reached its step.
- * 6. A worker that is ahead of the job *puts it back*: its checkpoint replaces that of the job, the
- *    means are deleted, and the job becomes the worker's run. All other workers must join again.
- *    The same replaces a placement that a worker cannot use. The furthest live worker does that.
+ * 6. A worker that is ahead of the job *recovers it*: its checkpoint replaces that of the job, the
+ *    mean gradients are deleted, and the job becomes the worker's run. All other workers must join
+ *    again. The same replaces a placement that a worker cannot use. The most recent live worker
+ *    does that.
  * 7. After a claim with `finish`, the first checkpoint of that step or of a later one is the last.
  *    From then on, all claims get ORDER_DONE, and their workers load that checkpoint.
  *
  * What can go wrong:
- *   any  the connection is lost    the worker is forgotten, so its shares are free
- *   any  the server restarts       the workers claim again, and the round has what they have pushed */
+ *   any  the connection is lost    the worker is forgotten, so its assignments are free
+ *   any  the server restarts       the workers claim again, and the round has what they have
+ *                                  pushed */
 #include "core/requests/claim.h"
 
 #include <inttypes.h>
@@ -44,10 +46,11 @@
 enum {
     REVIEW_MS = 10, /* after a report, claims that wait are looked at within this time */
     BETTER_STATE_WAIT_MS =
-        60000, /* a silent worker with a better state delays checkpoints so long */
+        60000, /* an unresponsive worker with a better state delays checkpoints so long */
     RECENT_WORKER_WAIT_MS =
-        5000,                /* a further worker that is so late does not delay a new placement */
-    EMPTY_DECISIONS_MAX = 8, /* if the best workers get no work, the others would get none */
+        5000, /* a more recent worker delays a new placement until it is overdue by this time */
+    /* The search ends after this many of the fastest workers got no work. */
+    EMPTY_DECISIONS_MAX = 8,
     SMALL_PUSH_BYTES = 64 << 10, /* a smaller push takes as long as one of this size */
     SAVE_PUSHES_MAX = 1 << 20
 };
@@ -125,7 +128,7 @@ static bool is_done(const struct elastic_job *elastic, const struct worker_statu
             elastic_job_has_ended(elastic));
 }
 
-/* Step 5: has the worker a sounder state than the pending checkpoint, or may it soon have one? */
+/* Step 5: does the worker's state have fewer NaNs than the pending checkpoint, or may it soon? */
 static bool may_have_fewer_nans(const struct checkpoints *all, const struct worker_status *worker)
 {
     const bool is_worse =
@@ -169,7 +172,8 @@ static bool can_recover_from(const struct elastic_job *elastic, const struct wor
            has_state_of(worker, &all->pending) && !has_checkpoint_for(elastic, worker);
 }
 
-/* That worker hears at its next claim that a server is left out, and loses no step by the change. */
+/* True if a live worker has a more recent state. That worker should change the placement, because
+ * then no step is lost. */
 static bool has_more_recent_worker(const struct core *core, const struct elastic_job *elastic,
                                    const struct worker_status *worker)
 {
@@ -182,7 +186,7 @@ static bool has_more_recent_worker(const struct core *core, const struct elastic
     return false;
 }
 
-/* A checkpoint of the job would replace the pending one with which a worker puts the job back. */
+/* Regular checkpoints wait during a recovery, because they would replace its pending checkpoint. */
 static bool may_save(const struct core *core, const struct elastic_job *elastic,
                      const struct worker_status *worker)
 {
@@ -198,7 +202,7 @@ static bool may_save(const struct core *core, const struct elastic_job *elastic,
     return true;
 }
 
-/* The step of the worker. Only one that puts the job back needs no means. */
+/* The scheduler's input for the worker's step. The gradient part is absent only in a recovery. */
 static struct scheduler scheduler_of(const struct core *core, const struct elastic_job *elastic,
                                      const struct worker_status *worker)
 {
@@ -274,7 +278,8 @@ static void serve_elastic_job(struct core *core, struct update *update, struct e
             refuse_claim(core, update, worker, CODE_NOT_FOUND, "the means of the job were deleted");
         else if (is_done(elastic, status))
             answer_claim(core, update, worker, (struct decision){.order = ORDER_DONE}, NULL);
-        else if (can_recover_from(elastic, status)) /* its next claim does that */
+        /* The worker's next claim starts the recovery. */
+        else if (can_recover_from(elastic, status))
             answer_claim(core, update, worker, (struct decision){.order = ORDER_CONTINUE}, NULL);
     }
     for (unsigned n = 0;
@@ -300,7 +305,8 @@ void claims_serve(struct core *core, struct update *update)
 
 /* -- Failover -- */
 
-/* Step 6. Only a request can do that: later in a step, actions may name the rounds of the means. */
+/* Step 6. Only a request can do that: later in a step, actions may name the rounds of the mean
+ * gradients. */
 static void recover_from_worker(struct core *core, struct update *update, struct worker *worker,
                                 const struct claim_offer *claim)
 {
@@ -413,8 +419,8 @@ static enum code take_plan(struct core *core, struct elastic_job *elastic,
     return CODE_OK;
 }
 
-/* Does a different worker hold micro-batches of the share, in a share of other bounds? That happens
- * if they were dealt again while this worker had no connection. */
+/* Does a different worker hold micro-batches of the assignment, in an assignment of other bounds?
+ * That happens if they were reassigned while this worker had no connection. */
 static bool is_reassigned(const struct elastic_job *elastic, const struct worker_status *worker,
                           struct assignment assignment)
 {
@@ -433,7 +439,7 @@ static uint32_t within_a_day_ms(uint32_t ms)
     return (uint32_t)least(ms, LIMIT_TIME_MS);
 }
 
-/* Step 1. Returns false if the worker computes a share that is of no use. */
+/* Step 1. Returns false if the worker computes an assignment that is of no use. */
 static bool update_status(struct core *core, struct worker *worker, const struct claim_offer *claim)
 {
     struct elastic_job *elastic = worker->elastic;
@@ -491,7 +497,7 @@ void claim_take(struct core *core, const struct event *event, struct update *upd
         return;
     }
     job_use(core, event->peer, elastic->part->job);
-    if (worker->status.is_waiting) /* the worker's own memory is needed for the new answer */
+    if (worker->status.is_waiting) /* the new claim needs worker->reply */
         reply_send(core, update, &update->action, reply_to_claim(core, worker, &update->reply));
     if (worker->elastic != elastic)
         worker_join(core, update, elastic, event->peer);

@@ -11,6 +11,7 @@ void claim_save(struct core *core, const struct event *event, struct reply *repl
 /* Commits the checkpoints that are due, and answers the claims that wait. */
 void claims_serve(struct core *core, struct update *update);
 
-/* The part whose training the event may change, and the room for its record. NULL: there is none. */
+/* The checkpoint part that the event may change, and the log space for that. NULL: there is
+ * none. */
 const struct part *claim_room_needed(const struct core *core, const struct event *event,
                                      uint64_t *bytes);

@@ -98,7 +98,7 @@ static void replace_residuals(struct core *core, struct round *round)
     before->residuals = NULL;
 }
 
-/* The pushes in a store cannot give the sums again. */
+/* True if replaying the stored pushes would not reproduce the sums. */
 static bool store_needs_sums(const struct round *round, bool in_place)
 {
     return in_place || (round->part->rules.error_feedback && round->results != NULL);

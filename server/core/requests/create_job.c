@@ -66,7 +66,7 @@ static enum code check_counts(const struct core *core, const struct job *job, st
     return CODE_OK;
 }
 
-/* The means of an elastic job begin with the step of its checkpoint. */
+/* The mean gradients of an elastic job begin with the step of its checkpoint. */
 static uint64_t first_round_of(const struct job *job, const struct part *part)
 {
     if (part->kind == PART_GRADIENT_SHARD)
@@ -107,7 +107,7 @@ static enum code create_part(struct core *core, const struct event *event, const
     return CODE_OK;
 }
 
-/* A part that has kept only what it uses gets its reservation back. */
+/* Handles CreateJob for an existing part. If its unused memory was reclaimed, reserves it again. */
 static enum code confirm_part(struct core *core, const struct event *event, struct part *part,
                               struct reply *reply)
 {

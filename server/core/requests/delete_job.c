@@ -1,5 +1,4 @@
-/* What ends before it is done: a deleted part, a lost connection, and everything when the server
- * stops. */
+/* Cancels pending requests when a part is deleted, a connection closes, or the server stops. */
 #include "core/requests/delete_job.h"
 
 #include "core/elastic/checkpoint.h"
@@ -32,7 +31,7 @@ static void refuse_waiting(struct core *core, struct update *update, struct part
 }
 
 /* A round that closes and a request that deletes its part can meet in one step. The record of the
- * round lies in the memory of the round. */
+ * round is in the memory of the round. */
 static void drop_records(struct core *core, const struct part *part)
 {
     list_each (link, &core->records)
@@ -99,15 +98,15 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
     }
 }
 
-/* The state may be a backup, after which a worker has begun this run. A second first checkpoint would
- * give the run two models. So the workers must create the job again, with a new run. */
+/* The state may be a backup, after which a worker has begun this run. A second first checkpoint
+ * would give the run two models. So the workers must create the job again, with a new run. */
 void remove_unstarted_jobs(struct core *core)
 {
     core->is_just_restored = false;
     list_each (link, &core->jobs) {
         const struct elastic_job *elastic = list_entry(link, struct job, link)->elastic;
         if (elastic == NULL || elastic->checkpoints.current.blobs != NULL ||
-            elastic->spec.microbatches == 0) /* an import goes on */
+            elastic->spec.microbatches == 0) /* an import continues */
             continue;
         struct part *means = elastic_job_gradients(elastic);
         if (means != NULL && (round_open(means)->number > 0 || round_open(means)->pushes > 0))

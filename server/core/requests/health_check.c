@@ -45,8 +45,9 @@ enum code tombstones_apply(struct core *core, struct update *update, const struc
     return CODE_OK;
 }
 
-/* Means that are further than the visitor's checkpoint may belong to a home that it does not reach.
- * And workers that reach only this server must keep its own means, however far behind they are. */
+/* Gradients that are more recent than the worker's checkpoint may belong to a coordinator behind a
+ * network partition. And a coordinator keeps its own gradients while it has workers, however old
+ * the gradients are. */
 static bool is_stale(const struct part *part, const struct health_check *health_check)
 {
     const uint64_t id = part->placement.id;

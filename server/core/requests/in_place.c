@@ -1,4 +1,4 @@
-/* The in-place fold: final pushes are folded where they lie in shared memory.
+/* The in-place fold: final pushes are folded where they are in shared memory.
  *
  * 1. Final pushes wait for each other, for IN_PLACE_WAIT_MS at most.
  * 2. The final pushes of all workers are there. All checks of a complete push are made for all of
@@ -17,8 +17,8 @@
  *   3'  the store has no space
  *   4'  a sum is out of range or not finite, or a push was accepted or lost since step 2
  *
- * Workers can write to their memory during the fold. That spoils the written elements only, as in a
- * copy. The sums are checked for NaN and infinity, not the tensors: a sum of a NaN or an infinity
+ * Workers can write to their memory during the fold. That corrupts the written elements only, as in
+ * a copy. The sums are checked for NaN and infinity, not the tensors: a sum of a NaN or an infinity
  * is never finite, so a finite sum proves that all added elements were finite. */
 #include "core/requests/in_place.h"
 

@@ -1,4 +1,4 @@
-/* The in-place fold of a round: final pushes whose tensors lie in shared memory are folded there,
+/* The in-place fold of a round: final pushes whose tensors are in shared memory are folded there,
  * without a copy. */
 #pragma once
 

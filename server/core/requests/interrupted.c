@@ -82,7 +82,7 @@ void interrupted_keep(struct core *core, struct peer *peer, uint64_t now_ms)
 
 /* Returns true if the push is still arriving on a connection that its client has given up. That
  * connection has to end, which leads to interrupted_keep(). Another client that sends a push with
- * this key is left alone: otherwise the two would interrupt each other for ever. */
+ * this key is left alone: otherwise the two would interrupt each other forever. */
 static bool arrives_elsewhere(struct core *core, struct update *update, const struct peer *client,
                               const struct push *probe)
 {

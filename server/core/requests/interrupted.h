@@ -8,7 +8,7 @@
  *
  * What can go wrong:
  *   2'  the server has not noticed that the old connection is lost. It closes that connection now,
- *       which leads to step 1. The answer repeats the number of bytes that the client has left out,
+ *       which leads to step 1. The answer repeats the number of bytes that the client has omitted,
  *       and the client offers the push once more.
  *   2'  the server has different bytes under this key, such as those of a worker that has died. The
  *       answer is 0. The client sends the whole body, which replaces them. */

@@ -1,4 +1,4 @@
-/* Clients put and read the keys of a part. docs/reference/protocol.md has the rules under "Keys".
+/* The key-value store of a part. docs/reference/protocol.md has the rules under "Keys".
  *
  * A put:
  * 1. If it is a repeated one, it gets the answer that its writer got last.

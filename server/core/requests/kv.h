@@ -1,4 +1,4 @@
-/* The requests Put and Read. */
+/* The requests Put and Read of the key-value store. */
 #pragma once
 
 #include "base/heap.h"
@@ -32,5 +32,5 @@ void kv_refuse_reads(struct core *core, struct update *update, struct part *part
 void kv_forget_reads(struct core *core, struct peer *peer);
 void kv_free_answered(struct core *core);
 
-/* Takes back a RECORD_KEYS. False: there is no memory. */
+/* Restores a RECORD_KEYS. False: there is no memory. */
 MUST_USE bool key_restore(struct core *core, struct part *part, const struct record *record);

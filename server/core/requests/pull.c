@@ -301,7 +301,7 @@ static enum code check_wait(const struct event *event, struct pull *pull, const 
     return CODE_OK;
 }
 
-/* Answers at once. A piece is small, so it is always sent whole. */
+/* Answers at once. A blob is small, so it is always sent whole. */
 static void pull_blob(struct core *core, const struct event *event, struct update *update)
 {
     struct reply *reply = reply_to(update, event);

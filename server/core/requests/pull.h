@@ -66,7 +66,7 @@ void pull_refuse_all(struct core *core, struct update *update, struct round *rou
 /* Refuses the pulls that have waited for their whole wait_ms. */
 void pull_expire(struct core *core, struct update *update, uint64_t now_ms);
 
-/* Frees a waiting or answered pull. view_lost: the client may read the segment for ever. */
+/* Frees a waiting or answered pull. view_lost: the client may read the segment forever. */
 void pull_end(struct core *core, struct pull *pull, bool view_lost);
 
 /* True if the reply reads the sums of a retired round, whose memory a fold or a new job needs. */

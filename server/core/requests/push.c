@@ -107,7 +107,8 @@ static enum code name_mismatched_node(const struct tape *tape, const struct cont
                      tape->nodes[refused->node].name);
 }
 
-/* Like grad_decide_list(), for the terms of a partial sum. They can be wider than their node. */
+/* Like grad_decide_list(), for the components of a partial sum. They can be wider than their
+ * node. */
 static size_t decide_terms(const struct tape *tape, const struct contribution *list, size_t n,
                            struct error *error)
 {
@@ -316,7 +317,7 @@ static enum code begin_push(struct core *core, const struct event *event, const 
     return begin_intake(core, event, push, error);
 }
 
-/* A piece has no round and no key. It is small, so it begins again after a lost connection. */
+/* A blob has no round and no key. It is small, so it begins again after a lost connection. */
 static void offer_blob(struct core *core, struct update *update, const struct event *event,
                        struct push *probe, struct reply *reply)
 {
@@ -354,7 +355,7 @@ static enum code admit_push(struct core *core, struct update *update, const stru
     return begin_push(core, event, probe, error);
 }
 
-/* The key is used, and the client has left out bytes of the body. Only the hash of all of them can
+/* The key is used, and the client has omitted bytes of the body. Only the hash of all of them can
  * show that the push is the same. Without that hash, the client has to offer the push again. */
 static void answer_skipped_repeat(struct core *core, struct update *update,
                                   const struct push_offer *offer, const struct push *probe,

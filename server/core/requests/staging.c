@@ -6,14 +6,15 @@
  * 3. The round has more pushes than the part has room for: the part asks for a larger reservation.
  * 4. The part drops an interrupted push.
  * 5. The push waits for a fold or for other bodies of its part. An early fold starts if it can.
- * 6. The push is refused, because it would wait for ever.
+ * 6. The push is refused, because it would wait forever.
  *
- * A new reservation can include memory that is lent. Its job is then a creditor: its pushes wait,
- * and all parts with loans fold early.
+ * A new reservation can include memory that is borrowed. The pushes of its job then wait,
+ * and all parts with borrowed memory fold early.
  *
  * What can go wrong:
  *   5   sums of extreme values need larger accumulators     as 3, and else 6
- *       the same, and the loan stays: no room is left       the pushes of creditors are refused */
+ *       the same, and the memory stays borrowed: no room is left       the waiting jobs' pushes are
+ *                                                                      refused */
 #include "core/requests/staging.h"
 
 #include "core/elastic/checkpoint.h"
@@ -86,15 +87,15 @@ bool staging_has_backlog(const struct core *core, const struct part *part)
            open->staged_bytes + least(part->arriving_bytes, backlog_bytes / 2) >= backlog_bytes;
 }
 
-/* Step 1. Returns true if a fold will make the pile smaller, or must end before that. */
+/* Step 1. Returns true if a fold will make the backlog smaller, or must end before that. */
 static bool folds_backlog(struct core *core, struct update *update, struct part *part)
 {
     return staging_has_backlog(core, part) && folds_start_early(core, update, part) &&
            !round_open(part)->stuck;
 }
 
-/* No fold can give back the staging of a piece, so it borrows none. Its checkpoint has reserved room,
- * unless several workers send the piece, or readers keep old ones. That passes. */
+/* A blob never borrows memory, because no fold would free it. Its checkpoint has reserved enough,
+ * except briefly while several workers upload the blob or readers pin old blobs. */
 static void serve_blob(struct core *core, struct update *update, struct peer *peer)
 {
     const struct push *push = peer->intake.push;

@@ -15,7 +15,7 @@ static inline void staging_wait_all(struct core *core, struct part *part, struct
         list_append(&core->staging_queue, &part->queued);
 }
 
-/* Grants staging to waiting pushes. Refuses those that would wait for ever. */
+/* Grants staging to waiting pushes. Refuses those that would wait forever. */
 void staging_grant(struct core *core, struct update *update);
 
 /* True if the open round has staged so many pushes that it should fold them early. */

@@ -33,7 +33,7 @@ struct reply *reply_to_claim(struct core *core, struct worker *worker, struct re
     reply_begin(reply, &event);
     reply->part = worker->elastic->part;
     reply->claim.order = ORDER_CONTINUE;
-    reply->unrecorded = true; /* only ORDER_DONE rests on records */
+    reply->unrecorded = true; /* only ORDER_DONE depends on records */
     return reply;
 }
 
@@ -83,7 +83,7 @@ static bool is_reporter(struct elastic_job *elastic, struct worker *worker)
     return elastic->reporter == worker;
 }
 
-/* dealing: NULL is allowed unless the order is ORDER_SAVE. */
+/* scheduler: NULL is allowed unless the order is ORDER_SAVE. */
 void answer_claim(struct core *core, struct update *update, struct worker *worker,
                   struct decision decision, const struct scheduler *scheduler)
 {
@@ -143,7 +143,7 @@ void worker_dismiss(struct core *core, struct update *update, struct worker *wor
     worker_leave(core, worker);
 }
 
-/* Takes the entry of this micro-batch, or else the one that says least. */
+/* Counts a worker that died in this micro-batch. A new entry replaces the oldest or rarest one. */
 static void note_death(struct elastic_job *elastic, uint64_t step, uint32_t microbatch)
 {
     struct death *entry = elastic->deaths;

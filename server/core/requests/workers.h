@@ -32,7 +32,7 @@ void refuse_claim(struct core *core, struct update *update, struct worker *worke
 void claims_refuse(struct core *core, struct update *update, struct elastic_job *elastic,
                    enum code code, const char *why);
 
-/* The worker has taken another server for its home. */
+/* Removes a worker that has reconnected, or has failed over to another coordinator. */
 void worker_dismiss(struct core *core, struct update *update, struct worker *worker);
 
 /* The worker's connection is closed. */

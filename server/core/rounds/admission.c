@@ -11,8 +11,8 @@
  *     early, and the part needs P.
  *   - A small part gets accumulators in any case, so its workers can push a node many times.
  *   - An internal part begins with the sums of one round.
- *   - The means of an elastic job have room for a few more chunks, which slow senders can hold. The
- *     room for its checkpoints comes with their lists: see core/elastic/checkpoint.h.
+ *   - The mean gradients of an elastic job have room for a few more chunks, which slow senders can
+ *     hold. The room for its checkpoints comes with their lists: see core/elastic/checkpoint.h.
  *   - The room for keys that clients put begins with the first put, and grows with them.
  *   - A part with error feedback also needs the residuals of two rounds. */
 #include "core/rounds/admission.h"
@@ -38,7 +38,7 @@ enum {
     SMALL_ACCUMULATORS_BYTES = 1 << 20,
     PLANNED_PUSHES_MAX = 4096, /* besides one of each worker; more pushes in a round are growth */
     PLANNED_TERMS = 16,        /* for each node of a step; more are growth */
-    SPARE_CHUNKS = 16,         /* the two terms of one chunk, for each of eight workers */
+    SPARE_CHUNKS = 16,         /* the two components of one chunk, for each of eight workers */
     KEYS_RESERVATION_MIN = 64 << 10, /* most users of keys never need a second admission */
     /* A store has the records of keys in memory: up to twice the keys, and a new generation. */
     STORED_KEYS_FACTOR = 5,
@@ -146,8 +146,8 @@ struct reservation admission_reservation_for_pushes(const struct part *part, uin
     struct reservation reservation = part->reservation;
     const bool is_stuck = round_open(part)->stuck;
     if (reservation.accumulators == 0 && !is_better_folded_early(part, open_bytes + cost))
-        reservation.staging =
-            most(reservation.staging, open_bytes + cost + open_bytes / 8); /* few steps */
+        /* Grows in large increments. */
+        reservation.staging = most(reservation.staging, open_bytes + cost + open_bytes / 8);
     else if (reservation.accumulators == 0)
         reservation.accumulators = all_accumulators(part);
     else if (is_stuck && reservation.accumulators <= all_accumulators(part) /
@@ -166,8 +166,9 @@ struct reservation admission_reservation_for_keys(const struct part *part, uint6
     struct reservation reservation = part->reservation;
     if (part->rules.durability == DURABILITY_SERVER)
         bytes *= STORED_KEYS_FACTOR;
+    /* Grows in large increments. */
     if (bytes > reservation.values)
-        reservation.values = most(bytes + bytes / 8, KEYS_RESERVATION_MIN); /* few steps */
+        reservation.values = most(bytes + bytes / 8, KEYS_RESERVATION_MIN);
     return reservation;
 }
 
@@ -231,7 +232,7 @@ bool job_is_expendable(const struct core *core, const struct job *job)
     return true;
 }
 
-/* What the job does not give up of its reservation. */
+/* The bytes of the job's reservation that cannot be reclaimed. */
 static uint64_t held_by(const struct core *core, const struct job *job)
 {
     if (!job_is_gone(core, job))
@@ -246,7 +247,7 @@ static uint64_t held_by(const struct core *core, const struct job *job)
     return bytes;
 }
 
-/* What the jobs of the quota do not give up. */
+/* The bytes that cannot be reclaimed from the jobs under the quota. */
 static uint64_t held_by_all(const struct core *core, const struct quota *quota)
 {
     uint64_t bytes = 0;

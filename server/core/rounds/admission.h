@@ -15,7 +15,7 @@ struct reservation admission_reservation_for_round(const struct part *part);
 struct reservation admission_reservation_for_pushes(const struct part *part, uint64_t open_bytes,
                                                     uint64_t cost);
 
-/* The reservation of the part, with so many bytes for the keys that clients put. */
+/* The reservation of the part, with so many bytes for the key-value store. */
 struct reservation admission_reservation_for_keys(const struct part *part, uint64_t bytes);
 
 /* The reservation that the part needs as long as no request comes. */
@@ -31,10 +31,10 @@ MUST_USE enum code admission_check(const struct core *core, const struct job *jo
 void admission_set_reservation(struct core *core, struct part *part,
                                const struct reservation *reservation);
 
-/* The part has got more memory. Notes what others have to give up or give back for that. */
+/* Call it after a reservation has grown. Notes what must be reclaimed from other jobs. */
 void admission_collect(struct core *core, struct part *part);
 
-/* The three functions above, for a part that exists. */
+/* Checks, sets and collects a larger reservation for an existing part. */
 MUST_USE enum code admission_grow(struct core *core, struct part *part,
                                   const struct reservation *reservation, struct reply *reply);
 
@@ -42,8 +42,8 @@ MUST_USE enum code admission_grow(struct core *core, struct part *part,
  * closing. */
 MUST_USE enum code admission_continue(struct core *core, struct part *part, struct reply *reply);
 
-/* True if the job has ended and has no worker. Also true if it has one of the two, and no worker
- * has made a request for core_config.job_timeout_ms. */
+/* A job is *gone* (inactive) if it has ended and has no worker. If only one of the two is true, the
+ * job is gone after core_config.job_timeout_ms without a request. */
 bool job_is_gone(const struct core *core, const struct job *job);
 
 /* May the server delete the part for its memory? Its job must be gone, and either the job has ended

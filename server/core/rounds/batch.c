@@ -416,7 +416,7 @@ bool batch_start(struct core *core, struct update *update, struct round *round,
             atomic_store(&batch->failed, true);
     }
     batch->measures = !round->traces->skips_norms;
-    if (round->partial_sums == NULL) /* terms are no gradients of workers */
+    if (round->partial_sums == NULL) /* partial sums give no per-worker norms */
         batch->measured_max = (uint64_t)MEASURED_PUSHES * round->traces->n_workers;
     batch->is_small = is_small(batch);
     cut_into_tasks(batch, batch->is_small ? 1 : core->config.fold_tasks);

@@ -66,7 +66,7 @@ static void scan(struct body_check *check, const struct push *push)
     }
 }
 
-/* Where the byte at this offset of the body lies in the staging. */
+/* Where the byte at this offset of the body is in the staging. */
 static const unsigned char *staged_at(const struct push *push, uint64_t offset)
 {
     return push->body + (push->repeats ? offset % REPEATED_BYTES : offset);

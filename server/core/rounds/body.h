@@ -39,7 +39,8 @@ unsigned char *body_room(const struct intake *intake, uint64_t *room);
 /* n more bytes are in the staging. */
 void body_received(struct intake *intake, uint64_t n);
 
-/* The body_hash() of the bytes that have arrived, or else the XXH3-64 if the push has a checksum. */
+/* The body_hash() of the bytes that have arrived, or else the XXH3-64 if the push has a
+ * checksum. */
 uint64_t body_digest(const struct body_check *check, const struct push *push);
 
 /* Copies the next piece of a push with sources. Returns false if the body is complete. */

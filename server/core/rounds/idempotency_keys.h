@@ -1,9 +1,9 @@
 /* The idempotency keys of a round's accepted pushes. They make a retried push count once.
  *
- * The table maps (worker, sequence) to the print of the push that used the key. Keys are stored
- * in the order of their insertion. Each bucket of a hash has the index of its newest key, and each
- * key the index of the next older key in its bucket. So a search ends after the oldest key. Keys
- * stay until their round is freed. */
+ * The table maps (worker, sequence) to the request digest of the push that used the key. Keys are
+ * stored in the order of their insertion. Each bucket of a hash has the index of its newest key,
+ * and each key the index of the next older key in its bucket. So a search ends after the oldest
+ * key. Keys stay until their round is freed. */
 #pragma once
 
 #include <stdbool.h>
@@ -11,7 +11,7 @@
 
 #include "base/must.h"
 
-/* A repeated key is the same push if its print is equal. */
+/* A repeated key is the same push if its request digest is equal. */
 struct request_digest {
     uint64_t contributions[2]; /* XXH3-128 of all nodes, dtypes and shapes in order */
     uint64_t body_bytes;
@@ -52,7 +52,7 @@ struct idempotency_key *idempotency_keys_find(const struct idempotency_keys *key
 /* Makes room for n more keys. Returns false when memory is lacking. */
 MUST_USE bool idempotency_keys_reserve(struct idempotency_keys *keys, uint32_t n);
 
-/* Inserts a key, which must be new and have room. The caller fills in its print. */
+/* Inserts a key, which must be new and have room. The caller fills in its request digest. */
 struct idempotency_key *idempotency_keys_insert(struct idempotency_keys *keys, uint32_t worker,
                                                 uint64_t sequence);
 

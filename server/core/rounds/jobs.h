@@ -22,7 +22,7 @@ MUST_USE enum code parts_add(struct core *core, const char *job, struct part *pa
 /* The peer is a worker of the job from now on, unless it only reads. */
 void job_use(struct core *core, struct peer *peer, struct job *job);
 
-/* Does nothing if the peer is no worker of the job. NULL is allowed. */
+/* Does nothing if the peer is not a worker of the job. NULL is allowed. */
 void job_leave(struct core *core, struct peer *peer, struct job *job);
 
 /* A client says that the job has ended. */

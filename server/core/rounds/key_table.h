@@ -1,7 +1,7 @@
-/* The keys of a part with their values, and the last answer to each writer.
+/* The key-value store of a part, and the last answer to each writer.
  *
- * Clients put and read these keys: core/requests/kv.c has the rules. They are not the keys of
- * pushes. */
+ * Clients put and read these keys: core/requests/kv.c has the rules. They are unrelated to
+ * idempotency keys. */
 #pragma once
 
 #include <stdbool.h>

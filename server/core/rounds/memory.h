@@ -3,11 +3,11 @@
  * 1. A part reserves what its rounds need when it is created: its `struct reservation`. admission.c
  *    has the formula. If the reservations of all jobs would exceed the memory, the part is refused.
  * 2. A part that needs more later asks for a larger reservation in the same way, and keeps it.
- * 3. Memory that nobody has reserved is lent. A push borrows only what an early fold can give back.
- *    So a job that has just got more room waits for these folds: see staging.c.
+ * 3. Memory that nobody has reserved can be borrowed. A push borrows only what an early fold can
+ *    give back. So a job that has just got more room waits for these folds: see staging.c.
  * 4. A client can keep a view for as long as it likes. So the sums of a view are pinned: they leave
  *    the reservation of their part, and no job can reserve their memory.
- * 5. What jobs whose workers are gone can do without counts as available. The next step takes what
+ * 5. Memory that can be reclaimed from inactive jobs counts as available. The next step takes what
  *    a new reservation needs of it: see reclaim.c.
  *
  * This file keeps the accounts. It decides nothing. */
@@ -35,7 +35,7 @@ struct memory {
     uint64_t freed;
     struct pool pool; /* keeps free blocks for reuse, in the memory that is not `used` */
     enum need need;   /* why new reservations exceed `max`; valid until the next step */
-    uint64_t wanted;  /* bytes of the largest loan that was refused since the last step */
+    uint64_t wanted;  /* the largest request to borrow that was refused since the last step */
 };
 
 static inline uint64_t left_of(uint64_t bytes, uint64_t used)
@@ -67,7 +67,7 @@ uint64_t memory_of_job(const struct job *job, const struct part *part,
 void memory_reserve(struct memory *memory, struct part *part,
                     const struct reservation *reservation);
 
-/* The part has left its job. What it still uses counts as lent. */
+/* The part has left its job. What it still uses counts as borrowed. */
 void memory_release(struct memory *memory, struct part *part);
 
 /* What is neither reserved nor pinned. */
@@ -76,7 +76,7 @@ uint64_t memory_unreserved(const struct memory *memory);
 /* True if reservations and pinned sums exceed the memory. */
 bool memory_is_overcommitted(const struct memory *memory);
 
-/* True if reservations and loans together exceed the memory. */
+/* True if reserved and borrowed memory together exceed the limit. */
 bool memory_is_overdrawn(const struct memory *memory);
 
 /* -- Tensors -- */
@@ -89,10 +89,10 @@ enum use {
 /* True if the bytes fit the part's room for this use. */
 bool memory_fits_reservation(const struct part *part, enum use use, uint64_t bytes);
 
-/* True if the bytes can be lent or pinned. Otherwise notes that they are wanted. */
+/* True if the bytes can be borrowed or pinned. Otherwise notes that they are wanted. */
 bool memory_can_lend(struct memory *memory, uint64_t bytes);
 
-/* Counts the bytes for the part. Those beyond its reservation are lent. */
+/* Counts the bytes for the part. Those beyond its reservation are borrowed. */
 void memory_use(struct memory *memory, struct part *part, enum use use, uint64_t bytes);
 void memory_end_use(struct memory *memory, struct part *part, enum use use, uint64_t bytes);
 

@@ -33,7 +33,7 @@ struct job {
     unsigned refs;
     uint64_t used_ms;               /* when a worker last made a request, or left */
     uint64_t ended_ms;              /* when the job ended; 0: the job has not ended */
-    struct elastic_job *elastic;    /* that of one of its parts; NULL: the job is not elastic */
+    struct elastic_job *elastic;    /* owned by the checkpoint part; NULL: the job is not elastic */
     struct record end;              /* RECORD_ENDED or RECORD_RESUMED */
     uint64_t reserved_bytes;        /* see core/rounds/memory.h */
     uint64_t pinned_bytes;          /* bytes of sums that open views keep in memory */
@@ -96,9 +96,9 @@ struct part {
     /* PART_CHECKPOINT has `elastic`. PART_GRADIENTS and PART_GRADIENT_SHARD have chunks. */
     struct elastic_job *elastic;                           /* owned */
     void (*free_elastic_job)(struct elastic_job *elastic); /* the destructor of `elastic` */
-    uint32_t n_chunks;          /* the part has the means: its workers are micro-batches */
+    uint32_t n_chunks;          /* the part has the mean gradients: its workers are micro-batches */
     uint32_t *chunk_begins;     /* the first node of each chunk, and then the number of nodes */
-    struct placement placement; /* of the means; owns `servers` */
+    struct placement placement; /* of the mean gradients; owns `servers` */
     uint64_t skipped;           /* micro-batches with the weight 0 that this server has accepted */
 
     /* Memory: see core/rounds/memory.h. */

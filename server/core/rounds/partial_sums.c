@@ -109,7 +109,7 @@ bool partial_sums_reserve(struct partial_sums *partial_sums)
     return true;
 }
 
-/* Finds the share in the list, or inserts it. */
+/* Finds the assignment in the list, or inserts it. */
 static struct pushed_assignment *partial_sums_need(struct partial_sums *partial_sums,
                                                    struct assignment assignment, uint32_t n_chunks)
 {

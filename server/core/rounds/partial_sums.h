@@ -1,11 +1,12 @@
-/* The shares that a round of an elastic job has pushes of.
+/* The assignments that a round of an elastic job has pushes of.
  *
- * 1. The first accepted chunk of a share fixes its micro-batches for the round. Any push that
- *    overlaps them, and is not of the same share, is refused. So each micro-batch counts once in
- *    each chunk, whoever has dealt the work.
+ * 1. The first accepted chunk of an assignment fixes its micro-batches for the round. Any push that
+ *    overlaps them, and is not of the same assignment, is refused. So each micro-batch counts once
+ *    in each chunk, whoever has assigned the work.
  * 2. A chunk that has all micro-batches is complete. Its nodes are divided by the sum of the
  *    weights, and can be pulled while other chunks still arrive.
- * 3. The micro-batches of a share that has all chunks are final. So the round closes as any other. */
+ * 3. The micro-batches of an assignment that has all chunks are final. So the round closes as any
+ *    other. */
 #pragma once
 
 #include "base/error.h"
@@ -16,7 +17,7 @@ struct part;
 struct push;
 struct round;
 
-/* A share of which a round has at least one chunk. */
+/* An assignment of which a round has at least one chunk. */
 struct pushed_assignment {
     struct assignment assignment;
     uint32_t missing_chunks;
@@ -41,7 +42,7 @@ uint64_t partial_sums_bytes(const struct part *part);
 
 void partial_sums_free(struct partial_sums *partial_sums); /* NULL is allowed */
 
-/* The `sequence` of a push, which makes its idempotency key that of its share and chunk. */
+/* The `sequence` of a push, which makes its idempotency key that of its assignment and chunk. */
 static inline uint64_t partial_sum_sequence(uint32_t microbatches, uint32_t chunk)
 {
     return (uint64_t)microbatches << 32 | chunk;
@@ -54,14 +55,14 @@ static inline uint32_t partial_sum_microbatches(uint64_t sequence)
 
 struct assignment assignment_of_push(const struct push *push);
 
-/* Checks the share, the chunk and the weights of a push. This needs no round. */
+/* Checks the assignment, the chunk and the weights of a push. This needs no round. */
 MUST_USE enum code partial_sum_check(const struct push *push, struct error *error);
 
-/* Checks that a node with so many terms in a valid push is in its chunk, and has a weight. */
+/* Checks that a node with so many components in a valid push is in its chunk, and has a weight. */
 MUST_USE enum code partial_sum_check_node(const struct push *push, uint64_t node, uint32_t n_terms,
                                           struct error *error);
 
-/* May a term of the node have this dtype? */
+/* May a component of the node have this dtype? */
 static inline bool partial_sum_takes_dtype(const struct node *node, int dtype)
 {
     return dtype == (int)node->dtype || dtype == (int)fold_term_dtype(node->dtype);
@@ -74,11 +75,12 @@ MUST_USE enum code partial_sums_admit(const struct round *round, const struct pu
 /* Lets the next partial_sums_count() succeed. False: there is no memory. */
 MUST_USE bool partial_sums_reserve(struct partial_sums *partial_sums);
 
-/* Steps 1 and 2, for an admitted push whose terms are eligible. Returns true if its share now has
- * all chunks. */
+/* Steps 1 and 2, for an admitted push whose terms are eligible. Returns true if its assignment now
+ * has all chunks. */
 bool partial_sums_count(struct round *round, const struct push *push);
 
-/* Returns the pushed share that overlaps `assignment`, or the first of several. NULL: there is none. */
+/* Returns the pushed assignment that overlaps `assignment`, or the first of several. NULL: there is
+ * none. */
 const struct pushed_assignment *pushed_assignment_find(const struct pushed_assignment *pushed,
                                                        size_t n, struct assignment assignment);
 

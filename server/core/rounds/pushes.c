@@ -8,7 +8,7 @@
 #include "core/rounds/sources.h"
 #include "core/state.h"
 
-/* False: the body is small, and lies in the same allocation behind the terms. */
+/* False: the body is small, and is in the same allocation behind the terms. */
 static bool has_buffer(const struct push *push)
 {
     return push->body_bytes > PUSH_INLINE_BYTES;

@@ -6,7 +6,7 @@
 #include "core/rounds/idempotency_keys.h"
 #include "core/rounds/round.h"
 
-/* Where the tensors of a push lie in shared memory. */
+/* Where the tensors of a push are in shared memory. */
 struct pinned_sources {
     size_t n;
     struct mapping **mappings; /* one reference per tensor, which keeps its memory mapped */
@@ -26,9 +26,9 @@ struct push {
     bool final;
     /* The idempotency key was used before: tensors are only compared with `digest`. */
     bool repeats;
-    bool is_hashed; /* print.checksum is complete */
+    bool is_hashed; /* digest.checksum is complete */
     struct request_digest digest;
-    struct partial_sum partial;     /* all zero if the push is of no share */
+    struct partial_sum partial;     /* all zero if the push is of no assignment */
     struct in_place *in_place;      /* where the push waits or is being folded */
     _Atomic uint64_t in_place_hash; /* body_hash() of what the in-place fold has read so far */
     struct pinned_sources *sources; /* where to copy the tensors from; NULL: they are the body */

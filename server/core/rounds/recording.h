@@ -4,7 +4,7 @@
 #include "core/core.h"
 #include "core/state.h"
 
-/* False: no store hears of the part. */
+/* True if changes of the part are written to the write-ahead log. */
 static inline bool is_recorded(const struct core *core, const struct part *part)
 {
     return core->config.records && part->rules.durability == DURABILITY_SERVER;
@@ -28,14 +28,14 @@ enum code record_refuse(struct error *error);
 /* CODE_UNAVAILABLE: the part is recorded, and the store has no space for the event of this step. */
 enum code record_check_room(const struct core *core, const struct part *part, struct error *error);
 
-/* The space for the records of a new part, and for the record of a push. */
+/* The log space for a new part without its elastic spec, and for a push. */
 uint64_t record_room_of_part(const struct part *part);
 uint64_t record_room_of_push(const struct push *push);
 
 /* Adds the RECORD_RESERVATION of the part to the records of this step, or updates it there. */
 void record_reservation(struct core *core, struct part *part);
 
-/* The part whose records tell about the whole job. NULL: no store hears of the job. */
+/* The part under which job-wide records are logged. NULL: the job is not persisted. */
 struct part *record_part_of(const struct core *core, const struct job *job);
 
 /* The space for the records that end a round of the part: CLOSING, SUMS and RESIDUALS. */

@@ -2,7 +2,7 @@
  * until its round is retired and all replies that read from it are sent. If slow readers keep
  * several, the next fold of their part borrows memory or waits for them.
  *
- * Large results lie in segments, which clients can map, if core_config.uses_segments is set. A
+ * Large results are in segments, which clients can map, if core_config.uses_segments is set. A
  * part keeps its segments for later rounds as far as it has room, since clients have mapped them
  * already.
  *
@@ -24,7 +24,7 @@ struct results {
     unsigned refs;
     unsigned views;
     bool retired;   /* the round is gone, and only replies still read the sums */
-    bool view_lost; /* a view was lost: its client may read the segment for ever */
+    bool view_lost; /* a view was lost: its client may read the segment forever */
 };
 
 /* For a round of the part. NULL: there is no memory now. */

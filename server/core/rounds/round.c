@@ -56,7 +56,8 @@ uint64_t rounds_list_bytes(const struct part *part)
            UNCLOSED * unclosed_bytes(part);
 }
 
-/* A store has its log in memory, with records that are over, and twice while it is renewed. */
+/* The store keeps the write-ahead log in memory, with obsolete records, and twice during
+ * compaction. */
 uint64_t rounds_push_bytes(const struct part *part, uint64_t pushes, uint64_t terms)
 {
     const uint64_t records = pushes * RECORD_OWN_BYTES + terms * RECORD_TERM_BYTES;
@@ -362,7 +363,7 @@ const struct idempotency_key *round_count_push(struct round *round, const struct
     return key;
 }
 
-/* Like round_take_push(), for one chunk of a share. */
+/* Like round_take_push(), for one chunk of an assignment. */
 static void take_chunk(struct core *core, struct round *round, struct push *push, uint64_t now_ms)
 {
     const struct assignment assignment = assignment_of_push(push);

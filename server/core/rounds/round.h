@@ -88,7 +88,7 @@ struct round *round_before(const struct round *round);
 /* NULL: no round is closed. */
 struct round *round_newest_closed(const struct part *part);
 
-/* The round may have something to fold, or may be ready to close. folds_start_due() will see. */
+/* Queues the round for folds_start_due(): it may have something to fold, or be ready to close. */
 void round_due(struct core *core, struct round *round);
 
 /* OPEN -> CLOSING, and opens the next round. Without memory for that it returns false; the round

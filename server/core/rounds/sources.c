@@ -1,4 +1,4 @@
-/* Tensors of a push that lie in memory shared by the client. */
+/* Tensors of a push that are in memory shared by the client. */
 #include "core/rounds/sources.h"
 
 #include <inttypes.h>

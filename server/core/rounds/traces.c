@@ -1,4 +1,4 @@
-/* What a round remembers about its workers, for people who watch the training. Nothing else in the
+/* What a round remembers about its workers, for monitoring. Nothing else in the
  * core depends on it. */
 #include "core/rounds/traces.h"
 
