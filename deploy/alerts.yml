@@ -33,7 +33,7 @@ groups:
 
       - alert: GradfoldWorkersGone
         expr: >-
-          gradfoldd_job_silent_seconds > 300
+          gradfoldd_job_stalled_seconds > 300
           and gradfoldd_job_final_workers == 0
           unless gradfoldd_job_live_workers > 0
         labels:
@@ -43,7 +43,7 @@ groups:
           description: "The job has not ended, and no worker has pushed for {{ $value }} s. Start the workers again, or delete the job: `gradfoldctl delete {{ $labels.exported_job }}`."
 
       - alert: GradfoldStepStuck
-        expr: gradfoldd_job_silent_seconds > 300 and gradfoldd_job_live_workers > 0
+        expr: gradfoldd_job_stalled_seconds > 300 and gradfoldd_job_live_workers > 0
         for: 1m
         labels:
           severity: page

@@ -39,7 +39,7 @@ void logging_repair(const struct server *s, const struct store_summary *summary,
     const char *lost = summary->lost[0] != '\0' ? summary->lost : "nothing";
     log_error(
         s->log, LOG_GROUP_SERVER,
-        "the state directory is damaged: the server continues with all that is whole",
+        "the state directory is damaged: the server continues with the data that is intact",
         LOG_TEXT("dir", dir),
         LOG_TEXT("copies", summary->copy_error == 0 ? "log.damaged,tensors.damaged" : "failed"),
         LOG_TEXT("reason", reason->message), LOG_TEXT("lost", lost));

@@ -124,7 +124,8 @@ static void write_records(struct server *s)
 {
     bool written = disk_store_write(s->store, &s->update.records);
     if (!written)
-        log_error(s->log, LOG_GROUP_SERVER, "cannot write the state: the log is too long",
+        log_error(s->log, LOG_GROUP_SERVER,
+                  "cannot write the state: the write-ahead log is too long",
                   LOG_TEXT("dir", s->options->state_dir));
     must(written);
 }

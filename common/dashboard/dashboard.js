@@ -121,7 +121,7 @@ function problemsOf(job) {
 function liveWorkerCells(worker) {
   const task = worker.microbatch === undefined ? "" : ` micro-batch ${worker.microbatch}`;
   const silence =
-    worker.silent_ms < SILENT_MS ? "" : `, silent for ${timeText(worker.silent_ms / 1000)}`;
+    worker.silent_ms < SILENT_MS ? "" : `, unresponsive for ${timeText(worker.silent_ms / 1000)}`;
   return [worker.name, countText(worker.step), countText(worker.microbatches),
           countText(worker.microbatches_before),
           worker.microbatch_us > 0 ? timeText(worker.microbatch_us / 1e6) : "–",

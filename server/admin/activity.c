@@ -11,7 +11,7 @@ enum {
     SILENCE_MS = 10000  /* a shorter time without progress is normal */
 };
 
-#define ON_OTHER_SERVER "dealt elsewhere" /* another server is the job's coordinator */
+#define ON_OTHER_SERVER "shard" /* another server is the job's coordinator */
 
 /* The mean time of a round since the part was created or restored. 0: no round has closed. */
 static uint64_t usual_ms(const struct part *part)

@@ -53,15 +53,14 @@ static const struct metric core_metrics[] = {
             "Started folds that read the tensors of a round directly from shared memory."),
     COUNTER(core_stats, rounds_in_place, "rounds_in_place",
             "Rounds whose sums were computed directly from shared memory."),
-    COUNTER(core_stats, jobs_removed, "jobs_removed",
-            "Jobs whose workers were gone, and that the server deleted."),
+    COUNTER(core_stats, jobs_removed, "jobs_removed", "Inactive jobs that the server deleted."),
     GAUGE(core_stats, memory_used, "memory_used_bytes",
           "Memory that a new job cannot get, because other jobs have reserved it."),
     GAUGE(core_stats, memory_max, "memory_limit_bytes",
           "Memory that all jobs can reserve together, most of --memory."),
     COUNTER(core_stats, memory_refusals, "memory_refusals",
             "Requests that were refused because their job could not reserve more memory."),
-    GAUGE(core_stats, memory_borrowed, "memory_lent_bytes",
+    GAUGE(core_stats, memory_borrowed, "memory_borrowed_bytes",
           "Unreserved memory that jobs have borrowed for pushes and sums."),
     GAUGE(core_stats, memory_kept, "memory_kept_bytes",
           "Free memory that the server keeps for the next pushes and sums."),
@@ -186,7 +185,7 @@ enum job_metric {
     JOB_OPEN_ROUND,
     JOB_FINAL_WORKERS,
     JOB_OPEN_ROUND_AGE,
-    JOB_SILENT,
+    JOB_STALLED,
     JOB_MEMORY,
     JOB_STEP,
     JOB_PLANNED_STEPS,
@@ -215,9 +214,9 @@ static const struct {
     [JOB_OPEN_ROUND_AGE] =
         {"gradfoldd_job_open_round_age_seconds", "gauge",
          "Time since the job's open round was opened; 0 if the job is finished."},
-    [JOB_SILENT] = {"gradfoldd_job_silent_seconds", "gauge",
-                    "Time since the job last made progress, if it is much longer than a round "
-                    "takes and the job is not finished; else 0."},
+    [JOB_STALLED] = {"gradfoldd_job_stalled_seconds", "gauge",
+                     "Time since the job last made progress, if it is much longer than a round "
+                     "takes and the job is not finished; else 0."},
     [JOB_MEMORY] = {"gradfoldd_job_memory_bytes", "gauge",
                     "Memory that the job has reserved, and that a new job cannot get."},
     [JOB_STEP] = {"gradfoldd_job_step", "gauge", "Steps that the elastic job has done."},
@@ -240,9 +239,9 @@ static const struct {
                          "Time since the server last refused the elastic job for lack of space or "
                          "memory, or for bad data."},
     [JOB_LOSS] = {"gradfoldd_job_loss", "gauge", "Mean loss in the last step of the elastic job."},
-    [JOB_REFUSALS] =
-        {"gradfoldd_job_refusals_total", "counter",
-         "Refused requests of the job's workers that somebody should look at, by result code."},
+    [JOB_REFUSALS] = {"gradfoldd_job_refusals_total", "counter",
+                      "Refused requests of the job's workers that need an operator's attention, by "
+                      "result code."},
 };
 
 /* Other refusals are normal: clients handle them. */
@@ -302,7 +301,7 @@ static void read_figures(const struct core *core, const struct job *job,
     set_figure(figures, JOB_FINAL_WORKERS, is_elastic ? 0 : open->n_final);
     set_figure(figures, JOB_OPEN_ROUND_AGE,
                is_finished ? 0 : age_at(now_ms, open->opened_ms) / 1000);
-    set_figure(figures, JOB_SILENT, activity.silent_ms / 1000);
+    set_figure(figures, JOB_STALLED, activity.silent_ms / 1000);
     set_figure(figures, JOB_MEMORY, core_memory_held(core, job));
     if (job->elastic != NULL)
         read_elastic_job(job->elastic, now_ms, figures);

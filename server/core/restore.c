@@ -249,7 +249,7 @@ static enum code restore_blob(struct core *core, const struct record *record, st
     const uint64_t bytes = like.digest.body_bytes;
     if (record->push.n_terms != 1 || bytes == 0 || bytes > UINT32_MAX ||
         bytes % sizeof(int32_t) != 0)
-        return contradiction(error, "a piece of a checkpoint has an invalid size");
+        return contradiction(error, "a blob of a checkpoint has an invalid size");
     struct push *push = push_new(&like, 1, bytes);
     if (push == NULL)
         return no_memory(error);

@@ -43,7 +43,7 @@ void log_count(struct log *log)
     atomic_fetch_sub(&log->caused,
                      left_out + (written < LINES_A_SECOND ? written : LINES_A_SECOND));
     if (left_out > 0)
-        log_warn(log, LOG_GROUP_NET, "clients have caused too many log lines; some are left out",
+        log_warn(log, LOG_GROUP_NET, "clients have caused too many log lines; some are dropped",
                  LOG_UINT("suppressed", left_out));
 }
 

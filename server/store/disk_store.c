@@ -137,10 +137,10 @@ bool disk_store_has_room(struct store *store, uint64_t bytes)
 const char *disk_store_why_full(struct store *store)
 {
     const struct disk_store *w = on_disk(store);
-    return w->full || w->almost_full
-               ? "its file system has no space for the log"
-               : "the log has reached its limit, which grows with --memory; jobs can use fewer and "
-                 "larger pushes, or a lower retain_rounds";
+    return w->full || w->almost_full ? "its file system has no space for the write-ahead log"
+                                     : "the write-ahead log has reached its limit, which grows "
+                                       "with --memory; jobs can use fewer and "
+                                       "larger pushes, or a lower retain_rounds";
 }
 
 /* -- Space for bodies -- */
@@ -832,7 +832,7 @@ enum code disk_store_restore(struct store *store, struct core *core, uint64_t no
         return error->code;
     if (faults.damaged_at != 0) {
         error_set(error, CODE_INTERNAL, "the file 'log' %s at byte %" PRIu64,
-                  faults.is_cut ? "has lost its end" : "is damaged", faults.damaged_at);
+                  faults.is_cut ? "is truncated" : "is damaged", faults.damaged_at);
         if (faults.is_cut)
             snprintf(summary->lost, sizeof summary->lost, "the newest changes of any job");
         return delete_damaged(w, summary, error);
@@ -843,7 +843,8 @@ enum code disk_store_restore(struct store *store, struct core *core, uint64_t no
     trim_bodies(w); /* a full disk may need this space for the log */
     int failure = run_tasks(w);
     if (failure != 0)
-        return error_set(error, CODE_UNAVAILABLE, "cannot write the log: %s", strerror(failure));
+        return error_set(error, CODE_UNAVAILABLE, "cannot write the write-ahead log: %s",
+                         strerror(failure));
     trim_bodies(w);
     summary->server_id = w->copy.head->server_id;
     w->restored = true;

@@ -76,11 +76,11 @@ tests:
   - name: all workers of one job are gone; another job waits for one of its workers
     interval: 10s
     input_series:
-      - series: gradfoldd_job_silent_seconds{exported_job="gone", instance="a"}
+      - series: gradfoldd_job_stalled_seconds{exported_job="gone", instance="a"}
         values: 0x6 10+10x60
       - series: gradfoldd_job_final_workers{exported_job="gone", instance="a"}
         values: 0x70
-      - series: gradfoldd_job_silent_seconds{exported_job="waits", instance="a"}
+      - series: gradfoldd_job_stalled_seconds{exported_job="waits", instance="a"}
         values: 0x6 10+10x60
       - series: gradfoldd_job_final_workers{exported_job="waits", instance="a"}
         values: 3x70
@@ -99,7 +99,7 @@ tests:
   - name: of three elastic jobs, one has frozen workers, one has lost its workers, and one is finished
     interval: 10s
     input_series:
-      - series: gradfoldd_job_silent_seconds{exported_job="frozen", instance="a"}
+      - series: gradfoldd_job_stalled_seconds{exported_job="frozen", instance="a"}
         values: 0x6 10+10x60
       - series: gradfoldd_job_final_workers{exported_job="frozen", instance="a"}
         values: 0x70
@@ -107,7 +107,7 @@ tests:
         values: 2x70
       - series: gradfoldd_job_microbatch_deaths{exported_job="frozen", instance="a"}
         values: 1x70
-      - series: gradfoldd_job_silent_seconds{exported_job="dying", instance="a"}
+      - series: gradfoldd_job_stalled_seconds{exported_job="dying", instance="a"}
         values: 0x6 10+10x60
       - series: gradfoldd_job_final_workers{exported_job="dying", instance="a"}
         values: 0x70
@@ -115,7 +115,7 @@ tests:
         values: 0x70
       - series: gradfoldd_job_microbatch_deaths{exported_job="dying", instance="a"}
         values: 3x70
-      - series: gradfoldd_job_silent_seconds{exported_job="done", instance="a"}
+      - series: gradfoldd_job_stalled_seconds{exported_job="done", instance="a"}
         values: 0x70
       - series: gradfoldd_job_final_workers{exported_job="done", instance="a"}
         values: 0x70
@@ -350,7 +350,7 @@ tests:
         values: 0x360
       - series: gradfoldd_job_final_workers{exported_job="fast", instance="a"}
         values: 0 3 1 2 3x356
-      - series: gradfoldd_job_silent_seconds{exported_job="fast", instance="a"}
+      - series: gradfoldd_job_stalled_seconds{exported_job="fast", instance="a"}
         values: 0x360
       - series: gradfoldd_job_workers{exported_job="slow", instance="a"}
         values: 4x360
@@ -358,7 +358,7 @@ tests:
         values: 0+10x59 0+10x59 0+10x59 0+10x59 0+10x59 0+10x59
       - series: gradfoldd_job_final_workers{exported_job="slow", instance="a"}
         values: 0x56 3x2 0x56 3x2 0x56 3x2 0x56 3x2 0x56 3x2 0x56 3x2
-      - series: gradfoldd_job_silent_seconds{exported_job="slow", instance="a"}
+      - series: gradfoldd_job_stalled_seconds{exported_job="slow", instance="a"}
         values: 0x360
       - series: gradfoldd_job_workers{exported_job="ended", instance="a"}
         values: 4x360
@@ -366,7 +366,7 @@ tests:
         values: 0x360
       - series: gradfoldd_job_final_workers{exported_job="ended", instance="a"}
         values: 0x30 1x330
-      - series: gradfoldd_job_silent_seconds{exported_job="ended", instance="a"}
+      - series: gradfoldd_job_stalled_seconds{exported_job="ended", instance="a"}
         values: 0x360
       - series: gradfoldd_job_refusals_total{exported_job="fast", code="NON_FINITE", instance="a"}
         values: _x60 0x300

@@ -100,7 +100,7 @@ class ServerCase(unittest.TestCase):
             "pulls_waiting",
             "folds_running",
             "memory_used_bytes",
-            "memory_lent_bytes",
+            "memory_borrowed_bytes",
             "staging_used_bytes",
             "results_used_bytes",
             "accumulators_used_bytes",

@@ -193,12 +193,13 @@ uint64_t checkpoints_record_room(const struct checkpoints *all, size_t n_listed)
 static enum code check_listed_blobs(const struct save_offer *offer, struct error *error)
 {
     if (offer->n_blobs == 0 || offer->n_blobs > LIMIT_BLOBS)
-        return error_set(error, CODE_INVALID_ARGUMENT, "a checkpoint has 1 to %d pieces, not %zu",
+        return error_set(error, CODE_INVALID_ARGUMENT, "a checkpoint has 1 to %d blobs, not %zu",
                          LIMIT_BLOBS, offer->n_blobs);
     for (size_t i = 0; i < offer->n_blobs; i++)
         if (offer->blobs[i].bytes == 0 || offer->blobs[i].bytes % sizeof(int32_t) != 0)
             return error_set(error, CODE_INVALID_ARGUMENT,
-                             "piece %zu has %" PRIu32 " bytes, which is no positive multiple of 4",
+                             "blob %zu has %" PRIu32
+                             " bytes, which is not a positive multiple of 4",
                              i, offer->blobs[i].bytes);
     return CODE_OK;
 }
@@ -363,7 +364,7 @@ bool blob_pins_end_all(struct core *core, struct checkpoints *all)
 const char *checkpoints_restore_blob(struct checkpoints *all, uint64_t serial, struct push *push)
 {
     if (serial <= all->last_serial || serial == UINT64_MAX)
-        return "the pieces of a checkpoint are not in their order";
+        return "the blobs of a checkpoint are out of order";
     struct blob *blob = table_reserve(all, 1) ? table_append(all, push_blob_name(push)) : NULL;
     if (blob == NULL)
         return no_memory;
@@ -394,7 +395,7 @@ const char *checkpoints_restore(struct checkpoints *all, const struct elastic_ch
                                   : bsearch(&change->blobs[i], all->table, all->n_table,
                                             sizeof *found, compare_serial);
         if (found == NULL)
-            why = "a checkpoint lacks a piece";
+            why = "a checkpoint lacks a blob";
         else
             current->blobs[i] = *found;
     }

@@ -137,16 +137,17 @@ enum code elastic_job_admit_part(const struct job *job, const struct part *part,
     const struct elastic_job *elastic = job != NULL ? job->elastic : NULL;
     if (part->is_elastic && part->kind == PART_PLAIN)
         return error_set(error, CODE_INVALID_ARGUMENT,
-                         "an elastic part needs `training` or `chunks`");
+                         "an elastic part needs `elastic_spec` or `chunks`");
     if (part->kind == PART_CHECKPOINT && job != NULL && part_takes_partial_sums(job_main_part(job)))
-        return error_set(error, CODE_CONFLICT,
-                         "it has means, but no checkpoint. `gradfoldctl delete` frees the name");
+        return error_set(
+            error, CODE_CONFLICT,
+            "it has gradients, but no checkpoint. `gradfoldctl delete` frees the name");
     if (part->kind == PART_CHECKPOINT && job != NULL)
-        return error_set(error, CODE_CONFLICT, "it is no elastic job. Take another name");
+        return error_set(error, CODE_CONFLICT, "it is not an elastic job. Take another name");
     if (part->kind == PART_GRADIENT_SHARD)
         return job == NULL || elastic != NULL
                    ? CODE_OK
-                   : error_set(error, CODE_CONFLICT, "it is no elastic job on this server");
+                   : error_set(error, CODE_CONFLICT, "it is not an elastic job on this server");
     if (!part_takes_partial_sums(part))
         return elastic == NULL || part->name[0] != '\0'
                    ? CODE_OK
@@ -155,9 +156,10 @@ enum code elastic_job_admit_part(const struct job *job, const struct part *part,
         return error_set(error, CODE_NOT_FOUND, "the job has no part '" CHECKPOINT_PART "'");
     if (part->rules.world_size != elastic->spec.microbatches ||
         part->rules.retain_rounds <= elastic->spec.checkpoint_every)
-        return error_set(error, CODE_INVALID_ARGUMENT,
-                         "the means need a worker for each micro-batch, and more retained rounds "
-                         "than checkpoint_every");
+        return error_set(
+            error, CODE_INVALID_ARGUMENT,
+            "the gradient part needs a worker for each micro-batch, and more retained rounds "
+            "than checkpoint_every");
     if (part->placement.id != 0 && (part->placement.run != elastic->part->uid ||
                                     part->placement.first_step != elastic_job_steps_done(elastic)))
         return error_set(error, CODE_NOT_FOUND,

@@ -28,7 +28,7 @@ enum code blob_push_check(const struct push_offer *offer, struct push *probe, bo
         contribution_bytes(tensor) != offer->blob.bytes || offer->final || offer->any_round ||
         offer->n_scalars > 0)
         return error_set(error, CODE_INVALID_ARGUMENT,
-                         "a piece is one tensor of i32 with %" PRIu32
+                         "a blob is one tensor of i32 with %" PRIu32
                          " bytes, without `final`, `any_round` and scalars",
                          offer->blob.bytes);
     const struct blob *blob = blob_find(&probe->part->elastic->checkpoints, offer->blob);
@@ -50,7 +50,7 @@ static enum code check_blob_body(const struct core *core, const struct intake *i
     if (intake->check.not_stored)
         return record_refuse(error);
     if (body_digest(&intake->check, intake->push) != blob->name.hash)
-        return error_set(error, CODE_CHECKSUM_MISMATCH, "its bytes do not have its hash");
+        return error_set(error, CODE_CHECKSUM_MISMATCH, "its bytes do not match its hash");
     return record_check_room(core, intake->push->part, error);
 }
 

@@ -275,7 +275,8 @@ static void serve_elastic_job(struct core *core, struct update *update, struct e
         if (!status->is_waiting)
             continue;
         if (status->state.run == 0 && elastic_job_gradients(elastic) == NULL)
-            refuse_claim(core, update, worker, CODE_NOT_FOUND, "the means of the job were deleted");
+            refuse_claim(core, update, worker, CODE_NOT_FOUND,
+                         "the gradients of the job were deleted");
         else if (is_done(elastic, status))
             answer_claim(core, update, worker, (struct decision){.order = ORDER_DONE}, NULL);
         /* The worker's next claim starts the recovery. */
@@ -310,7 +311,7 @@ void claims_serve(struct core *core, struct update *update)
 static void recover_from_worker(struct core *core, struct update *update, struct worker *worker,
                                 const struct claim_offer *claim)
 {
-    static const char why[] = "a worker has put the job back";
+    static const char why[] = "the job was recovered from a worker's state";
     struct elastic_job *elastic = worker->elastic;
     struct part *means = elastic_job_gradients(elastic);
     for (size_t i = elastic->n_workers; i-- > 0;) {
@@ -356,9 +357,9 @@ static enum code check_claim(const struct elastic_job *elastic, const struct cla
                    ? CODE_OK
                    : error_set(error, CODE_INVALID_ARGUMENT,
                                "a claim with `run` wants a checkpoint, and has a state, a step "
-                               "below 2^62, and no shares");
+                               "below 2^62, and no assignments");
     if (elastic_job_gradients(elastic) == NULL)
-        return error_set(error, CODE_NOT_FOUND, "the job has no part for its means");
+        return error_set(error, CODE_NOT_FOUND, "the job has no part for its gradients");
     if (claim->want < WANT_NOTHING || claim->want > WANT_CHECKPOINT)
         return error_set(error, CODE_INVALID_ARGUMENT, "`want` is %d, which is unknown",
                          claim->want);
@@ -367,20 +368,23 @@ static enum code check_claim(const struct elastic_job *elastic, const struct cla
                          "step %" PRIu64 " has not begun; %" PRIu64 " steps are done", claim->step,
                          elastic_job_steps_done(elastic));
     if (claim->n_assignments > LIMIT_HELD_ASSIGNMENTS)
-        return error_set(error, CODE_INVALID_ARGUMENT, "a worker holds at most %d shares, not %zu",
-                         LIMIT_HELD_ASSIGNMENTS, claim->n_assignments);
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "a worker holds at most %d assignments, not %zu", LIMIT_HELD_ASSIGNMENTS,
+                         claim->n_assignments);
     for (const struct assignment *s = claim->assignments;
          s < claim->assignments + claim->n_assignments; s++)
         if (s->microbatches == 0 || s->first >= n || s->microbatches > n - s->first)
-            return error_set(
-                error, CODE_INVALID_ARGUMENT,
-                "a share is empty, or ends behind the %" PRIu32 " micro-batches of a step", n);
+            return error_set(error, CODE_INVALID_ARGUMENT,
+                             "an assignment is empty, or ends behind the %" PRIu32
+                             " micro-batches of a step",
+                             n);
     if (claim->is_computing &&
         (claim->n_assignments == 0 || claim->want != WANT_NOTHING || claim->computing >= n ||
          !assignments_overlap(claim->assignments[claim->n_assignments - 1],
                               (struct assignment){claim->computing, 1})))
-        return error_set(error, CODE_INVALID_ARGUMENT,
-                         "`computing` must be in the last share, and the claim must want nothing");
+        return error_set(
+            error, CODE_INVALID_ARGUMENT,
+            "`computing` must be in the last assignment, and the claim must want nothing");
     return CODE_OK;
 }
 

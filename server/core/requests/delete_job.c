@@ -78,7 +78,7 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
     if (event->abandons &&
         (elastic == NULL || elastic_job_steps_done(elastic) > LIMIT_ABANDONED_STEPS)) {
         error_set(&reply->error, CODE_CONFLICT,
-                  "cannot abandon job '%.200s': it is no elastic job in its first steps",
+                  "cannot abandon job '%.200s': it is not an elastic job in its first steps",
                   event->job);
         return;
     }

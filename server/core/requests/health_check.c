@@ -22,7 +22,7 @@ static enum code tombstones_learn(struct core *core, struct update *update, cons
                                   const uint64_t *runs, size_t n, struct error *error)
 {
     if (n > LIMIT_NAMED_RUNS)
-        return error_set(error, CODE_INVALID_ARGUMENT, "a request names at most %d deleted runs",
+        return error_set(error, CODE_INVALID_ARGUMENT, "a request names at most %d tombstones",
                          LIMIT_NAMED_RUNS);
     for (size_t i = n; i-- > 0;) {
         struct job *found = core_find_job(core, job);
@@ -80,6 +80,6 @@ void health_check_answer(struct core *core, const struct event *event, struct up
     list_each (link, &job->parts) {
         struct part *part = list_entry(link, struct part, of_job);
         if (is_stale(part, health_check))
-            remove_part_in_use(core, update, part, "the job has gone on with other servers");
+            remove_part_in_use(core, update, part, "the job has moved to other servers");
     }
 }

@@ -309,7 +309,7 @@ static void pull_blob(struct core *core, const struct event *event, struct updat
     struct blob *blob = elastic ? blob_find(&elastic->checkpoints, event->ask->blob) : NULL;
     struct pull *pull = NULL;
     if (elastic != NULL && (blob == NULL || blob->push == NULL))
-        error_set(&reply->error, CODE_STALE_ROUND, "cannot pull a piece: no checkpoint has it");
+        error_set(&reply->error, CODE_STALE_ROUND, "cannot pull a blob: no checkpoint has it");
     else if (elastic != NULL && (pull = pull_create(reply->part, &(struct pull_offer){0})) == NULL)
         error_set(&reply->error, CODE_RESOURCE_EXHAUSTED, "cannot pull: memory is exhausted");
     if (pull == NULL) {

@@ -119,8 +119,9 @@ static size_t decide_terms(const struct tape *tape, const struct contribution *l
         if (grad_decide(tape, &c, error) == GRAD_ERROR)
             return i;
         if (c.dtype != (int)tape->nodes[c.node].dtype) {
-            error_set(error, CODE_DTYPE_MISMATCH, "node %" PRIu64 ": a term of %s, expected %s",
-                      c.node, dtype_name(c.dtype), dtype_name((int)tape->nodes[c.node].dtype));
+            error_set(error, CODE_DTYPE_MISMATCH,
+                      "node %" PRIu64 ": a component of %s, expected %s", c.node,
+                      dtype_name(c.dtype), dtype_name((int)tape->nodes[c.node].dtype));
             return i;
         }
     }
@@ -264,7 +265,7 @@ static enum code check_kind_of_push(const struct part *part, const struct push_o
                              : "the job is elastic, so only its loop can push to it");
     if (offer->has_blob != (part->kind == PART_CHECKPOINT))
         return error_set(error, CODE_INVALID_ARGUMENT,
-                         "pieces go to the part '" CHECKPOINT_PART
+                         "blobs go to the part '" CHECKPOINT_PART
                          "' of an elastic job, and nothing else does");
     return CODE_OK;
 }

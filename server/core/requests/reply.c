@@ -106,10 +106,10 @@ void reply_send(struct core *core, struct update *update, struct action *action,
 void reply_name_push(struct reply *reply, uint32_t worker)
 {
     if (reply->part != NULL && reply->part->kind == PART_CHECKPOINT)
-        error_prefix(&reply->error, "cannot accept a piece of a checkpoint: ");
+        error_prefix(&reply->error, "cannot accept a blob of a checkpoint: ");
     else if (reply->part != NULL && part_takes_partial_sums(reply->part))
         error_prefix(&reply->error,
-                     "cannot accept the share from micro-batch %" PRIu32 " on: ", worker);
+                     "cannot accept the partial sum from micro-batch %" PRIu32 " on: ", worker);
     else
         error_prefix(&reply->error, "cannot accept push of worker %" PRIu32 ": ", worker);
 }

@@ -121,9 +121,10 @@ static bool serve_push(struct core *core, struct update *update, struct peer *pe
     const uint64_t cost = push_cost(push);
     if (!needs_no_staging(push) && !list_empty(&part->job->waiting_for_memory)) {
         if (core->has_stuck_borrower)
-            intake_refuse(core, update, peer, CODE_RESOURCE_EXHAUSTED,
-                          "the memory of the job is still lent to a round whose sums have extreme "
-                          "values (--memory)");
+            intake_refuse(
+                core, update, peer, CODE_RESOURCE_EXHAUSTED,
+                "the memory of the job is still borrowed by a round whose sums have extreme "
+                "values (--memory)");
         return core->has_stuck_borrower;
     }
     if (part->kind == PART_CHECKPOINT) {

@@ -206,7 +206,7 @@ enum code part_compare(const struct part *part, const struct part_spec *spec, st
         {"the placement", part->placement.id, spec->placement.id},
         {"the number of nodes", part->tape.size, spec->n_nodes},
         {"the number of chunks", part->n_chunks, spec->n_chunks},
-        {"training", part->kind == PART_CHECKPOINT, spec->has_elastic_spec},
+        {"elastic_spec", part->kind == PART_CHECKPOINT, spec->has_elastic_spec},
     };
     for (size_t i = 0; i < sizeof scalars / sizeof *scalars; i++)
         if (scalars[i].is != scalars[i].asked)

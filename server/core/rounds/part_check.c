@@ -189,7 +189,7 @@ static enum code check_elastic_spec(const struct part_spec *s, struct error *err
     if (!s->is_elastic || !s->internal || s->n_nodes > 0 || s->n_chunks > 0 ||
         strcmp(s->name, CHECKPOINT_PART) != 0)
         return error_set(error, CODE_INVALID_ARGUMENT,
-                         "a part with `training` is elastic and internal, has the name "
+                         "a part with `elastic_spec` is elastic and internal, has the name "
                          "'" CHECKPOINT_PART "', and has no nodes");
     if (t->microbatches == 0 && t->checkpoint_every == 0 && t->settings[0] == '\0') /* an import */
         return CODE_OK;

@@ -35,7 +35,7 @@ enum code partial_sum_check(const struct push *push, struct error *error)
     if (assignment.microbatches == 0 ||
         assignment.microbatches > part->rules.world_size - assignment.first)
         return error_set(error, CODE_INVALID_ARGUMENT,
-                         "a share of %" PRIu32
+                         "an assignment of %" PRIu32
                          " micro-batches does not fit into a step of %" PRIu32,
                          assignment.microbatches, part->rules.world_size);
     if (chunk_of_push(push) >= part->n_chunks)
@@ -44,13 +44,13 @@ enum code partial_sum_check(const struct push *push, struct error *error)
                          chunk_of_push(push), part->n_chunks);
     if (push->partial.skipped > assignment.microbatches)
         return error_set(error, CODE_INVALID_ARGUMENT,
-                         "a share cannot skip more micro-batches than it has");
+                         "a partial sum cannot skip more micro-batches than it has");
     if (push->final || push->any_round)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "a partial sum can have neither `final` nor `any_round`");
     if (push->partial.high_components > 0 && push->digest.weight > 1)
         return error_set(error, CODE_INVALID_ARGUMENT,
-                         "a partial sum cannot have both high terms and a factor in `weight`");
+                         "a partial sum cannot have both high components and a factor in `weight`");
     return CODE_OK;
 }
 
@@ -63,12 +63,12 @@ enum code partial_sum_check_node(const struct push *push, uint64_t node, uint32_
         return error_set(error, CODE_UNKNOWN_NODE, "node %" PRIu64 " is not in chunk %" PRIu32,
                          node, chunk);
     if ((part->tape.nodes[node].is_loss ? push->partial.loss_weight : push->partial.weight) == 0)
-        return error_set(error, CODE_INVALID_ARGUMENT,
-                         "node %" PRIu64 " has a term, but its micro-batches have the weight 0",
-                         node);
+        return error_set(
+            error, CODE_INVALID_ARGUMENT,
+            "node %" PRIu64 " has a component, but its micro-batches have the weight 0", node);
     if (n_terms > FOLD_TERMS_MAX)
-        return error_set(error, CODE_INVALID_ARGUMENT, "node %" PRIu64 " has more than %d terms",
-                         node, FOLD_TERMS_MAX);
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "node %" PRIu64 " has more than %d components", node, FOLD_TERMS_MAX);
     return CODE_OK;
 }
 
@@ -81,12 +81,12 @@ enum code partial_sums_admit(const struct round *round, const struct push *push,
         pushed_assignment_find(partial_sums->list, partial_sums->n, assignment);
     const struct chunk_total *total = &partial_sums->chunks[chunk_of_push(push)];
     if (known != NULL && !assignments_equal(known->assignment, assignment))
-        return error_set(error, CODE_ALREADY_EXISTS,
-                         "the micro-batches %" PRIu32 " to %" PRIu32 " of step %" PRIu64
-                         " overlap the share %" PRIu32 " to %" PRIu32 ", which was pushed first",
-                         assignment.first, assignment.first + assignment.microbatches - 1,
-                         round->number, known->assignment.first,
-                         known->assignment.first + known->assignment.microbatches - 1);
+        return error_set(
+            error, CODE_ALREADY_EXISTS,
+            "the micro-batches %" PRIu32 " to %" PRIu32 " of step %" PRIu64
+            " overlap the assignment %" PRIu32 " to %" PRIu32 ", which was pushed first",
+            assignment.first, assignment.first + assignment.microbatches - 1, round->number,
+            known->assignment.first, known->assignment.first + known->assignment.microbatches - 1);
     if (push->partial.weight > UINT32_MAX - total->weight ||
         push->partial.loss_weight > UINT32_MAX - total->loss_weight)
         return error_set(error, CODE_INVALID_ARGUMENT,

@@ -187,7 +187,7 @@ static bool memory_is_back(struct chaos *c)
     for (int64_t deadline = now_ms() + 10000; now_ms() < deadline; poll(NULL, 0, 20))
         if (gradfoldd_metric(&c->server, "gradfoldd_staging_used_bytes") == 0 &&
             gradfoldd_metric(&c->server, "gradfoldd_results_used_bytes") == 0 &&
-            gradfoldd_metric(&c->server, "gradfoldd_memory_lent_bytes") == 0 &&
+            gradfoldd_metric(&c->server, "gradfoldd_memory_borrowed_bytes") == 0 &&
             gradfoldd_metric(&c->server, "gradfoldd_connections") <= 1)
             return true;
     return false;

@@ -90,7 +90,9 @@ class ElasticStatus(Case):
     def test_the_last_refusal_is_shown_with_its_age(self):
         training = self.start()
         training.push(training.connect(), 1, 1, gradient=math.nan)
-        self.until_status(r"last refusal, \d.* ago: cannot accept the share from micro-batch 1")
+        self.until_status(
+            r"last refusal, \d.* ago: cannot accept the partial sum from micro-batch 1"
+        )
         self.assertIn("refusal_age_seconds", self.metrics())
 
     def test_a_full_disk_is_named(self):

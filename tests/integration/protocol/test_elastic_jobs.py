@@ -123,7 +123,7 @@ class Steps(ElasticCase):
         self.push_chunk(0, 1, 2, 0, [2], wire.CONFLICT)
         for first, microbatches in ((0, 2), (1, 1), (2, 2), (0, 4)):
             reply = self.push_chunk(0, first, microbatches, 1, code=wire.ALREADY_EXISTS)
-            self.assertIn("overlap the share 1 to 2", reply.message)
+            self.assertIn("overlap the assignment 1 to 2", reply.message)
         dropped = self.claim(0, wire.WANT_NOTHING, assignments=[share(2, 2)], computing=3)
         self.assertEqual(dropped.order, wire.DROP)
         again = self.claim(0).assignment
@@ -190,7 +190,11 @@ class BadInput(ElasticCase):
     def test_specs(self):
         new_job = self.name()
         for spec, code, words in (
-            (means_spec(new_job, chunks=[]), wire.INVALID_ARGUMENT, "needs `training` or `chunks`"),
+            (
+                means_spec(new_job, chunks=[]),
+                wire.INVALID_ARGUMENT,
+                "needs `elastic_spec` or `chunks`",
+            ),
             (means_spec(new_job), wire.NOT_FOUND, "no part 'checkpoint'"),
             (means_spec(new_job, chunks=[1, 1]), wire.INVALID_ARGUMENT, "chunks have 2 nodes"),
             (training_spec(new_job, every=0), wire.INVALID_ARGUMENT, "checkpoint_every"),
@@ -204,11 +208,11 @@ class BadInput(ElasticCase):
     def test_a_wrong_training_creates_no_job(self):
         job = self.name()
         for changes, code, words in (
-            ({"elastic": False}, wire.INVALID_ARGUMENT, "with `training`"),
-            ({"internal": False}, wire.INVALID_ARGUMENT, "with `training`"),
-            ({"nodes": [wire.node()]}, wire.INVALID_ARGUMENT, "with `training`"),
-            ({"chunks": [0]}, wire.INVALID_ARGUMENT, "with `training`"),
-            ({"part": "state"}, wire.INVALID_ARGUMENT, "with `training`"),
+            ({"elastic": False}, wire.INVALID_ARGUMENT, "with `elastic_spec`"),
+            ({"internal": False}, wire.INVALID_ARGUMENT, "with `elastic_spec`"),
+            ({"nodes": [wire.node()]}, wire.INVALID_ARGUMENT, "with `elastic_spec`"),
+            ({"chunks": [0]}, wire.INVALID_ARGUMENT, "with `elastic_spec`"),
+            ({"part": "state"}, wire.INVALID_ARGUMENT, "with `elastic_spec`"),
             ({"microbatches": 0, "every": 0}, wire.INVALID_ARGUMENT, "a step has 1 to"),
             ({"microbatches": 2**16 + 1}, wire.INVALID_ARGUMENT, "a step has 1 to"),
             ({"settings": "x" * (2**20 + 1)}, wire.RESOURCE_EXHAUSTED, "the settings"),
@@ -247,7 +251,7 @@ class BadInput(ElasticCase):
             reply = create(placement=new("Placement", id=1, **stale))
             self.expect(reply, wire.NOT_FOUND, "has been replaced")
         reply = self.conn.call("claim", job=job, want=wire.WANT_WORK)
-        self.expect(reply, wire.NOT_FOUND, "no part for its means")
+        self.expect(reply, wire.NOT_FOUND, "no part for its gradients")
         self.expect(create(quorum=4), OK)
 
     def test_claims_and_lists(self):
@@ -257,7 +261,7 @@ class BadInput(ElasticCase):
             ({"want": None}, wire.INVALID_ARGUMENT, "`want`"),
             ({"step": 1}, wire.FUTURE_ROUND, "step 1 has not begun"),
             ({"assignments": [share(3, 2**32 - 1)]}, wire.INVALID_ARGUMENT, "ends behind"),
-            ({"assignments": [share(0, 1)] * 3}, wire.INVALID_ARGUMENT, "at most 2 shares"),
+            ({"assignments": [share(0, 1)] * 3}, wire.INVALID_ARGUMENT, "at most 2 assignments"),
             ({"assignments": [share(0, 0)]}, wire.INVALID_ARGUMENT, "is empty"),
             ({"assignments": [share(4, 1)]}, wire.INVALID_ARGUMENT, "ends behind"),
             (computing | {"computing": 1}, wire.INVALID_ARGUMENT, "`computing`"),
@@ -331,7 +335,7 @@ class BadInput(ElasticCase):
         ):
             fields = {"part": "checkpoint", "blob": piece_of(data), **changes}
             reply = self.conn.call("push", *push_message(self.job, tensors, **fields))
-            self.expect(reply, wire.INVALID_ARGUMENT, "a piece is one tensor of i32")
+            self.expect(reply, wire.INVALID_ARGUMENT, "a blob is one tensor of i32")
         self.push(self.job, [right], wire.INVALID_ARGUMENT, part="checkpoint")  # names no piece
         self.assertEqual(self.save(0, [data]), [0])
         self.assertEqual(self.load()[1], [data])

@@ -409,7 +409,7 @@ class Loans(MemoryCase):
         self.ok(self.create(borrower, "borrower", 4 * MIB, round_bytes=100 * MIB))
         for _ in range(pushes):
             self.ok(self.push(borrower, "borrower", 4 * MIB))
-        self.assertGreater(self.metric("memory_lent_bytes"), 20 * MIB)
+        self.assertGreater(self.metric("memory_borrowed_bytes"), 20 * MIB)
         self.assertEqual(self.metric("folds_early_total"), 0)
         self.ok(self.create(conn, "new", 10 * MIB, 5))
         for round in range(4):

@@ -59,7 +59,9 @@ def places_to_flip(name, whole, generator):
     return [int(generator.choice(stretch)) for stretch in np.array_split(used, 12)]
 
 
-@pytest.mark.parametrize(("name", "usual_loss"), [("log", "the means of job"), ("tensors", "job")])
+@pytest.mark.parametrize(
+    ("name", "usual_loss"), [("log", "the gradients of job"), ("tensors", "job")]
+)
 @pytest.mark.slow
 def test_a_flipped_bit_costs_at_most_one_job_and_is_reported(trained, tmp_path, name, usual_loss):
     original, weights = trained
@@ -82,7 +84,7 @@ def test_a_flipped_bit_costs_at_most_one_job_and_is_reported(trained, tmp_path, 
                 assert result == weights[job]
                 if lost.startswith(f"job '{job}'"):
                     assert computed[0] == 0
-                elif lost == f"the means of job '{job}'":
+                elif lost == f"the gradients of job '{job}'":
                     assert computed[0] >= 4
                 elif "unknown" not in lost:
                     assert computed[0] == LEFT_AFTER + 1
@@ -102,11 +104,11 @@ def test_a_log_that_has_lost_its_end_is_reported(tmp_path):
         folder = shutil.copytree(tmp_path / "state", tmp_path / str(size))
         (folder / "log").write_bytes(whole[:size])
         with start(folder) as running:
-            is_reported = re.search(" error .*has lost its end", running.log())
+            is_reported = re.search(" error .*is truncated", running.log())
             assert bool(is_reported) == (folder / "log.damaged").exists() == (size < used)
 
 
-@pytest.mark.parametrize("lost", ["job", "the means of job"])
+@pytest.mark.parametrize("lost", ["job", "the gradients of job"])
 def test_a_running_worker_continues_after_damage(trained, tmp_path, lost):
     folder = tmp_path / "state"
     weights = np.random.default_rng(0).random(SIZES["small"], np.float32)

@@ -123,7 +123,7 @@ static void each_figure_of_the_core_has_its_name(void **state)
         {"gradfoldd_memory_limit_bytes", stats.memory_max},
         {"gradfoldd_results_used_bytes", stats.results_used},
         {"gradfoldd_accumulators_used_bytes", stats.accumulators_used},
-        {"gradfoldd_memory_lent_bytes", stats.memory_borrowed},
+        {"gradfoldd_memory_borrowed_bytes", stats.memory_borrowed},
         {"gradfoldd_folds_running", stats.folds_running},
         {"gradfoldd_folds_total", stats.folds},
         {"gradfoldd_folds_early_total", stats.folds_early},
