@@ -5,23 +5,6 @@
 #include "core/core.h"
 #include "core/rounds/round.h"
 
-/* Made when the first such push is offered. The round owns it. */
-struct in_place {
-    struct round *round;
-    enum {
-        IN_PLACE_WAITING, /* pushes wait until every worker has sent its final one */
-        IN_PLACE_FOLDING, /* tasks read the tensors of the pushes */
-        IN_PLACE_OVER     /* the fold has ended; a round gets only one in-place fold */
-    } state;
-    struct list pushes; /* struct intake.wait */
-    uint32_t n_waiting;
-    struct heap_node deadline; /* entry in core.in_place_waits while pushes wait */
-    /* Struct push.link: pushes that ended while tasks read their tensors. */
-    struct list lost;
-    uint64_t pushes_before; /* pushes that the round had when the fold began */
-    uint64_t workers[];     /* one bit for each worker that has a push here */
-};
-
 /* Lets the push wait here instead of for staging. Returns false if it must be copied. */
 bool in_place_join(struct core *core, struct intake *intake, uint64_t now_ms);
 

@@ -2,7 +2,6 @@
 
 #include <stdlib.h>
 
-#include "core/requests/in_place.h"
 #include "core/rounds/memory.h"
 #include "core/rounds/part.h"
 #include "core/rounds/pushes.h"

@@ -3,7 +3,6 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "core/requests/in_place.h"
 #include "core/rounds/memory.h"
 #include "core/rounds/sources.h"
 #include "core/state.h"

@@ -3,7 +3,6 @@
 #include <inttypes.h>
 #include <stdlib.h>
 
-#include "core/requests/in_place.h"
 #include "core/rounds/idempotency_keys.h"
 #include "core/rounds/part.h"
 #include "core/rounds/partial_sums.h"

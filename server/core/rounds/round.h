@@ -63,6 +63,23 @@ struct round {
     struct record residuals_record; /* RECORD_RESIDUALS */
 };
 
+/* The final pushes that a round folds directly from shared memory. The round owns this structure. */
+struct in_place {
+    struct round *round;
+    enum {
+        IN_PLACE_WAITING, /* pushes wait until every worker has sent its final one */
+        IN_PLACE_FOLDING, /* tasks read the tensors of the pushes */
+        IN_PLACE_OVER     /* the fold has ended; a round gets only one in-place fold */
+    } state;
+    struct list pushes; /* struct intake.wait */
+    uint32_t n_waiting;
+    struct heap_node deadline; /* entry in core.in_place_waits while pushes wait */
+    /* Struct push.link: pushes that ended while tasks read their tensors. */
+    struct list lost;
+    uint64_t pushes_before; /* pushes that the round had when the fold began */
+    uint64_t workers[];     /* one bit for each worker that has a push here */
+};
+
 /* What the rounds that exist at a time need apart from tensors: by themselves, and for so many
  * pushes with so many contributions in each round. The latter includes the log of a store. */
 uint64_t rounds_list_bytes(const struct part *part);
