@@ -1,15 +1,34 @@
-/* From the complete body of a push to its verdict.
+/* addGradAll: applies a push. Either all of its tensors are added to the gradients of their nodes,
+ * or none is. This is TorchLean's Tape.addGradAll, for each tensor of the push, in three stages:
  *
- * 1. The body is complete. The round may have changed since the offer, so the checks of the offer
- *    are repeated. Then the checksum is compared, and non-finite values are refused.
- * 2. The push is committed: its key is remembered, its contributions are added, and a store gets
- *    its record.
- * 3. The verdict ACCEPTED is sent.
+ * 1. Validate, when the header arrives. push.c calls grad_decide_list() of fold/tape.c, or
+ *    grad_decide() for each component of a partial sum.
+ *      Proved (tape.acsl): the decisions have addGradAll's order: unknown node, unknown dtype,
+ *      frozen node, shape, dtype. grad_decide_list() stops at the first error.
+ *    When the body is complete, push_body_complete() below checks the round again, because it may
+ *    have changed. It also verifies the checksum, and applies the job's rule for non-finite values.
+ * 2. Count. add_grad_all() below is the commit point. It stores the idempotency key, counts the
+ *    contributions with slots_accept() of rounds/slots.c, adds a record for the write-ahead log,
+ *    and replies ACCEPTED.
+ *      Proved (slots.acsl): addGradAll_size_preserved, as "only the counts of the push's own nodes
+ *      change", and foldlM_addGradAll_toIndexedAnyList_eq_add for the counts.
+ *      Proved (idempotency_keys.acsl): a key is found if and only if it was inserted.
+ * 3. Add. close_round.c starts a fold, usually when the round closes, because one pass over many
+ *    pushes is faster than one pass for each. (in_place.c folds first, and then counts.)
+ *      Proved (integers.acsl): foldlM_addGradAll_toIndexedAnyList_eq_add for the values of
+ *      unweighted integer tensors, in sums_add_terms() and sums_add_terms_i32().
+ *      Only tested: sums of floats and weighted sums. tests/unit/fold compares them with GMP.
+ *
+ * The contracts are in tests/verification/proof/contracts, and Frama-C proves them. The code that
+ * connects the stages, including this file, is tested and not proved:
+ * tests/verification/conformance compares the server with a proved C version of addGradAll.
  *
  * What can go wrong:
- *   1'  the push is refused or repeats an earlier one   its staging is freed
- *   1'  the key was used when the push was offered      only the tensors are compared
- *   3'  the connection is lost                          the push is kept; a retry is a DUPLICATE */
+ *   1  the push is refused                 no sum changes, and its staging is freed
+ *   1  the idempotency key was used        the same tensors are a DUPLICATE, others a CONFLICT
+ *   2  the reply is lost                   the push stays counted, and a retry is a DUPLICATE
+ *   3  a quorum closes the round before    the pushes of this worker are discarded
+ *      the worker's final push */
 #include "core/requests/add_grad_all.h"
 
 #include <inttypes.h>
