@@ -1,7 +1,8 @@
-/* 1. authenticator_new() reads root.token. If the file is missing, it is made with a random key. link()
- *    gives it its name, so two servers with one folder agree on the key.
+/* 1. authenticator_new() reads root.token. If the file is missing, it is made with a random key.
+ *    link() gives it its name, so two servers with one folder agree on the key.
  * 2. authenticator_refresh() reads the files again. If one has changed, the version changes.
- * 3. authenticator_decide() sees the new version, and looks for the token among the revoked ones. */
+ * 3. authenticator_decide() sees the new version, and looks for the token among the revoked
+ *    ones. */
 #include "access/authenticator.h"
 
 #include <errno.h>

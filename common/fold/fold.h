@@ -98,7 +98,8 @@ uint64_t accumulator_floor(const struct accumulator *acc);
 /* -- Partial sums ---------------------------------------------------------------------------------
  *
  * An exact sum does not depend on its grouping. So one process can add some contributions, and pass
- * their sum on as a few tensors, its *terms*, whose exact sum it is:
+ * their sum on as a few tensors, its *terms* (the protocol calls them components), whose exact sum
+ * it is:
  *
  *     while (accumulator_is_large(acc))
  *         accumulator_take(acc, true, next_high_term());

@@ -139,6 +139,6 @@ void authorize_sweep(struct connection *c)
         authorize_connection(c, &error) == CODE_OK)
         return;
     connection_refuse(c, 0, &error);
-    c->state = CONNECTION_GOODBYE;
+    c->state = CONNECTION_DRAINING;
     connection_set_dirty(c);
 }

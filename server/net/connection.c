@@ -20,8 +20,8 @@
  *    wait. Then the connection is closed. A push whose body is incomplete is dropped. If the
  *    client has closed its whole socket, TCP looks the same until the server sends something: see
  *    find_closed_peer().
- * 7. GOODBYE: a frame was invalid, or the server stops. The last responses are sent, then the
- *    server closes its side. Received bytes are dropped until the client closes, or for GOODBYE_MS.
+ * 7. DRAINING: a frame was invalid, or the server stops. The last responses are sent, then the
+ *    server closes its side. Received bytes are dropped until the client closes, or for DRAIN_MS.
  *    Without this wait, the kernel would reset the connection, and the client would lose the
  *    responses.
  * 8. The socket fails, or a frame makes no progress for idle_ms: the connection is closed at once.
@@ -47,7 +47,7 @@ enum {
     REQUEST_COST = 1 << 10, /* added to the bytes of a turn for each request */
     TURN_MS = 2,            /* a turn begins no further request after this time */
     FDS_PAUSE_SWEEPS = 240, /* a minute in which clients get no new buffers and views */
-    GOODBYE_MS = 1000,
+    DRAIN_MS = 1000,
     DEFERRED_BYTES_MAX = 4096,
     HURRY_MS = 2000, /* replaces idle_ms for unread replies, while they keep too much memory */
     HEADER_FREE_BYTES = 16 << 10, /* smaller headers are in no budget */
@@ -74,7 +74,7 @@ static void charge_header(struct connection *c)
     error_set(&error, CODE_RESOURCE_EXHAUSTED,
               "the headers of all clients need too much memory; try again later (--memory)");
     connection_refuse(c, 0, &error);
-    c->state = CONNECTION_GOODBYE;
+    c->state = CONNECTION_DRAINING;
 }
 
 static void release_header(struct connection *c)
@@ -126,7 +126,7 @@ static bool read_header(struct connection *c)
     }
     if (event == FRAME_ERROR) {
         connection_refuse(c, 0, &error);
-        c->state = CONNECTION_GOODBYE;
+        c->state = CONNECTION_DRAINING;
         return false;
     }
     counter_add(&c->net->config.counters->requests_received, 1);
@@ -223,7 +223,7 @@ static bool wants_bytes(struct connection *c)
     if (c->eof || c->must_close || c->input.n > 0)
         return false;
     if (c->state != CONNECTION_OPEN)
-        return c->state == CONNECTION_GOODBYE;
+        return c->state == CONNECTION_DRAINING;
     if (c->intake == INTAKE_NONE)
         return !c->reads_header && (c->body_left > 0 || !sender_full(&c->sender));
     return c->intake == INTAKE_GRANTED && c->body_left > 0;
@@ -236,7 +236,7 @@ static void refuse_damage(struct connection *c)
         return;
     error_set(&error, CODE_MALFORMED, "cannot decompress a request: the data is damaged");
     connection_refuse(c, 0, &error);
-    c->state = CONNECTION_GOODBYE;
+    c->state = CONNECTION_DRAINING;
 }
 
 /* Returns false after a short read: the socket has no more bytes for now, or they are costly. */
@@ -368,7 +368,7 @@ static bool is_over(struct connection *c)
         return true;
     if (!c->eof || has_unsent(c))
         return false;
-    return c->state == CONNECTION_GOODBYE ? c->goodbye_by_ms > 0 : !will_answer(c);
+    return c->state == CONNECTION_DRAINING ? c->goodbye_by_ms > 0 : !will_answer(c);
 }
 
 /* The core forgets the connection. False: not yet, as another thread still uses its memory. */
@@ -436,7 +436,7 @@ static bool waits_for_records(struct connection *c)
     return waits || sender_held(&c->sender);
 }
 
-static void send_shutdown_notice(struct connection *c)
+static void continue_graceful_close(struct connection *c)
 {
     struct stream *stream = &c->socket.stream;
     if (waits_for_records(c)) /* net_release() wakes only connections that the core knows */
@@ -446,7 +446,7 @@ static void send_shutdown_notice(struct connection *c)
     int failure = stream->transport->shut(stream);
     if (failure == -EAGAIN)
         return;
-    c->goodbye_by_ms = uv_now(c->net->loop) + GOODBYE_MS;
+    c->goodbye_by_ms = uv_now(c->net->loop) + DRAIN_MS;
     if (failure != 0)
         c->must_close = true;
 }
@@ -539,8 +539,8 @@ static void act_on_notes(struct connection *c, bool readable)
         return;
     }
     receive(c, readable || arrives); /* a request can follow the handshake at once */
-    if (c->state == CONNECTION_GOODBYE)
-        send_shutdown_notice(c);
+    if (c->state == CONNECTION_DRAINING)
+        continue_graceful_close(c);
     if (is_over(c) && leave_core(c))
         connection_close(c);
     else
@@ -597,7 +597,7 @@ void connection_reject(struct connection *c, const struct error *error)
 {
     connection_refuse(c, 0, error);
     if (c->state != CONNECTION_ARRIVING)
-        c->state = CONNECTION_GOODBYE;
+        c->state = CONNECTION_DRAINING;
     connection_set_dirty(c);
 }
 
@@ -608,7 +608,7 @@ void connection_close_gracefully(struct connection *c)
     if (quiet || c->state == CONNECTION_ARRIVING)
         c->must_close = true;
     else if (c->state == CONNECTION_OPEN)
-        c->state = CONNECTION_GOODBYE;
+        c->state = CONNECTION_DRAINING;
     connection_set_dirty(c);
 }
 

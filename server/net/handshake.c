@@ -219,9 +219,9 @@ static bool find_protocol(struct connection *c)
     if (n > 0 && start[0] == TLS_FIRST_BYTE) {
         begin_tls(c);
     } else {
-        c->state = c->rejected ? CONNECTION_GOODBYE : CONNECTION_OPEN;
+        c->state = c->rejected ? CONNECTION_DRAINING : CONNECTION_OPEN;
         if (is_http(start) && send(fd, http_answer, sizeof http_answer - 1, MSG_NOSIGNAL) > 0)
-            c->state = CONNECTION_GOODBYE;
+            c->state = CONNECTION_DRAINING;
     }
     return true;
 }
@@ -243,7 +243,7 @@ bool handshake_continue(struct connection *c)
         return false;
     }
     if (failure == 0) {
-        c->state = c->rejected ? CONNECTION_GOODBYE : CONNECTION_OPEN;
+        c->state = c->rejected ? CONNECTION_DRAINING : CONNECTION_OPEN;
     } else {
         net_warn(c->net, not_admitted, c->name, &error);
         c->must_close = true;

@@ -138,7 +138,7 @@ static enum code act(struct connection *c, struct incoming *r, struct error *err
 {
     const Gradfold__V1__Request *message = r->message;
     if (handshake_check(c, message, error) != CODE_OK) {
-        c->state = CONNECTION_GOODBYE;
+        c->state = CONNECTION_DRAINING;
         return error->code;
     }
     if (c->body_left > 0 && message->op_case != GRADFOLD__V1__REQUEST__OP_PUSH &&
@@ -167,7 +167,7 @@ static void handle_incoming(struct connection *c, struct incoming *r)
     else if (act(c, r, &error) != CODE_OK)
         connection_refuse(c, r->id, &error);
     if (c->must_authenticate) /* an unknown client has only one request */
-        c->state = CONNECTION_GOODBYE;
+        c->state = CONNECTION_DRAINING;
 }
 
 static void incoming_forget(struct incoming *r)

@@ -135,6 +135,6 @@ const struct principal *net_peer_principal(const struct peer *peer);
 void net_stop_listening(struct net *net);
 
 /* Ends all connections: idle ones at once, others when their responses have left, or after
- * graceful_close_ms. Then `closed` is called once, in the loop's thread, and the net is gone. Any thread
- * can call this. */
+ * graceful_close_ms. Then `closed` is called once, in the loop's thread, and the net is gone. Any
+ * thread can call this. */
 void net_close(struct net *net, uint64_t graceful_close_ms, void (*closed)(void *ctx), void *ctx);

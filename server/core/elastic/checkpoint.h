@@ -4,7 +4,7 @@
  * 1. A worker lists the blobs of a new checkpoint, which is then *pending*. The part reserves
  *    memory for the blobs that it lacks, and the answer names those.
  * 2. Pushes bring the missing blobs, in any order and from any worker.
- * 3. core/elastic/elastic_job.c commits the whole checkpoint, in one record. Blobs that it does not
+ * 3. core/requests/claim.c commits the whole checkpoint, in one record. Blobs that it does not
  *    list are dropped.
  * 4. A connection that loads a checkpoint *pins* its blobs. Without that, a slow reader
  *    would never get a whole checkpoint of a fast job.

@@ -6,8 +6,8 @@
  * information:
  *
  * 1. Each claim lists the other servers that its worker can use. The coordinator tells all workers
- *    which of them some worker has lately not listed. Those are excluded of the next placement.
- * 2. Each worker sends a health check to all servers of its list now and then. It tells them of
+ *    which of them some worker has lately not listed. Those are excluded from the next placement.
+ * 2. Each worker sends a health check to all servers of its list periodically. It tells them of
  *    tombstones, and of mean gradients that are of no use any more. */
 #pragma once
 

@@ -11,10 +11,10 @@
  *    have ended because of that state. And of two states of one step, the one with fewer NaNs and
  *    infinities counts, also if the other is committed. A state that has got more of them waits for
  *    the workers that have not reached its step.
- * 6. A worker that is ahead of the job *recovers it*: its checkpoint replaces that of the job, the
- *    mean gradients are deleted, and the job becomes the worker's run. All other workers must join
- *    again. The same replaces a placement that a worker cannot use. The most recent live worker
- *    does that.
+ * 6. A worker that is ahead of the job *recovers* it (failover): its checkpoint replaces that of
+ *    the job, the mean gradients are deleted, and the job becomes the worker's run. All other
+ *    workers must join again. The same replaces a placement that a worker cannot use. The most
+ *    recent live worker does that.
  * 7. After a claim with `finish`, the first checkpoint of that step or of a later one is the last.
  *    From then on, all claims get ORDER_DONE, and their workers load that checkpoint.
  *
@@ -45,10 +45,10 @@
 
 enum {
     REVIEW_MS = 10, /* after a report, claims that wait are looked at within this time */
-    BETTER_STATE_WAIT_MS =
-        60000, /* an unresponsive worker with a better state delays checkpoints so long */
-    RECENT_WORKER_WAIT_MS =
-        5000, /* a more recent worker delays a new placement until it is overdue by this time */
+    /* An unresponsive worker with a better state delays checkpoints so long. */
+    BETTER_STATE_WAIT_MS = 60000,
+    /* A more recent worker delays a new placement until it is overdue by this time. */
+    RECENT_WORKER_WAIT_MS = 5000,
     /* The search ends after this many of the fastest workers got no work. */
     EMPTY_DECISIONS_MAX = 8,
     SMALL_PUSH_BYTES = 64 << 10, /* a smaller push takes as long as one of this size */
@@ -279,8 +279,7 @@ static void serve_elastic_job(struct core *core, struct update *update, struct e
                          "the gradients of the job were deleted");
         else if (is_done(elastic, status))
             answer_claim(core, update, worker, (struct decision){.order = ORDER_DONE}, NULL);
-        /* The worker's next claim starts the recovery. */
-        else if (can_recover_from(elastic, status))
+        else if (can_recover_from(elastic, status)) /* its next claim starts the recovery */
             answer_claim(core, update, worker, (struct decision){.order = ORDER_CONTINUE}, NULL);
     }
     for (unsigned n = 0;

@@ -13,8 +13,7 @@
  *
  * What can go wrong:
  *   5   sums of extreme values need larger accumulators     as 3, and else 6
- *       the same, and the memory stays borrowed: no room is left       the waiting jobs' pushes are
- *                                                                      refused */
+ *       the same, and borrowed memory stays in use          pushes of waiting jobs are refused */
 #include "core/requests/staging.h"
 
 #include "core/elastic/checkpoint.h"

@@ -63,7 +63,7 @@ struct round {
     struct record residuals_record; /* RECORD_RESIDUALS */
 };
 
-/* The final pushes that a round folds directly from shared memory. The round owns this structure. */
+/* The final pushes that a round folds directly from shared memory. Owned by the round. */
 struct in_place {
     struct round *round;
     enum {

@@ -1,5 +1,5 @@
-# Tests claims.c, shares.c, checkpoint.c, piece_pushes.c, training.c, placements.c.
-"""The requests of elastic jobs. tests/unit/core/test_elastic.c tests the dealing and the faults."""
+# Tests claims.c, shares.c, checkpoint.c, blob_pushes.c, training.c, placements.c.
+"""The requests of elastic jobs. tests/unit/core/test_elastic.c tests scheduling and faults."""
 
 import math
 import os
@@ -33,11 +33,11 @@ def means_spec(job, **changes):
     return new("JobSpec", name=job, **{"nodes": nodes, "elastic": True, **fields, **changes})
 
 
-def piece_of(data):
+def blob_of(data):
     return new("Blob", hash=xxh3_64_intdigest(data), check=1, bytes=len(data))
 
 
-def share(first, microbatches):
+def assignment(first, microbatches):
     return new("Assignment", first=first, microbatches=microbatches)
 
 
@@ -53,28 +53,28 @@ class ElasticCase(ServerCase):
         reply = (conn or self.conn).call("claim", job=self.job, step=step, want=want, **fields)
         return self.expect(reply, OK).result
 
-    def list_pieces(self, step, state):
-        """Returns the indices of the pieces that the server lacks."""
+    def list_blobs(self, step, state):
+        """Returns the indices of the blobs that the server lacks."""
         self.assertEqual(self.claim(step, wire.WANT_CHECKPOINT).order, wire.SAVE)
-        pieces = [piece_of(data) for data in state]
-        reply = self.conn.call("save", job=self.job, step=step, hash=step + 1, blobs=pieces)
+        blobs = [blob_of(data) for data in state]
+        reply = self.conn.call("save", job=self.job, step=step, hash=step + 1, blobs=blobs)
         return list(self.expect(reply, OK).result.missing)
 
-    def push_piece(self, data, code=OK, blob=None):
+    def push_blob(self, data, code=OK, blob=None):
         tensors = [tensor(0, dtype=I32, data=data)]
-        return self.push(self.job, tensors, code, part="checkpoint", blob=blob or piece_of(data))
+        return self.push(self.job, tensors, code, part="checkpoint", blob=blob or blob_of(data))
 
     def save(self, step, state=(b"1234",), **fields):
-        missing = self.list_pieces(step, state)
+        missing = self.list_blobs(step, state)
         for index in missing:
-            self.push_piece(state[index])
+            self.push_blob(state[index])
         self.assertEqual(self.claim(step, wire.WANT_CHECKPOINT, **fields).order, wire.DONE)
         return missing
 
     def load(self):
-        """Returns the result of Load, and the bytes of each piece."""
+        """Returns the result of Load, and the bytes of each blob."""
         result = self.expect(self.conn.call("load", job=self.job), OK).result
-        return result, [bytes(self.pull(self.job, blob=piece).body) for piece in result.blobs]
+        return result, [bytes(self.pull(self.job, blob=blob).body) for blob in result.blobs]
 
     def push_chunk(self, step, first, microbatches, chunk, terms=(1,), code=OK, **sums):
         """Each term is one f32 for the gradient of the chunk."""
@@ -92,7 +92,7 @@ class ElasticCase(ServerCase):
 
 
 class Steps(ElasticCase):
-    def test_a_step_is_dealt_pushed_and_done(self):
+    def test_a_step_is_assigned_pushed_and_done(self):
         self.save(0)
         other = self.connect()
         first, second = self.claim(0), self.claim(0, conn=other)
@@ -100,9 +100,9 @@ class Steps(ElasticCase):
         self.assertEqual((second.assignment.first, second.assignment.microbatches), (1, 1))
         other.close()
         self.until_metric("connections", 1)
-        self.assertEqual(self.claim(0, assignments=[share(0, 1)]).assignment.first, 1)
+        self.assertEqual(self.claim(0, assignments=[assignment(0, 1)]).assignment.first, 1)
 
-        held = [share(0, 1), share(1, 3)]
+        held = [assignment(0, 1), assignment(1, 3)]
         waiting = self.conn.send(
             "claim", job=self.job, want=wire.WANT_WORK, wait_ms=LONG_MS, assignments=held
         )
@@ -124,7 +124,7 @@ class Steps(ElasticCase):
         for first, microbatches in ((0, 2), (1, 1), (2, 2), (0, 4)):
             reply = self.push_chunk(0, first, microbatches, 1, code=wire.ALREADY_EXISTS)
             self.assertIn("overlap the assignment 1 to 2", reply.message)
-        dropped = self.claim(0, wire.WANT_NOTHING, assignments=[share(2, 2)], computing=3)
+        dropped = self.claim(0, wire.WANT_NOTHING, assignments=[assignment(2, 2)], computing=3)
         self.assertEqual(dropped.order, wire.DROP)
         again = self.claim(0).assignment
         self.assertEqual((again.first, again.microbatches), (1, 2))
@@ -141,14 +141,18 @@ class Steps(ElasticCase):
     def test_a_waiting_claim_ends_with_its_job(self):
         self.save(0)
         waiting = self.conn.send(
-            "claim", job=self.job, want=wire.WANT_WORK, wait_ms=LONG_MS, assignments=[share(0, 4)]
+            "claim",
+            job=self.job,
+            want=wire.WANT_WORK,
+            wait_ms=LONG_MS,
+            assignments=[assignment(0, 4)],
         )
         self.expect(self.conn.call("delete_job", job=self.job), OK)
         self.expect(self.conn.wait(waiting), wire.NOT_FOUND, "cannot claim work")
 
 
 class Pieces(ElasticCase):
-    def test_only_new_pieces_travel(self):
+    def test_only_new_blobs_travel(self):
         self.assertFalse(self.load()[0].has("checkpoint"))
         self.assertEqual(self.save(0, [b"base", b"old.", b"base"]), [0, 1])
         self.run_step(0)
@@ -156,29 +160,29 @@ class Pieces(ElasticCase):
         result, state = self.load()
         self.assertEqual((result.checkpoint.step, result.checkpoint.hash, result.means), (1, 2, 1))
         self.assertEqual(state, [b"base", b"base", b"new state..."])
-        self.pull(self.job, code=wire.STALE_ROUND, blob=piece_of(b"old."))
+        self.pull(self.job, code=wire.STALE_ROUND, blob=blob_of(b"old."))
 
-    def test_a_piece_must_be_listed_and_have_its_hash(self):
-        self.list_pieces(0, [b"good", b"late"])
-        self.push_piece(b"evil", wire.STALE_ROUND)
-        self.push_piece(b"evil", wire.CHECKSUM_MISMATCH, piece_of(b"good"))
-        self.push_piece(b"too long", wire.INVALID_ARGUMENT, piece_of(b"good"))
-        self.assertEqual(self.push_piece(b"good").result.verdict, wire.ACCEPTED)
-        self.assertEqual(self.push_piece(b"good").result.verdict, wire.DUPLICATE)
+    def test_a_blob_must_be_listed_and_have_its_hash(self):
+        self.list_blobs(0, [b"good", b"late"])
+        self.push_blob(b"evil", wire.STALE_ROUND)
+        self.push_blob(b"evil", wire.CHECKSUM_MISMATCH, blob_of(b"good"))
+        self.push_blob(b"too long", wire.INVALID_ARGUMENT, blob_of(b"good"))
+        self.assertEqual(self.push_blob(b"good").result.verdict, wire.ACCEPTED)
+        self.assertEqual(self.push_blob(b"good").result.verdict, wire.DUPLICATE)
         self.assertFalse(self.load()[0].has("checkpoint"))
 
 
 class SharedMemory(ElasticCase, SharedCase):
-    def test_pieces_and_terms_can_lie_in_a_buffer(self):
+    def test_blobs_and_terms_can_lie_in_a_buffer(self):
         data = random.Random(0).randbytes(PIECE_BYTES)
         memory = self.buffer(PIECE_BYTES)
         memory.map[:] = data
-        self.list_pieces(0, [data])
+        self.list_blobs(0, [data])
         words = lying(0, 1, 0, [PIECE_BYTES // 4], I32)
-        self.push_shared(self.job, [words], part="checkpoint", blob=piece_of(data))
+        self.push_shared(self.job, [words], part="checkpoint", blob=blob_of(data))
         memory.write(0, [3, 1])
         self.assertEqual(self.load()[1], [data])
-        self.pull(self.job, conn=self.local, blob=piece_of(data), view=True, as_list=True)
+        self.pull(self.job, conn=self.local, blob=blob_of(data), view=True, as_list=True)
         for chunk in (0, 1):
             terms = [lying(chunk, 1, 0, [1]), lying(chunk, 1, 4, [1])]
             partial = new("PartialSum", microbatches=4, chunk=chunk, weight=8)
@@ -255,42 +259,46 @@ class BadInput(ElasticCase):
         self.expect(create(quorum=4), OK)
 
     def test_claims_and_lists(self):
-        put_back = {"run": 7, "state_hash": 1, "want": wire.WANT_CHECKPOINT}
-        computing = {"assignments": [share(0, 1)], "computing": 0}
+        recovery = {"run": 7, "state_hash": 1, "want": wire.WANT_CHECKPOINT}
+        computing = {"assignments": [assignment(0, 1)], "computing": 0}
         for fields, code, words in (
             ({"want": None}, wire.INVALID_ARGUMENT, "`want`"),
             ({"step": 1}, wire.FUTURE_ROUND, "step 1 has not begun"),
-            ({"assignments": [share(3, 2**32 - 1)]}, wire.INVALID_ARGUMENT, "ends behind"),
-            ({"assignments": [share(0, 1)] * 3}, wire.INVALID_ARGUMENT, "at most 2 assignments"),
-            ({"assignments": [share(0, 0)]}, wire.INVALID_ARGUMENT, "is empty"),
-            ({"assignments": [share(4, 1)]}, wire.INVALID_ARGUMENT, "ends behind"),
+            ({"assignments": [assignment(3, 2**32 - 1)]}, wire.INVALID_ARGUMENT, "ends behind"),
+            (
+                {"assignments": [assignment(0, 1)] * 3},
+                wire.INVALID_ARGUMENT,
+                "at most 2 assignments",
+            ),
+            ({"assignments": [assignment(0, 0)]}, wire.INVALID_ARGUMENT, "is empty"),
+            ({"assignments": [assignment(4, 1)]}, wire.INVALID_ARGUMENT, "ends behind"),
             (computing | {"computing": 1}, wire.INVALID_ARGUMENT, "`computing`"),
             (computing | {"computing": 4}, wire.INVALID_ARGUMENT, "`computing`"),
             (computing | {"assignments": []}, wire.INVALID_ARGUMENT, "`computing`"),
             (computing | {"want": wire.WANT_WORK}, wire.INVALID_ARGUMENT, "`computing`"),
             ({"replaces": 5}, wire.INVALID_ARGUMENT, "only with `run`"),
-            (put_back | {"want": wire.WANT_NOTHING}, wire.INVALID_ARGUMENT, "a claim with `run`"),
-            (put_back | {"state_hash": None}, wire.INVALID_ARGUMENT, "a claim with `run`"),
+            (recovery | {"want": wire.WANT_NOTHING}, wire.INVALID_ARGUMENT, "a claim with `run`"),
+            (recovery | {"state_hash": None}, wire.INVALID_ARGUMENT, "a claim with `run`"),
             (
-                put_back | {"assignments": [share(0, 1)]},
+                recovery | {"assignments": [assignment(0, 1)]},
                 wire.INVALID_ARGUMENT,
                 "a claim with `run`",
             ),
-            (put_back | {"computing": 0}, wire.INVALID_ARGUMENT, "a claim with `run`"),
-            (put_back | {"step": 2**62}, wire.INVALID_ARGUMENT, "a claim with `run`"),
+            (recovery | {"computing": 0}, wire.INVALID_ARGUMENT, "a claim with `run`"),
+            (recovery | {"step": 2**62}, wire.INVALID_ARGUMENT, "a claim with `run`"),
             ({"job": self.vector_job()}, wire.NOT_FOUND, "no checkpoint of an elastic loop"),
         ):
             fields = {"job": self.job, "want": wire.WANT_NOTHING, **fields}
             self.expect(self.conn.call("claim", **fields), code, words)
         self.expect(self.conn.call("save", job=self.job), wire.STALE_ROUND, "not told to save")
         self.claim(0, wire.WANT_CHECKPOINT)
-        for pieces, code in (
+        for blobs, code in (
             ([], wire.INVALID_ARGUMENT),
-            ([piece_of(b"")], wire.INVALID_ARGUMENT),
-            ([piece_of(b"odd")], wire.INVALID_ARGUMENT),
+            ([blob_of(b"")], wire.INVALID_ARGUMENT),
+            ([blob_of(b"odd")], wire.INVALID_ARGUMENT),
             ([new("Blob", hash=i, bytes=2**31) for i in range(9999)], wire.RESOURCE_EXHAUSTED),
         ):
-            self.expect(self.conn.call("save", job=self.job, blobs=pieces), code, "cannot save")
+            self.expect(self.conn.call("save", job=self.job, blobs=blobs), code, "cannot save")
 
     def test_pushes(self):
         self.save(0)
@@ -321,9 +329,9 @@ class BadInput(ElasticCase):
             self.expect(self.conn.call("push", *push), code, words)
         self.run_step(0)
 
-    def test_a_refused_piece_is_still_missing(self):
+    def test_a_refused_blob_is_still_missing(self):
         data = b"1234"
-        self.list_pieces(0, [data])
+        self.list_blobs(0, [data])
         right = tensor(0, dtype=I32, data=data)
         for tensors, changes in (
             ([right, right], {}),
@@ -333,16 +341,16 @@ class BadInput(ElasticCase):
             ([right], {"any_round": True, "round": None}),
             ([right], {"scalars": [new("Scalar", name="loss", value=1.0)]}),
         ):
-            fields = {"part": "checkpoint", "blob": piece_of(data), **changes}
+            fields = {"part": "checkpoint", "blob": blob_of(data), **changes}
             reply = self.conn.call("push", *push_message(self.job, tensors, **fields))
             self.expect(reply, wire.INVALID_ARGUMENT, "a blob is one tensor of i32")
-        self.push(self.job, [right], wire.INVALID_ARGUMENT, part="checkpoint")  # names no piece
+        self.push(self.job, [right], wire.INVALID_ARGUMENT, part="checkpoint")  # names no blob
         self.assertEqual(self.save(0, [data]), [0])
         self.assertEqual(self.load()[1], [data])
 
 
 class Deletion(ElasticCase):
-    def test_only_a_user_ends_a_run_that_is_being_put_back(self):
+    def test_only_a_user_ends_a_run_that_is_being_recovered(self):
         for abandon, code in ((True, OK), (False, wire.NOT_FOUND)):
             order = self.claim(50, wire.WANT_CHECKPOINT, state_hash=1, run=77).order
             self.assertEqual(order, wire.SAVE)
@@ -352,12 +360,12 @@ class Deletion(ElasticCase):
 
 class PlacementCase(ElasticCase):
     def place(self, job, number, code=OK, run=7, first_step=0, **changes):
-        """Creates the part that a server has of a job whose home is another one."""
+        """Creates the part that a server has of a job whose coordinator is another one."""
         placement = new("Placement", id=number, run=run, first_step=first_step)
         fields = {"part": f"m{number}", "internal": True, "number": 1, "placement": placement}
         self.expect(self.conn.call("create_job", spec=means_spec(job, **fields | changes)), code)
 
-    def visit(self, job, **fields):
+    def health_check(self, job, **fields):
         return self.expect(
             self.conn.call("load", job=job, health_check=new("HealthCheck", **fields)), OK
         ).result
@@ -368,7 +376,7 @@ class PlacementCase(ElasticCase):
     def spread(self, servers):
         """Gives the job means with a placement, whose id is 5."""
         self.expect(self.conn.call("delete_job", job=self.job, part=""), OK)
-        run = self.visit(self.job).job_id
+        run = self.health_check(self.job).job_id
         placement = new("Placement", id=5, run=run, servers=servers)
         self.expect(
             self.conn.call("create_job", spec=means_spec(self.job, placement=placement)), OK
@@ -377,30 +385,30 @@ class PlacementCase(ElasticCase):
 
 
 class Placements(PlacementCase):
-    def test_a_visit_deletes_only_means_that_are_replaced_or_behind(self):
+    def test_a_health_check_deletes_only_means_that_are_replaced_or_behind(self):
         job = self.name()
         for number, first_step in ((1, 3), (2, 3), (3, 8), (4, 8), (5, 9)):
             self.place(job, number, first_step=first_step)
-        self.assertEqual(self.visit(job, placement=2, replaced=5, behind=8).placed_step, 3)
+        self.assertEqual(self.health_check(job, placement=2, replaced=5, behind=8).placed_step, 3)
         self.assertEqual(self.parts(job), ["m2", "m3", "m4"])
 
-    def test_the_means_of_a_home_stay_while_it_has_workers(self):
+    def test_the_means_of_a_coordinator_stay_while_it_has_workers(self):
         self.spread([])
         self.save(0)
-        self.visit(self.job, behind=9, is_coordinator=True)
+        self.health_check(self.job, behind=9, is_coordinator=True)
         self.assertEqual(self.parts(self.job), ["", "checkpoint"])
-        self.visit(self.job, behind=9)
+        self.health_check(self.job, behind=9)
         self.assertEqual(self.parts(self.job), ["checkpoint"])
 
     def test_a_deleted_run_loses_its_means_and_deletes_no_others(self):
         job = self.name()
         self.place(job, 1, run=7)
         self.place(job, 2, run=8)
-        self.assertEqual(self.visit(job, run=7, tombstones=[7], behind=9).tombstones, [7])
+        self.assertEqual(self.health_check(job, run=7, tombstones=[7], behind=9).tombstones, [7])
         self.assertEqual(self.parts(job), ["m2"])
         self.place(job, 3, wire.NOT_FOUND, run=7)
         self.expect(self.conn.call("delete_job", job=job), OK)
-        self.assertEqual(self.visit(job).tombstones, [8, 7])
+        self.assertEqual(self.health_check(job).tombstones, [8, 7])
 
     def test_a_server_is_excluded_for_checkpoint_every_steps(self):
         self.spread([11, 12])
@@ -432,8 +440,10 @@ class Placements(PlacementCase):
         self.place(job, 0, wire.INVALID_ARGUMENT)
         self.place(self.vector_job(), 1, wire.CONFLICT)
         self.place(job, 1)
-        visit = new("HealthCheck", tombstones=[7] * 9)
-        self.expect(self.conn.call("load", job=job, health_check=visit), wire.INVALID_ARGUMENT)
+        health_check = new("HealthCheck", tombstones=[7] * 9)
+        self.expect(
+            self.conn.call("load", job=job, health_check=health_check), wire.INVALID_ARGUMENT
+        )
         plain = new("JobSpec", name=job, world_size=1)
         self.expect(self.conn.call("create_job", spec=plain), wire.ALREADY_EXISTS)
         many = self.conn.call("claim", job=self.job, want=wire.WANT_NOTHING, servers=[1] * 64)
@@ -447,9 +457,9 @@ class Restarts(test_disk.Disk, PlacementCase):
         self.save(0, [b"old."])
         self.place(other, 3, first_step=6)
         self.run_restarts()
-        placement = self.visit(self.job).placement
+        placement = self.health_check(self.job).placement
         self.assertEqual((placement.id, placement.servers), (5, [11, 12]))
-        self.assertEqual(self.visit(other, placement=3).placed_step, 6)
+        self.assertEqual(self.health_check(other, placement=3).placed_step, 6)
 
     def test_the_finish_survives_and_ends_each_claim(self):
         self.save(0)
@@ -479,27 +489,27 @@ class Restarts(test_disk.Disk, PlacementCase):
         self.assertEqual(self.pull_closed(self.job, 1)[1], [[1], [0.625], [0]])
         self.assertEqual(self.pull_closed(self.job, 0)[1], [[0.25], [0.25], [0]])
 
-    def test_pieces_of_an_unfinished_checkpoint_are_not_sent_again(self):
+    def test_blobs_of_an_unfinished_checkpoint_are_not_sent_again(self):
         self.save(0, [b"old."])
         self.run_step(0)
-        self.list_pieces(1, [b"here", b"lost"])
-        self.push_piece(b"here")
+        self.list_blobs(1, [b"here", b"lost"])
+        self.push_blob(b"here")
         self.run_restarts()
         self.assertEqual(self.save(1, [b"here", b"lost"]), [1])
 
     def test_a_job_without_a_checkpoint_is_dropped(self):
-        self.list_pieces(0, [b"here", b"lost"])
+        self.list_blobs(0, [b"here", b"lost"])
         self.run_restarts()
-        self.assertFalse(self.visit(self.job).job_id)
+        self.assertFalse(self.health_check(self.job).job_id)
 
-    def test_the_space_of_old_pieces_is_used_again(self):
-        generator, steps, pieces = random.Random(0), 16, 8
+    def test_the_space_of_old_blobs_is_used_again(self):
+        generator, steps, blobs = random.Random(0), 16, 8
         for step in range(steps):
-            state = [generator.randbytes(PIECE_BYTES) for _ in range(pieces)]
+            state = [generator.randbytes(PIECE_BYTES) for _ in range(blobs)]
             self.save(step, state)
             self.run_step(step)
         path = os.path.join(self.folder.name, "state", "tensors")
-        wait_until(lambda: os.path.getsize(path) < 6 * pieces * PIECE_BYTES, "a small file")
+        wait_until(lambda: os.path.getsize(path) < 6 * blobs * PIECE_BYTES, "a small file")
         self.run_restarts()
         self.assertEqual(self.load()[1], state)
 
@@ -524,13 +534,16 @@ class Rights(test_tokens.TokenCase):
             ops = [op for op in ("claim", "save", "load") if self.is_allowed(rules, op, job="a")]
             self.assertEqual(ops, allowed, rules)
 
-    def test_a_reader_cannot_delete_by_a_visit(self):
+    def test_a_reader_cannot_delete_by_a_health_check(self):
         for fields in ({}, {"behind": 1}, {"replaced": 1}, {"tombstones": [1]}):
-            visit = new("HealthCheck", **fields)
+            health_check = new("HealthCheck", **fields)
             self.assertEqual(
-                self.is_allowed(["role=reader"], "load", job="a", health_check=visit), not fields
+                self.is_allowed(["role=reader"], "load", job="a", health_check=health_check),
+                not fields,
             )
-            self.assertTrue(self.is_allowed(["role=worker"], "load", job="a", health_check=visit))
+            self.assertTrue(
+                self.is_allowed(["role=worker"], "load", job="a", health_check=health_check)
+            )
 
     def test_a_token_for_some_workers_must_cover_the_whole_share(self):
         for first, microbatches, allowed in ((2, 2, True), (1, 2, False), (3, 2, False)):

@@ -396,7 +396,7 @@ class Gone(MemoryCase):
         self.assertEqual(logged(), order)
 
 
-class Loans(MemoryCase):
+class BorrowedMemory(MemoryCase):
     def peak_bytes(self):
         with open(f"/proc/{self.server.process.pid}/status", encoding="ascii") as file:
             return int(re.search(r"VmHWM:\s*(\d+) kB", file.read())[1]) * KIB

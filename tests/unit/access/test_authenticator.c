@@ -89,7 +89,7 @@ static void a_second_server_accepts_the_same_tokens(void **state)
     assert_int_equal(file.st_mode & 0777, 0600);
 }
 
-static void strangers_are_refused_with_the_reason(void **state)
+static void invalid_tokens_are_refused_with_the_reason(void **state)
 {
     struct place *p = *state;
     char good[TOKEN_TEXT_MAX];
@@ -133,22 +133,22 @@ static void revoking_a_token_revokes_all_that_came_from_it(void **state)
     char parent[TOKEN_TEXT_MAX];
     char child[TOKEN_TEXT_MAX];
     char other[TOKEN_TEXT_MAX];
-    struct principal visitors[2];
+    struct principal principals[2];
     struct error error;
     make(p, "job=a*", parent);
     make(p, "job=a", other);
     assert_int_equal(token_narrow(parent, "worker=1", child, sizeof child, NULL), CODE_OK);
-    assert_int_equal(authenticator_admit(p->authenticator, child, NOW, &visitors[0], NULL),
+    assert_int_equal(authenticator_admit(p->authenticator, child, NOW, &principals[0], NULL),
                      CODE_OK);
-    assert_int_equal(authenticator_admit(p->authenticator, other, NOW, &visitors[1], NULL),
+    assert_int_equal(authenticator_admit(p->authenticator, other, NOW, &principals[1], NULL),
                      CODE_OK);
     assert_int_equal(token_revoke(p->folder, id_of(parent), NULL), CODE_OK);
-    assert_int_equal(recheck(p, &visitors[0], &error), CODE_OK); /* not read yet */
+    assert_int_equal(recheck(p, &principals[0], &error), CODE_OK); /* not read yet */
     assert_int_equal(authenticator_refresh(p->authenticator, NULL), CODE_OK);
-    assert_int_equal(recheck(p, &visitors[0], &error), CODE_UNAUTHENTICATED);
+    assert_int_equal(recheck(p, &principals[0], &error), CODE_UNAUTHENTICATED);
     assert_non_null(strstr(error.message, "was revoked"));
-    assert_int_equal(recheck(p, &visitors[1], &error), CODE_OK);
-    assert_int_equal(authenticator_admit(p->authenticator, child, NOW, &visitors[0], NULL),
+    assert_int_equal(recheck(p, &principals[1], &error), CODE_OK);
+    assert_int_equal(authenticator_admit(p->authenticator, child, NOW, &principals[0], NULL),
                      CODE_UNAUTHENTICATED);
 }
 
@@ -256,7 +256,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         IN_A_PLACE(a_second_server_accepts_the_same_tokens),
-        IN_A_PLACE(strangers_are_refused_with_the_reason),
+        IN_A_PLACE(invalid_tokens_are_refused_with_the_reason),
         IN_A_PLACE(revoking_a_token_revokes_all_that_came_from_it),
         IN_A_PLACE(files_that_root_writes_belong_to_the_owner_of_the_folder),
         IN_A_PLACE(a_new_root_token_ends_all_tokens),

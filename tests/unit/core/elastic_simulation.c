@@ -70,7 +70,7 @@ static double share_sum(uint64_t step, struct assignment assignment, uint32_t no
     return sum;
 }
 
-/* Pieces 0 and 1 are equal and never change, piece 2 changes seldom, and the others always. */
+/* Pieces 0 and 1 are equal and never change, blob 2 changes seldom, and the others always. */
 static struct blob_name make_piece(uint64_t step, uint32_t index, uint32_t *words)
 {
     const uint32_t n = index % 2 == 0 && index > 0 ? PIECE_WORDS_MAX : 3;
@@ -165,7 +165,8 @@ static void append_send(struct elastic_sim *sim, struct elastic_worker *w, struc
     w->sends[w->n_sends++] = send;
 }
 
-/* Removes the sends of a share, or all pieces for an empty share. A push that has begun stays. */
+/* Removes the sends of an assignment, or all blobs for an empty assignment. A push that has begun
+ * stays. */
 static void remove_sends(struct elastic_worker *w, struct assignment assignment)
 {
     unsigned n = w->has_offered;
@@ -366,7 +367,7 @@ static void begin_share(struct elastic_sim *sim, struct elastic_worker *w,
         assignment.microbatches =
             1 + (uint32_t)random_below(&sim->random, sim->microbatches - assignment.first);
     }
-    sim->shares_dealt++;
+    sim->n_assigned++;
     w->assignment = assignment;
     w->computing = assignment.first;
     w->busy_until_ms = sim->rig.now_ms + w->microbatch_ms;

@@ -14,11 +14,11 @@ enum {
     SIM_SENDS_MAX = 32
 };
 
-/* One push: a chunk of a share, or else a piece of a checkpoint. */
+/* One push: a chunk of an assignment, or else a blob of a checkpoint. */
 struct sim_send {
     uint64_t step;
-    struct assignment assignment; /* empty for a piece */
-    uint32_t index;               /* of the chunk or the piece */
+    struct assignment assignment; /* empty for a blob */
+    uint32_t index;               /* of the chunk or the blob */
 };
 
 /* A reply that a worker has not read yet. */
@@ -61,15 +61,15 @@ struct elastic_sim {
     uint32_t microbatches;
     uint32_t checkpoint_every;
     bool shares_link;           /* all workers send over one link */
-    unsigned wrong_plan_one_in; /* how rarely a worker computes a different share; 0: never */
+    unsigned wrong_plan_one_in; /* how rarely a worker ignores its assignment; 0: never */
     struct elastic_worker workers[SIM_WORKERS];
 
     uint64_t steps_done;
     uint64_t done_ms[SIM_STEPS]; /* when each step got its mean */
-    unsigned shares_dealt;
+    unsigned n_assigned;
     uint32_t missing[SIM_SENDS_MAX]; /* the answer to the last Save */
     size_t n_missing;
-    struct blob_name pulled; /* what the last pull of a piece has got */
+    struct blob_name pulled; /* what the last pull of a blob has got */
 };
 
 /* Creates the job, without workers. */

@@ -1,5 +1,5 @@
-/* Tests claims.c, dealing.c, shares.c, checkpoint.c, piece_pushes.c, training.c. */
-/* Simulated elastic jobs: faults never change a mean, and the dealing wastes little time. */
+/* Tests claim.c, scheduler.c, partial_sums.c, checkpoint.c, checkpoint_push.c, elastic_job.c. */
+/* Simulated elastic jobs: faults never change a mean, and the scheduler wastes little time. */
 #include "elastic_simulation.h"
 #include "fixture.h"
 
@@ -70,7 +70,7 @@ static void faults_never_change_a_mean(void **state)
     }
 }
 
-/* -- The quality of the dealing -- */
+/* -- The quality of the scheduler -- */
 
 static struct elastic_sim *begin_four_workers(uint32_t microbatches, uint32_t microbatch_ms,
                                               uint32_t chunk_ms)
@@ -115,11 +115,11 @@ static void healthy_workers_compute_nothing_twice(void **state)
         struct elastic_sim *sim = begin_four_workers(microbatches[i % 4], 50, chunk_ms[i / 4 % 4]);
         sim->shares_link = i >= 16;
         run_steps(sim, WARM_STEPS);
-        const unsigned assigned = sim->shares_dealt;
+        const unsigned assigned = sim->n_assigned;
         run_steps(sim, SIM_STEPS);
         assert_int_equal(all_computed(sim), SIM_STEPS * sim->microbatches);
-        if (sim->workers[0].chunk_ms >= 50) /* a push is expensive, so a worker gets one share */
-            assert_in_range(sim->shares_dealt - assigned, 0, 4 * (SIM_STEPS - WARM_STEPS));
+        if (sim->workers[0].chunk_ms >= 50) /* expensive pushes: each worker gets one assignment */
+            assert_in_range(sim->n_assigned - assigned, 0, 4 * (SIM_STEPS - WARM_STEPS));
         finish(sim);
     }
 }
@@ -158,7 +158,7 @@ static uint64_t percent_with_fault(uint32_t chunk_ms, unsigned at_percent, bool 
     return percent;
 }
 
-static void the_share_of_a_dead_worker_is_dealt_at_once(void **state)
+static void the_work_of_a_dead_worker_is_reassigned_at_once(void **state)
 {
     (void)state;
     for (unsigned at_percent = 5; at_percent < 100; at_percent += 15) {
@@ -182,7 +182,7 @@ int main(void)
         cmocka_unit_test(faults_never_change_a_mean),
         cmocka_unit_test(healthy_workers_compute_nothing_twice),
         cmocka_unit_test(shares_follow_the_speed),
-        cmocka_unit_test(the_share_of_a_dead_worker_is_dealt_at_once),
+        cmocka_unit_test(the_work_of_a_dead_worker_is_reassigned_at_once),
         cmocka_unit_test(the_share_of_a_frozen_worker_is_taken_over),
     };
     return cmocka_run_group_tests_name("elastic", tests, NULL, NULL);

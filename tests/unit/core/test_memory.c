@@ -267,7 +267,7 @@ static void only_so_many_rounds_are_closing_at_a_time(void **state)
     assert_int_equal(push(f, "job", 0, 1, false), CODE_OK);
 }
 
-/* -- Loans -- */
+/* -- Borrowed memory -- */
 
 /* Job "borrower" has 8 pushes in its staging, and room for one. */
 static void borrow(struct fixture *f, const float values[static 3])
@@ -306,7 +306,7 @@ static void values_that_differ_much_in_size_fit_the_accumulators(void **state)
     assert_int_equal(f->rig.rounds_closed, 1);
 }
 
-static void a_loan_that_extreme_values_keep_loses_nothing(void **state)
+static void borrowed_memory_that_extreme_values_keep_loses_nothing(void **state)
 {
     struct fixture *f = *state;
     borrow(f, (const float[]){1e30F, 1, 1e-30F});
@@ -319,7 +319,7 @@ static void a_loan_that_extreme_values_keep_loses_nothing(void **state)
     play_round(f, "new", 1);
 }
 
-static void one_extreme_value_does_not_keep_a_loan(void **state)
+static void one_extreme_value_does_not_keep_borrowed_memory(void **state)
 {
     static const uint64_t half[] = {ELEMENTS / 2};
     static const struct contribution w = {.node = W, .dtype = DTYPE_F64, .shape = half, .ndim = 1};
@@ -340,7 +340,7 @@ static void one_extreme_value_does_not_keep_a_loan(void **state)
     assert_int_equal(f->rig.rounds_closed, 1);
 }
 
-static void a_restart_recalls_a_loan_before_a_later_job_fills_its_room(void **state)
+static void a_restart_reclaims_borrowed_memory_before_a_later_job_fills_its_room(void **state)
 {
     struct fixture *f = *state;
     borrow(f, (const float[]){1, 1, 1});
@@ -581,7 +581,7 @@ static void only_a_part_that_is_not_internal_lets_an_ended_job_go_on(void **stat
     }
 }
 
-static void a_loan_deletes_only_ended_jobs(void **state)
+static void borrowing_deletes_only_ended_jobs(void **state)
 {
     struct fixture *f = *state;
     f->spec.rules.durability = DURABILITY_MEMORY; /* a reservation could take this part */
@@ -627,9 +627,9 @@ int main(void)
         TEST(only_so_many_rounds_are_closing_at_a_time),
         TEST(a_new_job_gets_lent_memory_when_the_borrower_has_folded),
         TEST(values_that_differ_much_in_size_fit_the_accumulators),
-        TEST(a_loan_that_extreme_values_keep_loses_nothing),
-        TEST(one_extreme_value_does_not_keep_a_loan),
-        TEST(a_restart_recalls_a_loan_before_a_later_job_fills_its_room),
+        TEST(borrowed_memory_that_extreme_values_keep_loses_nothing),
+        TEST(one_extreme_value_does_not_keep_borrowed_memory),
+        TEST(a_restart_reclaims_borrowed_memory_before_a_later_job_fills_its_room),
         TEST(a_restart_with_less_memory_carries_on_what_rounding_took_away),
         TEST(the_log_of_many_retained_tensors_is_reserved),
         TEST(extreme_values_get_more_room_or_a_sentence),
@@ -640,7 +640,7 @@ int main(void)
         TEST(a_job_that_comes_back_is_admitted_again_also_after_a_restart),
         TEST(an_ended_job_stays_for_its_other_workers),
         TEST(only_a_part_that_is_not_internal_lets_an_ended_job_go_on),
-        TEST(a_loan_deletes_only_ended_jobs),
+        TEST(borrowing_deletes_only_ended_jobs),
         TEST(an_ended_job_is_deleted_after_a_week),
     };
     return cmocka_run_group_tests_name("core: memory", tests, NULL, NULL);

@@ -1,4 +1,4 @@
-/* Tests pulls.c, results.c. */
+/* Tests pull.c, results.c. */
 #include "core/rounds/round.h"
 #include "fixture.h"
 

@@ -1,4 +1,4 @@
-/* Tests offer.c, push_check.c, body.c, commit.c, intake.c, pushes.c, core/requests/reply.c. */
+/* Tests push.c, push_check.c, body.c, add_grad_all.c, intake.c, pushes.c, core/requests/reply.c. */
 #include <math.h>
 #include <stdlib.h>
 

@@ -1,4 +1,4 @@
-/* Tests core.c, batch.c, schedule.c. */
+/* Tests core.c, batch.c, close_round.c. */
 /* Random pushes, retries, lost connections and closes, with slow folds and little memory. The seed
  * is printed. All sums are integers, so each round has exactly one right result. */
 #include <inttypes.h>

@@ -1,4 +1,4 @@
-/* Tests restore.c, record.c. */
+/* Tests restore.c, recording.c. */
 /* A core that is killed, and a new one that continues from its records. */
 #include <stdlib.h>
 

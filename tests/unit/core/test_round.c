@@ -1,4 +1,4 @@
-/* Tests round.c, schedule.c, slots.c. */
+/* Tests round.c, close_round.c, slots.c. */
 #include "core/rounds/round.h"
 #include "fixture.h"
 
