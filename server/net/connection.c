@@ -368,7 +368,7 @@ static bool is_over(struct connection *c)
         return true;
     if (!c->eof || has_unsent(c))
         return false;
-    return c->state == CONNECTION_DRAINING ? c->goodbye_by_ms > 0 : !will_answer(c);
+    return c->state == CONNECTION_DRAINING ? c->drained_by_ms > 0 : !will_answer(c);
 }
 
 /* The core forgets the connection. False: not yet, as another thread still uses its memory. */
@@ -441,12 +441,12 @@ static void continue_graceful_close(struct connection *c)
     struct stream *stream = &c->socket.stream;
     if (waits_for_records(c)) /* net_release() wakes only connections that the core knows */
         return;
-    if (!leave_core(c) || has_unsent(c) || c->goodbye_by_ms > 0)
+    if (!leave_core(c) || has_unsent(c) || c->drained_by_ms > 0)
         return;
     int failure = stream->transport->shut(stream);
     if (failure == -EAGAIN)
         return;
-    c->goodbye_by_ms = uv_now(c->net->loop) + DRAIN_MS;
+    c->drained_by_ms = uv_now(c->net->loop) + DRAIN_MS;
     if (failure != 0)
         c->must_close = true;
 }
@@ -691,7 +691,7 @@ void connection_sweep(struct connection *c, uint64_t now_ms)
     heartbeat_sweep(c, now_ms);
     handshake_sweep(c, now_ms);
     authorize_sweep(c);
-    if (c->goodbye_by_ms > 0 && now_ms >= c->goodbye_by_ms)
+    if (c->drained_by_ms > 0 && now_ms >= c->drained_by_ms)
         c->must_close = true;
     if (c->eof && c->state == CONNECTION_OPEN && will_answer(c))
         find_closed_peer(c);

@@ -116,7 +116,7 @@ struct connection {
     bool eof;      /* the client will send no more */
     _Atomic bool must_close; /* noted by any loop: the next turn closes the connection */
     _Atomic bool abandoned;  /* the client has a new connection; noted by any loop */
-    uint64_t goodbye_by_ms;  /* when DRAINING ends; 0: responses are still leaving */
+    uint64_t drained_by_ms;  /* when DRAINING ends; 0: responses are still leaving */
 
     /* Spreading over the loops. */
     uint64_t marked_bytes;      /* bytes that had moved in both directions at the last mark */
