@@ -143,11 +143,11 @@ class ElasticStatus(Case):
         training.train(1)
         training.compute(0, name="frozen:1")
         self.until_status(r"(?s)no progress for .*frozen:1, unresponsive for ")
-        self.assertGreater(self.metrics()["silent_seconds"], 0)
+        self.assertGreater(self.metrics()["stalled_seconds"], 0)
         self.job = abandoned
-        self.assertGreater(self.metrics()["silent_seconds"], 0)
+        self.assertGreater(self.metrics()["stalled_seconds"], 0)
         self.job = finished
-        self.expect_metrics(silent_seconds=0, open_round_age_seconds=0)
+        self.expect_metrics(stalled_seconds=0, open_round_age_seconds=0)
 
     def test_a_job_without_its_checkpoint_cannot_resume(self):
         training = self.start()

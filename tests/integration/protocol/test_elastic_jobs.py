@@ -205,7 +205,7 @@ class BadInput(ElasticCase):
             (training_spec(self.job, microbatches=5), wire.ALREADY_EXISTS, "4 micro-batches"),
             (training_spec(self.job, settings="lr=2"), wire.ALREADY_EXISTS, "'lr=1',not 'lr=2'"),
             (training_spec(self.job, every=3), wire.ALREADY_EXISTS, "checkpoint"),
-            (training_spec(self.vector_job()), wire.CONFLICT, "no elastic job"),
+            (training_spec(self.vector_job()), wire.CONFLICT, "not an elastic job"),
         ):
             self.expect(self.conn.call("create_job", spec=spec), code, words)
 
@@ -224,7 +224,7 @@ class BadInput(ElasticCase):
             reply = self.conn.call("create_job", spec=training_spec(job, **changes))
             self.expect(reply, code, words)
         reply = self.conn.call("create_job", spec=training_spec(job), tombstones=[1] * 9)
-        self.expect(reply, wire.INVALID_ARGUMENT, "at most 8 deleted runs")
+        self.expect(reply, wire.INVALID_ARGUMENT, "at most 8 tombstones")
         self.assertNotIn(job, self.conn.call("list_jobs").result.jobs)
 
     def test_wrong_means_leave_room_for_the_right_ones(self):
@@ -315,13 +315,13 @@ class BadInput(ElasticCase):
         self.push_chunk(0, 0, 1, 1, loss_weight=2**32 - 1)
         self.push_chunk(0, 1, 1, 1, code=wire.INVALID_ARGUMENT, loss_weight=1)
 
-    def test_a_refused_partial_sum_leaves_its_share_open(self):
+    def test_a_refused_partial_sum_leaves_its_assignment_open(self):
         self.save(0)
         for sums, fields, code, words in (
             ({"skipped": 5}, {}, wire.INVALID_ARGUMENT, "cannot skip more"),
             ({}, {"final": True}, wire.INVALID_ARGUMENT, "`final`"),
             ({}, {"any_round": True, "round": None}, wire.INVALID_ARGUMENT, "`any_round`"),
-            ({"high_components": 1}, {"weight": 2}, wire.INVALID_ARGUMENT, "high terms"),
+            ({"high_components": 1}, {"weight": 2}, wire.INVALID_ARGUMENT, "high components"),
             ({"chunk": 1}, {}, wire.UNKNOWN_NODE, "not in chunk 1"),
         ):
             partial = new("PartialSum", microbatches=4, weight=4, **sums)
