@@ -312,7 +312,7 @@ static void borrowed_memory_that_extreme_values_keep_loses_nothing(void **state)
     borrow(f, (const float[]){1e30F, 1, 1e-30F});
     assert_int_equal(create(f, 1, "new", left(f) - 4 * MODEL - LISTS_MAX), CODE_OK);
     assert_int_equal(push(f, "new", 0, 1, true), CODE_RESOURCE_EXHAUSTED);
-    assert_said(f, "still lent to a round whose sums have extreme values");
+    assert_said(f, "still borrowed by a round whose sums have extreme values");
     rig_close(&f->rig, 0, "borrower", 0);
     rig_pull(&f->rig, 0, &(struct pull_offer){.job = "borrower"});
     assert_int_equal(rig_last(&f->rig)->contributions[W], 8);
