@@ -45,8 +45,7 @@ static bool add_slice(struct local_sum *sum, size_t index, const uint8_t *array,
                                    .accumulation = ACCUMULATION_EXACT,
                                    .reduction = REDUCTION_MEAN};
     const struct tensor tensor = {array + slice->offset, rule.dtype, weight};
-    const struct terms terms = {
-        .tensors = &tensor, .count = 1, .first = own->contributions++};
+    const struct terms terms = {.tensors = &tensor, .count = 1, .first = own->contributions++};
     if (own->accumulator == NULL)
         own->accumulator = accumulator_new(&rule, slice->elements, &sum->budget);
     return own->accumulator != NULL &&

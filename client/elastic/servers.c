@@ -341,7 +341,7 @@ static bool wait_for_absent(struct loop_job *job, const struct server_view *abse
         return loop_fail(
             job, GF_UNAVAILABLE,
             "no server that answers has job '%s', but an unresponsive one may have it (%s). If "
-            "that server is gone permanently, take it out of the list",
+            "that server will not return, take it out of the list",
             job->name, fault.message);
     if (loop_log_once(job, TOPIC_UNRESPONSIVE_SERVER))
         loop_log(job, true,

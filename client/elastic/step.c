@@ -187,7 +187,7 @@ static bool begin_assignment(struct loop_job *job, struct step *step,
         assignment->first >= step->args->microbatches ||
         assignment->microbatches > step->args->microbatches - assignment->first ||
         step->assignment.microbatches > 0)
-        return loop_fail(job, GF_CLIENT_PROTOCOL, "the server has assigned an invalid assignment");
+        return loop_fail(job, GF_CLIENT_PROTOCOL, "the server has sent an invalid assignment");
     step->assignment = (struct assignment){assignment->first, assignment->microbatches};
     step->n_added = 0;
     step->weights = (struct assignment_weights){0};
