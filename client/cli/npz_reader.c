@@ -114,7 +114,7 @@ static bool npy_parse_shape(const char *text, uint64_t shape[static NPY_DIMENSIO
     return npy_accept(&text, "}");
 }
 
-/* Step 4. Sets all of the array but its name. */
+/* Step 4 at the top of this file. Sets all of the array but its name. */
 static bool npy_parse(struct npz *npz, struct span content, gf_array *array)
 {
     char header[NPY_TEXT_MAX] = "", typestr[NPY_TYPESTR_MAX + 1] = "";
@@ -166,7 +166,7 @@ struct zip_record {
     uint64_t flags, method, crc, stored_bytes, bytes, offset;
 };
 
-/* Step 1. */
+/* Step 1 at the top of this file. */
 static bool zip_find_directory(struct npz *npz, struct span *directory, uint64_t *n_entries)
 {
     struct span end = {.is_wrong = true};
@@ -212,7 +212,7 @@ static bool zip_parse_extra(struct span extra, struct zip_record *record)
     return !extra.is_wrong;
 }
 
-/* Step 2. */
+/* Step 2 at the top of this file. */
 static bool zip_parse_record(struct span *directory, struct zip_record *record)
 {
     span_expect(directory, "PK\1\2");
@@ -234,7 +234,7 @@ static bool zip_parse_record(struct span *directory, struct zip_record *record)
     return !directory->is_wrong && zip_parse_extra(extra, record);
 }
 
-/* Step 3. No checksum covers a name, so its two copies are compared. */
+/* Step 3 at the top of this file. No checksum covers a name, so its two copies are compared. */
 static struct span zip_content(const struct npz *npz, const struct zip_record *record,
                                const char *name)
 {

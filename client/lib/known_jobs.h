@@ -37,7 +37,7 @@ gf_code known_jobs_id(gf_client *client, struct job_address address, uint64_t *i
 /* Notes the id of the part. replaces: also if the handle knows a different id. Hold the lock. */
 void known_jobs_learn(gf_client *client, struct job_address address, uint64_t id, bool replaces);
 
-/* Step 3. number: that of the part. GF_ALREADY_EXISTS: another server has the part. Do not hold the
+/* Step 3 at the top of this file. number: that of the part. GF_ALREADY_EXISTS: another server has the part. Do not hold the
  * lock. */
 gf_code known_jobs_ask_others(gf_client *client, struct job_address address, uint32_t number,
                               gf_error *error);

@@ -60,7 +60,7 @@ static double *state_hi(const struct accumulator *acc, uint64_t element)
     return (double *)acc->state + element;
 }
 
-/* `lo` of a block in tier 1, from an element of the block on. Below f64, block.extra holds it. */
+/* The low parts of sums that need two doubles, from `offset` on. Except for f64, in block.extra. */
 static double *state_lo(const struct accumulator *acc, uint64_t block, unsigned offset)
 {
     if (acc->rule.dtype == DTYPE_F64)
@@ -68,7 +68,7 @@ static double *state_lo(const struct accumulator *acc, uint64_t block, unsigned 
     return (double *)acc->blocks[block].extra + offset;
 }
 
-/* The integers of a block in tier 2, from an element of the block on. */
+/* The integers of a block with wide-integer sums, from an element of the block on. */
 static uint64_t *state_words(const struct accumulator *acc, uint64_t block, unsigned offset)
 {
     size_t words = wide_format(acc->rule.dtype).words;
@@ -328,12 +328,12 @@ static bool code_sums_are_exact(struct code_sums *s, const struct group *g)
     return !s->inexact;
 }
 
-/* The sums of a span in tiers 0 and 1. */
+/* The sums of a span, as one or two doubles each. */
 struct scratch {
     double hi[FOLD_BLOCK];
     double lo[FOLD_BLOCK]; /* only when `pair` is set */
-    bool pair;             /* the sums are in tier 1 */
-    uint32_t wide;         /* one bit a chunk: the chunk needs tier 2 */
+    bool pair;             /* the sums need two doubles */
+    uint32_t wide;         /* one bit a chunk: the chunk needs wide integers */
     struct code_sums codes;
 };
 
@@ -392,7 +392,7 @@ static void scratch_read(const struct scratch *s, const struct readout *r, uint6
     }
 }
 
-/* Is a readout beyond what tiers 0 and 1 can add or divide exactly? */
+/* Is a readout beyond what two doubles can add or divide exactly? */
 static bool needs_wide(const struct readout *r, uint64_t block)
 {
     if (r->acc != NULL && r->acc->blocks[block].tier == 2)
@@ -489,7 +489,7 @@ static bool element_is_large(const struct accumulator *acc, uint64_t block, unsi
                (acc->rule.dtype == DTYPE_F64 ? DBL_MAX : FLT_MAX);
 }
 
-/* Does an element of a block in tier 0 have an exponent of at least that of FLT_MAX? Integer
+/* Does an element of a block of one-double sums have an exponent of at least that of FLT_MAX? Integer
  * operations let the compiler use vectors. */
 static bool may_be_large(const double *hi, unsigned n)
 {
@@ -513,7 +513,7 @@ static bool floats_are_large(const struct accumulator *acc, uint64_t block)
     return false;
 }
 
-/* The usual case of take_floats(): finite sums in tier 0, and a term of f32 that is not high. */
+/* The usual case of take_floats(): finite one-double sums, and a term of f32 that is not high. */
 static bool take_tier0(double *restrict hi, float *restrict term, unsigned n)
 {
     uint64_t any = 0;

@@ -1,5 +1,5 @@
 /* Integer arithmetic that tests/verification/proof proves: sums of i32 in 64 bits and of i64
- * in 128 bits, means, and the carry and division of tier 2's integers.
+ * in 128 bits, means, and the carry and division of wide integers.
  *
  * A sum of 128 bits is given as two words, `high` and `low`. */
 #pragma once

@@ -13,19 +13,19 @@
  * add(), add_pair() and sum() stop at the first chunk that the tier cannot add exactly. They return
  * its first element, or n. Chunks before it are stored, and the chunk itself is unchanged. */
 struct float_kernels {
-    /* Tier 0: adds the group to hi, from element `from` on. */
+    /* Sums of one double: adds the group to hi, from element `from` on. */
     size_t (*add)(const double *hi, double *hi_out, const struct group *group, size_t from,
                   size_t n);
 
-    /* Tier 1: adds the group to (hi, lo). */
+    /* Sums of two doubles: adds the group to (hi, lo). */
     size_t (*add_pair)(const double *const pair[2], double *const pair_out[2],
                        const struct group *group, size_t from, size_t n);
 
-    /* Writes the rounded sum of one group, divided by divisor, in tiers 0 and 1. out has the
+    /* Writes the rounded sum of one group, divided by divisor, in one or two doubles. out has the
      * group's dtype and may be one of its tensors. The group's factors are ignored. */
     size_t (*sum)(const struct group *group, void *out, size_t from, size_t n, uint64_t divisor);
 
-    /* Tier 2, not for f64: adds the finite values of the group's first chunk to the planes, and
+    /* Wide integers, not for f64: adds the finite values of the group's first chunk to the planes, and
      * others to special. */
     void (*add_planes)(int64_t planes[][CHUNK], double *special, const struct group *group);
 

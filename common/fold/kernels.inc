@@ -31,7 +31,7 @@ INLINE vd load_term(struct kind kind, const struct group *g, unsigned k, size_t 
 
 /* -- Sums of a chunk --------------------------------------------------------------------------- */
 
-/* Tier 0. Returns false when an addition was inexact. hi NULL: the group's first tensor is the
+/* Sums of one double. Returns false when an addition was inexact. hi NULL: the group's first tensor is the
  * start. */
 INLINE bool chunk_add(struct kind kind, const double *hi, double *out, const struct group *g,
                       size_t at)
@@ -54,7 +54,7 @@ INLINE bool chunk_add(struct kind kind, const double *hi, double *out, const str
     return exact;
 }
 
-/* The error of an addition that overflows is unknown, so large values of f64 need tier 2. A factor
+/* The error of an addition that overflows is unknown, so large values of f64 need wide integers. A factor
  * is at most 2^32. */
 INLINE vu too_large(struct kind kind, vd x)
 {
@@ -86,8 +86,8 @@ INLINE void add_product(vd *hi, vd *lo, vd x, double factor, vexact *exact)
     *lo = add_checked(*lo, add_lost(hi, lower * factor), exact);
 }
 
-/* Tier 1. Returns false when an addition to lo was inexact. pair NULL: the sum of the group's
- * first two tensors is the start. A step has half the elements of tier 0, since the state is
+/* Sums of two doubles. Returns false when an addition to lo was inexact. pair NULL: the sum of the group's
+ * first two tensors is the start. A step has half the elements of one-double sums, since the state is
  * twice as large. */
 INLINE bool chunk_add_pair(struct kind kind, const double *const pair[2], double *const out[2],
                            const struct group *g, size_t at)
@@ -220,7 +220,7 @@ INLINE size_t sum(enum dtype dtype, const struct group *g, unsigned char *out, s
     double *const chunk[2] = {hi, lo};
     for (size_t at = from; at < n; at += CHUNK) {
         if (!pair) {
-            /* A single tensor of f64 needs no addition, so tier 0 is exact for it. */
+            /* A single tensor of f64 needs no addition, so one double is exact for it. */
             if (chunk_add(kind, NULL, hi, g, at)) {
                 finish(dtype, hi, NULL, out + at * size, CHUNK, divisor);
                 continue;

@@ -1,4 +1,4 @@
-/* The planes of tier 2 (wide.c): ten 64-bit integers an element, each for 32 binades. Only
+/* The planes of wide integers (wide.c): ten 64-bit integers an element, each for 32 binades. Only
  * kernels.inc includes this file. */
 
 static const double plane_unit[PLANES] = {0x1p-149, 0x1p-117, 0x1p-85, 0x1p-53,  0x1p-21,
