@@ -341,7 +341,7 @@ static void flush(struct connection *c)
     return_pulls(c);
 }
 
-/* -- Steps 6 to 8: the end -- */
+/* -- Closing a connection (steps 6 to 8) -- */
 
 /* Does a request wait, or has another loop queued a response that is not sent yet? */
 static bool will_answer(struct connection *c)

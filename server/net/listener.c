@@ -23,7 +23,7 @@
 #include "net/unix_file.h"
 
 enum {
-    REJECTS_MAX = 64, /* open connections of clients that get the error of step 3 */
+    REJECTS_MAX = 64, /* connections beyond max_connections that stay open to get an error */
     BACKLOG = 1024,
     FEW_CONNECTIONS = 8,
     ACCEPTS_PER_TURN = 64

@@ -85,7 +85,7 @@ struct disk_body {
     const unsigned char *data;
     uint64_t length;
     uint64_t arrived; /* bytes that may be written */
-    uint64_t begun;   /* bytes that tasks were given */
+    uint64_t begun;   /* bytes of the body that were handed to write tasks */
     unsigned running; /* number of tasks that write pieces now */
     bool full;        /* a piece did not fit the disk */
 };

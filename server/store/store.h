@@ -23,7 +23,7 @@ struct store {
     int folder;     /* descriptor of the directory; -1: not open */
     int lock;       /* descriptor of the file `lock`; -1: not open */
     bool lazy;      /* rounds do not wait for a disk, so a loss of power ends all jobs */
-    bool in_memory; /* the directory is in a tmpfs; such a store is lazy */
+    bool in_memory; /* the directory is in a tmpfs; the store then skips fsync */
     bool marked;    /* this process has written the file `boot` */
     const struct record_progress *progress;
 };
