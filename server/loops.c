@@ -32,7 +32,7 @@ static bool make_loop(struct server *s, struct io_loop *l)
                     : s->store->lazy ? GRADFOLD__V1__SURVIVES__SURVIVES_SERVER
                                      : GRADFOLD__V1__SURVIVES__SURVIVES_MACHINE,
         .started_us = s->started_us,
-        .dead_rank = &s->dead_rank,
+        .dead_ranks = &s->dead_ranks,
         .server_id = &s->id,
         .max_connections = (unsigned)s->options->max_connections,
         .lacks_descriptors = s->options->lacks_descriptors,

@@ -255,7 +255,7 @@ static void process_on_ranks_timer(uv_timer_t *timer)
     struct process *p = timer->data;
     const bool has_remote_clients = p->options->n_listen > 0 && server_has_clients(p->server);
     if (private_ranks_poll(p->ranks, has_remote_clients, uv_now(&p->loop)))
-        server_set_dead_rank(p->server, p->ranks->dead_rank);
+        server_set_dead_ranks(p->server, p->ranks->dead, p->ranks->n_dead);
     else
         process_stop(p);
 }

@@ -4,7 +4,6 @@
 #include <unistd.h>
 
 enum {
-    RANKS_MAX = 4096, /* the largest world size of a communicator */
     RANK_RUNNING = 'R',
     LINGER_AFTER_DEATH_MS = 10 * 1000, /* time for other machines to ask who has died */
     LINGER_MS = 30 * 60 * 1000,        /* PyTorch's default timeout of a collective */
@@ -12,7 +11,7 @@ enum {
 
 bool private_ranks_open(struct private_ranks *ranks, int folder_fd)
 {
-    *ranks = (struct private_ranks){.parent = getppid(), .dead_rank = -1};
+    *ranks = (struct private_ranks){.parent = getppid()};
     ranks->fd = openat(folder_fd, "ranks", O_RDWR | O_CREAT | O_EXCL | O_CLOEXEC, 0600);
     return ranks->fd >= 0;
 }
@@ -30,9 +29,17 @@ static bool rank_has_died(int fd, int rank)
     return pread(fd, &state, 1, rank) == 1 && state == RANK_RUNNING;
 }
 
+static void note_death(struct private_ranks *ranks, uint32_t rank)
+{
+    for (size_t i = 0; i < ranks->n_dead; i++)
+        if (ranks->dead[i] == rank)
+            return;
+    ranks->dead[ranks->n_dead++] = rank;
+}
+
 bool private_ranks_poll(struct private_ranks *ranks, bool has_remote_clients, uint64_t now_ms)
 {
-    char states[RANKS_MAX];
+    char states[PRIVATE_RANKS_MAX];
     const ssize_t n = pread(ranks->fd, states, sizeof states, 0);
     if (n <= 0) /* no rank has registered yet */
         return getppid() == ranks->parent;
@@ -42,11 +49,11 @@ bool private_ranks_poll(struct private_ranks *ranks, bool has_remote_clients, ui
             continue;
         if (rank_holds_lock(ranks->fd, rank))
             is_any_running = true;
-        else if (ranks->dead_rank < 0 && rank_has_died(ranks->fd, rank))
-            ranks->dead_rank = rank;
+        else if (rank_has_died(ranks->fd, rank))
+            note_death(ranks, (uint32_t)rank);
     }
     if (is_any_running || ranks->running_ms == 0)
         ranks->running_ms = now_ms;
-    const uint64_t linger_ms = ranks->dead_rank < 0 ? LINGER_MS : LINGER_AFTER_DEATH_MS;
+    const uint64_t linger_ms = ranks->n_dead == 0 ? LINGER_MS : LINGER_AFTER_DEATH_MS;
     return is_any_running || (has_remote_clients && now_ms - ranks->running_ms < linger_ms);
 }

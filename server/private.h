@@ -4,8 +4,8 @@
  *      folder's path when the server is ready.
  *   2. Rank N of this machine takes a POSIX lock on byte N of that file, and then writes 'R' there.
  *      It writes 'L' when it leaves. Such a lock belongs to no thread, and no fork inherits it.
- *   3. An 'R' without a lock is a rank that has died. The server reports the first one in each
- *      answer to Hello, so the ranks of all machines can name it.
+ *   3. An 'R' without a lock is a rank that has died. The server reports all of them in each
+ *      answer to Hello, so the ranks of all machines can name them.
  *   4. After its last rank, the server stops as soon as no other machine is connected.
  *
  * What can go wrong:
@@ -20,18 +20,21 @@
 #include <sys/types.h>
 
 enum {
+    PRIVATE_RANKS_MAX = 4096, /* the largest world size of a communicator */
     PRIVATE_POLL_MS = 20 /* torchrun kills the other ranks about 100 ms after the first death */
 };
 
 struct private_ranks {
     int fd;              /* the file "ranks" */
     pid_t parent;        /* the process that has started the server */
-    int dead_rank;       /* the first rank that has died; -1: none */
     uint64_t running_ms; /* when a rank was last seen running */
+    /* The ranks that have died. The earliest comes first: it may have caused the other deaths. */
+    uint32_t dead[PRIVATE_RANKS_MAX];
+    size_t n_dead;
 };
 
 /* Creates the file in the folder. Returns false, with errno, if that fails. */
 bool private_ranks_open(struct private_ranks *ranks, int folder_fd);
 
-/* Updates dead_rank. Returns true while the server is needed. */
+/* Appends to `dead`. Returns true while the server is needed. */
 bool private_ranks_poll(struct private_ranks *ranks, bool has_remote_clients, uint64_t now_ms);

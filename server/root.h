@@ -55,13 +55,13 @@ struct server {
     bool state_is_broken;          /* the core must not be stepped */
     struct budget buffers;
     struct handshakes handshakes;
-    uint64_t started_us;  /* microseconds since 1970 */
-    uint32_t id;          /* HelloResult.server_id */
-    atomic_int dead_rank; /* HelloResult.dead_rank, or -1; is read without the mutex */
-    struct list held;     /* connections with replies that wait for the disk */
-    uv_cond_t writes;     /* signals that there may be a task for the writers */
-    bool writers_end;     /* the writers end as soon as there is no task */
-    bool disk_is_full;    /* the last batch of records found no space */
+    uint64_t started_us; /* microseconds since 1970 */
+    uint32_t id;         /* HelloResult.server_id */
+    struct dead_ranks dead_ranks;
+    struct list held;                     /* connections with replies that wait for the disk */
+    uv_cond_t writes;                     /* signals that there may be a task for the writers */
+    bool writers_end;                     /* the writers end as soon as there is no task */
+    bool disk_is_full;                    /* the last batch of records found no space */
     _Atomic uint64_t store_full_until_ms; /* see writers_note_full(); is read without the mutex */
     struct budget headers;
     struct list tickets; /* struct ticket.link */

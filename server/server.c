@@ -66,7 +66,6 @@ static bool make_core(struct server *s)
         hash_seed;
     s->buffers.bytes_max = o->shared_bytes;
     s->headers.bytes_max = o->connection_bytes;
-    s->dead_rank = -1;
     s->started_us = microseconds_since_1970();
     struct rlimit descriptors = {0};
     getrlimit(RLIMIT_NOFILE, &descriptors);
@@ -299,9 +298,10 @@ bool server_has_clients(struct server *s)
     return open > 0;
 }
 
-void server_set_dead_rank(struct server *s, int rank)
+void server_set_dead_ranks(struct server *s, uint32_t *ranks, size_t n)
 {
-    atomic_store(&s->dead_rank, rank);
+    atomic_store(&s->dead_ranks.ranks, ranks);
+    atomic_store(&s->dead_ranks.n, n);
 }
 
 /* Stops the server when no worker has been connected for the time of --idle-exit. */

@@ -36,8 +36,9 @@ bool server_turns(struct server *server);
 /* Is any client connected? */
 bool server_has_clients(struct server *server);
 
-/* Sets the rank that answers to Hello report as dead; -1: none. */
-void server_set_dead_rank(struct server *server, int rank);
+/* Sets the ranks that answers to Hello report as dead. ranks: borrowed until the server has stopped.
+ * The caller may only append to that list. */
+void server_set_dead_ranks(struct server *server, uint32_t *ranks, size_t n);
 
 /* Refuses new connections and waiting requests, sends the replies to accepted pushes, and closes
  * all connections. That takes about three seconds at most, unless a fold takes longer. A second

@@ -7,10 +7,6 @@
 
 #include "link/report.h"
 
-enum {
-    WORLD_SIZE_MAX = 4096
-};
-
 void words_add(struct words *words, const char *format, ...)
 {
     const size_t used = strlen(words->text);
@@ -29,11 +25,11 @@ bool group_is_name(const char *text, size_t bytes_max)
 
 static gf_code group_check(const gf_comm_options *options, gf_error *error)
 {
-    if (options->world_size > WORLD_SIZE_MAX || options->rank >= options->world_size)
+    if (options->world_size > GF_RANKS_MAX || options->rank >= options->world_size)
         return report(error, GF_INVALID_ARGUMENT,
                       "cannot be rank %" PRIu32 " of %" PRIu32
                       ": a rank must be below the world size, which is at most %d",
-                      options->rank, options->world_size, WORLD_SIZE_MAX);
+                      options->rank, options->world_size, GF_RANKS_MAX);
     if (!group_is_name(options->job, PART_NAME_BYTES - 1) ||
         !group_is_name(options->name, COMM_NAME_MAX) ||
         (options->parent != NULL && !group_is_name(options->parent, COMM_NAME_MAX)))

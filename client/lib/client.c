@@ -356,11 +356,11 @@ static void info_add(gf_server_info *info, const struct hello_answer *answer)
                              .max_header_bytes = answer->max_header_bytes,
                              .max_body_bytes = answer->max_body_bytes,
                              .memory_left = answer->memory_left,
-                             .has_dead_rank = answer->has_dead_rank,
-                             .dead_rank = answer->dead_rank,
+                             .n_dead_ranks = answer->n_dead_ranks,
                              .shared_memory = answer->shared,
                              .survives = (gf_survives)answer->survives};
     memcpy(info->version, answer->version, sizeof info->version);
+    memcpy(info->dead_ranks, answer->dead_ranks, sizeof info->dead_ranks);
     if (before.protocol == 0)
         return;
     if (before.max_header_bytes < info->max_header_bytes)

@@ -50,14 +50,14 @@ static gf_code hello_accept(struct link *link, struct request *request,
         .max_body_bytes = result->max_body_bytes,
         .memory_left = result->memory_left,
         .started_us = result->started_us,
-        .has_dead_rank = result->has_dead_rank,
-        .dead_rank = result->dead_rank,
         .server_id = result->server_id,
         .shared = link->shared,
         .survives = survives(result),
         .heartbeat_ms = result->heartbeat_ms,
         .lossless = result->lossless && ((struct hello *)request)->offers_lossless,
     };
+    for (size_t i = 0; i < result->n_dead_ranks && i < GF_RANKS_MAX; i++)
+        answer->dead_ranks[answer->n_dead_ranks++] = (uint16_t)result->dead_ranks[i];
     snprintf(answer->version, sizeof answer->version, "%s",
              result->server_version != NULL ? result->server_version : "");
     if (path != NULL && path[0] == '/' && strlen(path) < sizeof answer->unix_path)

@@ -11,8 +11,8 @@ struct hello_answer {
     uint64_t max_body_bytes;
     uint64_t memory_left; /* bytes that a new job can reserve */
     uint64_t started_us;
-    bool has_dead_rank;
-    uint32_t dead_rank;
+    uint32_t n_dead_ranks;
+    uint16_t dead_ranks[GF_RANKS_MAX];
     uint32_t server_id; /* tells servers apart; 0: no server has answered yet */
     bool shared;        /* the connection shares memory with the server */
     /* path of the server's Unix socket; "": there is none that this client can use */

@@ -150,8 +150,9 @@ typedef struct gf_server_info {
     gf_survives survives;
     uint64_t servers;     /* the number of servers in the client's address */
     uint64_t memory_left; /* bytes that a new job can reserve */
-    bool has_dead_rank;   /* the server is private, and a rank of its machine has died */
-    uint32_t dead_rank;   /* the first rank that has died */
+    /* Of a private server: the ranks of its machine that have died, the earliest first. */
+    uint16_t dead_ranks[GF_RANKS_MAX];
+    uint32_t n_dead_ranks;
 } gf_server_info;
 
 /* Gets the server's version and limits. Of several servers, all must answer, and the smallest

@@ -20,6 +20,10 @@
 extern "C" {
 #endif
 
+enum {
+    GF_RANKS_MAX = 4096 /* the largest world size of a communicator */
+};
+
 /* The result of a call. Codes below 100 come from the server; later versions can add some.
  * Codes from 100 on come from the library. */
 typedef enum gf_code {

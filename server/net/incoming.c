@@ -103,8 +103,10 @@ static enum code answer_hello(struct connection *c, uint64_t id, const Gradfold_
     SET(&parts.hello, max_header_bytes, LIMIT_HEADER_BYTES);
     SET(&parts.hello, max_body_bytes, config->max_body_bytes);
     SET(&parts.hello, started_us, config->started_us);
-    if (config->dead_rank != NULL && *config->dead_rank >= 0)
-        SET(&parts.hello, dead_rank, (uint32_t)*config->dead_rank);
+    if (config->dead_ranks != NULL) {
+        parts.hello.n_dead_ranks = config->dead_ranks->n;
+        parts.hello.dead_ranks = config->dead_ranks->ranks;
+    }
     SET(&parts.hello, server_id, *config->server_id);
     SET(&parts.hello, supports_elastic, true);
     SET(&parts.hello, survives,

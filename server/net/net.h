@@ -38,6 +38,12 @@ struct net_counters {
     struct counter sweeps; /* checks for stalled connections; shows that the loop runs */
 };
 
+/* HelloResult.dead_ranks. The list only grows, so it is read without the mutex: first `n`. */
+struct dead_ranks {
+    uint32_t *_Atomic ranks;
+    atomic_size_t n;
+};
+
 /* All pointers must stay valid until the net is closed; counters until all nets are closed. */
 struct net_config {
     const struct core *core; /* read while replies are encoded */
@@ -51,7 +57,7 @@ struct net_config {
     const char *unix_path;           /* NULL: the server has no Unix socket */
     Gradfold__V1__Survives survives; /* which failures jobs survive, as reported in Hello */
     uint64_t started_us;             /* when the server was started, for Hello */
-    const atomic_int *dead_rank;     /* HelloResult.dead_rank; NULL or -1: none */
+    struct dead_ranks *dead_ranks;   /* NULL: none */
     /* The id that Hello reports; is set before the first connection. */
     const uint32_t *server_id;
     unsigned max_connections; /* limit for all nets together */

@@ -147,6 +147,28 @@ def test_a_subgroup_continues_after_a_death_outside_of_it():
     assert ranks.run(outsider_dies, [1, 2], None) == [True, True, None]
 
 
+def await_deaths(*dead_ranks):
+    client = own_server().client
+    wait_until(lambda: client.ping().dead_ranks == dead_ranks, "the deaths", ranks.SECONDS)
+
+
+def outsider_and_member_die(folder, rank):
+    pair = dist.new_group([0, 1])
+    dist.barrier()
+    (folder / str(rank)).touch()
+    wait_until(lambda: len(list(folder.iterdir())) == 3, "all ranks", ranks.SECONDS)
+    if rank == 0:
+        return error_of(lambda: check_sum(pair))
+    if rank == 1:
+        await_deaths(2)
+    os._exit(0)
+
+
+def test_a_death_outside_of_a_subgroup_hides_no_later_one_inside(tmp_path):
+    errors = ranks.run(functools.partial(outsider_and_member_die, tmp_path), [1, 2], None)
+    assert "rank 1 on host1 has died" in errors[0]
+
+
 def all_die(folder, _):
     note_server(folder)
     dist.barrier()

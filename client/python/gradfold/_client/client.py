@@ -51,7 +51,7 @@ class ServerInfo:
         servers: The number of servers that this client uses.
         shared_memory: True if buffers and views share memory with the server, without copies.
         memory_left: Bytes that a new job can reserve.
-        dead_rank: For `gradfoldd --private`, the first rank of its machine that has died.
+        dead_ranks: For `gradfoldd --private`, the dead ranks of its machine, the earliest first.
     """
 
     version: str
@@ -60,7 +60,7 @@ class ServerInfo:
     shared_memory: bool
     servers: int = 1
     memory_left: int = 0
-    dead_rank: int | None = None
+    dead_ranks: tuple[int, ...] = ()
 
 
 def _place(job: AnyJob) -> JobAndPart:
@@ -319,7 +319,7 @@ class Client:
             info.shared_memory,
             info.servers,
             info.memory_left,
-            info.dead_rank if info.has_dead_rank else None,
+            tuple(info.dead_ranks[0 : info.n_dead_ranks]),
         )
 
     def create_job(

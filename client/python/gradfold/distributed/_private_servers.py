@@ -128,14 +128,15 @@ class PrivateServers:
             if not (server := self.of_machine.get(machine)):
                 continue
             try:
-                dead_rank = server.client.ping(_PING_SECONDS).dead_rank
+                dead_ranks = server.client.ping(_PING_SECONDS).dead_ranks
             except errors.Unreachable:
                 dead_server = dead_server or server
             except errors.Error:
                 pass
             else:
-                if dead_rank is not None and dead_rank in ranks:
-                    return f"rank {dead_rank} on {server.host} has died"
+                for rank in dead_ranks:
+                    if rank in ranks:
+                        return f"rank {rank} on {server.host} has died"
         if dead_server:
             return (
                 f"the server on {dead_server.host} ({dead_server.client.address}) has ended. It "
