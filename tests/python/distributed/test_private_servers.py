@@ -4,6 +4,7 @@ import contextlib
 import functools
 import os
 import signal
+import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -18,6 +19,7 @@ from test_mismatched_ranks import error_of
 
 import gradfold
 from gradfold._torch_utils import internals
+from gradfold._util import failing
 
 
 def children():
@@ -167,6 +169,38 @@ def outsider_and_member_die(folder, rank):
 def test_a_death_outside_of_a_subgroup_hides_no_later_one_inside(tmp_path):
     errors = ranks.run(functools.partial(outsider_and_member_die, tmp_path), [1, 2], None)
     assert "rank 1 on host1 has died" in errors[0]
+
+
+def leave_in_three_ways(folder, rank):
+    if rank == 0:
+        await_deaths(3)
+        return
+    if rank > 1:
+        ranks.await_file(folder / str(rank - 1))
+    with contextlib.suppress(SystemExit, ValueError):
+        try:
+            if rank == 1:
+                sys.last_value = ValueError("an earlier error in a notebook")
+            else:
+                raise SystemExit(0) if rank == 2 else ValueError()
+        finally:
+            dist.destroy_process_group()
+    (folder / str(rank)).touch()
+
+
+def test_only_a_rank_that_leaves_by_an_error_is_dead(tmp_path):
+    ranks.run(functools.partial(leave_in_three_ways, tmp_path), [4], None)
+
+
+@pytest.mark.parametrize("options, expected", [([], "True"), (["-i"], "False")])
+def test_an_uncaught_exception_fails_a_script_but_no_interactive_interpreter(options, expected):
+    script = f"""import atexit, runpy
+is_failing = runpy.run_path({failing.__file__!r})["is_failing"]
+atexit.register(lambda: print(is_failing()))
+1 / 0"""
+    command = [sys.executable, *options, "-c", script]
+    done = subprocess.run(command, input="", capture_output=True, text=True, check=False)
+    assert done.stdout.strip() == expected
 
 
 def all_die(folder, _):

@@ -7,7 +7,6 @@ import itertools
 import logging
 import multiprocessing.util
 import os
-import sys
 import threading
 from collections.abc import Callable, Sequence
 from typing import TypeVar, cast
@@ -20,6 +19,7 @@ from gradfold._torch_utils import compat, internals
 from gradfold._torch_utils.devices import RECORDING, check_device
 from gradfold._torch_utils.interrupt import interrupt
 from gradfold._util import env
+from gradfold._util.failing import is_failing
 from gradfold.distributed import _collectives as collectives
 from gradfold.distributed import _private_servers
 from gradfold.distributed._bootstrap import GroupKind, Members, rendezvous
@@ -88,13 +88,8 @@ def _shutdown_all() -> None:
         backend.begin_shutdown()
     for backend in reversed(backends):
         backend.shutdown()
-    if not _is_failing():
+    if not is_failing():
         _private_servers.wait_for_other_machines()
-
-
-def _is_failing() -> bool:
-    """True while an exception is being handled, or has ended the script."""
-    return bool(sys.exc_info()[0] or getattr(sys, "last_value", None))
 
 
 def _operation(options: internals.ReduceOptions, tensors: Tensors) -> Operation:
@@ -166,7 +161,7 @@ class Backend(compat.Backend):
 
     def begin_shutdown(self) -> None:
         """Calls in progress are completed, unless the script ends because of an exception."""
-        if _is_failing():
+        if is_failing():
             self._group.stop.set()
         if not self._is_ending:
             self._is_ending = True
@@ -192,7 +187,7 @@ class Backend(compat.Backend):
     def _end_job(self) -> None:
         if not self.members.servers:
             self._group.end_job()
-        if self.members.me == 0 and chosen_compression() != "none" and not _is_failing():
+        if self.members.me == 0 and chosen_compression() != "none" and not is_failing():
             if reason := why_nothing_is_compressed():
                 logger.warning("%s has had no effect: %s", env.COMPRESSION, reason)
 

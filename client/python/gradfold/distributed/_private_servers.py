@@ -13,7 +13,6 @@ import fcntl
 import os
 import socket
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Container, Iterable
@@ -23,6 +22,7 @@ from typing import NamedTuple
 from gradfold import errors
 from gradfold._client.client import Client, narrow
 from gradfold._util import addresses, env, programs
+from gradfold._util.failing import is_failing
 
 _INTERFACES = "GLOO_SOCKET_IFNAME"
 _RUNNING, _LEFT = b"R", b"L"  # the states of a rank in server/private.h
@@ -149,7 +149,7 @@ class PrivateServers:
         while self.of_machine:
             self.of_machine.popitem()[1].client.close()
         if self._ranks_file is not None:
-            if not hasattr(sys, "last_value"):  # an uncaught exception counts as a death
+            if not is_failing():  # a rank that ends by an exception is reported as dead
                 os.pwrite(self._ranks_file, _LEFT, self._rank)
             os.close(self._ranks_file)
             self._ranks_file = None
