@@ -72,11 +72,28 @@ static gf_code create_part(struct loop_job *job, struct link *link, Gradfold__V1
     SET(spec, elastic, true);
     create.spec = spec;
     SET(&create, run, job->run);
-    create.tombstones = job->tombstones;
-    create.n_tombstones = job->n_tombstones;
     const gf_code code = loop_call(job, link, request, op, error);
     if (code == GF_OK && call_response(*op)->create_job->job == NULL)
         return report(error, GF_CLIENT_PROTOCOL, "create job: the answer describes no job");
+    return code;
+}
+
+static gf_code share_tombstones(struct loop_job *job, gf_error *error)
+{
+    Gradfold__V1__HealthCheck check = GRADFOLD__V1__HEALTH_CHECK__INIT;
+    Gradfold__V1__Load load = GRADFOLD__V1__LOAD__INIT;
+    gf_op *op = NULL;
+    SET(&check, run, job->run);
+    SET(&check, is_coordinator, true);
+    check.tombstones = job->tombstones;
+    check.n_tombstones = job->n_tombstones;
+    load.job = job->name;
+    load.health_check = &check;
+    const gf_code code = loop_call(job, job->control, REQUEST(load, LOAD, &load), &op, error);
+    if (code == GF_OK)
+        servers_note_tombstones(job, call_response(op)->load->tombstones,
+                                call_response(op)->load->n_tombstones);
+    gf_op_free(op);
     return code;
 }
 
@@ -95,12 +112,13 @@ static gf_code create_checkpoint_part(struct loop_job *job, const gf_loop_args *
     SET(&spec, internal, true);
     SET(&spec, world_size, 1);
     job->id = 0;
-    const gf_code code = create_part(job, job->control, &spec, &op, error);
+    gf_code code = share_tombstones(job, error);
+    if (code == GF_OK)
+        code = create_part(job, job->control, &spec, &op, error);
     if (code == GF_OK) {
         const Gradfold__V1__CreateJobResult *result = call_response(op)->create_job;
         *created = result->created;
         job->id = result->job->job_id;
-        servers_note_tombstones(job, result->tombstones, result->n_tombstones);
     }
     gf_op_free(op);
     return code;

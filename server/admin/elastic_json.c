@@ -69,12 +69,14 @@ static void write_run_id(struct text *out, uint64_t run)
 
 void elastic_write_tombstones(struct text *out, const struct core *core)
 {
-    uint64_t age = 0;
-    for (uint64_t run; (run = tombstones_at(core, age)) != 0; age++) {
-        text_add(out, age == 0 ? "\"tombstones\":[" : ",");
-        write_run_id(out, run);
+    size_t n = 0;
+    for (const struct tombstone *t = NULL; (t = tombstones_next(core, t)) != NULL;) {
+        if (t->kind != TOMBSTONE_DELETED)
+            continue;
+        text_add(out, n++ == 0 ? "\"tombstones\":[" : ",");
+        write_run_id(out, t->run);
     }
-    text_add(out, age > 0 ? "]," : "");
+    text_add(out, n > 0 ? "]," : "");
 }
 
 void elastic_write_summary(struct text *out, const struct part *part, uint64_t now_ms)

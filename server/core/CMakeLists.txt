@@ -19,6 +19,7 @@ gradfold_layer(core
         requests/push.c
         requests/push_check.c
         requests/reply.c
+        requests/runs.c
         requests/staging.c
         requests/workers.c
         elastic/checkpoint.c

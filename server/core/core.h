@@ -223,9 +223,10 @@ struct peer {
     struct blob_pin blob_pin;
     /* The jobs of which this peer is a worker, the newest first. Holds a reference to each. */
     struct job *jobs[LIMIT_USED_JOBS];
-    struct quota quota; /* the memory quota of the client's token */
-    bool reads_only;    /* the client's token does not allow pushes */
-    struct list pulls;  /* struct pull.peer_link: the pulls that wait */
+    struct name_scope scope; /* the jobs that the client's token covers */
+    struct quota quota;      /* the memory quota of the client's token */
+    bool reads_only;         /* the client's token does not allow pushes */
+    struct list pulls;       /* struct pull.peer_link: the pulls that wait */
     unsigned n_pulls;
     struct list reads; /* struct waiting_read.peer_link */
     unsigned n_reads;

@@ -108,9 +108,11 @@ enum {
     LIMIT_WORKERS = 1024,
     LIMIT_HELD_ASSIGNMENTS = 2, /* a worker sends one assignment while it computes the next */
     LIMIT_CHUNKS = 1024,
-    LIMIT_SERVERS = 64,        /* in a placement, or in a claim */
-    LIMIT_TOMBSTONES = 1024,   /* the server remembers so many, of all jobs together */
-    LIMIT_NAMED_RUNS = 8,      /* tombstones in one message */
+    LIMIT_SERVERS = 64,      /* in a placement, or in a claim */
+    LIMIT_TOMBSTONES = 2048, /* tombstones of all job names together */
+    /* A token whose names have so many tombstones evicts one, which leaves room for other tokens. */
+    LIMIT_TOKEN_TOMBSTONES = 1024,
+    LIMIT_NAMED_RUNS = 8,      /* tombstones of one job name, and in one message */
     LIMIT_ABANDONED_STEPS = 3, /* a worker can delete a job that has done no more steps */
     LIMIT_BLOBS = 1 << 17,     /* blobs of one checkpoint; their list fits a header */
     LIMIT_SETTINGS = 1 << 20

@@ -11,6 +11,7 @@
 
 #include <string.h>
 
+#include "core/elastic/tombstones.h"
 #include "core/requests/delete_job.h"
 #include "core/requests/interrupted.h"
 #include "core/rounds/admission.h"
@@ -51,6 +52,10 @@ static void shrink_job(struct core *core, struct job *job)
 
 static void take_part(struct core *core, struct update *update, struct part *part, const char *why)
 {
+    const char *job = part->job->name;
+    if (part->kind == PART_CHECKPOINT) /* any token can cause this, so no other name is evicted */
+        tombstones_note(core, (struct name_scope){job, strlen(job) + 1}, job, part->uid,
+                        TOMBSTONE_DELETED);
     remove_part_in_use(core, update, part, why);
     struct lost_part *lost = &core->losses[core->n_losses++ % REMEMBERED_LOSSES];
     memcpy(lost->job, part->job->name, sizeof lost->job);

@@ -19,7 +19,7 @@
  *   - of the records of a part's keys, only those with the highest `round` are kept;
  *   - only the newest RESERVATION of a part is needed, and the newest of its ENDED and RESUMED;
  *   - only the newest ELASTIC_JOB of a part is needed, with the blobs that it keeps and later ones;
- *   - only the newest LIMIT_TOMBSTONES of TOMBSTONE are needed, which belong to no part;
+ *   - only the newest TOMBSTONE of each slot is needed;
  *   - a push has no terms and no body if its round is retired, or if sums have replaced it. */
 #pragma once
 
@@ -112,6 +112,11 @@ struct elastic_change {
 /* Does the record of this change keep the blob of an earlier record? */
 bool elastic_change_keeps(const struct elastic_change *change, uint64_t serial);
 
+enum tombstone_kind {
+    TOMBSTONE_DELETED,
+    TOMBSTONE_SUPERSEDED /* a different run has taken the name of the job */
+};
+
 enum record_kind {
     RECORD_PART,        /* a part was created */
     RECORD_GONE,        /* the part was deleted; never restored */
@@ -125,7 +130,8 @@ enum record_kind {
     RECORD_KEYS,        /* keys of the part were put or deleted */
     RECORD_BLOB,        /* a blob of a checkpoint has come, with the fields of a push */
     RECORD_ELASTIC_JOB, /* the plan or the checkpoint of an elastic job has changed */
-    RECORD_TOMBSTONE,   /* `round` is the run, and `part` the hash of the name of its job */
+    RECORD_TOMBSTONE,   /* a run has ended; `round` is the slot of the tombstone, and `part` is 0 */
+    RECORD_RENAMED,     /* the job, which has only this part, has a new name */
 };
 
 /* True for the kinds that have the fields of a push. */
@@ -147,6 +153,12 @@ struct record {
         struct reservation reservation; /* the field of RECORD_RESERVATION */
         struct key_change keys;         /* the field of RECORD_KEYS */
         struct elastic_change elastic;  /* the field of RECORD_ELASTIC_JOB */
+        const char *new_name;           /* the field of RECORD_RENAMED */
+        struct {
+            const char *job;
+            uint64_t run;
+            enum tombstone_kind kind;
+        } tombstone;
         struct {
             struct idempotency_key key; /* worker, sequence, ignored and digest */
             struct partial_sum partial; /* all zero if the push is of no assignment */

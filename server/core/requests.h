@@ -84,11 +84,7 @@ struct part_spec {
     struct placement placement;
     bool has_elastic_spec; /* the part has the checkpoints of an elastic job */
     struct elastic_spec elastic_spec;
-    /* What a worker knows of the runs of the job: see core/elastic/tombstones.h. A store omits
-     * it. */
-    uint64_t run; /* 0: none */
-    const uint64_t *tombstones;
-    size_t n_tombstones;
+    uint64_t run; /* the run of the worker's state, which a store omits; 0: none */
 };
 
 /* Micro-batches of a step that one worker adds and pushes together. */
@@ -253,6 +249,8 @@ struct health_check {
     uint64_t run;
     const uint64_t *tombstones;
     size_t n_tombstones;
+    const uint64_t *superseded;
+    size_t n_superseded;
     uint64_t placement;
     uint64_t replaced;
     uint64_t behind;
@@ -269,3 +267,14 @@ struct save_offer {
 
 /* Returns how many characters at the start of a name are valid. */
 size_t name_span(const char *name);
+
+bool job_name_is_valid(const char *name);
+
+/* The job names that begin with the same n bytes as `prefix`. The bytes can include the final NUL.
+ * With n = 0, these are all names. */
+struct name_scope {
+    const char *prefix;
+    size_t n;
+};
+
+bool name_is_in_scope(const char *name, struct name_scope scope);

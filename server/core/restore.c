@@ -79,6 +79,15 @@ static enum code restore_part(struct core *core, const struct record *record, ui
     return CODE_OK;
 }
 
+static enum code restore_name(struct core *core, const struct part *part, const char *name,
+                              struct error *error)
+{
+    if (part->job->n_parts > 1 || !job_name_is_valid(name) || core_find_job(core, name) != NULL)
+        return contradiction(error, "the job cannot take its new name");
+    job_rename(core, part, name);
+    return CODE_OK;
+}
+
 /* Folds the pushes of a part that has borrowed too much. The store keeps only the newest
  * reservation of a part. So pushes can come before the reservation that they had. */
 static void fit_pushes(struct core *core, struct round *round, uint64_t now_ms)
@@ -287,6 +296,8 @@ static enum code restore(struct core *core, const struct record *record, uint64_
     struct part *part = part_of(core, record->part);
     if (part == NULL)
         return contradiction(error, "there is no such job");
+    if (record->kind == RECORD_RENAMED)
+        return restore_name(core, part, record->new_name, error);
     if (record->kind == RECORD_KEYS)
         return key_restore(core, part, record) ? CODE_OK : no_memory(error);
     if (record->kind == RECORD_RESERVATION)
@@ -338,10 +349,9 @@ enum code core_restore(struct core *core, const struct record *record, uint64_t 
                        struct error *error)
 {
     core->now_ms = now_ms;
-    if (record->kind == RECORD_TOMBSTONE) {
-        tombstones_restore(core, record);
-        return CODE_OK;
-    }
+    if (record->kind == RECORD_TOMBSTONE)
+        return tombstones_restore(core, record) ? CODE_OK
+                                                : contradiction(error, "a tombstone is invalid");
     enum code code = restore(core, record, now_ms, error);
     const bool residuals_follow = record->kind == RECORD_SUMS; /* the next round needs them */
     if (code == CODE_OK && !residuals_follow && core->memory.borrowed > 0 &&

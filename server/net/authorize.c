@@ -47,6 +47,8 @@ enum code authorize_hello(struct connection *c, const char *token, struct error 
     char may[RIGHTS_TEXT_MAX];
     enum code code = admit(c, token, error);
     c->peer.quota = (struct quota){v->quota.bytes, v->rights.job, v->quota.job_bytes};
+    c->peer.scope =
+        (struct name_scope){v->rights.job, v->rights.job_bytes + !v->rights.job_goes_on};
     c->peer.reads_only = v->rights.role < ROLE_WORKER;
     if (code == CODE_OK && log_takes(c->net->config.log, LOG_LEVEL_INFO))
         log_info(c->net->config.log, LOG_GROUP_ACCESS, "admitted",
@@ -63,10 +65,12 @@ static bool is_named(const char *part)
     return part != NULL && part[0] != '\0';
 }
 
+/* To name a tombstone is a deletion. It needs the same right as deleting the checkpoint part. */
 static bool can_delete(const struct health_check *health_check)
 {
-    return health_check != NULL && (health_check->n_tombstones > 0 || health_check->replaced != 0 ||
-                                    health_check->behind > 0);
+    return health_check != NULL &&
+           (health_check->n_tombstones > 0 || health_check->n_superseded > 0 ||
+            health_check->replaced != 0 || health_check->behind > 0);
 }
 
 static struct access access_of(const struct event *event)

@@ -153,6 +153,12 @@ struct entry_elastic_job {
     uint64_t n_kept;
 };
 
+struct entry_tombstone { /* followed by the name of the job */
+    struct entry head;
+    uint64_t run;
+    uint64_t is_superseded;
+};
+
 /* -- Writing -- */
 
 static uint64_t whole_words(uint64_t bytes)
@@ -349,6 +355,15 @@ static void put_keys(struct entry_room *room, const struct key_change *change)
     }
 }
 
+static void put_tombstone(struct entry_room *room, const struct record *record)
+{
+    const struct entry_tombstone entry = {.run = record->tombstone.run,
+                                          .is_superseded =
+                                              record->tombstone.kind == TOMBSTONE_SUPERSEDED};
+    put_bytes(room, &entry, sizeof entry);
+    put_name(room, record->tombstone.job);
+}
+
 /* Completes the entry that begins at `start`. */
 static void entry_finish(struct entry_room *room, void *start, uint32_t kind, uint64_t part,
                          uint64_t round)
@@ -390,11 +405,17 @@ void entry_write(struct entry_room *room, const struct record *record)
     case RECORD_KEYS:
         put_keys(room, &record->keys);
         break;
+    case RECORD_TOMBSTONE:
+        put_tombstone(room, record);
+        break;
+    case RECORD_RENAMED:
+        put_room(room, sizeof(struct entry));
+        put_name(room, record->new_name);
+        break;
     case RECORD_GONE:
     case RECORD_CLOSING:
     case RECORD_ENDED:
     case RECORD_RESUMED:
-    case RECORD_TOMBSTONE:
         put_room(room, sizeof(struct entry));
         break;
     }
@@ -462,7 +483,9 @@ bool entry_fits(const struct entry *entry, const unsigned char *end)
 const char *entry_job(const struct entry *entry)
 {
     struct entry_rest rest = {.at = (const unsigned char *)entry, .bytes = entry->bytes};
-    return get_bytes(&rest, sizeof(struct entry_part)) == NULL ? NULL : get_name(&rest);
+    const size_t name_at =
+        entry->kind == RECORD_RENAMED ? sizeof *entry : sizeof(struct entry_part);
+    return get_bytes(&rest, name_at) == NULL ? NULL : get_name(&rest);
 }
 
 enum entry_role entry_part_role(const struct entry *entry)
@@ -743,6 +766,17 @@ static const char *read_keys(struct entry_rest *rest, struct arena *scratch, str
     return NULL;
 }
 
+static const char *read_tombstone(struct entry_rest *rest, struct record *record)
+{
+    const struct entry_tombstone *entry = get_bytes(rest, sizeof *entry);
+    record->tombstone.job = entry == NULL ? NULL : get_name(rest);
+    if (record->tombstone.job == NULL)
+        return too_short;
+    record->tombstone.run = entry->run;
+    record->tombstone.kind = entry->is_superseded ? TOMBSTONE_SUPERSEDED : TOMBSTONE_DELETED;
+    return NULL;
+}
+
 const char *entry_read(const struct entry *entry, struct arena *scratch, struct record *record)
 {
     struct entry_rest rest = {.at = (const unsigned char *)entry, .bytes = entry->bytes};
@@ -765,11 +799,15 @@ const char *entry_read(const struct entry *entry, struct arena *scratch, struct 
         return read_reservation(&rest, record);
     case RECORD_KEYS:
         return read_keys(&rest, scratch, record);
+    case RECORD_TOMBSTONE:
+        return read_tombstone(&rest, record);
+    case RECORD_RENAMED:
+        record->new_name = entry_job(entry);
+        return record->new_name != NULL ? NULL : too_short;
     case RECORD_GONE:
     case RECORD_CLOSING:
     case RECORD_ENDED:
     case RECORD_RESUMED:
-    case RECORD_TOMBSTONE:
         return NULL;
     default:
         return "an entry has an unknown kind";

@@ -38,7 +38,7 @@ void entry_copy(struct entry_room *room, const struct entry *entry, uint64_t rou
 /* True if the entry ends before `end`. */
 bool entry_fits(const struct entry *entry, const unsigned char *end);
 
-/* The job of a part's entry. NULL: the entry is too short. */
+/* The job name in a RECORD_PART or RECORD_RENAMED. NULL: the entry is too short. */
 const char *entry_job(const struct entry *entry);
 
 enum entry_role {

@@ -24,7 +24,7 @@ enum {
 };
 
 /* Entries that follow each other and have the same kind, part and round. A final push is alone, and
- * so are a reservation, a RECORD_ELASTIC_JOB and the end of a job. */
+ * so are a reservation, a RECORD_ELASTIC_JOB, a tombstone, a new name and the end of a job. */
 struct log_run {
     uint64_t at; /* offset of the run's first entry in the file */
     uint64_t part;

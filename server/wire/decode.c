@@ -61,8 +61,6 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
         .n_chunks = from->n_chunks,
         .has_elastic_spec = from->elastic_spec != NULL,
         .run = message->run,
-        .tombstones = message->tombstones,
-        .n_tombstones = message->n_tombstones,
     };
     if (from->elastic_spec)
         to->spec.elastic_spec = (struct elastic_spec){
@@ -333,6 +331,8 @@ static void decode_load(const Gradfold__V1__Load *from, struct decoded *to)
             (struct health_check){.run = from->health_check->run,
                                   .tombstones = from->health_check->tombstones,
                                   .n_tombstones = from->health_check->n_tombstones,
+                                  .superseded = from->health_check->superseded,
+                                  .n_superseded = from->health_check->n_superseded,
                                   .placement = from->health_check->placement,
                                   .replaced = from->health_check->replaced,
                                   .behind = from->health_check->behind,

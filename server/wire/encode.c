@@ -366,10 +366,10 @@ static bool encode_keys(struct arena *arena, const struct reply *reply,
 /* -- Elastic jobs: false when the arena is full -- */
 
 static bool encode_tombstones(struct arena *arena, const struct core *core, const char *job,
-                              uint64_t **to, size_t *n)
+                              enum tombstone_kind kind, uint64_t **to, size_t *n)
 {
     if ((*to = arena_alloc(arena, LIMIT_NAMED_RUNS * sizeof **to)))
-        *n = tombstones_of(core, job, *to);
+        *n = tombstones_of(core, job, kind, *to);
     return *to;
 }
 
@@ -453,7 +453,10 @@ static bool encode_health_check(struct arena *arena, const struct core *core,
     const struct part *placed = job ? placement_find(job, reply->checked_placement) : NULL;
     if (placed)
         SET(to, placed_step, round_open(placed)->number);
-    return encode_tombstones(arena, core, reply->job_name, &to->tombstones, &to->n_tombstones) &&
+    return encode_tombstones(arena, core, reply->job_name, TOMBSTONE_DELETED, &to->tombstones,
+                             &to->n_tombstones) &&
+           encode_tombstones(arena, core, reply->job_name, TOMBSTONE_SUPERSEDED, &to->superseded,
+                             &to->n_superseded) &&
            (!job || !job->elastic || encode_load(arena, reply, job->elastic->part, to));
 }
 
@@ -478,10 +481,7 @@ static bool encode_result(struct arena *arena, const struct core *core, const st
         RESULT(to, create_job, CREATE_JOB, gradfold__v1__create_job_result__init);
         SET(&to->create_job, created, reply->created);
         to->create_job.job = encode_part(arena, reply->part, reply->now_ms);
-        return to->create_job.job &&
-               (!reply->part->elastic ||
-                encode_tombstones(arena, core, reply->job_name, &to->create_job.tombstones,
-                                  &to->create_job.n_tombstones));
+        return to->create_job.job;
     case EVENT_DESCRIBE_JOB:
         RESULT(to, describe_job, DESCRIBE_JOB, gradfold__v1__describe_job_result__init);
         to->describe_job.job = encode_part(arena, reply->part, reply->now_ms);

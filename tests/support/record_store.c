@@ -146,6 +146,11 @@ static void keep(struct record_store *store, const struct record *record)
         if (change->has_spec)
             change->spec.settings = k->settings =
                 copy_of(change->spec.settings, strlen(change->spec.settings) + 1);
+    } else if (record->kind == RECORD_TOMBSTONE) {
+        k->record.tombstone.job =
+            keep_list(k, record->tombstone.job, strlen(record->tombstone.job) + 1);
+    } else if (record->kind == RECORD_RENAMED) {
+        k->record.new_name = keep_list(k, record->new_name, strlen(record->new_name) + 1);
     } else if (record_kind_has_body(record->kind)) {
         keep_list(k, record->push.terms, record->push.n_terms * sizeof(struct term));
         k->bytes = record->push.n_terms == 0 ? 0 : record->push.key.digest.body_bytes;
@@ -165,7 +170,8 @@ void record_store_copy(struct record_store *to, const struct record_store *from)
 {
     list_each (link, &from->kept) {
         const struct kept_record *original = list_entry(link, struct kept_record, link);
-        if (original->record.kind == RECORD_PART || original->record.kind == RECORD_ELASTIC_JOB) {
+        if (original->record.kind == RECORD_PART || original->record.kind == RECORD_ELASTIC_JOB ||
+            original->record.kind == RECORD_TOMBSTONE || original->record.kind == RECORD_RENAMED) {
             keep(to, &original->record);
             continue;
         }

@@ -30,7 +30,6 @@ struct elastic_job {
     bool has_finish;          /* the first checkpoint from finish_step on is the last one */
     uint64_t finish_step;
     struct checkpoints checkpoints;
-    uint64_t replaced_run; /* the run that the last recovery replaced; 0: none */
 
     struct worker_status **workers;  /* each is that of a struct worker, in the order of joining */
     struct held_assignment *scratch; /* for struct scheduler */

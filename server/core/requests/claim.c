@@ -323,7 +323,6 @@ static void recover_from_worker(struct core *core, struct update *update, struct
     if (means != NULL)
         remove_part_in_use(core, update, means, why);
     if (elastic->part->uid != worker->status.state.run) {
-        elastic->replaced_run = elastic->part->uid;
         elastic->planned_steps = 0;
         elastic->has_finish = false;
     }

@@ -2,7 +2,7 @@
 
 #include "core/elastic/elastic_job.h"
 #include "core/elastic/placements.h"
-#include "core/requests/health_check.h"
+#include "core/requests/runs.h"
 #include "core/rounds/admission.h"
 #include "core/rounds/jobs.h"
 #include "core/rounds/memory.h"
@@ -130,13 +130,12 @@ static enum code confirm_part(struct core *core, const struct event *event, stru
     return CODE_OK;
 }
 
-void jobs_create(struct core *core, const struct event *event, struct update *update,
-                 struct reply *reply)
+void jobs_create(struct core *core, const struct event *event, struct reply *reply)
 {
     const struct part_spec *spec = event->spec;
     if (event->draft->part != NULL &&
         (spec->has_elastic_spec || event->draft->part->kind == PART_GRADIENT_SHARD) &&
-        tombstones_apply(core, update, spec, &reply->error) != CODE_OK)
+        runs_admit_part(core, spec, &reply->error) != CODE_OK)
         return;
     struct job *job = core_find_job(core, spec->job);
     struct part *known = job == NULL ? NULL : job_find_part(job, spec->name);

@@ -16,8 +16,8 @@
 #include "core/rounds/round.h"
 #include "core/state.h"
 
-static void refuse_waiting(struct core *core, struct update *update, struct part *part,
-                           enum code code, const char *why)
+void part_refuse_waiting(struct core *core, struct update *update, struct part *part,
+                         enum code code, const char *why)
 {
     list_each (link, &part->intakes) {
         struct intake *intake = list_entry(link, struct intake, link);
@@ -62,10 +62,24 @@ void remove_part(struct core *core, struct part *part)
 void remove_part_in_use(struct core *core, struct update *update, struct part *part,
                         const char *why)
 {
-    refuse_waiting(core, update, part, CODE_NOT_FOUND, why);
-    if (part->kind == PART_CHECKPOINT)
-        tombstones_note(core, part->job->name, part->uid);
+    part_refuse_waiting(core, update, part, CODE_NOT_FOUND, why);
     remove_part(core, part);
+}
+
+/* The runs of gradient shards end only when a user deletes the job: a worker that abandons its new
+ * job must not delete a trained model. The job's own run comes last, so that nothing evicts it. */
+static void note_deleted_runs(struct core *core, const struct event *event,
+                              const struct part *named)
+{
+    const struct job *job = named->job;
+    const struct name_scope scope = event->peer->scope;
+    list_each (link, &job->parts) {
+        const struct part *part = list_entry(link, struct part, of_job);
+        if (part->kind == PART_GRADIENT_SHARD && event->part == NULL && !event->abandons)
+            tombstones_note(core, scope, job->name, part->placement.run, TOMBSTONE_DELETED);
+    }
+    if (job->elastic != NULL && (event->part == NULL || named == job->elastic->part))
+        tombstones_note(core, scope, job->name, job->elastic->part->uid, TOMBSTONE_DELETED);
 }
 
 void remove_job_request(struct core *core, const struct event *event, struct update *update,
@@ -89,8 +103,7 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
     }
     if (event->part == NULL)
         job_forget_losses(core, named->job->name);
-    if (event->part == NULL && !event->abandons)
-        tombstones_note_related(core, named->job);
+    note_deleted_runs(core, event, named);
     list_each (link, &named->job->parts) {
         struct part *part = list_entry(link, struct part, of_job);
         if (event->part == NULL || part == named)
@@ -134,7 +147,7 @@ void remove_all_requests(struct core *core, struct update *update)
     core->stopping = true;
     list_each (link, &core->parts) {
         struct part *part = list_entry(link, struct part, link);
-        refuse_waiting(core, update, part, CODE_UNAVAILABLE, "the server is stopping");
+        part_refuse_waiting(core, update, part, CODE_UNAVAILABLE, "the server is stopping");
         results_free_spare(core, part);
     }
 }

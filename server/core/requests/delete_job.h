@@ -8,7 +8,11 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
                         struct reply *reply);
 void remove_part(struct core *core, struct part *part);
 
-/* Also refuses the requests that wait for the part, with CODE_NOT_FOUND. */
+/* Refuses the pushes, pulls, reads and claims that wait for the part. */
+void part_refuse_waiting(struct core *core, struct update *update, struct part *part,
+                         enum code code, const char *why);
+
+/* Removes the part, and refuses its waiting requests with CODE_NOT_FOUND. Writes no tombstone. */
 void remove_part_in_use(struct core *core, struct update *update, struct part *part,
                         const char *why);
 

@@ -7,7 +7,3 @@
 
 void health_check_answer(struct core *core, const struct event *event, struct update *update,
                          struct reply *reply);
-
-/* Applies the tombstones of a CreateJob. CODE_NOT_FOUND: the run of the new part was deleted. */
-MUST_USE enum code tombstones_apply(struct core *core, struct update *update,
-                                    const struct part_spec *spec, struct error *error);

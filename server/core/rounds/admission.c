@@ -253,7 +253,7 @@ static uint64_t held_by_all(const struct core *core, const struct quota *quota)
     uint64_t bytes = 0;
     list_each (link, &core->jobs) {
         const struct job *job = list_entry(link, struct job, link);
-        if (quota->n == 0 || strncmp(job->name, quota->job, quota->n) == 0)
+        if (name_is_in_scope(job->first_name, (struct name_scope){quota->job, quota->n}))
             bytes += held_by(core, job);
     }
     return bytes;

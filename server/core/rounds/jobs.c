@@ -112,6 +112,17 @@ struct part *parts_need(const struct core *core, const char *job, const char *na
     return NULL;
 }
 
+void job_rename(struct core *core, const struct part *only_part, const char *name)
+{
+    struct job *job = only_part->job;
+    must(job->n_parts == 1 && core_find_job(core, name) == NULL);
+    snprintf(job->name, sizeof job->name, "%s", name);
+    list_remove(&job->bucket);
+    list_append(job_bucket(core, job->name), &job->bucket);
+    record_add(core, only_part, &job->renamed,
+               (struct record){.kind = RECORD_RENAMED, .new_name = job->name});
+}
+
 /* -- Workers -- */
 
 void job_leave(struct core *core, struct peer *peer, struct job *job)
@@ -186,6 +197,7 @@ static struct job *job_new(const char *name)
     if (job == NULL)
         return NULL;
     snprintf(job->name, sizeof job->name, "%s", name);
+    memcpy(job->first_name, job->name, sizeof job->name);
     list_init(&job->parts);
     list_init(&job->waiting_for_memory);
     list_init(&job->changed);

@@ -19,6 +19,9 @@ void job_forget_losses(struct core *core, const char *job);
 MUST_USE enum code parts_add(struct core *core, const char *job, struct part *part, uint64_t id,
                              uint64_t round, uint64_t now_ms, struct error *error);
 
+/* Gives an unused name to a job that has one part. */
+void job_rename(struct core *core, const struct part *only_part, const char *name);
+
 /* The peer is a worker of the job from now on, unless it only reads. */
 void job_use(struct core *core, struct peer *peer, struct job *job);
 

@@ -42,6 +42,9 @@ struct job {
     uint64_t waiting_numbers;     /* nodes and dimensions in all waiting pulls of the job */
     uint64_t refused[CODE_COUNT]; /* number of refused requests, by code */
     char name[LIMIT_NAME + 1];
+    /* The name at the job's creation. Quotas use it, so that a renamed job stays in its quota. */
+    char first_name[LIMIT_NAME + 1];
+    struct record renamed; /* RECORD_RENAMED */
 };
 
 void job_unref(struct job *job);

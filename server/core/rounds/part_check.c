@@ -15,6 +15,17 @@ size_t name_span(const char *name)
     return strspn(name, "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-");
 }
 
+bool job_name_is_valid(const char *name)
+{
+    const size_t n = name_span(name);
+    return n > 0 && n <= LIMIT_NAME && name[n] == '\0';
+}
+
+bool name_is_in_scope(const char *name, struct name_scope scope)
+{
+    return scope.n == 0 || strncmp(name, scope.prefix, scope.n) == 0;
+}
+
 /* `what` is the beginning of the error message. */
 static enum code check_name(const char *what, const char *name, struct error *error)
 {

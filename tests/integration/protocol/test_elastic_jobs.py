@@ -45,6 +45,9 @@ class ElasticCase(ServerCase):
     def setUp(self):
         super().setUp()
         self.job = self.name()
+        self.create_parts()
+
+    def create_parts(self):
         for spec in (training_spec(self.job), means_spec(self.job)):
             self.expect(self.conn.call("create_job", spec=spec), OK)
 
@@ -223,8 +226,6 @@ class BadInput(ElasticCase):
         ):
             reply = self.conn.call("create_job", spec=training_spec(job, **changes))
             self.expect(reply, code, words)
-        reply = self.conn.call("create_job", spec=training_spec(job), tombstones=[1] * 9)
-        self.expect(reply, wire.INVALID_ARGUMENT, "at most 8 tombstones")
         self.assertNotIn(job, self.conn.call("list_jobs").result.jobs)
 
     def test_wrong_means_leave_room_for_the_right_ones(self):
@@ -347,15 +348,6 @@ class BadInput(ElasticCase):
         self.push(self.job, [right], wire.INVALID_ARGUMENT, part="checkpoint")  # names no blob
         self.assertEqual(self.save(0, [data]), [0])
         self.assertEqual(self.load()[1], [data])
-
-
-class Deletion(ElasticCase):
-    def test_only_a_user_ends_a_run_that_is_being_recovered(self):
-        for abandon, code in ((True, OK), (False, wire.NOT_FOUND)):
-            order = self.claim(50, wire.WANT_CHECKPOINT, state_hash=1, run=77).order
-            self.assertEqual(order, wire.SAVE)
-            self.expect(self.conn.call("delete_job", job=self.job, abandon=abandon), OK)
-            self.expect(self.conn.call("create_job", spec=training_spec(self.job), run=77), code)
 
 
 class PlacementCase(ElasticCase):
@@ -535,7 +527,13 @@ class Rights(test_tokens.TokenCase):
             self.assertEqual(ops, allowed, rules)
 
     def test_a_reader_cannot_delete_by_a_health_check(self):
-        for fields in ({}, {"behind": 1}, {"replaced": 1}, {"tombstones": [1]}):
+        for fields in (
+            {},
+            {"behind": 1},
+            {"replaced": 1},
+            {"tombstones": [1]},
+            {"superseded": [1]},
+        ):
             health_check = new("HealthCheck", **fields)
             self.assertEqual(
                 self.is_allowed(["role=reader"], "load", job="a", health_check=health_check),

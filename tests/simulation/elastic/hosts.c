@@ -131,7 +131,7 @@ static void host_step(struct host *host, struct event first)
         list_each (link, &update.records) {
             const struct record *record = list_entry(link, struct record, link);
             if (record->kind == RECORD_TOMBSTONE)
-                deletions_add(&host->disk.deletions, record->round);
+                deletions_add(&host->disk.deletions, record->tombstone.run);
             world.n_placements += record->kind == RECORD_PART && record->spec->name[0] == '\0';
         }
         list_each (link, &update.actions) {
