@@ -1,60 +1,41 @@
-/* gradfoldctl export writes the newest checkpoint of an elastic job as .npz. The file gets its name
- * only when it is complete. */
-#include <errno.h>
-#include <fcntl.h>
+/* gradfoldctl export writes the newest checkpoint of an elastic job as a safetensors file. */
 #include <inttypes.h>
-#include <stdlib.h>
-#include <string.h>
+#include <stdio.h>
 #include <unistd.h>
 
-#include "checkpoint_file.h"
 #include "command.h"
 #include "interrupt.h"
+#include "safetensors/checkpoint_file.h"
 
 const struct command_option export_options[] = {
     {.name = "force", .letter = 'f', .kind = OPTION_SWITCH, .help = "replace an existing file"},
+    {.name = "subtree",
+     .value = "KEY",
+     .kind = OPTION_TEXT,
+     .help = "write only this part of the state, such as model"},
     OPTION_SERVER,
     OPTION_TIMEOUT,
     OPTION_QUIET,
     OPTION_HELP,
 };
 
-/* Returns NULL, or why the checkpoint cannot be written. */
-static const char *export_arrays(FILE *file, const gf_checkpoint *checkpoint)
+static bool export_is_interrupted(void)
 {
-    const char *wrong = checkpoint_file_write(file, checkpoint);
-    if (wrong == NULL && (fflush(file) != 0 || ferror(file) || fsync(fileno(file)) != 0))
-        return strerror(errno);
-    return wrong;
-}
-
-static bool export_rename(const char *from, const char *to, bool replaces)
-{
-    if (renameat2(AT_FDCWD, from, AT_FDCWD, to, replaces ? 0 : RENAME_NOREPLACE) == 0)
-        return true;
-    return errno == EINVAL && link(from, to) == 0; /* NFS has no RENAME_NOREPLACE */
+    return interrupt_wait(-1, 0) < 0;
 }
 
 static enum exit_status export_file(const gf_checkpoint *checkpoint, const char *path,
-                                    bool replaces)
+                                    const struct command_line *line)
 {
-    char *temporary;
-    if (asprintf(&temporary, "%s.%ld.tmp", path, (long)getpid()) < 0)
-        return print_no_memory();
+    const struct checkpoint_file_options options = {.subtree = command_line_text(line, "subtree"),
+                                                    .replaces = command_line_on(line, "force"),
+                                                    .is_cancelled = export_is_interrupted};
+    struct error error;
     interrupt_catch(); /* so that Ctrl-C leaves no temporary file */
-    FILE *file = fopen(temporary, "wxe");
-    const char *wrong = file == NULL ? strerror(errno) : export_arrays(file, checkpoint);
-    if (file != NULL && fclose(file) != 0 && wrong == NULL)
-        wrong = strerror(errno);
-    const bool is_interrupted = interrupt_wait(-1, 0) < 0;
-    if (wrong == NULL && !is_interrupted && !export_rename(temporary, path, replaces))
-        wrong = strerror(errno);
-    if (file != NULL)
-        unlink(temporary);
-    free(temporary);
-    if (wrong != NULL)
-        return print_failure(STATUS_FILE, "cannot write '%s': %s", path, wrong);
-    return is_interrupted ? STATUS_INTERRUPTED : STATUS_DONE;
+    if (checkpoint_file_write(path, checkpoint, &options, &error))
+        return STATUS_DONE;
+    return print_failure(export_is_interrupted() ? STATUS_INTERRUPTED : STATUS_FILE,
+                         "cannot write '%s': %s", path, error.message);
 }
 
 enum exit_status export_command(const struct command_line *line)
@@ -75,7 +56,7 @@ enum exit_status export_command(const struct command_line *line)
                             "export job", job);
     gf_close(client);
     if (status == STATUS_DONE)
-        status = export_file(checkpoint, path, replaces);
+        status = export_file(checkpoint, path, line);
     if (status == STATUS_DONE && !command_line_on(line, "quiet"))
         printf("%s has the state of job %s after %" PRIu64 " step%s\n", path, job, checkpoint->step,
                text_plural(checkpoint->step));

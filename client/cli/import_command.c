@@ -2,8 +2,8 @@
  * checked before the job is made. */
 #include <inttypes.h>
 
-#include "checkpoint_file.h"
 #include "command.h"
+#include "safetensors/checkpoint_file.h"
 
 const struct command_option import_options[] = {
     OPTION_SERVER,
@@ -12,13 +12,15 @@ const struct command_option import_options[] = {
     OPTION_HELP,
 };
 
-static void print_imported(const char *job, const char *path, const gf_checkpoint *checkpoint)
+static void print_imported(const char *job, const char *path, const struct checkpoint_file *file)
 {
+    const gf_checkpoint *checkpoint = &file->checkpoint;
     printf("job %s begins with the state of %s after %" PRIu64 " step%s\n", job, path,
            checkpoint->step, text_plural(checkpoint->step));
+    if (!file->has_checksum)
+        printf("The file has no checksum, so its values were not checked for damage.\n");
     if (checkpoint->state.tree_definition == NULL)
-        printf("Only a program in C can resume this job: the file lacks the array " TREE_ENTRY
-               ". For Python, export the original job again.\n");
+        printf("Only a program in C can resume this job: the file lacks the metadata 'tree'.\n");
 }
 
 enum exit_status import_command(const struct command_line *line)
@@ -29,9 +31,10 @@ enum exit_status import_command(const struct command_line *line)
     struct checkpoint_file file;
     gf_client *client = NULL;
     gf_error error;
+    struct error reason;
     enum exit_status status = STATUS_DONE;
-    if (!checkpoint_file_read(&file, path))
-        status = print_failure(STATUS_FILE, "cannot read '%s': %s", path, file.npz.error);
+    if (!checkpoint_file_read(&file, path, &reason))
+        status = print_failure(STATUS_FILE, "cannot read '%s': %s", path, reason.message);
     if (status == STATUS_DONE)
         status = command_connect(command_line_text(line, "server"), line, &client);
     if (status == STATUS_DONE)
@@ -39,7 +42,7 @@ enum exit_status import_command(const struct command_line *line)
                             NULL, "import job", job);
     gf_close(client);
     if (status == STATUS_DONE && !command_line_on(line, "quiet"))
-        print_imported(job, path, &file.checkpoint);
+        print_imported(job, path, &file);
     checkpoint_file_free(&file);
     return status;
 }

@@ -5,7 +5,6 @@
 #include <limits.h>
 #include <string.h>
 
-#include "checkpoint_file.h"
 #include "command.h"
 
 struct command {
@@ -33,9 +32,9 @@ static const struct command commands[] = {
      "NOT_FOUND. If one job cannot be deleted, the others still are.",
      RUN(delete)},
     {"export", "write the checkpoint of an elastic job to a file", "JOB FILE", "JOB", 2,
-     "Writes the newest checkpoint of an elastic job as .npz, for numpy.load() and\n"
-     "for the command import. The array " STEP_ENTRY " has its step, and " TREE_ENTRY " the\n"
-     "nesting of the state. bfloat16 is written as its bits, in uint16.",
+     "Writes the newest checkpoint of an elastic job as a safetensors file, with its\n"
+     "step in the metadata. With --subtree, the names in the file lack the prefix\n"
+     "KEY, as from_pretrained() needs. The command import needs the whole state.",
      RUN(export)},
     {"import", "begin an elastic job from an exported checkpoint", "JOB FILE", "JOB", 2,
      "Begins a new elastic job with the checkpoint in FILE, which the command export\n"

@@ -286,7 +286,7 @@ def test_a_program_of_the_user_trains_in_containers_and_its_model_is_exported(ne
         cp gradfold/client/examples/digits.h gradfold/tests/support/data/digits.csv src
         sed '{edits}' gradfold/client/examples/worker.c >src/net.c
         {pasted("docs/elastic.md", "--scale net=3")}
-        grep -q weights.npy net.npz"""
+        grep -q '"weights":' net.safetensors"""
     )
     assert weights_in(log) == 3 * weights_in(log)[:1] != [], log
 

@@ -1,11 +1,13 @@
-# Tests export_command.c, npz.c.
+# Tests export_command.c, checkpoint_writer.c, stored_array.c.
 """How gradfoldctl exports an elastic job."""
 
 import os
-import zipfile
+from pathlib import Path
 
 import numpy as np
 import pytest
+import tensor_file
+import xxhash
 from tool import FILE, USAGE, Case, node, numbers
 
 import gradfold
@@ -31,6 +33,7 @@ class ElasticJobs(Case):
             loop.mean()
 
     def test_export_has_the_bits_of_each_type(self):
+        safetensors = pytest.importorskip("safetensors")
         state = {
             "w": np.array([[-0.0, np.nan, 1]] * 2, np.float32),
             "step": np.array(77, np.int32),
@@ -39,18 +42,35 @@ class ElasticJobs(Case):
             "key": np.array([1, 2**32 - 1], np.uint32),
             "empty": np.zeros((0, 3)),
         }
-        self.train(state, 5)
-        self.assertIn("after 5 steps", self.output("export", self.job, "a.npz"))
-        with zipfile.ZipFile(self.path("a.npz")) as archive:
-            self.assertIsNone(archive.testzip())
-        expected = state | {"__step__": np.array(5)}
-        with np.load(self.path("a.npz")) as file:
-            arrays = dict(file)
-            self.assertIn(b'"half"', arrays.pop("__tree__").tobytes())
-            self.assertEqual(
-                {name: (a.dtype, a.shape, a.tobytes()) for name, a in arrays.items()},
-                {name: (a.dtype, a.shape, a.tobytes()) for name, a in expected.items()},
-            )
+        scalars = {"lr": 0.25, "epoch": -3, "warm": True}
+        self.train(state | scalars | {"z": np.array([1 + 2j]), "text": np.array(b"ab")}, 5)
+        self.assertIn("after 5 steps", self.output("export", self.job, "a.safetensors"))
+        checksum = xxhash.xxh3_64_intdigest(Path(self.path("a.safetensors")).read_bytes()[:-8])
+        expected = state | {
+            "z": np.array([[1.0, 2.0]]),
+            "text": np.frombuffer(b"ab", np.uint8),
+            "gradfold.checksum": np.array([checksum], np.uint64).view(np.uint8),
+        }
+        with safetensors.safe_open(self.path("a.safetensors"), "numpy") as file:
+            metadata, names = file.metadata(), file.keys()
+            arrays = {name: file.get_tensor(name) for name in names}
+        self.assertEqual(
+            {name: (a.dtype, a.shape, a.tobytes()) for name, a in arrays.items()},
+            {name: (a.dtype, a.shape, a.tobytes()) for name, a in expected.items()},
+        )
+        self.assertEqual(metadata["step"], "5")
+        self.assertEqual([metadata[f"number.{key}"] for key in scalars], ["0.25", "-3", "true"])
+
+    def test_tensors_are_aligned_and_listed_by_offset(self):
+        self.train({dtype: np.ones(3, dtype) for dtype in ("u1", "f2", "f8", "f4")}, 1)
+        self.output("export", self.job, "a.safetensors")
+        header, data = tensor_file.read(self.path("a.safetensors"))
+        del header["__metadata__"]
+        self.assertEqual((os.path.getsize(self.path("a.safetensors")) - len(data)) % 8, 0)
+        self.assertEqual(
+            [(name, tensor["data_offsets"][0]) for name, tensor in header.items()],
+            [("f8", 0), ("f4", 24), ("f2", 36), ("u1", 42), ("gradfold.checksum", 45)],
+        )
 
     def test_python_reads_a_checkpoint_without_joining_the_job(self):
         self.train({"model": {"w": np.ones(2)}, "flags": np.array([True, False])}, 5)
@@ -61,29 +81,52 @@ class ElasticJobs(Case):
         values = {name: array.tolist() for name, array in arrays.items()}
         self.assertEqual((step, values), (5, {"model.w": [1, 1], "flags": [True, False]}))
 
-    def test_export_writes_bfloat16_as_uint16(self):
+    def test_export_has_the_types_that_numpy_lacks(self):
         torch = pytest.importorskip("torch")
-        self.train({"w": torch.tensor([1.5, -2], dtype=torch.bfloat16)}, 1)
-        self.output("export", self.job, "a.npz")
-        with np.load(self.path("a.npz")) as arrays:
-            self.assertEqual(arrays["w"].dtype, np.uint16)
-            self.assertEqual(arrays["w"].tolist(), [0x3FC0, 0xC000])
-            self.assertEqual(arrays["__bfloat16__"].tobytes(), b"w\0")
+        load_file = pytest.importorskip("safetensors.torch").load_file
+        dtypes = torch.bfloat16, torch.float8_e4m3fn, torch.float8_e5m2
+        self.train({str(dtype): torch.tensor([1.5, -2]).to(dtype) for dtype in dtypes}, 1)
+        self.output("export", self.job, "a.safetensors")
+        self.output("import", f"{self.job}-copy", "a.safetensors")
+        self.output("export", f"{self.job}-copy", "b.safetensors")
+        for dtype in dtypes:
+            tensor = load_file(self.path("b.safetensors"))[str(dtype)]
+            self.assertEqual((tensor.dtype, tensor.tolist()), (dtype, [1.5, -2]))
+
+    @pytest.mark.slow
+    def test_from_pretrained_loads_the_subtree_of_a_gpt2(self):
+        torch = pytest.importorskip("torch")
+        transformers = pytest.importorskip("transformers")
+        config = transformers.GPT2Config(n_layer=2, n_head=2, n_embd=8, vocab_size=32)
+        config.save_pretrained(self.folder)
+        model = transformers.GPT2LMHeadModel(config)
+        weights = dict(model.named_parameters())  # as in the state of a Trainer
+        self.train({"model": model, "weights": weights, "model_average": torch.ones(2)}, 1)
+        for subtree in "model", "weights":
+            self.output("export", "-f", "--subtree", subtree, self.job, "model.safetensors")
+            loaded, problems = type(model).from_pretrained(self.folder, output_loading_info=True)
+            self.assertFalse(any(problems.values()), problems)
+            torch.testing.assert_close(loaded.state_dict(), model.state_dict(), rtol=0, atol=0)
 
     def test_export_replaces_a_file_only_if_asked(self):
         self.train({"w": np.ones(2)}, 1)
-        self.write("a.npz", "old")
-        self.assertIn("--force", self.error("export", self.job, "a.npz", status=FILE))
-        self.assertEqual(os.path.getsize(self.path("a.npz")), 3)
-        self.assertEqual(self.output("export", "-q", "-f", self.job, "a.npz"), "")
-        self.assertTrue(zipfile.is_zipfile(self.path("a.npz")))
-        self.assertEqual(os.listdir(self.folder), ["a.npz"])
+        self.write("a.safetensors", "old")
+        self.assertIn("--force", self.error("export", self.job, "a.safetensors", status=FILE))
+        self.assertEqual(os.path.getsize(self.path("a.safetensors")), 3)
+        self.assertEqual(self.output("export", "-q", "-f", self.job, "a.safetensors"), "")
+        self.assertEqual(
+            tensor_file.tensor_bytes(self.path("a.safetensors"), "w"), np.ones(2).tobytes()
+        )
+        self.assertEqual(os.listdir(self.folder), ["a.safetensors"])
 
     def test_a_failed_export_leaves_no_file(self):
-        self.train({"w" * 70_000: np.ones(2)}, 1)
+        self.train({"weights": np.ones(2)}, 1)
         plain = self.create([node("a", "f32", [1])])
-        self.assertIn("is longer than", self.error("export", self.job, "a.npz", status=FILE))
-        self.assertIn("no checkpoint", self.error("export", plain, "a.npz"))
-        self.assertIn("NOT_FOUND", self.error("export", "nowhere", "a.npz"))
+        self.assertIn(
+            "begins with 'w.'",
+            self.error("export", "--subtree=w", self.job, "a.safetensors", status=FILE),
+        )
+        self.assertIn("no checkpoint", self.error("export", plain, "a.safetensors"))
+        self.assertIn("NOT_FOUND", self.error("export", "nowhere", "a.safetensors"))
         self.assertIn("FILE is missing", self.error("export", self.job, status=USAGE))
         self.assertEqual(os.listdir(self.folder), [])

@@ -1,24 +1,20 @@
-# Tests import_command.c, checkpoint_file.c, npz_reader.c, crc32.c.
+# Tests import_command.c, checkpoint_reader.c.
 """How gradfoldctl begins an elastic job from an exported checkpoint."""
 
-import io
 import json
-import os
 import pathlib
 import subprocess
-import warnings
-import zipfile
-from unittest import mock
 
 import numpy as np
 import pytest
+import tensor_file
 from server import Server
-from tool import DONE, FILE, SECONDS, USAGE, Case, binary, node, numbers
+from tool import FILE, SECONDS, USAGE, Case, binary, node, numbers
 
 import gradfold
 
 LIKE = {"w": np.zeros(3, np.float32)}
-STEP = np.array(5)
+TENSOR = {"dtype": "F32", "shape": [3], "data_offsets": [0, 12]}
 
 
 def new_state():
@@ -27,12 +23,6 @@ def new_state():
 
 def bits(state):
     return state["model"]["w"].tobytes(), state["updates"]
-
-
-def npy(array):
-    file = io.BytesIO()
-    np.save(file, array)
-    return file.getvalue()
 
 
 class Import(Case):
@@ -55,11 +45,9 @@ class Import(Case):
         return state, min(made, default=None)
 
     def export(self, state=None):
-        """Writes a.npz after 5 steps, and returns its arrays."""
+        """Writes a.safetensors after 5 steps."""
         self.train(self.old, 5, state)
-        self.output("export", self.old, "a.npz")
-        with np.load(self.path("a.npz")) as arrays:
-            return dict(arrays)
+        self.output("export", self.old, "a.safetensors")
 
     def content(self, name):
         return pathlib.Path(self.path(name)).read_bytes()
@@ -68,14 +56,14 @@ class Import(Case):
         """Imports the file, and returns the content of its export."""
         job = f"trip-{next(numbers)}"
         self.output("import", job, name)
-        self.output("export", "--force", job, "again.npz")
-        return self.content("again.npz")
+        self.output("export", "--force", job, "again.safetensors")
+        return self.content("again.safetensors")
 
     def test_an_imported_job_ends_with_the_undisturbed_bits(self):
         self.export()
         self.assertEqual(
-            self.output("import", self.new, "a.npz"),
-            f"job {self.new} begins with the state of a.npz after 5 steps\n",
+            self.output("import", self.new, "a.safetensors"),
+            f"job {self.new} begins with the state of a.safetensors after 5 steps\n",
         )
         state, first_step = self.train(self.new, 14)
         self.assertEqual((bits(state), first_step), (bits(self.train(self.old, 14)[0]), 5))
@@ -83,11 +71,11 @@ class Import(Case):
     def test_the_first_worker_sets_the_settings_and_restarts_keep_them(self):
         self.export()
         options = {"microbatches": 7, "checkpoint_every": 3, "settings": "lr=2"}
-        self.output("import", self.new, "a.npz")
+        self.output("import", self.new, "a.safetensors")
         expected, _ = self.train(self.new, 12, **options)
         self.server = Server("--state-dir", self.path("state")).start()
         self.addCleanup(self.server.kill)
-        self.output("import", self.new, "a.npz")
+        self.output("import", self.new, "a.safetensors")
         self.server.kill()
         with Server("--state-dir", self.path("state")) as self.server:
             self.assertEqual(self.train(self.new, 8, **options)[1], 5)
@@ -105,62 +93,61 @@ class Import(Case):
             "time": np.array([1], "M8[ns]"),
             "empty": np.zeros((0, 3)),
             "large": np.arange(100_000.0),
-            "__step__": np.array(77),
-            "__step___": np.array(78),
-            "__tree__": np.array(79),
+            "complex": np.array([1 + 2j], np.complex64),
+            "big-endian": np.array([1.5], ">f4"),
+            "numbers": [0.1, -0.0, 5e-324, 1e300, -np.inf, np.nan, 2**63 - 1, 2**70, False, 1j],
+            'a"\\\n': np.array(76),
+            "__metadata__": np.array(77),
+            "__metadata___": np.array(78),
+            "gradfold": {"checksum": np.array(79)},
         }
-        arrays = self.export(new_state() | more)
-        self.assertEqual((arrays["__step__"], arrays["__step___"]), (5, 77))
-        self.assertEqual(self.round_trip("a.npz"), self.content("a.npz"))
-        self.output("import", self.new, "a.npz")
+        self.export(new_state() | more)
+        self.assertEqual(self.round_trip("a.safetensors"), self.content("a.safetensors"))
+        self.output("import", self.new, "a.safetensors")
         state, _ = self.train(self.new, 6)
         self.assertEqual({key: repr(state[key]) for key in more}, {k: repr(more[k]) for k in more})
 
-    def test_a_round_trip_keeps_the_types_that_numpy_cannot_tell(self):
-        halves = np.array([0x3FC0], np.uint16)
-        lists = {"__bfloat16__": b"a\0c\0", "__untyped__": b"raw\0"}
-        arrays = {"a": halves, "b": halves, "c": halves, "w": LIKE["w"], "raw": LIKE["w"]}
-        arrays |= {name: np.frombuffer(names, np.uint8) for name, names in lists.items()}
-        np.savez(self.path("a.npz"), __step__=STEP, **arrays)
-        with np.load(io.BytesIO(self.round_trip("a.npz"))) as exported:
-            self.assertEqual({name: exported[name].tobytes() for name in lists}, lists)
+    def test_the_safetensors_package_can_repair_a_weight(self):
+        safe_open = pytest.importorskip("safetensors").safe_open
+        files = pytest.importorskip("safetensors.numpy")
+        self.export()
+        with safe_open(self.path("a.safetensors"), "numpy") as file:
+            metadata = file.metadata() | {"number.updates": "7"}
+        arrays = files.load_file(self.path("a.safetensors"))
+        arrays["model.w"] = np.array([1, 42, 3], np.float32)
+        files.save_file(arrays, self.path("b.safetensors"), metadata)
+        message = self.error("import", self.new, "b.safetensors", status=FILE)
+        self.assertIn("without the tensor 'gradfold.checksum'", message)
+        del arrays["gradfold.checksum"]
+        files.save_file(arrays, self.path("b.safetensors"), metadata)
+        self.assertIn("no checksum", self.output("import", self.new, "b.safetensors"))
+        self.assertEqual(bits(self.train(self.new, 5)[0]), (arrays["model.w"].tobytes(), 7))
 
-    def test_numpy_can_repair_a_weight(self):
-        arrays = self.export()
-        arrays["model.w"][1] = 42
-        np.savez(self.path("b.npz"), **arrays)
-        self.output("import", self.new, "b.npz")
-        state, _ = self.train(self.new, 5)
-        self.assertEqual(bits(state), (arrays["model.w"].tobytes(), 5))
+    def write_file(self, tensors, size, **metadata):
+        header = {"__metadata__": {"step": "5"} | metadata} | tensors
+        tensor_file.write(self.path("b.safetensors"), header, bytes(size))
 
-    def test_zip64_is_read(self):
-        arrays = self.export()
-        with mock.patch.object(zipfile, "ZIP64_LIMIT", 10):
-            np.savez(self.path("b.npz"), **arrays)
-        self.assertIn(b"PK\6\6", self.content("b.npz"))
-        self.assertEqual(self.round_trip("b.npz"), self.content("a.npz"))
-
-    def test_python_is_told_to_export_a_file_without_a_tree_again(self):
-        np.savez(self.path("a.npz"), w=LIKE["w"], __step__=STEP)
-        self.assertIn("export the original job again", self.output("import", self.new, "a.npz"))
-        with self.assertRaisesRegex(ValueError, "export the original job again"):
+    def test_python_cannot_resume_a_file_without_a_tree(self):
+        self.write_file({"w": TENSOR}, 12)
+        self.assertIn("Only a program in C", self.output("import", self.new, "b.safetensors"))
+        with self.assertRaisesRegex(ValueError, "without the metadata 'tree'"):
             self.train(self.new, 6)
 
     def test_a_name_that_exists_is_refused(self):
         self.export()
-        command = [binary(), "import", "-q", self.new, self.path("a.npz")]
+        command = [binary(), "import", "-q", self.new, self.path("a.safetensors")]
         subprocess.run(command, env=self.environment(), check=True, timeout=SECONDS)
         for job in (self.old, self.new, self.create([node("a", "f32", [1])])):
-            self.assertIn("Take another name", self.error("import", job, "a.npz"))
+            self.assertIn("Take another name", self.error("import", job, "a.safetensors"))
         self.assertEqual(self.train(self.new, 6)[1], 5)
         self.output("delete", self.old)
-        self.output("import", self.old, "a.npz")
+        self.output("import", self.old, "a.safetensors")
         self.assertEqual(self.train(self.old, 6)[1], 5)
         self.assertIn("FILE is missing", self.error("import", self.new, status=USAGE))
 
     def test_a_job_is_shown_before_its_first_worker(self):
         self.export()
-        self.output("import", self.new, "a.npz")
+        self.output("import", self.new, "a.safetensors")
         self.assertRegex(self.output("status", self.new), rf"{self.new} +step 5 +- +5 +0 ")
         self.assertIn("a checkpoint, but no gradients", self.output("describe", self.new))
         job = json.loads(self.server.http(f"/v1/jobs/{self.new}"))
@@ -168,51 +155,40 @@ class Import(Case):
         self.assertIn(self.new, self.server.http("/metrics"))
 
     def test_a_wrong_file_is_explained_and_makes_no_job(self):
-        step = ("__step__.npy", npy(STEP))
-        weights = npy(np.ones(3, np.float32))
-        cases = {
-            "'__step__' is missing": [("w.npy", weights)],
-            "one int64": [("__step__.npy", npy(np.array(-1)))],
-            "Fortran order": [step, ("w.npy", npy(np.ones((2, 3)).T))],
-            "objects": [step, ("w.npy", npy(np.array([None])))],
-            "does not fit its shape": [step, ("w.npy", weights.replace(b"(3,)", b"(4,)"))],
-            "no valid .npy header": [step, ("w.npy", weights[:20])],
-            "'?[2J' is no .npy": [step, ("\x1b[2J", weights)],
-            "two arrays": [step, step],
-            "bits as uint16": [
-                step,
-                ("w.npy", weights),
-                ("__bfloat16__.npy", npy(np.frombuffer(b"w\0", np.uint8))),
-            ],
-        }
-        for message, entries in cases.items():
-            with zipfile.ZipFile(self.path("a.npz"), "w") as archive, warnings.catch_warnings():
-                warnings.simplefilter("ignore")  # of the name that occurs twice
-                for name, content in entries:
-                    archive.writestr(name, content)
-            self.assertIn(message, self.error("import", self.new, "a.npz", status=FILE))
-        np.savez_compressed(self.path("a.npz"), __step__=STEP)
-        self.assertIn("is compressed", self.error("import", self.new, "a.npz", status=FILE))
-        os.truncate(self.path("a.npz"), 100)
-        self.assertIn("truncated", self.error("import", self.new, "a.npz", status=FILE))
-        np.savez(self.path("a.npz"), __step__=np.array(2**62))
-        self.assertIn("below 2^62", self.error("import", self.new, "a.npz"))
+        self.export()
+        exported = tensor_file.read(self.path("a.safetensors"))[0]["__metadata__"]
+        valid = {"model.w": TENSOR}
+        for message, tensors, size, metadata in [
+            ("'step' is missing", valid, 12, {"step": None}),
+            ("at least 0", valid, 12, {"step": "-1"}),
+            ("'arrays' is missing", valid, 12, {"arrays": None}),
+            ("not a JSON object", valid, 12, {"arrays": "["}),
+            ("number of the type I64", valid, 12, {"number.updates": "1.5"}),
+            ("truncated", valid, 11, {}),
+            ("after its last tensor", valid, 13, {}),
+            ("an overlap", valid | {"b": TENSOR}, 12, {}),
+            ("'model.w' is missing", {}, 0, {}),
+            ("'?[2J' is not part", valid | {"\x1b[2J": {"data_offsets": [12, 24]}}, 24, {}),
+            ("keep its type F32", {"model.w": TENSOR | {"dtype": "I32"}}, 12, {}),
+            ("keep its shape", {"model.w": TENSOR | {"shape": [1, 3]}}, 12, {}),
+            ("does not fit", {"model.w": TENSOR | {"data_offsets": [0, 8]}}, 8, {}),
+        ]:
+            self.write_file(tensors, size, **exported | metadata)
+            self.assertIn(message, self.error("import", self.new, "b.safetensors", status=FILE))
+        self.write("text", "some other file")
+        self.assertIn("not a safetensors", self.error("import", self.new, "text", status=FILE))
+        self.output("export", "--subtree=model", self.old, "part")
+        self.assertIn("without --subtree", self.error("import", self.new, "part", status=FILE))
+        self.write_file(valid, 12, step=str(2**62))
+        self.assertIn("below 2^62", self.error("import", self.new, "b.safetensors"))
         self.assertNotIn(self.new, self.json("jobs"))
 
     @pytest.mark.slow
-    def test_a_damaged_byte_is_refused_or_changes_nothing(self):
-        np.savez(self.path("a.npz"), __step__=STEP, w=np.arange(2.0))
-        whole = self.round_trip("a.npz")
+    def test_a_damaged_byte_is_refused(self):
+        self.export()
+        whole = self.content("a.safetensors")
         for offset in range(0, len(whole), 3):
             damaged = bytearray(whole)
             damaged[offset] ^= 1 << offset % 8
-            pathlib.Path(self.path("b.npz")).write_bytes(damaged)
-            command = [binary(), "import", "-q", self.new, self.path("b.npz")]
-            done = subprocess.run(
-                command, env=self.environment(), capture_output=True, timeout=SECONDS, check=False
-            )
-            self.assertIn(done.returncode, (DONE, FILE), (offset, done.stderr))
-            if done.returncode == DONE:
-                self.output("export", "--force", self.new, "again.npz")
-                self.assertEqual(self.content("again.npz"), whole, offset)
-                self.output("delete", self.new)
+            pathlib.Path(self.path("b.safetensors")).write_bytes(damaged)
+            self.error("import", self.new, "b.safetensors", status=FILE)

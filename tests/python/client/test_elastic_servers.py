@@ -11,6 +11,7 @@ import subprocess
 
 import numpy as np
 import pytest
+import tensor_file
 from harness import BUILD, Restartable, die_with_the_tests
 from server import Server, wait_until
 from small_disk import SmallDisk
@@ -289,8 +290,8 @@ def test_a_deletion_that_the_coordinator_has_missed_ends_its_run(cluster, tmp_pa
     assert "deleted on the servers that answer" in deleted.stderr
     coordinator.start()
     assert cluster.status() == []
-    exported = cluster.control("export", "job", tmp_path / "a.npz", "--server", cluster.address)
-    assert exported.returncode != 0 and not (tmp_path / "a.npz").exists()
+    exported = cluster.control("export", "job", tmp_path / "saved", "--server", cluster.address)
+    assert exported.returncode != 0 and not (tmp_path / "saved").exists()
     new = Worker(cluster.address)
     with pytest.raises(gradfold.NotFound, match="it was deleted"):
         list(rest)
@@ -307,10 +308,10 @@ def test_status_export_and_delete_see_one_job(cluster, tmp_path):
     former.start()
     (job,) = cluster.status()
     assert (job["step"], job["checkpoint_step"], job["state"]) == (10, 8, "running")
-    exported = cluster.control("export", "job", tmp_path / "a.npz", "--server", cluster.address)
+    exported = cluster.control("export", "job", tmp_path / "saved", "--server", cluster.address)
     assert "after 8 steps" in exported.stdout and not exported.stderr
-    assert np.load(tmp_path / "a.npz")["w"].tobytes() == expected(8)
-    taken = cluster.control("import", "job", tmp_path / "a.npz", "--server", cluster.address)
+    assert tensor_file.tensor_bytes(tmp_path / "saved", "w") == expected(8)
+    taken = cluster.control("import", "job", tmp_path / "saved", "--server", cluster.address)
     assert "job 'job' exists" in taken.stderr
     assert cluster.control("delete", "job", "--server", cluster.address).returncode == 0
     assert cluster.parts() == [[], [], []]

@@ -134,11 +134,11 @@ def test_the_elastic_loop_for_jax_fits_a_line_and_is_exported(tmp_path):
     script = """serve fit
         python3 fit.py & python3 fit.py
         wait $!
-        gradfoldctl export fit fit.npz
-        python3 -m zipfile --list fit.npz"""
+        gradfoldctl export fit fit.safetensors
+        grep -aoE '[a-z0-9.]+":[{]"dtype' fit.safetensors"""
     said = run_script(tmp_path, script)
     assert said.count("weights [1. 2. 3.]") == 2 and "computed twice" not in said, said
-    assert "params.w.npy" in said and "moments.0.mu.w.npy" in said, said
+    assert 'params.w"' in said and 'moments.0.mu.w"' in said, said
 
 
 @pytest.mark.slow

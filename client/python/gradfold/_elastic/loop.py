@@ -120,8 +120,7 @@ class _Callbacks:
         if not outline:
             raise ValueError(
                 "cannot load the checkpoint: it has no tree definition. Either a program in C has "
-                "written it, or it was imported from a file without __tree__. For such a file, "
-                "export the original job again, and import the new file"
+                "written it, or it was imported from a file without the metadata 'tree'"
             )
         saved_keys = set(state_trees.top_keys(outline))
         unknown = [key for key in self._state if key not in saved_keys]
@@ -216,7 +215,7 @@ def read_checkpoint(client: Client, job: str) -> ElasticCheckpoint:
         job: The name of the job.
 
     Returns:
-        The step, and the arrays that `gradfoldctl export` would write.
+        The step, and the arrays of the state by name.
 
     Raises:
         NotFound: There is no such job, or it has no checkpoint.

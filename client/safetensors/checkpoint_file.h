@@ -1,0 +1,48 @@
+/* The checkpoint of an elastic job as a safetensors file: the length of the header in 8 bytes, the
+ * header in JSON, and the tensors without gaps. docs/reference/commands.md lists the metadata.
+ *
+ * A function that returns false has set the reason in `error`, without the file's name. */
+#pragma once
+
+#include "base/error.h"
+#include "gradfold/elastic.h"
+
+#define CHECKSUM_TENSOR "gradfold.checksum" /* the last tensor: XXH3 of all bytes before it */
+
+struct checkpoint_file_options {
+    /* Writes only the arrays below this path, such as "model", and removes the path from their
+     * names. Such a file is for other programs, and cannot be read here. NULL: the whole state. */
+    const char *subtree;
+    const char *const *metadata; /* more metadata: key, value, key, value, NULL; may be NULL */
+    bool replaces;               /* an existing file is no error */
+    bool (*is_cancelled)(void);  /* is called between writes; may be NULL */
+};
+
+/* Writes directly from the memory of the arrays, in the way of whole_file.h. */
+bool checkpoint_file_write(const char *path, const gf_checkpoint *checkpoint,
+                           const struct checkpoint_file_options *options, struct error *error);
+
+struct checkpoint_file {
+    /* Its tree_definition is NULL if the file has none. If a different program has written the
+     * file, the data of the arrays may be unaligned. */
+    gf_checkpoint checkpoint;
+    bool has_checksum; /* false for an edited file. A wrong checksum is an error */
+
+    /* The memory that `checkpoint` points to. */
+    uint8_t *content;
+    struct json_t *header, *descriptions;
+    gf_array *arrays;
+    uint64_t *numbers;
+};
+
+/* Reads and checks the whole file. Call checkpoint_file_free() after both results. */
+bool checkpoint_file_read(struct checkpoint_file *file, const char *path, struct error *error);
+
+/* Like checkpoint_file_read(). content: from malloc(), given away. */
+bool checkpoint_file_parse(struct checkpoint_file *file, uint8_t *content, uint64_t bytes,
+                           struct error *error);
+
+/* NULL: the metadata lacks this key. */
+const char *checkpoint_file_metadata(const struct checkpoint_file *file, const char *key);
+
+void checkpoint_file_free(struct checkpoint_file *file);

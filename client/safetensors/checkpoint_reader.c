@@ -1,0 +1,276 @@
+/* Reads a checkpoint from a file that may be damaged, edited or hostile.
+ *
+ *   1. The tensors must fill the file without gaps or overlaps.
+ *   2. The checksum must be right, if there is one.
+ *   3. The metadata "arrays" describes the state, and the file must have just those arrays. Without
+ *      that metadata, each tensor is an array. */
+#include <errno.h>
+#include <string.h>
+#include <sys/stat.h>
+
+#include "base/body_hash.h"
+#include "safetensors/stored_array.h"
+
+struct tensor_range {
+    uint64_t begin, end;
+};
+
+struct file_reader {
+    struct checkpoint_file *file;
+    uint8_t *data; /* the bytes after the header */
+    uint64_t data_bytes;
+    json_t *unused; /* the tensors that no array has taken yet */
+    json_t *leaves; /* from python_leaves() */
+    struct error *error;
+};
+
+static const char *text_member(const json_t *object, const char *key)
+{
+    return json_string_value(json_object_get(object, key));
+}
+
+const char *checkpoint_file_metadata(const struct checkpoint_file *file, const char *key)
+{
+    return text_member(json_object_get(file->header, METADATA_KEY), key);
+}
+
+/* UINT64_MAX: the value is missing, negative or no integer. */
+static uint64_t unsigned_value(const json_t *value)
+{
+    const bool is_valid = json_is_integer(value) && json_integer_value(value) >= 0;
+    return is_valid ? (uint64_t)json_integer_value(value) : UINT64_MAX;
+}
+
+static struct tensor_range range_of_tensor(const json_t *tensor)
+{
+    const json_t *offsets = json_object_get(tensor, "data_offsets");
+    return (struct tensor_range){unsigned_value(json_array_get(offsets, 0)),
+                                 unsigned_value(json_array_get(offsets, 1))};
+}
+
+static int compare_tensor_ranges(const void *left, const void *right)
+{
+    const struct tensor_range *a = left, *b = right;
+    if (a->begin != b->begin)
+        return a->begin < b->begin ? -1 : 1;
+    return (a->end > b->end) - (a->end < b->end);
+}
+
+static bool parse_file_header(struct file_reader *reader, uint64_t bytes)
+{
+    struct checkpoint_file *file = reader->file;
+    uint64_t length = UINT64_MAX;
+    json_error_t reason;
+    if (bytes >= sizeof length)
+        memcpy(&length, file->content, sizeof length);
+    if (length > FILE_HEADER_BYTES_MAX || length > bytes - sizeof length)
+        return file_fail(reader->error, "the file is truncated, or is not a safetensors file");
+    file->header =
+        json_loadb((char *)file->content + sizeof length, length, JSON_REJECT_DUPLICATES, &reason);
+    if (!json_is_object(file->header))
+        return file_fail(reader->error, "the header is not a JSON object: %s",
+                         file->header == NULL ? reason.text : "it is a list");
+    reader->data = file->content + sizeof length + length;
+    reader->data_bytes = bytes - sizeof length - length;
+    reader->unused = json_copy(file->header);
+    if (json_object_size(reader->unused) != json_object_size(file->header))
+        return file_fail(reader->error, "no memory");
+    json_object_del(reader->unused, METADATA_KEY);
+    return true;
+}
+
+static bool check_tensor_ranges(struct file_reader *reader)
+{
+    struct tensor_range *ranges = calloc(json_object_size(reader->unused) + 1, sizeof *ranges);
+    size_t n = 0, adjacent = 0;
+    uint64_t end = 0;
+    if (ranges == NULL)
+        return file_fail(reader->error, "no memory");
+    for (void *at = json_object_iter(reader->unused); at != NULL;
+         at = json_object_iter_next(reader->unused, at))
+        ranges[n++] = range_of_tensor(json_object_iter_value(at));
+    qsort(ranges, n, sizeof *ranges, compare_tensor_ranges);
+    while (adjacent < n && ranges[adjacent].begin == end && ranges[adjacent].end >= end)
+        end = ranges[adjacent++].end;
+    free(ranges);
+    if (adjacent < n)
+        return file_fail(reader->error, "the offsets of the tensors have a gap or an overlap");
+    if (end > reader->data_bytes)
+        return file_fail(reader->error, "the file is truncated");
+    return end == reader->data_bytes ||
+           file_fail(reader->error, "the file has bytes after its last tensor");
+}
+
+static bool check_file_checksum(struct file_reader *reader, uint64_t bytes)
+{
+    struct checkpoint_file *file = reader->file;
+    uint64_t checksum;
+    memcpy(&checksum, file->content + bytes - sizeof checksum, sizeof checksum);
+    file->has_checksum = json_object_del(reader->unused, CHECKSUM_TENSOR) == 0;
+    if (file->has_checksum && checksum != xxh3(file->content, bytes - sizeof checksum, 0))
+        return file_fail(reader->error,
+                         "the checksum is wrong, so the file is damaged. If you have edited the "
+                         "file, save it without the tensor '" CHECKSUM_TENSOR "'");
+    return true;
+}
+
+static bool parse_metadata(struct file_reader *reader)
+{
+    struct checkpoint_file *file = reader->file;
+    const char *step = checkpoint_file_metadata(file, "step");
+    const char *arrays = checkpoint_file_metadata(file, "arrays");
+    if (checkpoint_file_metadata(file, "subtree") != NULL)
+        return file_fail(reader->error,
+                         "the file has only a part of a state. Export the job without --subtree");
+    if (step == NULL)
+        return file_fail(
+            reader->error,
+            "the metadata 'step' is missing. If you edit an exported file, keep all its metadata");
+    json_t *number = json_loads(step, JSON_DECODE_ANY, NULL);
+    file->checkpoint.step = unsigned_value(number);
+    json_decref(number);
+    if (file->checkpoint.step == UINT64_MAX)
+        return file_fail(reader->error, "the metadata 'step' must be an integer of at least 0");
+    file->checkpoint.state.tree_definition = checkpoint_file_metadata(file, "tree");
+    if (arrays == NULL && file->checkpoint.state.tree_definition != NULL)
+        return file_fail(reader->error, "the metadata 'arrays' is missing. If you edit an exported "
+                                        "file, keep all its metadata");
+    reader->leaves = python_leaves(file->checkpoint.state.tree_definition);
+    file->descriptions = arrays != NULL ? json_loads(arrays, JSON_REJECT_DUPLICATES, NULL)
+                                        : json_copy(reader->unused);
+    return json_is_object(file->descriptions) ||
+           file_fail(reader->error, "the metadata 'arrays' is not a JSON object");
+}
+
+/* Sets the array's type and shape. stored_array_init() checks their values. */
+static bool parse_description(gf_array *array, const json_t *description, struct error *error)
+{
+    const struct tensor_type *type = tensor_type_named(text_member(description, "dtype"));
+    const json_t *dimensions = json_object_get(description, "shape");
+    array->dtype = type != NULL ? type->dtype : 0;
+    array->typestr = type != NULL ? type->typestr : text_member(description, "typestr");
+    array->item_bytes =
+        type != NULL ? type->bytes : unsigned_value(json_object_get(description, "item_bytes"));
+    array->ndim = json_array_size(dimensions);
+    if (!json_is_array(dimensions) || array->ndim > FILE_DIMENSIONS_MAX)
+        return file_fail(error, "the array '%.100s' has an invalid shape", array->name);
+    uint64_t *shape = calloc(array->ndim + 1, sizeof *shape);
+    if (shape == NULL)
+        return file_fail(error, "no memory");
+    for (size_t d = 0; d < array->ndim; d++)
+        shape[d] = unsigned_value(json_array_get(dimensions, d));
+    array->shape = shape;
+    return true;
+}
+
+static bool take_stored_number(struct file_reader *reader, const struct stored_array *stored,
+                               size_t index)
+{
+    struct checkpoint_file *file = reader->file;
+    const char *text = checkpoint_file_metadata(file, stored->key);
+    file->arrays[index].data = &file->numbers[index];
+    if (text == NULL || !stored_number_parse(stored, text, &file->numbers[index]))
+        return file_fail(reader->error, "the metadata '%.100s' must be a number of the type %s",
+                         stored->key, stored->type->name);
+    return true;
+}
+
+static bool take_stored_tensor(struct file_reader *reader, const struct stored_array *stored,
+                               size_t index)
+{
+    const json_t *tensor = json_object_get(reader->unused, stored->key);
+    const struct tensor_range range = range_of_tensor(tensor);
+    if (tensor == NULL)
+        return file_fail(reader->error, "the tensor '%.100s' is missing", stored->key);
+    if (tensor_type_named(text_member(tensor, "dtype")) != stored->type)
+        return file_fail(reader->error, "the tensor '%.100s' must keep its type %s", stored->key,
+                         stored->type->name);
+    if (!json_equal(json_object_get(tensor, "shape"), stored->shape))
+        return file_fail(reader->error, "the tensor '%.100s' must keep its shape", stored->key);
+    if (range.end - range.begin != stored->bytes)
+        return file_fail(reader->error, "the size of the tensor '%.100s' does not fit its shape",
+                         stored->key);
+    reader->file->arrays[index].data = reader->data + range.begin;
+    json_object_del(reader->unused, stored->key);
+    return true;
+}
+
+static bool take_stored_arrays(struct file_reader *reader)
+{
+    struct checkpoint_file *file = reader->file;
+    gf_state *state = &file->checkpoint.state;
+    const size_t n = json_object_size(file->descriptions);
+    state->arrays = file->arrays = calloc(n + 1, sizeof *file->arrays);
+    file->numbers = calloc(n + 1, sizeof *file->numbers);
+    if (file->arrays == NULL || file->numbers == NULL)
+        return file_fail(reader->error, "no memory");
+    for (void *at = json_object_iter(file->descriptions); at != NULL;
+         at = json_object_iter_next(file->descriptions, at)) {
+        const size_t index = state->n_arrays++;
+        gf_array *array = &file->arrays[index];
+        struct stored_array stored = {0};
+        array->name = json_object_iter_key(at);
+        const bool is_ok =
+            parse_description(array, json_object_iter_value(at), reader->error) &&
+            stored_array_init(&stored, array, array->name, reader->leaves, reader->error) &&
+            (stored.is_number ? take_stored_number(reader, &stored, index)
+                              : take_stored_tensor(reader, &stored, index));
+        stored_array_free(&stored);
+        if (!is_ok)
+            return false;
+    }
+    const char *extra = json_object_iter_key(json_object_iter(reader->unused));
+    return extra == NULL ||
+           file_fail(reader->error, "the tensor '%.100s' is not part of the exported state", extra);
+}
+
+bool checkpoint_file_parse(struct checkpoint_file *file, uint8_t *content, uint64_t bytes,
+                           struct error *error)
+{
+    struct file_reader reader = {.file = file, .error = error};
+    *file = (struct checkpoint_file){.content = content};
+    const bool is_ok = parse_file_header(&reader, bytes) && check_tensor_ranges(&reader) &&
+                       check_file_checksum(&reader, bytes) && parse_metadata(&reader) &&
+                       take_stored_arrays(&reader);
+    json_decref(reader.unused);
+    json_decref(reader.leaves);
+    return is_ok;
+}
+
+/* Does not map the file, because a read error of a bucket would then kill the process. */
+static bool read_open_file(struct checkpoint_file *file, FILE *stream, struct error *error)
+{
+    struct stat status;
+    if (fstat(fileno(stream), &status) != 0)
+        return file_fail(error, "%s", strerror(errno));
+    if (!S_ISREG(status.st_mode))
+        return file_fail(error, "it is not a regular file");
+    if ((file->content = malloc((size_t)status.st_size + 1)) == NULL)
+        return file_fail(error, "no memory");
+    const size_t bytes = fread(file->content, 1, (size_t)status.st_size, stream);
+    if (ferror(stream))
+        return file_fail(error, "%s", strerror(errno));
+    return checkpoint_file_parse(file, file->content, bytes, error);
+}
+
+bool checkpoint_file_read(struct checkpoint_file *file, const char *path, struct error *error)
+{
+    *file = (struct checkpoint_file){0};
+    FILE *stream = fopen(path, "re");
+    if (stream == NULL)
+        return file_fail(error, "%s", strerror(errno));
+    const bool is_ok = read_open_file(file, stream, error);
+    fclose(stream);
+    return is_ok;
+}
+
+void checkpoint_file_free(struct checkpoint_file *file)
+{
+    for (size_t i = 0; i < file->checkpoint.state.n_arrays; i++)
+        free((void *)(uintptr_t)file->arrays[i].shape);
+    free(file->arrays);
+    free(file->numbers);
+    free(file->content);
+    json_decref(file->descriptions);
+    json_decref(file->header);
+}

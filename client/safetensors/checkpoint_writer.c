@@ -1,0 +1,201 @@
+/* PyTorch computes in the mapped file, so each tensor is aligned: the header is padded to 8 bytes,
+ * and wide types come first. The header lists the tensors by offset, as fastsafetensors needs. */
+#include <errno.h>
+#include <inttypes.h>
+#include <string.h>
+#include <sys/param.h>
+
+#define XXH_INLINE_ALL
+#include <xxhash.h>
+
+#include "safetensors/stored_array.h"
+#include "safetensors/whole_file.h"
+
+enum {
+    WRITE_BYTES = 1 << 20 /* small enough to stay in the cache between the hash and the write */
+};
+
+struct file_plan {
+    const struct checkpoint_file_options *options;
+    struct stored_array *stored;
+    size_t n_stored;
+    char *header;
+};
+
+/* NULL: the array is outside of the subtree. */
+static const char *name_in_subtree(const char *name, const char *subtree)
+{
+    if (subtree == NULL)
+        return name;
+    const size_t n = strlen(subtree);
+    return strncmp(name, subtree, n) == 0 && name[n] == '.' ? name + n + 1 : NULL;
+}
+
+static bool select_arrays(struct file_plan *plan, const gf_state *state, struct error *error)
+{
+    const char *subtree = plan->options->subtree;
+    json_t *leaves = python_leaves(state->tree_definition);
+    plan->stored = calloc(state->n_arrays + 1, sizeof *plan->stored);
+    bool is_ok = (plan->stored != NULL && leaves != NULL) || file_fail(error, "no memory");
+    for (size_t i = 0; is_ok && i < state->n_arrays; i++) {
+        const char *name = name_in_subtree(state->arrays[i].name, subtree);
+        if (name != NULL)
+            is_ok = stored_array_init(&plan->stored[plan->n_stored++], &state->arrays[i], name,
+                                      leaves, error);
+    }
+    json_decref(leaves);
+    if (is_ok && subtree != NULL && plan->n_stored == 0)
+        return file_fail(error,
+                         "no array has a name that begins with '%s.'. The first array is '%s'",
+                         subtree, state->n_arrays > 0 ? state->arrays[0].name : "");
+    return is_ok;
+}
+
+/* value: given away; NULL if it could not be made. */
+static bool header_put(json_t *object, const char *key, json_t *value, struct error *error)
+{
+    const bool exists = json_object_get(object, key) != NULL;
+    if (json_object_set_new(object, key, value) != 0)
+        return file_fail(error, "'%.100s' is not UTF-8, or there is no memory for it", key);
+    return !exists || file_fail(error, "the name '%.100s' occurs twice", key);
+}
+
+/* Returns the metadata "arrays". Call it while the arrays have the order of the state. */
+static json_t *describe_arrays(const struct file_plan *plan)
+{
+    json_t *all = json_object();
+    bool is_ok = true;
+    for (size_t i = 0; is_ok && i < plan->n_stored; i++) {
+        const gf_array *array = plan->stored[i].array;
+        json_t *shape = shape_as_json(array);
+        json_t *description =
+            array->dtype != 0
+                ? json_pack("{ss so}", "dtype", plan->stored[i].type->name, "shape", shape)
+                : json_pack("{ss sI so}", "typestr", array->typestr, "item_bytes",
+                            (json_int_t)array->item_bytes, "shape", shape);
+        is_ok = json_object_set_new(all, array->name, description) == 0;
+    }
+    char *text = is_ok ? json_dumps(all, JSON_COMPACT) : NULL;
+    json_t *string = json_string(text);
+    free(text);
+    json_decref(all);
+    return string;
+}
+
+static bool put_metadata(json_t *metadata, const struct file_plan *plan,
+                         const gf_checkpoint *checkpoint, struct error *error)
+{
+    const char *tree = checkpoint->state.tree_definition, *subtree = plan->options->subtree;
+    for (const char *const *pair = plan->options->metadata; pair != NULL && *pair != NULL;
+         pair += 2)
+        if (!header_put(metadata, pair[0], json_string(pair[1]), error))
+            return false;
+    if (!header_put(metadata, "step", json_sprintf("%" PRIu64, checkpoint->step), error))
+        return false;
+    if (subtree != NULL)
+        return header_put(metadata, "subtree", json_string(subtree), error);
+    if (tree != NULL && tree[0] != '\0' && !header_put(metadata, "tree", json_string(tree), error))
+        return false;
+    return header_put(metadata, "arrays", describe_arrays(plan), error);
+}
+
+static int compare_widest_first(const void *left, const void *right)
+{
+    const struct stored_array *a = left, *b = right;
+    if (a->type->bytes != b->type->bytes)
+        return a->type->bytes > b->type->bytes ? -1 : 1;
+    return (a->array > b->array) - (a->array < b->array);
+}
+
+/* shape: given away. Advances the offset. */
+static json_t *tensor_entry(const char *dtype, json_t *shape, uint64_t bytes, uint64_t *offset)
+{
+    *offset += bytes;
+    return json_pack("{ss so s[II]}", "dtype", dtype, "shape", shape, "data_offsets",
+                     (json_int_t)(*offset - bytes), (json_int_t)*offset);
+}
+
+/* Also sorts the arrays into the order of the file. */
+static bool plan_header(struct file_plan *plan, const gf_checkpoint *checkpoint,
+                        struct error *error)
+{
+    json_t *header = json_object(), *metadata = json_object();
+    uint64_t offset = 0;
+    bool is_ok = header_put(header, METADATA_KEY, metadata, error) &&
+                 put_metadata(metadata, plan, checkpoint, error);
+    qsort(plan->stored, plan->n_stored, sizeof *plan->stored, compare_widest_first);
+    for (size_t i = 0; is_ok && i < plan->n_stored; i++) {
+        const struct stored_array *stored = &plan->stored[i];
+        json_t *entry = stored->is_number
+                            ? stored_number_format(stored)
+                            : tensor_entry(stored->type->name, json_incref(stored->shape),
+                                           stored->bytes, &offset);
+        is_ok = header_put(stored->is_number ? metadata : header, stored->key, entry, error);
+    }
+    if (is_ok && plan->options->subtree == NULL) { /* load_state_dict() refuses an extra tensor */
+        json_t *shape = json_pack("[i]", (int)sizeof(uint64_t));
+        is_ok = header_put(header, CHECKSUM_TENSOR,
+                           tensor_entry("U8", shape, sizeof(uint64_t), &offset), error);
+    }
+    if (is_ok && (plan->header = json_dumps(header, JSON_COMPACT)) == NULL)
+        is_ok = file_fail(error, "no memory");
+    json_decref(header);
+    if (is_ok && strlen(plan->header) > FILE_HEADER_BYTES_MAX)
+        return file_fail(
+            error, "the names and the tree definition exceed the 100 MB that safetensors allows");
+    return is_ok;
+}
+
+struct hashed_file {
+    XXH3_state_t hash;
+    FILE *file;
+    bool (*is_cancelled)(void);
+};
+
+static bool write_hashed(struct hashed_file *to, const void *data, uint64_t bytes)
+{
+    for (uint64_t at = 0; at < bytes; at += WRITE_BYTES) {
+        const size_t n = MIN(bytes - at, WRITE_BYTES);
+        if (to->is_cancelled != NULL && to->is_cancelled()) {
+            errno = ECANCELED;
+            return false;
+        }
+        XXH3_64bits_update(&to->hash, (const uint8_t *)data + at, n);
+        if (fwrite((const uint8_t *)data + at, 1, n, to->file) != n)
+            return false;
+    }
+    return true;
+}
+
+static bool write_planned(FILE *file, const void *context)
+{
+    const struct file_plan *plan = context;
+    const uint64_t text_bytes = strlen(plan->header), header_bytes = (text_bytes + 7) / 8 * 8;
+    struct hashed_file to = {.file = file, .is_cancelled = plan->options->is_cancelled};
+    XXH3_64bits_reset(&to.hash);
+    if (!write_hashed(&to, &header_bytes, sizeof header_bytes) ||
+        !write_hashed(&to, plan->header, text_bytes) ||
+        !write_hashed(&to, "       ", header_bytes - text_bytes))
+        return false;
+    for (size_t i = 0; i < plan->n_stored; i++) {
+        const struct stored_array *stored = &plan->stored[i];
+        if (!stored->is_number && !write_hashed(&to, stored->array->data, stored->bytes))
+            return false;
+    }
+    const uint64_t checksum = XXH3_64bits_digest(&to.hash);
+    return plan->options->subtree != NULL || fwrite(&checksum, sizeof checksum, 1, file) == 1;
+}
+
+bool checkpoint_file_write(const char *path, const gf_checkpoint *checkpoint,
+                           const struct checkpoint_file_options *options, struct error *error)
+{
+    struct file_plan plan = {.options = options};
+    const bool is_ok = select_arrays(&plan, &checkpoint->state, error) &&
+                       plan_header(&plan, checkpoint, error) &&
+                       whole_file_write(path, options->replaces, write_planned, &plan, error);
+    for (size_t i = 0; i < plan.n_stored; i++)
+        stored_array_free(&plan.stored[i]);
+    free(plan.stored);
+    free(plan.header);
+    return is_ok;
+}

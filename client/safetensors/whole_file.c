@@ -1,0 +1,87 @@
+#include "safetensors/whole_file.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <inttypes.h>
+#include <libgen.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/random.h>
+#include <unistd.h>
+
+static bool is_unsupported(int failure)
+{
+    return failure == ENOSYS || failure == EOPNOTSUPP || failure == EINVAL || failure == EXDEV;
+}
+
+/* Returns 0 or an errno. Removes an incomplete file. */
+static int write_and_sync(const char *path, bool replaces, whole_file_fill *fill,
+                          const void *context)
+{
+    FILE *file = fopen(path, replaces ? "we" : "wxe");
+    if (file == NULL)
+        return errno;
+    int failure = 0;
+    if (!fill(file, context) || fflush(file) != 0 ||
+        (fsync(fileno(file)) != 0 && !is_unsupported(errno)))
+        failure = errno;
+    if (fclose(file) != 0 && failure == 0)
+        failure = errno;
+    if (failure != 0)
+        unlink(path);
+    return failure;
+}
+
+/* Returns 0 or an errno. The name `from` may remain. */
+static int give_final_name(const char *from, const char *to, bool replaces)
+{
+    if (!replaces) {
+        if (renameat2(AT_FDCWD, from, AT_FDCWD, to, RENAME_NOREPLACE) == 0 || link(from, to) == 0)
+            return 0;
+        if (errno == EEXIST || access(to, F_OK) == 0)
+            return EEXIST;
+    }
+    return rename(from, to) == 0 ? 0 : errno;
+}
+
+/* Makes a new name survive a power failure, where the file system can. Changes the text `path`. */
+static void sync_folder_of(char *path)
+{
+    const int fd = open(dirname(path), O_RDONLY | O_DIRECTORY | O_CLOEXEC);
+    if (fd >= 0) {
+        fsync(fd);
+        close(fd);
+    }
+}
+
+bool whole_file_write(const char *path, bool replaces, whole_file_fill *fill, const void *context,
+                      struct error *error)
+{
+    uint32_t suffix; /* random, because processes in different containers have equal ids */
+    char *temporary;
+    if (getrandom(&suffix, sizeof suffix, 0) < 0 ||
+        asprintf(&temporary, "%s.%08" PRIx32 ".tmp", path, suffix) < 0) {
+        error_set(error, CODE_UNAVAILABLE, "%s", strerror(errno));
+        return false;
+    }
+    bool keeps_temporary = false;
+    int failure = write_and_sync(temporary, false, fill, context);
+    if (failure == 0) {
+        failure = give_final_name(temporary, path, replaces);
+        if (is_unsupported(failure))
+            failure = write_and_sync(path, replaces, fill, context);
+        /* A bucket's rename is not atomic either: it may have deleted the old file. */
+        keeps_temporary = failure != 0 && failure != EEXIST && failure != EISDIR;
+        if (!keeps_temporary)
+            unlink(temporary);
+    }
+    if (keeps_temporary)
+        error_set(error, CODE_UNAVAILABLE, "%s. The complete file is '%s'", strerror(failure),
+                  temporary);
+    else if (failure != 0)
+        error_set(error, CODE_UNAVAILABLE, "%s", strerror(failure));
+    else
+        sync_folder_of(temporary);
+    free(temporary);
+    return failure == 0;
+}
