@@ -74,6 +74,8 @@ struct server {
 
     uv_thread_t writers[WRITERS];
     unsigned n_writers;
+    uint64_t
+        write_deadlines_ms[WRITERS]; /* of the running disk tasks; 0: unused. Needs the mutex */
 
     struct io_loop *loops;
     unsigned n_loops;
@@ -156,6 +158,9 @@ void writers_write_records(void *loop);
 /* The store has had no room for something. The log says so once, and heartbeats for some seconds.
  * Needs the mutex. */
 void writers_note_full(struct server *server, const char *reason);
+
+/* True if a write or a sync has been running for several seconds. Takes the mutex. */
+bool writers_hang(struct server *server);
 
 /* Ends the threads when everything is written, or the disk is full. */
 void writers_stop(struct server *server);

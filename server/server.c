@@ -320,6 +320,8 @@ static void server_on_second(uv_timer_t *timer)
         check_idle(s);
     server_refresh(s);
     secrets_check_folder(s);
+    if (s->admin && !s->stopping)
+        admin_set_state(s->admin, writers_hang(s) ? ADMIN_DISK_HANGS : ADMIN_READY);
     check_store(s);
     writers_write_records(s->loops);
     log_count(s->log);

@@ -9,6 +9,7 @@
  * What can go wrong:
  *   2  the disk is full       the store keeps the records, and the writer tries again. The log and
  *                             the heartbeats of waiting clients say so
+ *   2  the disk hangs         /readyz fails until the task ends
  *   2  any other I/O error    the process ends at once, so that no client learns of lost records */
 #include <sched.h>
 #include <string.h>
@@ -23,6 +24,7 @@ enum {
     SKIPPED_AWAITS = 16,
     FULL_DISK_MS = 100,   /* pause before the next attempt to write to a full disk */
     STAYS_FULL_MS = 5000, /* longer than the pauses of a client that repeats a push */
+    HANGS_MS = 5000,      /* /readyz fails while a write has been running for longer */
     SLOW_MS = 1000        /* a write that takes longer gets a line in the log */
 };
 
@@ -84,6 +86,10 @@ static void wait_for_space(struct server *s)
 static void run_task(struct server *s, struct disk_task *task)
 {
     const bool has_more = disk_store_has_task(s->store);
+    uint64_t *deadline_ms = s->write_deadlines_ms;
+    while (*deadline_ms != 0) /* there is an entry for each writer */
+        deadline_ms++;
+    *deadline_ms = server_now_ms() + HANGS_MS;
     uv_mutex_unlock(&s->mutex);
     if (has_more)
         uv_cond_signal(&s->writes);
@@ -94,6 +100,18 @@ static void run_task(struct server *s, struct disk_task *task)
         log_warn(s->log, LOG_GROUP_SERVER, "the disk is slow",
                  LOG_TEXT("dir", s->options->state_dir), LOG_UINT("ms", ms));
     uv_mutex_lock(&s->mutex);
+    *deadline_ms = 0;
+}
+
+bool writers_hang(struct server *s)
+{
+    const uint64_t now_ms = server_now_ms();
+    bool hangs = false;
+    uv_mutex_lock(&s->mutex);
+    for (size_t i = 0; i < WRITERS; i++)
+        hangs |= s->write_deadlines_ms[i] != 0 && s->write_deadlines_ms[i] < now_ms;
+    uv_mutex_unlock(&s->mutex);
+    return hangs;
 }
 
 /* The next step of the core comes at once, in the first loop. */

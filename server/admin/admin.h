@@ -1,7 +1,7 @@
 /* The admin server answers HTTP requests about health, metrics and jobs. It changes nothing.
  *
  *   /healthz        200 while the process runs
- *   /readyz         200 while the server accepts requests of workers, otherwise 503
+ *   /readyz         200 while the server accepts requests and its disk responds, otherwise 503
  *   /metrics        metrics in the text format of Prometheus
  *   /v1/jobs        all jobs as JSON
  *   /v1/jobs/NAME   one job as JSON: spec, rounds, final and missing workers; ?nodes=0 omits nodes
@@ -72,6 +72,7 @@ struct admin_config {
 enum admin_state {
     ADMIN_STARTING,
     ADMIN_READY,
+    ADMIN_DISK_HANGS,
     ADMIN_STOPPING
 };
 

@@ -135,6 +135,7 @@ static enum MHD_Result get_readyz(const struct http_request *r)
 {
     static const char *const words[] = {[ADMIN_STARTING] = "starting\n",
                                         [ADMIN_READY] = "ready\n",
+                                        [ADMIN_DISK_HANGS] = "the disk does not respond\n",
                                         [ADMIN_STOPPING] = "stopping\n"};
     const enum admin_state state = r->admin->state;
     return send_word(r, state == ADMIN_READY ? MHD_HTTP_OK : MHD_HTTP_SERVICE_UNAVAILABLE,

@@ -9,6 +9,8 @@ import shutil
 import struct
 import subprocess
 import tempfile
+import urllib.error
+from pathlib import Path
 
 import pytest
 import wire
@@ -40,6 +42,38 @@ class Disk:
         self.server.kill()
         type(self).server = self.make_server()
         self.conn = self.connect()
+
+
+@pytest.mark.slow
+class Hanging(Disk, ServerCase):
+    @classmethod
+    def make_server(cls):
+        cls.switch = Path(cls.folder.name, "hangs")
+        environment = {
+            "LD_PRELOAD": str(Path(binary()).parent / "tests/libhanging_disk.so"),
+            "ASAN_OPTIONS": os.environ.get("ASAN_OPTIONS", "") + ":verify_asan_link_order=0",
+            "GRADFOLD_TEST_DISK_HANGS": str(cls.switch),
+        }
+        path = os.path.join(cls.folder.name, "state")
+        return Server("--state-dir", path, environment=environment).start()
+
+    def readiness(self):
+        try:
+            return 200, self.server.http("/readyz")
+        except urllib.error.HTTPError as error:
+            with error:
+                return error.code, error.read().decode()
+
+    def test_the_server_is_not_ready_while_a_sync_hangs(self):
+        self.switch.touch()
+        try:
+            waiting = self.conn.send("create_job", spec=wire.new("JobSpec", name="a", world_size=1))
+            wait_until(lambda: self.readiness() == (503, "the disk does not respond\n"), "a 503")
+            self.assertEqual(self.server.http("/healthz"), "ok\n")
+        finally:
+            self.switch.unlink()
+        self.expect(self.conn.wait(waiting), OK)
+        wait_until(lambda: self.readiness() == (200, "ready\n"), "a ready server")
 
 
 class Restart(Disk, ServerCase):
