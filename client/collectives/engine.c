@@ -85,7 +85,7 @@ static gf_code calls_differ(gf_comm *comm, gf_error *error)
                   collective->number, calls.text);
 }
 
-/* -- Step 2: issuing. Each function sets *is_issued, unless the chunk has to wait -------------- */
+/* -- Issuing chunks. Each function sets *is_issued, unless the chunk has to wait --------------- */
 
 static void issue_as_follower(gf_comm *comm, const struct chunk *chunk, bool *is_issued)
 {
@@ -219,7 +219,7 @@ static gf_code issue_next(gf_comm *comm, bool *is_issued, gf_error *error)
     return GF_OK;
 }
 
-/* -- Step 3: retiring -------------------------------------------------------------------------- */
+/* -- Retiring chunks --------------------------------------------------------------------------- */
 
 static void retire_as_follower(gf_comm *comm, const struct chunk *chunk)
 {

@@ -10,7 +10,7 @@ static void copy_chunk(uint8_t *to, const uint8_t *from, size_t bytes)
         memcpy(to, from, bytes);
 }
 
-/* -- Step 2 ------------------------------------------------------------------------------------ */
+/* -- Starting the request ---------------------------------------------------------------------- */
 
 /* Returns what this machine contributes to a chunk, or NULL. sum: is used for several inputs */
 static const uint8_t *gather_inputs(const struct transfer *transfer,
@@ -72,7 +72,7 @@ void transfer_begin(struct transfer *transfer, const struct workspace *workspace
     error->code = code;
 }
 
-/* -- Step 3 ------------------------------------------------------------------------------------ */
+/* -- Delivering the result --------------------------------------------------------------------- */
 
 static void deliver_result(struct transfer *transfer, const struct workspace *workspace)
 {

@@ -37,10 +37,10 @@ struct workspace {
     uint8_t *sum;           /* CHUNK_BYTES_MAX: the sum of this machine, before it is quantized */
 };
 
-/* Step 2 at the top of this file. A failure is noted in `outcome`. */
+/* Adds the data of this machine, and starts the request. A failure is noted in `outcome`. */
 void transfer_begin(struct transfer *transfer, const struct workspace *workspace);
 
-/* Step 3 at the top of this file, except for `is_done`. Returns false while the request is in flight. */
+/* Delivers the result, but does not set `is_done`. Returns false while the request is in flight. */
 bool transfer_try_end(struct transfer *transfer, const struct workspace *workspace);
 
 static inline const uint8_t *chunk_input(const struct chunk *chunk)

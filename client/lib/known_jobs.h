@@ -20,7 +20,7 @@ struct link;
 struct known_jobs {
     struct list list; /* struct known_job.entry, the one that was used last at the front */
     size_t n;
-    unsigned questions[SERVERS_MAX]; /* for each server, unanswered requests of step 3 */
+    unsigned questions[SERVERS_MAX]; /* open requests of known_jobs_ask_others(), by server */
 };
 
 /* Names a part of a job on one server. The strings are borrowed. */
@@ -37,7 +37,7 @@ gf_code known_jobs_id(gf_client *client, struct job_address address, uint64_t *i
 /* Notes the id of the part. replaces: also if the handle knows a different id. Hold the lock. */
 void known_jobs_learn(gf_client *client, struct job_address address, uint64_t id, bool replaces);
 
-/* Step 3 at the top of this file. number: that of the part. GF_ALREADY_EXISTS: another server has the part. Do not hold the
+/* Asks the other servers whether they have the part with this number, too. GF_ALREADY_EXISTS: another server has the part. Do not hold the
  * lock. */
 gf_code known_jobs_ask_others(gf_client *client, struct job_address address, uint32_t number,
                               gf_error *error);

@@ -158,7 +158,8 @@ static void write_server(struct text *out, const struct admin *admin)
         "Version and CPU instructions (--kernels) of the server; the value is always 1.");
     text_format(out, "gradfoldd_build_info{version=\"%s\",kernels=\"%s\"} 1\n", config->version,
                 config->kernels);
-    write_metric(out, "gradfoldd_ready", "gauge", "1 while the server accepts requests, else 0.",
+    write_metric(out, "gradfoldd_ready", "gauge",
+                 "1 while the server accepts requests and its disk responds, else 0.",
                  admin->state == ADMIN_READY);
     write_metric(out, "gradfoldd_log_lines_lost_total", "counter",
                  "Log lines lost because standard error was not read fast enough.",

@@ -55,7 +55,7 @@ struct tunnel {
     struct unauthenticated_place place;
     struct admin *admin;
     struct stream outer; /* the stream to the client */
-    struct stream inner; /* the stream to libmicrohttpd; closed before step 3 */
+    struct stream inner; /* the stream to libmicrohttpd; closed until the handshake ends */
     uv_poll_t outer_poll, inner_poll;
     uv_timer_t timer;
     unsigned handles; /* number of libuv handles that are not closed yet */
@@ -63,7 +63,7 @@ struct tunnel {
     struct lane in, out;
 };
 
-/* -- Step 4 -- */
+/* -- Closing -- */
 
 static void tunnel_on_closed(uv_handle_t *handle)
 {
@@ -102,7 +102,7 @@ static void tunnel_on_timer(uv_timer_t *timer)
     tunnel_close(timer->data);
 }
 
-/* -- Step 3 -- */
+/* -- Forwarding bytes -- */
 
 /* Carries bytes until one side has to wait. The bytes of a second read stay in the lane until the
  * next turn, so that the loop serves others. Returns false if the connection is broken. */
@@ -167,7 +167,7 @@ static void tunnel_carry(struct tunnel *t)
     tunnel_wait(t);
 }
 
-/* -- Steps 1 and 2 -- */
+/* -- Detecting TLS, and the handshake -- */
 
 static void begin_carrying(struct tunnel *t)
 {

@@ -58,7 +58,7 @@ static bool is_copying(const struct connection *c)
     return c->sharing && c->sharing->copying;
 }
 
-/* -- Steps 2 and 4: frames. Each function returns false when it needs more bytes -- */
+/* -- Parsing frames. Each function returns false when it needs more bytes -- */
 
 /* The memory of large headers that arrive in pieces is limited for all connections together. */
 static void charge_header(struct connection *c)
@@ -216,7 +216,7 @@ static bool take_step(struct connection *c)
     return true;
 }
 
-/* -- Step 1: reading -- */
+/* -- Reading -- */
 
 static bool wants_bytes(struct connection *c)
 {
@@ -295,7 +295,7 @@ static void hold_input(struct connection *c)
     }
 }
 
-/* -- Step 5: sending -- */
+/* -- Sending -- */
 
 static void return_pulls(struct connection *c)
 {
@@ -341,7 +341,7 @@ static void flush(struct connection *c)
     return_pulls(c);
 }
 
-/* -- Closing a connection (steps 6 to 8) -- */
+/* -- Closing a connection -- */
 
 /* Does a request wait, or has another loop queued a response that is not sent yet? */
 static bool will_answer(struct connection *c)

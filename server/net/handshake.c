@@ -46,7 +46,7 @@ static const char http_answer[] = "HTTP/1.1 426 Upgrade Required\r\n"
                                   "This is the port of gradfoldd for workers. The server answers "
                                   "HTTP on its --admin port.\n";
 
-/* -- Step 1: room -- */
+/* -- Room for new connections -- */
 
 static struct sockaddr_storage peer_address(const struct stream *stream)
 {
@@ -189,7 +189,7 @@ void handshake_begin(struct connection *c)
     enter(c, &c->net->config.handshakes->unknown);
 }
 
-/* -- Steps 2 and 3: the protocol -- */
+/* -- The protocol -- */
 
 static bool is_http(const char start[static METHOD_BYTES])
 {
@@ -261,7 +261,7 @@ enum code handshake_report_no_place(const struct net *net, struct error *error)
                      net->config.max_connections, cause);
 }
 
-/* -- Step 4: the first request -- */
+/* -- The first request -- */
 
 enum code handshake_check(struct connection *c, const Gradfold__V1__Request *message,
                           struct error *error)

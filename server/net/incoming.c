@@ -23,7 +23,7 @@
 #include "proto/header.h"
 #include "wire/encode.h"
 
-/* -- Step 1 -- */
+/* -- Reading the header -- */
 
 static bool is_for_core(const Gradfold__V1__Request *message)
 {
@@ -63,7 +63,7 @@ static void read_request(struct incoming *r)
     r->decoded.event.draft = &r->draft;
 }
 
-/* -- Step 2 -- */
+/* -- Acting on the request -- */
 
 /* Sections can begin only if this Hello is all that the client has sent. */
 static bool can_begin_sections(const struct connection *c)

@@ -1,4 +1,4 @@
-/* The pushes that bring the blobs of a checkpoint: step 2 of core/elastic/checkpoint.h.
+/* The pushes that bring the blobs of a checkpoint: see core/elastic/checkpoint.h.
  *
  * Such a push gets its staging like any other, and stays there as long as its blob does. */
 #include "core/requests/checkpoint_push.h"

@@ -181,7 +181,7 @@ static uint64_t change_bytes(const struct key_change *change)
     return bytes + (change->deleted.prefix == NULL ? 0 : strlen(change->deleted.prefix));
 }
 
-/* Step 5. The change is made already. */
+/* Records a change that the table has already. */
 static void record_change(struct core *core, struct key_table *table, struct key_change change)
 {
     table->recorded_bytes += change_bytes(&change);
@@ -232,7 +232,7 @@ static enum code reserve_for_keys(struct core *core, uint64_t value_bytes, struc
     return admission_grow(core, reply->part, &reservation, reply);
 }
 
-/* Steps 3 and 4 of a put with a value. range: the old value of the key, or its place. */
+/* Checks the limits, and stores the value. range: the old value of the key, or its place. */
 static enum code put_value(struct core *core, struct update *update, struct key_value value,
                            struct key_range range, struct reply *reply)
 {
@@ -257,7 +257,7 @@ static enum code put_value(struct core *core, struct update *update, struct key_
     return CODE_OK;
 }
 
-/* Steps 2 to 5. Sets reply->version. */
+/* Applies and records a new put, if its condition is met. Sets reply->version. */
 static enum code decide_put(struct core *core, const struct event *event, struct update *update,
                             struct reply *reply)
 {

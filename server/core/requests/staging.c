@@ -86,7 +86,7 @@ bool staging_has_backlog(const struct core *core, const struct part *part)
            open->staged_bytes + least(part->arriving_bytes, backlog_bytes / 2) >= backlog_bytes;
 }
 
-/* Step 1. Returns true if a fold will make the backlog smaller, or must end before that. */
+/* Returns true if a fold will make the backlog smaller, or must end before that. */
 static bool folds_backlog(struct core *core, struct update *update, struct part *part)
 {
     return staging_has_backlog(core, part) && folds_start_early(core, update, part) &&
@@ -112,7 +112,7 @@ static void serve_blob(struct core *core, struct update *update, struct peer *pe
     }
 }
 
-/* Steps 1 to 6. Returns false if the push has to wait. */
+/* Grants staging to the push, or refuses it. Returns false if the push has to wait. */
 static bool serve_push(struct core *core, struct update *update, struct peer *peer)
 {
     const struct push *push = peer->intake.push;

@@ -68,14 +68,14 @@ static inline bool partial_sum_takes_dtype(const struct node *node, int dtype)
     return dtype == (int)node->dtype || dtype == (int)fold_term_dtype(node->dtype);
 }
 
-/* Checks a valid push against the open round. CODE_ALREADY_EXISTS: see step 1. */
+/* Checks a valid push against the open round. CODE_ALREADY_EXISTS: it overlaps a different assignment. */
 MUST_USE enum code partial_sums_admit(const struct round *round, const struct push *push,
                                       struct error *error);
 
 /* Lets the next partial_sums_count() succeed. False: there is no memory. */
 MUST_USE bool partial_sums_reserve(struct partial_sums *partial_sums);
 
-/* Steps 1 and 2, for an admitted push whose terms are eligible. Returns true if its assignment now
+/* Counts the chunk of an admitted push whose terms are eligible. Returns true if its assignment now
  * has all chunks. */
 bool partial_sums_count(struct round *round, const struct push *push);
 

@@ -1,4 +1,4 @@
-# The library is loaded before a sanitizer has started, so it is built without one.
+# The libraries are loaded before a sanitizer has started, so they are built without one.
 foreach(name delays hanging_disk)
     add_library(${name} SHARED ${name}.c)
     target_compile_options(${name} PRIVATE -fno-sanitize=all -U_FORTIFY_SOURCE -Wno-pedantic)

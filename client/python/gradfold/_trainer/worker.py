@@ -13,7 +13,7 @@ Seeds follow the work: there is one for each batch that is read or computed, and
 
 What can go wrong:
   2  the job has advanced without this worker, as after a freeze. The Trainer makes an update with
-     zeros, which is not logged, and step 1 replaces the state.
+     zeros, which is not logged, and `get_batch_samples` replaces the state.
   3  a callback stops the training at the end of a step, as a timer does. Only this worker leaves.
 """
 
@@ -116,7 +116,7 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
             self._said.add(key)
             log_line(text, is_warning=True)
 
-    # -- Joining ----------------------------------------------------------------------------------
+    # -- Joining -----------------------------------------------------------------------------------
 
     def _check_determinism(self, raw: list[Any], count: int, device: torch.device) -> None:
         model = self._trainer.model
@@ -175,7 +175,7 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
         )
         self._steps = self._loop.steps(trainer.state.max_steps)
 
-    # -- Step 1 -----------------------------------------------------------------------------------
+    # -- Reading the batches -----------------------------------------------------------------------
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         self._epoch += 1
@@ -302,7 +302,7 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
         self._calls = 0
         return [self._batches[0]] * self._padding + list(self._batches), items
 
-    # -- Step 2 -----------------------------------------------------------------------------------
+    # -- Computing the gradients -------------------------------------------------------------------
 
     def on_step_begin(self, *_: Any, **__: Any) -> None:
         if not self._batches:
@@ -382,7 +382,7 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
         self._calls += 1
         return torch.zeros((), device=trainer.args.device)
 
-    # -- Step 3 -----------------------------------------------------------------------------------
+    # -- Updating and logging ----------------------------------------------------------------------
 
     def _decide(self, control: Any) -> None:
         if not self._is_real:
@@ -423,7 +423,7 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
         control.should_save = False
         return control
 
-    # -- Step 4 -----------------------------------------------------------------------------------
+    # -- Ending the job ----------------------------------------------------------------------------
 
     def _load_best_model(self) -> None:
         """The model has these weights already."""

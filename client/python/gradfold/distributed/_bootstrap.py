@@ -40,7 +40,7 @@ from gradfold.distributed._watchdog import CALL_SECONDS, TICK, Failure, Wait
 
 PREFIX = "c10d."  # prefix of the names of all parts
 _CONNECT_SECONDS = 30.0
-_START_SECONDS = 120.0  # for step 3, in which no server notices the death of a rank yet
+_START_SECONDS = 120.0  # while the private servers start, nothing detects a dead rank
 _NOTICE = "notice"  # the key that the dashboard shows
 _LATEST_PREFIX = "gradfold/prefix"  # a key of the store
 
@@ -132,7 +132,7 @@ class _Exchange:
         self.find_death: Callable[[], str | None] = lambda: None
 
     def invite(self, hello: _Hello) -> list[_Hello]:
-        """Step 1 of the first rank. Returns the hellos of all ranks."""
+        """Publishes the prefix, on the first rank. Returns the hellos of all ranks."""
         self.put("hello", hello)
         self._store.set(_LATEST_PREFIX, self._prefix)
         hellos = [_Hello(*self.get("hello", rank)) for rank in range(len(self._ranks))]
@@ -140,7 +140,7 @@ class _Exchange:
         return hellos
 
     def join(self, hello: _Hello) -> None:
-        """Step 1 of the other ranks. Answers each prefix until one has the echo of the nonce."""
+        """On the other ranks, answers each prefix until one has the echo of the nonce."""
 
         def is_echoed() -> bool:
             latest = self._prefix
@@ -243,7 +243,7 @@ def rendezvous(
 
 
 def _choose(hellos: list[_Hello], kind: GroupKind, world: Members | None) -> dict[str, Any]:
-    """Step 2. Returns the fields of `Members` that are equal on all ranks."""
+    """Chooses the job. Returns the fields of `Members` that are equal on all ranks."""
     without_server = [hello.host for hello in hellos if not hello.has_named_server]
     if 0 < len(without_server) < len(hellos):
         raise ValueError(
@@ -269,7 +269,7 @@ def _choose(hellos: list[_Hello], kind: GroupKind, world: Members | None) -> dic
 
 
 def _start_private_servers(exchange: _Exchange, members: Members) -> PrivateServers:
-    """Step 3."""
+    """Starts a private server on each machine, and connects to all of them."""
     first_ranks = [members.machines.index(machine) for machine in dict.fromkeys(members.machines)]
     own_first_rank = members.machines.index(members.machines[members.me])
     servers = PrivateServers(members.ranks[members.me])
