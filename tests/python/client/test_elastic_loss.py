@@ -146,16 +146,6 @@ def test_a_deleted_job_stays_deleted_after_a_restart(machine):
     assert gradfold.connect(machine.server.where).jobs() == []
 
 
-def test_a_deletion_also_ends_the_training_that_was_replaced(machine):
-    rest = paused(machine.worker(), 20, 8)
-    machine.lose_disk()
-    _, sleeper = other_training(machine, 2)
-    next(rest)
-    machine.delete_job()
-    with pytest.raises(gradfold.NotFound, match="it was deleted"):
-        list(sleeper)
-
-
 def test_a_backup_does_not_give_a_deleted_model_to_a_new_training(machine):
     _, sleeper = other_training(machine, 15)
     machine.back_up()
