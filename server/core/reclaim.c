@@ -5,7 +5,7 @@
  * 3. jobs that have ended.
  *
  * Of two equal ones, the job that was used last stays. For NEED_OPTIONAL, only jobs that have ended
- * lose parts. The pushes and sums of an unfinished job are never taken: its workers may only be
+ * lose parts. The stored pushes and sums of an unfinished job are never taken: its workers may only be
  * computing, and the server may have the only copy of their model. */
 #include "core/reclaim.h"
 

@@ -161,7 +161,6 @@ struct record {
         } tombstone;
         struct {
             struct idempotency_key key; /* worker, sequence, ignored and digest */
-            struct partial_sum partial; /* all zero if the push is of no assignment */
             const struct term *terms;   /* core/rounds/slots.h: offset, node and dtype */
             uint32_t n_terms;           /* 0: no fold needs the body any more */
             unsigned char *body; /* the tensors, of key.digest.body_bytes; NULL: n_terms is 0 */

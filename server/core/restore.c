@@ -24,7 +24,6 @@
 #include "core/rounds/jobs.h"
 #include "core/rounds/memory.h"
 #include "core/rounds/part.h"
-#include "core/rounds/partial_sums.h"
 #include "core/rounds/pushes.h"
 #include "core/rounds/results.h"
 #include "core/rounds/round.h"
@@ -123,10 +122,7 @@ static enum code restore_reservation(struct core *core, struct part *part,
 static bool term_fits(const struct part *part, const struct term *term, uint64_t body_bytes)
 {
     const struct node *node = &part->tape.nodes[term->node];
-    const bool has_dtype =
-        part_takes_partial_sums(part)
-            ? partial_sum_takes_dtype(node, (int)term->dtype)
-            : dtype_valid((int)term->dtype) && dtype_widens(term->dtype, node->dtype);
+    const bool has_dtype = dtype_valid((int)term->dtype) && dtype_widens(term->dtype, node->dtype);
     return has_dtype && term->offset <= body_bytes &&
            dtype_array_bytes(term->dtype, node->elements) <= body_bytes - term->offset;
 }
@@ -155,15 +151,6 @@ static enum code check_restored_terms(const struct record *record, const struct 
     return code;
 }
 
-static enum code check_restored_partial_sum(const struct push *push, const struct round *round,
-                                            struct error *error)
-{
-    if (idempotency_keys_find(&round->keys, push->worker, push->sequence) != NULL)
-        return contradiction(error, "two pushes have the same key");
-    return partial_sum_check(push, error) != CODE_OK ? error->code
-                                                     : partial_sums_admit(round, push, error);
-}
-
 static enum code restore_push(struct core *core, const struct record *record, struct round *round,
                               uint64_t now_ms, struct error *error)
 {
@@ -178,11 +165,7 @@ static enum code restore_push(struct core *core, const struct record *record, st
                         .ignored = key->ignored,
                         .final = key->digest.final,
                         .digest = key->digest};
-    if (round->partial_sums != NULL)
-        like.partial = record->push.partial;
-    if ((round->partial_sums != NULL &&
-         check_restored_partial_sum(&like, round, error) != CODE_OK) ||
-        check_restored_terms(record, &like, round, error) != CODE_OK)
+    if (check_restored_terms(record, &like, round, error) != CODE_OK)
         return error->code;
     if (!round_reserve_push(round))
         return no_memory(error);

@@ -50,6 +50,8 @@ static struct disk_span span_at(const unsigned char *start, const unsigned char 
             break;
         span.part = entry->part;
         span.bytes += entry->bytes;
+        if (entry->kind == RECORD_PART) /* the job can be named even if later entries are damaged */
+            break;
     }
     return span;
 }

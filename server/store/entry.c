@@ -30,17 +30,7 @@ struct entry_part {
 };
 
 enum {
-    PART_ELASTIC = 2,
-    PART_HAS_CHUNKS = 4,       /* their number, and the number of nodes of each */
-    PART_HAS_ELASTIC_SPEC = 8, /* struct entry_elastic_spec */
-    PART_HAS_PLACEMENT = 16    /* struct entry_placement */
-};
-
-struct entry_placement { /* followed by the servers */
-    uint64_t id;
-    uint64_t run;
-    uint64_t first_step;
-    uint64_t n_servers;
+    PART_HAS_ELASTIC_SPEC = 8 /* struct entry_elastic_spec */
 };
 
 struct entry_elastic_spec { /* followed by the settings */
@@ -69,13 +59,10 @@ enum {
 };
 
 enum {
-    PUSH_FINAL = 1,
-    PUSH_HAS_PARTIAL_SUM = 2
+    PUSH_FINAL = 1
 };
 
-_Static_assert(sizeof(struct partial_sum) == 16, "entries contain it as it is");
-
-struct entry_push { /* followed by the partial sum, the terms and a small body; also a blob */
+struct entry_push { /* followed by the terms and a small body; also a blob */
     struct entry head;
     uint64_t sequence;
     uint64_t contributions[2];
@@ -205,10 +192,7 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
                               .retain_rounds = rules->retain_rounds,
                               .error_feedback = rules->error_feedback,
                               .internal = spec->internal,
-                              .flags = (spec->is_elastic ? PART_ELASTIC : 0u) |
-                                       (spec->n_chunks > 0 ? PART_HAS_CHUNKS : 0u) |
-                                       (spec->has_elastic_spec ? PART_HAS_ELASTIC_SPEC : 0u) |
-                                       (spec->placement.id != 0 ? PART_HAS_PLACEMENT : 0u),
+                              .flags = spec->has_elastic_spec ? PART_HAS_ELASTIC_SPEC : 0u,
                               .number = spec->number,
                               .n_nodes = spec->n_nodes};
     put_bytes(room, &part, sizeof part);
@@ -236,22 +220,6 @@ static void put_elastic_spec(struct entry_room *room, const struct elastic_spec 
     put_name(room, from->settings);
 }
 
-static void put_elastic(struct entry_room *room, const struct part_spec *spec)
-{
-    if (spec->n_chunks > 0) {
-        put_bytes(room, &(uint64_t){spec->n_chunks}, sizeof(uint64_t));
-        put_bytes(room, spec->chunks, spec->n_chunks * sizeof *spec->chunks);
-    }
-    if (spec->placement.id != 0) {
-        const struct placement *p = &spec->placement;
-        const struct entry_placement placement = {p->id, p->run, p->first_step, p->n_servers};
-        put_bytes(room, &placement, sizeof placement);
-        put_bytes(room, p->servers, p->n_servers * sizeof *p->servers);
-    }
-    if (spec->has_elastic_spec)
-        put_elastic_spec(room, &spec->elastic_spec);
-}
-
 static void put_elastic_job(struct entry_room *room, const struct elastic_change *change)
 {
     const struct entry_elastic_job elastic = {.run = change->run,
@@ -277,8 +245,6 @@ static void put_push(struct entry_room *room, const struct record *record)
     uint32_t n_terms = record->push.n_terms;
     uint64_t body_bytes = n_terms == 0 ? 0 : key->digest.body_bytes;
     const struct stored_body *stored = n_terms == 0 ? NULL : record->push.stored;
-    const struct partial_sum *partial = &record->push.partial;
-    const bool has_partial_sum = memcmp(partial, &(struct partial_sum){0}, sizeof *partial) != 0;
     struct entry_push *push = put_room(room, sizeof *push);
     if (push == NULL)
         return;
@@ -290,14 +256,11 @@ static void put_push(struct entry_room *room, const struct record *record)
     push->worker = key->worker;
     push->ignored = key->ignored;
     push->checksum_kind = key->digest.has_checksum ? CHECKSUM_OF_CLIENT : CHECKSUM_BODY_HASH;
-    push->flags =
-        (key->digest.final ? PUSH_FINAL : 0u) | (has_partial_sum ? PUSH_HAS_PARTIAL_SUM : 0u);
+    push->flags = key->digest.final ? PUSH_FINAL : 0u;
     push->weight = key->digest.weight;
     push->n_terms = n_terms;
     push->offset = stored != NULL ? stored->offset : IN_ENTRY;
     push->hash = stored == NULL ? 0 : stored->hash;
-    if (has_partial_sum)
-        put_bytes(room, partial, sizeof *partial);
     struct entry_term *terms = put_room(room, n_terms * sizeof *terms);
     for (uint32_t i = 0; terms != NULL && i < n_terms; i++)
         terms[i] = (struct entry_term){.offset = record->push.terms[i].offset,
@@ -386,7 +349,8 @@ void entry_write(struct entry_room *room, const struct record *record)
     case RECORD_PART:
         put_part(room, record->spec);
         put_bytes(room, &record->uid, sizeof record->uid);
-        put_elastic(room, record->spec);
+        if (record->spec->has_elastic_spec)
+            put_elastic_spec(room, &record->spec->elastic_spec);
         break;
     case RECORD_PUSH:
     case RECORD_BLOB:
@@ -430,11 +394,7 @@ void entry_copy(struct entry_room *room, const struct entry *entry, uint64_t rou
         struct entry_push push = *(const struct entry_push *)(const void *)entry;
         push.n_terms = 0;
         push.offset = IN_ENTRY;
-        if (entry->bytes < sizeof push + sizeof(struct partial_sum))
-            push.flags &= ~(uint32_t)PUSH_HAS_PARTIAL_SUM;
         put_bytes(room, &push, sizeof push);
-        if (push.flags & PUSH_HAS_PARTIAL_SUM)
-            put_bytes(room, (const unsigned char *)entry + sizeof push, sizeof(struct partial_sum));
     } else {
         put_bytes(room, entry, entry->bytes);
     }
@@ -488,15 +448,10 @@ const char *entry_job(const struct entry *entry)
     return get_bytes(&rest, name_at) == NULL ? NULL : get_name(&rest);
 }
 
-enum entry_role entry_part_role(const struct entry *entry)
+bool entry_is_checkpoint_part(const struct entry *entry)
 {
     const struct entry_part *part = (const void *)entry;
-    const uint32_t flags = entry->bytes >= sizeof *part ? part->flags : 0;
-    if (flags & PART_HAS_ELASTIC_SPEC)
-        return ENTRY_CHECKPOINTS;
-    if ((flags & PART_HAS_CHUNKS) && part->internal)
-        return ENTRY_GRADIENT_SHARD;
-    return flags & PART_HAS_CHUNKS ? ENTRY_MEANS : ENTRY_PLAIN_PART;
+    return entry->bytes >= sizeof *part && (part->flags & PART_HAS_ELASTIC_SPEC) != 0;
 }
 
 void entry_part_sizes(const struct entry *entry, uint32_t *retain_rounds, uint32_t *world_size)
@@ -557,27 +512,6 @@ bool entry_elastic_job(const struct entry *entry, struct elastic_change *change)
 static const char too_short[] = "an entry is too short";
 static const char no_scratch[] = "memory is exhausted";
 
-static const char *read_elastic(struct entry_rest *rest, uint32_t flags, struct part_spec *spec)
-{
-    if (flags & PART_HAS_CHUNKS) {
-        const uint64_t *n = get_bytes(rest, sizeof *n);
-        spec->chunks = n == NULL ? NULL : get_array(rest, *n, sizeof *spec->chunks);
-        if (spec->chunks == NULL)
-            return too_short;
-        spec->n_chunks = *n;
-    }
-    if (flags & PART_HAS_PLACEMENT) {
-        const struct entry_placement *p = get_bytes(rest, sizeof *p);
-        const uint32_t *servers = p == NULL ? NULL : get_array(rest, p->n_servers, sizeof *servers);
-        if (servers == NULL)
-            return too_short;
-        spec->placement = (struct placement){p->id, p->run, p->first_step, servers, p->n_servers};
-    }
-    spec->has_elastic_spec = (flags & PART_HAS_ELASTIC_SPEC) != 0;
-    return !spec->has_elastic_spec || get_elastic_spec(rest, &spec->elastic_spec) ? NULL
-                                                                                  : too_short;
-}
-
 static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch,
                                   struct record *record)
 {
@@ -609,7 +543,6 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
                                .name = name,
                                .number = part->number,
                                .internal = part->internal != 0,
-                               .is_elastic = (part->flags & PART_ELASTIC) != 0,
                                .round_bytes = part->round_bytes,
                                .nodes = nodes,
                                .n_nodes = part->n_nodes,
@@ -627,7 +560,10 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
     if (uid == NULL)
         return too_short;
     record->uid = *uid;
-    return read_elastic(rest, part->flags, spec);
+    spec->is_elastic = spec->has_elastic_spec = (part->flags & PART_HAS_ELASTIC_SPEC) != 0;
+    if (spec->has_elastic_spec && !get_elastic_spec(rest, &spec->elastic_spec))
+        return too_short;
+    return NULL;
 }
 
 /* Where an entry has its tensors. */
@@ -662,14 +598,10 @@ static const char *read_tensors(struct entry_rest *rest, struct arena *scratch,
 static const char *read_push(struct entry_rest *rest, struct arena *scratch, struct record *record)
 {
     const struct entry_push *push = get_bytes(rest, sizeof *push);
-    const struct partial_sum *partial = &(struct partial_sum){0};
-    if (push != NULL && push->flags & PUSH_HAS_PARTIAL_SUM)
-        partial = get_bytes(rest, sizeof *partial);
     const struct entry_term *from =
-        push == NULL || partial == NULL ? NULL : get_array(rest, push->n_terms, sizeof *from);
+        push == NULL ? NULL : get_array(rest, push->n_terms, sizeof *from);
     if (from == NULL || push->n_terms > UINT32_MAX)
         return too_short;
-    record->push.partial = *partial;
     record->push.key = (struct idempotency_key){
         .sequence = push->sequence,
         .worker = push->worker,

@@ -41,15 +41,8 @@ bool entry_fits(const struct entry *entry, const unsigned char *end);
 /* The job name in a RECORD_PART or RECORD_RENAMED. NULL: the entry is too short. */
 const char *entry_job(const struct entry *entry);
 
-enum entry_role {
-    ENTRY_PLAIN_PART,
-    ENTRY_CHECKPOINTS, /* the part has the checkpoints of an elastic job */
-    ENTRY_MEANS, /* the part has the mean gradients of an elastic job, and needs the checkpoints */
-    ENTRY_GRADIENT_SHARD /* a gradient shard of a job whose coordinator is another server */
-};
-
-/* The role of a part's entry in its job. */
-enum entry_role entry_part_role(const struct entry *entry);
+/* True if the part of a RECORD_PART has the checkpoints of an elastic job. */
+bool entry_is_checkpoint_part(const struct entry *entry);
 
 /* Two numbers of a part's entry. 0: the entry is too short. */
 void entry_part_sizes(const struct entry *entry, uint32_t *retain_rounds, uint32_t *world_size);

@@ -16,8 +16,7 @@ struct kept_record {
     size_t list_bytes;
     unsigned char *copy; /* of the body or the sums */
     uint64_t bytes;
-    uint32_t *chunks; /* of the spec */
-    char *settings;   /* of the spec */
+    char *settings; /* of the spec */
 };
 
 /* The sums of a round that is not closed yet. */
@@ -58,7 +57,6 @@ static void forget(struct kept_record *k)
 {
     forget_contents(k);
     list_remove(&k->link);
-    free(k->chunks);
     free(k->settings);
     free(k);
 }
@@ -133,7 +131,6 @@ static void keep(struct record_store *store, const struct record *record)
         k->spec = *record->spec;
         keep_list(k, k->spec.nodes, k->spec.n_nodes * sizeof *k->spec.nodes);
         k->spec.nodes = k->list;
-        k->spec.chunks = k->chunks = copy_of(k->spec.chunks, k->spec.n_chunks * sizeof *k->chunks);
         if (k->spec.has_elastic_spec)
             k->spec.elastic_spec.settings = k->settings =
                 copy_of(k->spec.elastic_spec.settings, strlen(k->spec.elastic_spec.settings) + 1);

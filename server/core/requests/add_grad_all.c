@@ -108,7 +108,6 @@ static void add_grad_all(struct core *core, struct update *update, struct peer *
                    (struct record){.kind = RECORD_PUSH,
                                    .round = round->number,
                                    .push = {.key = *key,
-                                            .partial = push->partial,
                                             .terms = push->terms,
                                             .n_terms = staged ? push->n_terms : 0,
                                             .body = staged ? push->body : NULL,

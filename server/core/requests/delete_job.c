@@ -121,11 +121,6 @@ void remove_unstarted_jobs(struct core *core)
         if (elastic == NULL || elastic->checkpoints.current.blobs != NULL ||
             elastic->spec.microbatches == 0) /* an import continues */
             continue;
-        struct part *means = elastic_job_gradients(elastic);
-        if (means != NULL && (round_open(means)->number > 0 || round_open(means)->pushes > 0))
-            continue;
-        if (means != NULL)
-            remove_part(core, means);
         remove_part(core, elastic->part);
     }
 }

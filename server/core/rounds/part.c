@@ -17,6 +17,8 @@ static struct part_rules effective_rules(const struct part_spec *spec)
         rules.quorum = rules.world_size;
     if (rules.grace_ms > LIMIT_TIME_MS)
         rules.grace_ms = LIMIT_TIME_MS;
+    if (spec->n_chunks > 0) /* workers can compute lost mean gradients again */
+        rules.durability = DURABILITY_MEMORY;
     return rules;
 }
 

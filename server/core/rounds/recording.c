@@ -42,9 +42,7 @@ enum code record_check_room(const struct core *core, const struct part *part, st
 
 uint64_t record_room_of_part(const struct part *part)
 {
-    uint64_t bytes = RECORD_OWN_BYTES + LIMIT_NAME + part->n_chunks * sizeof(uint32_t);
-    if (part->placement.id != 0)
-        bytes += RECORD_OWN_BYTES + part->placement.n_servers * sizeof(uint32_t);
+    uint64_t bytes = RECORD_OWN_BYTES + LIMIT_NAME;
     for (size_t i = 0; i < part->tape.size; i++) {
         const struct node *node = &part->tape.nodes[i];
         bytes += RECORD_OWN_BYTES + strlen(node->name) + node->ndim * sizeof *node->shape;

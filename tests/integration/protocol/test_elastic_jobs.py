@@ -443,26 +443,25 @@ class Placements(PlacementCase):
 
 
 class Restarts(test_disk.Disk, PlacementCase):
-    def test_placements_survive(self):
+    def test_a_restart_drops_all_means_and_placements(self):
         other = self.name()
         self.spread([11, 12])
         self.save(0, [b"old."])
         self.place(other, 3, first_step=6)
         self.run_restarts()
-        placement = self.health_check(self.job).placement
-        self.assertEqual((placement.id, placement.servers), (5, [11, 12]))
-        self.assertEqual(self.health_check(other, placement=3).placed_step, 6)
+        self.assertEqual((self.parts(self.job), self.parts(other)), (["checkpoint"], []))
 
     def test_the_finish_survives_and_ends_each_claim(self):
         self.save(0)
         self.run_step(0)
         self.save(1, finish=True)
         self.run_restarts()
+        self.create_parts()
         for step in (0, 1, 9):
             result = self.claim(step)
             self.assertEqual((result.order, result.checkpoint.finish), (wire.DONE, True))
 
-    def test_the_checkpoint_and_open_shares_survive(self):
+    def test_the_checkpoint_survives_and_its_step_begins_again(self):
         large = random.Random(0).randbytes(PIECE_BYTES)
         self.save(0, [large, b"old."], planned_steps=9)
         self.run_step(0)
@@ -472,14 +471,9 @@ class Restarts(test_disk.Disk, PlacementCase):
         result, state = self.load()
         self.assertEqual((result.checkpoint.step, result.checkpoint.finish), (1, False))
         self.assertEqual(state, [large, b"new."])
-        self.push_chunk(1, 0, 2, 1, code=wire.ALREADY_EXISTS)
-        again = self.claim(1).assignment
-        self.assertEqual((again.first, again.microbatches), (1, 3))
-        self.push_chunk(1, 1, 3, 1, weight=7)
-        for chunk in (0, 1):
-            self.push_chunk(1, 0, 1, chunk, [4])
-        self.assertEqual(self.pull_closed(self.job, 1)[1], [[1], [0.625], [0]])
-        self.assertEqual(self.pull_closed(self.job, 0)[1], [[0.25], [0.25], [0]])
+        self.create_parts()
+        self.run_step(1)
+        self.assertEqual(self.pull_closed(self.job, 1)[1], [[0.25], [0.25], [0]])
 
     def test_blobs_of_an_unfinished_checkpoint_are_not_sent_again(self):
         self.save(0, [b"old."])
@@ -487,6 +481,8 @@ class Restarts(test_disk.Disk, PlacementCase):
         self.list_blobs(1, [b"here", b"lost"])
         self.push_blob(b"here")
         self.run_restarts()
+        self.create_parts()
+        self.run_step(0)
         self.assertEqual(self.save(1, [b"here", b"lost"]), [1])
 
     def test_a_job_without_a_checkpoint_is_dropped(self):

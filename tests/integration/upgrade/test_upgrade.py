@@ -13,6 +13,7 @@ from recording import HERE, Build, Recording, connect, job_ids, listen, state_fo
 
 OTHER_TREE = os.environ.get("GRADFOLD_TEST_OTHER_TREE")
 FORMAT_AT = 8  # the byte of the file `log` at which the number of its format begins
+OLDEST_FORMAT = 10  # the server must read each format from this one on
 
 
 @pytest.fixture
@@ -42,9 +43,12 @@ def replay(old, half, server):
                 )
 
 
-def test_the_server_continues_an_old_state(build, old):
+def test_an_old_state_is_continued_or_refused_by_its_format(build, old):
     with state_folder() as state:
         old.unpack_state(state)
+        if Path(state, "log").read_bytes()[FORMAT_AT] < OLDEST_FORMAT:
+            expect_refusal(build, state, "no older format")
+            return
         with build.serve(state) as server:
             replay(old, "after", server)
 
@@ -91,18 +95,23 @@ def flip_format(state):
         os.pwrite(log.fileno(), bytes([os.pread(log.fileno(), 1, FORMAT_AT)[0] ^ 128]), FORMAT_AT)
 
 
+def expect_refusal(build, state, words):
+    before, said = contents(state), ""
+    try:
+        build.serve(state).start().kill()
+    except AssertionError as ended:
+        said = str(ended)
+    assert "ended with 2" in said and words in said and "which wrote it" in said, said
+    after = contents(state)
+    assert after == before, f"{before}\n is now {after}"
+
+
 def test_a_newer_state_is_refused_and_stays_as_it_is(build, old):
     with state_folder() as state:
-        old.unpack_state(state)
+        with build.serve_until_killed(state) as server:
+            replay(old, "before", server)
         flip_format(state)
-        before, said = contents(state), ""
-        try:
-            build.serve(state).start().kill()
-        except AssertionError as ended:
-            said = str(ended)
-        assert "ended with 2" in said and "which wrote it" in said, said
-        after = contents(state)
-        assert after == before, f"{before}\n is now {after}"
+        expect_refusal(build, state, "no newer format")
         flip_format(state)
         with build.serve(state) as server:
             replay(old, "after", server)

@@ -59,11 +59,9 @@ def places_to_flip(name, whole, generator):
     return [int(generator.choice(stretch)) for stretch in np.array_split(used, 12)]
 
 
-@pytest.mark.parametrize(
-    ("name", "usual_loss"), [("log", "the gradients of job"), ("tensors", "job")]
-)
+@pytest.mark.parametrize("name", ["log", "tensors"])
 @pytest.mark.slow
-def test_a_flipped_bit_costs_at_most_one_job_and_is_reported(trained, tmp_path, name, usual_loss):
+def test_a_flipped_bit_costs_at_most_one_job_and_is_reported(trained, tmp_path, name):
     original, weights = trained
     whole = (original / name).read_bytes()
     generator = np.random.default_rng(0)
@@ -84,13 +82,11 @@ def test_a_flipped_bit_costs_at_most_one_job_and_is_reported(trained, tmp_path, 
                 assert result == weights[job]
                 if lost.startswith(f"job '{job}'"):
                     assert computed[0] == 0
-                elif lost == f"the gradients of job '{job}'":
-                    assert computed[0] >= 4
                 elif "unknown" not in lost:
-                    assert computed[0] == LEFT_AFTER + 1
+                    assert computed[0] == 4  # the step of the checkpoint
         losses.add(lost.split(" '")[0])
         shutil.rmtree(folder)
-    assert usual_loss in losses
+    assert "job" in losses
 
 
 def test_a_log_that_has_lost_its_end_is_reported(tmp_path):
@@ -108,23 +104,21 @@ def test_a_log_that_has_lost_its_end_is_reported(tmp_path):
             assert bool(is_reported) == (folder / "log.damaged").exists() == (size < used)
 
 
-@pytest.mark.parametrize("lost", ["job", "the gradients of job"])
-def test_a_running_worker_continues_after_damage(trained, tmp_path, lost):
+def test_a_running_worker_continues_after_damage(trained, tmp_path):
     folder = tmp_path / "state"
     weights = np.random.default_rng(0).random(SIZES["small"], np.float32)
     for step in range(4):
         weights -= weights / 7 + step
-    mean = weights / 7 + 4
     with contextlib.ExitStack() as servers:
         first = servers.enter_context(start(folder))
 
         def restart_with_damage():
             servers.close()
             log = bytearray((folder / "log").read_bytes())
-            log[log.index((weights if lost == "job" else mean)[8:16].tobytes())] ^= 1
+            log[log.index(weights[8:16].tobytes())] ^= 1
             (folder / "log").write_bytes(log)
             second = servers.enter_context(start(folder, "{}:{}".format(*first.address)))
-            assert f"lost=\"{lost} 'small'\"" in second.log()
+            assert "lost=\"job 'small'\"" in second.log()
 
         with connect(first) as client:
             result, _ = train(client, "small", interruption=restart_with_damage)

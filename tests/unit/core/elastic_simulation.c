@@ -552,13 +552,19 @@ void sim_restart_server(struct elastic_sim *sim)
     for (int i = 0; i < SIM_WORKERS; i++)
         forget_connections(&sim->workers[i]);
     require(sim, (core_find_job(sim->rig.core, "job") != NULL) == has_begun);
-    if (!has_begun) {
-        create_parts(sim);
+    create_parts(sim);
+    if (!has_begun)
         return;
-    }
     require(sim, training_of(sim)->checkpoints.current.step == step);
     require(sim, training_of(sim)->planned_steps == planned_steps);
-    require(sim, elastic_job_steps_done(training_of(sim)) >= sim->steps_done);
+    require(sim, elastic_job_steps_done(training_of(sim)) == step);
+    sim->steps_done = step;
+    for (int i = 0; i < SIM_WORKERS; i++) { /* the means are gone: all resume from the checkpoint */
+        const struct elastic_worker before = sim->workers[i];
+        if (before.is_alive)
+            sim_join(sim, i, before.microbatch_ms, before.chunk_ms);
+        sim->workers[i].frozen_until_ms = before.frozen_until_ms;
+    }
     check_what_a_new_worker_needs(sim);
 }
 

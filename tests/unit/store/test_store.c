@@ -93,9 +93,9 @@ static void logs_of_other_versions_are_refused(void **state)
     assert_int_equal(pread(fd, &format, 1, 8), 1);
     format++;
     assert_int_equal(pwrite(fd, &format, 1, 8), 1);
-    assert_refused(f->path, "its format is 10, and this gradfoldd reads no newer format than 9");
-    assert_int_equal(pwrite(fd, &(unsigned char){7}, 1, 8), 1);
-    assert_refused(f->path, "its format is 7, and this gradfoldd reads no older format than 9");
+    assert_refused(f->path, "its format is 11, and this gradfoldd reads no newer format than 10");
+    assert_int_equal(pwrite(fd, &(unsigned char){9}, 1, 8), 1);
+    assert_refused(f->path, "its format is 9, and this gradfoldd reads no older format than 10");
     format--;
     assert_int_equal(pwrite(fd, &format, 1, 8), 1);
     open_and_write(f->path, 2);
