@@ -13,6 +13,9 @@ const struct command_option export_options[] = {
      .value = "KEY",
      .kind = OPTION_TEXT,
      .help = "write only this part of the state, such as model"},
+    {.name = "allow-older",
+     .kind = OPTION_SWITCH,
+     .help = "export even if a newer checkpoint may exist"},
     OPTION_SERVER,
     OPTION_TIMEOUT,
     OPTION_QUIET,
@@ -52,8 +55,9 @@ enum exit_status export_command(const struct command_line *line)
     gf_error error;
     enum exit_status status = command_connect(command_line_text(line, "server"), line, &client);
     if (status == STATUS_DONE)
-        status = print_call(gf_checkpoint_read(client, job, &checkpoint, &error), &error, NULL,
-                            "export job", job);
+        status = print_call(gf_checkpoint_read(client, job, command_line_on(line, "allow-older"),
+                                               &checkpoint, &error),
+                            &error, NULL, "export job", job);
     gf_close(client);
     if (status == STATUS_DONE)
         status = export_file(checkpoint, path, line);

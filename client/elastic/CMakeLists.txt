@@ -1,8 +1,14 @@
 gradfold_layer(elastic
     SOURCES
+        addresses.c
         checkpoints.c
         comparison.c
+        determinism.c
+        diagnostics.c
+        export.c
+        failover.c
         fingerprints.c
+        health_checks.c
         import.c
         joining.c
         layout.c
@@ -11,12 +17,17 @@ gradfold_layer(elastic
         loop_job.c
         means.c
         metrics.c
+        open.c
         packed_state.c
         placement.c
-        servers.c
+        recovery.c
+        result.c
+        server_list.c
         state_difference.c
         step.c
         times.c
+        tombstone_list.c
         uploads.c
+        user_state.c
     LINKS lib fold m
 )

@@ -29,7 +29,7 @@ void comparison_begin_step(struct comparison *c, const struct step *step)
 void comparison_record(struct comparison *c, const struct step *step, uint32_t index,
                        const void **arrays, uint32_t weight)
 {
-    const unsigned number = fingerprint_number(step->number, step->args->microbatches, index);
+    const unsigned number = fingerprint_number(step->number, step->microbatches, index);
     c->skips = weight == 0 ? c->skips + 1 : 0;
     if (number == NO_FINGERPRINT || weight == 0)
         return;
@@ -57,7 +57,7 @@ bool comparison_next(struct comparison *c, const struct step *step)
     c->left -= c->wanted > 0;
     c->wanted -= c->wanted > 0;
     c->is_used[number] = true;
-    c->index = fingerprint_microbatch(step->number, step->args->microbatches, number);
+    c->index = fingerprint_microbatch(step->number, step->microbatches, number);
     return c->is_active = true;
 }
 

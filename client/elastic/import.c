@@ -1,32 +1,29 @@
-/* A job that begins with a checkpoint. It is uploaded, like one that its server has lost. */
-#include "elastic/checkpoints.h"
+/* gf_checkpoint_import(): begins a new run with a given state. Its first worker adds the settings. */
+#include "elastic/addresses.h"
 #include "elastic/joining.h"
 #include "link/report.h"
 
-static void import_packed(struct loop_job *job, gf_client *client, uint64_t step,
-                          const struct packed_state *packed)
+static void import_state(struct loop_job *job, uint64_t step, const struct packed_state *state)
 {
-    struct uploads uploads;
-    if (!uploads_init(&uploads, NULL))
-        loop_fail_for_memory(job);
-    else if (job_connect(job, client) && job_create_for_import(job) &&
-             !checkpoint_reseed(job, &uploads, (struct reseed){.run = job->id, .step = step},
-                                packed) &&
-             !job_has_checkpoint(job))
-        job_abandon(job);
-    uploads_free(&uploads);
-    job_disconnect(job);
+    bool is_own = false;
+    if (job_join(job, true) && job->run == 0)
+        job_begin_run(job, step, state, &is_own);
+    if (!is_own && (job->failure.code == GF_OK || job->failure.code == GF_ALREADY_EXISTS))
+        report(&job->failure, GF_ALREADY_EXISTS,
+               "job '%s' exists. Take another name, or delete that job first", job->name);
 }
 
 gf_code gf_checkpoint_import(gf_client *client, const char *name, const gf_checkpoint *checkpoint,
                              gf_error *error)
 {
-    struct loop_job job = {.name = (char *)(uintptr_t)name};
-    struct packed_state packed = {0};
+    struct loop_job job = {
+        .name = (char *)(uintptr_t)name, .spec = GRADFOLD__V1__ELASTIC_SPEC__INIT, .given = client};
+    struct packed_state view = {0};
     if (name == NULL)
         return report(error, GF_INVALID_ARGUMENT, "cannot import a checkpoint: job is NULL");
-    if (packed_state_copy(&packed, &checkpoint->state, &job.failure) == GF_OK)
-        import_packed(&job, client, checkpoint->step, &packed);
-    packed_state_free(&packed);
+    if (packed_state_view(&view, &checkpoint->state, &job.failure) == GF_OK)
+        import_state(&job, checkpoint->step, &view);
+    addresses_close(&job);
+    packed_state_free(&view);
     return report_copy(error, &job.failure);
 }

@@ -1,234 +1,179 @@
 #include "elastic/joining.h"
 
 #include <inttypes.h>
-#include <stdlib.h>
 #include <string.h>
-#include <sys/param.h>
-#include <sys/random.h>
 
 #include "base/shape.h"
+#include "elastic/addresses.h"
 #include "elastic/checkpoints.h"
-#include "link/report.h"
+#include "elastic/failover.h"
+#include "elastic/health_checks.h"
+#include "elastic/placement.h"
 
-enum {
-    REFUSALS_MAX = 8 /* of the means, in a row */
-};
-
-bool job_connect(struct loop_job *job, gf_client *given)
+/* The state may still grow in the first update. */
+bool job_outwaits(const struct loop_job *job, gf_code code)
 {
-    gf_client *like = given;
-    gf_error error;
-    if (given == NULL && client_open(client_address(NULL), NULL, &like, &error) != GF_OK)
-        return loop_fail_with(job, &error);
-    const size_t n = like->n_links;
-    const gf_code code = client_open_for_loop(like, &job->client, &error);
-    if (given == NULL)
-        gf_close(like);
-    if (code != GF_OK)
-        return loop_fail_with(job, &error);
-    job->given = given;
-    return servers_open(job, n);
+    const uint64_t trained_from = code == GF_RESOURCE_EXHAUSTED || code == GF_TOO_LARGE ? 2 : 1;
+    return job->has_state && job->position.step >= trained_from;
 }
 
-void job_disconnect(struct loop_job *job)
-{
-    servers_close(job);
-    gf_close(job->client);
-}
+/* -- Finding the run --------------------------------------------------------------------------- */
 
-static bool check_server(struct loop_job *job)
+bool job_find_run(struct loop_job *job)
 {
-    struct request *request = NULL;
-    gf_op *op = NULL;
-    gf_error error;
-    gf_code code = hello_new(job->control, GF_NO_TIMEOUT, &request, &error);
-    if (code == GF_OK)
-        code = op_start(job->client, request, &op, &error);
-    code = loop_wait(job, code, op, &error);
-    const struct hello_answer server =
-        code == GF_OK ? *hello_answer(request) : (struct hello_answer){0};
-    gf_op_free(op);
-    if (code != GF_OK)
-        return loop_fail_in_job(job, &error);
-    job->cause = CAUSE_FINAL;
-    if (server.survives != GF_SURVIVES_MACHINE && job->run == 0 && job->waits_forever)
-        loop_log(job, true,
-                 "the server has the only saved copy of the model, and would lose it %s. To keep "
-                 "it, start gradfoldd with --state-dir and a directory on a disk",
-                 server.survives == GF_SURVIVES_SERVER ? "in a power failure" : "when it ends");
+    const struct server_view *first = NULL;
+    server_each (server, job->servers) {
+        const uint64_t run = server_live_run(job, server);
+        if (run != 0 && first == NULL)
+            first = server;
+        if (run != 0 && run != first->report.run)
+            return loop_fail(job, GF_CONFLICT,
+                             "cannot use job '%s': two trainings have this name, run %016" PRIx64
+                             " on %s and run %016" PRIx64 " on %s. List only the servers of one, "
+                             "or delete the other with `gradfoldctl --server ADDRESS delete`",
+                             job->name, first->report.run, first->control->text, run,
+                             server->control->text);
+    }
+    job->id = job->run = first != NULL ? first->report.run : 0;
     return true;
 }
 
-/* -- Creating the parts ------------------------------------------------------------------------ */
-
-/* Free *op after every code. */
-static gf_code create_part(struct loop_job *job, struct link *link, Gradfold__V1__JobSpec *spec,
-                           gf_op **op, gf_error *error)
+static void forget_state(struct loop_job *job)
 {
-    Gradfold__V1__CreateJob create = GRADFOLD__V1__CREATE_JOB__INIT;
-    Gradfold__V1__Request *request = REQUEST(create_job, CREATE_JOB, &create);
-    request->has_job_id = link != job->control; /* only the coordinator knows job.id */
-    spec->name = job->name;
-    SET(spec, elastic, true);
-    create.spec = spec;
-    SET(&create, run, job->run);
-    const gf_code code = loop_call(job, link, request, op, error);
-    if (code == GF_OK && call_response(*op)->create_job->job == NULL)
-        return report(error, GF_CLIENT_PROTOCOL, "create job: the answer describes no job");
-    return code;
-}
-
-static gf_code share_tombstones(struct loop_job *job, gf_error *error)
-{
-    Gradfold__V1__HealthCheck check = GRADFOLD__V1__HEALTH_CHECK__INIT;
-    Gradfold__V1__Load load = GRADFOLD__V1__LOAD__INIT;
-    gf_op *op = NULL;
-    SET(&check, run, job->run);
-    SET(&check, is_coordinator, true);
-    check.tombstones = job->tombstones;
-    check.n_tombstones = job->n_tombstones;
-    load.job = job->name;
-    load.health_check = &check;
-    const gf_code code = loop_call(job, job->control, REQUEST(load, LOAD, &load), &op, error);
-    if (code == GF_OK)
-        servers_note_tombstones(job, call_response(op)->load->tombstones,
-                                call_response(op)->load->n_tombstones);
-    gf_op_free(op);
-    return code;
-}
-
-static gf_code create_checkpoint_part(struct loop_job *job, const gf_loop_args *args,
-                                      const struct layout *layout, bool *created, gf_error *error)
-{
-    Gradfold__V1__JobSpec spec = GRADFOLD__V1__JOB_SPEC__INIT;
-    Gradfold__V1__ElasticSpec training = GRADFOLD__V1__ELASTIC_SPEC__INIT;
-    gf_op *op = NULL;
-    SET(&training, microbatches, args->microbatches);
-    SET(&training, checkpoint_every, args->checkpoint_every);
-    SET(&training, gradients_hash, layout->hash);
-    training.settings = (char *)(uintptr_t)args->settings;
-    spec.part = (char *)(uintptr_t)CHECKPOINT_PART;
-    spec.elastic_spec = &training;
-    SET(&spec, internal, true);
-    SET(&spec, world_size, 1);
-    job->id = 0;
-    gf_code code = share_tombstones(job, error);
-    if (code == GF_OK)
-        code = create_part(job, job->control, &spec, &op, error);
-    if (code == GF_OK) {
-        const Gradfold__V1__CreateJobResult *result = call_response(op)->create_job;
-        *created = result->created;
-        job->id = result->job->job_id;
+    job->has_state = false;
+    job->id = job->run = job->saved_step = job->servers->placement = 0;
+    server_each (server, job->servers) {
+        gf_op_free(server->check.op); /* may register the old run */
+        server->check.op = NULL;
+        server->is_registered = false;
     }
-    gf_op_free(op);
-    return code;
 }
 
-/* The first slice of a gradient has its name. */
-static void describe_node(const struct layout *layout, size_t index, Gradfold__V1__Node *node)
+static bool has_other_run(const struct loop_job *job, const struct server_view *server)
 {
-    const struct slice *slice = &layout->slices[index];
-    const gf_tensor tensor = layout_tensor(layout, index);
-    const bool is_gradient = slice->array < layout->n_gradients;
-    gradfold__v1__node__init(node);
-    if (is_gradient && slice->offset == 0)
-        node->name = (char *)(uintptr_t)layout->arrays[slice->array].name;
-    SET(node, dtype, (Gradfold__V1__DType)tensor.dtype);
-    node->shape = (uint64_t *)(uintptr_t)tensor.shape;
-    node->n_shape = tensor.ndim;
-    node->has_auxiliary = node->auxiliary = !is_gradient;
-    node->has_loss = node->loss = slice->array == layout_loss(layout);
+    return server_live_run(job, server) != 0 && server->report.run != job->run;
 }
 
-/* Describes the chunks of one shard server. The lists of the spec have room for all chunks, and two more.
- * nodes: room for all slices */
-static void describe_chunks(const struct layout *layout, size_t n_shards, size_t shard,
-                            Gradfold__V1__Node *nodes, Gradfold__V1__JobSpec *spec)
+/* Acts on a tombstone of the worker's run, and passes it on to all servers. */
+static bool check_run_lives(struct loop_job *job)
 {
-    const bool has_marks = shard == COORDINATOR && n_shards > 1;
-    if (has_marks)
-        spec->chunks[spec->n_chunks++] = 0;
-    for (uint32_t chunk = 0; chunk < layout->n_chunks; chunk++) {
-        const uint32_t begin = layout->chunk_begins[chunk], end = layout->chunk_begins[chunk + 1];
-        if (shard_of_chunk(n_shards, layout, chunk) != shard)
-            continue;
-        spec->chunks[spec->n_chunks++] = end - begin;
-        for (uint32_t slice = begin; slice < end; slice++)
-            describe_node(layout, slice, spec->nodes[spec->n_nodes++] = &nodes[slice]);
+    const enum run_fate fate = tombstone_list_find(&job->tombstones, job->run);
+    if (fate == RUN_LIVES)
+        return true;
+    if (fate == RUN_DELETED && job->has_state) {
+        job->servers->use = USE_ENDING;
+        return health_checks_run_all(job) &&
+               loop_fail(job, GF_NOT_FOUND,
+                         "cannot continue job '%s': it was deleted, by a user or by a worker that "
+                         "has failed its determinism check",
+                         job->name);
     }
-    if (has_marks)
-        spec->chunks[spec->n_chunks++] = 0;
+    if (job->has_state)
+        loop_log(job, true,
+                 "this worker's training began on a server that had lost job '%s'. The original "
+                 "training is back, so the worker drops its state and joins that one. Its own "
+                 "last checkpoint is now the job '%s.%016" PRIx64 "'",
+                 job->name, job->name, job->run);
+    forget_state(job);
+    return health_checks_run_all(job);
 }
 
-/* The part of the means that one server has. */
-struct means_part {
-    struct link *link;
-    const char *name; /* NULL on the coordinator */
-    Gradfold__V1__Placement *placement;
-    size_t n_shards;
-    size_t shard;
-};
-
-static gf_code create_means(struct loop_job *job, const gf_loop_args *args,
-                            const struct layout *layout, struct means_part part, uint64_t *part_id,
-                            gf_error *error)
+/* A server that cannot be used for a reason other than silence. NULL: there is none. */
+static const struct server_view *find_obstacle(const struct loop_job *job)
 {
-    Gradfold__V1__JobSpec spec = GRADFOLD__V1__JOB_SPEC__INIT;
-    Gradfold__V1__Node *nodes = malloc(layout->n_slices * sizeof *nodes);
-    gf_op *op = NULL;
-    gf_code code = GF_OK;
-    spec.nodes = malloc(layout->n_slices * sizeof *spec.nodes);
-    spec.chunks = malloc((layout->n_chunks + 2) * sizeof *spec.chunks);
-    if (nodes == NULL || spec.nodes == NULL || spec.chunks == NULL)
-        code = report(error, GF_CLIENT_NO_MEMORY, "no memory for a spec");
-    else
-        describe_chunks(layout, part.n_shards, part.shard, nodes, &spec);
-    spec.part = (char *)(uintptr_t)part.name;
-    spec.placement = part.placement;
-    SET(&spec, internal, part.shard != COORDINATOR);
-    SET(&spec, number, part.shard != COORDINATOR);
-    SET(&spec, world_size, args->microbatches);
-    SET(&spec, reduction, (Gradfold__V1__Reduction)args->reduction);
-    SET(&spec, non_finite, (Gradfold__V1__NonFinite)args->non_finite);
-    /* The means since the checkpoint, and that of the step whose checkpoint replaces it. */
-    SET(&spec, retain_rounds, args->checkpoint_every + 1);
-    if (code == GF_OK && (code = create_part(job, part.link, &spec, &op, error)) == GF_OK)
-        *part_id = call_response(op)->create_job->job->job_id;
-    gf_op_free(op);
-    free(spec.chunks);
-    free(spec.nodes);
-    free(nodes);
-    return code;
+    server_each (server, job->servers)
+        if (server->state == SERVER_REFUSES || has_other_run(job, server))
+            return server;
+    return NULL;
 }
 
-/* Takes the placement that the coordinator has told of, or begins one. */
-static gf_code place_means(struct loop_job *job, const gf_loop_args *args,
-                           const struct layout *layout, const Gradfold__V1__LoadResult *coordinator,
-                           gf_error *error)
+/* No server can be used. Fails if waiting makes no sense, and else logs the reason once. */
+static bool explain_no_server(struct loop_job *job)
 {
-    Gradfold__V1__Placement proposal = GRADFOLD__V1__PLACEMENT__INIT;
-    Gradfold__V1__Placement *placement =
-        coordinator->placement != NULL ? coordinator->placement : &proposal;
-    uint32_t ids[SERVERS_MAX];
-    uint64_t id = 0, part_id = 0;
-    if (getrandom(&id, sizeof id, 0) != sizeof id)
-        return report(error, GF_CLIENT_SYSTEM, "the system gives no random numbers");
-    SET(&proposal, id, id | 1);
-    SET(&proposal, run, job->id);
-    SET(&proposal, first_step, coordinator->means);
-    proposal.servers = ids;
-    proposal.n_servers = placement_propose(job, layout, ids);
-    if (placement->n_servers >= MIN(layout->n_chunks, SERVERS_MAX))
-        return report(error, GF_CLIENT_PROTOCOL, "the job has more servers than chunks");
-    const struct means_part part = {job->control, NULL, placement, 1 + placement->n_servers,
-                                    COORDINATOR};
-    const gf_code code = create_means(job, args, layout, part, &part_id, error);
-    if (code == GF_OK)
-        placement_adopt(job, layout, placement, part_id);
-    return code;
+    const struct server_view *obstacle = find_obstacle(job);
+    gf_error fault;
+    if (obstacle == NULL) /* elastic/health_checks.c logs an outage */
+        return true;
+    server_fault(job, obstacle, &fault);
+    if (obstacle->state == SERVER_REFUSES && !job_outwaits(job, fault.code))
+        return loop_fail_with(job, &fault);
+    if (loop_log_once(job, TOPIC_REFUSED))
+        loop_log(job, true,
+                 "waiting for the server, without a limit, because this worker has a trained "
+                 "state: %s",
+                 fault.message);
+    return true;
 }
 
-/* -- Refusals ---------------------------------------------------------------------------------- */
+/* No server that answers has the job, but the absent one may. */
+static bool explain_absent(struct loop_job *job, const struct server_view *absent)
+{
+    gf_error fault;
+    server_fault(job, absent, &fault);
+    if (absent->state == SERVER_REFUSES)
+        return loop_fail_with(job, &fault);
+    if (!job->waits_forever)
+        return loop_fail(job, GF_UNAVAILABLE,
+                         "no server that answers has job '%s', but an unresponsive one may have it "
+                         "(%s). If that server will not return, take it out of the list",
+                         job->name, fault.message);
+    if (servers_have_usable(job) && loop_log_once(job, TOPIC_NO_RUN))
+        loop_log(job, true,
+                 "waiting for %s, without a limit: no server that answers has job '%s', and that "
+                 "one may have its model. A list without that server begins a new training (%s)",
+                 absent->control->text, job->name, fault.message);
+    return true;
+}
+
+/* Has a server kept a run of which the worker has a tombstone? The next health check ends it. */
+static bool has_ended_run(const struct loop_job *job)
+{
+    server_each (server, job->servers)
+        if (server->state == SERVER_ANSWERS && server->report.run != server_live_run(job, server))
+            return true;
+    return false;
+}
+
+static void log_if_no_disk(struct loop_job *job)
+{
+    pthread_mutex_lock(&job->client->lock);
+    const int survives = job->control->server.survives;
+    pthread_mutex_unlock(&job->client->lock);
+    if (survives != GF_SURVIVES_MACHINE && job->waits_forever && loop_log_once(job, TOPIC_NO_DISK))
+        loop_log(job, true,
+                 "the server has the only saved copy of the model, and would lose it %s. To keep "
+                 "it, start gradfoldd with --state-dir and a directory on a disk",
+                 survives == GF_SURVIVES_SERVER ? "in a power failure" : "when it ends");
+}
+
+bool job_join(struct loop_job *job, bool may_begin)
+{
+    if (job->client == NULL && !addresses_open(job))
+        return false;
+    job->servers->use = USE_TRAINING;
+    job->watch = failover_watch;
+    if (!health_checks_run_all(job) || (has_ended_run(job) && !health_checks_run_all(job)))
+        return false;
+    do {
+        if (job->has_state && job->position.step == 0 && !servers_have_usable(job) &&
+            find_obstacle(job) != NULL && has_other_run(job, find_obstacle(job)))
+            forget_state(job); /* an untrained state is not worth a wait */
+        if (!check_run_lives(job) || (!job->has_state && !job_find_run(job)))
+            return false;
+        if (!job->has_state)
+            job->servers->coordinator = NULL;
+        const struct server_view *absent = job->run == 0 ? servers_find_absent(job) : NULL;
+        if (absent == NULL && (job->run != 0 || may_begin) && failover_choose(job)) {
+            log_if_no_disk(job);
+            return true;
+        }
+        if (absent != NULL ? !explain_absent(job, absent) : !explain_no_server(job))
+            return false;
+    } while (health_checks_wait(job));
+    return false;
+}
+
+/* -- The job's settings ------------------------------------------------------------------------ */
 
 /* The reason behind the server's "cannot create job 'NAME': ". */
 static const char *reason_in(const gf_error *error)
@@ -254,7 +199,7 @@ static const char *first_other_gradient(struct loop_job *job, const struct layou
     for (size_t i = 0; spec != NULL && i < spec->n_nodes && i < layout->n_slices && !name[0]; i++) {
         const Gradfold__V1__Node *is = spec->nodes[i];
         Gradfold__V1__Node own;
-        describe_node(layout, i, &own);
+        placement_describe_node(layout, i, &own);
         if (is->dtype != own.dtype ||
             !shape_equal(is->shape, is->n_shape, own.shape, own.n_shape) ||
             strcmp(is->name != NULL ? is->name : "", own.name != NULL ? own.name : "") != 0)
@@ -266,17 +211,15 @@ static const char *first_other_gradient(struct loop_job *job, const struct layou
     return name;
 }
 
-static bool fail_as_other_job(struct loop_job *job, const struct layout *layout,
-                              const gf_error *error)
+/* layout: NULL is allowed */
+static bool fail_to_join(struct loop_job *job, const struct layout *layout, const gf_error *error)
 {
     const char *reason = reason_in(error);
     if (error->code == GF_CONFLICT)
         return loop_fail(job, GF_ALREADY_EXISTS, "cannot join job '%s': %s", job->name, reason);
-    const char *name = first_other_gradient(job, layout);
-    if (strstr(reason, "non_finite is") != NULL)
-        reason = "it has the other value of non_finite";
-    if (strstr(reason, "reduction is") != NULL)
-        reason = "it has the other reduction";
+    if (error->code != GF_ALREADY_EXISTS)
+        return loop_fail_in_job(job, error);
+    const char *name = layout != NULL ? first_other_gradient(job, layout) : "";
     if (name[0] != '\0')
         return loop_fail(job, error->code,
                          "cannot join job '%s': %s; the first gradient that differs is "
@@ -286,123 +229,63 @@ static bool fail_as_other_job(struct loop_job *job, const struct layout *layout,
                      job->name, reason);
 }
 
-static bool fail_to_join(struct loop_job *job, const struct layout *layout, const gf_error *error)
+/* Also creates the job if job.run is 0, and then sets job.id. */
+bool job_check_spec(struct loop_job *job, const struct layout *layout)
 {
-    if (error->code != GF_ALREADY_EXISTS && error->code != GF_CONFLICT)
-        return loop_fail_in_job(job, error);
-    job->cause = CAUSE_REFUSAL;
-    return fail_as_other_job(job, layout, error);
-}
-
-bool job_join(struct loop_job *job, const gf_loop_args *args, const struct layout *layout,
-              bool *created)
-{
-    gf_error error;
-    if (!check_server(job))
-        return false;
-    const gf_code code = create_checkpoint_part(job, args, layout, created, &error);
-    if (code == GF_NOT_FOUND)
-        return loop_fail_as_deleted(job);
-    return code == GF_OK || fail_to_join(job, layout, &error);
-}
-
-/* Another worker may begin or replace the placement meanwhile. So only repeated refusals count. And a
- * coordinator that is too small by itself also gets the excluded servers. */
-bool job_join_means(struct loop_job *job, const gf_loop_args *args, const struct layout *layout)
-{
-    uint64_t refused_id = 0;
-    unsigned refusals = 0;
-    bool takes_all = false;
-    for (;;) {
-        gf_op *op = NULL;
-        gf_error error;
-        uint64_t id = 0;
-        gf_code code = checkpoint_ask_coordinator(job, &op, &error);
-        if (code == GF_OK) {
-            const Gradfold__V1__LoadResult *coordinator = call_response(op)->load;
-            placement_hear(job, checkpoint_head_of(coordinator->checkpoint).step,
-                           coordinator->excluded, takes_all ? 0 : coordinator->n_excluded);
-            id = coordinator->placement != NULL ? coordinator->placement->id : 0;
-            code = place_means(job, args, layout, coordinator, &error);
-        }
-        gf_op_free(op);
-        if (code == GF_OK)
-            return true;
-        refusals = id == refused_id ? refusals + 1 : 1;
-        refused_id = id;
-        if (code == GF_RESOURCE_EXHAUSTED && !takes_all && job->servers->n > 1) {
-            takes_all = true;
-            job->placement->blamed = 0;
-        } else if (code != GF_ALREADY_EXISTS || refusals >= REFUSALS_MAX) {
-            return fail_to_join(job, layout, &error);
-        }
-    }
-}
-
-bool job_join_shards(struct loop_job *job, const gf_loop_args *args, const struct layout *layout)
-{
-    struct placement *placement = job->placement;
-    Gradfold__V1__Placement message = GRADFOLD__V1__PLACEMENT__INIT;
-    SET(&message, id, placement->id);
-    SET(&message, run, placement->run);
-    SET(&message, first_step, placement->first_step);
-    for (size_t i = COORDINATOR + 1; i < placement->n_shards; i++) {
-        struct shard *shard = &placement->shards[i];
-        gf_error error;
-        if (shard->part_id != 0)
-            continue;
-        /* The placement before must give its memory back first. */
-        servers_check_now(job, (size_t)(shard->server - job->servers->all));
-        const struct means_part part = {shard->server->control, placement->part_name, &message,
-                                        placement->n_shards, i};
-        if (create_means(job, args, layout, part, &shard->part_id, &error) != GF_OK)
-            return placement_fail(job, i, &error);
-    }
-    return true;
-}
-
-bool job_create_for_import(struct loop_job *job)
-{
-    gf_error error;
-    bool created = false;
-    if (!servers_choose_coordinator(job) || !check_server(job))
-        return false;
-    const gf_code code =
-        create_checkpoint_part(job, &(gf_loop_args){0}, &(struct layout){0}, &created, &error);
-    if (code == GF_ALREADY_EXISTS || code == GF_CONFLICT || (code == GF_OK && !created))
-        return loop_fail(job, GF_ALREADY_EXISTS,
-                         "job '%s' exists. Take another name, or delete that job first", job->name);
-    return code == GF_OK || loop_fail_with(job, &error);
-}
-
-bool job_has_checkpoint(struct loop_job *job)
-{
-    Gradfold__V1__Load load = GRADFOLD__V1__LOAD__INIT;
     gf_op *op = NULL;
-    load.job = job->name;
-    SET(&load, without_blobs, true);
-    job->waits_forever = false;
-    job->watch = NULL;
-    const bool has = loop_call(job, job->control, REQUEST(load, LOAD, &load), &op, NULL) != GF_OK ||
-                     call_response(op)->load->checkpoint != NULL;
+    gf_error error;
+    gf_code code = checkpoint_part_submit(job, job->control, 0, job->run, &op, &error);
+    if ((code = loop_wait(job, code, op, &error)) != GF_OK)
+        fail_to_join(job, layout, &error);
+    else if (call_response(op)->create_job->job == NULL)
+        loop_fail(job, GF_CLIENT_PROTOCOL, "create job: the answer describes no job");
+    else
+        job->id = call_response(op)->create_job->job->job_id;
     gf_op_free(op);
-    return has;
+    return job->failure.code == GF_OK;
+}
+
+/* -- Beginning and abandoning a run ------------------------------------------------------------ */
+
+bool job_begin_run(struct loop_job *job, uint64_t step, const struct packed_state *state,
+                   bool *is_own)
+{
+    struct checkpoint_head head = {.position.step = step};
+    if (!job_check_spec(job, NULL))
+        return false;
+    if (checkpoint_put(job, WANT(BEGIN), state, &head)) {
+        *is_own = head.position.step == step && head.hash == state->hash;
+        return true;
+    }
+    if (job->cause == CAUSE_REFUSAL)
+        job_abandon(job);
+    return false;
 }
 
 bool job_abandon(struct loop_job *job)
 {
     Gradfold__V1__DeleteJob delete = GRADFOLD__V1__DELETE_JOB__INIT;
+    const gf_error failure = job->failure;
+    const enum cause cause = job->cause;
     gf_op *op = NULL;
+    if (job->client == NULL || job->id == 0)
+        return false;
     delete.job = job->name;
     SET(&delete, abandon, true);
-    job->waits_forever = false;
+    loop_forget_failure(job);
+    job->servers->use = USE_ENDING;
     job->watch = NULL;
-    const gf_code code =
-        loop_call(job, job->control, REQUEST(delete_job, DELETE_JOB, &delete), &op, NULL);
+    Gradfold__V1__Request *request = REQUEST(delete_job, DELETE_JOB, &delete);
+    SET(request, job_id, job->id);
+    gf_code code =
+        call_submit(job->client, job->control, request, job->servers->timeout_ms, &op, NULL);
+    code = loop_wait(job, code, op, NULL);
     gf_op_free(op);
-    if (code == GF_OK && job->servers->n > 1) { /* the other servers drop their chunks */
-        servers_note_tombstones(job, &job->id, 1);
-        servers_check_all(job);
+    if (code == GF_OK) {
+        tombstone_list_add(&job->tombstones, job->id, RUN_DELETED);
+        health_checks_run_all(job);
     }
+    job->failure = failure;
+    job->cause = cause;
     return code == GF_OK || code == GF_NOT_FOUND;
 }

@@ -1,31 +1,31 @@
-/* How a worker finds its job on the server, or creates it. */
+/* How a worker finds the run of its job, or begins one.
+ *
+ * On a server, a name has one run, and nothing overwrites it. A worker that has a state stays with
+ * its run. A new worker takes the run that the servers know, and is refused if they know two. A run
+ * begins only if all servers answer, and none knows one. */
 #pragma once
 
-#include "elastic/placement.h"
+#include "elastic/layout.h"
 
-/* Opens the loop's own connections. given: borrowed; NULL for the server of the environment. */
-bool job_connect(struct loop_job *job, gf_client *given);
+/* Connects, sets job.run, and chooses a coordinator. Waits until that is possible. job.run is 0
+ * afterwards if the name is free. may_begin false: waits for a run instead. */
+bool job_join(struct loop_job *job, bool may_begin);
 
-void job_disconnect(struct loop_job *job);
+/* Sets job.run to the one run that the answering servers have, or to 0. Fails if they have two. */
+bool job_find_run(struct loop_job *job);
 
-/* Creates the job on the coordinator without its means, or checks that it has these arguments. Sets job.id. */
-bool job_join(struct loop_job *job, const gf_loop_args *args, const struct layout *layout,
-              bool *created);
+/* Fails if the run has other settings than job.spec. Changes nothing on the server. */
+bool job_check_spec(struct loop_job *job, const struct layout *layout);
 
-/* Creates the coordinator's part of the means, or checks it. A new placement begins with the step of the
- * checkpoint. Sets job.placement. */
-bool job_join_means(struct loop_job *job, const gf_loop_args *args, const struct layout *layout);
+/* Begins a run with this state on the coordinator. *is_own false: another worker was first. The
+ * caller must join again afterwards. */
+bool job_begin_run(struct loop_job *job, uint64_t step, const struct packed_state *state,
+                   bool *is_own);
 
-/* Creates the parts of the other shard servers, or checks them. The worker must reach all of them. */
-bool job_join_shards(struct loop_job *job, const gf_loop_args *args, const struct layout *layout);
+/* Has the worker trained so much that it should outwait a refusal with this code? Otherwise its end
+ * loses nothing, and its owner should hear of the error at once. */
+bool job_outwaits(const struct loop_job *job, gf_code code);
 
-/* Creates a job without arguments, whose name must be free. */
-bool job_create_for_import(struct loop_job *job);
-
-/* -- For a loop that has failed. These functions set no failure, and wait only for a while. -- */
-
-/* Also true if the server does not answer. */
-bool job_has_checkpoint(struct loop_job *job);
-
-/* Deletes a job that is in its first steps. Returns false if it is still there. */
+/* For a loop that has failed: deletes a job that is in its first steps and has no other worker.
+ * Returns false if the job stays. Keeps the failure, and waits only for a while. */
 bool job_abandon(struct loop_job *job);

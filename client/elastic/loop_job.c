@@ -6,15 +6,23 @@
 
 #include "link/clock.h"
 #include "link/report.h"
-#include "link/request_queue.h"
 
 enum {
-    UNRESPONSIVE_MS = 3000, /* a restart of the server is over sooner */
-    UNRESPONSIVE_IN_LIST_MS =
-        10000,      /* the worker has gone to another server sooner, if one answers */
     SLICE_MS = 100, /* a wait sees gf_shutdown() of the program's handle within this time */
     LINE_BYTES = 1024
 };
+
+struct checkpoint_head checkpoint_head_of(const Gradfold__V1__CheckpointHead *message)
+{
+    if (message == NULL)
+        return (struct checkpoint_head){.exists = false};
+    return (struct checkpoint_head){.exists = true,
+                                    .position = {message->step, message->lineage},
+                                    .hash = message->hash,
+.non_finite = message->non_finite,
+                                    .is_finish = message->finish,
+                                    .is_result = message->is_result};
+}
 
 bool loop_fail(struct loop_job *job, gf_code code, const char *format, ...)
 {
@@ -54,12 +62,17 @@ bool loop_fail_for_memory(struct loop_job *job)
     return loop_fail(job, GF_CLIENT_NO_MEMORY, "no memory for the elastic loop");
 }
 
-bool loop_fail_as_deleted(struct loop_job *job)
+bool loop_fail_as_loss(struct loop_job *job, const char *why)
 {
-    return loop_fail(job, GF_NOT_FOUND,
-                     "cannot continue job '%s': it was deleted, by a user or by a worker that "
-                     "has failed its determinism check",
-                     job->name);
+    if (job->failure.code == GF_OK)
+        job->cause = CAUSE_LOSS;
+    return loop_fail(job, GF_UNAVAILABLE, "%s", why);
+}
+
+void loop_forget_failure(struct loop_job *job)
+{
+    report_ok(&job->failure);
+    job->cause = CAUSE_FINAL;
 }
 
 void loop_log(struct loop_job *job, bool is_warning, const char *format, ...)
@@ -85,26 +98,6 @@ bool loop_log_once(struct loop_job *job, enum log_topic topic)
     return is_new;
 }
 
-/* Hold the lock. "": the link has no error. */
-static const char *fault_of(const struct link *link)
-{
-    const char *stall_reason = link_stall_reason(link, clock_now_ms());
-    if (link->state != LINK_READY && link->last_error.code != GF_OK)
-        return link->last_error.message;
-    return stall_reason;
-}
-
-void loop_log_if_stalled(struct loop_job *job)
-{
-    char fault[GF_ERROR_MESSAGE_MAX];
-    pthread_mutex_lock(&job->client->lock);
-    const char *of_control = fault_of(job->control);
-    snprintf(fault, sizeof fault, "%s", of_control[0] != '\0' ? of_control : fault_of(job->data));
-    pthread_mutex_unlock(&job->client->lock);
-    if (fault[0] != '\0' && job->waits_forever && loop_log_once(job, TOPIC_NO_SERVER))
-        loop_log(job, true, "waiting for the server, without a limit: %s", fault);
-}
-
 uint32_t loop_timeout_ms(const struct loop_job *job)
 {
     return job->waits_forever ? GF_NO_TIMEOUT : GF_DEFAULT_TIMEOUT;
@@ -120,30 +113,27 @@ static bool is_shut_down(gf_client *client)
 
 bool loop_pause(struct loop_job *job, uint32_t ms)
 {
-    return (op_pause(job->client, ms) && (job->given == NULL || !is_shut_down(job->given))) ||
+    return (op_pause(job->client, ms) && !is_shut_down(job->given)) ||
            loop_fail(job, GF_CLIENT_CANCELLED, "the wait for the server was cancelled");
 }
 
 bool loop_wait_unwatched(struct loop_job *job, gf_op *const *ops, size_t n, uint32_t ms)
 {
     size_t index;
-    if (job->given != NULL && is_shut_down(job->given))
+    if (is_shut_down(job->given))
         gf_shutdown(job->client);
     return gf_op_wait_any_for(ops, n, ms, &index, NULL) != GF_DEADLINE_EXCEEDED;
 }
 
 bool loop_wait_any(struct loop_job *job, gf_op *const *ops, size_t n, uint64_t until_ms)
 {
-    const uint64_t since_ms = clock_now_ms();
-    for (uint64_t now_ms = since_ms; now_ms < until_ms; now_ms = clock_now_ms()) {
+    for (uint64_t now_ms = clock_now_ms(); now_ms < until_ms; now_ms = clock_now_ms()) {
         if (job->watch != NULL && !job->watch(job))
             return false;
         /* A slice of just SLICE_MS would end before the wait asks for an interrupt. */
         const uint32_t slice_ms = (uint32_t)MIN(until_ms - now_ms, SLICE_MS + SLICE_MS / 4);
         if (loop_wait_unwatched(job, ops, n, slice_ms))
             break;
-        if (now_ms >= since_ms + (job->watch != NULL ? UNRESPONSIVE_IN_LIST_MS : UNRESPONSIVE_MS))
-            loop_log_if_stalled(job);
     }
     return true;
 }

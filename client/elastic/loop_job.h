@@ -3,6 +3,7 @@
  * A function of this folder that returns false has set `failure`, unless it says otherwise. */
 #pragma once
 
+#include "elastic/tombstone_list.h"
 #include "gradfold/elastic.h"
 #include "lib/call.h"
 
@@ -11,51 +12,73 @@
 /* Ends an error about a program that does not fit its job. */
 #define LOOP_OTHER_JOB_ADVICE "Give all workers the same program, or take another name for the job"
 
-/* Lines that a loop says only once. */
+/* Lines that a loop logs only once. */
 enum log_topic {
-    TOPIC_NO_SERVER = 1, /* once for each outage */
-    TOPIC_LONG_STEP = 2,
-    TOPIC_OTHER_GRADIENT = 4,
-    TOPIC_OTHER_STATE = 8,
-    TOPIC_BEHIND = 16,
-    TOPIC_ROUNDING = 32,
-    TOPIC_SKIPS = 64,
-    TOPIC_NON_FINITE = 128,
-    TOPIC_DIVERGENCE = 256,   /* like TOPIC_OTHER_STATE, for a difference that is rounding */
-    TOPIC_REFUSED = 512,      /* once for each outage */
-    TOPIC_RESEED = 1024,      /* once for each outage */
-    TOPIC_LOST_SERVER = 2048, /* once for each outage */
-    TOPIC_UNRESPONSIVE_SERVER = 4096,
+    TOPIC_LONG_STEP = 1 << 0,
+    TOPIC_OTHER_GRADIENT = 1 << 1,
+    TOPIC_OTHER_STATE = 1 << 2,
+    TOPIC_DIVERGENCE = 1 << 3, /* like TOPIC_OTHER_STATE, for a difference that is rounding */
+    TOPIC_BEHIND = 1 << 4,
+    TOPIC_ROUNDING = 1 << 5,
+    TOPIC_SKIPS = 1 << 6,
+    TOPIC_NON_FINITE = 1 << 7,
+    TOPIC_NO_DISK = 1 << 8,
+    TOPIC_NO_SERVER = 1 << 9,
+    TOPIC_REFUSED = 1 << 10,
+    TOPIC_NO_RUN = 1 << 11,
+    TOPIC_NO_STATE = 1 << 12,
+    TOPIC_LOST_JOB = 1 << 13,
+    /* These topics are logged again in the next outage. */
+    TOPICS_OF_OUTAGE =
+        TOPIC_NO_SERVER | TOPIC_REFUSED | TOPIC_NO_RUN | TOPIC_NO_STATE | TOPIC_LOST_JOB
 };
 
-enum {
-    TOMBSTONES_MAX = 8
-};
-
-/* Why a loop has failed. recover() in loop.c can take back the last two. */
+/* Why a loop has failed. elastic/recovery.h recovers from the last two. */
 enum cause {
     CAUSE_FINAL,
-    CAUSE_LOSS,   /* the server lacks the job, or some of its steps */
-    CAUSE_REFUSAL /* the server refuses the worker, or something else answers in its place */
+    CAUSE_LOSS,   /* a server, or something that it had, is gone */
+    CAUSE_REFUSAL /* a server refuses a request, for example for lack of memory */
 };
 
+/* Identifies a state within its run. */
+struct position {
+    uint64_t step;    /* the number of steps in the state */
+    uint64_t lineage; /* the placement that made the last mean; 0: the run began with the state */
+};
+
+/* Describes a checkpoint: see the message CheckpointHead. */
+struct checkpoint_head {
+    bool exists;
+    struct position position;
+    uint64_t hash;
+    uint64_t non_finite;
+    bool is_finish; /* gf_loop_finish() has ended the job with this checkpoint */
+    bool is_result; /* `is_finish`, or the job has done its planned steps */
+};
+
+/* message: NULL if there is no checkpoint. */
+struct checkpoint_head checkpoint_head_of(const Gradfold__V1__CheckpointHead *message);
+
 struct loop_job {
-    gf_client *client;
-    gf_client *given;     /* the program's handle, whose gf_shutdown() ends the waits; NULL: none */
-    struct link *data;    /* to the coordinator, for tensors */
-    struct link *control; /* to the coordinator, for claims */
-    struct server_list *servers; /* see elastic/servers.h */
+    char *name;
+    Gradfold__V1__ElasticSpec spec;
+    gf_client *given;  /* has the addresses and options; its gf_shutdown() ends the waits */
+    gf_client *client; /* has the loop's own links; NULL: the loop is disconnected */
+    struct server_list *servers; /* see elastic/server_list.h */
+    struct link *control;        /* to servers.target, for claims */
+    struct link *data;           /* to servers.target, for tensors */
     struct placement *placement; /* see elastic/placement.h; NULL: the caller is no worker */
     /* Is called during each wait, and ends it by a failure. NULL: nothing is watched. */
     bool (*watch)(struct loop_job *job);
-    char *name;
-    uint64_t id;  /* of the part with the checkpoints; all requests carry it */
-    uint64_t run; /* the id that the job had when the worker loaded its state; 0: it has none yet */
-    uint64_t step; /* the number of steps in the worker's state */
-    uint32_t checkpoint_every;
-    uint64_t tombstones[TOMBSTONES_MAX]; /* of jobs with this name, the newest first */
-    size_t n_tombstones;
     bool waits_forever; /* false: calls have the timeout of the client */
+
+    uint64_t run;   /* 0: no server knows a run of the job */
+    uint64_t id;    /* the job_id of requests: `run`, or the run that the worker is beginning */
+    bool has_state; /* the worker has loaded a state of `run`, which is at `position` */
+    struct position position;
+    uint64_t saved_step; /* the newest checkpoint of `run` that the worker has heard of */
+    struct tombstone_list tombstones;
+
     gf_error failure;
     enum cause cause; /* of `failure` */
     void (*log)(void *context, bool is_warning, const char *line);
@@ -76,16 +99,17 @@ bool loop_fail_in_job(struct loop_job *job, const gf_error *error);
 enum cause loop_cause_of(gf_code code);
 
 bool loop_fail_for_memory(struct loop_job *job);
-bool loop_fail_as_deleted(struct loop_job *job);
+
+/* Fails with CAUSE_LOSS. */
+bool loop_fail_as_loss(struct loop_job *job, const char *why);
+
+void loop_forget_failure(struct loop_job *job);
 
 void loop_log(struct loop_job *job, bool is_warning, const char *format, ...)
     __attribute__((format(printf, 3, 4)));
 
 /* True the first time for each topic. */
 bool loop_log_once(struct loop_job *job, enum log_topic topic);
-
-/* Warns once if the server is away, or has told why requests must wait. Call it after a long wait. */
-void loop_log_if_stalled(struct loop_job *job);
 
 /* Waits. Fails if that is interrupted. */
 bool loop_pause(struct loop_job *job, uint32_t ms);
@@ -112,6 +136,9 @@ gf_code loop_submit(struct loop_job *job, struct link *link, Gradfold__V1__Reque
 /* Like loop_submit(), and waits. Free *op after every code. */
 gf_code loop_call(struct loop_job *job, struct link *link, Gradfold__V1__Request *message,
                   gf_op **op, gf_error *error);
+
+#define WANT(name)  GRADFOLD__V1__WANT__WANT_##name
+#define ORDER(name) GRADFOLD__V1__ORDER__ORDER_##name
 
 /* Sets an optional field of a message. */
 #define SET(message, name, value) ((message)->has_##name = true, (message)->name = (value))

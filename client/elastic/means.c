@@ -1,6 +1,9 @@
 #include "elastic/means.h"
 
 #include <stdlib.h>
+#include <sys/param.h>
+
+#include "link/clock.h"
 
 bool means_init(struct means *means, const struct layout *layout)
 {
@@ -58,27 +61,24 @@ bool means_pull(struct loop_job *job, struct means *means, uint64_t step)
     return true;
 }
 
-bool means_arrive_by(struct loop_job *job, struct means *means, uint64_t until_ms)
+bool means_wait(struct loop_job *job, struct means *means)
 {
+    const uint64_t since_ms = clock_now_ms();
+    uint64_t waited_ms[SERVERS_MAX] = {0};
+    job->servers->awaits_pulls = true;
     for (uint32_t i = 0; i < means->layout->n_chunks; i++) {
-        if (!gf_op_test(means->pulls[i]) &&
-            !(loop_wait_any(job, &means->pulls[i], 1, until_ms) && gf_op_test(means->pulls[i])))
-            return false;
+        const size_t shard = shard_of_chunk(job->placement->n_shards, means->layout, i);
+        gf_error error;
+        if (loop_wait(job, GF_OK, means->pulls[i], &error) != GF_OK) {
+            job->servers->awaits_pulls = false;
+            return placement_fail(job, shard, &error);
+        }
+        waited_ms[shard] = MAX(means->pulls[i]->ended_ms, since_ms) - since_ms;
     }
-    return true;
-}
-
-bool means_wait(struct loop_job *job, struct means *means, bool *are_gone)
-{
-    const struct layout *layout = means->layout;
-    gf_error error = {.code = GF_OK};
-    for (uint32_t i = 0; i < layout->n_chunks && error.code == GF_OK; i++) {
-        loop_wait(job, GF_OK, means->pulls[i], &error);
-        means->gone_from = shard_of_chunk(job->placement->n_shards, layout, i);
-    }
+    job->servers->awaits_pulls = false;
+    placement_note_times(job, TRANSFER_PULL, waited_ms);
     means_cancel(means);
-    *are_gone = error.code == GF_NOT_FOUND;
-    return error.code == GF_OK || *are_gone || placement_fail(job, means->gone_from, &error);
+    return true;
 }
 
 uint32_t means_weight(const struct means *means, size_t array)

@@ -8,7 +8,6 @@ struct means {
     const struct layout *layout;
     uint8_t *data;       /* all arrays, at layout.offsets */
     gf_gradient *slices; /* where each slice is received, and what it is made of */
-    size_t gone_from;    /* the shard server that no longer has the step */
     gf_op **pulls;       /* one for each chunk; NULL: it is not being pulled */
 };
 
@@ -18,11 +17,8 @@ void means_free(struct means *means);
 
 bool means_pull(struct loop_job *job, struct means *means, uint64_t step);
 
-/* Waits until all pulls have ended. Returns false at until_ms, and after a failure. */
-bool means_arrive_by(struct loop_job *job, struct means *means, uint64_t until_ms);
-
-/* Waits for all chunks. *are_gone: the server no longer has the step. */
-bool means_wait(struct loop_job *job, struct means *means, bool *are_gone);
+/* Waits for all chunks of a step that is done. */
+bool means_wait(struct loop_job *job, struct means *means);
 
 void means_cancel(struct means *means);
 

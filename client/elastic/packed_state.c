@@ -113,6 +113,7 @@ struct packing {
     uint64_t small_end;
     uint64_t end;
     uint64_t n_blobs;
+    uint64_t padded_bytes; /* of the blobs of large arrays that end with padding */
 };
 
 static bool is_small(const struct packing *packing, uint64_t bytes)
@@ -149,6 +150,8 @@ static struct packing plan_packing(const gf_state *state, uint64_t blob_bytes)
         const uint64_t bytes = checked_bytes(&state->arrays[i]);
         *(is_small(&packing, bytes) ? &small : &large) += padded(bytes);
         packing.n_blobs += is_small(&packing, bytes) ? 0 : howmany(padded(bytes), blob_bytes);
+        if (!is_small(&packing, bytes) && bytes % WORD != 0)
+            packing.padded_bytes += padded(bytes % blob_bytes);
     }
     packing.index_end = counter.at;
     packing.small_end = packing.index_end + small;
@@ -162,17 +165,22 @@ struct blob_name blob_name_of(const void *data, uint64_t bytes)
     return (struct blob_name){body_hash(data, 0, bytes), xxh3(data, bytes, CHECK_SEED), bytes};
 }
 
+static void add_blob(struct packed_state *packed, const uint8_t *data, uint64_t bytes)
+{
+    packed->places[packed->n_blobs] = data;
+    packed->blobs[packed->n_blobs++] = blob_name_of(data, bytes);
+}
+
 static void name_blobs(struct packed_state *packed, uint64_t begin, uint64_t end,
                        uint64_t blob_bytes)
 {
     for (uint64_t at = begin; at < end; at += blob_bytes)
-        packed->blobs[packed->n_blobs++] =
-            blob_name_of(packed->data + at, MIN(end - at, blob_bytes));
+        add_blob(packed, packed->data + at, MIN(end - at, blob_bytes));
 }
 
 /* Each blob of a large array is named while it is in the cache. */
 static void pack_state(struct packed_state *packed, const gf_state *state,
-                       const struct packing *packing)
+                       const struct packing *packing, bool is_view)
 {
     const gf_array *end = state->arrays + state->n_arrays;
     const uint64_t blob_bytes = packing->blob_bytes;
@@ -187,9 +195,14 @@ static void pack_state(struct packed_state *packed, const gf_state *state,
     for (const gf_array *array = state->arrays; array < end; array++) {
         const uint64_t bytes = checked_bytes(array);
         for (uint64_t at = 0; !is_small(packing, bytes) && at < bytes; at += blob_bytes) {
-            const uint64_t begin = packer.at;
-            pack_bytes(&packer, (const uint8_t *)array->data + at, MIN(bytes - at, blob_bytes));
-            name_blobs(packed, begin, packer.at, blob_bytes);
+            const uint64_t begin = packer.at, size = MIN(bytes - at, blob_bytes);
+            const uint8_t *from = (const uint8_t *)array->data + at;
+            if (is_view && size % WORD == 0) {
+                add_blob(packed, from, size);
+            } else {
+                pack_bytes(&packer, from, size);
+                name_blobs(packed, begin, packer.at, blob_bytes);
+            }
         }
     }
 }
@@ -204,28 +217,15 @@ gf_code packed_state_reserve(struct packed_state *packed, uint64_t bytes, size_t
     }
     free(packed->blobs);
     packed->blobs = calloc(n_blobs + 1, sizeof *packed->blobs);
+    free(packed->places);
+    packed->places = calloc(n_blobs + 1, sizeof *packed->places);
     packed->state.n_arrays = 0;
-    const bool has_memory = packed->room >= bytes && packed->blobs != NULL;
+    const bool has_memory = packed->room >= bytes && packed->blobs != NULL && packed->places != NULL;
     packed->bytes = has_memory ? bytes : 0;
     packed->n_blobs = has_memory ? n_blobs : 0;
     return has_memory ? GF_OK
                       : report(error, GF_CLIENT_NO_MEMORY,
                                "no memory for a state of %" PRIu64 " bytes", bytes);
-}
-
-gf_code packed_state_copy(struct packed_state *packed, const gf_state *state, gf_error *error)
-{
-    gf_code code = state_check(state, error);
-    if (code != GF_OK)
-        return code;
-    struct packing packing = plan_packing(state, BLOB_BYTES);
-    while (packing.n_blobs > BLOBS_MAX)
-        packing = plan_packing(state, 2 * packing.blob_bytes);
-    code = packed_state_reserve(packed, packing.end, packing.n_blobs, error);
-    if (code != GF_OK)
-        return code;
-    pack_state(packed, state, &packing);
-    return packed_state_parse(packed, error);
 }
 
 /* -- Parsing ----------------------------------------------------------------------------------- */
@@ -320,6 +320,17 @@ static uint64_t hash_without_later_lines(const struct packed_state *packed, uint
     return hash;
 }
 
+/* Sets `hash` and `non_finite`. */
+static void summarize_state(struct packed_state *packed, uint64_t index_bytes)
+{
+    packed->hash = strchr(packed->state.tree_definition, '\n') != NULL
+                       ? hash_without_later_lines(packed, index_bytes)
+                       : xxh3(packed->blobs, packed->n_blobs * sizeof *packed->blobs, 0);
+    packed->non_finite = 0;
+    for (size_t i = 0; i < packed->state.n_arrays; i++)
+        packed->non_finite += count_non_finite(&packed->state.arrays[i]);
+}
+
 gf_code packed_state_parse(struct packed_state *packed, gf_error *error)
 {
     struct parser parser = {.at = packed->data, .left = packed->bytes};
@@ -327,7 +338,6 @@ gf_code packed_state_parse(struct packed_state *packed, gf_error *error)
         parser.is_wrong = true;
     const size_t n = parse_number(&parser, packed->bytes / ARRAY_BYTES_MIN);
     gf_array *arrays = calloc(n + 1, sizeof *arrays);
-    packed->hash = xxh3(packed->blobs, packed->n_blobs * sizeof *packed->blobs, 0);
     free((void *)(uintptr_t)packed->state.arrays);
     packed->state = (gf_state){.arrays = arrays, .tree_definition = parse_text(&parser)};
     if (arrays == NULL)
@@ -337,18 +347,60 @@ gf_code packed_state_parse(struct packed_state *packed, gf_error *error)
     if (parser.is_wrong)
         return report(error, GF_MALFORMED, "cannot read the checkpoint: it has an unknown format");
     packed->state.n_arrays = n;
-    if (strchr(packed->state.tree_definition, '\n') != NULL)
-        packed->hash = hash_without_later_lines(packed, packed->bytes - parser.left);
-    packed->non_finite = 0;
-    for (size_t i = 0; i < n; i++)
-        packed->non_finite += count_non_finite(&arrays[i]);
+    summarize_state(packed, packed->bytes - parser.left);
     return GF_OK;
+}
+
+/* -- Copies and views -------------------------------------------------------------------------- */
+
+static gf_code borrow_arrays(struct packed_state *packed, const gf_state *state,
+                             const struct packing *packing, gf_error *error)
+{
+    gf_array *arrays = calloc(state->n_arrays + 1, sizeof *arrays);
+    if (arrays == NULL)
+        return report(error, GF_CLIENT_NO_MEMORY, "no memory for %zu arrays", state->n_arrays);
+    for (size_t i = 0; i < state->n_arrays; i++)
+        arrays[i] = state->arrays[i];
+    free((void *)(uintptr_t)packed->state.arrays);
+    packed->state = (gf_state){arrays, state->n_arrays,
+                               state->tree_definition != NULL ? state->tree_definition : ""};
+    packed->bytes = packing->end;
+    summarize_state(packed, packing->index_end);
+    return GF_OK;
+}
+
+static gf_code copy_or_view(struct packed_state *packed, const gf_state *state, bool is_view,
+                            gf_error *error)
+{
+    gf_code code = state_check(state, error);
+    if (code != GF_OK)
+        return code;
+    struct packing packing = plan_packing(state, BLOB_BYTES);
+    while (packing.n_blobs > BLOBS_MAX)
+        packing = plan_packing(state, 2 * packing.blob_bytes);
+    const uint64_t bytes = is_view ? packing.small_end + packing.padded_bytes : packing.end;
+    if ((code = packed_state_reserve(packed, bytes, packing.n_blobs, error)) != GF_OK)
+        return code;
+    pack_state(packed, state, &packing, is_view);
+    return is_view ? borrow_arrays(packed, state, &packing, error)
+                   : packed_state_parse(packed, error);
+}
+
+gf_code packed_state_copy(struct packed_state *packed, const gf_state *state, gf_error *error)
+{
+    return copy_or_view(packed, state, false, error);
+}
+
+gf_code packed_state_view(struct packed_state *packed, const gf_state *state, gf_error *error)
+{
+    return copy_or_view(packed, state, true, error);
 }
 
 void packed_state_free(struct packed_state *packed)
 {
     free(packed->data);
     free(packed->blobs);
+    free(packed->places);
     free((void *)(uintptr_t)packed->state.arrays);
     *packed = (struct packed_state){0};
 }

@@ -27,6 +27,7 @@ struct packed_state {
     uint64_t bytes;
     uint64_t room;           /* bytes that are allocated for `data` */
     struct blob_name *blobs; /* in the order of `data` */
+    const uint8_t **places;  /* where each blob lies */
     size_t n_blobs;
     uint64_t hash;       /* of the names of the blobs */
     uint64_t non_finite; /* elements that are NaN or infinite */
@@ -53,6 +54,9 @@ struct blob_name blob_name_of(const void *data, uint64_t bytes);
 
 /* Replaces the content by a copy of the state, which must lie elsewhere. */
 gf_code packed_state_copy(struct packed_state *packed, const gf_state *state, gf_error *error);
+
+/* Like packed_state_copy(), but borrows the state, and leaves its large arrays where they lie. */
+gf_code packed_state_view(struct packed_state *packed, const gf_state *state, gf_error *error);
 
 /* Replaces the content by room for so many bytes and blobs, which the caller fills in. */
 gf_code packed_state_reserve(struct packed_state *packed, uint64_t bytes, size_t n_blobs,

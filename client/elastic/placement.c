@@ -6,7 +6,11 @@
 #include <string.h>
 #include <sys/param.h>
 
-#include "link/report.h"
+enum {
+    SLOW_FACTOR = 4,
+    SLOW_MS_MIN = 500,
+    SLOW_TRANSFERS = 3
+};
 
 bool placement_init(struct loop_job *job, const struct layout *layout)
 {
@@ -54,217 +58,251 @@ struct chunk_place placement_of_marker(const struct loop_job *job, const struct 
     return place;
 }
 
-/* -- Choosing the servers -- */
+/* -- Servers -- */
 
-static uint64_t bit_of(const struct loop_job *job, const struct server_view *server)
-{
-    return server != NULL ? UINT64_C(1) << (server - job->servers->all) : 0;
-}
-
-static bool has_id(const uint32_t *ids, size_t n, uint32_t id)
-{
-    for (size_t i = 0; i < n; i++)
-        if (ids[i] == id)
-            return true;
-    return false;
-}
-
+/* A server keeps one placement of a job. So one that coordinates other workers is not offered. */
 size_t placement_usable(const struct loop_job *job, uint32_t ids[static SERVERS_MAX])
 {
-    const struct server_list *servers = job->servers;
-    const uint64_t blamed = job->placement != NULL ? job->placement->blamed : 0;
     size_t n = 0;
-    for (const struct server_view *s = servers->all; s < servers->all + servers->n; s++)
-        if (s->id != 0 && s->id != servers->all[servers->coordinator].id && !server_is_absent(s) &&
-            (blamed & bit_of(job, s)) == 0 && !has_id(ids, n, s->id))
-            ids[n++] = s->id;
+    server_each (server, job->servers)
+        if (server != job->servers->coordinator && server_is_usable(job, server) &&
+            server->report.workers == 0)
+            ids[n++] = server->id;
     return n;
 }
 
-size_t placement_propose(const struct loop_job *job, const struct layout *layout,
-                         uint32_t ids[static SERVERS_MAX])
+static struct server_view *server_with_id(const struct loop_job *job, uint32_t id)
+{
+    server_each (server, job->servers)
+        if (server->id == id && server_is_usable(job, server))
+            return server;
+    return NULL;
+}
+
+bool placement_is_usable(const struct loop_job *job)
 {
     const struct placement *placement = job->placement;
-    const size_t n_usable = placement_usable(job, ids);
-    size_t n = 0;
-    for (size_t i = 0; i < n_usable && n + 1 < layout->n_chunks; i++)
-        if (!has_id(placement->excluded, placement->n_excluded, ids[i]))
-            ids[n++] = ids[i];
-    return n;
+    for (const struct shard *s = placement->shards; s < placement->shards + placement->n_shards; s++)
+        if (s->server == NULL || s->server->id != s->server_id || !server_is_usable(job, s->server))
+            return false;
+    return true;
 }
 
-static const struct server_view *server_with_id(const struct server_list *servers, uint32_t id)
+bool placement_fail(struct loop_job *job, size_t shard, const gf_error *error)
 {
-    const struct server_view *found = NULL;
-    for (const struct server_view *s = servers->all; s < servers->all + servers->n; s++)
-        if (s->id == id && (found == NULL || server_is_absent(found)))
-            found = s;
-    return found;
+    const enum cause cause = loop_cause_of(error->code);
+    if (job->failure.code == GF_OK && cause == CAUSE_LOSS && shard != COORDINATOR)
+        job->placement->is_invalid = true;
+    if (job->failure.code == GF_OK && cause == CAUSE_REFUSAL)
+        job->servers->refuser = job->placement->shards[shard].server;
+    return loop_fail_in_job(job, error);
 }
 
-static uint64_t shard_bits(const struct loop_job *job)
+void placement_note_times(struct loop_job *job, enum transfer_direction direction,
+                          const uint64_t ms[static SERVERS_MAX])
 {
-    uint64_t bits = 0;
-    for (size_t i = 0; i < job->placement->n_shards; i++)
-        bits |= bit_of(job, job->placement->shards[i].server);
-    return bits;
+    const struct placement *placement = job->placement;
+    for (size_t i = 0; placement_is_spread(placement) && i < placement->n_shards; i++) {
+        struct server_view *server = placement->shards[i].server;
+        unsigned *count = &server->slow_transfers[direction];
+        uint64_t others_ms = 0;
+        for (size_t k = 0; k < placement->n_shards; k++)
+            others_ms = k != i ? MAX(others_ms, ms[k]) : others_ms;
+        if (*count == SLOW_TRANSFERS) /* the warning was logged */
+            continue;
+        *count = ms[i] > MAX(SLOW_FACTOR * others_ms, SLOW_MS_MIN) ? *count + 1 : 0;
+        if (*count == SLOW_TRANSFERS)
+            loop_log(job, true,
+                     "%s slows each step: a %s takes %" PRIu64 " ms there, and at most %" PRIu64
+                     " ms on the other servers. Repair its link, or stop that server",
+                     server->control->text, direction == TRANSFER_PUSH ? "push" : "pull", ms[i],
+                     others_ms);
+    }
 }
 
-static void log_shards(struct loop_job *job, uint64_t bits)
+/* -- Creating the parts -- */
+
+/* The first slice of a gradient has its name. */
+void placement_describe_node(const struct layout *layout, size_t index, Gradfold__V1__Node *node)
 {
-    const struct server_list *servers = job->servers;
-    char others[600] = "";
-    for (const struct server_view *s = servers->all; s < servers->all + servers->n; s++)
-        if ((bits & bit_of(job, s)) != 0 && s != &servers->all[servers->coordinator])
-            snprintf(others + strlen(others), sizeof others - strlen(others), ", %s",
-                     s->control->text);
-    loop_log(job, false, "job '%s' uses %d of %zu servers: %s (the coordinator)%s", job->name,
-             __builtin_popcountll(bits), servers->n, job->control->text, others);
+    const struct slice *slice = &layout->slices[index];
+    const gf_tensor tensor = layout_tensor(layout, index);
+    const bool is_gradient = slice->array < layout->n_gradients;
+    gradfold__v1__node__init(node);
+    if (is_gradient && slice->offset == 0)
+        node->name = (char *)(uintptr_t)layout->arrays[slice->array].name;
+    SET(node, dtype, (Gradfold__V1__DType)tensor.dtype);
+    node->shape = (uint64_t *)(uintptr_t)tensor.shape;
+    node->n_shape = tensor.ndim;
+    node->has_auxiliary = node->auxiliary = !is_gradient;
+    node->has_loss = node->loss = slice->array == layout_loss(layout);
 }
 
-void placement_adopt(struct loop_job *job, const struct layout *layout,
-                     const Gradfold__V1__Placement *message, uint64_t part_id)
+/* Describes the chunks of one shard server. The lists of the spec have room for all chunks, and two more.
+ * nodes: room for all slices */
+static void describe_chunks(const struct layout *layout, size_t n_shards, size_t shard,
+                            Gradfold__V1__Node *nodes, Gradfold__V1__JobSpec *spec)
+{
+    const bool has_marks = shard == COORDINATOR && n_shards > 1;
+    if (has_marks)
+        spec->chunks[spec->n_chunks++] = 0;
+    for (uint32_t chunk = 0; chunk < layout->n_chunks; chunk++) {
+        const uint32_t begin = layout->chunk_begins[chunk], end = layout->chunk_begins[chunk + 1];
+        if (shard_of_chunk(n_shards, layout, chunk) != shard)
+            continue;
+        spec->chunks[spec->n_chunks++] = end - begin;
+        for (uint32_t slice = begin; slice < end; slice++)
+            placement_describe_node(layout, slice, spec->nodes[spec->n_nodes++] = &nodes[slice]);
+    }
+    if (has_marks)
+        spec->chunks[spec->n_chunks++] = 0;
+}
+
+static void describe_rules(const struct loop_job *job, size_t shard, Gradfold__V1__JobSpec *spec)
+{
+    const bool is_shard = shard != COORDINATOR;
+    spec->name = job->name;
+    spec->part = is_shard ? job->placement->part_name : NULL;
+    SET(spec, elastic, true);
+    SET(spec, internal, is_shard);
+    SET(spec, number, is_shard);
+    SET(spec, world_size, job->spec.microbatches);
+    SET(spec, reduction, job->spec.reduction);
+    SET(spec, non_finite, job->spec.non_finite);
+    SET(spec, durability, GRADFOLD__V1__DURABILITY__DURABILITY_MEMORY);
+    /* The means since the checkpoint, and that of the step whose checkpoint replaces it. A shard
+     * closes each step before the coordinator does, so it keeps one more. */
+    SET(spec, retain_rounds, MIN(job->spec.checkpoint_every + 1 + is_shard, 128));
+}
+
+static bool submit_part(struct loop_job *job, const struct layout *layout,
+                        const Gradfold__V1__Placement *message, size_t shard, gf_op **op)
+{
+    Gradfold__V1__CreateJob create = GRADFOLD__V1__CREATE_JOB__INIT;
+    Gradfold__V1__JobSpec spec = GRADFOLD__V1__JOB_SPEC__INIT;
+    Gradfold__V1__Placement placement = *message;
+    Gradfold__V1__Node *nodes = malloc(layout->n_slices * sizeof *nodes);
+    gf_error error;
+    create.spec = &spec;
+    spec.placement = &placement;
+    spec.nodes = malloc(layout->n_slices * sizeof *spec.nodes);
+    spec.chunks = malloc((layout->n_chunks + 2) * sizeof *spec.chunks);
+    if (nodes == NULL || spec.nodes == NULL || spec.chunks == NULL) {
+        loop_fail_for_memory(job);
+    } else {
+        describe_rules(job, shard, &spec);
+        describe_chunks(layout, job->placement->n_shards, shard, nodes, &spec);
+        if (loop_submit(job, job->placement->shards[shard].server->control,
+                        REQUEST(create_job, CREATE_JOB, &create), op, &error) != GF_OK)
+            loop_fail_with(job, &error);
+    }
+    free(spec.chunks);
+    free(spec.nodes);
+    free(nodes);
+    return job->failure.code == GF_OK;
+}
+
+/* must_exist: the placement has finished steps, which a new part would lack */
+static bool await_part(struct loop_job *job, size_t shard, gf_op *op, bool must_exist)
+{
+    const gf_error lost = {GF_NOT_FOUND, "a shard server has lost its means"};
+    gf_error error;
+    if (loop_wait(job, GF_OK, op, &error) != GF_OK)
+        return placement_fail(job, shard, &error);
+    const Gradfold__V1__CreateJobResult *result = call_response(op)->create_job;
+    if (result->job == NULL)
+        return loop_fail(job, GF_CLIENT_PROTOCOL, "create job: the answer describes no job");
+    if (result->created && must_exist)
+        return placement_fail(job, shard, &lost);
+    job->placement->shards[shard].part_id = result->job->job_id;
+    return true;
+}
+
+/* Creates the parts of the shard servers from `begin` to before `end`, in parallel. */
+static bool create_parts(struct loop_job *job, const struct layout *layout,
+                         const Gradfold__V1__Placement *message, size_t begin, size_t end,
+                         bool must_exist)
+{
+    gf_op *ops[SERVERS_MAX] = {NULL};
+    bool is_ok = true;
+    for (size_t i = begin; is_ok && i < end; i++)
+        if (job->placement->shards[i].part_id == 0)
+            is_ok = submit_part(job, layout, message, i, &ops[i]);
+    for (size_t i = begin; i < end; i++) {
+        is_ok = is_ok && (ops[i] == NULL || await_part(job, i, ops[i], must_exist));
+        gf_op_free(ops[i]);
+    }
+    return is_ok;
+}
+
+/* -- A new placement -- */
+
+static void log_shards(struct loop_job *job)
 {
     struct placement *placement = job->placement;
-    struct server_list *servers = job->servers;
-    const struct server_view *coordinator = &servers->all[servers->coordinator];
-    const bool has_same_coordinator = placement->shards[COORDINATOR].server == coordinator;
-    const uint64_t bits_before = shard_bits(job);
+    uint64_t key = (uint64_t)placement->shards[COORDINATOR].server_id << 32;
+    size_t n_servers = 0;
+    char others[600] = "";
+    for (size_t i = COORDINATOR + 1; i < placement->n_shards; i++)
+        key += placement->shards[i].server_id;
+    if (key == placement->logged_servers)
+        return;
+    placement->logged_servers = key;
+    server_each (server, job->servers)
+        n_servers += server->state != SERVER_DUPLICATE &&
+                     (server->id != 0 || !server_name_answers(job, server));
+    for (size_t i = COORDINATOR + 1; i < placement->n_shards; i++)
+        snprintf(others + strlen(others), sizeof others - strlen(others), ", %s",
+                 placement->shards[i].server->control->text);
+    if (n_servers > 1)
+        loop_log(job, false, "job '%s' uses %zu of %zu servers: %s (the coordinator)%s", job->name,
+                 placement->n_shards, n_servers, job->control->text, others);
+}
+
+static void replace_placement(struct loop_job *job, const struct layout *layout,
+                              const Gradfold__V1__Placement *message)
+{
+    struct placement *placement = job->placement;
     uint32_t nodes[SERVERS_MAX] = {0};
-    if (placement->id != message->id) {
-        /* A coordinator has one placement. That of a different coordinator may still be in use. */
-        servers->replaced = has_same_coordinator ? placement->id : 0;
-        placement->is_unusable = false;
-        placement->blamed = 0;
-    }
-    placement->is_invalid &= placement->is_unusable;
-    servers->placement = placement->id = message->id;
-    servers->placed_steps = 0;
-    placement->run = message->run;
-    placement->first_step = message->first_step;
+    placement->id = message->id;
     snprintf(placement->part_name, sizeof placement->part_name, "means-%016" PRIx64, message->id);
     placement->n_shards = 1 + message->n_servers;
-    placement->shards[COORDINATOR] = (struct shard){coordinator->id, coordinator, part_id};
+    placement->shards[COORDINATOR].part_id = 0;
     for (size_t i = 0; i < message->n_servers; i++)
-        placement->shards[1 + i] =
-            (struct shard){message->servers[i], server_with_id(servers, message->servers[i]), 0};
+        placement->shards[1 + i] = (struct shard){.server_id = message->servers[i]};
     for (uint32_t chunk = 0; chunk < layout->n_chunks; chunk++) {
         uint32_t *count = &nodes[shard_of_chunk(placement->n_shards, layout, chunk)];
         placement->first_nodes[chunk] = *count;
         *count += layout->chunk_begins[chunk + 1] - layout->chunk_begins[chunk];
     }
-    if (servers->n > 1 && (!has_same_coordinator || shard_bits(job) != bits_before))
-        log_shards(job, shard_bits(job));
+    if (message->dropped_steps > 0 && message->first_step == job->position.step)
+        loop_log(job, true,
+                 "job '%s' had done %" PRIu64 " steps, but no responsive worker or server has that "
+                 "state. It resumes from step %" PRIu64,
+                 job->name, message->first_step + message->dropped_steps, message->first_step);
 }
 
-void placement_hear(struct loop_job *job, uint64_t checkpoint_step, const uint32_t *excluded,
-                    size_t n_excluded)
+bool placement_adopt(struct loop_job *job, const struct layout *layout,
+                     const Gradfold__V1__Placement *message, uint64_t steps_done)
 {
     struct placement *placement = job->placement;
-    job->servers->behind = placement->checkpoint_step = checkpoint_step;
-    placement->n_excluded = MIN(n_excluded, SERVERS_MAX);
-    for (size_t i = 0; i < placement->n_excluded; i++)
-        placement->excluded[i] = excluded[i];
-}
-
-/* -- Losses -- */
-
-static bool fail_as_loss(struct loop_job *job, const char *why)
-{
-    if (job->failure.code == GF_OK)
-        job->cause = CAUSE_LOSS;
-    return loop_fail(job, GF_UNAVAILABLE, "%s", why);
-}
-
-static void log_loss(struct loop_job *job, const char *why)
-{
-    if (loop_log_once(job, TOPIC_LOST_SERVER))
-        loop_log(job, true, "continuing without a server, until it is back: %s", why);
-}
-
-static bool invalidate(struct loop_job *job, const struct server_view *blamed, const char *why)
-{
-    job->placement->is_invalid = job->placement->is_unusable = true;
-    job->placement->blamed |= bit_of(job, blamed);
-    return fail_as_loss(job, why);
-}
-
-/* If the job continues meanwhile, the worker does, too. */
-static bool try_to_replace(struct loop_job *job, const char *why)
-{
-    job->placement->is_invalid = true;
-    return fail_as_loss(job, why);
-}
-
-bool placement_fail(struct loop_job *job, size_t shard, const gf_error *error)
-{
-    const struct server_view *server = job->placement->shards[shard].server;
-    gf_error named;
-    if (job->failure.code != GF_OK || shard == COORDINATOR ||
-        loop_cause_of(error->code) == CAUSE_FINAL)
-        return loop_fail_in_job(job, error);
-    report(&named, error->code, "%.100s: %.400s", server->control->text, error->message);
-    /* A loss is also what a worker sees when another one has replaced the placement. */
-    if (loop_cause_of(error->code) == CAUSE_REFUSAL)
-        log_loss(job, named.message);
-    return invalidate(job, server, named.message);
-}
-
-static bool check_shard(struct loop_job *job, const struct shard *shard)
-{
-    const struct server_view *server = shard->server;
-    gf_error fault;
-    if (server == NULL || server->id != shard->server_id ||
-        server->lagging_placement == job->placement->id)
-        return invalidate(job, server, "a server has lost its chunks");
-    if (server->stalled_ms >= job->servers->timeout_ms)
-        report(&fault, GF_UNAVAILABLE, "%s has no room on its disk", server->control->text);
-    else if (server_is_absent(server) && !servers_coordinator_is_doubtful(job->servers))
-        server_fault(job, server, &fault);
-    else
-        return true;
-    log_loss(job, fault.message);
-    return invalidate(job, server, fault.message);
-}
-
-static bool check_coordinator(struct loop_job *job)
-{
-    const struct server_list *servers = job->servers;
-    const struct server_view *coordinator = &servers->all[servers->coordinator];
-    gf_error fault;
-    if (servers->is_run_deleted)
-        return fail_as_loss(job, "the job was deleted");
-    if (!servers->has_coordinator && coordinator->stalled_ms >= servers->timeout_ms)
-        return fail_as_loss(job, "it has no room on its disk");
-    if (servers->has_coordinator ? servers_best_coordinator(job) == servers->coordinator
-                                 : !server_is_absent(coordinator))
-        return true;
-    if (!server_is_absent(coordinator))
-        return fail_as_loss(job, "another server has a newer checkpoint");
-    server_fault(job, coordinator, &fault);
-    log_loss(job, fault.message);
-    return fail_as_loss(job, fault.message);
-}
-
-bool placement_watch(struct loop_job *job)
-{
-    const struct placement *placement = job->placement;
-    servers_turn(job);
-    if (!check_coordinator(job))
+    if (message == NULL || message->id == 0 ||
+        message->n_servers >= MIN(layout->n_chunks, SERVERS_MAX))
+        return loop_fail(job, GF_CLIENT_PROTOCOL, "the server has sent an invalid placement");
+    if (placement->id != message->id)
+        replace_placement(job, layout, message);
+    placement->shards[COORDINATOR].server_id = job->servers->coordinator->id;
+    for (size_t i = 0; i < placement->n_shards; i++)
+        placement->shards[i].server = server_with_id(job, placement->shards[i].server_id);
+    if (!placement_is_usable(job))
+        return loop_fail_as_loss(job, "a shard server is lost");
+    job->servers->placement = placement->id;
+    placement->is_in_use = true;
+    /* The coordinator comes first, because only it refuses a placement that was replaced. */
+    const bool must_exist = steps_done > message->first_step;
+    if (!create_parts(job, layout, message, COORDINATOR, 1, must_exist) ||
+        !create_parts(job, layout, message, 1, placement->n_shards, must_exist))
         return false;
-    for (size_t i = COORDINATOR + 1; placement->is_in_use && i < placement->n_shards; i++)
-        if (!check_shard(job, &placement->shards[i]))
-            return false;
+    log_shards(job);
     return true;
-}
-
-bool placement_check_servers(struct loop_job *job, const struct layout *layout, bool may_grow)
-{
-    const struct placement *placement = job->placement;
-    uint32_t ids[SERVERS_MAX];
-    for (size_t i = COORDINATOR + 1; i < placement->n_shards; i++)
-        if (has_id(placement->excluded, placement->n_excluded, placement->shards[i].server_id))
-            return try_to_replace(job, "another worker cannot use a server");
-    return !may_grow || 1 + placement_propose(job, layout, ids) <= placement->n_shards ||
-           try_to_replace(job, "a server is back");
 }

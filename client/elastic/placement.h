@@ -1,17 +1,16 @@
-/* Which server has which chunk of the means. docs/design/elastic.md has the rules.
+/* Which server has which chunk of the means. The coordinator decides that, and the workers create
+ * the parts. docs/design/elastic.md has the rules.
  *
- * The servers of a placement are its *shard servers*, and the first is the coordinator. They take the chunks in
- * turn. With several shard servers, the coordinator has two further chunks without nodes:
- *   - The *begin marker* of an assignment is pushed first. So the coordinator decides the bounds of all assignments.
- *   - The *commit marker* is pushed when all other chunks are accepted. So a step that is done on the coordinator is
- *     whole on all shard servers.
- *
- * A placement that a worker cannot use is *invalid*. The worker then replaces it, by putting the job
- * back: see recover() in loop.c. */
+ * The servers of a placement are its *shard servers*, and the first is the coordinator. They take
+ * the chunks in turn. With several shard servers, the coordinator has two more chunks without nodes:
+ *   - The *begin marker* of an assignment is pushed first. So the coordinator decides the bounds of
+ *     all assignments.
+ *   - The *commit marker* is pushed when all other chunks are accepted. So a step that is done on
+ *     the coordinator is complete on all shard servers. */
 #pragma once
 
 #include "elastic/layout.h"
-#include "elastic/servers.h"
+#include "elastic/server_list.h"
 
 enum {
     COORDINATOR = 0,
@@ -20,24 +19,18 @@ enum {
 
 struct placement {
     uint64_t id; /* 0: the worker has none yet */
-    uint64_t run;
-    uint64_t first_step;
     char part_name[24]; /* on the other shard servers */
     struct shard {
         uint32_t server_id;
-        const struct server_view *server; /* NULL: no server of the list has that id */
+        struct server_view *server; /* NULL: no server of the list has that id */
         uint64_t part_id;                 /* 0: the worker has not created or checked the part */
     } shards[SERVERS_MAX];
     size_t n_shards;
     uint32_t *first_nodes; /* for each chunk, where it begins in the part of its shard server */
 
     bool is_in_use; /* in a step: the loss of a shard server ends the worker's waits */
-    bool is_invalid;
-    bool is_unusable;               /* and not only worse than it could be */
-    uint64_t blamed;                /* a bit for each server of the list that has spoiled it */
-    uint64_t checkpoint_step;       /* of the job, when the coordinator last told it */
-    uint32_t excluded[SERVERS_MAX]; /* servers that some worker cannot use */
-    size_t n_excluded;
+    bool is_invalid; /* a shard server has lost its part, which the next claim reports */
+    uint64_t logged_servers; /* identifies the servers that the last log line has named */
 };
 
 /* Where a chunk goes. */
@@ -74,24 +67,21 @@ void placement_free(struct loop_job *job);
 /* Writes the ids of the servers besides the coordinator that this worker can use. Returns their number. */
 size_t placement_usable(const struct loop_job *job, uint32_t ids[static SERVERS_MAX]);
 
-/* Like placement_usable(), without those that are excluded, and for as many as there are chunks. */
-size_t placement_propose(const struct loop_job *job, const struct layout *layout,
-                         uint32_t ids[static SERVERS_MAX]);
+/* Takes the placement that the coordinator has sent, and creates its parts or checks them.
+ * steps_done: of the job */
+bool placement_adopt(struct loop_job *job, const struct layout *layout,
+                     const Gradfold__V1__Placement *message, uint64_t steps_done);
 
-/* The coordinator has this placement, and part_id is that of its means. */
-void placement_adopt(struct loop_job *job, const struct layout *layout,
-                     const Gradfold__V1__Placement *message, uint64_t part_id);
+/* Can the worker still use all shard servers? */
+bool placement_is_usable(const struct loop_job *job);
 
-/* Notes what the coordinator has told. */
-void placement_hear(struct loop_job *job, uint64_t checkpoint_step, const uint32_t *excluded,
-                    size_t n_excluded);
-
-/* Fails if a shard server is lost, or if the coordinator is no longer the best. This is loop_job.watch. */
-bool placement_watch(struct loop_job *job);
-
-/* Fails if a shard server is excluded. may_grow: also if further servers could be used. */
-bool placement_check_servers(struct loop_job *job, const struct layout *layout, bool may_grow);
-
-/* Like loop_fail_in_job(), for a request to a shard server. An error of any but the coordinator spoils the
- * placement. */
+/* Like loop_fail_in_job(), for a request to a shard server. */
 bool placement_fail(struct loop_job *job, size_t shard, const gf_error *error);
+
+/* Warns of a shard server that is much slower than all others, several times in a row.
+ * ms: how long each shard server has taken for its chunks of one gradient */
+void placement_note_times(struct loop_job *job, enum transfer_direction direction,
+                          const uint64_t ms[static SERVERS_MAX]);
+
+/* Describes a slice of the layout as a node of the job. */
+void placement_describe_node(const struct layout *layout, size_t slice, Gradfold__V1__Node *node);

@@ -6,7 +6,6 @@
 #include <sys/param.h>
 #include <unistd.h>
 
-#include "elastic/joining.h"
 #include "link/clock.h"
 
 enum {
@@ -15,23 +14,18 @@ enum {
     WAIT_MS_MAX = 1000,
     WAIT_MS_MIN = 50,
     REPORTS_IN_PUSH = 4,
-    SAVE_PUSHES_MAX = 4,   /* the rest of a larger state is mostly frozen */
-    MEANS_CHECK_MS = 3000, /* a worker that waits so long for a mean asks if it is still there */
-    STALLED_MS = 3000,     /* a worker that waits so long asks its links for the reason */
     LONG_STEP_MS = 10000,  /* a worker that waits so long says so */
     IDLE_STEPS = 8 /* after so many steps without work, a worker's times may be out of date */
 };
 
 typedef Gradfold__V1__Want want_kind;
-#define WANT(name)  GRADFOLD__V1__WANT__WANT_##name
-#define ORDER(name) GRADFOLD__V1__ORDER__ORDER_##name
 
 bool step_init(struct loop_job *job, struct step *step, const gf_loop_args *args)
 {
     char host[48] = "";
     gethostname(host, sizeof host - 1);
     snprintf(step->name, sizeof step->name, "%s:%ld", host, (long)getpid());
-    step->args = args;
+    step->microbatches = args->microbatches;
     step->idle_steps_max = IDLE_STEPS;
     if (!layout_init(job, &step->layout, args->gradients, args->n_gradients,
                      args->has_metrics ? args->microbatches : 0))
@@ -64,14 +58,24 @@ static void drop_assignment(struct step *step)
     forget_assignment(step);
 }
 
-void step_cancel(struct step *step)
+/* Only a closed connection ends the pulls that wait on a server. */
+void step_cancel(struct loop_job *job, struct step *step)
 {
+    bool is_busy[SERVERS_MAX];
+    const size_t n_servers = job->servers != NULL ? job->servers->n : 0;
+    for (size_t i = 0; i < n_servers; i++)
+        is_busy[i] = call_activity(job->client, job->servers->all[i].data).oldest_request != 0;
     gf_op_free(step->claim);
     step->claim = NULL;
     step->has_claimed_work = false;
+    step->done_us = 0;
     uploads_cancel(&step->uploads);
     means_cancel(&step->means);
     drop_assignment(step);
+    job->placement->is_in_use = false;
+    for (size_t i = 0; i < n_servers; i++)
+        if (is_busy[i])
+            call_disconnect(job->client, job->servers->all[i].data);
 }
 
 void step_lose(struct step *step)
@@ -80,35 +84,22 @@ void step_lose(struct step *step)
     step->outcome = STEP_LOST;
 }
 
-uint64_t step_save_ms(const struct step *step, const struct packed_state *state)
-{
-    const uint64_t pushes = state->bytes / step->layout.offsets[step->layout.n_arrays];
-    return whole_ms(recent_times_usual(&step->uploads.assignment_times)) *
-           MIN(pushes, SAVE_PUSHES_MAX);
-}
-
-void step_release_checkpoint(struct step *step)
-{
-    uploads_cancel_checkpoint(&step->uploads);
-    step->checkpoint = NULL;
-}
-
 /* -- Claims ------------------------------------------------------------------------------------ */
 
 /* Lists the newest assignments of the step that the worker sends or computes. Returns their number. */
 static size_t list_assignments(const struct step *step,
-                               struct assignment held[static ASSIGNMENT_UPLOADS])
+                               struct assignment held[static UPLOADS])
 {
     const struct upload *all = step->uploads.all;
     const bool is_swapped = all[0].begun_ms > all[1].begun_ms;
     size_t n = 0;
-    _Static_assert(ASSIGNMENT_UPLOADS == 2, "the older upload comes first");
-    for (size_t i = 0; i < ASSIGNMENT_UPLOADS; i++) {
+    _Static_assert(UPLOADS == 2, "the older upload comes first");
+    for (size_t i = 0; i < UPLOADS; i++) {
         const struct upload *upload = &all[i ^ is_swapped];
         if (upload_is_running(upload) && !upload->is_withdrawn && upload->step == step->number)
             held[n++] = upload->assignment;
     }
-    if (step->assignment.microbatches > 0 && n == ASSIGNMENT_UPLOADS)
+    if (step->assignment.microbatches > 0 && n == UPLOADS)
         held[0] = held[--n];
     if (step->assignment.microbatches > 0)
         held[n++] = step->assignment;
@@ -119,7 +110,6 @@ static void report_times(const struct step *step, want_kind want, Gradfold__V1__
 {
     const uint64_t microbatch_us = recent_times_usual(&step->microbatch_times);
     SET(claim, microbatch_us, microbatch_us);
-    SET(claim, microbatch_max_ms, whole_ms(recent_times_longest(&step->microbatch_times)));
     SET(claim, push_ms, whole_ms(recent_times_usual(&step->uploads.assignment_times)));
     SET(claim, sending_ms, uploads_sending_ms(&step->uploads));
     const uint64_t later_ms =
@@ -130,23 +120,24 @@ static void report_times(const struct step *step, want_kind want, Gradfold__V1__
         SET(claim, computing, step->assignment.first + step->n_added);
         SET(claim, busy_ms,
             whole_ms((step->assignment.microbatches - step->n_added) * microbatch_us));
-        SET(claim, quiet_ms, claim->microbatch_max_ms);
+        SET(claim, quiet_ms, whole_ms(microbatch_us));
     } else if (want != WANT(NOTHING)) {
         const uint32_t report_ms = MAX(claim->push_ms, claim->sending_ms) / REPORTS_IN_PUSH;
         SET(claim, wait_ms,
             claim->sending_ms == 0 ? WAIT_MS_MAX : MIN(MAX(report_ms, WAIT_MS_MIN), WAIT_MS_MAX));
         SET(claim, busy_ms, whole_ms(recent_times_usual(&step->pause_times)));
-        SET(claim, quiet_ms, whole_ms(recent_times_longest(&step->pause_times)));
+        SET(claim, quiet_ms, claim->busy_ms);
     }
 }
 
 /* A claim replaces the one before, whose answer does not matter any more. */
-static bool claim_submit(struct loop_job *job, struct step *step, want_kind want)
+static bool claim_submit_with(struct loop_job *job, struct step *step, want_kind want,
+ struct state_digest digest)
 {
     Gradfold__V1__Claim claim = GRADFOLD__V1__CLAIM__INIT;
-    Gradfold__V1__Assignment assignments[ASSIGNMENT_UPLOADS], *list[ASSIGNMENT_UPLOADS];
+    Gradfold__V1__Assignment assignments[UPLOADS], *list[UPLOADS];
     Gradfold__V1__Request *request = REQUEST(claim, CLAIM, &claim);
-    struct assignment held[ASSIGNMENT_UPLOADS];
+    struct assignment held[UPLOADS];
     uint32_t servers[SERVERS_MAX];
     gf_error error;
     gf_op_free(step->claim);
@@ -160,9 +151,16 @@ static bool claim_submit(struct loop_job *job, struct step *step, want_kind want
     SET(&claim, want, want);
     SET(&claim, planned_steps, step->planned_steps);
     SET(&claim, finish, step->is_finish);
-    if (step->checkpoint != NULL) {
-        SET(&claim, state_hash, step->checkpoint->hash);
-        SET(&claim, non_finite, step->checkpoint->non_finite);
+    SET(&claim, lineage, job->position.lineage);
+    SET(&claim, placement, job->placement->id);
+    SET(&claim, is_placement_invalid, job->placement->is_invalid);
+    SET(&claim, chunks, step->layout.n_chunks);
+    job->servers->away_ms = whole_ms(
+        MAX(recent_times_usual(&step->microbatch_times), recent_times_usual(&step->pause_times)));
+    SET(&claim, presence_ms, servers_presence_ms(job->servers));
+    if (digest.is_known) {
+        SET(&claim, state_hash, digest.hash);
+        SET(&claim, non_finite, digest.non_finite);
     }
     claim.assignments = list;
     claim.n_assignments = step->n_claimed_assignments = list_assignments(step, held);
@@ -174,9 +172,13 @@ static bool claim_submit(struct loop_job *job, struct step *step, want_kind want
     report_times(step, want, &claim);
     claim.servers = servers;
     claim.n_servers = placement_usable(job, servers);
-    SET(request, job_id, job->placement->shards[COORDINATOR].part_id);
     return loop_submit(job, job->control, request, &step->claim, &error) == GF_OK ||
            loop_fail_with(job, &error);
+}
+
+static bool claim_submit(struct loop_job *job, struct step *step, want_kind want)
+{
+    return claim_submit_with(job, step, want, (struct state_digest){.is_known = false});
 }
 
 static bool begin_assignment(struct loop_job *job, struct step *step,
@@ -184,8 +186,8 @@ static bool begin_assignment(struct loop_job *job, struct step *step,
 {
     const Gradfold__V1__Assignment *assignment = result->assignment;
     if (assignment == NULL || assignment->microbatches == 0 ||
-        assignment->first >= step->args->microbatches ||
-        assignment->microbatches > step->args->microbatches - assignment->first ||
+        assignment->first >= step->microbatches ||
+        assignment->microbatches > step->microbatches - assignment->first ||
         step->assignment.microbatches > 0)
         return loop_fail(job, GF_CLIENT_PROTOCOL, "the server has sent an invalid assignment");
     step->assignment = (struct assignment){assignment->first, assignment->microbatches};
@@ -203,12 +205,6 @@ static bool follow_order(struct loop_job *job, struct step *step,
     switch (result->order) {
     case ORDER(COMPUTE):
         return begin_assignment(job, step, result);
-    case ORDER(SAVE):
-        if (step->checkpoint == NULL)
-            return loop_fail(job, GF_CLIENT_PROTOCOL,
-                             "the server asks for a checkpoint out of turn");
-        return checkpoint_save(job, &step->uploads, step->number, step->checkpoint,
-                               &step->has_saved);
     case ORDER(DONE):
         step->is_done = true;
         step->done_us = clock_now_us();
@@ -223,44 +219,44 @@ static bool follow_order(struct loop_job *job, struct step *step,
     }
 }
 
-/* Means that exist are worth more than a better placement. So only an open step gives one up. */
-static bool hear_of_servers(struct loop_job *job, const struct step *step,
-                            const Gradfold__V1__ClaimResult *result)
+/* Waits for the answer, and notes the job's status. The caller frees the result. NULL: a failure. */
+static gf_op *claim_wait(struct loop_job *job, struct step *step)
 {
-    const struct placement *placement = job->placement;
-    placement_hear(job, step->newest.step, result->excluded, result->n_excluded);
-    job->servers->placed_steps = result->means > placement->first_step ? result->means : 0;
-    return !placement->is_in_use || result->means > step->number || step->newest.is_finish ||
-           placement_check_servers(job, &step->layout, false);
+    gf_op *op = step->claim;
+    gf_error error;
+    step->claim = NULL;
+    if (loop_wait(job, GF_OK, op, &error) != GF_OK) {
+        loop_fail_in_job(job, &error);
+        gf_op_free(op);
+        return NULL;
+    }
+    const Gradfold__V1__ClaimResult *result = call_response(op)->claim;
+    struct server_report *report = &job->servers->coordinator->report;
+    step->steps_done = report->steps_done = result->means;
+    step->newest = report->checkpoint = checkpoint_head_of(result->checkpoint);
+    step->n_workers = result->workers;
+    step->is_reporter = result->is_reporter;
+    job->saved_step = MAX(job->saved_step, step->newest.position.step);
+    return op;
 }
 
 /* Waits for the answer, and follows it. */
 static bool claim_end(struct loop_job *job, struct step *step)
 {
-    gf_op *op = step->claim;
-    gf_error error;
-    step->claim = NULL;
-    bool is_ok = loop_wait(job, GF_OK, op, &error) == GF_OK || loop_fail_in_job(job, &error);
-    if (is_ok) {
-        const Gradfold__V1__ClaimResult *result = call_response(op)->claim;
-        step->steps_done = result->means;
-        step->n_workers = result->workers;
-        step->is_reporter = result->is_reporter;
-        step->newest = checkpoint_head_of(result->checkpoint);
-        is_ok = hear_of_servers(job, step, result) && follow_order(job, step, result);
-    }
+    gf_op *op = claim_wait(job, step);
+    const bool is_ok = op != NULL && follow_order(job, step, call_response(op)->claim);
     gf_op_free(op);
     return is_ok;
 }
 
 /* Waits for the answer. Returns false, without a failure, if a new claim is needed first: the server
- * assigns nothing to a worker that holds ASSIGNMENT_UPLOADS, so it must hear when one is sent. */
+ * assigns nothing to a worker that holds UPLOADS, so it must hear when one is sent. */
 static bool claim_is_answered(struct loop_job *job, struct step *step)
 {
-    struct assignment held[ASSIGNMENT_UPLOADS];
+    struct assignment held[UPLOADS];
     while (!gf_op_test(step->claim)) {
-        if (step->n_claimed_assignments == ASSIGNMENT_UPLOADS &&
-            list_assignments(step, held) < ASSIGNMENT_UPLOADS)
+        if (step->n_claimed_assignments == UPLOADS &&
+            list_assignments(step, held) < UPLOADS)
             return false;
         gf_op *ops[1 + UPLOADS] = {step->claim};
         for (size_t i = 0; i < UPLOADS; i++) {
@@ -278,8 +274,6 @@ static bool claim_is_answered(struct loop_job *job, struct step *step)
 
 static void log_if_long(struct loop_job *job, const struct step *step, uint64_t waited_ms)
 {
-    if (waited_ms >= STALLED_MS)
-        loop_log_if_stalled(job);
     if (waited_ms >= LONG_STEP_MS && uploads_sending_ms(&step->uploads) == 0 &&
         loop_log_once(job, TOPIC_LONG_STEP))
         loop_log(job, false,
@@ -288,13 +282,13 @@ static void log_if_long(struct loop_job *job, const struct step *step, uint64_t 
                  step->number);
 }
 
-/* Step 2, until the worker has an assignment or ORDER_DONE. */
-static bool claim_until_order(struct loop_job *job, struct step *step, want_kind want)
+/* Claims work until the worker has an assignment or ORDER_DONE. */
+static bool claim_until_order(struct loop_job *job, struct step *step)
 {
     const uint64_t since_ms = clock_now_ms();
     while (!step->is_done && step->assignment.microbatches == 0) {
         log_if_long(job, step, clock_now_ms() - since_ms);
-        if ((step->has_claimed_work || claim_submit(job, step, want)) &&
+        if ((step->has_claimed_work || claim_submit(job, step, WANT(WORK))) &&
             claim_is_answered(job, step))
             claim_end(job, step);
         step->has_claimed_work = false;
@@ -319,14 +313,6 @@ static bool report_progress(struct loop_job *job, struct step *step)
 
 /* -- Steps ------------------------------------------------------------------------------------- */
 
-static void enter_step(struct step *step, uint64_t number, const struct packed_state *checkpoint)
-{
-    step->number = number;
-    step->checkpoint = checkpoint;
-    step->is_done = step->has_saved = false;
-    drop_assignment(step);
-}
-
 /* A worker that once was slow gets no work, so it would never find out that it is fast again. */
 static void forget_old_times(struct step *step)
 {
@@ -337,78 +323,49 @@ static void forget_old_times(struct step *step)
     step->idle_steps_max *= 2;
 }
 
-/* A server with an old backup has the step open again. The pulls would wait for ever there. */
-static bool check_step_is_done(struct loop_job *job, const struct step *step)
-{
-    const gf_error lost = {GF_FUTURE_ROUND, "the job has lost a finished step"};
-    struct job_progress progress;
-    return job->failure.code == GF_OK && checkpoint_ask(job, &progress) &&
-           (progress.steps_done > step->number || loop_fail_in_job(job, &lost));
-}
-
-/* Step 4. */
 static bool take_means(struct loop_job *job, struct step *step)
 {
-    bool are_gone = false;
-    if (step->newest.is_finish && step->number >= step->newest.step) {
-        step_cancel(step);
-        job->placement->is_in_use = false;
-        step_lose(step);
-        return true;
-    }
-    while (!means_arrive_by(job, &step->means, clock_now_ms() + MEANS_CHECK_MS))
-        if (!check_step_is_done(job, step))
-            return false;
-    if (!means_wait(job, &step->means, &are_gone))
+    if (!means_wait(job, &step->means))
         return false;
-    job->logged &= ~(unsigned)(TOPIC_NO_SERVER | TOPIC_REFUSED | TOPIC_RESEED | TOPIC_LOST_SERVER);
+    job->logged &= ~(unsigned)TOPICS_OF_OUTAGE;
     job->placement->is_in_use = false;
+    servers_note_progress(job);
     step->outcome = STEP_HAS_MEAN;
-    if (step->checkpoint != NULL)
-        step->non_finite = step->checkpoint->non_finite;
-    if (are_gone)
-        step_lose(step);
+    step->lineage = job->placement->id;
     return true;
 }
 
-/* Fails unless the worker can use all shard servers. */
-static bool use_placement(struct loop_job *job, struct step *step)
+static bool start_step(struct loop_job *job, struct step *step,
+                       const Gradfold__V1__Placement *placement)
 {
-    const gf_error spoiled = {GF_NOT_FOUND, "a server of the job is lost"};
-    struct placement *placement = job->placement;
-    if (placement->is_invalid)
-        return loop_fail_in_job(job, &spoiled);
-    placement->is_in_use = true;
-    return (!placement_is_spread(placement) || placement_watch(job)) &&
-           job_join_shards(job, step->args, &step->layout);
-}
-
-/* A checkpoint is due anyway, so a new placement costs least now. But that checkpoint counts before
- * a push has shown that the state is sound. */
-static bool may_use_more_servers(const struct loop_job *job, const struct step *step)
-{
-    return step->checkpoint != NULL && step->number > job->placement->first_step &&
-           step->checkpoint->non_finite <= step->non_finite;
-}
-
-bool step_begin(struct loop_job *job, struct step *step, uint64_t number,
-                const struct packed_state *checkpoint)
-{
-    const struct placement *placement = job->placement;
-    enter_step(step, number, checkpoint);
     step->outcome = STEP_OPEN;
-    if (number < (placement->is_invalid ? placement->checkpoint_step : placement->first_step)) {
-        step->means.gone_from = COORDINATOR;
-        step_lose(step);
-        return true;
-    }
-    if (!use_placement(job, step) || !means_pull(job, &step->means, number) ||
-        !claim_submit(job, step, WANT(NOTHING)) || !claim_end(job, step))
+    step->is_done = false;
+    if (placement == NULL || placement->id != job->placement->id)
+        uploads_cancel(&step->uploads);
+    if (!placement_adopt(job, &step->layout, placement, step->steps_done) ||
+        !means_pull(job, &step->means, step->number))
         return false;
-    if (step->steps_done > number || step->is_done)
-        return claim_until_order(job, step, WANT(WORK)) && take_means(job, step);
+    if (step->steps_done > step->number)
+        return claim_until_order(job, step) && take_means(job, step);
     forget_old_times(step);
-    return placement_check_servers(job, &step->layout, may_use_more_servers(job, step));
+    return true;
+}
+
+bool step_ask(struct loop_job *job, struct step *step, want_kind want, struct state_digest digest,
+              Gradfold__V1__Order *order)
+{
+    step->number = job->position.step;
+    gf_op *op = claim_submit_with(job, step, want, digest) ? claim_wait(job, step) : NULL;
+    if (op == NULL)
+        return false;
+    const Gradfold__V1__ClaimResult *result = call_response(op)->claim;
+    job->placement->is_invalid = false;
+    *order = result->order;
+    if (*order != ORDER(START)) /* a checkpoint is not part of the usual pause between steps */
+        step->done_us = 0;
+    const bool is_ok = *order != ORDER(START) || start_step(job, step, result->placement);
+    gf_op_free(op);
+    return is_ok;
 }
 
 /* An earlier begin marker would make the assignment indivisible if the worker dies. */
@@ -425,11 +382,13 @@ bool step_next(struct loop_job *job, struct step *step, uint32_t *index)
     if (step->done_us != 0 && !step->is_done)
         recent_times_add(&step->pause_times, clock_now_us() - step->done_us);
     step->done_us = 0;
+    if (!job->watch(job)) /* a worker that never waits must check its servers, too */
+        return false;
     if (step->assignment.microbatches > 0 && step->claim != NULL && gf_op_test(step->claim) &&
         !claim_end(job, step))
         return false;
     if ((step->assignment.microbatches > 0 && !report_progress(job, step)) ||
-        !claim_until_order(job, step, WANT(WORK)))
+        !claim_until_order(job, step))
         return false;
     if (step->is_done)
         return take_means(job, step);
@@ -448,22 +407,6 @@ bool step_repeat(struct loop_job *job, struct step *step)
     if (!claim_submit(job, step, WANT(NOTHING)))
         return false;
     call_send_now(job->client);
-    return true;
-}
-
-bool step_finalize(struct loop_job *job, struct step *step, uint64_t number,
-                   const struct packed_state *state)
-{
-    enter_step(step, number, state);
-    job->placement->is_in_use = false;
-    const bool is_finalized = claim_until_order(job, step, WANT(CHECKPOINT));
-    step_release_checkpoint(step);
-    step->done_us = 0;
-    /* A push to a shard server that is lost would never end. */
-    const bool waits = !placement_is_spread(job->placement);
-    if (!is_finalized || !uploads_collect(job, &step->uploads, waits))
-        return false;
-    uploads_cancel(&step->uploads);
     return true;
 }
 

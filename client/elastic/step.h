@@ -1,27 +1,30 @@
 /* A worker's side of one step. docs/design/elastic.md shows the messages.
  *
- * 1. The worker pulls the means, and reports that it has begun the step.
+ * 1. After ORDER_START, the worker pulls the means.
  * 2. It claims work, and waits for an order.
- * 3. ORDER_COMPUTE: it adds the micro-batches of the assignment, and reports before each further one.
- *    After the last, it begins to push the sum, and goes back to 2. With several servers, it begins
- *    the assignment before the last, and commits it later: see elastic/placement.h.
- *    ORDER_SAVE: it lists its checkpoint, begins to push the missing blobs, and goes back to 2.
+ * 3. ORDER_COMPUTE: it adds the micro-batches of the assignment, and reports before each further
+ *    one. After the last, it begins to push the sum, and goes back to 2. With several servers, it
+ *    also pushes the markers of elastic/placement.h.
  * 4. ORDER_DONE: it waits for the rest of the means.
  *
- * What can go wrong:
- *   3   the assignment is of no use any more    the answer to a report says so, and it is dropped
- *   any a worker has ended the job         the step is lost, too, unless it lies before that end
- *   4   the means are retired              the step is lost, and the worker needs a checkpoint */
+ * If the assignment is of no use any more, the answer to a report says so, and it is dropped. Any
+ * other fault is a failure, after which elastic/recovery.h begins the step again. */
 #pragma once
 
-#include "elastic/checkpoints.h"
 #include "elastic/means.h"
 #include "elastic/uploads.h"
 
 enum step_outcome {
     STEP_OPEN,
     STEP_HAS_MEAN,
-    STEP_LOST
+    STEP_LOST /* the mean is gone, and a checkpoint will replace the state */
+};
+
+/* What a worker tells the coordinator about its state between two steps. */
+struct state_digest {
+    bool is_known;
+    uint64_t hash;
+    uint64_t non_finite; /* elements that are NaN or infinite */
 };
 
 struct step {
@@ -29,18 +32,14 @@ struct step {
     struct local_sum sum;
     struct uploads uploads;
     struct means means;
-    const gf_loop_args *args; /* borrowed */
+    uint32_t microbatches;
     char name[64];            /* of this worker, for people */
     uint64_t planned_steps;   /* 0: unknown */
     bool is_finish;           /* the program has ended the training before this step */
 
     uint64_t number;
     enum step_outcome outcome;
-    const struct packed_state
-        *checkpoint; /* the state before the step; NULL: it has no checkpoint */
-    bool has_saved;  /* this worker was told to save that state */
-
-    uint64_t non_finite; /* elements of the last checkpoint whose step has got its mean */
+    uint64_t lineage; /* with STEP_HAS_MEAN: the placement that has made the mean */
 
     /* The assignment that the worker computes. */
     struct assignment assignment; /* empty: there is none */
@@ -71,12 +70,13 @@ struct step {
 bool step_init(struct loop_job *job, struct step *step, const gf_loop_args *args);
 void step_free(struct step *step);
 
-/* Step 1. If the job has the mean already, also steps 2 and 4. checkpoint: borrowed until
- * step_release_checkpoint(). */
-bool step_begin(struct loop_job *job, struct step *step, uint64_t number,
-                const struct packed_state *checkpoint);
+/* Sends one claim for the worker's position, and sets the order. After ORDER_START, the step has
+ * begun. If the job has its mean already, the step also has its outcome.
+ * want: WANT_STATE, WANT_STEP, WANT_RESUME or WANT_RESULT */
+bool step_ask(struct loop_job *job, struct step *step, Gradfold__V1__Want want,
+              struct state_digest digest, Gradfold__V1__Order *order);
 
-/* Steps 2 to 4. Sets either *index or the outcome. */
+/* Claims work until the worker has a micro-batch or the mean. Sets *index or the outcome. */
 bool step_next(struct loop_job *job, struct step *step, uint32_t *index);
 
 /* Tells the server that the worker begins the last index again. */
@@ -85,18 +85,8 @@ bool step_repeat(struct loop_job *job, struct step *step);
 /* Adds the micro-batch of the last index. arrays: see elastic/local_sum.h; all NULL for the weight 0. */
 bool step_add(struct loop_job *job, struct step *step, const void *const *arrays, uint32_t weight);
 
-/* For a worker that begins or ends: waits until the job has a checkpoint of this step, or of a later
- * one. Saves the state if the server asks for that. */
-bool step_finalize(struct loop_job *job, struct step *step, uint64_t number,
-                   const struct packed_state *state);
-
-/* About how long it takes to send this state, as far as the pushes of assignments tell. */
-uint64_t step_save_ms(const struct step *step, const struct packed_state *state);
-
-void step_release_checkpoint(struct step *step);
-
 /* Ends all requests, and drops the assignment. The step can then begin again. */
-void step_cancel(struct step *step);
+void step_cancel(struct loop_job *job, struct step *step);
 
 /* Sets the outcome STEP_LOST, and the means to zeros. */
 void step_lose(struct step *step);

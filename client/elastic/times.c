@@ -15,11 +15,6 @@ uint64_t recent_times_usual(const struct recent_times *times)
     return times->count == 1 ? a : MAX(MIN(a, b), MIN(MAX(a, b), c));
 }
 
-uint64_t recent_times_longest(const struct recent_times *times)
-{
-    return MAX(MAX(times->us[0], times->us[1]), times->us[2]);
-}
-
 uint32_t whole_ms(uint64_t us)
 {
     return (uint32_t)MIN(howmany(us, 1000), UINT32_MAX);

@@ -14,9 +14,8 @@ struct recent_times {
 
 void recent_times_add(struct recent_times *times, uint64_t us);
 
-/* Both return at least 1, or 0 if there is no time. One outlier does not change the usual time. */
+/* Returns at least 1, or 0 if there is no time. One outlier does not change the usual time. */
 uint64_t recent_times_usual(const struct recent_times *times);
-uint64_t recent_times_longest(const struct recent_times *times);
 
 /* Rounds up, and caps the result. */
 uint32_t whole_ms(uint64_t us);

@@ -15,9 +15,9 @@ enum {
 
 bool uploads_init(struct uploads *uploads, const struct layout *layout)
 {
-    const uint32_t n_chunks = layout != NULL ? layout->n_chunks : 0;
+    const uint32_t n_chunks = layout->n_chunks;
     *uploads = (struct uploads){.layout = layout, .n_chunks = n_chunks};
-    for (size_t i = 0; i < ASSIGNMENT_UPLOADS; i++)
+    for (size_t i = 0; i < UPLOADS; i++)
         if ((uploads->all[i].chunks = calloc(n_chunks + 1, sizeof(struct component_memory))) ==
             NULL)
             return false;
@@ -87,6 +87,30 @@ bool uploads_push_begin_marker(struct loop_job *job, const struct uploads *uploa
     if (call_push(job->client, &push, options, op, &error) != GF_OK)
         return loop_fail_with(job, &error);
     call_send_now(job->client);
+    return true;
+}
+
+static bool upload_push(struct loop_job *job, struct uploads *uploads, struct upload *upload, size_t shard,
+                 gf_push_args args, struct push_options options, uint64_t bytes)
+{
+    gf_error error;
+    if (upload->n_pushes == upload->capacity) {
+        const size_t capacity = 2 * upload->capacity + 16;
+        struct upload_push *pushes = realloc(upload->pushes, capacity * sizeof *pushes);
+        if (pushes == NULL)
+            return loop_fail_for_memory(job);
+        upload->pushes = pushes;
+        upload->capacity = capacity;
+    }
+    struct upload_push *push = &upload->pushes[upload->n_pushes];
+    args.job = job->name;
+    args.timeout_ms = GF_NO_TIMEOUT;
+    if (call_push(job->client, &args, options, &push->op, &error) != GF_OK)
+        return loop_fail_with(job, &error);
+    push->bytes = bytes + PUSH_OWN_BYTES;
+    push->shard = shard;
+    uploads->unanswered_bytes += push->bytes;
+    upload->n_pushes++;
     return true;
 }
 
@@ -161,11 +185,9 @@ static bool fail_upload(struct loop_job *job, const struct upload *upload, size_
                         const gf_error *error)
 {
     gf_error named;
-    report(&named, error->code, "cannot %s step %" PRIu64 ": %.400s",
-           upload->assignment.microbatches > 0 ? "push to" : "save the checkpoint of", upload->step,
+    report(&named, error->code, "cannot push to step %" PRIu64 ": %.400s", upload->step,
            error->message);
-    return shard == COORDINATOR ? loop_fail_in_job(job, &named)
-                                : placement_fail(job, shard, &named);
+    return placement_fail(job, shard, &named);
 }
 
 /* Most refusals only mean that another worker was faster. That worker may have died before its commit marker.
@@ -183,13 +205,15 @@ static bool take_refusal(struct loop_job *job, struct upload *upload, size_t sha
     return true;
 }
 
-static void note_end(struct uploads *uploads, const struct upload *upload, uint64_t ended_ms)
+static void note_end(struct loop_job *job, struct uploads *uploads, const struct upload *upload, uint64_t ended_ms)
 {
     const uint64_t begun_ms = MAX(upload->begun_ms, MIN(uploads->ended_ms, ended_ms));
-    if (upload->assignment.microbatches > 0 && !upload->is_withdrawn)
+    if (!upload->is_withdrawn)
         recent_times_add(&uploads->assignment_times, (ended_ms - begun_ms) * 1000);
-    if (upload->assignment.microbatches > 0 && !upload->is_cut)
+    if (!upload->is_cut)
         recent_times_add(&uploads->whole_times, (ended_ms - begun_ms) * 1000);
+    if (!upload->is_cut)
+        placement_note_times(job, TRANSFER_PUSH, upload->shard_ms);
     uploads->ended_ms = MAX(uploads->ended_ms, ended_ms);
     if (uploads->unanswered_bytes == 0 && uploads->answered_bytes > 0)
         uploads->ms_per_byte = (double)(uploads->ended_ms - uploads->sending_since_ms) /
@@ -206,11 +230,13 @@ static bool upload_collect(struct loop_job *job, struct uploads *uploads, struct
         upload->is_cut |= code != GF_OK;
         uploads->unanswered_bytes -= push.bytes;
         uploads->answered_bytes += code != GF_CLIENT_CANCELLED ? push.bytes : 0;
-        if (gf_op_test(push.op))
+        if (gf_op_test(push.op)) {
             upload->answered_ms = MAX(upload->answered_ms, push.op->ended_ms);
+            upload->shard_ms[push.shard] = push.op->ended_ms - upload->begun_ms;
+        }
         if (!upload_is_running(upload) && upload->commit_marker != COMMIT_MARKER_PUSHED &&
             gf_op_test(push.op))
-            note_end(uploads, upload, upload->answered_ms);
+            note_end(job, uploads, upload, upload->answered_ms);
         gf_op_free(push.op);
         if (code != GF_OK && !take_refusal(job, upload, push.shard, &error))
             return false;
@@ -221,11 +247,11 @@ static bool upload_collect(struct loop_job *job, struct uploads *uploads, struct
     return true;
 }
 
-/* The running upload that was begun first, of the first n. NULL: none is running. */
-static struct upload *oldest_upload(struct uploads *uploads, size_t n)
+/* The running upload that was begun first. NULL: none is running. */
+static struct upload *oldest_upload(struct uploads *uploads)
 {
     struct upload *oldest = NULL;
-    for (struct upload *upload = uploads->all; upload < uploads->all + n; upload++)
+    for (struct upload *upload = uploads->all; upload < uploads->all + UPLOADS; upload++)
         if (upload_is_running(upload) && (oldest == NULL || upload->begun_ms < oldest->begun_ms))
             oldest = upload;
     return oldest;
@@ -235,7 +261,7 @@ static struct upload *oldest_upload(struct uploads *uploads, size_t n)
 bool uploads_collect(struct loop_job *job, struct uploads *uploads, bool waits)
 {
     struct upload *oldest;
-    while ((oldest = oldest_upload(uploads, UPLOADS)) != NULL) {
+    while ((oldest = oldest_upload(uploads)) != NULL) {
         if (!upload_collect(job, uploads, oldest, waits))
             return false;
         if (upload_is_running(oldest))
@@ -269,50 +295,15 @@ struct upload *uploads_begin_assignment(struct loop_job *job, struct uploads *up
     if (!uploads_collect(job, uploads, false))
         return NULL;
     struct upload *upload = uploads->all;
-    while (upload < uploads->all + ASSIGNMENT_UPLOADS && upload_is_running(upload))
+    while (upload < uploads->all + UPLOADS && upload_is_running(upload))
         upload++;
-    if (upload == uploads->all + ASSIGNMENT_UPLOADS) {
-        upload = oldest_upload(uploads, ASSIGNMENT_UPLOADS);
+    if (upload == uploads->all + UPLOADS) {
+        upload = oldest_upload(uploads);
         if (!upload_collect(job, uploads, upload, true))
             return NULL;
     }
     upload->assignment = assignment;
     return upload_begin(uploads, upload, step);
-}
-
-void uploads_cancel_checkpoint(struct uploads *uploads)
-{
-    upload_cancel(uploads, &uploads->all[ASSIGNMENT_UPLOADS]);
-}
-
-struct upload *uploads_begin_checkpoint(struct uploads *uploads, uint64_t step)
-{
-    uploads_cancel_checkpoint(uploads);
-    return upload_begin(uploads, &uploads->all[ASSIGNMENT_UPLOADS], step);
-}
-
-bool upload_push(struct loop_job *job, struct uploads *uploads, struct upload *upload, size_t shard,
-                 gf_push_args args, struct push_options options, uint64_t bytes)
-{
-    gf_error error;
-    if (upload->n_pushes == upload->capacity) {
-        const size_t capacity = 2 * upload->capacity + 16;
-        struct upload_push *pushes = realloc(upload->pushes, capacity * sizeof *pushes);
-        if (pushes == NULL)
-            return loop_fail_for_memory(job);
-        upload->pushes = pushes;
-        upload->capacity = capacity;
-    }
-    struct upload_push *push = &upload->pushes[upload->n_pushes];
-    args.job = job->name;
-    args.timeout_ms = GF_NO_TIMEOUT;
-    if (call_push(job->client, &args, options, &push->op, &error) != GF_OK)
-        return loop_fail_with(job, &error);
-    push->bytes = bytes + PUSH_OWN_BYTES;
-    push->shard = shard;
-    uploads->unanswered_bytes += push->bytes;
-    upload->n_pushes++;
-    return true;
 }
 
 /* -- Estimates -- */

@@ -1,5 +1,5 @@
-/* What a worker is sending: the chunks of its assignments, and the blobs of a checkpoint. They travel in
- * the order of their submission, while the program computes. */
+/* The pushes of a worker's partial sums. They travel in the order of their submission, while the
+ * program computes. */
 #pragma once
 
 #include "elastic/local_sum.h"
@@ -7,8 +7,7 @@
 #include "elastic/times.h"
 
 enum {
-    ASSIGNMENT_UPLOADS = 2, /* one assignment travels while the next is added */
-    UPLOADS = ASSIGNMENT_UPLOADS + 1
+    UPLOADS = 2 /* one assignment travels while the next is added */
 };
 
 /* Micro-batches of a step that one worker adds and pushes together. */
@@ -17,7 +16,7 @@ struct assignment {
     uint32_t microbatches;
 };
 
-/* The pushes of one assignment, or of one checkpoint. */
+/* The pushes of one assignment. */
 struct upload {
     struct upload_push {
         gf_op *op;
@@ -28,11 +27,12 @@ struct upload {
     size_t n_ended; /* the upload is over if that is n_pushes */
     size_t capacity;
     uint64_t step;
-    struct assignment assignment;    /* empty for a checkpoint */
+    struct assignment assignment;    
     struct component_memory *chunks; /* the memory of each chunk of an assignment */
     struct assignment_weights weights;
     uint64_t begun_ms;
     uint64_t answered_ms; /* when the last answer came */
+    uint64_t shard_ms[SERVERS_MAX]; /* how long each shard server has taken to answer */
     enum {
         COMMIT_MARKER_NONE,
         COMMIT_MARKER_DUE, /* when all pushes are accepted: see elastic/placement.h */
@@ -43,8 +43,8 @@ struct upload {
 };
 
 struct uploads {
-    struct upload all[UPLOADS];  /* the last one is for a checkpoint */
-    const struct layout *layout; /* NULL: there are no assignments */
+    struct upload all[UPLOADS];  
+    const struct layout *layout; 
     uint32_t n_chunks;
     struct recent_times assignment_times; /* for sending the sum of an assignment */
     struct recent_times
@@ -70,19 +70,9 @@ static inline bool upload_is_running(const struct upload *upload)
 /* The push that ends the upload. NULL: it is not running. */
 gf_op *upload_last_op(const struct upload *upload);
 
-/* Begins the upload of an assignment. Waits if ASSIGNMENT_UPLOADS are running. NULL: see the failure. */
+/* Begins the upload of an assignment. Waits if UPLOADS are running. NULL: see the failure. */
 struct upload *uploads_begin_assignment(struct loop_job *job, struct uploads *uploads,
                                         uint64_t step, struct assignment assignment);
-
-/* Cancels the upload of a checkpoint, so that its state is not borrowed any more. */
-void uploads_cancel_checkpoint(struct uploads *uploads);
-
-/* Cancels the upload of a checkpoint, and begins a new one. */
-struct upload *uploads_begin_checkpoint(struct uploads *uploads, uint64_t step);
-
-/* Adds a push to the upload. Its tensors are borrowed until the upload is over. */
-bool upload_push(struct loop_job *job, struct uploads *uploads, struct upload *upload, size_t shard,
-                 gf_push_args args, struct push_options options, uint64_t bytes);
 
 /* Adds the push of the components that `sum` has, which are those of this chunk. Changes their nodes to
  * those of the shard server. factor: how often they are added */

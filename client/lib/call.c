@@ -1,7 +1,11 @@
 #include "lib/call.h"
 
+#include <linux/sockios.h>
 #include <stdlib.h>
+#include <sys/ioctl.h>
 
+#include "base/body_hash.h"
+#include "link/clock.h"
 #include "link/report.h"
 #include "link/request_queue.h"
 
@@ -102,5 +106,57 @@ void call_send_now(gf_client *client)
 {
     pthread_mutex_lock(&client->lock);
     event_loop_nudge(client);
+    pthread_mutex_unlock(&client->lock);
+}
+
+void call_disconnect(gf_client *client, struct link *link)
+{
+    pthread_mutex_lock(&client->lock);
+    event_loop_quiesce(client);
+    link_drop(link);
+    event_loop_ended(client);
+    pthread_mutex_unlock(&client->lock);
+}
+
+static void note_requests(struct link_activity *activity, const struct list *requests)
+{
+    list_each (entry, requests) {
+        const struct request *request = list_entry(entry, struct request, entry);
+        if (activity->oldest_request == 0 || request->order < activity->oldest_request)
+            activity->oldest_request = request->order;
+        activity->has_only_pulls &= request->kind->answer_has_body;
+    }
+}
+
+struct link_activity call_activity(gf_client *client, const struct link *link)
+{
+    const struct hello_answer *server = &link->server;
+    struct link_activity activity = {.has_only_pulls = true};
+    int unacknowledged = 0; /* on a slow link, the kernel's queue drains for seconds */
+    pthread_mutex_lock(&client->lock);
+    if (server->server_id != 0)
+        activity.process_id =
+            (uint32_t)xxh3(&server->started_us, sizeof server->started_us, server->server_id) | 1;
+    activity.is_refused = link->is_refused;
+    note_requests(&activity, &link->queue);
+    note_requests(&activity, &link->awaiting);
+    if (!activity.has_only_pulls && link->state == LINK_READY)
+        ioctl(link->stream.fd, SIOCOUTQ, &unacknowledged);
+    if (link->last_error.code != GF_UNAVAILABLE)
+        activity.progress = (link->progress << 32) + (uint64_t)unacknowledged;
+    pthread_mutex_unlock(&client->lock);
+    return activity;
+}
+
+void call_fault(gf_client *client, const struct link *link, gf_error *error)
+{
+    pthread_mutex_lock(&client->lock);
+    const char *stall_reason = link_stall_reason(link, clock_now_ms());
+    if (link->state != LINK_READY && link->last_error.code != GF_OK)
+        report(error, GF_CLIENT_UNREACHABLE, "%s", link->last_error.message);
+    else if (stall_reason[0] != '\0')
+        report(error, GF_UNAVAILABLE, "%.100s: %.380s", link->text, stall_reason);
+    else
+        report_ok(error);
     pthread_mutex_unlock(&client->lock);
 }

@@ -24,3 +24,21 @@ gf_code call_pull(gf_client *client, const gf_pull_args *args, struct pull_optio
 
 /* Begins to send what was submitted, for a caller that does not wait now. */
 void call_send_now(gf_client *client);
+
+/* Closes the link's connection, which ends the requests that wait on the server. The link connects
+ * again when it has a request. */
+void call_disconnect(gf_client *client, struct link *link);
+
+/* A snapshot of a link, from which a caller can tell whether its requests advance. */
+struct link_activity {
+    uint32_t process_id;     /* differs for each server and each restart; 0: none has answered */
+    bool is_refused;         /* no program listens at the address */
+    uint64_t oldest_request; /* identifies the oldest request without an answer; 0: none */
+    bool has_only_pulls;     /* all those requests are pulls, which may wait for other workers */
+    uint64_t progress;       /* changes when bytes move; 0 while the server makes requests wait */
+};
+
+struct link_activity call_activity(gf_client *client, const struct link *link);
+
+/* Why the link's requests wait. error->code is GF_OK if no reason is known. */
+void call_fault(gf_client *client, const struct link *link, gf_error *error);

@@ -145,32 +145,34 @@ static gf_code client_keep_options(gf_client *client, const struct link_options 
                : report(error, GF_CLIENT_NO_MEMORY, "no memory for a handle");
 }
 
-gf_code client_open_for_loop(gf_client *like, gf_client **client, gf_error *error)
+gf_code client_open_empty(const gf_client *like, gf_client **client, gf_error *error)
 {
-    const size_t n = like->n_links;
-    gf_client *made = client_new(2 * n, &(gf_options){.call_timeout_ms = like->call_timeout_ms});
-    gf_code code = GF_OK;
+    gf_client *made = client_new(LINKS_MAX, &(gf_options){.call_timeout_ms = like->call_timeout_ms});
     if (made == NULL)
         return report(error, GF_CLIENT_SYSTEM, "no memory or file descriptor for a handle");
-    pthread_mutex_lock(&like->lock); /* a link can reload its token */
-    for (size_t i = 0; i < 2 * n && code == GF_OK; i++) {
-        const struct link *from = &like->links[i % n];
-        struct link_options options = like->options;
-        options.name = from->name;
-        options.token = from->token;
-        options.token_file = from->token_file;
-        code = client_add_link(made, from->text, &options, error);
-        made->links[i].siblings = made->links + i / n * n;
-        made->links[i].n_siblings = n;
-        made->links[i].lossless = i < n ? LINK_LOSSLESS_OFF : from->lossless;
-    }
-    pthread_mutex_unlock(&like->lock);
-    if (code == GF_OK)
-        code = background_start(made, error);
+    const gf_code code = background_start(made, error);
     if (code == GF_OK)
         *client = made;
     else
         gf_close(made);
+    return code;
+}
+
+gf_code client_copy_link(gf_client *client, gf_client *like, size_t index, struct link **link,
+                         gf_error *error)
+{
+    const struct link *from = &like->links[index];
+    pthread_mutex_lock(&like->lock); /* a link can reload its token */
+    pthread_mutex_lock(&client->lock);
+    struct link_options options = like->options;
+    options.name = from->name;
+    options.token = from->token;
+    options.token_file = from->token_file;
+    *link = &client->links[client->n_links];
+    const gf_code code = client_add_link(client, from->text, &options, error);
+    (*link)->lossless = from->lossless;
+    pthread_mutex_unlock(&client->lock);
+    pthread_mutex_unlock(&like->lock);
     return code;
 }
 

@@ -15,7 +15,7 @@
 #include "link/link.h"
 
 enum {
-    LINKS_MAX = 2 * SERVERS_MAX, /* see client_open_for_loop() */
+    LINKS_MAX = 2 * SERVERS_MAX, /* the elastic loop has two links to each server */
     SHARED_BYTES_MIN = 128 << 10 /* a socket is faster for smaller tensors in ordinary memory */
 };
 
@@ -52,10 +52,13 @@ const char *client_address(const char *given);
 gf_code client_open(const char *address, const gf_options *options, gf_client **client,
                     gf_error *error);
 
-/* Makes a handle with the servers and options of another one, and with two links to each of its n
- * servers. Links 0 to n - 1 are for small requests, which then never wait behind a tensor. The
- * others are for tensors. Each request must name its link: see lib/call.h. */
-gf_code client_open_for_loop(gf_client *like, gf_client **client, gf_error *error);
+/* Makes a handle without links, with room for LINKS_MAX. Each request must name its link: see
+ * lib/call.h. Several of its links may lead to the same server. */
+gf_code client_open_empty(const gf_client *like, gf_client **client, gf_error *error);
+
+/* Adds a link with the address and the options of like->links[index]. */
+gf_code client_copy_link(gf_client *client, gf_client *like, size_t index, struct link **link,
+                         gf_error *error);
 
 #define link_each(link, client) \
     for (struct link *link = (client)->links; link < (client)->links + (client)->n_links; link++)

@@ -6,6 +6,7 @@
 struct address {
     char host[256];
     char port[6];
+    char ip[64];    /* the one address of `host` to connect to; "": any of them */
     char path[108]; /* the path of a Unix socket; "": host and port are used */
 };
 

@@ -266,6 +266,8 @@ static void link_dialled(struct link *link, enum dial_progress progress, const g
 {
     link->state = LINK_DIALLING;
     link->timer_ms = now_ms + (link->dial.next != NULL ? NEXT_ADDRESS_MS : ATTEMPT_MS);
+    if (progress != DIAL_WAITS)
+        link->is_refused = progress == DIAL_FAILED && link->dial.is_refused;
     if (progress == DIAL_FAILED && link->dial.is_refused && link->private_pid != 0) {
         gf_error ended;
         report(&ended, GF_CLIENT_UNREACHABLE, "the private server '%s' is not running", link->text);

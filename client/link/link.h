@@ -109,7 +109,8 @@ struct link {
     /* Time since which the link waits for an answer and has received nothing. 0: no answer is
      * missing, or bytes have just come. */
     uint64_t waiting_since_ms;
-    uint64_t heard_ms; /* when bytes last came on a connection that was READY */
+    uint64_t progress; /* grows whenever a request or an answer advances; heartbeats do not count */
+    bool is_refused;   /* at the last attempt to connect, no program listened at the address */
     /* the server is stopping, and no new request is sent until this time; 0: it is not stopping */
     uint64_t hold_ms;
     struct backoff backoff;

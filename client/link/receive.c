@@ -122,8 +122,8 @@ void link_receive_end(struct link *link, const struct link_io *io)
     gf_error reason;
     if (io->has_received)
         link->waiting_since_ms = 0;
-    if ((io->has_received || io->outcome > 0) && link->state == LINK_READY)
-        link->heard_ms = clock_now_ms();
+    if (io->outcome > 0 ? link->body.left > 0 : io->has_received)
+        link->progress++;
     if (io->outcome == -EAGAIN)
         return;
     if (io->outcome == -EBADMSG) {

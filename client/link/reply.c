@@ -77,6 +77,7 @@ static void reply_ends(struct link *link, struct request *request, const gf_erro
 /* The server has answered more than the greeting. */
 static void reply_proves(struct link *link)
 {
+    link->progress++;
     if (link->proven)
         return;
     link->proven = true;

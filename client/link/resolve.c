@@ -22,7 +22,9 @@ struct resolve {
 static int resolve_look_up(struct resolve *resolve, int flags)
 {
     struct addrinfo hints = {.ai_family = AF_UNSPEC, .ai_socktype = SOCK_STREAM, .ai_flags = flags};
-    return getaddrinfo(resolve->address.host, resolve->address.port, &hints, &resolve->list);
+    const struct address *address = &resolve->address;
+    const char *host = address->ip[0] != '\0' ? address->ip : address->host;
+    return getaddrinfo(host, address->port, &hints, &resolve->list);
 }
 
 static void resolve_unref(struct resolve *resolve)

@@ -161,6 +161,7 @@ void link_send_end(struct link *link, const struct link_io *io)
         return;
     }
     uint64_t n = (uint64_t)io->outcome;
+    link->progress += n > 0 && link->state == LINK_READY;
     link->send_blocked = n < io->bytes || link->stream.unsent > 0;
     if (link->waiting_since_ms == 0 && link->server.heartbeat_ms != 0)
         link->waiting_since_ms = clock_now_ms();

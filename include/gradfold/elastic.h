@@ -27,7 +27,7 @@
  * ERRORS. After an error, each call on the loop returns false, and gf_loop_error() tells the
  * error. The job is unharmed. Calls wait for the server without a limit, and once the state is
  * trained, also while the server refuses the worker. If the server has lost the job, or some of its
- * steps, the job is recovered from this worker's state. One thread uses a loop at a time. */
+ * steps, the job continues from this worker's state. One thread uses a loop at a time. */
 #ifndef GRADFOLD_ELASTIC_H
 #define GRADFOLD_ELASTIC_H
 
@@ -89,9 +89,7 @@ typedef struct gf_loop_args {
 
     /* GF_SUM: gf_loop_mean() and gf_loop_loss() do not divide by the weights. 0: GF_MEAN. */
     gf_reduction reduction;
-    /* For a program that cannot make a step twice. The determinism check then skips the update. And
-     * a state that has diverged is replaced when gf_loop_next_microbatch() is about to return
-     * false, so the update must read the state after that. */
+    /* For a program that cannot make a step twice. The determinism check then skips the update. */
     bool no_repeated_steps;
     bool has_metrics; /* the program calls gf_loop_add_metric(); at most 4,096 micro-batches */
 } gf_loop_args;
@@ -178,6 +176,11 @@ GF_API bool gf_loop_finish(gf_loop *loop);
  * interrupted. */
 GF_API gf_code gf_loop_error(const gf_loop *loop, gf_error *error);
 
+/* Gives this worker's micro-batches back and disconnects, so that nobody waits for it. Call it when
+ * the program leaves its loop over the steps, but keeps the gf_loop. A later call, such as
+ * gf_loop_finish(), connects again. A loop that fails releases itself. */
+GF_API void gf_loop_release(gf_loop *loop);
+
 /* Leaves the job, saves nothing, and waits for nobody. NULL is allowed. */
 GF_API void gf_loop_close(gf_loop *loop);
 
@@ -188,8 +191,10 @@ typedef struct gf_checkpoint {
 } gf_checkpoint;
 
 /* Reads the newest checkpoint of an elastic job without joining the job. Uses the timeout of the
- * client. checkpoint: the caller's. GF_NOT_FOUND: there is no such job, or it has no checkpoint. */
-GF_API gf_code gf_checkpoint_read(gf_client *client, const char *job, gf_checkpoint **checkpoint,
+ * client. checkpoint: the caller's. GF_NOT_FOUND: there is no such job, or it has no checkpoint.
+ * GF_UNAVAILABLE, unless allow_older is set: a server that does not answer may have a newer one.
+ * GF_CONFLICT: the servers have two trainings of this name. */
+GF_API gf_code gf_checkpoint_read(gf_client *client, const char *job, bool allow_older, gf_checkpoint **checkpoint,
                                   gf_error *error);
 GF_API void gf_checkpoint_free(gf_checkpoint *checkpoint); /* NULL is allowed */
 

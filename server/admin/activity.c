@@ -56,11 +56,19 @@ static struct activity plain_activity(const struct part *part, uint64_t now_ms)
 /* When a worker last began a micro-batch or worked on a checkpoint. 0: none does so now. */
 static uint64_t last_work_ms(const struct elastic_job *elastic)
 {
-    uint64_t work_ms = elastic->saver != NULL ? elastic->saver->status.heard_ms : 0;
+    uint64_t work_ms = elastic->save.saver != NULL ? elastic->save.saver->presence.seen_ms : 0;
     for (size_t i = 0; i < elastic->n_workers; i++)
         if (elastic->workers[i]->is_computing)
             work_ms = MAX(work_ms, elastic->workers[i]->heard_ms);
     return work_ms;
+}
+
+static bool is_coordinated_elsewhere(const struct elastic_job *elastic)
+{
+    const struct checkpoint *current = &elastic->checkpoints.current;
+    const bool is_outdated =
+        current->blobs == NULL ? elastic->is_replica : elastic->saved_step > current->step;
+    return elastic->n_workers == 0 && is_outdated;
 }
 
 static struct activity elastic_job_activity(const struct elastic_job *elastic, uint64_t now_ms,
@@ -71,9 +79,9 @@ static struct activity elastic_job_activity(const struct elastic_job *elastic, u
     const uint64_t pushed_ms = open->pushes > 0 ? open->traces->pushed_ms : open->opened_ms;
     if (elastic_job_is_finished(elastic))
         return (struct activity){.state = "finished", .since_ms = pushed_ms};
-    if (elastic->is_outdated)
+    if (is_coordinated_elsewhere(elastic))
         return (struct activity){.state = ON_OTHER_SERVER, .since_ms = elastic->left_ms};
-    const bool lacks_space = store_is_full && part->rules.durability == DURABILITY_SERVER;
+    const bool lacks_space = store_is_full && elastic->part->rules.durability == DURABILITY_SERVER;
     const char *reason = lacks_space ? RECORD_STORE_IS_FULL : NULL;
     /* Idle time is measured from the last push, so workers in a crash loop do not reset it. */
     if (elastic->n_workers == 0)

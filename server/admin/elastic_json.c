@@ -105,13 +105,13 @@ static const char *worker_activity(const struct worker *worker)
 {
     if (worker->status.is_computing)
         return "computing";
-    if (worker->elastic->saver == worker)
+    if (worker->elastic->save.saver == worker)
         return "saving";
     if (worker->status.is_sending)
         return "sending";
     if (worker->status.is_waiting)
         return "waiting";
-    return worker->status.is_leaving ? "idle" : "updating";
+    return worker->status.is_idle ? "idle" : "updating";
 }
 
 static void write_live_worker(struct text *out, const struct worker *worker, uint64_t now_ms)
@@ -141,7 +141,7 @@ void elastic_write_details(struct text *out, const struct part *part, uint64_t n
     text_add(out, ",\"workers\":[");
     for (size_t i = 0; elastic != NULL && i < elastic->n_workers && i < WORKERS_SHOWN; i++) {
         text_add(out, i == 0 ? "" : ",");
-        write_live_worker(out, elastic_job_worker(elastic, i), now_ms);
+        write_live_worker(out, worker_at(elastic, i), now_ms);
     }
     text_add(out, "],\"open_microbatches\":[");
     /* While a round closes, the step that is shown has all its micro-batches. */

@@ -25,6 +25,8 @@ gradfold_layer(core
         elastic/checkpoint.c
         elastic/elastic_job.c
         elastic/placements.c
+        elastic/presence.c
+        elastic/saves.c
         elastic/scheduler.c
         elastic/tombstones.c
         rounds/admission.c

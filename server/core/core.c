@@ -18,7 +18,6 @@
 #include "core/requests/pull.h"
 #include "core/requests/push.h"
 #include "core/requests/reply.h"
-#include "core/requests/runs.h"
 #include "core/requests/staging.h"
 #include "core/rounds/batch.h"
 #include "core/rounds/jobs.h"
@@ -124,7 +123,7 @@ static void answer_request(struct core *core, const struct event *event, struct 
     if (core->stopping)
         error_set(&reply->error, CODE_UNAVAILABLE, "the server is stopping");
     else if (event->kind == EVENT_CREATE_JOB)
-        jobs_create(core, event, reply);
+        jobs_create(core, event, update, reply);
     else if (event->kind == EVENT_DESCRIBE_JOB)
         parts_need(core, event->job, event->part, reply);
     else if (event->kind == EVENT_DELETE_JOB)
@@ -261,7 +260,7 @@ uint64_t core_room_needed(const struct core *core, const struct event *event)
         const struct job *job = core_find_job(core, event->spec->job);
         bytes = record_room_of_part(part);
         if (part->kind == PART_CHECKPOINT)
-            bytes += RECORD_OWN_BYTES + strlen(part->elastic->spec.settings);
+            bytes += 3 * RECORD_OWN_BYTES + strlen(part->elastic->spec.settings);
         if (part->kind == PART_CHECKPOINT && job != NULL && job->elastic != NULL)
             bytes += checkpoints_record_room(&job->elastic->checkpoints, 0);
     } else if (event->kind == EVENT_CLOSE_ROUND &&
@@ -273,8 +272,8 @@ uint64_t core_room_needed(const struct core *core, const struct event *event)
     } else if (event->kind == EVENT_PUT) {
         part = kv_room_needed(core, event, &bytes);
     } else if (event->kind == EVENT_LOAD && event->health_check != NULL && core->config.records &&
-               runs_record_room(event->health_check) > 0) {
-        return core->kept_record_bytes + runs_record_room(event->health_check);
+               health_check_record_room(core, event) > 0) {
+        return core->kept_record_bytes + health_check_record_room(core, event);
     } else if (event->kind == EVENT_CLAIM || event->kind == EVENT_SAVE) {
         part = claim_room_needed(core, event, &bytes);
     }

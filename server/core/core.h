@@ -109,7 +109,6 @@ struct reply {
     struct key_choice chosen;   /* READ: the answer has these keys of part.key_table */
     bool without_values;        /* READ, LOAD: the answer has no values, or no blobs */
     bool is_health_check;       /* LOAD: `part` is NULL */
-    uint64_t checked_placement; /* LOAD: health_check.placement */
     struct claim_answer claim;  /* CLAIM. The answers to SAVE and LOAD are in part.elastic */
     char job_name[LIMIT_NAME + 1]; /* a copy, because the job can be gone; "": all jobs */
     struct error error;
@@ -184,16 +183,34 @@ struct quota {
     size_t n;
 };
 
+/* A connection whose worker can use this server for a job, whichever server coordinates it. */
+struct presence {
+    struct elastic_job *elastic; /* NULL: the connection is no user of an elastic job */
+    struct list link;            /* elastic_job.users */
+    uint64_t seen_ms;            /* of the last health check, claim, or answer to a claim */
+    uint32_t valid_ms;           /* the worker is responsive so long after seen_ms */
+    uint64_t step;
+    uint64_t placement; /* that the worker uses; 0: none */
+};
+
 /* A connection that has claimed work of an elastic job. */
 struct worker {
     struct worker_status status;
     struct elastic_job *elastic; /* NULL: the connection is not an elastic worker */
     char name[LIMIT_HOST + 1];
 
+    struct presence presence;
+
     /* From the last claim. */
+    enum want want;
+    struct state_position position;
+    struct state_report state; /* at `position`; stays known during that step */
+    bool is_in_step;           /* the state may have changed, so it cannot be hashed or saved */
+    uint64_t placement;
+    uint32_t servers[LIMIT_SERVERS];
+    size_t n_servers;
     uint64_t planned_steps;
     uint32_t computing; /* the micro-batch that the worker computes, if status.is_computing */
-    uint32_t microbatch_max_ms;
     uint32_t busy_ms;
     uint32_t quiet_ms;
 

@@ -94,13 +94,15 @@ struct key_change {
 
 /* What an elastic job keeps beside its mean gradients. Blobs are named by their serials. */
 struct elastic_change {
-    uint64_t run;  /* the uid of the part from now on */
+    bool is_replica;
+    uint64_t saved_step;
     bool has_spec; /* the part was imported, and has got its spec since */
     struct elastic_spec spec;
     uint64_t planned_steps;
     bool has_finish;
     uint64_t finish_step;
     uint64_t step; /* of the checkpoint */
+    uint64_t lineage;
     uint64_t hash;
     uint64_t non_finite;
     const uint64_t *blobs; /* the checkpoint */

@@ -42,6 +42,8 @@ struct elastic_spec {
     uint32_t checkpoint_every;
     const char *settings;
     uint64_t gradients_hash;
+    uint32_t reduction;  /* only compared; the gradient parts have their own rules */
+    uint32_t non_finite; /* only compared */
 };
 
 /* Which servers have the mean gradients of an elastic job: see core/elastic/placements.h. */
@@ -49,7 +51,7 @@ struct placement {
     uint64_t id; /* 0: the part has no placement */
     uint64_t run;
     uint64_t first_step;
-    const uint32_t *servers; /* the server_id of each besides the coordinator */
+    const uint32_t *servers; /* the ids of the servers besides the coordinator */
     size_t n_servers;
 };
 
@@ -199,7 +201,12 @@ struct read_offer {
 enum want { /* numbered as on the wire */
     WANT_NOTHING = 1,
     WANT_WORK = 2,
-    WANT_CHECKPOINT = 3
+    WANT_RESULT = 3,
+    WANT_STEP = 4,
+    WANT_RESUME = 5,
+    WANT_STATE = 6,
+    WANT_COPY = 7,
+    WANT_BEGIN = 8
 };
 
 enum order { /* numbered as on the wire */
@@ -207,7 +214,10 @@ enum order { /* numbered as on the wire */
     ORDER_COMPUTE = 2,
     ORDER_SAVE = 3,
     ORDER_DROP = 4,
-    ORDER_DONE = 5
+    ORDER_DONE = 5,
+    ORDER_HASH = 6,
+    ORDER_LOAD = 7,
+    ORDER_START = 8
 };
 
 /* What a worker says of its state before a step. */
@@ -215,8 +225,13 @@ struct state_report {
     bool is_known;
     uint64_t hash;
     uint64_t non_finite; /* elements that are NaN or infinite */
-    uint64_t run;        /* the run to recover from this worker; 0: the state is of the job's run */
-    uint64_t replaces;   /* with `run`: the placement that the worker cannot use; 0: none */
+};
+
+/* Identifies a state within its run. After a failover, a step can be made twice, and on GPUs with
+ * other bits. So the step alone is not enough. */
+struct state_position {
+    uint64_t step;
+    uint64_t lineage; /* the placement that made the last mean; 0: the run began with the state */
 };
 
 /* The message Claim of proto/gradfold.proto explains the fields. */
@@ -233,13 +248,17 @@ struct claim_offer {
     bool is_computing;
     uint32_t computing;
     uint64_t microbatch_us;
-    uint32_t microbatch_max_ms;
     uint32_t push_ms;
     uint32_t busy_ms;
     uint32_t quiet_ms;
     uint32_t sending_ms;
     uint32_t backlog_ms;
     struct state_report state;
+    uint64_t lineage;
+    uint64_t placement;
+    bool is_placement_invalid;
+    uint32_t chunks;
+    uint32_t presence_ms;
     const uint32_t *servers;
     size_t n_servers;
 };
@@ -252,8 +271,11 @@ struct health_check {
     const uint64_t *superseded;
     size_t n_superseded;
     uint64_t placement;
-    uint64_t replaced;
-    uint64_t behind;
+    uint64_t discarded;
+    uint64_t step;
+    uint64_t saved_step;
+    uint32_t presence_ms;
+    bool has_ended;
     bool is_coordinator;
 };
 

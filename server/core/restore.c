@@ -264,7 +264,8 @@ static enum code restore_elastic_job(struct elastic_job *elastic,
     if (change->has_spec && !elastic_job_set_spec(elastic, spec))
         return no_memory(error);
     const char *why = checkpoints_restore(&elastic->checkpoints, change);
-    elastic->part->uid = change->run;
+    elastic->is_replica = change->is_replica;
+    elastic->saved_step = change->saved_step;
     elastic->planned_steps = change->planned_steps;
     elastic->has_finish = change->has_finish;
     elastic->finish_step = change->finish_step;

@@ -68,9 +68,8 @@ static bool is_named(const char *part)
 /* To name a tombstone is a deletion. It needs the same right as deleting the checkpoint part. */
 static bool can_delete(const struct health_check *health_check)
 {
-    return health_check != NULL &&
-           (health_check->n_tombstones > 0 || health_check->n_superseded > 0 ||
-            health_check->replaced != 0 || health_check->behind > 0);
+    return health_check != NULL && (health_check->n_tombstones > 0 ||
+                                    health_check->n_superseded > 0 || health_check->run != 0);
 }
 
 static struct access access_of(const struct event *event)

@@ -37,6 +37,8 @@ struct entry_elastic_spec { /* followed by the settings */
     uint32_t microbatches;
     uint32_t checkpoint_every;
     uint64_t gradients_hash;
+    uint32_t reduction;
+    uint32_t non_finite;
 };
 
 enum {
@@ -128,7 +130,9 @@ struct entry_value { /* followed by the key and the data */
 /* Followed by the serials of the checkpoint, the kept ones, and with `has_spec` the spec. */
 struct entry_elastic_job {
     struct entry head;
-    uint64_t run;
+    uint64_t is_replica;
+    uint64_t saved_step;
+    uint64_t lineage;
     uint64_t has_spec;
     uint64_t planned_steps;
     uint64_t has_finish;
@@ -215,14 +219,17 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
 static void put_elastic_spec(struct entry_room *room, const struct elastic_spec *from)
 {
     const struct entry_elastic_spec spec = {from->microbatches, from->checkpoint_every,
-                                            from->gradients_hash};
+                                            from->gradients_hash, from->reduction,
+                                            from->non_finite};
     put_bytes(room, &spec, sizeof spec);
     put_name(room, from->settings);
 }
 
 static void put_elastic_job(struct entry_room *room, const struct elastic_change *change)
 {
-    const struct entry_elastic_job elastic = {.run = change->run,
+    const struct entry_elastic_job elastic = {.is_replica = change->is_replica,
+                                              .saved_step = change->saved_step,
+                                              .lineage = change->lineage,
                                               .has_spec = change->has_spec,
                                               .planned_steps = change->planned_steps,
                                               .has_finish = change->has_finish,
@@ -481,8 +488,9 @@ static bool get_elastic_spec(struct entry_rest *rest, struct elastic_spec *spec)
     const struct entry_elastic_spec *from = get_bytes(rest, sizeof *from);
     const char *settings = from == NULL ? NULL : get_name(rest);
     if (settings != NULL)
-        *spec = (struct elastic_spec){from->microbatches, from->checkpoint_every, settings,
-                                      from->gradients_hash};
+        *spec =
+            (struct elastic_spec){from->microbatches,   from->checkpoint_every, settings,
+                                  from->gradients_hash, from->reduction,        from->non_finite};
     return settings != NULL;
 }
 
@@ -494,7 +502,9 @@ bool entry_elastic_job(const struct entry *entry, struct elastic_change *change)
     const uint64_t *kept = blobs == NULL ? NULL : get_array(&rest, from->n_kept, sizeof *kept);
     if (kept == NULL)
         return false;
-    *change = (struct elastic_change){.run = from->run,
+    *change = (struct elastic_change){.is_replica = from->is_replica != 0,
+                                      .saved_step = from->saved_step,
+                                      .lineage = from->lineage,
                                       .has_spec = from->has_spec != 0,
                                       .planned_steps = from->planned_steps,
                                       .has_finish = from->has_finish != 0,

@@ -68,6 +68,8 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
             .checkpoint_every = from->elastic_spec->checkpoint_every,
             .settings = text_or_empty(from->elastic_spec->settings),
             .gradients_hash = from->elastic_spec->gradients_hash,
+            .reduction = (uint32_t)from->elastic_spec->reduction,
+            .non_finite = (uint32_t)from->elastic_spec->non_finite,
         };
     if (from->placement && from->n_chunks > 0)
         to->spec.placement = (struct placement){.id = from->placement->id,
@@ -306,14 +308,17 @@ static enum code decode_claim(struct arena *arena, const Gradfold__V1__Claim *fr
         .is_computing = from->has_computing,
         .computing = from->computing,
         .microbatch_us = from->microbatch_us,
-        .microbatch_max_ms = from->microbatch_max_ms,
         .push_ms = from->push_ms,
         .busy_ms = from->busy_ms,
         .quiet_ms = from->quiet_ms,
         .sending_ms = from->sending_ms,
         .backlog_ms = from->backlog_ms,
-        .state = {from->has_state_hash, from->state_hash, from->non_finite, from->run,
-                  from->replaces},
+        .state = {from->has_state_hash, from->state_hash, from->non_finite},
+        .lineage = from->lineage,
+        .placement = from->placement,
+        .is_placement_invalid = from->is_placement_invalid,
+        .chunks = from->chunks,
+        .presence_ms = from->presence_ms,
         .servers = from->servers,
         .n_servers = from->n_servers,
     };
@@ -334,8 +339,11 @@ static void decode_load(const Gradfold__V1__Load *from, struct decoded *to)
                                   .superseded = from->health_check->superseded,
                                   .n_superseded = from->health_check->n_superseded,
                                   .placement = from->health_check->placement,
-                                  .replaced = from->health_check->replaced,
-                                  .behind = from->health_check->behind,
+                                  .discarded = from->health_check->discarded,
+                                  .step = from->health_check->step,
+                                  .saved_step = from->health_check->saved_step,
+                                  .presence_ms = from->health_check->presence_ms,
+                                  .has_ended = from->health_check->has_ended,
                                   .is_coordinator = from->health_check->is_coordinator};
 }
 

@@ -5,6 +5,8 @@
 
 #include "base/checked.h"
 #include "core/elastic/elastic_job.h"
+#include "core/elastic/placements.h"
+#include "core/elastic/presence.h"
 #include "core/elastic/tombstones.h"
 #include "core/requests/pull.h"
 #include "core/rounds/round.h"
@@ -138,13 +140,12 @@ bool encode_nodes(struct arena *arena, const struct tape *tape, struct encoded *
     return add_messages(arena, start, end, &description->describe_job.job->spec->base);
 }
 
-/* Leaves *to NULL if the part has no placement. NULL is allowed. */
-static bool encode_placement(struct arena *arena, const struct part *part,
+/* Leaves *to NULL if the placement has no id. */
+static bool encode_placement(struct arena *arena, const struct placement *from,
                              Gradfold__V1__Placement **to)
 {
-    if (!part || part->placement.id == 0)
+    if (from->id == 0)
         return true;
-    const struct placement *from = &part->placement;
     uint32_t *servers = arena_alloc(arena, from->n_servers * sizeof *servers);
     if (!servers || !(*to = arena_alloc(arena, sizeof **to)))
         return false;
@@ -159,7 +160,7 @@ static bool encode_placement(struct arena *arena, const struct part *part,
 
 static bool encode_elastic(struct arena *arena, const struct part *part, Gradfold__V1__JobSpec *to)
 {
-    if (!encode_placement(arena, part, &to->placement))
+    if (!encode_placement(arena, &part->placement, &to->placement))
         return false;
     to->n_chunks = part->n_chunks;
     to->chunks = arena_alloc(arena, part->n_chunks * sizeof *to->chunks);
@@ -174,6 +175,8 @@ static bool encode_elastic(struct arena *arena, const struct part *part, Gradfol
     SET(to->elastic_spec, microbatches, from->microbatches);
     SET(to->elastic_spec, checkpoint_every, from->checkpoint_every);
     SET(to->elastic_spec, gradients_hash, from->gradients_hash);
+    SET(to->elastic_spec, reduction, (Gradfold__V1__Reduction)from->reduction);
+    SET(to->elastic_spec, non_finite, (Gradfold__V1__NonFinite)from->non_finite);
     to->elastic_spec->settings = (char *)from->settings;
     return true;
 }
@@ -373,16 +376,6 @@ static bool encode_tombstones(struct arena *arena, const struct core *core, cons
     return *to;
 }
 
-static bool encode_excluded(struct arena *arena, const struct elastic_job *elastic, uint32_t **to,
-                            size_t *n)
-{
-    if (elastic->server_uses.n == 0)
-        return true;
-    if ((*to = arena_alloc(arena, LIMIT_SERVERS * sizeof **to)))
-        *n = placement_excluded(elastic, *to);
-    return *to;
-}
-
 /* Leaves *to NULL if there is no checkpoint. */
 static bool encode_head(struct arena *arena, const struct elastic_job *elastic,
                         Gradfold__V1__CheckpointHead **to)
@@ -395,7 +388,23 @@ static bool encode_head(struct arena *arena, const struct elastic_job *elastic,
     gradfold__v1__checkpoint_head__init(*to);
     SET(*to, step, current->step);
     SET(*to, hash, current->hash);
+    SET(*to, lineage, current->lineage);
+    SET(*to, non_finite, current->non_finite);
+    SET(*to, is_result, elastic_job_is_finished(elastic));
     SET(*to, finish, elastic_job_has_ended(elastic));
+    return true;
+}
+
+/* part: the checkpoint part */
+static bool encode_coordination(struct arena *arena, const struct part *part,
+                                Gradfold__V1__Placement **to)
+{
+    const struct coordination *from = &part->elastic->placement;
+    const struct placement placement = {from->id, part->uid, from->base.step, from->servers,
+                                        from->n_servers};
+    if (!encode_placement(arena, &placement, to))
+        return false;
+    SET(*to, dropped_steps, from->dropped_steps);
     return true;
 }
 
@@ -419,7 +428,8 @@ static bool encode_claim(struct arena *arena, const struct reply *reply,
         SET(to->assignment, microbatches, answer->assignment.microbatches);
     }
     return encode_head(arena, reply->part->elastic, &to->checkpoint) &&
-           encode_excluded(arena, reply->part->elastic, &to->excluded, &to->n_excluded);
+           (answer->order != ORDER_START ||
+            encode_coordination(arena, reply->part, &to->placement));
 }
 
 /* part: the checkpoint part */
@@ -439,25 +449,30 @@ static bool encode_load(struct arena *arena, const struct reply *reply, const st
         SET(&blobs[i], check, name->check);
         SET(&blobs[i], bytes, name->bytes);
     }
-    SET(to, means, elastic_job_steps_done(part->elastic));
+    const bool replays =
+        placement_continues_checkpoint(part->elastic) && !elastic_job_has_ended(part->elastic);
+    SET(to, means, replays ? elastic_job_steps_done(part->elastic) : current->step);
     SET(to, job_id, part->uid);
-    return encode_head(arena, part->elastic, &to->checkpoint) &&
-           encode_placement(arena, elastic_job_gradients(part->elastic), &to->placement) &&
-           encode_excluded(arena, part->elastic, &to->excluded, &to->n_excluded);
+    return encode_head(arena, part->elastic, &to->checkpoint);
 }
 
 static bool encode_health_check(struct arena *arena, const struct core *core,
                                 const struct reply *reply, Gradfold__V1__LoadResult *to)
 {
     const struct job *job = core_find_job(core, reply->job_name);
-    const struct part *placed = job ? placement_find(job, reply->checked_placement) : NULL;
-    if (placed)
-        SET(to, placed_step, round_open(placed)->number);
+    const struct elastic_job *elastic = job ? job->elastic : NULL;
+    const bool has_run = elastic && elastic_job_has_begun(elastic);
+    if (has_run) {
+        SET(to, users, presence_count_users(elastic, reply->now_ms));
+        SET(to, workers, presence_count_workers(elastic, &reply->peer->worker, reply->now_ms));
+        SET(to, saved_step, elastic->saved_step);
+        SET(to, is_origin, !elastic->is_replica);
+    }
     return encode_tombstones(arena, core, reply->job_name, TOMBSTONE_DELETED, &to->tombstones,
                              &to->n_tombstones) &&
            encode_tombstones(arena, core, reply->job_name, TOMBSTONE_SUPERSEDED, &to->superseded,
                              &to->n_superseded) &&
-           (!job || !job->elastic || encode_load(arena, reply, job->elastic->part, to));
+           (!has_run || encode_load(arena, reply, elastic->part, to));
 }
 
 /* -- Responses -- */

@@ -290,7 +290,6 @@ enum code checkpoints_list(struct core *core, const struct save_offer *offer, st
         all->pending = listed;
         all->missing = missing;
         all->n_missing = n_missing;
-        all->saved_bytes = missing_bytes;
         keep_record_room(core, all, checkpoints_record_room(all, listed.n_blobs));
     }
     drop_unlisted(core, all);
@@ -312,6 +311,7 @@ void checkpoints_describe(struct checkpoints *all, struct elastic_change *change
     for (size_t i = 0; i < current->n_blobs; i++)
         current->serials[i] = current->blobs[i]->serial;
     change->step = current->step;
+    change->lineage = current->lineage;
     change->hash = current->hash;
     change->non_finite = current->non_finite;
     change->blobs = current->serials;
@@ -386,8 +386,10 @@ const char *checkpoints_restore(struct checkpoints *all, const struct elastic_ch
     checkpoint_free(current);
     if (change->n_blobs == 0)
         return NULL;
-    *current = (struct checkpoint){
-        .step = change->step, .hash = change->hash, .non_finite = change->non_finite};
+    *current = (struct checkpoint){.step = change->step,
+                                   .lineage = change->lineage,
+                                   .hash = change->hash,
+                                   .non_finite = change->non_finite};
     const char *why = checkpoint_allocate(current, change->n_blobs) ? NULL : no_memory;
     for (size_t i = 0; why == NULL && i < change->n_blobs; i++) {
         struct blob **found = all->n_table == 0

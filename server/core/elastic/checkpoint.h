@@ -4,7 +4,7 @@
  * 1. A worker lists the blobs of a new checkpoint, which is then *pending*. The part reserves
  *    memory for the blobs that it lacks, and the answer names those.
  * 2. Pushes bring the missing blobs, in any order and from any worker.
- * 3. core/requests/claim.c commits the whole checkpoint, in one record. Blobs that it does not
+ * 3. core/elastic/saves.h commits the whole checkpoint, in one record. Blobs that it does not
  *    list are dropped.
  * 4. A connection that loads a checkpoint *pins* its blobs. Without that, a slow reader
  *    would never get a whole checkpoint of a fast job.
@@ -33,7 +33,7 @@ struct blob {
 struct checkpoint {
     uint64_t step;
     uint64_t hash;
-    uint64_t run;        /* of a pending checkpoint: the run to recover; 0: the job's current run */
+    uint64_t lineage;    /* see struct state_position */
     uint64_t non_finite; /* elements that are NaN or infinite, as its worker has said */
     struct blob **blobs; /* NULL: there is no such checkpoint */
     uint64_t *serials;   /* room for the serial of each blob, for records */
@@ -43,9 +43,8 @@ struct checkpoint {
 struct checkpoints {
     struct checkpoint current;
     struct checkpoint pending;
-    uint32_t *missing;    /* for the answer to Save: indices into pending.blobs */
-    size_t n_missing;     /* blobs that the pending checkpoint lacks */
-    uint64_t saved_bytes; /* bytes that were missing of the last checkpoint that was listed */
+    uint32_t *missing; /* for the answer to Save: indices into pending.blobs */
+    size_t n_missing;  /* blobs that the pending checkpoint lacks */
 
     struct blob **table; /* all blobs, ascending by name */
     uint64_t *kept;      /* room for the serial of each blob in the table, for records */

@@ -6,6 +6,7 @@
 
 #include "base/utf8.h"
 #include "core/elastic/checkpoint.h"
+#include "core/elastic/presence.h"
 #include "core/rounds/jobs.h"
 #include "core/rounds/memory.h"
 #include "core/rounds/part.h"
@@ -23,6 +24,7 @@ struct elastic_job *elastic_job_new(struct part *part, const struct elastic_spec
     elastic->part = part;
     elastic->spec = *spec;
     elastic->spec.settings = settings;
+    list_init(&elastic->users);
     checkpoints_init(&elastic->checkpoints);
     part->list_bytes += sizeof *elastic + strlen(settings);
     return elastic;
@@ -30,7 +32,8 @@ struct elastic_job *elastic_job_new(struct part *part, const struct elastic_spec
 
 void elastic_job_record(struct core *core, struct elastic_job *elastic)
 {
-    struct elastic_change change = {.run = elastic->part->uid,
+    struct elastic_change change = {.is_replica = elastic->is_replica,
+                                    .saved_step = elastic->saved_step,
                                     .has_spec = elastic->has_adopted,
                                     .spec = elastic->spec,
                                     .planned_steps = elastic->planned_steps,
@@ -63,10 +66,6 @@ enum code elastic_job_adopt(struct core *core, struct elastic_job *elastic,
 {
     if (elastic->spec.microbatches > 0 || spec->microbatches == 0)
         return CODE_OK;
-    if (elastic->checkpoints.current.blobs == NULL)
-        return error_set(error, CODE_CONFLICT,
-                         "its import has not ended. Wait for that, or delete the job and import it "
-                         "again");
     if (record_check_room(core, elastic->part, error) != CODE_OK)
         return error->code;
     if (!elastic_job_set_spec(elastic, spec))
@@ -113,27 +112,18 @@ enum code elastic_job_compare(const struct elastic_spec *is, const struct elasti
         return error_set(error, CODE_ALREADY_EXISTS,
                          "its checkpoint_every is %" PRIu32 ", not %" PRIu32, is->checkpoint_every,
                          asked->checkpoint_every);
+    if (is->reduction != asked->reduction)
+        return error_set(error, CODE_ALREADY_EXISTS, "it has the other reduction");
+    if (is->non_finite != asked->non_finite)
+        return error_set(error, CODE_ALREADY_EXISTS, "it has the other value of non_finite");
     if (is->gradients_hash != asked->gradients_hash)
         return error_set(error, CODE_ALREADY_EXISTS, "it has other gradients");
     return CODE_OK;
 }
 
-static bool has_only_shards(const struct job *job)
-{
-    list_each (link, &job->parts)
-        if (list_entry(link, struct part, of_job)->kind != PART_GRADIENT_SHARD)
-            return false;
-    return true;
-}
-
 enum code elastic_job_admit_part(const struct job *job, const struct part *part,
                                  struct error *error)
 {
-    if (job != NULL && has_only_shards(job)) {
-        if (!part->is_elastic)
-            return error_set(error, CODE_ALREADY_EXISTS, "an elastic job has this name");
-        job = NULL;
-    }
     const struct elastic_job *elastic = job != NULL ? job->elastic : NULL;
     if (part->is_elastic && part->kind == PART_PLAIN)
         return error_set(error, CODE_INVALID_ARGUMENT,
@@ -144,10 +134,6 @@ enum code elastic_job_admit_part(const struct job *job, const struct part *part,
             "it has gradients, but no checkpoint. `gradfoldctl delete` frees the name");
     if (part->kind == PART_CHECKPOINT && job != NULL)
         return error_set(error, CODE_CONFLICT, "it is not an elastic job. Take another name");
-    if (part->kind == PART_GRADIENT_SHARD)
-        return job == NULL || elastic != NULL
-                   ? CODE_OK
-                   : error_set(error, CODE_CONFLICT, "it is not an elastic job on this server");
     if (!part_takes_partial_sums(part))
         return elastic == NULL || part->name[0] != '\0'
                    ? CODE_OK
@@ -160,20 +146,22 @@ enum code elastic_job_admit_part(const struct job *job, const struct part *part,
             error, CODE_INVALID_ARGUMENT,
             "the gradient part needs a worker for each micro-batch, and more retained rounds "
             "than checkpoint_every");
-    if (part->placement.id != 0 && (part->placement.run != elastic->part->uid ||
-                                    part->placement.first_step != elastic_job_steps_done(elastic)))
-        return error_set(error, CODE_NOT_FOUND,
-                         "a placement begins with the checkpoint, which has been replaced");
+    const bool is_current = elastic_job_has_placement(elastic) &&
+                            part->placement.id == elastic->placement.id &&
+                            part->placement.first_step == elastic->placement.base.step;
+    if (part->placement.run != elastic->part->uid || (part->kind == PART_GRADIENTS && !is_current))
+        return error_set(error, CODE_NOT_FOUND, "the placement has been replaced");
     return CODE_OK;
 }
 
 void elastic_job_end(struct core *core, struct elastic_job *elastic)
 {
     for (size_t i = 0; i < elastic->n_workers; i++)
-        list_entry(elastic->workers[i], struct worker, status)->elastic = NULL;
+        worker_at(elastic, i)->elastic = NULL;
     elastic->n_workers = 0;
     elastic->part->job->n_waiting_claims = 0;
-    elastic->saver = elastic->reporter = NULL;
+    elastic->save.saver = elastic->reporter = NULL;
+    presence_end_all(elastic);
     heap_remove(&core->elastic_wakes, &elastic->wake);
     checkpoints_end(core, &elastic->checkpoints);
 }
@@ -201,11 +189,19 @@ struct part *elastic_job_gradients(const struct elastic_job *elastic)
                                                                                            : NULL;
 }
 
+bool elastic_job_has_placement(const struct elastic_job *elastic)
+{
+    return elastic->placement.id != 0 &&
+           (!elastic->placement.has_part || elastic_job_gradients(elastic) != NULL);
+}
+
 uint64_t elastic_job_steps_done(const struct elastic_job *elastic)
 {
     const struct part *means = elastic_job_gradients(elastic);
-    return means == NULL ? elastic->checkpoints.current.step
-                         : round_open(means)->number - means->n_closing;
+    if (means != NULL)
+        return round_open(means)->number - means->n_closing;
+    return elastic_job_has_placement(elastic) ? elastic->placement.base.step
+                                              : elastic->checkpoints.current.step;
 }
 
 bool elastic_job_has_ended(const struct elastic_job *elastic)
@@ -220,7 +216,7 @@ bool elastic_job_is_finished(const struct elastic_job *elastic)
     const struct checkpoint *current = &elastic->checkpoints.current;
     return elastic_job_has_ended(elastic) ||
            (current->blobs != NULL && current->step >= done && elastic->planned_steps > 0 &&
-            done >= elastic->planned_steps);
+            done >= elastic->planned_steps && current->step >= elastic->saved_step);
 }
 
 const struct death *elastic_job_worst_death(const struct elastic_job *elastic)
@@ -233,20 +229,7 @@ const struct death *elastic_job_worst_death(const struct elastic_job *elastic)
     return worst;
 }
 
-enum code elastic_job_admit_round(const struct job *job, uint64_t round, struct error *error)
-{
-    const struct elastic_job *elastic = job->elastic;
-    if (elastic == NULL || elastic->checkpoints.current.blobs == NULL)
-        return error_set(error, CODE_NOT_FOUND, "the elastic job has no checkpoint");
-    const uint64_t step = elastic->checkpoints.current.step;
-    if (round > step + elastic->spec.checkpoint_every)
-        return error_set(error, CODE_FUTURE_ROUND,
-                         "step %" PRIu64 " needs a newer checkpoint than that of step %" PRIu64,
-                         round, step);
-    return CODE_OK;
-}
-
-/* The other codes are normal when two workers do the same work. */
+/* Refusals of late or repeated pushes are not kept: they are normal with speculative execution. */
 void elastic_job_note_refusal(struct elastic_job *elastic, const struct reply *reply,
                               uint64_t now_ms)
 {

@@ -8,7 +8,6 @@
 #include "base/heap.h"
 #include "core/core.h"
 #include "core/elastic/checkpoint.h"
-#include "core/elastic/placements.h"
 #include "core/elastic/scheduler.h"
 
 enum {
@@ -22,8 +21,35 @@ struct death {
     uint32_t count; /* 0: the entry is not in use */
 };
 
+/* The placement that this server coordinates: see core/elastic/placements.h. */
+struct coordination {
+    uint64_t id;                /* 0: there is none */
+    struct state_position base; /* the state before its first step */
+    uint32_t servers[LIMIT_SERVERS];
+    size_t n_servers;
+    uint64_t dropped_steps; /* steps after `base` that the job had done before */
+    bool has_part;          /* a worker has created the gradient part */
+    bool has_checkpoint;    /* one was committed since the placement was opened */
+};
+
+/* A checkpoint between its order and its commit: see core/elastic/saves.h. */
+struct save_order {
+    enum save_stage {
+        SAVE_NONE,
+        SAVE_VOTING,
+        SAVE_ASSIGNED, /* `saver` was told to upload */
+        SAVE_LISTED    /* checkpoints.pending belongs to this order */
+    } stage;
+    struct state_position position;
+    uint64_t ordered_ms;
+    struct state_report winner; /* from SAVE_ASSIGNED on */
+    struct worker *saver;       /* NULL: none is chosen, it has left, or its upload is complete */
+};
+
 struct elastic_job {
-    struct part *part;
+    struct part *part;        /* its uid is the run */
+    bool is_replica;          /* the run has begun on a different server, or on a lost disk */
+    uint64_t saved_step;      /* the newest checkpoint of any server that a worker has reported */
     struct elastic_spec spec; /* owns `settings` */
     bool has_adopted;         /* the part was imported, and a worker has set `spec` */
     uint64_t planned_steps;   /* 0: no worker has reported a number */
@@ -35,16 +61,14 @@ struct elastic_job {
     struct held_assignment *scratch; /* for struct scheduler */
     size_t n_workers;
     size_t capacity;
-    struct worker *saver;        /* the worker that was told to save a checkpoint; NULL: none */
-    struct worker *reporter;     /* the worker that logs for the job; NULL: none */
-    unsigned save_reassignments; /* how often a saver was replaced since the last checkpoint */
-    struct heap_node wake;       /* core.elastic_wakes: when claims that wait are looked at again */
+    struct worker *reporter; /* the worker that logs for the job; NULL: none */
+    struct heap_node wake;   /* core.elastic_wakes: when claims that wait are looked at again */
 
-    struct server_uses server_uses;
+    struct coordination placement;
+    struct save_order save;
+    struct list users; /* struct presence.link */
 
     /* For status reports only. */
-    /* A health check reported a newer checkpoint, and no worker has joined since. */
-    bool is_outdated;
     struct death deaths[REMEMBERED_DEATHS];
     struct error refusal; /* the last error that blocks the training; CODE_OK: none */
     uint64_t refusal_ms;
@@ -56,13 +80,22 @@ struct elastic_job {
 
 /* -- For all folders: see core/watch.h -- */
 
-static inline const struct worker *elastic_job_worker(const struct elastic_job *elastic, size_t i)
+static inline struct worker *worker_at(const struct elastic_job *elastic, size_t i)
 {
     return list_entry(elastic->workers[i], struct worker, status);
 }
 
 /* The part with the mean gradients. NULL: it is not created yet, or was deleted. */
 struct part *elastic_job_gradients(const struct elastic_job *elastic);
+
+/* False: the part waits for the first state of a new run, and any other run may replace it. */
+static inline bool elastic_job_has_begun(const struct elastic_job *elastic)
+{
+    return elastic->is_replica || elastic->checkpoints.current.blobs != NULL;
+}
+
+/* A placement ends when its gradient part is deleted, for whatever reason. */
+bool elastic_job_has_placement(const struct elastic_job *elastic);
 
 /* The number of steps that have their mean. */
 uint64_t elastic_job_steps_done(const struct elastic_job *elastic);
@@ -106,10 +139,6 @@ void elastic_job_free(struct elastic_job *elastic);
 
 /* Schedules a review of the job's waiting claims and pending checkpoint. NULL is allowed. */
 void elastic_job_wake(struct core *core, struct elastic_job *elastic);
-
-/* Refuses a push to a round that would retire a mean which the checkpoint still needs. */
-MUST_USE enum code elastic_job_admit_round(const struct job *job, uint64_t round,
-                                           struct error *error);
 
 /* Keeps the error of a reply for status reports, unless workers handle it themselves. */
 void elastic_job_note_refusal(struct elastic_job *elastic, const struct reply *reply,

@@ -1,91 +1,164 @@
 #include "core/elastic/placements.h"
 
-#include "core/elastic/elastic_job.h"
+#include <xxhash.h>
+
+#include "core/elastic/presence.h"
 #include "core/rounds/memory.h"
 #include "core/state.h"
 
-/* -- Step 1 -- */
+enum {
+    /* A placement gets more servers only after so many steps. So a server that comes and goes costs
+     * at most one step in so many. */
+    GROWTH_STEPS = 4
+};
 
-static struct server_use *use_find(struct server_uses *uses, uint32_t server_id)
+/* -- Positions -- */
+
+bool placement_continues(const struct elastic_job *elastic, struct state_position position)
 {
-    for (size_t i = 0; i < uses->n; i++)
-        if (uses->list[i].server_id == server_id)
-            return &uses->list[i];
-    return NULL;
+    const struct coordination *placement = &elastic->placement;
+    const struct part *means = elastic_job_gradients(elastic);
+    const uint64_t done = elastic_job_steps_done(elastic);
+    const uint64_t lineage =
+        position.step == placement->base.step ? placement->base.lineage : placement->id;
+    return elastic_job_has_placement(elastic) && position.lineage == lineage &&
+           position.step >= placement->base.step && position.step <= done &&
+           (means == NULL || done - position.step <= means->rules.retain_rounds);
 }
 
-/* Finds the server, or adds it. A full list forgets the one that was listed longest ago. */
-static struct server_use *use_need(struct server_uses *uses, struct server_use new_use)
+static struct state_position checkpoint_position(const struct elastic_job *elastic)
 {
-    struct server_use *use = use_find(uses, new_use.server_id);
-    if (use != NULL)
-        return use;
-    if (uses->n < LIMIT_SERVERS) {
-        use = &uses->list[uses->n++];
-    } else {
-        use = uses->list;
-        for (size_t i = 1; i < uses->n; i++)
-            use = uses->list[i].listed_ms < use->listed_ms ? &uses->list[i] : use;
+    const struct checkpoint *current = &elastic->checkpoints.current;
+    return (struct state_position){current->step, current->lineage};
+}
+
+bool placement_continues_checkpoint(const struct elastic_job *elastic)
+{
+    return elastic->checkpoints.current.blobs != NULL &&
+           placement_continues(elastic, checkpoint_position(elastic));
+}
+
+bool placement_offers_checkpoint(const struct elastic_job *elastic, const struct worker *worker)
+{
+    return placement_continues_checkpoint(elastic) &&
+           (!worker_has_position(worker) ||
+            elastic->checkpoints.current.step >= worker->position.step + worker->is_in_step);
+}
+
+static bool is_training(const struct worker *worker, uint64_t now_ms)
+{
+    return worker_has_position(worker) && worker_is_responsive(worker, now_ms);
+}
+
+bool placement_has_worker(const struct elastic_job *elastic, uint64_t now_ms)
+{
+    for (size_t i = 0; i < elastic->n_workers; i++) {
+        const struct worker *worker = worker_at(elastic, i);
+        if (is_training(worker, now_ms) && placement_continues(elastic, worker->position))
+            return true;
     }
-    *use = new_use;
-    return use;
+    return false;
 }
 
-static bool claim_lists(const struct claim_offer *claim, uint32_t server_id)
+/* Of equal steps, one on the old placement is preferred, which most workers share. */
+static struct state_position most_recent_position(const struct worker *asker, uint64_t now_ms)
 {
-    for (size_t i = 0; i < claim->n_servers; i++)
-        if (claim->servers[i] == server_id)
+    const struct elastic_job *elastic = asker->elastic;
+    struct state_position best = asker->position;
+    for (size_t i = 0; i < elastic->n_workers; i++) {
+        const struct worker *worker = worker_at(elastic, i);
+        if (is_training(worker, now_ms) &&
+            (worker->position.step > best.step || (worker->position.step == best.step &&
+                                                   placement_continues(elastic, worker->position))))
+            best = worker->position;
+    }
+    return elastic->checkpoints.current.step > best.step ? checkpoint_position(elastic) : best;
+}
+
+/* -- Servers -- */
+
+static bool worker_lists(const struct worker *worker, uint32_t server)
+{
+    for (size_t i = 0; i < worker->n_servers; i++)
+        if (worker->servers[i] == server)
             return true;
     return false;
 }
 
-/* A server that comes later waits like one that has failed: it may have lost its disk, and may do
- * so again. And the other workers have not told yet whether they reach it. */
-void placement_note_claim(struct elastic_job *elastic, const struct claim_offer *claim,
-                          uint64_t now_ms)
+static bool all_workers_list(const struct elastic_job *elastic, uint32_t server, uint64_t now_ms)
 {
-    struct server_uses *uses = &elastic->server_uses;
-    const struct part *means = elastic_job_gradients(elastic);
-    /* After one step, the server would be back before the worker can claim again. */
-    const uint64_t later_step = most(claim->step, elastic_job_steps_done(elastic)) +
-                                most(elastic->spec.checkpoint_every, 2);
-    for (size_t i = 0; means != NULL && i < means->placement.n_servers; i++)
-        use_need(uses, (struct server_use){means->placement.servers[i], 0, now_ms});
-    const uint64_t from_step = uses->n == 0 && means == NULL ? 0 : later_step;
-    for (size_t i = 0; i < claim->n_servers; i++)
-        use_need(uses, (struct server_use){claim->servers[i], from_step, 0})->listed_ms = now_ms;
-    for (struct server_use *use = uses->list; use < uses->list + uses->n; use++)
-        use->from_step =
-            claim_lists(claim, use->server_id) ? least(use->from_step, later_step) : later_step;
+    for (size_t i = 0; i < elastic->n_workers; i++)
+        if (is_training(worker_at(elastic, i), now_ms) &&
+            !worker_lists(worker_at(elastic, i), server))
+            return false;
+    return true;
 }
 
-void placement_begin(struct elastic_job *elastic, const struct placement *placement)
+static void choose_servers(const struct worker *asker, uint32_t chunks, uint64_t now_ms,
+                           struct coordination *next)
 {
-    for (size_t i = 0; i < placement->n_servers; i++) {
-        struct server_use *use = use_find(&elastic->server_uses, placement->servers[i]);
-        if (use != NULL)
-            use->from_step = 0;
-    }
+    for (size_t i = 0; i < asker->n_servers && next->n_servers + 1 < chunks; i++)
+        if (all_workers_list(asker->elastic, asker->servers[i], now_ms))
+            next->servers[next->n_servers++] = asker->servers[i];
 }
 
-size_t placement_excluded(const struct elastic_job *elastic, uint32_t to[static LIMIT_SERVERS])
+/* -- The decision -- */
+
+static bool can_use_shards(const struct worker *asker, const struct claim_offer *claim)
 {
-    const struct server_uses *uses = &elastic->server_uses;
-    size_t n = 0;
-    for (size_t i = 0; i < uses->n; i++)
-        if (uses->list[i].from_step > elastic_job_steps_done(elastic))
-            to[n++] = uses->list[i].server_id;
-    return n;
+    const struct coordination *placement = &asker->elastic->placement;
+    for (size_t i = 0; i < placement->n_servers; i++)
+        if (!worker_lists(asker, placement->servers[i]))
+            return false;
+    return !claim->is_placement_invalid || claim->placement != placement->id;
 }
 
-/* -- Step 2 -- */
-
-const struct part *placement_find(const struct job *job, uint64_t id)
+/* A worker that needs a checkpoint first says nothing about the shards: its means are retired. */
+static bool needs_new_placement(const struct worker *asker, const struct claim_offer *claim,
+                                uint64_t now_ms)
 {
-    list_each (link, &job->parts) {
-        const struct part *part = list_entry(link, struct part, of_job);
-        if (part->placement.id == id && id != 0)
-            return part;
-    }
-    return NULL;
+    const struct elastic_job *elastic = asker->elastic;
+    if (!elastic_job_has_placement(elastic) ||
+        most(asker->position.step, elastic->checkpoints.current.step) >
+            elastic_job_steps_done(elastic))
+        return true;
+    if (placement_continues(elastic, asker->position))
+        return asker->want != WANT_RESULT && !can_use_shards(asker, claim);
+    return !placement_offers_checkpoint(elastic, asker) && !placement_has_worker(elastic, now_ms);
+}
+
+/* No worker needs an old mean when the last one begins the open step. */
+static bool may_grow(const struct worker *asker, uint64_t now_ms)
+{
+    const struct elastic_job *elastic = asker->elastic;
+    const uint64_t done = elastic_job_steps_done(elastic);
+    if (asker->want != WANT_STEP || asker->n_servers <= elastic->placement.n_servers ||
+        done < elastic->placement.base.step + GROWTH_STEPS)
+        return false;
+    for (size_t i = 0; i < elastic->n_workers; i++)
+        if (worker_is_responsive(worker_at(elastic, i), now_ms) &&
+            worker_at(elastic, i)->position.step != done)
+            return false;
+    return true;
+}
+
+bool placement_plan(const struct core *core, const struct worker *asker,
+                    const struct claim_offer *claim, struct coordination *next)
+{
+    const struct elastic_job *elastic = asker->elastic;
+    const bool is_needed = needs_new_placement(asker, claim, core->now_ms);
+    if (!is_needed && !may_grow(asker, core->now_ms))
+        return false;
+    *next = (struct coordination){
+        .id = XXH3_64bits_withSeed(&core->steps, sizeof core->steps, core->config.uid_seed) | 1,
+        .base = most_recent_position(asker, core->now_ms)};
+    next->dropped_steps =
+        left_of(most(elastic_job_steps_done(elastic), elastic->saved_step), next->base.step);
+    choose_servers(asker, claim->chunks, core->now_ms, next);
+    if (!is_needed)
+        return next->n_servers > elastic->placement.n_servers;
+    /* Workers that are ahead on another coordinator will come here if more workers can use this
+     * server. A second placement would only repeat their steps. */
+    return placement_continues(elastic, asker->position) ||
+           presence_step_elsewhere(elastic, core->now_ms) <= next->base.step;
 }

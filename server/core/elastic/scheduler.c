@@ -150,24 +150,11 @@ static uint64_t forecast_count(const struct forecast *f, uint64_t end)
 static bool is_expected(const struct scheduler *d, const struct worker_status *worker,
                         const struct worker_status *asker)
 {
-    return worker != asker && !worker->is_leaving &&
+    return worker != asker && !worker->is_idle &&
            (worker->step == d->step || (worker->step + 1 == d->step && !worker->is_computing));
 }
 
-/* -- Rules 1 to 3 -- */
-
-static bool has_better_saver(const struct scheduler *d, const struct worker_status *asker)
-{
-    const uint64_t own_us = UINT64_C(1000) * asker->push_ms * d->save_pushes;
-    for (size_t w = 0; w < d->n_workers; w++) {
-        const struct worker_status *other = d->workers[w];
-        const struct forecast f = forecast_of(d, other, asker);
-        if (is_expected(d, other, asker) && !other->is_waiting &&
-            with_margin(most(f.start, f.link_free) + f.push_us * d->save_pushes) < own_us)
-            return true;
-    }
-    return false;
-}
+/* -- Orphaned and free micro-batches -- */
 
 static bool has_better_computer(const struct scheduler *d, const struct worker_status *asker,
                                 uint32_t microbatches)
@@ -252,14 +239,14 @@ static uint64_t first_lateness(const struct scheduler *d, const struct worker_st
     return most(first, SLACK_US / 2);
 }
 
-/* -- Rule 4 -- */
+/* -- Speculative execution -- */
 
 /* A straggler's work, which the asker could execute speculatively. */
 struct backup {
     const struct worker_status *assignee;
-    uint32_t microbatches; /* 0: the work is a checkpoint */
-    bool is_computed;      /* the assignee only has to send it */
-    unsigned doublings;    /* of the timeout: one for each earlier reassignment */
+    uint32_t microbatches;
+    bool is_computed;   /* the assignee only has to send it */
+    unsigned doublings; /* of the timeout: one for each earlier reassignment */
 };
 
 /* Returns when the asker should begin the work, too, unless the assignee reports progress. */
@@ -272,9 +259,7 @@ static uint64_t reassignment_time(const struct scheduler *d, const struct scan *
     const uint64_t push_us =
         first_known(UINT64_C(1000) * first_known(asker->push_ms, assignee->push_ms), UNKNOWN_US);
     /* All senders may share one link. A further push would then slow each of them. */
-    const uint64_t link_us = least(push_us * (backup.microbatches > 0 ? 1 : d->save_pushes),
-                                   NEVER_US / LIMIT_WORKERS / 256) *
-                             (scan->n_senders + 1 - asker->is_sending);
+    const uint64_t link_us = push_us * (scan->n_senders + 1 - asker->is_sending);
     const uint64_t own_us =
         most(backup.microbatches * microbatch_us, us_until(d, asker->link_free_ms)) + link_us;
 
@@ -290,14 +275,10 @@ static uint64_t reassignment_time(const struct scheduler *d, const struct scan *
         return is_sooner ? 0 : unresponsive;
     }
     /* A sender's first estimates are rough, so it gets the time that the asker would need. */
-    const bool is_save = backup.microbatches == 0;
-    const uint64_t needed_us = least(with_margin(own_us), NEVER_US >> DOUBLINGS_MAX >> 2)
-                               << (is_save ? least(backup.doublings, DOUBLINGS_MAX) : 0);
+    const uint64_t needed_us = with_margin(own_us);
     const uint64_t watched = left_of(needed_us, us_since(d, assignee->sending_since_ms));
-    /* Reassigning a checkpoint can discard all that was uploaded, so a mere estimate does not
-     * justify it. */
-    const bool is_slow = assignee->is_sending && !(is_save && asker->push_ms == 0) &&
-                         watched + needed_us < us_until(d, assignee->link_free_ms);
+    const bool is_slow =
+        assignee->is_sending && watched + needed_us < us_until(d, assignee->link_free_ms);
     return is_slow ? least(watched, unresponsive) : unresponsive;
 }
 
@@ -327,12 +308,6 @@ static uint64_t first_reassignment(const struct scheduler *d, const struct scan 
                                    const struct worker_status *asker, struct decision *decision)
 {
     uint64_t first = NEVER_US;
-    if (d->needs_checkpoint && d->saver != NULL && d->saver != asker) {
-        const struct backup backup = {
-            .assignee = d->saver, .is_computed = true, .doublings = d->save_reassignments};
-        first = reassignment_time(d, scan, asker, backup);
-        *decision = (struct decision){.order = ORDER_SAVE};
-    }
     for (size_t i = 0, end; i < scan->n_held; i = end) {
         const struct held_assignment *held = &scan->held[i];
         for (end = i + 1;
@@ -351,12 +326,8 @@ static uint64_t first_reassignment(const struct scheduler *d, const struct scan 
 
 struct decision scheduler_decide(const struct scheduler *d, const struct worker_status *asker)
 {
-    const bool lacks_saver = d->needs_checkpoint && d->saver == NULL;
-    if (lacks_saver && !has_better_saver(d, asker))
-        return (struct decision){.order = ORDER_SAVE};
-
     struct scan scan = scan_step(d);
-    if (asker->is_leaving || asker->n_assignments == LIMIT_HELD_ASSIGNMENTS)
+    if (asker->n_assignments == LIMIT_HELD_ASSIGNMENTS)
         scan = (struct scan){.n_senders = scan.n_senders};
     if (scan.orphan.microbatches > 0 && !has_better_computer(d, asker, scan.orphan.microbatches))
         return (struct decision){.order = ORDER_COMPUTE, .assignment = scan.orphan};
@@ -368,7 +339,7 @@ struct decision scheduler_decide(const struct scheduler *d, const struct worker_
     uint64_t wake = first_reassignment(d, &scan, asker, &reassignment);
     if (wake == 0)
         return reassignment;
-    if (lacks_saver || scan.orphan.microbatches > 0 || scan.n_free > 0)
+    if (scan.orphan.microbatches > 0 || scan.n_free > 0)
         wake = least(wake, first_lateness(d, asker));
     return (struct decision){.order = ORDER_CONTINUE,
                              .wake_ms = wake >= NEVER_US ? UINT64_MAX

@@ -3,15 +3,14 @@
  * stored plan.
  *
  * The first of these that applies is the decision:
- * 1. The step needs a checkpoint, and nobody saves it: the worker saves it.
- * 2. An assignment has some of its chunks, and nobody holds it: the worker computes that assignment
+ * 1. An assignment has some of its chunks, and nobody holds it: the worker computes that assignment
  *    again.
- * 3. Micro-batches are free: the worker gets as many as let the step end soonest, if the other
+ * 2. Micro-batches are free: the worker gets as many as let the step end soonest, if the other
  *    workers take theirs when they are ready. If pushes are cheap, it gets them in small
  *    assignments.
- * 4. The assignees of an assignment, or the worker that saves, are unresponsive or clearly slower:
- *    the worker does that work, too. This is speculative execution, as in MapReduce.
- * In 1 to 3, the worker gets nothing if a different one is about to come, and would be faster.
+ * 3. The assignees of an assignment are unresponsive or clearly slower: the worker does that work,
+ *    too. This is speculative execution, as in MapReduce.
+ * In 1 and 2, the worker gets nothing if a different one is about to come, and would be faster.
  *
  * A wrong decision costs only time: core/rounds/partial_sums.h lets each micro-batch count once. */
 #pragma once
@@ -27,9 +26,8 @@
 /* What the server knows of a worker. All points in time are those of the core's clock. */
 struct worker_status {
     uint64_t step;
-    struct state_report state; /* before `step` */
-    bool is_waiting;           /* a claim of the worker waits for an order */
-    bool is_leaving;           /* the worker only waits for a checkpoint, and computes nothing */
+    bool is_waiting; /* a claim of the worker waits for an order */
+    bool is_idle;    /* the worker saves, loads, or waits for a checkpoint, and computes nothing */
     /* The assignments of `step` that it computes or sends. */
     struct assignment assignments[LIMIT_HELD_ASSIGNMENTS];
     unsigned n_assignments;
@@ -54,20 +52,16 @@ struct held_assignment {
 struct scheduler {
     uint64_t now_ms;
     uint64_t step;
-    uint32_t microbatches;                  /* 0: only the checkpoint is left to do */
+    uint32_t microbatches;                  /* 0: the step is not open */
     const struct pushed_assignment *pushed; /* ascending, and without overlaps */
     size_t n_pushed;
     struct worker_status *const *workers; /* all workers of the job, at any step */
     size_t n_workers;
-    bool needs_checkpoint;             /* the checkpoint of the step is not whole yet */
-    const struct worker_status *saver; /* the worker that saves a checkpoint; NULL: none */
-    uint32_t save_pushes;              /* a checkpoint takes about as long as so many pushes */
-    unsigned save_reassignments;     /* how often a saver was replaced since the last checkpoint */
     struct held_assignment *scratch; /* room for LIMIT_HELD_ASSIGNMENTS of each worker */
 };
 
 struct decision {
-    enum order order; /* ORDER_COMPUTE, ORDER_SAVE, or ORDER_CONTINUE for no work */
+    enum order order; /* ORDER_COMPUTE, or ORDER_CONTINUE for no work */
     struct assignment assignment;
     uint64_t wake_ms; /* ORDER_CONTINUE: the decision may differ from then on; UINT64_MAX: never */
 };

@@ -1,7 +1,7 @@
 #include "core/requests/create_job.h"
 
 #include "core/elastic/elastic_job.h"
-#include "core/elastic/placements.h"
+#include "core/requests/delete_job.h"
 #include "core/requests/runs.h"
 #include "core/rounds/admission.h"
 #include "core/rounds/jobs.h"
@@ -66,14 +66,6 @@ static enum code check_counts(const struct core *core, const struct job *job, st
     return CODE_OK;
 }
 
-/* The mean gradients of an elastic job begin with the step of its checkpoint. */
-static uint64_t first_round_of(const struct job *job, const struct part *part)
-{
-    if (part->kind == PART_GRADIENT_SHARD)
-        return part->placement.first_step;
-    return part_takes_partial_sums(part) ? job->elastic->checkpoints.current.step : 0;
-}
-
 /* Takes the part of the event's draft, if there is room for it. */
 static enum code create_part(struct core *core, const struct event *event, const struct job *job,
                              struct reply *reply)
@@ -84,20 +76,25 @@ static enum code create_part(struct core *core, const struct event *event, const
         check_counts(core, job, reply) != CODE_OK ||
         admission_check(core, job, part, &part->needs, reply) != CODE_OK ||
         record_check_room(core, part, error) != CODE_OK ||
-        parts_add(core, event->spec->job, part, core->parts_made + 1, first_round_of(job, part),
+        parts_add(core, event->spec->job, part, core->parts_made + 1, part->placement.first_step,
                   event->now_ms, error) != CODE_OK)
         return error->code;
     event->draft->part = NULL;
     if (part->kind == PART_CHECKPOINT)
         part->elastic->left_ms = core->now_ms;
-    part->uid = most(core->config.uid_seed + part->id, 1);
+    const bool is_replica = part->kind == PART_CHECKPOINT && event->spec->run != 0;
+    part->uid = is_replica ? event->spec->run : most(core->config.uid_seed + part->id, 1);
     record_add(core, part, &part->record,
                (struct record){.kind = RECORD_PART,
                                .round = round_open(part)->number,
                                .spec = event->spec,
                                .uid = part->uid});
     if (part->kind == PART_GRADIENTS)
-        placement_begin(part->job->elastic, &part->placement);
+        part->job->elastic->placement.has_part = true;
+    if (is_replica) {
+        part->elastic->is_replica = true;
+        elastic_job_record(core, part->elastic);
+    }
     admission_collect(core, part);
     job_use(core, event->peer, part->job);
     job_watch(core, part->job);
@@ -107,19 +104,32 @@ static enum code create_part(struct core *core, const struct event *event, const
     return CODE_OK;
 }
 
+/* Only a worker that has loaded the state of an imported job gives it its settings. */
+static enum code confirm_run(struct core *core, struct elastic_job *elastic,
+                             const struct part_spec *spec, struct error *error)
+{
+    const bool lacks_settings =
+        elastic->spec.microbatches == 0 && spec->elastic_spec.microbatches > 0;
+    if (spec->run != 0 && spec->run != elastic->part->uid)
+        return error_set(error, CODE_CONFLICT, "a different run has this name");
+    if (!lacks_settings)
+        return elastic_job_compare(&elastic->spec, &spec->elastic_spec, error);
+    if (!elastic_job_has_begun(elastic))
+        return error_set(error, CODE_CONFLICT, "its import has not ended. Wait for that");
+    return spec->run == 0 ? CODE_OK : elastic_job_adopt(core, elastic, &spec->elastic_spec, error);
+}
+
 /* Handles CreateJob for an existing part. If its unused memory was reclaimed, reserves it again. */
 static enum code confirm_part(struct core *core, const struct event *event, struct part *part,
                               struct reply *reply)
 {
     struct reservation reservation = part->reservation;
     if (part->kind == PART_CHECKPOINT && event->spec->has_elastic_spec &&
-        elastic_job_adopt(core, part->elastic, &event->spec->elastic_spec, &reply->error) !=
-            CODE_OK)
+        confirm_run(core, part->elastic, event->spec, &reply->error) != CODE_OK)
         return reply->error.code;
-    if (part->kind == PART_CHECKPOINT && event->spec->has_elastic_spec &&
-        elastic_job_compare(&part->elastic->spec, &event->spec->elastic_spec, &reply->error) !=
-            CODE_OK)
-        return CODE_ALREADY_EXISTS;
+    if (part->kind == PART_GRADIENTS && event->spec->n_chunks > 0 &&
+        event->spec->placement.id != part->placement.id)
+        return error_set(&reply->error, CODE_NOT_FOUND, "the placement has been replaced");
     if (part_compare(part, event->spec, &reply->error) != CODE_OK)
         return reply->error.code;
     if (!part->internal || part->kind == PART_GRADIENT_SHARD)
@@ -130,13 +140,45 @@ static enum code confirm_part(struct core *core, const struct event *event, stru
     return CODE_OK;
 }
 
-void jobs_create(struct core *core, const struct event *event, struct reply *reply)
+/* A run that has not begun has no data. It yields to one that has, or if its worker is gone. */
+static bool yields_name(const struct elastic_job *elastic, const struct event *event)
+{
+    const struct job *job = elastic->part->job;
+    return !elastic_job_has_begun(elastic) && event->uid == 0 &&
+           (event->spec->run != 0 || job->n_workers == 0);
+}
+
+/* Deletes what the new part of an elastic job replaces. A server keeps the means of one placement,
+ * so that a failover needs no extra memory. */
+static void make_way(struct core *core, const struct event *event, struct update *update)
+{
+    const struct part *draft = event->draft->part;
+    struct job *job = core_find_job(core, event->spec->job);
+    struct error refusal;
+    if (draft == NULL || job == NULL || job->elastic == NULL)
+        return;
+    if (draft->kind == PART_CHECKPOINT && yields_name(job->elastic, event)) {
+        remove_part_in_use(core, update, job->elastic->part, "a different run has the name");
+    } else if (part_takes_partial_sums(draft) &&
+               elastic_job_admit_part(job, draft, &refusal) == CODE_OK) {
+        list_each (link, &job->parts) {
+            struct part *part = list_entry(link, struct part, of_job);
+            if (part_takes_partial_sums(part) && part->placement.id != draft->placement.id)
+                remove_part_in_use(core, update, part, "the placement has been replaced");
+        }
+        event->peer->worker.presence.placement = draft->placement.id;
+    }
+}
+
+void jobs_create(struct core *core, const struct event *event, struct update *update,
+                 struct reply *reply)
 {
     const struct part_spec *spec = event->spec;
     if (event->draft->part != NULL &&
         (spec->has_elastic_spec || event->draft->part->kind == PART_GRADIENT_SHARD) &&
         runs_admit_part(core, spec, &reply->error) != CODE_OK)
         return;
+    make_way(core, event, update);
     struct job *job = core_find_job(core, spec->job);
     struct part *known = job == NULL ? NULL : job_find_part(job, spec->name);
     if (job == NULL)

@@ -3,4 +3,5 @@
 
 #include "core/core.h"
 
-void jobs_create(struct core *core, const struct event *event, struct reply *reply);
+void jobs_create(struct core *core, const struct event *event, struct update *update,
+                 struct reply *reply);

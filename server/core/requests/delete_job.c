@@ -82,6 +82,19 @@ static void note_deleted_runs(struct core *core, const struct event *event,
         tombstones_note(core, scope, job->name, job->elastic->part->uid, TOMBSTONE_DELETED);
 }
 
+/* One worker's failure does not end the job of others. The worker leaves in any case, so that the
+ * last of several failing workers is alone. */
+static bool may_abandon(struct core *core, struct update *update, const struct elastic_job *elastic,
+                        struct worker *worker)
+{
+    if (elastic == NULL)
+        return false;
+    if (worker->elastic == elastic)
+        worker_dismiss(core, update, worker);
+    return elastic->n_workers == 0 && !elastic_job_is_finished(elastic) &&
+           most(elastic_job_steps_done(elastic), elastic->saved_step) <= LIMIT_ABANDONED_STEPS;
+}
+
 void remove_job_request(struct core *core, const struct event *event, struct update *update,
                         struct reply *reply)
 {
@@ -89,10 +102,10 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
     if (named == NULL)
         return;
     const struct elastic_job *elastic = named->job->elastic;
-    if (event->abandons &&
-        (elastic == NULL || elastic_job_steps_done(elastic) > LIMIT_ABANDONED_STEPS)) {
+    if (event->abandons && !may_abandon(core, update, elastic, &event->peer->worker)) {
         error_set(&reply->error, CODE_CONFLICT,
-                  "cannot abandon job '%.200s': it is not an elastic job in its first steps",
+                  "cannot abandon job '%.200s': it is not an elastic job in its first steps, "
+                  "or it has other workers",
                   event->job);
         return;
     }
@@ -118,10 +131,8 @@ void remove_unstarted_jobs(struct core *core)
     core->is_just_restored = false;
     list_each (link, &core->jobs) {
         const struct elastic_job *elastic = list_entry(link, struct job, link)->elastic;
-        if (elastic == NULL || elastic->checkpoints.current.blobs != NULL ||
-            elastic->spec.microbatches == 0) /* an import continues */
-            continue;
-        remove_part(core, elastic->part);
+        if (elastic != NULL && !elastic_job_has_begun(elastic))
+            remove_part(core, elastic->part);
     }
 }
 

@@ -16,7 +16,7 @@ void part_refuse_waiting(struct core *core, struct update *update, struct part *
 void remove_part_in_use(struct core *core, struct update *update, struct part *part,
                         const char *why);
 
-/* Removes the restored elastic jobs that have no checkpoint. Call it in the first step. */
+/* Removes the restored elastic jobs whose run has not begun. Call it in the first step. */
 void remove_unstarted_jobs(struct core *core);
 
 void remove_peer(struct core *core, struct peer *peer, uint64_t now_ms);

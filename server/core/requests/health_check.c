@@ -1,47 +1,78 @@
 #include "core/requests/health_check.h"
 
-#include "core/elastic/elastic_job.h"
-#include "core/elastic/tombstones.h"
+#include "core/elastic/presence.h"
 #include "core/requests/delete_job.h"
 #include "core/requests/runs.h"
 #include "core/requests/workers.h"
 #include "core/rounds/part.h"
 #include "core/state.h"
 
-/* Gradients that are more recent than the worker's checkpoint may belong to a coordinator behind a
- * network partition. And a coordinator keeps its own gradients while it has workers, however old
- * the gradients are. */
-static bool is_stale(const struct part *part, const struct health_check *health_check)
+/* NULL: the server does not have the worker's run. */
+static struct elastic_job *checked_job(const struct core *core, const struct event *event)
+{
+    const struct job *job = core_find_job(core, event->job);
+    struct elastic_job *elastic = job != NULL ? job->elastic : NULL;
+    return elastic != NULL && elastic->part->uid == event->health_check->run ? elastic : NULL;
+}
+
+static bool has_newer_save(const struct elastic_job *elastic, const struct health_check *check)
+{
+    return check->saved_step > most(elastic->saved_step, elastic->checkpoints.current.step);
+}
+
+/* A worker without a placement deletes nothing, because it may be about to replay these means. The
+ * coordinator keeps its own for the status reports. */
+static bool is_obsolete(const struct core *core, const struct part *part,
+                        const struct health_check *check)
 {
     const uint64_t id = part->placement.id;
-    if (id == 0 || id == health_check->placement)
+    if (id == 0 || id == check->discarded)
+        return id != 0;
+    if (part->kind == PART_GRADIENTS && (check->is_coordinator || id == check->placement))
         return false;
-    if (part->kind != PART_GRADIENT_SHARD && part->job->elastic != NULL &&
-        part->job->elastic->n_workers > 0)
-        return false;
-    return id == health_check->replaced || round_open(part)->number < health_check->behind;
+    return (check->has_ended || (check->placement != 0 && check->placement != id)) &&
+           !presence_names_placement(part->job->elastic, id, core->now_ms);
+}
+
+static void update_presence(struct core *core, struct update *update, struct elastic_job *elastic,
+                            struct worker *worker, const struct health_check *check)
+{
+    if (worker->elastic == elastic && (!check->is_coordinator || check->presence_ms == 0))
+        worker_dismiss(core, update, worker);
+    if (check->presence_ms == 0) {
+        presence_end(&worker->presence);
+        return;
+    }
+    presence_renew(elastic, &worker->presence, check->presence_ms, core->now_ms);
+    worker->presence.step = check->step;
+    worker->presence.placement = check->placement;
 }
 
 void health_check_answer(struct core *core, const struct event *event, struct update *update,
                          struct reply *reply)
 {
-    const struct health_check *health_check = event->health_check;
+    const struct health_check *check = event->health_check;
+    struct elastic_job *elastic;
     reply->is_health_check = reply->without_values = reply->unrecorded = true;
-    reply->checked_placement = health_check->placement;
-    if (runs_learn_tombstones(core, update, event, &reply->error) != CODE_OK)
+    if (runs_learn_tombstones(core, update, event, &reply->error) != CODE_OK ||
+        (elastic = checked_job(core, event)) == NULL)
         return;
-    struct job *job = core_find_job(core, event->job);
-    if (job == NULL || tombstones_have(core, event->job, health_check->run))
-        return;
-    struct elastic_job *elastic = job->elastic;
-    if (elastic != NULL && event->peer->worker.elastic == elastic && !health_check->is_coordinator)
-        worker_dismiss(core, update, &event->peer->worker);
-    if (elastic != NULL && elastic->n_workers == 0 &&
-        elastic->checkpoints.current.step < health_check->behind)
-        elastic->is_outdated = true;
-    list_each (link, &job->parts) {
-        struct part *part = list_entry(link, struct part, of_job);
-        if (is_stale(part, health_check))
-            remove_part_in_use(core, update, part, "the job has moved to other servers");
+    update_presence(core, update, elastic, &event->peer->worker, check);
+    if (has_newer_save(elastic, check) && !core->store_is_full) {
+        elastic->saved_step = check->saved_step;
+        elastic_job_record(core, elastic);
     }
+    list_each (link, &elastic->part->job->parts) {
+        struct part *part = list_entry(link, struct part, of_job);
+        if (is_obsolete(core, part, check))
+            remove_part_in_use(core, update, part, "the placement has been replaced");
+    }
+}
+
+uint64_t health_check_record_room(const struct core *core, const struct event *event)
+{
+    const struct elastic_job *elastic = checked_job(core, event);
+    const bool records_step = elastic != NULL && has_newer_save(elastic, event->health_check);
+    return runs_record_room(event->health_check) +
+           (records_step ? checkpoints_record_room(&elastic->checkpoints, 0) : 0);
 }

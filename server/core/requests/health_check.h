@@ -7,3 +7,6 @@
 
 void health_check_answer(struct core *core, const struct event *event, struct update *update,
                          struct reply *reply);
+
+/* The log space for health_check_answer(). 0: it writes no record. */
+uint64_t health_check_record_room(const struct core *core, const struct event *event);

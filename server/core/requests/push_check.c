@@ -4,7 +4,6 @@
 
 #include <inttypes.h>
 
-#include "core/elastic/elastic_job.h"
 #include "core/rounds/idempotency_keys.h"
 #include "core/rounds/part.h"
 #include "core/rounds/partial_sums.h"
@@ -81,10 +80,7 @@ enum code push_check_round(const struct part *part, const struct push *push, str
                          "round %" PRIu64 " has not begun; round %" PRIu64 " is open",
                          push->round_number, open->number);
     if (part_takes_partial_sums(part))
-        return part->kind != PART_GRADIENT_SHARD &&
-                       elastic_job_admit_round(part->job, open->number, error) != CODE_OK
-                   ? error->code
-                   : partial_sums_admit(open, push, error);
+        return partial_sums_admit(open, push, error);
     if (round_worker_final(open, push->worker))
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "round %" PRIu64 ": the worker has already sent its final push",

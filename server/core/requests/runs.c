@@ -4,6 +4,7 @@
 #include <stdio.h>
 
 #include "core/elastic/elastic_job.h"
+#include "core/elastic/presence.h"
 #include "core/elastic/tombstones.h"
 #include "core/requests/delete_job.h"
 #include "core/requests/workers.h"
@@ -43,6 +44,8 @@ static void set_checkpoint_aside(struct core *core, struct update *update, struc
         if (part != elastic->part)
             remove_part_in_use(core, update, part, why);
     }
+    presence_end_all(elastic);
+    elastic->placement.id = 0;
     name_superseded_job(core, job->name, elastic->part->uid, name);
     job_rename(core, elastic->part, name);
 }

@@ -4,10 +4,15 @@
 #include <string.h>
 
 #include "core/elastic/elastic_job.h"
+#include "core/elastic/presence.h"
 #include "core/requests/reply.h"
 #include "core/rounds/memory.h"
 #include "core/rounds/partial_sums.h"
 #include "core/state.h"
+
+enum {
+    REPORTER_LAG_STEPS = 5
+};
 
 static struct peer *peer_of_worker(struct worker *worker)
 {
@@ -38,37 +43,35 @@ struct reply *reply_to_claim(struct core *core, struct worker *worker, struct re
 }
 
 /* Notes what the worker will do after the order, until it reports again. */
-static void follow_order(struct core *core, struct worker *worker, struct decision decision,
-                         const struct scheduler *scheduler)
+static void follow_order(struct core *core, struct worker *worker, struct decision decision)
 {
     struct worker_status *status = &worker->status;
+    worker->presence.seen_ms = core->now_ms;
     if (decision.order == ORDER_CONTINUE)
         return;
-    status->heard_ms = core->now_ms;
-    if (decision.order == ORDER_DONE) {
-        status->step += !status->is_leaving;
-        status->state = (struct state_report){.is_known = false};
+    status->heard_ms = status->ready_ms = core->now_ms;
+    status->quiet_ms = (uint32_t)((status->microbatch_us + 999) / 1000);
+    if (decision.order == ORDER_DONE && worker->is_in_step) {
+        status->step++;
         status->n_assignments = 0;
         status->is_computing = false;
         status->quiet_ms = worker->quiet_ms;
-        status->ready_ms = core->now_ms + worker->busy_ms;
+        status->ready_ms += worker->busy_ms;
         worker->assigned_before = worker->assigned;
         worker->assigned = 0;
-        return;
-    }
-    status->quiet_ms = worker->microbatch_max_ms;
-    status->ready_ms = core->now_ms;
-    if (decision.order == ORDER_COMPUTE) {
+    } else if (decision.order == ORDER_COMPUTE) {
         status->assignments[status->n_assignments++] = decision.assignment;
         status->is_computing = true;
         status->ready_ms += decision.assignment.microbatches * status->microbatch_us / 1000;
         worker->computing = decision.assignment.first;
         worker->assigned += decision.assignment.microbatches;
-    } else if (decision.order == ORDER_SAVE) {
-        worker->elastic->save_reassignments += worker->elastic->saver != NULL;
-        worker->elastic->saver = worker;
-        status->link_free_ms = most(status->link_free_ms, core->now_ms) +
-                               (uint64_t)status->push_ms * scheduler->save_pushes;
+    } else if (decision.order == ORDER_START) {
+        status->is_idle = false;
+        status->quiet_ms = 0;
+        worker->is_in_step = true;
+        worker->presence.placement = worker->elastic->placement.id;
+    } else if (decision.order == ORDER_HASH) {
+        status->is_idle = worker->want != WANT_STEP;
     }
 }
 
@@ -77,28 +80,30 @@ static bool is_reporter(struct elastic_job *elastic, struct worker *worker)
 {
     const uint64_t done = elastic_job_steps_done(elastic);
     const struct worker *reporter = elastic->reporter;
-    if (worker->status.step + 1 >= done &&
-        (reporter == NULL || reporter->status.step + elastic->spec.checkpoint_every + 1 < done))
+    if (worker_has_position(worker) && worker->status.step + 1 >= done &&
+        (reporter == NULL || reporter->status.step + REPORTER_LAG_STEPS < done))
         elastic->reporter = worker;
     return elastic->reporter == worker;
 }
 
-/* scheduler: NULL is allowed unless the order is ORDER_SAVE. */
 void answer_claim(struct core *core, struct update *update, struct worker *worker,
-                  struct decision decision, const struct scheduler *scheduler)
+                  struct decision decision)
 {
     const struct death *death = elastic_job_worst_death(worker->elastic);
     struct reply *reply = reply_to_claim(core, worker, &worker->reply);
     reply->claim = (struct claim_answer){.order = decision.order,
                                          .assignment = decision.assignment,
                                          .is_reporter = is_reporter(worker->elastic, worker)};
-    reply->unrecorded = decision.order != ORDER_DONE;
+    /* Only a step that has committed a checkpoint waits for the disk. */
+    reply->unrecorded =
+        decision.order != ORDER_DONE ||
+        (worker->is_in_step && worker->position.step != worker->elastic->checkpoints.current.step);
     if (decision.order == ORDER_COMPUTE && death != NULL &&
         assignments_overlap(decision.assignment, (struct assignment){death->microbatch, 1})) {
         reply->claim.deaths = death->count;
         reply->claim.fatal = death->microbatch;
     }
-    follow_order(core, worker, decision, scheduler);
+    follow_order(core, worker, decision);
     reply_send(core, update, &worker->action, reply);
 }
 
@@ -126,8 +131,8 @@ void worker_leave(struct core *core, struct worker *worker)
         i++;
     memmove(&elastic->workers[i], &elastic->workers[i + 1],
             (--elastic->n_workers - i) * sizeof *elastic->workers);
-    if (elastic->saver == worker)
-        elastic->saver = NULL;
+    if (elastic->save.saver == worker)
+        elastic->save.saver = NULL;
     if (elastic->reporter == worker)
         elastic->reporter = NULL;
     elastic->left_ms = core->now_ms;
@@ -139,7 +144,7 @@ void worker_leave(struct core *core, struct worker *worker)
 void worker_dismiss(struct core *core, struct update *update, struct worker *worker)
 {
     if (worker->status.is_waiting)
-        answer_claim(core, update, worker, (struct decision){.order = ORDER_CONTINUE}, NULL);
+        answer_claim(core, update, worker, (struct decision){.order = ORDER_CONTINUE});
     worker_leave(core, worker);
 }
 
@@ -160,6 +165,7 @@ static void note_death(struct elastic_job *elastic, uint64_t step, uint32_t micr
 
 void worker_disconnect(struct core *core, struct worker *worker)
 {
+    presence_end(&worker->presence);
     if (worker->elastic == NULL)
         return;
     if (worker->status.is_computing &&
@@ -196,12 +202,13 @@ void worker_join(struct core *core, struct update *update, struct elastic_job *e
         worker_leave(core, worker);
     for (size_t i = elastic->n_workers; i-- > 0 && peer->client_id != 0;) {
         struct worker *older = worker_at(elastic, i);
-        if (peer_of_worker(older)->client_id == peer->client_id)
+        if (peer_of_worker(older)->client_id == peer->client_id) {
             worker_dismiss(core, update, older);
+            presence_end(&older->presence);
+        }
     }
-    elastic->is_outdated = false;
     worker->elastic = elastic;
-    worker->planned_steps = 0;
+    worker->state.is_known = false;
     worker->assigned = worker->assigned_before = 0;
     elastic->workers[elastic->n_workers++] = &worker->status;
 }

@@ -3,11 +3,6 @@
 
 #include "core/elastic/elastic_job.h"
 
-static inline struct worker *worker_at(const struct elastic_job *elastic, size_t i)
-{
-    return list_entry(elastic->workers[i], struct worker, status);
-}
-
 /* Allocates room for one more worker, so that worker_join() cannot fail. */
 enum code reserve_worker(struct elastic_job *elastic, struct error *error);
 
@@ -23,7 +18,7 @@ struct reply *reply_to_claim(struct core *core, struct worker *worker, struct re
 
 /* Sends the scheduler's decision to a waiting worker. */
 void answer_claim(struct core *core, struct update *update, struct worker *worker,
-                  struct decision decision, const struct scheduler *scheduler);
+                  struct decision decision);
 
 /* Answers a waiting claim with an error. */
 void refuse_claim(struct core *core, struct update *update, struct worker *worker, enum code code,

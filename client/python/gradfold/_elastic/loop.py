@@ -72,11 +72,11 @@ def _array_of(entry: CData) -> NDArray[Any]:
 class _Callbacks:
     """The C library's callbacks. An exception cannot pass through C, so it is raised later."""
 
-    def __init__(self, state: dict[Any, Tree], uncompared: Sequence[str], is_in_place: bool):
+    def __init__(self, state: dict[Any, Tree], uncompared: Sequence[str]):
         self.exception: BaseException | None = None
         self.lent: object = None  # what the library borrows from the last get_state()
         self._state = state
-        self._uncompared, self._is_in_place = uncompared, is_in_place
+        self._uncompared = uncompared
         self._has_loaded = False
         self.functions = {
             "get_state": self._wrap("bool(void *, gf_state *)", self._get_state),
@@ -92,11 +92,6 @@ class _Callbacks:
 
     def _get_state(self, _: CData, out: CData) -> bool:
         saved = state_trees.SavedState(self._state, self._uncompared)
-        if self._is_in_place and saved.replaced:
-            raise TypeError(
-                f"cannot use repeat_steps=False: '{saved.replaced[0]}' of the state cannot be "
-                "filled in place, so it cannot be loaded within a step"
-            )
         entries = []
         for name, array in saved.arrays.items():
             dtype = NAME_OF_NUMPY.get(array.dtype)
@@ -207,22 +202,26 @@ class ElasticCheckpoint(NamedTuple):
     arrays: dict[str, NDArray[Any]]
 
 
-def read_checkpoint(client: Client, job: str) -> ElasticCheckpoint:
+def read_checkpoint(client: Client, job: str, *, allow_older: bool = False) -> ElasticCheckpoint:
     """Reads the newest checkpoint of an elastic job, without joining the job.
 
     Args:
         client: Its `call_timeout` limits each request.
         job: The name of the job.
+        allow_older: Reads the newest checkpoint of the servers that answer, even if a missing
+            server may have a newer one.
 
     Returns:
         The step, and the arrays of the state by name.
 
     Raises:
         NotFound: There is no such job, or it has no checkpoint.
+        Unavailable: A newer checkpoint may exist, and `allow_older` is False.
+        Conflict: The servers have two trainings of this name.
     """
     slot = ffi.new("gf_checkpoint **")
     try:
-        client._run(lib.gf_checkpoint_read, job.encode(), slot)
+        client._run(lib.gf_checkpoint_read, job.encode(), allow_older, slot)
         state = slot[0].state
         entries = state.arrays[0 : state.n_arrays] if state.n_arrays else []
         copies = {to_str(entry.name): _array_of(entry).copy() for entry in entries}
@@ -245,6 +244,8 @@ class ElasticLoop:
     The constructor loads the job's checkpoint into `state`, or begins the job with it. All calls
     wait for the server without a limit. After an error, make a new loop. See docs/elastic.md.
 
+    A loop is a context manager, which calls `close()` at its end.
+
     Args:
         client: Gives the address and the options of the loop's own connections. The loop keeps
             it, and ends if it is closed. None connects as `gradfold.connect()` does, but waits for
@@ -265,8 +266,7 @@ class ElasticLoop:
             workers, such as a log with times. Each is data for JSON, or an object whose
             `state_dict()` is.
         repeat_steps: With False, `steps()` never yields a number twice, for a program that cannot
-            go back. A state that has diverged is then filled in place at the end of
-            `microbatches()`, and the determinism check skips the update.
+            go back. The determinism check then skips the update.
         non_finite: "reject" makes a NaN or an infinity an error of `push()`. With "propagate", it
             reaches the mean, as GradScaler needs.
         check_determinism: Compute this worker's first micro-batch and an early update twice, and
@@ -311,8 +311,8 @@ class ElasticLoop:
         self._guard = self._client._guard
         self._slot = ffi.new("gf_loop **")
         self._close = lib.gf_loop_close  # `lib` is gone at the interpreter's exit
-        self._callbacks = _Callbacks(state, uncompared, is_in_place=not repeat_steps)
-        self._is_in_step = False
+        self._callbacks = _Callbacks(state, uncompared)
+        self._is_in_step = self._is_in_call = False
         like_leaves, self._structure = trees.flatten(like)
         self._gradients = []
         for path, leaf in zip(trees.paths(self._structure), like_leaves):
@@ -349,9 +349,35 @@ class ElasticLoop:
                 self._raise_exception_of_callback()
 
     def __del__(self) -> None:
-        if hasattr(self, "_close") and not self._guard.forked and not self._guard.is_finalizing():
+        if hasattr(self, "_close") and self._is_open():
             with self._guard.lock:
                 self._close(self._slot[0])
+
+    def __enter__(self) -> "ElasticLoop":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Leaves the job and frees the loop's memory. Saves nothing, and waits for nobody.
+
+        Other workers take this worker's micro-batches at once. Closing twice is allowed.
+        """
+        if self._is_in_call:
+            raise RuntimeError("cannot close an ElasticLoop during a call on it. Close its client")
+        if self._is_open():
+            with self._guard.lock:
+                self._close(self._slot[0])
+                self._slot[0] = ffi.NULL
+
+    def _is_open(self) -> bool:
+        return bool(self._slot[0]) and not self._guard.forked and not self._guard.is_finalizing()
+
+    def _handle(self) -> CData:
+        if not self._slot[0]:
+            raise RuntimeError("cannot use an ElasticLoop after close()")
+        return self._slot[0]
 
     def _raise_exception_of_callback(self) -> None:
         callbacks = self._callbacks
@@ -362,8 +388,10 @@ class ElasticLoop:
     def _call(self, function: Callable[..., bool], *arguments: object) -> bool:
         with self._guard:
             try:
-                result = interrupt.run(function, self._slot[0], *arguments)
+                self._is_in_call = True
+                result = interrupt.run(function, self._handle(), *arguments)
             finally:
+                self._is_in_call = False
                 self._raise_exception_of_callback()
         if not result:
             errors.checked(lib.gf_loop_error, self._slot[0])
@@ -374,7 +402,8 @@ class ElasticLoop:
 
         The numbers begin at the job's checkpoint, and can jump or repeat: see `is_replay`. At the
         end, all workers have the same state, and the server has it as a checkpoint. A `break` or an
-        exception saves nothing. `count` is that of the whole training, not of one epoch.
+        exception saves nothing, and gives this worker's micro-batches back. `finish()` can still
+        follow. `count` is that of the whole training, not of one epoch.
 
         Raises:
             InvalidArgument: The job has done more steps already, this loop has ended them, or the
@@ -387,10 +416,15 @@ class ElasticLoop:
                 "Make a new ElasticLoop"
             )
         step = ffi.new("uint64_t *")
-        while self._call(lib.gf_loop_next_step, unsigned("count", count, 64), step):
-            self._is_in_step = True
-            yield int(step[0])
-            self._is_in_step = False
+        try:
+            while self._call(lib.gf_loop_next_step, unsigned("count", count, 64), step):
+                self._is_in_step = True
+                yield int(step[0])
+                self._is_in_step = False
+        except BaseException:  # a `for` that ends early closes this generator with GeneratorExit
+            if self._is_open() and not self._is_in_call:
+                lib.gf_loop_release(self._slot[0])
+            raise
 
     def microbatches(self) -> Iterator[int]:
         """Yields the indices that this worker must compute and push, until the step has its mean.
@@ -516,7 +550,7 @@ class ElasticLoop:
     @property
     def info(self) -> LoopInfo:
         """The number of workers, whether this one should report, and its times."""
-        info = lib.gf_loop_get_info(self._slot[0])
+        info = lib.gf_loop_get_info(self._handle())
         return LoopInfo(
             info.workers, bool(info.is_reporter), info.microbatch_us / 1e6, info.push_us / 1e6
         )
@@ -524,7 +558,7 @@ class ElasticLoop:
     @property
     def is_replay(self) -> bool:
         """True if the step had its mean before this worker began it. Do not log such a step."""
-        return bool(lib.gf_loop_is_replay(self._slot[0]))
+        return bool(lib.gf_loop_is_replay(self._handle()))
 
     def finish(self) -> None:
         """Ends the job permanently, for all workers. A worker that only leaves uses `break`.

@@ -100,6 +100,8 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
             yield self
 
     def _leave(self) -> None:
+        if self._loop is not None:
+            self._loop.close()
         self._loop, self._steps = None, iter(())
 
     def check_has_trained(self) -> None:

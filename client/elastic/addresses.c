@@ -1,0 +1,178 @@
+#include "elastic/addresses.h"
+
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "link/clock.h"
+#include "link/resolve.h"
+
+enum {
+    LOOKUP_INTERVAL_MS = 5000,
+    FIRST_LOOKUP_POLL_MS = 125 /* long enough for loop_pause() to check for an interrupt */
+};
+
+struct name_lookups {
+    struct lookup {
+        struct resolve *resolve; /* NULL: no lookup is running */
+        uint64_t due_ms;         /* NEVER: the entry is an IP address or a Unix socket */
+    } of_name[SERVERS_MAX];
+};
+
+/* NULL: the list is full, or the job has failed. */
+static struct server_view *add_server(struct loop_job *job, size_t name)
+{
+    struct server_list *servers = job->servers;
+    struct server_view server = {.name = name};
+    gf_error error;
+    if (servers->n == SERVERS_MAX)
+        return NULL;
+    if (client_copy_link(job->client, job->given, name, &server.control, &error) != GF_OK ||
+        client_copy_link(job->client, job->given, name, &server.data, &error) != GF_OK) {
+        loop_fail_with(job, &error);
+        return NULL;
+    }
+    server.control->lossless = LINK_LOSSLESS_OFF;
+    servers->all[servers->n] = server;
+    return &servers->all[servers->n++];
+}
+
+/* The link keeps its host name, against which the server's certificate is checked. */
+static void pin_link(struct loop_job *job, struct link *link, const char *name, const char *ip)
+{
+    pthread_mutex_lock(&job->client->lock);
+    snprintf(link->address.ip, sizeof link->address.ip, "%s", ip);
+    snprintf(link->text, sizeof link->text, "%.230s[%s]", name, ip);
+    link->is_refused = false;
+    pthread_mutex_unlock(&job->client->lock);
+    call_disconnect(job->client, link);
+}
+
+static struct server_view *server_at(struct server_list *servers, size_t name, const char *ip)
+{
+    server_each (server, servers)
+        if (server->name == name && strcmp(server->control->address.ip, ip) == 0)
+            return server;
+    return NULL;
+}
+
+/* Reuses the entry of an address that has left the name, unless a server still answers there. */
+static void add_address(struct loop_job *job, size_t name, const char *ip)
+{
+    struct server_view *entry = server_at(job->servers, name, "");
+    server_each (server, job->servers)
+        if (entry == NULL && server->name == name && !server->is_listed &&
+            server->state == SERVER_UNRESPONSIVE)
+            entry = server;
+    if (entry == NULL && (entry = add_server(job, name)) == NULL)
+        return;
+    gf_op_free(entry->check.op);
+    *entry = (struct server_view){.control = entry->control,
+                                  .data = entry->data,
+                                  .name = name,
+                                  .is_listed = true,
+                                  .used_run = entry->used_run};
+    pin_link(job, entry->control, job->given->links[name].text, ip);
+    pin_link(job, entry->data, job->given->links[name].text, ip);
+}
+
+/* Marks the known addresses as listed. With `adds`, also adds the unknown ones. */
+static void list_addresses(struct loop_job *job, size_t name, const struct addrinfo *list, bool adds)
+{
+    for (const struct addrinfo *at = list; at != NULL; at = at->ai_next) {
+        char ip[sizeof job->control->address.ip];
+        if (getnameinfo(at->ai_addr, at->ai_addrlen, ip, sizeof ip, NULL, 0, NI_NUMERICHOST) != 0)
+            continue;
+        struct server_view *known = server_at(job->servers, name, ip);
+        if (known != NULL)
+            known->is_listed = true;
+        else if (adds)
+            add_address(job, name, ip);
+    }
+}
+
+static bool lookup_ends_within(const struct lookup *lookup, int timeout_ms)
+{
+    struct pollfd result = {.fd = resolve_fd(lookup->resolve), .events = POLLIN};
+    return poll(&result, 1, timeout_ms) > 0;
+}
+
+static void begin_lookup(struct lookup *lookup, const struct address *address)
+{
+    const bool is_socket = address->path[0] != '\0';
+    lookup->resolve = is_socket ? NULL : resolve_start(address);
+    lookup->due_ms = clock_now_ms() + LOOKUP_INTERVAL_MS;
+    if (is_socket || (lookup->resolve != NULL && resolve_fd(lookup->resolve) < 0)) {
+        resolve_abandon(lookup->resolve);
+        *lookup = (struct lookup){.due_ms = NEVER};
+    }
+}
+
+/* A failed lookup changes nothing, so a training outlives its name server. */
+static void end_lookup(struct loop_job *job, size_t name, struct lookup *lookup)
+{
+    struct addrinfo *list = resolve_finish(lookup->resolve, NULL);
+    lookup->resolve = NULL;
+    if (list == NULL)
+        return;
+    server_each (server, job->servers)
+        server->is_listed &= server->name != name;
+    list_addresses(job, name, list, false);
+    list_addresses(job, name, list, true);
+    freeaddrinfo(list);
+}
+
+bool addresses_refresh(struct loop_job *job)
+{
+    for (size_t name = 0; name < job->given->n_links; name++) {
+        struct lookup *lookup = &job->servers->lookups->of_name[name];
+        if (lookup->resolve != NULL && lookup_ends_within(lookup, 0))
+            end_lookup(job, name, lookup);
+        else if (lookup->resolve == NULL && clock_now_ms() >= lookup->due_ms)
+            begin_lookup(lookup, &job->given->links[name].address);
+    }
+    return job->failure.code == GF_OK;
+}
+
+static bool await_first_lookups(struct loop_job *job)
+{
+    for (size_t name = 0; name < job->given->n_links; name++) {
+        const struct lookup *lookup = &job->servers->lookups->of_name[name];
+        while (lookup->resolve != NULL && !lookup_ends_within(lookup, FIRST_LOOKUP_POLL_MS))
+            if (!loop_pause(job, FIRST_LOOKUP_POLL_MS))
+                return false;
+    }
+    return true;
+}
+
+bool addresses_open(struct loop_job *job)
+{
+    gf_error error;
+    if (client_open_empty(job->given, &job->client, &error) != GF_OK)
+        return loop_fail_with(job, &error);
+    struct server_list *servers = job->servers = calloc(1, sizeof *servers);
+    if (servers == NULL || (servers->lookups = calloc(1, sizeof *servers->lookups)) == NULL)
+        return loop_fail_for_memory(job);
+    servers->timeout_ms = TIMEOUT_MS_MIN;
+    for (size_t name = 0; name < job->given->n_links; name++)
+        if (add_server(job, name) == NULL)
+            return false;
+    servers_set_target(job, servers->all);
+    return addresses_refresh(job) && await_first_lookups(job) && addresses_refresh(job);
+}
+
+void addresses_close(struct loop_job *job)
+{
+    struct server_list *servers = job->servers;
+    if (servers != NULL && servers->lookups != NULL) {
+        server_each (server, servers)
+            gf_op_free(server->check.op);
+        for (size_t name = 0; name < SERVERS_MAX; name++)
+            resolve_abandon(servers->lookups->of_name[name].resolve);
+        free(servers->lookups);
+    }
+    free(servers);
+    gf_close(job->client);
+    job->servers = NULL;
+    job->client = NULL;
+}

@@ -1,0 +1,15 @@
+/* Turns the user's list into servers. A DNS name stands for all its addresses, and is looked up
+ * again periodically. So workers follow servers that are replaced one by one. */
+#pragma once
+
+#include "elastic/server_list.h"
+
+/* Sets job.client and job.servers, and waits for the first lookups. Call addresses_close() in any
+ * case. */
+bool addresses_open(struct loop_job *job);
+
+/* Closes all connections. The worker's own operations must be freed before. */
+void addresses_close(struct loop_job *job);
+
+/* Takes the results of finished lookups, and starts those that are due. Does not wait. */
+bool addresses_refresh(struct loop_job *job);

@@ -1,0 +1,270 @@
+#include "elastic/determinism.h"
+
+#include <math.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/shape.h"
+#include "elastic/joining.h"
+#include "elastic/user_state.h"
+#include "link/report.h"
+
+enum {
+    EARLY_STEP_MAX = 2 /* a worker that begins with the checkpoint of step 1 checks this one */
+};
+
+void determinism_init(gf_loop *loop)
+{
+    const bool checks = !loop->args.no_determinism_check;
+    loop->check.microbatch = checks ? CHECK_DUE : CHECK_OVER;
+    loop->check.update = checks && !loop->args.no_repeated_steps ? CHECK_DUE : CHECK_OVER;
+    comparison_init(&loop->comparison, checks);
+}
+
+void determinism_free(struct determinism_check *check)
+{
+    packed_state_free(&check->before);
+    packed_state_free(&check->reference);
+    packed_state_free(&check->first_gradient);
+}
+
+/* Adds to the failure what has become of the job. */
+static bool fail_determinism_check(gf_loop *loop)
+{
+    const gf_error plain = loop->job.failure;
+    if (plain.code != GF_INVALID_ARGUMENT || !loop->check.has_contributed ||
+        loop->job.position.step > EARLY_STEP_MAX)
+        return false;
+    const char *outcome = job_abandon(&loop->job)
+                              ? "The job is deleted, so a corrected program begins anew"
+                              : "The job stays. Delete it if all its workers run this program";
+    report(&loop->job.failure, plain.code, "%.440s. %s", plain.message, outcome);
+    return false;
+}
+
+/* -- The repeated update ----------------------------------------------------------------------- */
+
+bool determinism_begin_step(gf_loop *loop)
+{
+    const uint64_t step = loop->job.position.step;
+    const bool computes_next = step > 0 && loop->fetched.steps_done <= step + 1;
+    comparison_begin_step(&loop->comparison, &loop->work);
+    if (loop->check.update != CHECK_DUE || (loop->updates == 0 && !computes_next))
+        return true;
+    loop->check.update = CHECK_FIRST_TIME;
+    return user_state_copy(loop, &loop->check.before);
+}
+
+/* An update may do nothing if the means are zeros, and GradScaler skips those that are not finite. */
+static bool means_call_for_update(const struct means *means)
+{
+    const struct layout *layout = means->layout;
+    const uint64_t bytes = layout->offsets[layout->n_gradients];
+    for (const struct slice *s = layout->slices; s->array < layout->n_gradients; s++)
+        if (fold_find_non_finite((enum dtype)layout->arrays[s->array].dtype,
+                                 (const uint8_t *)means_array(means, s->array) + s->offset,
+                                 s->elements) != FOLD_ALL_FINITE)
+            return false;
+    return bytes > 0 &&
+           (means->data[0] != 0 || memcmp(means->data, means->data + 1, bytes - 1) != 0);
+}
+
+/* Takes the first array with the shape of a gradient for its weights. Returns the name of one if the
+ * update has changed none of them, else NULL. The optimizer's moments may still have changed. */
+static const char *unchanged_weights(const gf_loop *loop)
+{
+    const gf_state *before = &loop->check.before.state, *after = &loop->check.reference.state;
+    const char *name = NULL;
+    for (size_t g = 0; g < loop->args.n_gradients; g++) {
+        const gf_array *like = &loop->work.layout.arrays[g], *a = before->arrays;
+        const gf_array *end = a + before->n_arrays;
+        char text[DIFFERENCE_TEXT_MAX];
+        if (!means_has_array(&loop->work.means, g)) /* its weights should not change */
+            return NULL;
+        while (a < end && !shape_equal(a->shape, a->ndim, like->shape, like->ndim))
+            a++;
+        const gf_array *b =
+            a < end ? state_find(after, a->name, (size_t)(a - before->arrays)) : NULL;
+        if (b == NULL || state_difference(&(gf_state){a, 1, NULL}, &(gf_state){b, 1, NULL}, text))
+            return NULL;
+        name = name != NULL ? name : a->name;
+    }
+    return name;
+}
+
+/* Fails if an update with a nonzero gradient has left the state unchanged. Only the first steps are
+ * checked: later, an update may be too small to change a bit. */
+static bool check_update_has_effect(gf_loop *loop)
+{
+    if (loop->job.position.step > EARLY_STEP_MAX || !means_call_for_update(&loop->work.means))
+        return true;
+    if (loop->check.reference.hash == loop->check.before.hash)
+        return loop_fail_in_step(
+            loop, "the update has not changed the state, so the server would keep an untrained "
+                  "model. Usual cause: the program has put new arrays in its own variables, as in "
+                  "`state = update(state, mean)`. Write `state |= update(state, mean)`. If the "
+                  "step is meant to change nothing, turn the determinism check off");
+    const char *name = unchanged_weights(loop);
+    if (name != NULL)
+        loop_log(&loop->job, true,
+                 "the update of step %" PRIu64 " has not changed '%s' and the arrays beside it. If "
+                 "these are the weights, the server keeps an untrained model. Usual cause: the "
+                 "program has the new weights in a variable of its own, and not in the state",
+                 loop->job.position.step, name);
+    return true;
+}
+
+static bool undo_update(gf_loop *loop)
+{
+    if (!user_state_copy(loop, &loop->check.reference) || !check_update_has_effect(loop))
+        return false;
+    loop->comparison.wanted = 0;
+    loop->check.update = CHECK_SECOND_TIME;
+    return user_state_set(loop, &loop->check.before);
+}
+
+static bool check_repeated_update(gf_loop *loop)
+{
+    char text[DIFFERENCE_TEXT_MAX];
+    bool differs = false;
+    if (!user_state_compare(loop, &loop->check.reference, &differs, text))
+        return false;
+    packed_state_free(&loop->check.reference);
+    loop->check.update = loop->updates > 0 ? CHECK_OVER : CHECK_DUE;
+    return !differs ||
+           loop_fail(
+               &loop->job, GF_INVALID_ARGUMENT,
+               "step %" PRIu64 ": the update was undone and repeated, and gave another "
+               "result: %s. So a worker that joins would train another model. Usual causes: "
+               "the state lacks the optimizer, a scheduler or a counter, or the program reads "
+               "its weights from an old variable, and not from the state",
+               loop->job.position.step, text);
+}
+
+bool determinism_end_step(gf_loop *loop, bool may_repeat, bool *repeats)
+{
+    struct determinism_check *check = &loop->check;
+    bool is_ok = true;
+    *repeats = check->update == CHECK_FIRST_TIME && may_repeat && loop->work.outcome != STEP_LOST;
+    if (*repeats)
+        is_ok = undo_update(loop);
+    else if (check->update == CHECK_SECOND_TIME)
+        is_ok = check_repeated_update(loop);
+    else if (check->update == CHECK_FIRST_TIME)
+        check->update = CHECK_DUE;
+    packed_state_free(&check->before);
+    return is_ok || fail_determinism_check(loop);
+}
+
+/* -- The repeated micro-batch ------------------------------------------------------------------ */
+
+/* The program has pushed the repeated micro-batch for the first time. */
+static bool check_state_is_unchanged(gf_loop *loop)
+{
+    char text[DIFFERENCE_TEXT_MAX];
+    bool differs = false;
+    if (!user_state_compare(loop, &loop->check.reference, &differs, text))
+        return false;
+    packed_state_free(&loop->check.reference);
+    return !differs ||
+           loop_fail(&loop->job, GF_INVALID_ARGUMENT,
+                     "step %" PRIu64 ": a micro-batch has changed the state: %s. Only the update "
+                     "may, because each worker computes other micro-batches. Usual causes: "
+                     "BatchNorm's statistics, which must be pushed like gradients, or a generator "
+                     "of random numbers, which must get its seed from the step and the index",
+                     loop->job.position.step, text);
+}
+
+bool determinism_repeat_microbatch(gf_loop *loop, bool *repeats)
+{
+    *repeats = loop->check.microbatch == CHECK_FIRST_TIME;
+    if (!*repeats)
+        return true;
+    loop->check.microbatch = CHECK_SECOND_TIME;
+    return check_state_is_unchanged(loop) || fail_determinism_check(loop);
+}
+
+bool determinism_begin_microbatch(gf_loop *loop)
+{
+    if (loop->check.microbatch != CHECK_DUE)
+        return true;
+    loop->check.microbatch = CHECK_FIRST_TIME;
+    return user_state_copy(loop, &loop->check.reference);
+}
+
+void determinism_drop_microbatch(struct determinism_check *check)
+{
+    if (check->microbatch != CHECK_OVER)
+        check->microbatch = CHECK_DUE;
+}
+
+static bool has_equal_losses(const gf_state *a, const gf_state *b, const char *name)
+{
+    const gf_array *x = a->n_arrays > 0 ? &a->arrays[a->n_arrays - 1] : NULL;
+    const gf_array *y = b->n_arrays > 0 ? &b->arrays[b->n_arrays - 1] : NULL;
+    return x != NULL && y != NULL && y->name == name && strcmp(x->name, name) == 0 &&
+           x->dtype == GF_F64 && x->ndim == 0 && memcmp(x->data, y->data, sizeof(double)) == 0;
+}
+
+/* The gradients are also measured without the loss, which can be much larger. */
+static void log_unequal_repeat(gf_loop *loop, const gf_state *pushed, const char *text)
+{
+    const struct layout *layout = &loop->work.layout;
+    gf_state first = loop->check.first_gradient.state, second = *pushed;
+    const bool has_same_loss =
+        has_equal_losses(&first, &second, layout->arrays[layout_loss(layout)].name);
+    const double of_all = state_distance(&first, &second);
+    if (loop->pushed[layout_loss(layout)] != NULL && first.n_arrays > 0) {
+        first.n_arrays--;
+        second.n_arrays--;
+    }
+    const double distance = fmax(of_all, state_distance(&first, &second));
+    if (difference_is_rounding(layout, (struct gradient_difference){distance, has_same_loss}))
+        log_rounding(&loop->job, loop->job.position.step, loop->index, distance);
+    else
+        loop_log(
+            &loop->job, true,
+            "micro-batch %" PRIu32 " of step %" PRIu64 " was computed twice, and gave another "
+            "gradient: %s. That is more than rounding, so the result will depend on who computes "
+            "what. Usual causes: dropout or data that do not follow from the step and the index, "
+            "or gradients that are not set to zero for each micro-batch",
+            loop->index, loop->job.position.step, text);
+}
+
+/* Keeps the first of the two gradients, and compares the second. */
+static bool compare_gradients(gf_loop *loop, const gf_state *pushed)
+{
+    char text[DIFFERENCE_TEXT_MAX];
+    gf_error error;
+    if (loop->check.microbatch == CHECK_FIRST_TIME)
+        return packed_state_copy(&loop->check.first_gradient, pushed, &error) == GF_OK ||
+               loop_fail_with(&loop->job, &error);
+    if (state_difference(&loop->check.first_gradient.state, pushed, text))
+        log_unequal_repeat(loop, pushed, text);
+    packed_state_free(&loop->check.first_gradient);
+    loop->check.microbatch = CHECK_OVER;
+    return true;
+}
+
+static bool check_gradient_repeats(gf_loop *loop)
+{
+    const struct layout *layout = &loop->work.layout;
+    gf_array *arrays = calloc(layout->n_arrays, sizeof *arrays);
+    size_t n = 0;
+    for (size_t i = 0; arrays != NULL && i <= layout_loss(layout); i++) {
+        arrays[n] = layout->arrays[i];
+        arrays[n].data = (void *)(uintptr_t)loop->pushed[i];
+        n += loop->pushed[i] != NULL;
+    }
+    const bool is_ok = arrays != NULL ? compare_gradients(loop, &(gf_state){arrays, n, NULL})
+                                      : loop_fail_for_memory(&loop->job);
+    free(arrays);
+    return is_ok;
+}
+
+bool determinism_check_push(gf_loop *loop, bool *counts)
+{
+    *counts = loop->check.microbatch != CHECK_FIRST_TIME;
+    loop->check.has_contributed |= *counts;
+    return loop->check.microbatch == CHECK_OVER || check_gradient_repeats(loop);
+}

@@ -1,0 +1,109 @@
+#include "elastic/diagnostics.h"
+
+#include "elastic/state_difference.h"
+#include "link/clock.h"
+
+enum {
+    BEHIND_MS = 5000, /* a worker that is behind for less may still catch up */
+    BEHIND_STEPS = 10
+};
+
+/* A difference of two states up to this one is taken for rounding. */
+#define STATE_ROUNDING 1e-6
+
+static void log_divergence(struct loop_job *job, const gf_state *own, const gf_state *saved)
+{
+    char text[DIFFERENCE_TEXT_MAX];
+    if ((job->logged & TOPIC_OTHER_STATE) != 0 || !state_difference(saved, own, text))
+        return;
+    const bool is_rounding = state_distance(saved, own) <= STATE_ROUNDING;
+    if (loop_log_once(job, is_rounding ? TOPIC_DIVERGENCE : TOPIC_OTHER_STATE))
+        loop_log(job, !is_rounding,
+                 "this worker's state differs from the checkpoint of step %" PRIu64
+                 ": %s. The worker takes the checkpoint, now and whenever that happens. %s",
+                 job->position.step, text,
+                 is_rounding
+                     ? "That is rounding, as between unequal processors or numbers of threads"
+                     : "That is more than the rounding of 32 bits. Usual causes: the update uses "
+                       "something that is not in the state, or a device is faulty. A smaller "
+                       "checkpoint_every repairs it sooner");
+}
+
+void diagnose_replacement(gf_loop *loop, const struct packed_state *own, bool is_between_steps)
+{
+    struct loop_job *job = &loop->job;
+    const struct packed_state *saved = &loop->fetched.packed;
+    const struct position position = loop->fetched.head.position;
+    if (!job->has_state || loop->updates == 0)
+        return;
+    const char *array = saved->non_finite > own->non_finite
+                            ? state_non_finite_array(&saved->state, &own->state)
+                            : NULL;
+    if (array != NULL && loop_log_once(job, TOPIC_NON_FINITE))
+        loop_log(job, true,
+                 "this worker is too far behind, and takes the checkpoint of step %" PRIu64
+                 ". That has a NaN or an infinity in '%.100s', where the worker had a finite value",
+                 position.step, array);
+    if (is_between_steps && position.step == job->position.step &&
+        position.lineage == job->position.lineage)
+        log_divergence(job, &own->state, &saved->state);
+}
+
+void diagnose_kept_state(gf_loop *loop, struct state_digest own)
+{
+    const struct checkpoint_head *saved = &loop->work.newest;
+    if (own.is_known && saved->exists && saved->position.step == loop->job.position.step &&
+        saved->non_finite > own.non_finite && loop_log_once(&loop->job, TOPIC_NON_FINITE))
+        loop_log(&loop->job, true,
+                 "the checkpoint of step %" PRIu64 " has more NaNs or infinities than this "
+                 "worker's state. So the worker keeps its own state",
+                 saved->position.step);
+}
+
+void diagnose_last_state(gf_loop *loop, const struct packed_state *own)
+{
+    if (own->non_finite > loop->non_finite && loop_log_once(&loop->job, TOPIC_NON_FINITE))
+        loop_log(&loop->job, true,
+                 "this worker's last state has %" PRIu64 " NaNs or infinities, and had %" PRIu64
+                 " before. It becomes the result, unless another worker has one with fewer",
+                 own->non_finite, loop->non_finite);
+}
+
+void diagnose_lag(gf_loop *loop)
+{
+    const uint64_t now_ms = clock_now_ms(), done = loop->work.steps_done;
+    if (done <= loop->job.position.step) {
+        loop->behind_since_ms = 0;
+    } else if (loop->behind_since_ms == 0) {
+        loop->behind_since_ms = now_ms;
+        loop->behind_since_step = done;
+    } else if (done > loop->behind_since_step + BEHIND_STEPS &&
+               now_ms > loop->behind_since_ms + BEHIND_MS &&
+               loop_log_once(&loop->job, TOPIC_BEHIND)) {
+        loop_log(
+            &loop->job, true,
+            "this worker cannot catch up: it is at step %" PRIu64 " of %" PRIu64
+            ", and has computed nothing while the job has done %" PRIu64
+            " steps. Its link or its update is slower than a step of the others, or it loads a "
+            "checkpoint for longer than checkpoint_every steps. It keeps trying",
+            loop->job.position.step, done, done - loop->behind_since_step);
+    }
+}
+
+void diagnose_wait(gf_loop *loop)
+{
+    struct loop_job *job = &loop->job;
+    if (!loop_log_once(job, TOPIC_NO_STATE))
+        return;
+    if (!job->has_state && !loop->work.newest.exists)
+        loop_log(job, true,
+                 "waiting for the state of job '%s', without a limit: the job exists, but no server "
+                 "that this worker can use has a checkpoint. If its other servers and its workers "
+                 "are lost, `gradfoldctl delete %s` frees the name",
+                 job->name, job->name);
+    else
+        loop_log(job, false,
+                 "waiting for a checkpoint of job '%s' from other workers, without a limit. They "
+                 "may use a server that this worker cannot reach. `gradfoldctl status` shows them",
+                 job->name);
+}

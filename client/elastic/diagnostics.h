@@ -1,0 +1,20 @@
+/* Warnings about a worker's state and speed. They change nothing of the training. */
+#pragma once
+
+#include "elastic/loop.h"
+
+/* loop.fetched is about to replace the worker's own state. Warns of replica divergence, and of NaNs
+ * that the own state lacks. is_between_steps: `own` is the state at the worker's position. */
+void diagnose_replacement(gf_loop *loop, const struct packed_state *own, bool is_between_steps);
+
+/* The coordinator has let the worker continue. Warns if its checkpoint of this step differs. */
+void diagnose_kept_state(gf_loop *loop, struct state_digest own);
+
+/* Warns if the last state has new NaNs. No push follows that would be refused for them. */
+void diagnose_last_state(gf_loop *loop, const struct packed_state *own);
+
+/* Warns if the worker replays more slowly than the job advances. */
+void diagnose_lag(gf_loop *loop);
+
+/* Tells why the coordinator makes the worker wait for a state. */
+void diagnose_wait(gf_loop *loop);

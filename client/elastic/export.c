@@ -1,0 +1,130 @@
+/* gf_checkpoint_read(): finds the newest checkpoint of a job on any of its servers.
+ *
+ * A former coordinator keeps its last checkpoint. A backup must not go back to that one while the
+ * current coordinator is down. So the read fails if a newer checkpoint may exist. */
+#include <inttypes.h>
+#include <stdlib.h>
+
+#include "elastic/addresses.h"
+#include "elastic/checkpoints.h"
+#include "elastic/health_checks.h"
+#include "elastic/joining.h"
+#include "link/report.h"
+
+#define OLDER_ADVICE "To read it anyway, use --allow-older (allow_older in C and Python)"
+
+struct owned_checkpoint {
+    gf_checkpoint checkpoint; /* first */
+    struct loaded_checkpoint loaded;
+};
+
+static bool is_newer(const struct checkpoint_head *a, const struct checkpoint_head *b)
+{
+    if (a->is_finish != b->is_finish)
+        return a->is_finish;
+    return a->position.step != b->position.step ? a->position.step > b->position.step
+                                                : a->is_result > b->is_result;
+}
+
+/* NULL: no server that answers has a checkpoint. */
+static struct server_view *server_with_newest(const struct loop_job *job)
+{
+    struct server_view *best = NULL;
+    server_each (server, job->servers)
+        if (server_live_run(job, server) != 0 && server->report.checkpoint.exists &&
+            (best == NULL || is_newer(&server->report.checkpoint, &best->report.checkpoint)))
+            best = server;
+    return best;
+}
+
+static bool fail_without_checkpoint(struct loop_job *job)
+{
+    const struct server_view *absent = servers_find_absent(job);
+    gf_error fault;
+    if (absent == NULL)
+        return loop_fail(job, GF_NOT_FOUND, "there is no job '%s' with a checkpoint of an elastic loop",
+                         job->name);
+    server_fault(job, absent, &fault);
+    if (absent->state == SERVER_REFUSES)
+        return loop_fail_with(job, &fault);
+    return loop_fail(job, GF_UNAVAILABLE,
+                     "no server that answers has a checkpoint of job '%s', but an unresponsive one "
+                     "may have it: %s",
+                     job->name, fault.message);
+}
+
+static bool check_is_newest(struct loop_job *job, const struct checkpoint_head *head)
+{
+    const struct server_view *absent = servers_find_absent(job);
+    gf_error fault;
+    server_each (server, job->servers)
+        if (!head->is_finish && server_live_run(job, server) != 0 &&
+            server->report.saved_step > head->position.step)
+            return loop_fail(job, GF_UNAVAILABLE,
+                             "job '%s' has saved step %" PRIu64 ", but the newest checkpoint on the "
+                             "servers that answer is of step %" PRIu64 ". " OLDER_ADVICE,
+                             job->name, server->report.saved_step, head->position.step);
+    if (absent == NULL || head->is_result)
+        return true;
+    server_fault(job, absent, &fault);
+    return loop_fail(job, GF_UNAVAILABLE,
+                     "the checkpoint of step %" PRIu64 " may not be the newest of job '%s', because "
+                     "a server is missing (%.200s). " OLDER_ADVICE,
+                     head->position.step, job->name, fault.message);
+}
+
+static void log_if_copies_differ(struct loop_job *job, const struct checkpoint_head *head)
+{
+    server_each (server, job->servers) {
+        const struct checkpoint_head *other = &server->report.checkpoint;
+        if (server_live_run(job, server) != 0 && other->exists &&
+            other->position.step == head->position.step && other->hash != head->hash)
+            loop_log(job, true,
+                     "%s and %s have different checkpoints of step %" PRIu64
+                     ". That of the first is read",
+                     job->control->text, server->control->text, head->position.step);
+    }
+}
+
+static bool read_newest(struct loop_job *job, bool allow_older, struct loaded_checkpoint *to)
+{
+    if (!addresses_open(job) || !health_checks_run_all(job) || !job_find_run(job))
+        return false;
+    struct server_view *source = server_with_newest(job);
+    if (source == NULL)
+        return fail_without_checkpoint(job);
+    servers_set_target(job, source);
+    if (!checkpoint_load(job, &(struct packed_state){0}, to))
+        return false;
+    if (!to->head.exists)
+        return fail_without_checkpoint(job);
+    log_if_copies_differ(job, &to->head);
+    return allow_older || check_is_newest(job, &to->head);
+}
+
+gf_code gf_checkpoint_read(gf_client *client, const char *name, bool allow_older,
+                           gf_checkpoint **checkpoint, gf_error *error)
+{
+    struct loop_job job = {.name = (char *)(uintptr_t)name, .given = client};
+    if (name == NULL)
+        return report(error, GF_INVALID_ARGUMENT, "cannot read a checkpoint: job is NULL");
+    struct owned_checkpoint *made = calloc(1, sizeof *made);
+    if (made == NULL)
+        return report(error, GF_CLIENT_NO_MEMORY, "no memory for a checkpoint");
+    if (read_newest(&job, allow_older, &made->loaded)) {
+        made->checkpoint =
+            (gf_checkpoint){made->loaded.head.position.step, made->loaded.packed.state};
+        *checkpoint = &made->checkpoint;
+    } else {
+        gf_checkpoint_free(&made->checkpoint);
+    }
+    addresses_close(&job);
+    return report_copy(error, &job.failure);
+}
+
+void gf_checkpoint_free(gf_checkpoint *checkpoint)
+{
+    if (checkpoint != NULL)
+        packed_state_free(&((struct owned_checkpoint *)checkpoint)->loaded.packed);
+    free(checkpoint);
+}

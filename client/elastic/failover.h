@@ -1,0 +1,18 @@
+/* Chooses the coordinator, and notices when a worker must leave a server.
+ *
+ * There is no election. All workers rank the servers by the same facts, which their health checks
+ * tell them. So workers that share a server end up at one coordinator. */
+#pragma once
+
+#include "elastic/server_list.h"
+
+/* Keeps the coordinator if it is still good, and else chooses another. If all servers are excluded,
+ * ends the exclusions. Returns false, without a failure, if no server can be used. */
+bool failover_choose(struct loop_job *job);
+
+/* Fails if the run has ended, if a server in use is lost, or if a different server has been the
+ * better coordinator for a timeout. This function is loop_job.watch. */
+bool failover_watch(struct loop_job *job);
+
+/* After a failure with CAUSE_REFUSAL: excludes the server that has refused. */
+void failover_exclude_refuser(struct loop_job *job);

@@ -1,0 +1,336 @@
+#include "elastic/health_checks.h"
+
+#include <inttypes.h>
+#include <sys/param.h>
+
+#include "elastic/addresses.h"
+#include "link/clock.h"
+#include "link/report.h"
+
+enum {
+    CHECKS_IN_TIMEOUT = 2,
+    TURN_MS_MIN = 20,
+    TURN_MS_MAX = 250,   /* a worker that was away for longer has not waited meanwhile */
+    SUSPECT_MS = 1500,   /* a healthy server answers sooner, also a claim that waits */
+    OUTAGE_LOG_MS = 3000, /* a restart of a server is over sooner */
+    WAIT_SLICE_MS = 125
+};
+
+/* -- Requests ---------------------------------------------------------------------------------- */
+
+gf_code checkpoint_part_submit(struct loop_job *job, struct link *link, uint64_t run,
+                               uint64_t job_id, gf_op **op, gf_error *error)
+{
+    Gradfold__V1__JobSpec spec = GRADFOLD__V1__JOB_SPEC__INIT;
+    Gradfold__V1__CreateJob create = GRADFOLD__V1__CREATE_JOB__INIT;
+    Gradfold__V1__Request *request = REQUEST(create_job, CREATE_JOB, &create);
+    spec.name = job->name;
+    spec.part = (char *)(uintptr_t)CHECKPOINT_PART;
+    spec.elastic_spec = &job->spec;
+    SET(&spec, elastic, true);
+    SET(&spec, internal, true);
+    SET(&spec, world_size, 1);
+    create.spec = &spec;
+    SET(&create, run, run);
+    SET(request, job_id, job_id);
+    return loop_submit(job, link, request, op, error);
+}
+
+static bool send_registration(struct loop_job *job, struct server_view *server)
+{
+    gf_error error;
+    server->check.is_registration = true;
+    return checkpoint_part_submit(job, server->control, job->run, 0, &server->check.op, &error) ==
+               GF_OK ||
+           loop_fail_with(job, &error);
+}
+
+static bool is_in_use(const struct loop_job *job, const struct server_view *server)
+{
+    const enum server_use use = job->servers->use;
+    return job->id != 0 && use != USE_READING && use != USE_ENDING && server_is_usable(job, server);
+}
+
+static bool send_health_check(struct loop_job *job, struct server_view *server)
+{
+    const struct server_list *servers = job->servers;
+    Gradfold__V1__Load load = GRADFOLD__V1__LOAD__INIT;
+    Gradfold__V1__HealthCheck check = GRADFOLD__V1__HEALTH_CHECK__INIT;
+    uint64_t deleted[TOMBSTONES_MAX], superseded[TOMBSTONES_MAX];
+    gf_error error;
+    server->check.is_registration = false;
+    server->check.was_usable = is_in_use(job, server);
+    server->check.due_ms = clock_now_ms() + servers->timeout_ms / CHECKS_IN_TIMEOUT;
+    load.job = job->name;
+    load.health_check = &check;
+    if (servers->use != USE_READING && server->state != SERVER_DUPLICATE) {
+        SET(&check, run, job->id);
+        SET(&check, presence_ms, server->check.was_usable ? servers_presence_ms(servers) : 0);
+        SET(&check, is_coordinator, server == servers->coordinator || server == servers->target);
+        check.tombstones = deleted;
+        check.n_tombstones = tombstone_list_runs(&job->tombstones, RUN_DELETED, deleted);
+        check.superseded = superseded;
+        check.n_superseded = tombstone_list_runs(&job->tombstones, RUN_SUPERSEDED, superseded);
+    }
+    if (check.has_run && job->has_state) {
+        SET(&check, step, job->position.step);
+        SET(&check, saved_step, job->saved_step);
+        SET(&check, placement, servers->placement);
+        SET(&check, discarded, servers->discarded);
+        SET(&check, has_ended, servers->use == USE_ENDING);
+    }
+    return call_submit(job->client, server->control, REQUEST(load, LOAD, &load),
+                       loop_timeout_ms(job), &server->check.op, &error) == GF_OK ||
+           loop_fail_with(job, &error);
+}
+
+/* -- Answers ----------------------------------------------------------------------------------- */
+
+/* The tombstone of the worker's own run must stay in the list until the worker has acted on it. */
+static void learn_tombstones(struct loop_job *job, const uint64_t *runs, size_t n,
+                             enum run_fate fate)
+{
+    for (size_t i = MIN(n, TOMBSTONES_MAX); i-- > 0;)
+        if (tombstone_list_find(&job->tombstones, job->run) == RUN_LIVES)
+            tombstone_list_add(&job->tombstones, runs[i], fate);
+}
+
+/* A restart ends an exclusion, because it is how most faults are repaired. */
+static void note_process(struct server_view *server, uint32_t id)
+{
+    if (id == server->id)
+        return;
+    server->has_restarted = server->id != 0 && server->state == SERVER_ANSWERS;
+    server->id = id;
+    server->is_registered = false;
+    server->report.workers = 0;
+    server->excluded_until_ms = 0;
+}
+
+static bool is_duplicate(struct server_list *servers, const struct server_view *server)
+{
+    server_each (other, servers)
+        if (other != server && other->id == server->id && other->state == SERVER_ANSWERS)
+            return true;
+    return false;
+}
+
+/* The server has lost the worker's run, and a new worker has then begun a run there. That run gives
+ * the name back. A run that has come from elsewhere is never superseded, nor is a longer one. */
+static void reclaim_name(struct loop_job *job, struct server_view *server)
+{
+    const struct server_report *other = &server->report;
+    const uint64_t steps = MAX(other->steps_done, other->saved_step);
+    if (server->used_run != job->run || !other->is_origin || steps >= job->position.step)
+        return;
+    loop_log(job, true,
+             "%s has lost job '%s', and a new training of %" PRIu64 " steps has taken the name. "
+             "This worker takes it back. The other training becomes the job '%s.%016" PRIx64 "'",
+             server->control->text, job->name, steps, job->name, other->run);
+    tombstone_list_add(&job->tombstones, other->run, RUN_SUPERSEDED);
+    server_each (any, job->servers)
+        any->check.due_ms = 0;
+}
+
+static bool take_report(struct loop_job *job, struct server_view *server,
+                        const Gradfold__V1__LoadResult *result)
+{
+    server->state = is_duplicate(job->servers, server) ? SERVER_DUPLICATE : SERVER_ANSWERS;
+    server->report = (struct server_report){.run = result->job_id,
+                                            .is_origin = result->is_origin,
+                                            .checkpoint = checkpoint_head_of(result->checkpoint),
+                                            .steps_done = result->means,
+                                            .saved_step = result->saved_step,
+                                            .users = result->users,
+                                            .workers = result->workers};
+    server->is_registered &= result->job_id == job->run;
+    learn_tombstones(job, result->superseded, result->n_superseded, RUN_SUPERSEDED);
+    learn_tombstones(job, result->tombstones, result->n_tombstones, RUN_DELETED);
+    if (!job->has_state || server->is_registered || server->state != SERVER_ANSWERS ||
+        tombstone_list_find(&job->tombstones, job->run) != RUN_LIVES)
+        return true;
+    if (result->job_id == 0 && server->used_run == job->run && loop_log_once(job, TOPIC_LOST_JOB))
+        loop_log(job, true,
+                 "%s has lost job '%s'. The workers continue from their state; this one has "
+                 "step %" PRIu64,
+                 server->control->text, job->name, job->position.step);
+    if (result->job_id == 0 || result->job_id == job->run)
+        return send_registration(job, server);
+    if (server_live_run(job, server) != 0)
+        reclaim_name(job, server);
+    return true;
+}
+
+static bool take_answer(struct loop_job *job, struct server_view *server)
+{
+    gf_op *op = server->check.op;
+    gf_error error;
+    const gf_code code = gf_op_wait(op, &error);
+    server->check.op = NULL;
+    note_process(server, call_activity(job->client, server->control).process_id);
+    if (code == GF_CLIENT_CANCELLED || code == GF_CLIENT_NO_MEMORY) {
+        loop_fail_with(job, &error);
+    } else if (code == GF_DEADLINE_EXCEEDED) {
+        server->state = SERVER_UNRESPONSIVE;
+    } else if (server->check.is_registration && (code == GF_OK || code == GF_NOT_FOUND)) {
+        server->is_registered = code == GF_OK && job->has_state;
+        server->used_run = code == GF_OK ? job->run : server->used_run;
+        server->check.due_ms = 0;
+    } else if (code == GF_OK) {
+        take_report(job, server, call_response(op)->load);
+    } else {
+        server->state = SERVER_REFUSES;
+        report(&server->fault, code, "%.80s: %.420s", server->control->text, error.message);
+    }
+    gf_op_free(op);
+    return job->failure.code == GF_OK;
+}
+
+/* -- Timeouts ---------------------------------------------------------------------------------- */
+
+static bool timeout_runs(struct server_list *servers, const struct server_view *stalled)
+{
+    server_each (other, servers)
+        if (other != stalled && other->state == SERVER_ANSWERS &&
+            other->control_stall_ms < SUSPECT_MS)
+            return true;
+    return servers->use == USE_COPYING || servers->use == USE_ENDING;
+}
+
+/* Returns true if tensors have moved to or from the server. */
+static bool measure_stalls(struct loop_job *job, struct server_view *server, uint32_t waited_ms)
+{
+    const struct link_activity control = call_activity(job->client, server->control);
+    const struct link_activity data = call_activity(job->client, server->data);
+    const bool has_moved = data.progress != 0 && data.progress != server->progress;
+    const bool control_waits =
+        control.oldest_request != 0 && control.oldest_request == server->oldest_request;
+    const bool data_waits =
+        data.oldest_request != 0 && (!data.has_only_pulls || job->servers->awaits_pulls);
+    server->oldest_request = control.oldest_request;
+    server->progress = data.progress;
+    server->control_stall_ms = control_waits && !has_moved ? server->control_stall_ms + waited_ms : 0;
+    server->data_stall_ms = data_waits ? server->data_stall_ms + waited_ms : 0;
+    if (control.is_refused)
+        server->state = SERVER_UNRESPONSIVE;
+    if (server->state == SERVER_ANSWERS && control.process_id != server->id) {
+        note_process(server, control.process_id);
+        server->check.due_ms = 0;
+    }
+    if (server->state == SERVER_ANSWERS && data.is_refused && data.oldest_request != 0)
+        server->check.due_ms = MIN(server->check.due_ms, clock_now_ms() + TURN_MS_MIN);
+    return has_moved;
+}
+
+static void apply_timeout(struct loop_job *job, struct server_view *server)
+{
+    struct server_list *servers = job->servers;
+    const uint32_t limit_ms = timeout_runs(servers, server) ? servers->timeout_ms : SUSPECT_MS;
+    server->control_stall_ms = MIN(server->control_stall_ms, limit_ms);
+    server->data_stall_ms = MIN(server->data_stall_ms, limit_ms);
+    if (MAX(server->control_stall_ms, server->data_stall_ms) < servers->timeout_ms)
+        return;
+    if (server->state == SERVER_ANSWERS) {
+        gf_error fault;
+        server_fault(job, server, &fault);
+        server_exclude(job, server, &fault);
+    }
+    if (server->control_stall_ms >= servers->timeout_ms && server->check.op != NULL)
+        server->state = SERVER_UNRESPONSIVE;
+}
+
+static void log_outage(struct loop_job *job, uint32_t waited_ms)
+{
+    struct server_list *servers = job->servers;
+    const struct server_view *target = servers->target;
+    gf_error fault;
+    const bool is_out = target->state == SERVER_UNRESPONSIVE ||
+                        MAX(target->control_stall_ms, target->data_stall_ms) >= SUSPECT_MS;
+    servers->outage_ms = is_out && !timeout_runs(servers, target)
+                             ? MIN(servers->outage_ms + waited_ms, OUTAGE_LOG_MS)
+                             : 0;
+    if (servers->outage_ms < OUTAGE_LOG_MS || !job->waits_forever ||
+        !loop_log_once(job, TOPIC_NO_SERVER))
+        return;
+    server_fault(job, target, &fault);
+    loop_log(job, true, "waiting for the server, without a limit: %s", fault.message);
+}
+
+/* -- Turns ------------------------------------------------------------------------------------- */
+
+/* is_periodic false: sends only the checks that follow from an answer. */
+static bool take_turn(struct loop_job *job, bool is_periodic)
+{
+    struct server_list *servers = job->servers;
+    const uint64_t now_ms = clock_now_ms();
+    const uint32_t waited_ms = (uint32_t)MIN(now_ms - servers->turn_ms, TURN_MS_MAX);
+    bool has_moved = false, has_requests = false;
+    servers->turn_ms = now_ms;
+    if (!addresses_refresh(job))
+        return false;
+    server_each (server, servers) {
+        if (server->check.op != NULL && gf_op_test(server->check.op) && !take_answer(job, server))
+            return false;
+        has_moved |= measure_stalls(job, server, waited_ms);
+    }
+    server_each (server, servers) {
+        if (has_moved) /* on the worker's own slow link, one transfer can starve the others */
+            server->data_stall_ms = 0;
+        apply_timeout(job, server);
+        const bool is_due = server->check.due_ms <= (is_periodic ? now_ms : 0) ||
+                            server->check.was_usable != is_in_use(job, server);
+        if (server->check.op == NULL && is_due && !send_health_check(job, server))
+            return false;
+        has_requests |= server->check.op != NULL;
+    }
+    if (has_requests)
+        call_send_now(job->client);
+    log_outage(job, waited_ms);
+    return true;
+}
+
+bool health_checks_turn(struct loop_job *job)
+{
+    return clock_now_ms() < job->servers->turn_ms + TURN_MS_MIN || take_turn(job, true);
+}
+
+/* Writes the checks without an answer, and returns their number. */
+static size_t list_open_checks(struct server_list *servers, bool with_unresponsive,
+                               gf_op *ops[static SERVERS_MAX])
+{
+    size_t n = 0;
+    server_each (server, servers)
+        if (server->check.op != NULL && (with_unresponsive || server->state != SERVER_UNRESPONSIVE))
+            ops[n++] = server->check.op;
+    return n;
+}
+
+static bool await_answers(struct loop_job *job)
+{
+    gf_op *ops[SERVERS_MAX];
+    /* The first slices are short, because a refused connection completes no operation. */
+    for (uint32_t slice_ms = 1; take_turn(job, slice_ms == WAIT_SLICE_MS && job->waits_forever);) {
+        const size_t n = list_open_checks(job->servers, false, ops);
+        if (n == 0)
+            return true;
+        const bool has_answer = loop_wait_unwatched(job, ops, n, slice_ms);
+        slice_ms = has_answer ? 1 : MIN(4 * slice_ms, WAIT_SLICE_MS);
+    }
+    return false;
+}
+
+bool health_checks_run_all(struct loop_job *job)
+{
+    server_each (server, job->servers)
+        server->check.due_ms = 0;
+    return await_answers(job);
+}
+
+bool health_checks_wait(struct loop_job *job)
+{
+    gf_op *ops[SERVERS_MAX];
+    const size_t n = list_open_checks(job->servers, true, ops);
+    if (n > 0)
+        loop_wait_unwatched(job, ops, n, WAIT_SLICE_MS);
+    return (n > 0 || loop_pause(job, WAIT_SLICE_MS)) && take_turn(job, true) && await_answers(job);
+}

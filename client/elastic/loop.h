@@ -1,0 +1,90 @@
+/* The structure behind gf_loop. These files implement gradfold/elastic.h, each with one job:
+ *
+ *   loop.c          the order of the program's calls, as a state machine
+ *   open.c          opening, releasing and closing a loop
+ *   recovery.c      bringing the worker in step with its job: checkpoints, joins and failovers
+ *   result.c        the end of a training
+ *   determinism.c   the determinism check
+ *   diagnostics.c   warnings about a worker's state and speed
+ *   user_state.c    all reads and writes of the program's state */
+#pragma once
+
+#include <inttypes.h>
+
+#include "elastic/checkpoints.h"
+#include "elastic/comparison.h"
+#include "elastic/metrics.h"
+
+/* Where the program is. loop.c has the table of the transitions. */
+enum phase {
+    PHASE_OPENED,        /* the program has not asked for a step yet */
+    PHASE_BETWEEN_STEPS, /* within next_step() or finish(): only here is the state saved */
+    PHASE_STEP_BEGUN,    /* the program has a step, and has not asked for a micro-batch */
+    PHASE_COMPUTING,     /* the program has a micro-batch that it has not pushed */
+    PHASE_PUSHED,
+    PHASE_HAS_OUTCOME, /* the pass over the micro-batches has ended */
+    PHASE_UPDATING,    /* the program has taken the mean */
+    PHASE_PLAN_DONE,   /* next_step() has returned false; a larger plan may follow */
+    PHASE_FINISHED,    /* the program has called finish() */
+    PHASE_OVER,        /* next_step() has returned false after finish() */
+    PHASES
+};
+
+enum check_stage {
+    CHECK_OVER,
+    CHECK_DUE,
+    CHECK_FIRST_TIME,
+    CHECK_SECOND_TIME
+};
+
+/* See elastic/determinism.h. */
+struct determinism_check {
+    enum check_stage microbatch, update;
+    struct packed_state before;         /* the state before the repeated step */
+    struct packed_state reference;      /* the state before the micro-batch, or after the update */
+    struct packed_state first_gradient; /* of the repeated micro-batch */
+    bool has_contributed; /* this worker has added a micro-batch, or has begun the run */
+};
+
+struct gf_loop {
+    struct loop_job job;
+    gf_loop_args args;     /* without the name and the gradients; owns `settings` */
+    gf_client *own_client; /* job.given, if the program has given no client; else NULL */
+    enum phase phase;
+    uint64_t updates; /* optimizer steps that this worker has made */
+
+    /* The current step. */
+    struct step work;
+    bool is_replay;
+    uint32_t index;             /* of the last micro-batch that the program has got */
+    uint64_t computing_from_us; /* when the program got that micro-batch */
+    const void **pushed;        /* room for the arrays of a micro-batch */
+    struct metrics metrics;
+
+    /* Recovery. */
+    bool is_joined;    /* the worker has a coordinator, and nothing has failed since */
+    uint32_t retry_ms; /* the pause before the next attempt to join; 0 after each step */
+    /* The checkpoint that equals the state. It does not exist once a step has changed the state. */
+    struct checkpoint_head loaded;
+    struct loaded_checkpoint fetched; /* replaces the state before the next step */
+    uint64_t state_bytes;
+    uint64_t non_finite;    /* NaNs and infinities in the state, at the last count */
+    uint64_t finished_hash; /* of the state when gf_loop_finish() returned */
+
+    struct determinism_check check;
+    struct comparison comparison;
+    uint64_t behind_since_ms;   /* when the worker found itself behind the job; 0: it is not */
+    uint64_t behind_since_step; /* steps that the job had done then */
+};
+
+static inline bool loop_has_failed(const gf_loop *loop)
+{
+    return loop->job.failure.code != GF_OK;
+}
+
+/* Fails with a mistake of the program. */
+static inline bool loop_fail_in_step(gf_loop *loop, const char *what)
+{
+    return loop_fail(&loop->job, GF_INVALID_ARGUMENT, "step %" PRIu64 ": %s",
+                     loop->job.position.step, what);
+}

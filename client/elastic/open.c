@@ -1,0 +1,178 @@
+/* Opens, releases and closes a loop. */
+#include <stdlib.h>
+#include <string.h>
+
+#include "elastic/addresses.h"
+#include "elastic/determinism.h"
+#include "elastic/joining.h"
+#include "elastic/recovery.h"
+#include "elastic/user_state.h"
+#include "link/report.h"
+
+enum {
+    CHECKPOINT_EVERY_DEFAULT = 4,
+    CHECKPOINT_EVERY_MAX = 127,
+    MICROBATCHES_MAX = 1 << 16
+};
+
+static bool check_arguments(struct loop_job *job, const gf_loop_args *args)
+{
+    const char *wrong = NULL;
+    if (args->microbatches < 1 || args->microbatches > MICROBATCHES_MAX)
+        wrong = "microbatches must be 1 to 65,536";
+    else if (args->checkpoint_every > CHECKPOINT_EVERY_MAX)
+        wrong = "checkpoint_every must be 1 to 127";
+    else if (args->non_finite != GF_REJECT && args->non_finite != GF_PROPAGATE)
+        wrong = "non_finite must be GF_REJECT or GF_PROPAGATE";
+    else if (args->reduction != GF_SUM && args->reduction != GF_MEAN)
+        wrong = "reduction must be GF_SUM or GF_MEAN";
+    else if (args->has_metrics && args->microbatches > METRICS_MICROBATCHES_MAX)
+        wrong = "with metrics, microbatches must be at most 4,096";
+    else if (args->n_gradients == 0 || args->gradients == NULL)
+        wrong = "there is no gradient";
+    else if ((args->get_state == NULL) != (args->set_state == NULL))
+        wrong = "get_state and set_state go together";
+    else if (args->get_state == NULL && (args->state.n_arrays == 0 || args->state.arrays == NULL))
+        wrong = "the state has no array";
+    for (size_t i = 0; wrong == NULL && i < args->n_gradients; i++)
+        if (args->gradients[i].dtype == 0 || !array_bytes(&args->gradients[i], &(uint64_t){0}))
+            wrong = "each gradient needs a name, a shape, and a dtype without blocks";
+    return wrong == NULL ||
+           loop_fail(job, GF_INVALID_ARGUMENT, "cannot begin an elastic loop: %s", wrong);
+}
+
+static bool check_array_names(gf_loop *loop, const gf_state *state)
+{
+    for (size_t i = 0; i < state->n_arrays; i++)
+        if (state_find(state, state->arrays[i].name, i + 1) != &state->arrays[i])
+            return loop_fail(&loop->job, GF_INVALID_ARGUMENT,
+                             "cannot begin an elastic loop: the state has two arrays named '%s'",
+                             state->arrays[i].name);
+    return true;
+}
+
+static bool check_initial_state(gf_loop *loop)
+{
+    struct packed_state view = {0};
+    const bool is_ok = user_state_view(loop, &view) && check_array_names(loop, &view.state);
+    loop->state_bytes = view.bytes;
+    packed_state_free(&view);
+    return is_ok;
+}
+
+static void describe_job(const gf_loop *loop, Gradfold__V1__ElasticSpec *spec)
+{
+    gradfold__v1__elastic_spec__init(spec);
+    spec->settings = (char *)(uintptr_t)loop->args.settings;
+    SET(spec, microbatches, loop->args.microbatches);
+    SET(spec, checkpoint_every, loop->args.checkpoint_every);
+    SET(spec, gradients_hash, loop->work.layout.hash);
+    SET(spec, reduction, (Gradfold__V1__Reduction)loop->args.reduction);
+    SET(spec, non_finite, (Gradfold__V1__NonFinite)loop->args.non_finite);
+}
+
+static bool loop_init(gf_loop *loop, gf_client *client, const gf_loop_args *args)
+{
+    struct loop_job *job = &loop->job;
+    *job = (struct loop_job){.waits_forever = true, .log = args->log, .context = args->context};
+    if (args->job == NULL)
+        return loop_fail(job, GF_INVALID_ARGUMENT, "cannot begin an elastic loop: job is NULL");
+    loop->args = *args;
+    loop->args.settings = strdup(args->settings != NULL ? args->settings : "");
+    if (loop->args.settings == NULL || (job->name = strdup(args->job)) == NULL)
+        return loop_fail_for_memory(job);
+    if (!check_arguments(job, args) || !step_init(job, &loop->work, args) ||
+        !placement_init(job, &loop->work.layout))
+        return false;
+    if ((loop->pushed = calloc(loop->work.layout.n_arrays, sizeof *loop->pushed)) == NULL)
+        return loop_fail_for_memory(job);
+    if (client == NULL &&
+        client_open(client_address(NULL), NULL, &loop->own_client, &job->failure) != GF_OK)
+        return false;
+    job->given = client != NULL ? client : loop->own_client;
+    describe_job(loop, &job->spec);
+    determinism_init(loop);
+    return check_initial_state(loop);
+}
+
+/* Creates the means of a new job at once, so that a job that is too large is refused here. */
+static bool reserve_means(gf_loop *loop)
+{
+    if (!recovery_sync(loop, WANT(RESUME)))
+        return false;
+    step_cancel(&loop->job, &loop->work);
+    return !recovery_has_fetched(loop) || recovery_take_fetched(loop);
+}
+
+/* The first worker loads its own checkpoint, too, so that all workers take one path. */
+static bool begin_or_resume(gf_loop *loop)
+{
+    struct loop_job *job = &loop->job;
+    if (!recovery_sync(loop, WANT(STATE)) || !recovery_take_fetched(loop))
+        return false;
+    if (!loop->check.has_contributed) {
+        loop_log(job, false,
+                 "job '%s' resumes from step %" PRIu64 ", with the checkpoint of step %" PRIu64,
+                 job->name, loop->fetched.steps_done, job->position.step);
+        return true;
+    }
+    loop_log(job, false, "job '%s' is new, and begins with this worker's state", job->name);
+    return reserve_means(loop);
+}
+
+gf_code gf_loop_open(gf_client *client, const gf_loop_args *given, gf_loop **loop, gf_error *error)
+{
+    gf_loop_args args;
+    gf_code code = args_read(&args, sizeof args, given, "gf_loop_args", error);
+    if (code != GF_OK)
+        return code;
+    if (args.checkpoint_every == 0)
+        args.checkpoint_every = CHECKPOINT_EVERY_DEFAULT;
+    if (args.non_finite == 0)
+        args.non_finite = GF_REJECT;
+    if (args.reduction == 0)
+        args.reduction = GF_MEAN;
+    gf_loop *made = calloc(1, sizeof *made);
+    if (made == NULL)
+        return report(error, GF_CLIENT_NO_MEMORY, "no memory for the elastic loop");
+    if (loop_init(made, client, &args) && !begin_or_resume(made) && made->check.has_contributed &&
+        made->job.failure.code != GF_CLIENT_CANCELLED)
+        job_abandon(&made->job);
+    code = gf_loop_error(made, error);
+    if (code == GF_OK)
+        *loop = made;
+    else
+        gf_loop_close(made);
+    return code;
+}
+
+gf_code gf_loop_error(const gf_loop *loop, gf_error *error)
+{
+    return report_copy(error, &loop->job.failure);
+}
+
+void gf_loop_release(gf_loop *loop)
+{
+    if (loop->job.client == NULL)
+        return;
+    step_cancel(&loop->job, &loop->work);
+    addresses_close(&loop->job);
+    loop->is_joined = false;
+}
+
+void gf_loop_close(gf_loop *loop)
+{
+    if (loop == NULL)
+        return;
+    gf_loop_release(loop);
+    gf_close(loop->own_client);
+    step_free(&loop->work);
+    placement_free(&loop->job);
+    metrics_free(&loop->metrics);
+    determinism_free(&loop->check);
+    packed_state_free(&loop->fetched.packed);
+    free((void *)(uintptr_t)loop->args.settings);
+    free(loop->pushed);
+    free(loop->job.name);
+    free(loop);
+}

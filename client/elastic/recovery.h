@@ -1,0 +1,29 @@
+/* Brings a worker in step with its job. One path serves a start, a join, a checkpoint, a worker that
+ * was frozen, and the loss of any server. docs/design/elastic.md has the rules.
+ *
+ * 1. If anything has failed, the worker checks its servers, and chooses a coordinator.
+ * 2. It tells the coordinator its position, and follows the orders:
+ *      ORDER_HASH   report the hash of the state, for a checkpoint
+ *      ORDER_SAVE   upload the state
+ *      ORDER_LOAD   fetch the checkpoint
+ *      ORDER_START  begin the step, on the placement that the answer names
+ *
+ * Within a step the program may have changed its state. So the state is then neither hashed nor
+ * saved: a failover only begins the step's sum again. */
+#pragma once
+
+#include "elastic/loop.h"
+
+/* Repeats the above until the step has begun, the result is saved, or loop.fetched has a checkpoint
+ * that must replace the state. First recovers from the loop's failure, if it has one.
+ * want: WANT_STEP and WANT_RESULT between steps, WANT_RESUME within one, and WANT_STATE for a new
+ * worker, which begins the run if there is none */
+bool recovery_sync(gf_loop *loop, Gradfold__V1__Want want);
+
+static inline bool recovery_has_fetched(const gf_loop *loop)
+{
+    return loop->fetched.head.exists;
+}
+
+/* Replaces the program's state by loop.fetched. */
+bool recovery_take_fetched(gf_loop *loop);

@@ -1,0 +1,121 @@
+#include "elastic/server_list.h"
+
+#include <inttypes.h>
+#include <sys/param.h>
+
+#include "link/clock.h"
+#include "link/report.h"
+
+enum {
+    EXCLUSION_MS_MAX = 10 * 60 * 1000
+};
+
+void servers_set_target(struct loop_job *job, struct server_view *server)
+{
+    job->servers->target = server;
+    job->control = server->control;
+    job->data = server->data;
+}
+
+/* A server in a crash loop would break each step. So a restarted server stays out until the job has
+ * made a step without it, unless it already coordinates other workers. */
+static bool server_is_excluded(const struct server_view *server)
+{
+    return clock_now_ms() < server->excluded_until_ms ||
+           (server->has_restarted && server->report.workers == 0);
+}
+
+bool server_is_usable(const struct loop_job *job, const struct server_view *server)
+{
+    const bool has_run =
+        job->has_state ? server->is_registered : job->run == 0 || server->report.run == job->run;
+    return server->state == SERVER_ANSWERS && has_run && !server_is_excluded(server);
+}
+
+bool servers_have_usable(const struct loop_job *job)
+{
+    server_each (server, job->servers)
+        if (server_is_usable(job, server))
+            return true;
+    return false;
+}
+
+uint64_t server_live_run(const struct loop_job *job, const struct server_view *server)
+{
+    const bool is_live = server->state == SERVER_ANSWERS &&
+                         tombstone_list_find(&job->tombstones, server->report.run) == RUN_LIVES;
+    return is_live ? server->report.run : 0;
+}
+
+bool server_name_answers(const struct loop_job *job, const struct server_view *server)
+{
+    server_each (other, job->servers)
+        if (other->name == server->name &&
+            (other->state == SERVER_ANSWERS || other->state == SERVER_DUPLICATE))
+            return true;
+    return false;
+}
+
+/* A refusal is preferred, because it tells more than silence. */
+const struct server_view *servers_find_absent(const struct loop_job *job)
+{
+    const struct server_view *absent = NULL;
+    server_each (server, job->servers)
+        if (!server_name_answers(job, server) &&
+            (absent == NULL || server->state == SERVER_REFUSES))
+            absent = server;
+    return absent;
+}
+
+void server_exclude(struct loop_job *job, struct server_view *server, const gf_error *why)
+{
+    const uint64_t now_ms = clock_now_ms();
+    if (now_ms < server->excluded_until_ms)
+        return;
+    if (now_ms > server->excluded_until_ms + EXCLUSION_MS_MAX)
+        server->exclusion_ms = 0;
+    server->exclusion_ms =
+        MIN(2 * MAX(server->exclusion_ms, job->servers->timeout_ms), EXCLUSION_MS_MAX);
+    server->excluded_until_ms = now_ms + server->exclusion_ms;
+    server->fault = *why;
+}
+
+void servers_note_progress(struct loop_job *job)
+{
+    server_each (server, job->servers)
+        server->has_restarted = false;
+}
+
+void server_fault(const struct loop_job *job, const struct server_view *server, gf_error *error)
+{
+    const char *address = server->control->text;
+    const uint64_t run = server_live_run(job, server);
+    if (server->state == SERVER_REFUSES || clock_now_ms() < server->excluded_until_ms) {
+        *error = server->fault;
+        return;
+    }
+    if (run != 0 && job->run != 0 && run != job->run) {
+        report(error, GF_CONFLICT,
+               "%.100s has a different training named '%.100s' (run %016" PRIx64
+               "). `gradfoldctl --server %.100s delete` frees the name there",
+               address, job->name, run, address);
+        return;
+    }
+    call_fault(job->client, server->control, error);
+    if (error->code == GF_OK)
+        call_fault(job->client, server->data, error);
+    if (error->code != GF_OK)
+        return;
+    if (server->state == SERVER_ANSWERS && server->has_restarted)
+        report(error, GF_UNAVAILABLE, "%s has restarted", address);
+    else if (server->data_stall_ms > server->control_stall_ms)
+        report(error, GF_UNAVAILABLE, "%s: a transfer has stalled. Check its disk and its link",
+               address);
+    else
+        report(error, GF_CLIENT_UNREACHABLE, "%s does not answer", address);
+}
+
+uint32_t servers_presence_ms(const struct server_list *servers)
+{
+    return (uint32_t)MIN(servers->timeout_ms + UINT64_C(2) * servers->away_ms, UINT32_MAX);
+}

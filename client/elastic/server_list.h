@@ -1,0 +1,130 @@
+/* What a worker knows of its servers, and which of them it can use.
+ *
+ * A server is known by the id of its process, not by its address. So servers may swap addresses,
+ * come from one disk image, or be listed twice. elastic/addresses.h fills the list, and
+ * elastic/health_checks.h keeps it up to date. */
+#pragma once
+
+#include "elastic/loop_job.h"
+
+enum {
+    TIMEOUT_MS_MIN = 5000,
+    TIMEOUT_MS_MAX = 60000
+};
+
+enum server_state {
+    SERVER_UNKNOWN, /* the first health check has no answer yet */
+    SERVER_ANSWERS,
+    SERVER_DUPLICATE, /* another address of the list leads to the same server */
+    SERVER_UNRESPONSIVE,
+    SERVER_REFUSES
+};
+
+/* The answer to a health check: see the message LoadResult. */
+struct server_report {
+    uint64_t run; /* 0: the server has no run of the job */
+    bool is_origin;
+    struct checkpoint_head checkpoint;
+    uint64_t steps_done;
+    uint64_t saved_step;
+    uint32_t users;
+    uint32_t workers;
+};
+
+enum transfer_direction {
+    TRANSFER_PUSH,
+    TRANSFER_PULL
+};
+
+/* One address of a server. */
+struct server_view {
+    struct link *control, *data;
+    size_t name;    /* the entry of the user's list that has given the address */
+    bool is_listed; /* the last lookup of that name has returned the address */
+
+    enum server_state state;
+    uint32_t id;    /* link_activity.process_id; 0: no server has answered here */
+    gf_error fault; /* why the server is excluded, or refuses the worker */
+    struct server_report report;
+    bool is_registered; /* the server has stored the worker's run, and has the same settings */
+    uint64_t used_run;  /* the run that the worker has last registered at this address */
+
+    struct {
+        gf_op *op;            /* the request that has no answer yet; NULL: none */
+        bool is_registration; /* `op` is a CreateJob, and not a health check */
+        bool was_usable;      /* what the last health check has told the server */
+        uint64_t due_ms;      /* when the next health check is sent */
+    } check;
+
+    /* For how long each link has been stalled, while the worker was waiting. */
+    uint32_t control_stall_ms, data_stall_ms;
+    uint64_t oldest_request; /* of the control link, in the last turn */
+    uint64_t progress;       /* of the data link, in the last turn */
+
+    uint64_t excluded_until_ms;
+    uint32_t exclusion_ms; /* the length of the last exclusion */
+    bool has_restarted;    /* since the worker's last step */
+    bool is_fault_logged;
+    unsigned slow_transfers[2]; /* in a row, for each enum transfer_direction */
+};
+
+/* What the worker does with its servers. */
+enum server_use {
+    USE_READING, /* an export, whose health checks change nothing */
+    USE_TRAINING,
+    USE_COPYING, /* the worker copies the result, and waits for no server beyond the timeout */
+    USE_ENDING   /* like USE_COPYING, and health checks tell that the worker has left */
+};
+
+struct server_list {
+    struct server_view all[SERVERS_MAX];
+    size_t n;
+    struct name_lookups *lookups;    /* see elastic/addresses.h */
+    struct server_view *coordinator; /* NULL: none is chosen yet */
+    struct server_view *target;      /* gets the requests: the coordinator, except for a copy */
+    struct server_view *refuser;     /* the shard server that has caused the failure; NULL: target */
+    enum server_use use;
+
+    uint32_t timeout_ms;
+    uint32_t away_ms;    /* for how long the program usually computes without a call on the loop */
+    bool awaits_pulls;   /* the servers have all that the worker pulls, so those pulls can stall */
+    uint64_t turn_ms;    /* when health_checks_turn() last ran */
+    uint64_t content_ms; /* when the coordinator was last the best one */
+    uint32_t outage_ms;  /* for how long the target has not worked */
+
+    /* For the message HealthCheck. */
+    uint64_t placement;
+    uint64_t discarded;
+};
+
+#define server_each(server, servers) \
+    for (struct server_view *server = (servers)->all; server < (servers)->all + (servers)->n; server++)
+
+/* Sends all further requests about the job to this server. */
+void servers_set_target(struct loop_job *job, struct server_view *server);
+
+/* The server answers, has the worker's run, and is not excluded. */
+bool server_is_usable(const struct loop_job *job, const struct server_view *server);
+
+bool servers_have_usable(const struct loop_job *job);
+
+/* The server's run of the job. 0: it has none, or one with a tombstone, or does not answer. */
+uint64_t server_live_run(const struct loop_job *job, const struct server_view *server);
+
+/* Does a server answer at any address of this server's name? */
+bool server_name_answers(const struct loop_job *job, const struct server_view *server);
+
+/* A server whose name has no address that answers. NULL: each name has one. */
+const struct server_view *servers_find_absent(const struct loop_job *job);
+
+/* Excludes the server for a time that doubles with each exclusion. */
+void server_exclude(struct loop_job *job, struct server_view *server, const gf_error *why);
+
+/* Ends the exclusion of servers that have restarted, because the job has advanced without them. */
+void servers_note_progress(struct loop_job *job);
+
+/* Why the server cannot be used, or makes requests wait, with its address. */
+void server_fault(const struct loop_job *job, const struct server_view *server, gf_error *error);
+
+/* For how long a server should count the worker as responsive after each request. */
+uint32_t servers_presence_ms(const struct server_list *servers);

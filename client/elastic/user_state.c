@@ -1,0 +1,88 @@
+#include "elastic/user_state.h"
+
+#include <string.h>
+
+#include "base/shape.h"
+
+static bool get_state(gf_loop *loop, gf_state *state)
+{
+    *state = loop->args.state;
+    return loop->args.get_state == NULL || loop->args.get_state(loop->args.context, state) ||
+           loop_fail(&loop->job, GF_CLIENT_CANCELLED, "the program cannot give its state");
+}
+
+bool user_state_copy(gf_loop *loop, struct packed_state *to)
+{
+    gf_state state;
+    gf_error error;
+    return get_state(loop, &state) &&
+           (packed_state_copy(to, &state, &error) == GF_OK || loop_fail_with(&loop->job, &error));
+}
+
+bool user_state_view(gf_loop *loop, struct packed_state *view)
+{
+    gf_state state;
+    gf_error error;
+    return get_state(loop, &state) &&
+           (packed_state_view(view, &state, &error) == GF_OK || loop_fail_with(&loop->job, &error));
+}
+
+/* Checks that a saved state can be loaded. The shapes must match. If the program has no set_state
+ * callback, the number of arrays and their dtypes must match, too. */
+static bool check_fit(gf_loop *loop, const gf_state *own, const gf_state *saved)
+{
+    const bool is_fixed = loop->args.set_state == NULL;
+    char own_shape[SHAPE_TEXT_MAX], saved_shape[SHAPE_TEXT_MAX];
+    for (size_t i = 0; i < own->n_arrays; i++) {
+        const gf_array *a = &own->arrays[i], *b = state_find(saved, a->name, i);
+        uint64_t a_bytes = 0, b_bytes = 0;
+        if (b != NULL && !shape_equal(a->shape, a->ndim, b->shape, b->ndim))
+            return loop_fail(&loop->job, GF_SHAPE_MISMATCH,
+                             "cannot load the state of job '%s': '%s' has the shape %s, and had %s "
+                             "when it was saved. " LOOP_OTHER_JOB_ADVICE,
+                             loop->job.name, a->name, shape_text(own_shape, a->shape, a->ndim),
+                             shape_text(saved_shape, b->shape, b->ndim));
+        if (is_fixed && (b == NULL || a->dtype != b->dtype || !array_bytes(a, &a_bytes) ||
+                         !array_bytes(b, &b_bytes) || a_bytes != b_bytes))
+            return loop_fail(&loop->job, GF_SHAPE_MISMATCH,
+                             "cannot load the state of job '%s': it has no array '%s' of this "
+                             "type. " LOOP_OTHER_JOB_ADVICE,
+                             loop->job.name, a->name);
+    }
+    if (is_fixed && own->n_arrays != saved->n_arrays)
+        return loop_fail(&loop->job, GF_SHAPE_MISMATCH,
+                         "cannot load the state of job '%s': it has %zu arrays, "
+                         "not %zu. " LOOP_OTHER_JOB_ADVICE,
+                         loop->job.name, saved->n_arrays, own->n_arrays);
+    return true;
+}
+
+bool user_state_set(gf_loop *loop, const struct packed_state *from)
+{
+    gf_state own;
+    if (!get_state(loop, &own) || !check_fit(loop, &own, &from->state))
+        return false;
+    if (loop->args.set_state != NULL)
+        return loop->args.set_state(loop->args.context, &from->state) ||
+               loop_fail(&loop->job, GF_CLIENT_CANCELLED, "the program cannot take a state");
+    for (size_t i = 0; i < own.n_arrays; i++) {
+        uint64_t bytes = 0;
+        if (array_bytes(&own.arrays[i], &bytes) && bytes > 0)
+            memcpy(own.arrays[i].data, state_find(&from->state, own.arrays[i].name, i)->data,
+                   bytes);
+    }
+    return true;
+}
+
+bool user_state_compare(gf_loop *loop, const struct packed_state *copy, bool *differs,
+                          char text[static DIFFERENCE_TEXT_MAX])
+{
+    gf_state now;
+    gf_error error;
+    if (!get_state(loop, &now))
+        return false;
+    if (state_check(&now, &error) != GF_OK)
+        return loop_fail_with(&loop->job, &error);
+    *differs = state_difference(&copy->state, &now, text);
+    return true;
+}

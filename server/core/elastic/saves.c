@@ -1,0 +1,334 @@
+#include "core/elastic/saves.h"
+
+#include "core/elastic/placements.h"
+#include "core/elastic/presence.h"
+#include "core/state.h"
+
+enum {
+    VOTERS_MIN = 3, /* of two workers that differ, neither is known to be right */
+    VOTE_MS = 5000,
+    /* For a result, which no later checkpoint repairs, and for a state with new NaNs. */
+    LONG_VOTE_MS = 60000
+};
+
+static bool is_at_order(const struct worker *worker)
+{
+    const struct save_order *save = &worker->elastic->save;
+    return save->stage != SAVE_NONE && worker->want != WANT_STATE &&
+           worker->position.step == save->position.step &&
+           worker->position.lineage == save->position.lineage;
+}
+
+static bool has_voted(const struct worker *worker)
+{
+    return is_at_order(worker) && worker->state.is_known;
+}
+
+static bool is_uploaded(const struct elastic_job *elastic)
+{
+    return elastic->save.stage == SAVE_LISTED && checkpoints_can_commit(&elastic->checkpoints);
+}
+
+/* No step follows this worker's state. */
+static bool wants_commit(const struct worker *worker)
+{
+    return worker->want == WANT_RESULT || worker->want == WANT_COPY || worker->want == WANT_BEGIN;
+}
+
+/* -- The vote -- */
+
+static unsigned count_votes(const struct elastic_job *elastic, uint64_t hash)
+{
+    unsigned n = 0;
+    for (size_t i = 0; i < elastic->n_workers; i++)
+        n += has_voted(worker_at(elastic, i)) && worker_at(elastic, i)->state.hash == hash;
+    return n;
+}
+
+/* Of the states with the fewest NaNs, the one with most votes. Of its workers, the one with the
+ * fastest link. NULL: no worker that has voted waits. */
+static struct worker *leading_voter(const struct elastic_job *elastic)
+{
+    struct worker *best = NULL;
+    for (size_t i = 0; i < elastic->n_workers; i++) {
+        struct worker *worker = worker_at(elastic, i);
+        if (!has_voted(worker) || !worker->status.is_waiting || worker->is_in_step)
+            continue;
+        if (best == NULL || worker->state.non_finite < best->state.non_finite)
+            best = worker;
+        else if (worker->state.hash == best->state.hash)
+            best = worker->status.push_ms < best->status.push_ms ? worker : best;
+        else if (worker->state.non_finite == best->state.non_finite &&
+                 count_votes(elastic, worker->state.hash) > count_votes(elastic, best->state.hash))
+            best = worker;
+    }
+    return best;
+}
+
+/* Will the worker still pass the ordered position, between two steps? */
+static bool may_vote_later(const struct worker *worker)
+{
+    const struct elastic_job *elastic = worker->elastic;
+    if (is_at_order(worker))
+        return !worker->state.is_known && !worker->is_in_step;
+    return worker_has_position(worker) && worker->want != WANT_RESULT &&
+           worker->position.step < elastic->save.position.step;
+}
+
+static bool vote_is_over(const struct core *core, const struct worker *leader)
+{
+    const struct elastic_job *elastic = leader->elastic;
+    const struct checkpoint *current = &elastic->checkpoints.current;
+    const bool has_new_nans =
+        current->blobs != NULL && leader->state.non_finite > current->non_finite;
+    const bool is_long = has_new_nans || leader->want == WANT_RESULT;
+    unsigned voted = 0, missing = 0;
+    for (size_t i = 0; i < elastic->n_workers; i++) {
+        const struct worker *worker = worker_at(elastic, i);
+        const bool keeps_up = worker->position.step + 1 >= elastic->save.position.step;
+        voted += has_voted(worker);
+        missing +=
+            may_vote_later(worker) &&
+            (has_new_nans || keeps_up || (is_long && worker_is_responsive(worker, core->now_ms)));
+    }
+    if (!worker_has_position(leader) || missing == 0 ||
+        core->now_ms >= elastic->save.ordered_ms + (is_long ? LONG_VOTE_MS : VOTE_MS))
+        return true;
+    return !has_new_nans &&
+           (voted + missing < VOTERS_MIN || count_votes(elastic, leader->state.hash) > 1);
+}
+
+/* A state with fewer NaNs also replaces a winner that is being uploaded. */
+static void choose_saver(struct core *core, struct elastic_job *elastic)
+{
+    struct save_order *save = &elastic->save;
+    struct worker *leader = leading_voter(elastic);
+    if (leader == NULL ||
+        (save->stage == SAVE_VOTING ? !vote_is_over(core, leader)
+                                    : leader->state.non_finite >= save->winner.non_finite))
+        return;
+    save->stage = SAVE_ASSIGNED;
+    save->saver = leader;
+    save->winner = leader->state;
+    elastic_job_wake(core, elastic);
+}
+
+/* -- The order -- */
+
+/* Can this worker still carry the order to its commit? */
+static bool carries_order(const struct core *core, const struct worker *worker)
+{
+    const struct elastic_job *elastic = worker->elastic;
+    const struct save_order *save = &elastic->save;
+    if (!is_at_order(worker) || !worker_is_responsive(worker, core->now_ms) ||
+        (worker_has_position(worker) && !placement_continues(elastic, save->position)))
+        return false;
+    if (is_uploaded(elastic))
+        return has_voted(worker) && worker->state.hash == save->winner.hash;
+    return !worker->is_in_step && (save->stage == SAVE_VOTING || worker == save->saver);
+}
+
+static bool is_commit_due(const struct elastic_job *elastic)
+{
+    const struct save_order *save = &elastic->save;
+    for (size_t i = 0; i < elastic->n_workers; i++)
+        if (is_at_order(worker_at(elastic, i)) && wants_commit(worker_at(elastic, i)))
+            return true;
+    const bool is_urgent = !elastic->placement.has_checkpoint || elastic->has_finish;
+    return save->position.step < elastic_job_steps_done(elastic) ||
+           (is_urgent && save->winner.non_finite <= elastic->checkpoints.current.non_finite);
+}
+
+static void end_order(struct core *core, struct elastic_job *elastic)
+{
+    elastic->save = (struct save_order){.stage = SAVE_NONE};
+    elastic_job_wake(core, elastic);
+}
+
+void saves_review(struct core *core, struct elastic_job *elastic)
+{
+    struct save_order *save = &elastic->save;
+    bool is_carried = false;
+    if (save->stage == SAVE_NONE)
+        return;
+    for (size_t i = 0; i < elastic->n_workers && !is_carried; i++)
+        is_carried = carries_order(core, worker_at(elastic, i));
+    if (!is_carried || (elastic_job_has_ended(elastic) &&
+                        save->position.step != elastic->checkpoints.current.step)) {
+        end_order(core, elastic);
+        return;
+    }
+    choose_saver(core, elastic);
+    if (!is_uploaded(elastic))
+        return;
+    save->saver = NULL;
+    if (!is_commit_due(elastic))
+        return;
+    checkpoints_commit(core, &elastic->checkpoints);
+    elastic->placement.has_checkpoint = true;
+    elastic_job_record(core, elastic);
+    end_order(core, elastic);
+}
+
+bool saves_hold_step(const struct elastic_job *elastic, uint64_t step)
+{
+    return elastic->save.stage != SAVE_NONE && elastic->save.position.step == step;
+}
+
+void saves_note_list(struct elastic_job *elastic)
+{
+    struct save_order *save = &elastic->save;
+    struct checkpoint *pending = &elastic->checkpoints.pending;
+    pending->lineage = save->position.lineage;
+    pending->non_finite = save->winner.non_finite;
+    save->winner.hash = save->saver->state.hash = pending->hash;
+    save->stage = SAVE_LISTED;
+}
+
+/* -- When a checkpoint is due -- */
+
+/* The worker can reach the open step neither from its own state nor from the checkpoint. */
+static bool is_stranded(const struct worker *worker)
+{
+    return !placement_offers_checkpoint(worker->elastic, worker) &&
+           !(worker_has_position(worker) && placement_continues(worker->elastic, worker->position));
+}
+
+/* For the open step. Once a worker has begun the step, it is too late for a vote. */
+static bool is_checkpoint_due(const struct core *core, const struct elastic_job *elastic)
+{
+    const struct checkpoint *current = &elastic->checkpoints.current;
+    const uint64_t step = elastic_job_steps_done(elastic), every = elastic->spec.checkpoint_every;
+    bool is_due = !elastic->placement.has_checkpoint || step / every > current->step / every ||
+                  (elastic->has_finish && step >= elastic->finish_step);
+    if (current->blobs != NULL && current->step >= step)
+        return false;
+    for (size_t i = 0; i < elastic->n_workers; i++) {
+        const struct worker *worker = worker_at(elastic, i);
+        if (!worker_is_responsive(worker, core->now_ms))
+            continue;
+        if (is_stranded(worker))
+            is_due = true;
+        else if (worker->is_in_step && worker->position.step == step)
+            return false;
+    }
+    return is_due;
+}
+
+/* -- Directions -- */
+
+static void order_checkpoint(struct core *core, struct worker *worker)
+{
+    struct elastic_job *elastic = worker->elastic;
+    if (elastic->save.stage != SAVE_NONE)
+        return;
+    elastic->save = (struct save_order){
+        .stage = SAVE_VOTING, .position = worker->position, .ordered_ms = core->now_ms};
+    choose_saver(core, elastic);
+}
+
+/* The part of a worker in the order of its position. ORDER_START: its state has won. */
+static enum order take_part_in_order(const struct worker *worker)
+{
+    const struct save_order *save = &worker->elastic->save;
+    if (!worker->state.is_known)
+        return ORDER_HASH;
+    if (save->saver == worker)
+        return ORDER_SAVE;
+    const bool agrees = save->stage != SAVE_VOTING && worker->state.hash == save->winner.hash;
+    return agrees && worker->want == WANT_STEP ? ORDER_START : ORDER_CONTINUE;
+}
+
+static enum order await_checkpoint(struct core *core, struct worker *worker)
+{
+    order_checkpoint(core, worker);
+    return is_at_order(worker) ? take_part_in_order(worker) : ORDER_CONTINUE;
+}
+
+/* The job has a checkpoint of the worker's step. `next`: the order if the worker keeps its state */
+static enum order compare_with_checkpoint(struct core *core, struct worker *worker, enum order next)
+{
+    const struct elastic_job *elastic = worker->elastic;
+    const struct checkpoint *current = &elastic->checkpoints.current;
+    if (!worker->state.is_known)
+        return ORDER_HASH;
+    if (worker->state.hash == current->hash)
+        return next;
+    if (worker->state.non_finite >= current->non_finite)
+        return ORDER_LOAD;
+    const bool can_replace = placement_continues(elastic, worker->position) &&
+                             (elastic->save.stage == SAVE_NONE || is_at_order(worker));
+    return can_replace ? await_checkpoint(core, worker) : next;
+}
+
+static enum order direct_to_step(struct core *core, struct worker *worker)
+{
+    const struct elastic_job *elastic = worker->elastic;
+    const struct checkpoint *current = &elastic->checkpoints.current;
+    const uint64_t step = worker->position.step;
+    const bool continues = placement_continues(elastic, worker->position);
+    if (elastic_job_has_ended(elastic)) /* the last steps are replayed, so programs see them */
+        return continues && step < current->step && step < elastic_job_steps_done(elastic)
+                   ? ORDER_START
+                   : ORDER_LOAD;
+    if (!continues)
+        return placement_offers_checkpoint(elastic, worker) ? ORDER_LOAD : ORDER_CONTINUE;
+    if (worker->want == WANT_RESUME)
+        return ORDER_START;
+    if (step == elastic_job_steps_done(elastic) && is_checkpoint_due(core, elastic))
+        order_checkpoint(core, worker);
+    if (is_at_order(worker))
+        return take_part_in_order(worker);
+    if (step == current->step && placement_continues_checkpoint(elastic))
+        return compare_with_checkpoint(core, worker, ORDER_START);
+    return ORDER_START;
+}
+
+static enum order direct_to_result(struct core *core, struct worker *worker)
+{
+    const struct elastic_job *elastic = worker->elastic;
+    const struct checkpoint *current = &elastic->checkpoints.current;
+    if (is_at_order(worker))
+        return take_part_in_order(worker);
+    if (current->blobs != NULL && current->step == worker->position.step)
+        return compare_with_checkpoint(core, worker, ORDER_DONE);
+    if (elastic_job_has_ended(elastic))
+        return ORDER_LOAD;
+    if (current->step > worker->position.step) /* other workers plan more steps */
+        return ORDER_DONE;
+    return placement_continues(elastic, worker->position) ? await_checkpoint(core, worker)
+                                                          : ORDER_CONTINUE;
+}
+
+static bool needs_copy(const struct elastic_job *elastic, const struct worker *worker)
+{
+    const struct checkpoint *current = &elastic->checkpoints.current;
+    if (current->blobs == NULL || worker->want == WANT_BEGIN)
+        return current->blobs == NULL;
+    if (current->step == worker->position.step)
+        return worker->state.non_finite < current->non_finite;
+    return current->step < worker->position.step && !elastic_job_has_ended(elastic);
+}
+
+/* An old checkpoint is of no use to a new worker while other workers are about to save a newer. */
+static bool has_state_for_newcomer(const struct core *core, const struct elastic_job *elastic)
+{
+    return elastic->checkpoints.current.blobs != NULL &&
+           (placement_continues_checkpoint(elastic) || elastic_job_has_ended(elastic) ||
+            !placement_has_worker(elastic, core->now_ms));
+}
+
+enum order saves_direct(struct core *core, struct worker *worker)
+{
+    switch (worker->want) {
+    case WANT_STATE:
+        return has_state_for_newcomer(core, worker->elastic) ? ORDER_LOAD : ORDER_CONTINUE;
+    case WANT_BEGIN:
+    case WANT_COPY:
+        return needs_copy(worker->elastic, worker) ? await_checkpoint(core, worker) : ORDER_DONE;
+    case WANT_RESULT:
+        return direct_to_result(core, worker);
+    default:
+        return direct_to_step(core, worker);
+    }
+}

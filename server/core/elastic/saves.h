@@ -1,0 +1,29 @@
+/* When an elastic job saves a checkpoint, and whose state that is.
+ *
+ * 1. The first worker that arrives at a step finds a checkpoint due, and the coordinator *orders*
+ *    it. A job has one order at a time.
+ * 2. Each worker reports the hash of its state. The first hash that two workers report wins. With
+ *    fewer than three workers, or after a timeout, any hash does. Fewer NaNs always win.
+ * 3. One worker with that hash uploads its state. Those that agree compute meanwhile. The others
+ *    wait, and then load the checkpoint.
+ * 4. The checkpoint is committed when its step has a mean, because then the state has given finite
+ *    gradients. A result, and the first checkpoint of a placement, are committed at once.
+ *
+ * The order lapses if its saver leaves or is unresponsive, or if no worker has the state any
+ * more. */
+#pragma once
+
+#include "core/elastic/elastic_job.h"
+
+/* Advances the order: lets it lapse, chooses its saver, or commits it. */
+void saves_review(struct core *core, struct elastic_job *elastic);
+
+/* What a waiting worker must do next, unless it wants work. May order a checkpoint. */
+enum order saves_direct(struct core *core, struct worker *worker);
+
+/* True while the checkpoint before this step is being chosen or uploaded. The step does not end
+ * meanwhile, so the saver does not fall behind. */
+bool saves_hold_step(const struct elastic_job *elastic, uint64_t step);
+
+/* The saver has listed checkpoints.pending. */
+void saves_note_list(struct elastic_job *elastic);
