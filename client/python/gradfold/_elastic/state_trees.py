@@ -102,7 +102,6 @@ class SavedState:
     Attributes:
         arrays: By name: the keys of the path, with dots. They may share memory with the state.
         are_bfloat16: The names of the arrays that have the bits of bfloat16.
-        replaced: The names of the arrays that a load cannot fill in place.
 
     Raises:
         TypeError: The state has something that cannot be saved.
@@ -111,7 +110,6 @@ class SavedState:
     def __init__(self, state: dict[Any, Tree], uncompared: Sequence[str] = ()):
         self.arrays: dict[str, NDArray[Any]] = {}
         self.are_bfloat16: set[str] = set()
-        self.replaced: list[str] = []
         compared = {key: tree for key, tree in state.items() if key not in uncompared}
         self.definition = json.dumps(self._add(compared, ()), separators=(",", ":"))
         if uncompared:
@@ -159,8 +157,6 @@ class SavedState:
         self.arrays[name] = np.asarray(array, order="C")
         if leaf_type.detail == "bfloat16":
             self.are_bfloat16.add(name)
-        if leaf_type.library not in ("numpy", "torch", "scalar", "number"):
-            self.replaced.append(name)
         return ["array", name, *leaf_type]
 
 
