@@ -144,9 +144,39 @@ static void an_array_keeps_its_blobs_when_others_change_or_move(void **state)
     packed_state_free(&second);
 }
 
+static void a_view_has_the_bytes_and_the_hash_of_a_copy(void **state)
+{
+    static const uint64_t sizes[] = {
+        0, 1, 4097, 65535, 65536, (1 << 20) + 1, 4 << 20, (9 << 20) + 3};
+    static uint16_t data[10 << 20]; /* has NaNs, as float16 */
+    struct packed_state copy = {0}, view = {0};
+    (void)state;
+    for (size_t i = 0; i < sizeof data / sizeof *data; i++)
+        data[i] = (uint16_t)(i % 65521);
+    for (size_t i = 1; i < sizeof sizes / sizeof *sizes; i++) {
+        const gf_array arrays[] = {
+            {.name = "a", .dtype = GF_F16, .shape = &sizes[i], .ndim = 1, .data = data},
+            {.name = "b", .dtype = GF_F16, .shape = &sizes[i - 1], .ndim = 1, .data = data + 1},
+        };
+        const gf_state unpacked = {arrays, 2, "tree"};
+        uint64_t offset = 0;
+        assert_int_equal(packed_state_copy(&copy, &unpacked, NULL), GF_OK);
+        assert_int_equal(packed_state_view(&view, &unpacked, NULL), GF_OK);
+        assert_int_equal(view.hash, copy.hash);
+        assert_int_equal(view.non_finite, copy.non_finite);
+        assert_int_equal(view.n_blobs, copy.n_blobs);
+        for (size_t k = 0; k < view.n_blobs; offset += view.blobs[k++].bytes)
+            assert_int_equal(memcmp(view.places[k], copy.data + offset, view.blobs[k].bytes), 0);
+        assert_int_equal(offset, copy.bytes);
+    }
+    packed_state_free(&copy);
+    packed_state_free(&view);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        cmocka_unit_test(a_view_has_the_bytes_and_the_hash_of_a_copy),
         cmocka_unit_test(only_the_whole_state_is_accepted),
         cmocka_unit_test(an_array_keeps_its_blobs_when_others_change_or_move),
         cmocka_unit_test(any_wrong_byte_is_refused_or_stays_in_bounds),

@@ -4,6 +4,7 @@
 
 #include "base/body_hash.h"
 #include "core/elastic/elastic_job.h"
+#include "core/elastic/placements.h"
 #include "core/rounds/partial_sums.h"
 #include "fixture.h"
 
@@ -14,6 +15,7 @@ enum {
     PIECE_WORDS_MAX = 2048,
     UPDATE_MS = 2,
     WAIT_MS = 1000,
+    PRESENCE_MS = 2000,
     TIME_MAX_MS = 600 * 1000
 };
 
@@ -89,12 +91,14 @@ static void on_action(struct rig *rig, const struct action *action)
         return;
     const struct reply *reply = action->reply;
     struct elastic_worker *w = &sim->workers[(reply->peer - rig->peers) % SIM_WORKERS];
-    const struct sim_mail mail = {true, reply->error, reply->claim};
+    const struct sim_mail mail = {true, reply->error, reply->claim, 0};
     if (reply->request == EVENT_PUSH) {
         w->verdict = mail;
     } else if (reply->request == EVENT_CLAIM && reply->request_id == w->claim_id) {
         require(sim, !w->order.has_come);
         w->order = mail;
+        if (reply->error.code == CODE_OK)
+            w->order.placement = training_of(sim)->placement.id;
     } else if (reply->request == EVENT_CLAIM) {
         require(sim, reply->claim.order == ORDER_CONTINUE);
     } else if (reply->request == EVENT_SAVE && reply->error.code == CODE_OK) {
@@ -151,6 +155,8 @@ static void check_what_a_new_worker_needs(struct elastic_sim *sim)
         require_ok(sim, &reply_of(&sim->rig, EVENT_PULL)->error);
         require(sim, sim->pulled.hash == name.hash && sim->pulled.bytes == name.bytes);
     }
+    if (!placement_continues_checkpoint(training_of(sim)))
+        return;
     for (uint64_t step = current->step; step < elastic_job_steps_done(training_of(sim)); step++)
         check_mean(sim, step);
 }
@@ -239,13 +245,19 @@ static void make_push(struct sim_send send, struct sim_push *push)
     push->tensors[0] = (struct contribution){.dtype = DTYPE_I32, .shape = &push->words, .ndim = 1};
 }
 
+static bool is_obsolete(const struct elastic_sim *sim, struct sim_send send)
+{
+    return send.assignment.microbatches > 0 && send.placement != training_of(sim)->placement.id;
+}
+
 static void end_send(struct elastic_sim *sim, struct elastic_worker *w)
 {
     const struct sim_send send = w->sends[0];
     const enum code code = w->verdict.error.code;
     memmove(w->sends, w->sends + 1, --w->n_sends * sizeof send);
     w->has_offered = false;
-    if (code == CODE_ALREADY_EXISTS || code == CODE_STALE_ROUND)
+    if (code == CODE_ALREADY_EXISTS || code == CODE_STALE_ROUND ||
+        (code != CODE_OK && is_obsolete(sim, send)))
         remove_sends(w, send.assignment);
     else
         require_ok(sim, &w->verdict.error);
@@ -287,11 +299,6 @@ static void run_sender(struct elastic_sim *sim, int i, double link_part)
 
 /* -- A worker claims and computes -- */
 
-static bool wants_checkpoint(const struct elastic_worker *w)
-{
-    return w->is_beginning || w->step == SIM_STEPS;
-}
-
 static void send_claim(struct elastic_sim *sim, int i)
 {
     struct elastic_worker *w = &sim->workers[i];
@@ -302,16 +309,17 @@ static void send_claim(struct elastic_sim *sim, int i)
         .job = "job",
         .name = "worker",
         .step = w->step,
-        .want = computes              ? WANT_NOTHING
-                : wants_checkpoint(w) ? WANT_CHECKPOINT
-                                      : WANT_WORK,
+        .lineage = w->lineage,
+        .placement = w->placement,
+        .want = (int)(computes ? WANT_NOTHING : w->want),
+        .state = {.is_known = w->has_hash, .hash = w->step + 1},
+        .presence_ms = PRESENCE_MS,
         .wait_ms = sends ? 20 + w->known_push_ms / 4 : WAIT_MS,
         .planned_steps = SIM_STEPS,
         .assignments = assignments,
         .is_computing = computes,
         .computing = w->computing,
         .microbatch_us = UINT64_C(1000) * w->known_microbatch_ms,
-        .microbatch_max_ms = w->known_microbatch_ms,
         .push_ms = w->known_push_ms,
         .busy_ms = computes ? left * w->known_microbatch_ms : UPDATE_MS,
         .quiet_ms = computes ? w->known_microbatch_ms : UPDATE_MS,
@@ -346,7 +354,7 @@ static void save_checkpoint(struct elastic_sim *sim, int i)
     rig_step(&sim->rig,
              (struct event){.kind = EVENT_SAVE, .peer = &sim->rig.peers[i], .save = &save});
     const struct error *error = &reply_of(&sim->rig, EVENT_SAVE)->error;
-    if (error->code == CODE_CONFLICT) /* a different worker has taken over */
+    if (error->code == CODE_STALE_ROUND) /* the order has lapsed */
         return;
     require_ok(sim, error);
     require(sim, sim->n_missing <= (w->step == 0 ? PIECES - 1 : PIECES - 2));
@@ -373,32 +381,94 @@ static void begin_share(struct elastic_sim *sim, struct elastic_worker *w,
     w->busy_until_ms = sim->rig.now_ms + w->microbatch_ms;
 }
 
+static void create_means(struct elastic_sim *sim)
+{
+    const struct elastic_job *elastic = training_of(sim);
+    static const uint32_t chunks[SIM_CHUNKS] = {1, 1, 2};
+    static const struct node_spec nodes[] = {
+        {"a", DTYPE_F32, gradient_shape, 1, .requires_grad = true},
+        {"b", DTYPE_F32, gradient_shape, 1, .requires_grad = true},
+        {"c", DTYPE_F32, gradient_shape, 1, .requires_grad = true},
+        {"loss", DTYPE_F64, gradient_shape, 0, .requires_grad = true, .is_loss = true}};
+    struct part_spec means = {.job = "job",
+                              .name = "",
+                              .is_elastic = true,
+                              .nodes = nodes,
+                              .n_nodes = LOSS + 1,
+                              .rules = rig_rules(sim->microbatches),
+                              .chunks = chunks,
+                              .n_chunks = SIM_CHUNKS};
+    means.rules.reduction = REDUCTION_MEAN;
+    means.rules.retain_rounds = sim->checkpoint_every + 1;
+    means.placement = (struct placement){.id = elastic->placement.id,
+                                         .run = elastic->part->uid,
+                                         .first_step = elastic->placement.base.step};
+    rig_forget(&sim->rig);
+    rig_create(&sim->rig, 0, &means);
+    require_ok(sim, &reply_of(&sim->rig, EVENT_CREATE_JOB)->error);
+    sim->steps_done = means.placement.first_step;
+}
+
+static void drop_work(struct elastic_worker *w, enum want next)
+{
+    w->assignment = (struct assignment){0, 0};
+    w->n_sends = w->has_offered;
+    w->has_hash = false;
+    w->want = next;
+}
+
+static void move_to(struct elastic_sim *sim, struct elastic_worker *w, struct state_position to)
+{
+    require(sim, to.step >= w->step);
+    w->step = to.step;
+    w->lineage = to.lineage;
+    w->busy_until_ms = sim->rig.now_ms + UPDATE_MS;
+    drop_work(w, to.step == SIM_STEPS ? WANT_RESULT : WANT_STEP);
+}
+
+static void start_step(struct elastic_sim *sim, struct elastic_worker *w)
+{
+    w->placement = w->order.placement;
+    w->want = WANT_WORK;
+    if (elastic_job_gradients(training_of(sim)) == NULL)
+        create_means(sim);
+}
+
 static void end_step(struct elastic_sim *sim, int i)
 {
     struct elastic_worker *w = &sim->workers[i];
-    const struct checkpoint *current = &training_of(sim)->checkpoints.current;
-    w->assignment = (struct assignment){0, 0};
-    w->n_sends = w->has_offered;
-    w->busy_until_ms = sim->rig.now_ms + UPDATE_MS;
-    require(sim, current->blobs != NULL);
-    if (w->step == SIM_STEPS) {
+    if (w->want == WANT_RESULT) {
         require(sim, sim_is_finished(sim));
         sim_kill(sim, i);
-        return;
+    } else if (w->want == WANT_BEGIN) {
+        w->want = WANT_STEP;
+    } else if (placement_continues(training_of(sim),
+                                   (struct state_position){w->step, w->lineage})) {
+        move_to(sim, w, (struct state_position){w->step + 1, w->placement});
+    } else { /* the mean is gone */
+        drop_work(w, WANT_RESUME);
     }
-    require(sim, w->is_beginning || w->step < elastic_job_steps_done(training_of(sim)));
-    w->step += !w->is_beginning;
-    w->is_beginning = false;
 }
 
 static void follow_order(struct elastic_sim *sim, int i)
 {
     struct elastic_worker *w = &sim->workers[i];
     const struct claim_answer answer = w->order.claim;
-    require_ok(sim, &w->order.error);
+    const struct checkpoint *current = &training_of(sim)->checkpoints.current;
     w->order.has_come = false;
     w->claim_id = 0;
-    if (answer.order == ORDER_COMPUTE)
+    if (w->order.error.code == CODE_NOT_FOUND && w->want == WANT_WORK) {
+        drop_work(w, WANT_RESUME);
+        return;
+    }
+    require_ok(sim, &w->order.error);
+    if (answer.order == ORDER_HASH)
+        w->has_hash = true;
+    else if (answer.order == ORDER_LOAD)
+        move_to(sim, w, (struct state_position){current->step, current->lineage});
+    else if (answer.order == ORDER_START)
+        start_step(sim, w);
+    else if (answer.order == ORDER_COMPUTE)
         begin_share(sim, w, answer.assignment);
     else if (answer.order == ORDER_SAVE)
         save_checkpoint(sim, i);
@@ -417,14 +487,15 @@ static void end_microbatch(struct elastic_sim *sim, struct elastic_worker *w)
     if (++w->computing < w->assignment.first + w->assignment.microbatches)
         return;
     for (uint32_t chunk = 0; chunk < SIM_CHUNKS; chunk++)
-        append_send(sim, w, (struct sim_send){w->step, w->assignment, chunk});
+        append_send(sim, w, (struct sim_send){w->step, w->assignment, chunk, w->placement});
     w->assignment = (struct assignment){0, 0};
 }
 
 static void run_worker(struct elastic_sim *sim, int i)
 {
     struct elastic_worker *w = &sim->workers[i];
-    if (w->claim_id == 0 && sim->rig.now_ms >= w->busy_until_ms) {
+    const bool is_saving = w->n_sends > 0 && w->sends[w->n_sends - 1].assignment.microbatches == 0;
+    if (w->claim_id == 0 && !is_saving && sim->rig.now_ms >= w->busy_until_ms) {
         if (w->assignment.microbatches > 0)
             end_microbatch(sim, w);
         send_claim(sim, i);
@@ -458,7 +529,8 @@ void sim_tick(struct elastic_sim *sim)
         run_sender(sim, i, sim->shares_link && n_senders > 1 ? 1.0 / n_senders : 1);
         run_worker(sim, i);
     }
-    while (sim->steps_done < elastic_job_steps_done(training_of(sim))) {
+    while (elastic_job_gradients(training_of(sim)) != NULL &&
+           sim->steps_done < elastic_job_steps_done(training_of(sim))) {
         check_mean(sim, sim->steps_done);
         check_what_a_new_worker_needs(sim);
         sim->done_ms[sim->steps_done++] = rig->now_ms;
@@ -475,11 +547,11 @@ void sim_join(struct elastic_sim *sim, int worker, uint32_t microbatch_ms, uint3
 {
     const struct checkpoint *current = &training_of(sim)->checkpoints.current;
     check_what_a_new_worker_needs(sim);
-    sim->workers[worker] = (struct elastic_worker){.microbatch_ms = microbatch_ms,
-                                                   .chunk_ms = chunk_ms,
-                                                   .is_alive = true,
-                                                   .is_beginning = true,
-                                                   .step = current->step};
+    sim->workers[worker] =
+        (struct elastic_worker){.microbatch_ms = microbatch_ms,
+                                .chunk_ms = chunk_ms,
+                                .is_alive = true,
+                                .want = current->blobs == NULL ? WANT_BEGIN : WANT_STATE};
 }
 
 /* The worker sends its push again, but gives up a checkpoint. */
@@ -504,35 +576,18 @@ void sim_kill(struct elastic_sim *sim, int worker)
     sim->workers[worker].is_alive = false;
 }
 
-static void create_parts(struct elastic_sim *sim)
+static void create_job(struct elastic_sim *sim)
 {
-    static const uint32_t chunks[SIM_CHUNKS] = {1, 1, 2};
-    static const struct node_spec nodes[] = {
-        {"a", DTYPE_F32, gradient_shape, 1, .requires_grad = true},
-        {"b", DTYPE_F32, gradient_shape, 1, .requires_grad = true},
-        {"c", DTYPE_F32, gradient_shape, 1, .requires_grad = true},
-        {"loss", DTYPE_F64, gradient_shape, 0, .requires_grad = true, .is_loss = true}};
-    const struct part_spec elastic = {
-        .job = "job",
-        .name = CHECKPOINT_PART,
-        .is_elastic = true,
-        .internal = true,
-        .rules = rig_rules(1),
-        .has_elastic_spec = true,
-        .elastic_spec = {sim->microbatches, sim->checkpoint_every, "", 0}};
-    struct part_spec means = {.job = "job",
-                              .name = "",
-                              .is_elastic = true,
-                              .nodes = nodes,
-                              .n_nodes = LOSS + 1,
-                              .rules = rig_rules(sim->microbatches),
-                              .chunks = chunks,
-                              .n_chunks = SIM_CHUNKS};
-    means.rules.reduction = REDUCTION_MEAN;
-    means.rules.retain_rounds = sim->checkpoint_every + 1;
+    const struct part_spec elastic = {.job = "job",
+                                      .name = CHECKPOINT_PART,
+                                      .is_elastic = true,
+                                      .internal = true,
+                                      .rules = rig_rules(1),
+                                      .has_elastic_spec = true,
+                                      .elastic_spec = {.microbatches = sim->microbatches,
+                                                       .checkpoint_every = sim->checkpoint_every,
+                                                       .settings = ""}};
     rig_create(&sim->rig, 0, &elastic);
-    require_ok(sim, &rig_last(&sim->rig)->error);
-    rig_create(&sim->rig, 0, &means);
     require_ok(sim, &rig_last(&sim->rig)->error);
 }
 
@@ -552,19 +607,12 @@ void sim_restart_server(struct elastic_sim *sim)
     for (int i = 0; i < SIM_WORKERS; i++)
         forget_connections(&sim->workers[i]);
     require(sim, (core_find_job(sim->rig.core, "job") != NULL) == has_begun);
-    create_parts(sim);
+    create_job(sim);
     if (!has_begun)
         return;
     require(sim, training_of(sim)->checkpoints.current.step == step);
     require(sim, training_of(sim)->planned_steps == planned_steps);
     require(sim, elastic_job_steps_done(training_of(sim)) == step);
-    sim->steps_done = step;
-    for (int i = 0; i < SIM_WORKERS; i++) { /* the means are gone: all resume from the checkpoint */
-        const struct elastic_worker before = sim->workers[i];
-        if (before.is_alive)
-            sim_join(sim, i, before.microbatch_ms, before.chunk_ms);
-        sim->workers[i].frozen_until_ms = before.frozen_until_ms;
-    }
     check_what_a_new_worker_needs(sim);
 }
 
@@ -581,7 +629,7 @@ void sim_begin(struct elastic_sim *sim, uint64_t seed, uint32_t microbatches,
     assert_true(rig_init(&sim->rig, &sim->config));
     sim->rig.now_ms = 1;
     sim->rig.watch = on_action;
-    create_parts(sim);
+    create_job(sim);
 }
 
 void sim_end(struct elastic_sim *sim)

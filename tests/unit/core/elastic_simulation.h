@@ -1,7 +1,7 @@
 /* An elastic job on the real core, with simulated workers. Time passes in milliseconds.
  *
  * Whatever happens, the simulation checks that each mean has the bits that an oracle computes, and
- * that a new worker could begin: the checkpoint is whole, and all later means are retained. */
+ * that the checkpoint is whole. A worker never loads a step before its own. */
 #pragma once
 
 #include "core_rig.h"
@@ -19,6 +19,7 @@ struct sim_send {
     uint64_t step;
     struct assignment assignment; /* empty for a blob */
     uint32_t index;               /* of the chunk or the blob */
+    uint64_t placement;
 };
 
 /* A reply that a worker has not read yet. */
@@ -26,6 +27,7 @@ struct sim_mail {
     bool has_come;
     struct error error;
     struct claim_answer claim;
+    uint64_t placement;
 };
 
 struct elastic_worker {
@@ -35,8 +37,9 @@ struct elastic_worker {
     uint64_t frozen_until_ms;
 
     bool is_alive;
-    bool is_beginning; /* the worker waits for the first checkpoint */
-    uint64_t step;
+    enum want want;
+    bool has_hash;
+    uint64_t step, lineage, placement;
     uint64_t claim_id; /* the claim that has no answer; 0: none */
     struct sim_mail order, verdict;
     struct assignment assignment; /* that the worker computes; empty: none */
