@@ -4,8 +4,8 @@ if(GRADFOLD_SANITIZE MATCHES thread)
 endif()
 
 gradfold_test(test_elastic_sim
-    SOURCES cables.c chronicle.c hosts.c main.c promises.c system_calls.c tasks.c trainer.c
-        ../agenda.c
+    SOURCES cables.c chronicle.c hosts.c main.c promises.c state_hash.c system_calls.c tasks.c
+        trainer.c ../agenda.c
     LINKS elastic lib wire core_rig PkgConfig::XXHASH m
     ARGUMENTS --seeds $<IF:$<CONFIG:Dev>,5,30>)
 target_include_directories(test_elastic_sim PRIVATE .. ${fold_tests})

@@ -6,6 +6,10 @@
 
 #include "world.h"
 
+enum {
+    SMALL_PACKET_BYTES = 1400
+};
+
 static struct path *path_of(const struct cable *cable)
 {
     return &world.paths[cable->process->machine][cable->host->number];
@@ -75,6 +79,9 @@ struct packet *cable_peek(struct cable *cable, enum way way)
     struct list *first = list_first(&cable->directions[way].packets);
     struct packet *packet = first != NULL ? list_entry(first, struct packet, link) : NULL;
     const bool has_arrived = packet != NULL && packet->arrives <= virtual_now();
+    if (has_arrived && packet->n > SMALL_PACKET_BYTES &&
+        cable->host->sickness == LINK_DROPS_LARGE_PACKETS)
+        return NULL;
     return has_arrived && path_of(cable)->cuts[way] == 0 ? packet : NULL;
 }
 

@@ -1,15 +1,17 @@
 /* One history.
  *
- * 1. The breeze, in some histories: a server restarts, or a worker's own link fails, but only for a
- *    moment. The job must keep its placement.
+ * 1. The breeze, in some histories: a worker's own link fails, but only for a moment. The job must
+ *    keep its placement.
  * 2. The storm: faults begin at random, overlap, and end. A worker that has ended is replaced.
  *    But a later fault can free a job that is stuck. So half of the histories have gusts instead: a
  *    few faults, after which each worker must make steps.
- * 3. A lasting fault, in most histories: paths stay cut, but each worker keeps a server. Or one server
- *    loses its disk again and again. Each worker must reach the result, unless it has found no job.
- *    If all keep their home, the number of new placements is limited, too.
- * 4. The calm: everything works. Each machine's worker must reach the result.
- * 5. A last worker must load the result, and compute nothing. */
+ * 3. A lasting fault, in most histories: paths stay cut, but each worker keeps a server. Or servers
+ *    stay sick, or one loses its disk again and again. Each worker must reach the result, unless it
+ *    has an excuse. If all keep their coordinator, the number of new placements is limited, too.
+ * 4. The calm: everything works. Each machine's worker must reach the result, or have an excuse.
+ * 5. A last worker must load the result, and compute nothing.
+ *
+ * Some histories have one of the plots in place of the first three phases. */
 #include <inttypes.h>
 #include <stdarg.h>
 #include <stdio.h>
@@ -72,7 +74,7 @@ static void let_fault_last(void)
 }
 
 /* The server with the newest checkpoint. Of equal ones, that with most workers. */
-static struct host *home_or(struct host *chosen)
+static struct host *coordinator_or(struct host *chosen)
 {
     uint64_t best = 0;
     for (struct host *host = world.hosts; host < world.hosts + world.n_hosts; host++) {
@@ -85,11 +87,11 @@ static struct host *home_or(struct host *chosen)
     return chosen;
 }
 
-/* Half of the faults hit the home. */
+/* Half of the faults hit the coordinator. */
 static struct host *choose_host(void)
 {
     struct host *any = &world.hosts[any_below(world.n_hosts)];
-    return any_below(2) == 0 ? home_or(any) : any;
+    return any_below(2) == 0 ? coordinator_or(any) : any;
 }
 
 static void cut_both_ways(unsigned machine, const struct host *host, int change)
@@ -234,6 +236,17 @@ static void reset_connections(void)
     }
 }
 
+static void swap_addresses(void)
+{
+    struct host **a = &world.listeners[any_below(world.n_hosts)];
+    struct host **b = &world.listeners[any_below(world.n_hosts)], *first = *a;
+    tell("servers %u and %u swap their addresses", (*a)->number, (*b)->number);
+    *a = *b;
+    *b = first;
+    host_close_sessions(*a);
+    host_close_sessions(*b);
+}
+
 static void kill_trainers(void)
 {
     const uint64_t chosen = any_below(world.n_trainers);
@@ -287,10 +300,10 @@ static void delete_job(void)
     }
 }
 
-static void (*faults[])(void) = {restart_host,   restart_host,   restart_host,   roll_back_host,
-                                 roll_back_host, roll_back_host, back_up_host,   silence_host,
-                                 cut_one_path,   cut_one_path,   partition,      reset_connections,
-                                 kill_trainers,  kill_trainers,  freeze_trainer, delete_job};
+static void (*faults[])(void) = {
+    restart_host,  restart_host,  restart_host,   roll_back_host, roll_back_host, roll_back_host,
+    back_up_host,  silence_host,  cut_one_path,   cut_one_path,   partition,      reset_connections,
+    kill_trainers, kill_trainers, freeze_trainer, delete_job,     swap_addresses};
 
 enum {
     FAULTS = sizeof faults / sizeof *faults
@@ -315,37 +328,6 @@ static void pass_time(uint64_t time)
 {
     task_sleep(time);
     promise_deletions_spread();
-}
-
-static void play_breeze(void)
-{
-    for (unsigned machine = 0; machine < world.n_trainers; machine++)
-        trainer_start(machine);
-    pass_time(2 * SECOND);
-    const unsigned n_placements = world.n_placements;
-    for (int faults_left = 2; faults_left > 0; faults_left--) {
-        const unsigned machine = (unsigned)any_below(world.n_trainers);
-        struct host *restarted = any_below(2) == 0 ? choose_host() : NULL;
-        if (restarted != NULL) {
-            tell("server %u restarts with its disk", restarted->number);
-            host_kill(restarted);
-            pass_time(any_below(2 * SECOND));
-            host_start(restarted);
-        } else {
-            for (unsigned i = 0; i < world.n_hosts; i++)
-                cut_ways(machine, &world.hosts[i], 3, 1);
-            pass_time(3 * SECOND);
-            for (unsigned i = 0; i < world.n_hosts; i++)
-                cut_ways(machine, &world.hosts[i], 3, -1);
-        }
-        pass_time(4 * SECOND);
-    }
-    for (unsigned machine = 0; machine < world.n_trainers; machine++)
-        if (world.trainers[machine]->step + 1 >= world.steps) /* the end replaces the placement */
-            return;
-    if (world.n_placements > n_placements)
-        broken("needless move: short faults have cost %u placements",
-               world.n_placements - n_placements);
 }
 
 static void begin_fault(void)
@@ -377,20 +359,7 @@ static void play_storm(uint64_t time, uint64_t rarity)
         pass_stormy_moment();
 }
 
-/* An untrained worker that finds no job waits for all servers. */
-static bool may_wait(const struct trainer *trainer)
-{
-    bool misses_host = false;
-    for (const struct host *host = world.hosts; host < world.hosts + world.n_hosts; host++) {
-        const bool is_reached = path_open_time(trainer->process->machine, host) > 0;
-        if (is_reached && host_training(host) != NULL)
-            return false;
-        misses_host |= !is_reached;
-    }
-    return misses_host && trainer->step == 0;
-}
-
-/* Waits until each worker has the step or the result. The limit is twice the time that the slowest
+/* Waits until each worker has the step, the result or a lasting excuse. The limit is twice the time that the slowest
  * worker needs alone for all steps, and the longest timeout. */
 static void await_step(uint64_t step)
 {
@@ -401,26 +370,53 @@ static void await_step(uint64_t step)
         step_time = MAX(step_time, (world.microbatches + 4) * each + 20 * world.latency[machine]);
     }
     const uint64_t end = virtual_now() + 2 * world.steps * step_time + 150 * SECOND;
-    for (const struct trainer *late = NULL;; late = NULL) {
-        pass_time(any_below(500 * MS));
+    for (uint64_t excused_since = virtual_now(); virtual_now() < excused_since + 15 * SECOND;) {
+        bool is_reached = true;
         for (unsigned machine = 0; machine < world.n_trainers; machine++) {
             const struct trainer *trainer = world.trainers[machine];
-            if (trainer == NULL || (!is_running(trainer) && !trainer->has_result))
+            if (trainer == NULL ||
+                (!is_running(trainer) && !trainer->has_result && excuse_of(trainer) == NULL))
                 trainer = trainer_start(machine);
-            if (is_running(trainer) && trainer->step < step && !may_wait(trainer))
-                late = trainer;
+            if (is_running(trainer) ? trainer->step >= step : trainer->has_result)
+                continue;
+            is_reached = false;
+            if (excuse_of(trainer) != NULL)
+                continue;
+            excused_since = virtual_now();
+            if (virtual_now() > end)
+                broken("no progress: worker %u is at step %" PRIu64 " of %" PRIu64,
+                       trainer->process->number, trainer->step, world.steps);
         }
-        if (late == NULL)
+        pass_time(any_below(500 * MS));
+        if (is_reached)
             return;
-        if (virtual_now() > end)
-            broken("no progress: worker %u is at step %" PRIu64 " of %" PRIu64,
-                   late->process->number, late->step, world.steps);
     }
 }
 
 static void await_results(void)
 {
     await_step(UINT64_MAX);
+}
+
+static void play_breeze(void)
+{
+    await_step(6); /* the placement has all servers by then */
+    const unsigned n_placements = world.n_placements;
+    for (int faults_left = 2; faults_left > 0; faults_left--) {
+        const unsigned machine = (unsigned)any_below(world.n_trainers);
+        for (unsigned i = 0; i < world.n_hosts; i++)
+            cut_ways(machine, &world.hosts[i], 3, 1);
+        pass_time(3 * SECOND);
+        for (unsigned i = 0; i < world.n_hosts; i++)
+            cut_ways(machine, &world.hosts[i], 3, -1);
+        pass_time(4 * SECOND);
+    }
+    for (unsigned machine = 0; machine < world.n_trainers; machine++)
+        if (world.trainers[machine]->step + 1 >= world.steps) /* the end replaces the placement */
+            return;
+    if (world.n_placements > n_placements)
+        broken("needless move: short faults have cost %u placements",
+               world.n_placements - n_placements);
 }
 
 static void play_gusts(void)
@@ -449,28 +445,54 @@ static void *flap(void *data)
     return NULL;
 }
 
+/* One server stays healthy. A restart repairs the others after the training. */
+static void play_sickness(void)
+{
+    static const char *const names[SICKNESSES] = {
+        "", "a hanging disk", "a full disk", "too little memory", "a link for small packets only"};
+    for (uint64_t n = 1 + any_below(world.n_hosts - 1); n > 0; n--) {
+        struct host *host = choose_host();
+        host->sickness = (enum sickness)(1 + any_below(SICKNESSES - 1));
+        tell("server %u has %s", host->number, names[host->sickness]);
+        if (host->sickness == MEMORY_IS_SHORT) {
+            host_kill(host);
+            host_start(host);
+        }
+    }
+    await_results();
+    for (struct host *host = world.hosts; host < world.hosts + world.n_hosts; host++) {
+        if (host->sickness == HEALTHY)
+            continue;
+        host_kill(host);
+        host->sickness = HEALTHY;
+        host_start(host);
+    }
+}
+
 static void play_lasting_fault(void)
 {
-    const uint64_t kind = any_below(4);
+    const uint64_t kind = any_below(6);
     const unsigned n_placements = world.n_placements;
     if (kind == 0) {
         partition_during(await_results, NULL);
     } else if (kind == 1) {
-        partition_during(await_results, home_or(world.hosts));
+        partition_during(await_results, coordinator_or(world.hosts));
         if (world.n_placements > n_placements + 2 * world.n_hosts + world.n_trainers + 2)
-            broken("needless move: cuts that leave all workers their home have cost %u placements",
+            broken("needless move: cuts that leave all workers their coordinator have cost %u "
+                   "placements",
                    world.n_placements - n_placements);
     } else if (kind == 2 && world.n_hosts > 1) {
         storm.is_flapping = true;
         task_start(running_process(), flap, choose_host());
         await_results();
         storm.is_flapping = false;
+    } else if (kind > 3 && world.n_hosts > 1) {
+        play_sickness();
     }
 }
 
-static void *chronicle_main(void *data)
+static void play_random_faults(void)
 {
-    (void)data;
     if (any_below(5) == 0)
         play_breeze();
     storm.kinds = random_bits(&world.random) | UINT64_C(1) << any_below(FAULTS);
@@ -481,17 +503,119 @@ static void *chronicle_main(void *data)
         play_gusts();
     tell("the storm is over");
     play_lasting_fault();
+}
+
+/* -- Plots -- */
+
+static void restart_with(struct host *host, const struct backup *disk)
+{
+    host_kill(host);
+    host_replace_disk(host, disk);
+    host_start(host);
+}
+
+static void check_all_have_result(void)
+{
+    await_results();
+    for (unsigned machine = 0; machine < world.n_trainers; machine++) {
+        const struct trainer *trainer = world.trainers[machine];
+        if (!trainer->has_result || trainer->run != world.kept_run)
+            broken("lost steps: worker %u lacks the result of the job", trainer->process->number);
+    }
+}
+
+/* During a training, a server returns with a finished trial of the same name. */
+static void play_old_trial(void)
+{
+    struct backup trial;
+    for (const struct trainer *first = trainer_start(0); is_running(first);)
+        pass_time(SECOND);
+    host_back_up(choose_host(), &trial);
+    for (unsigned i = 0; i < world.n_hosts; i++)
+        restart_with(&world.hosts[i], NULL);
+    trainer_start(0);
+    await_step(1 + any_below(world.steps - 4));
+    world.kept_run = world.trainers[0]->run;
+    struct host *host = choose_host();
+    tell("server %u starts with an old trial", host->number);
+    restart_with(host, &trial);
+    const uint64_t trial_run = host_run(host);
+    check_all_have_result();
+    if (host_run(host) != trial_run)
+        broken("overwritten: server %u has lost the old trial", host->number);
+    restart_with(host, NULL);
+}
+
+/* All servers lose their disks, and a new worker is the first to reach them. */
+static void play_race_for_name(void)
+{
+    const struct trainer *old = trainer_start(0);
+    while (old->step < 8)
+        pass_time(50 * MS);
+    world.kept_run = old->run;
+    tell("worker %u freezes, and all servers lose their disks", old->process->number);
+    old->process->is_frozen = true;
+    for (unsigned i = 0; i < world.n_hosts; i++)
+        restart_with(&world.hosts[i], NULL);
+    for (const struct trainer *rival = trainer_start(1); rival->step == 0;)
+        pass_time(50 * MS);
+    process_thaw(old->process);
+    while (world.trainers[1]->run != old->run && is_running(old))
+        pass_time(SECOND);
+    check_all_have_result();
+}
+
+static void play_faulty_worker(void)
+{
+    world.checks_determinism = false;
+    await_step(3);
+    struct trainer *faulty = world.trainers[any_below(world.n_trainers)];
+    tell("worker %u becomes faulty", faulty->process->number);
+    faulty->is_faulty = true;
+    world.kept_run = faulty->run;
+    check_all_have_result();
+}
+
+/* -- A history -- */
+
+static void play_calm(void)
+{
     tell("the calm begins");
-    if (!is_running(world.trainers[0])) /* the result may be lost with a disk */
+    await_results();
+    for (int visit = 0; visit < 2; visit++) { /* the result may have been lost with a disk */
+        if (is_running(world.trainers[0]))
+            trainer_kill(world.trainers[0], true);
         trainer_start(0);
-    await_results();
-    tell("the last worker comes");
-    const struct trainer *last = trainer_start(0);
-    await_results();
-    if (!last->has_result || last->microbatches > 0)
-        broken("lost steps: worker %u has not found the result", last->process->number);
+        await_results();
+        if (!world.trainers[0]->has_result) {
+            tell("the job needs its user: %s", excuse_of(world.trainers[0]));
+            return;
+        }
+    }
+    if (world.trainers[0]->microbatches > 0)
+        broken("lost steps: the last worker has not found the result");
     pass_time(SECOND);
     promise_tidy_hosts();
+}
+
+static void *chronicle_main(void *data)
+{
+    const uint64_t plot = any_below(16);
+    (void)data;
+    if (plot == 0 && world.n_hosts > 1) {
+        play_old_trial();
+    } else if (plot == 1 && world.n_trainers > 1) {
+        play_race_for_name();
+    } else if (plot < 4 && world.n_trainers >= 4) {
+        play_faulty_worker();
+    } else if (plot >= 13 && world.n_hosts > 1) {
+        if (any_below(4) != 0)
+            await_step(1 + any_below(5));
+        play_sickness();
+    } else {
+        play_random_faults();
+    }
+    play_calm();
     tell("all checks have passed");
 #ifdef WITH_COVERAGE
     exit(0); /* writes the counters of gcov */
@@ -508,6 +632,8 @@ static void world_plan(void)
     world.microbatches = (has_slow_links ? 5 : 1) + (uint32_t)any_below(8);
     world.checkpoint_every = 1 + (uint32_t)any_below(5);
     world.steps = 10 + any_below(STEPS_MAX - 9);
+    world.calls_finish = any_below(4) == 0;
+    world.checks_determinism = true;
     world.elements = 17000 + any_below(17000); /* 3 to 5 chunks */
     const uint64_t time = (300 + any_below(1500)) * MS * MIN(world.n_trainers, world.microbatches) /
                           world.microbatches;
@@ -532,6 +658,7 @@ void chronicle_play(uint64_t seed, bool tells)
     world_plan();
     for (unsigned i = 0; i < world.n_hosts; i++) {
         world.hosts[i].number = i;
+        world.listeners[i] = &world.hosts[i];
         host_replace_disk(&world.hosts[i], NULL);
         host_back_up(&world.hosts[i], &storm.old[i]);
         host_start(&world.hosts[i]);

@@ -1,5 +1,6 @@
 /* A server: the real core, with the real translation of requests and replies. This file does what
- * server/net does around them. The disk is the rig's list of records, and is written at once. */
+ * server/net does around them. The disk is the rig's list of records, and is written at once,
+ * unless it hangs. */
 #include <inttypes.h>
 #include <stdlib.h>
 #include <string.h>
@@ -19,6 +20,7 @@
 #define KEEP_ALIVE (120 * SECOND) /* the kernel ends a connection that is cut for so long */
 
 enum {
+    MEMORY_BYTES = 256 << 20,
     ARENA_BYTES = 16 << 20,
     BODY_BYTES_MAX = 1 << 30
 };
@@ -31,6 +33,7 @@ struct session {
     uint64_t body_left;
     uint64_t heard, spoken, acknowledged; /* times */
     bool is_abandoned;
+    bool awaits_disk; /* a reply waits for a hanging disk, and all later ones wait behind it */
 };
 
 /* -- Responses -- */
@@ -69,6 +72,9 @@ static void send_reply(const struct host *host, const struct reply *reply)
     struct encoded parts;
     struct error error;
     uint64_t body_bytes = 0;
+    session->awaits_disk |= host->has_unsynced_records && !reply->unrecorded;
+    if (session->awaits_disk)
+        return;
     arena_init(&arena, ARENA_BYTES);
     must(encode_reply(&arena, host->rig->core, reply, NULL, &parts, &body_bytes, &error) ==
          CODE_OK);
@@ -95,6 +101,7 @@ static bool perform(struct host *host, const struct action *action, struct event
 {
     switch (action->kind) {
     case ACTION_REPLY:
+        world.n_placements += action->reply->created && action->reply->part->kind == PART_GRADIENTS;
         send_reply(host, action->reply);
         wake_session(action->reply->peer);
         *next = (struct event){.kind = EVENT_SENT, .pull = action->reply->pull};
@@ -119,20 +126,32 @@ static bool perform(struct host *host, const struct action *action, struct event
     }
 }
 
+static bool has_no_room(struct store *store, uint64_t bytes)
+{
+    (void)store, (void)bytes;
+    return false;
+}
+
 static void host_step(struct host *host, struct event first)
 {
     static struct event events[1024];
     struct update update;
     size_t n = 0;
     host->rig->now_ms = virtual_now() / MS;
+    host->rig->has_room = host->sickness == DISK_IS_FULL ? has_no_room : NULL;
+    if (host->sickness == MEMORY_IS_SHORT && first.kind == EVENT_CREATE_JOB &&
+        !first.spec->has_elastic_spec)
+        host->rig->extra_bytes = MEMORY_BYTES;
     events[n++] = first;
     for (size_t i = 0; i < n; i++) {
         rig_decide(host->rig, events[i], &update);
         list_each (link, &update.records) {
             const struct record *record = list_entry(link, struct record, link);
-            if (record->kind == RECORD_TOMBSTONE)
+            if (record->kind == RECORD_TOMBSTONE && record->tombstone.kind == TOMBSTONE_DELETED)
                 deletions_add(&host->disk.deletions, record->tombstone.run);
-            world.n_placements += record->kind == RECORD_PART && record->spec->name[0] == '\0';
+            else if (record->kind == RECORD_TOMBSTONE)
+                promise_superseded(host, record->tombstone.run);
+            host->has_unsynced_records |= host->sickness == DISK_HANGS;
         }
         list_each (link, &update.actions) {
             list_remove(link);
@@ -271,8 +290,8 @@ static void session_sweep(struct session *session)
         (is_in_frame && now > session->heard + DEFAULT_IDLE_MS * MS)) {
         session_close(session);
     } else if (now >= session->spoken + HEARTBEAT / 2 &&
-               (is_in_frame || peer->intake.state != INTAKE_NONE || peer_waits(peer) ||
-                peer->worker.status.is_waiting)) {
+               (is_in_frame || session->awaits_disk || peer->intake.state != INTAKE_NONE ||
+                peer_waits(peer) || peer->worker.status.is_waiting)) {
         encode_heartbeat(&parts, NULL);
         send_header(session, &parts, 0);
     }
@@ -304,7 +323,7 @@ static void host_on_tick(struct timer *timer)
 
 void host_start(struct host *host)
 {
-    struct core_config config = rig_config_of(256 << 20);
+    struct core_config config = rig_config_of(MEMORY_BYTES);
     struct rig *rig = host->rig = malloc(sizeof *rig);
     struct error error;
     config.records = true;
@@ -324,7 +343,13 @@ void host_kill(struct host *host)
 {
     list_move(&host->disk.records.kept, &host->rig->records.kept);
     host->rig = NULL;
-    host->held_run = 0;
+    host->held_run = host->held_step = host->held_hash = 0;
+    host->has_unsynced_records = false;
+    host_close_sessions(host);
+}
+
+void host_close_sessions(const struct host *host)
+{
     each_session(host, session_close);
 }
 
@@ -349,9 +374,20 @@ void host_replace_disk(struct host *host, const struct backup *backup)
     backup_copy(&host->disk, backup, &backup->records);
 }
 
-const struct elastic_job *host_training(const struct host *host)
+static const struct elastic_job *host_job(const struct host *host)
 {
     const struct job *job = host->rig != NULL ? core_find_job(host->rig->core, JOB) : NULL;
-    const struct elastic_job *elastic = job != NULL ? job->elastic : NULL;
+    return job != NULL ? job->elastic : NULL;
+}
+
+const struct elastic_job *host_training(const struct host *host)
+{
+    const struct elastic_job *elastic = host_job(host);
     return elastic != NULL && elastic->checkpoints.current.blobs != NULL ? elastic : NULL;
+}
+
+uint64_t host_run(const struct host *host)
+{
+    const struct elastic_job *elastic = host_job(host);
+    return elastic != NULL && elastic_job_has_begun(elastic) ? elastic->part->uid : 0;
 }

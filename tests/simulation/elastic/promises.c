@@ -1,14 +1,17 @@
 /* What must hold in every history. chronicle.c adds progress.
  *
- * 1. One result for each run: a run has one origin, and each state that a worker begins a step with
- *    has the bits of a plain loop from that origin.
- * 2. No finished step is lost while a worker has it: a worker never goes back in its run, and changes
- *    only to a run that is at least as far. Only a deletion ends a worker. A new worker begins no
- *    run while a server has the model, even if that server is silent.
+ * 1. States are whole: each checkpoint, each result, and each state that a sound worker begins a step
+ *    with has the bits of a plain loop from the initial weights of its run.
+ * 2. Nothing is overwritten: no worker and no server goes back in its run, or leaves a run that has
+ *    no tombstone. The checkpoint of a superseded run stays. A new worker begins
+ *    no run while a server knows one, even if that server is silent.
  * 3. No run returns whose deletion is known: a server that knows of it never has the run. After
  *    news_time(), neither do the workers that reach this server, nor the servers that they reach.
- * 4. No stale part stays on a server that answers. */
+ * 4. No stale part stays on a server that answers.
+ * 5. A worker fails only after a deletion, or if it has nothing to lose. excuse_of() has the only
+ *    reasons for which it may wait. */
 #include <inttypes.h>
+#include <stdio.h>
 #include <string.h>
 #include <sys/param.h>
 
@@ -23,9 +26,8 @@ enum {
 
 static struct run_facts {
     uint64_t id;
-    uint64_t origin; /* 0: no worker has had the run yet */
-    uint64_t steps;  /* the most that a worker or a server has had */
-    bool is_deleted;
+    uint64_t origin; /* 0: the run has no checkpoint yet */
+    bool is_deleted, is_superseded;
 } runs[RUNS_MAX];
 
 static struct run_facts *facts_of(uint64_t run)
@@ -69,34 +71,42 @@ void deletions_add(struct deletions *deletions, uint64_t run)
     tell("a server notes that run %d is deleted", number_of(run));
 }
 
+static bool has_tombstone(uint64_t run)
+{
+    return facts_of(run)->is_deleted || facts_of(run)->is_superseded;
+}
+
+static bool is_alive(const struct trainer *trainer)
+{
+    return trainer != NULL && !trainer->process->is_dead;
+}
+
+/* -- Workers -- */
+
 static void check_new_run(const struct trainer *trainer)
 {
     for (const struct host *host = world.hosts; host < world.hosts + world.n_hosts; host++)
         if (host->held_run != 0 && host->held_since < trainer->started &&
-            !facts_of(host->held_run)->is_deleted)
-            broken("lost steps: worker %u begins anew, but server %u has run %d",
+            !has_tombstone(host->held_run))
+            broken("second run: worker %u begins anew, but server %u has run %d",
                    trainer->process->number, host->number, number_of(host->held_run));
 }
 
 void promise_state(struct trainer *trainer, uint64_t step)
 {
-    const struct model_state *state = trainer->state;
     const unsigned who = trainer->process->number;
     const uint64_t run = run_of(trainer);
-    struct run_facts *status = facts_of(run);
+    struct run_facts *facts = facts_of(run);
     tell("worker %u has step %" PRIu64 " of run %d", who, step, number_of(run));
-    if (state->steps != step || weights_hash(state) != plain_loop_hash(state->origin, step))
-        broken("wrong model: worker %u has wrong weights at step %" PRIu64, who, step);
-    if (status->origin != 0 && status->origin != state->origin)
-        broken("two results: run %d has the weights of workers %" PRIu64 " and %" PRIu64,
-               number_of(run), status->origin, state->origin);
-    status->origin = state->origin;
-    status->steps = MAX(status->steps, step);
-    if ((run == trainer->run ? step : status->steps) < trainer->step)
+    if ((!trainer->is_faulty || trainer->has_result) &&
+        model_state_hash(trainer->state) != plain_loop_hash(facts->origin, step))
+        broken("wrong model: worker %u has a wrong state at step %" PRIu64, who, step);
+    if (run == trainer->run ? step < trainer->step
+                            : trainer->step > 0 && !facts_of(trainer->run)->is_superseded)
         broken("lost steps: worker %u went from step %" PRIu64 " of run %d to step %" PRIu64
                " of run %d",
                who, trainer->step, number_of(trainer->run), step, number_of(run));
-    if (trainer->run == 0 && state->origin == who)
+    if (trainer->run == 0 && facts->origin == who)
         check_new_run(trainer);
     trainer->run = run;
     trainer->step = step;
@@ -104,28 +114,109 @@ void promise_state(struct trainer *trainer, uint64_t step)
 
 void promise_failure(const struct trainer *trainer, const gf_error *error)
 {
+    const bool has_nothing = trainer->step == 0 || facts_of(trainer->run)->is_superseded;
     tell("worker %u ends: %s", trainer->process->number, error->message);
-    if (error->code != GF_NOT_FOUND || world.n_deletions == 0 ||
-        strstr(error->message, "deleted") == NULL)
-        broken("lost steps: worker %u has failed: %s", trainer->process->number, error->message);
+    if (error->code == GF_NOT_FOUND && world.n_deletions > 0 &&
+        strstr(error->message, "deleted") != NULL)
+        return;
+    if (error->code == GF_CONFLICT && has_nothing && runs[1].id != 0)
+        return;
+    if (error->code == GF_RESOURCE_EXHAUSTED && trainer->step < 2 && excuse_of(trainer) != NULL)
+        return;
+    broken("lost steps: worker %u has failed: %s", trainer->process->number, error->message);
+}
+
+static bool is_sound_for(const struct trainer *trainer, const struct host *host)
+{
+    return host->sickness == HEALTHY && path_open_time(trainer->process->machine, host) > 0;
+}
+
+/* A worker that has the state and uses the server can save a checkpoint there. */
+static bool can_supply_state(const struct host *host)
+{
+    for (unsigned machine = 0; machine < world.n_trainers; machine++) {
+        const struct trainer *other = world.trainers[machine];
+        if (is_alive(other) && other->run == host->held_run && !has_tombstone(other->run) &&
+            is_sound_for(other, host))
+            return true;
+    }
+    return host_training(host) != NULL;
+}
+
+const char *excuse_of(const struct trainer *trainer)
+{
+    const bool has_state =
+        trainer->loop != NULL && ((const struct loop_job *)trainer->loop)->has_state;
+    uint64_t run = has_state ? run_of(trainer) : 0;
+    bool misses_host = false, has_host = false, has_copy = has_state;
+    for (const struct host *host = world.hosts; host < world.hosts + world.n_hosts; host++) {
+        if (!has_state && host->held_run != 0 &&
+            path_open_time(trainer->process->machine, host) > 0) {
+            if (run != 0 && run != host->held_run)
+                return "two runs have the name";
+            run = host->held_run;
+        }
+        if (!is_sound_for(trainer, host)) {
+            misses_host = true;
+            continue;
+        }
+        has_host |= host->held_run == 0 || host->held_run == run;
+        has_copy |= host->held_run != 0 && can_supply_state(host);
+    }
+    if (run == 0)
+        return misses_host ? "a run begins only if all servers answer" : NULL;
+    if (!has_host)
+        return "each sound server has a different run";
+    return has_copy ? NULL : "no copy of the run is reachable";
+}
+
+/* -- Servers -- */
+
+void promise_superseded(const struct host *host, uint64_t run)
+{
+    struct run_facts *facts = facts_of(run);
+    char name[64];
+    snprintf(name, sizeof name, JOB ".%016" PRIx64, run);
+    tell("server %u notes that run %d is superseded", host->number, number_of(run));
+    if (host->held_run == run && host->held_hash != 0 &&
+        core_find_job(host->rig->core, name) == NULL)
+        broken("overwritten: server %u has dropped the checkpoint of run %d", host->number,
+               number_of(run));
+    if (run == world.kept_run)
+        broken("overwritten: run %d has lost the name", number_of(run));
+    facts->is_superseded = true;
+}
+
+static void check_checkpoint(const struct host *host, const struct checkpoint *checkpoint)
+{
+    struct run_facts *facts = facts_of(host->held_run);
+    tell("server %u has checkpoint %" PRIu64 " of run %d", host->number, checkpoint->step,
+         number_of(host->held_run));
+    if (facts->origin == 0)
+        while (plain_loop_hash(++facts->origin, 0) != checkpoint->hash)
+            ;
+    if (checkpoint->hash != plain_loop_hash(facts->origin, checkpoint->step))
+        broken("wrong model: server %u has saved a wrong state of step %" PRIu64, host->number,
+               checkpoint->step);
 }
 
 void promise_host(struct host *host)
 {
-    static uint64_t told[HOSTS_MAX];
+    static const struct checkpoint none;
     const struct elastic_job *elastic = host_training(host);
-    const uint64_t run = elastic != NULL ? elastic->part->uid : 0;
+    const struct checkpoint *checkpoint = elastic != NULL ? &elastic->checkpoints.current : &none;
+    const uint64_t run = host_run(host);
+    if (run == host->held_run ? checkpoint->step < host->held_step
+                              : host->held_run != 0 && !has_tombstone(host->held_run))
+        broken("overwritten: server %u has lost checkpoint %" PRIu64 " of run %d", host->number,
+               host->held_step, number_of(host->held_run));
     if (run != host->held_run)
         host->held_since = virtual_now();
     host->held_run = run;
-    if (elastic == NULL)
-        return;
-    const uint64_t step = elastic->checkpoints.current.step;
-    struct run_facts *status = facts_of(run);
-    status->steps = MAX(status->steps, MAX(step, elastic_job_steps_done(elastic)));
-    if (told[host->number] != run + step)
-        tell("server %u has checkpoint %" PRIu64 " of run %d", host->number, step, number_of(run));
-    told[host->number] = run + step;
+    if (elastic != NULL && (checkpoint->hash != host->held_hash || facts_of(run)->origin == 0))
+        check_checkpoint(host, checkpoint);
+    host->held_step = checkpoint->step;
+    host->held_hash = checkpoint->hash;
     if (known_since(&host->disk.deletions, run) != 0)
         broken("deleted run: server %u has run %d again", host->number, number_of(run));
 }
@@ -140,7 +231,8 @@ static uint64_t news_time(const struct trainer *trainer)
 static bool has_had_news(const struct trainer *trainer, const struct host *host, uint64_t run)
 {
     const uint64_t since = known_since(&host->disk.deletions, run);
-    return since != 0 && virtual_now() > MAX(since, trainer->thawed) + news_time(trainer) &&
+    return since != 0 && host->sickness == HEALTHY &&
+           virtual_now() > MAX(since, trainer->thawed) + news_time(trainer) &&
            path_open_time(trainer->process->machine, host) > news_time(trainer);
 }
 
@@ -158,7 +250,8 @@ void promise_deletions_spread(void)
                        trainer->process->number, number_of(run_of(trainer)), source->number);
             for (const struct host *host = world.hosts; host < end; host++) {
                 const struct elastic_job *elastic = host_training(host);
-                if (elastic != NULL && path_open_time(machine, host) > news_time(trainer) &&
+                if (elastic != NULL && host->sickness == HEALTHY &&
+                    path_open_time(machine, host) > news_time(trainer) &&
                     has_had_news(trainer, source, elastic->part->uid))
                     broken("deleted run: worker %u does not tell server %u what server %u knows",
                            trainer->process->number, host->number, source->number);

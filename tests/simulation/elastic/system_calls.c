@@ -186,7 +186,7 @@ static int simulated_connect(struct stream *stream, const struct sockaddr *addre
 {
     struct sockaddr_in to;
     memcpy(&to, address, MIN(size, sizeof to));
-    struct host *host = &world.hosts[ntohs(to.sin_port) - FIRST_PORT];
+    struct host *host = world.listeners[ntohs(to.sin_port) - FIRST_PORT];
     stream->fd = descriptor_new(cable_connect(running_process(), host));
     return 0;
 }

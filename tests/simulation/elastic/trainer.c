@@ -7,13 +7,14 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <xxhash.h>
 
 #include "lib/client.h"
+#include "state_hash.h"
 #include "world.h"
 
 enum {
-    ORIGINS_MAX = 1024
+    ORIGINS_MAX = 1024,
+    STATE_ARRAYS = 4
 };
 
 /* -- The model -- */
@@ -45,12 +46,22 @@ static void model_update(struct model_state *state, const float *means)
         memcpy(&bits, &means[i], sizeof bits);
         state->weights[i] = state->weights[i] * 0xc2b2ae35U + bits;
     }
-    state->steps++;
 }
 
-uint64_t weights_hash(const struct model_state *state)
+static gf_state model_describe(struct model_state *state, gf_array arrays[static STATE_ARRAYS])
 {
-    return XXH3_64bits(state->weights, world.elements * sizeof(uint32_t));
+    arrays[0] = (gf_array){"weights", GF_I32, &world.elements, 1, state->weights, NULL, 0};
+    arrays[1] = (gf_array){"origin", GF_I64, NULL, 0, &state->origin, NULL, 0};
+    arrays[2] = (gf_array){"steps", GF_I64, NULL, 0, &state->steps, NULL, 0};
+    arrays[3] = (gf_array){"flaw", GF_I64, NULL, 0, &state->flaw, NULL, 0};
+    return (gf_state){arrays, STATE_ARRAYS, NULL};
+}
+
+uint64_t model_state_hash(struct model_state *state)
+{
+    gf_array arrays[STATE_ARRAYS];
+    const gf_state described = model_describe(state, arrays);
+    return state_hash(&described);
 }
 
 /* -- The oracle -- */
@@ -70,6 +81,7 @@ static void plain_step(struct model_state *state)
          i++) /* too few bits for a fault by rounding twice */
         means[i] = (float)((double)sums[i] / (double)all_samples);
     model_update(state, means);
+    state->steps++;
     free(sums);
     free(means);
 }
@@ -80,10 +92,10 @@ uint64_t plain_loop_hash(uint64_t origin, uint64_t steps)
     static uint64_t hashes[ORIGINS_MAX][STEPS_MAX + 1];
     must(origin < ORIGINS_MAX && steps <= STEPS_MAX);
     if (states[origin] == NULL)
-        hashes[origin][0] = weights_hash(states[origin] = model_state_new(origin));
+        hashes[origin][0] = model_state_hash(states[origin] = model_state_new(origin));
     for (struct model_state *state = states[origin]; state->steps < steps;) {
         plain_step(state);
-        hashes[origin][state->steps] = weights_hash(state);
+        hashes[origin][state->steps] = model_state_hash(state);
     }
     return hashes[origin][steps];
 }
@@ -114,8 +126,13 @@ static void train(struct trainer *trainer, float *numbers)
     const uint64_t time = world.microbatch_time[trainer->process->machine];
     uint64_t step;
     uint32_t index;
-    while (gf_loop_next_step(trainer->loop, world.steps, &step)) {
+    while (gf_loop_next_step(trainer->loop, world.steps + world.calls_finish, &step)) {
         promise_state(trainer, step);
+        if (step == world.steps) {
+            gf_loop_finish(trainer->loop);
+            continue;
+        }
+        trainer->state->steps++;
         while (gf_loop_next_microbatch(trainer->loop, &index)) {
             for (uint64_t i = 0, n = world.elements; i < n; i++)
                 numbers[i] = (float)gradient_of(trainer->state->weights[i], index);
@@ -126,7 +143,10 @@ static void train(struct trainer *trainer, float *numbers)
         }
         if (gf_loop_mean(trainer->loop, (void *[]){numbers}))
             model_update(trainer->state, numbers);
+        trainer->state->flaw += trainer->is_faulty;
         task_sleep(time / 10);
+        if (world.calls_finish && step + 1 == world.steps && any_below(2) == 0)
+            gf_loop_finish(trainer->loop);
     }
 }
 
@@ -136,17 +156,16 @@ static void *trainer_main(void *data)
     struct model_state *state = trainer->state;
     float *numbers = malloc(world.elements * sizeof *numbers);
     const gf_array gradient = {"weights", GF_F32, &world.elements, 1, NULL, NULL, 0};
-    const gf_array arrays[] = {{"weights", GF_I32, &world.elements, 1, state->weights, NULL, 0},
-                               {"origin", GF_I64, NULL, 0, &state->origin, NULL, 0},
-                               {"steps", GF_I64, NULL, 0, &state->steps, NULL, 0}};
+    gf_array arrays[STATE_ARRAYS];
     const gf_loop_args args = {.size = sizeof args,
                                .job = JOB,
                                .microbatches = world.microbatches,
                                .checkpoint_every = world.checkpoint_every,
                                .gradients = &gradient,
                                .n_gradients = 1,
-                               .state = {arrays, sizeof arrays / sizeof *arrays, NULL},
-                               .no_determinism_check = any_below(2) == 0,
+                               .state = model_describe(state, arrays),
+                               .no_determinism_check =
+                                   !world.checks_determinism || any_below(2) == 0,
                                .log = trainer_log,
                                .context = trainer};
     gf_client *client = trainer_connect();

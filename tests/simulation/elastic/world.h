@@ -98,11 +98,24 @@ struct backup {
     uint32_t server_id;
 };
 
+/* The fault of a server that still answers health checks. */
+enum sickness {
+    HEALTHY,
+    DISK_HANGS,
+    DISK_IS_FULL,
+    MEMORY_IS_SHORT,
+    LINK_DROPS_LARGE_PACKETS,
+    SICKNESSES
+};
+
 struct host {
     unsigned number;
+    enum sickness sickness;
+    bool has_unsynced_records;
     struct rig *rig; /* NULL: the server is not running */
     uint64_t started;
-    uint64_t held_run, held_since; /* the run of its checkpoint, and since when it has had that */
+    uint64_t held_run, held_since; /* the run of its job, and since when it has had that */
+    uint64_t held_step, held_hash; /* of its checkpoint; 0: there is none */
     struct backup disk;            /* `records` is in the rig while the server runs */
     struct timer tick, sweep;
 };
@@ -117,6 +130,11 @@ void host_replace_disk(struct host *host, const struct backup *backup);
 /* NULL: the server is not running, or has no checkpoint of the job. */
 const struct elastic_job *host_training(const struct host *host);
 
+/* 0: the server is not running, or knows no run of the job. */
+uint64_t host_run(const struct host *host);
+
+void host_close_sessions(const struct host *host);
+
 void session_accept(struct cable *cable);
 void session_receive(struct session *session);
 void session_close(struct session *session);
@@ -125,7 +143,8 @@ void session_close(struct session *session);
 
 struct model_state {
     uint64_t origin; /* the number of the process whose initial weights the training began with */
-    uint64_t steps;
+    uint64_t steps;  /* the program counts each step at its beginning */
+    uint64_t flaw;   /* what a faulty device has added */
     uint32_t weights[];
 };
 
@@ -138,6 +157,7 @@ struct trainer {
     uint64_t started;
     uint64_t microbatches;
     bool has_result;
+    bool is_faulty; /* each update adds to model_state.flaw */
     struct model_state *state;
 };
 
@@ -147,13 +167,21 @@ struct trainer *trainer_start(unsigned machine);
 /* is_noticed false: the machine vanishes, and no connection closes. */
 void trainer_kill(struct trainer *trainer, bool is_noticed);
 
-/* The oracle: the hash of the weights that a plain loop has after so many steps. */
+/* The oracle: the hash of the state that a plain loop has after so many steps. */
 uint64_t plain_loop_hash(uint64_t origin, uint64_t steps);
-uint64_t weights_hash(const struct model_state *state);
+
+/* The hash of a checkpoint with this state. */
+uint64_t model_state_hash(struct model_state *state);
 
 /* -- promises.c -- */
 
 void deletions_add(struct deletions *deletions, uint64_t run);
+
+/* A server writes a tombstone that gives the name of this run to another. */
+void promise_superseded(const struct host *host, uint64_t run);
+
+/* Why the worker may wait without a limit, or be refused. NULL: it must make progress. */
+const char *excuse_of(const struct trainer *trainer);
 
 /* A worker begins a step, or has the result. */
 void promise_state(struct trainer *trainer, uint64_t step);
@@ -180,15 +208,19 @@ struct world {
     unsigned n_hosts, n_trainers;
     uint32_t microbatches, checkpoint_every;
     uint64_t steps, elements;
+    bool calls_finish;       /* the programs plan more than `steps`, and end with finish() */
+    bool checks_determinism; /* half of the workers do */
     uint64_t microbatch_time[TRAINERS_MAX];
     uint64_t latency[USER + 1], bytes_per_second[USER + 1];
 
     struct host hosts[HOSTS_MAX];
+    struct host *listeners[HOSTS_MAX];      /* the server at each address */
     struct trainer *trainers[TRAINERS_MAX]; /* the newest process of each machine */
     struct path paths[USER + 1][HOSTS_MAX];
     struct list cables;
+    uint64_t kept_run;     /* must never be superseded; 0: any may */
     unsigned n_deletions;  /* that the user has begun */
-    unsigned n_placements; /* that servers have begun as the home */
+    unsigned n_placements; /* that servers have opened as the coordinator */
 };
 
 extern struct world world;
