@@ -47,6 +47,7 @@ struct core {
     uint64_t n_segments;
     uint64_t segments_made;
     uint64_t parts_made;
+    uint64_t placements_made;
 
     struct list records;     /* struct record.link, of this step */
     struct update restoring; /* actions of folds before the first step */

@@ -19,26 +19,29 @@ class RawTraining:
     def __init__(self, server, job, microbatches=4, planned_steps=1000):
         self.server, self.job = server, job
         self.microbatches, self.planned_steps = microbatches, planned_steps
-        self.step = 0
+        self.step = self.placement = 0
         self.connections = []
         self.numbers = itertools.count(1)
         creator = self.connect()
         training = new("ElasticSpec", microbatches=microbatches, checkpoint_every=16)
-        parts = [
-            dict(part="checkpoint", internal=True, world_size=1, elastic_spec=training),
-            dict(
-                nodes=[wire.node(F32, [1]), wire.node(F64, [], loss=True, auxiliary=True)],
-                chunks=[2],
-                world_size=microbatches,
-                reduction=wire.MEAN,
-                retain_rounds=17,
-            ),
-        ]
-        for fields in parts:
-            spec = new("JobSpec", name=job, elastic=True, **fields)
-            succeed(creator.call("create_job", spec=spec))
-        self.save(creator)
+        self.create(creator, part="checkpoint", internal=True, world_size=1, elastic_spec=training)
+        self.save(creator, wire.WANT_BEGIN)
+        placement = self.claim(creator, wire.WANT_RESUME).result.placement
+        self.placement = placement.id
+        self.create(
+            creator,
+            nodes=[wire.node(F32, [1]), wire.node(F64, [], loss=True, auxiliary=True)],
+            chunks=[2],
+            world_size=microbatches,
+            reduction=wire.MEAN,
+            retain_rounds=17,
+            placement=placement,
+        )
         creator.close()
+
+    def create(self, worker, **fields):
+        spec = new("JobSpec", name=self.job, elastic=True, **fields)
+        succeed(worker.call("create_job", spec=spec))
 
     def connect(self):
         self.connections.append(self.server.connect())
@@ -55,6 +58,9 @@ class RawTraining:
             job=self.job,
             step=self.step,
             want=want,
+            lineage=self.placement if self.step else 0,
+            placement=self.placement,
+            presence_ms=60_000,
             planned_steps=self.planned_steps,
             **fields,
         )
@@ -67,17 +73,17 @@ class RawTraining:
         self.claim(worker, assignments=[share], computing=microbatch, **fields)
         return worker
 
-    def save(self, worker):
+    def save(self, worker, want=wire.WANT_RESULT, **fields):
         """Saves a checkpoint of the open step, with one piece."""
         contribution, data = tensor(0, [next(self.numbers)], I32)
         piece = new("Blob", hash=xxh3_64_intdigest(data), check=1, bytes=len(data))
-        self.claim(worker, wire.WANT_CHECKPOINT, wait_ms=10_000)
+        self.claim(worker, want, state_hash=1, wait_ms=10_000, **fields)
         succeed(worker.call("save", job=self.job, step=self.step, hash=1, blobs=[piece]))
         message, body = push_message(
             self.job, [(contribution, data)], sequence=0, part="checkpoint", blob=piece
         )
         succeed(worker.call("push", message, body))
-        self.claim(worker, wire.WANT_CHECKPOINT, wait_ms=10_000)
+        self.claim(worker, want, state_hash=1, wait_ms=10_000, **fields)
 
     def push(self, worker, first, microbatches, loss=None, gradient=0.0, skipped=0):
         """Pushes a share of the open step, and returns the reply. loss: that of each micro-batch"""

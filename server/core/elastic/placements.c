@@ -149,9 +149,11 @@ bool placement_plan(const struct core *core, const struct worker *asker,
     const bool is_needed = needs_new_placement(asker, claim, core->now_ms);
     if (!is_needed && !may_grow(asker, core->now_ms))
         return false;
-    *next = (struct coordination){
-        .id = XXH3_64bits_withSeed(&core->steps, sizeof core->steps, core->config.uid_seed) | 1,
-        .base = most_recent_position(asker, core->now_ms)};
+    *next = (struct coordination){.id = XXH3_64bits_withSeed(&core->placements_made,
+                                                             sizeof core->placements_made,
+                                                             core->config.uid_seed) |
+                                        1,
+                                  .base = most_recent_position(asker, core->now_ms)};
     next->dropped_steps =
         left_of(most(elastic_job_steps_done(elastic), elastic->saved_step), next->base.step);
     choose_servers(asker, claim->chunks, core->now_ms, next);

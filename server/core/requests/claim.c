@@ -376,6 +376,7 @@ static void update_placement(struct core *core, struct update *update, struct wo
     if (means != NULL)
         remove_part_in_use(core, update, means, "the placement has been replaced");
     elastic->placement = next;
+    core->placements_made++;
     for (size_t i = 0; i < elastic->n_workers; i++) {
         struct worker_status *status = elastic->workers[i];
         status->n_assignments = 0;

@@ -92,6 +92,7 @@ static bool may_abandon(struct core *core, struct update *update, const struct e
     if (worker->elastic == elastic)
         worker_dismiss(core, update, worker);
     return elastic->n_workers == 0 && !elastic_job_is_finished(elastic) &&
+           elastic->checkpoints.current.step <= LIMIT_ABANDONED_STEPS &&
            most(elastic_job_steps_done(elastic), elastic->saved_step) <= LIMIT_ABANDONED_STEPS;
 }
 

@@ -7,6 +7,7 @@ import re
 
 import pytest
 import wire
+from case import push_message, tensor
 from raw_training import RawTraining, succeed
 from server import Server, wait_until
 from small_disk import SmallDisk
@@ -99,11 +100,13 @@ class ElasticStatus(Case):
         disk = SmallDisk("tmpfs", "24M")
         self.addCleanup(disk.close)
         self.use_server(disk.enter(Server("--state-dir", disk.state_dir)))
-        training = self.start(microbatches=60_000)
-        worker = training.compute(59_999)
+        training = self.start()
+        worker = training.compute(0)
+        plain = self.create([node("a", "f32", [1])])
         disk.fill()
         self.addCleanup(disk.free)
-        refusals = (training.push(worker, first, 1).code != wire.OK for first in range(59_999))
+        pushes = (push_message(plain, [tensor(0, [1])], sequence=i) for i in range(60_000))
+        refusals = (worker.call("push", *push).code != wire.OK for push in pushes)
         self.assertTrue(any(refusals))
         self.until_status(r"no progress for .*\n.*: the state directory of the server is full")
         self.assertIn("\ngradfoldd_state_full 1\n", self.server.http("/metrics"))
@@ -120,15 +123,14 @@ class ElasticStatus(Case):
             ):
                 training = self.start(planned_steps=planned_steps)
                 training.train(3)
-                training.claim(training.connect(), finish=finish)
                 if is_saved:
-                    training.save(training.connect())
+                    training.save(training.connect(), finish=finish)
                 training.close()
-                states[self.job] = state
+                states[self.job] = state, 3 if is_saved else 0
                 self.until_status(rf"step 3 of .*  {state}")
         self.use_server(Server(*options))
-        for self.job, state in states.items():
-            self.assertRegex(self.output("status", self.job), rf"step 3 of .*  {state}")
+        for self.job, (state, step) in states.items():
+            self.assertRegex(self.output("status", self.job), rf"step {step} of .*  {state}")
             self.expect_metrics(finished=state == "finished")
 
     @pytest.mark.exhaustive

@@ -1,4 +1,4 @@
-# Tests claims.c, shares.c, checkpoint.c, blob_pushes.c, training.c, placements.c.
+# Tests claim.c, saves.c, placements.c, presence.c, health_check.c, checkpoint.c, elastic_job.c.
 """The requests of elastic jobs. tests/unit/core/test_elastic.c tests scheduling and faults."""
 
 import math
@@ -48,17 +48,43 @@ class ElasticCase(ServerCase):
         self.create_parts()
 
     def create_parts(self):
-        for spec in (training_spec(self.job), means_spec(self.job)):
-            self.expect(self.conn.call("create_job", spec=spec), OK)
+        """Creates the job as a worker of run 7 does after a failover."""
+        self.register(run=7)
+        self.open_placement()
 
-    def claim(self, step, want=wire.WANT_WORK, conn=None, **fields):
-        fields.setdefault("wait_ms", LONG_MS)
-        reply = (conn or self.conn).call("claim", job=self.job, step=step, want=want, **fields)
-        return self.expect(reply, OK).result
+    def register(self, code=OK, conn=None, **fields):
+        self.placement = new("Placement")
+        reply = (conn or self.conn).call("create_job", spec=training_spec(self.job), **fields)
+        self.expect(reply, code)
 
-    def list_blobs(self, step, state):
+    def open_placement(self, step=0, **fields):
+        result = self.claim(step, wire.WANT_RESUME, **fields)
+        self.assertEqual(result.order, wire.START)
+        self.placement = result.placement
+        spec = means_spec(self.job, placement=self.placement)
+        self.expect(self.conn.call("create_job", spec=spec), OK)
+
+    def send_claim(self, step, want=wire.WANT_WORK, conn=None, **changes):
+        fields = {
+            "job": self.job,
+            "wait_ms": LONG_MS,
+            "presence_ms": LONG_MS,
+            "placement": self.placement.id,
+            "lineage": self.placement.id if step > self.placement.first_step else 0,
+        }
+        return (conn or self.conn).send("claim", step=step, want=want, **fields | changes)
+
+    def claim(self, step, want=wire.WANT_WORK, conn=None, code=OK, **fields):
+        request = self.send_claim(step, want, conn, **fields)
+        return self.expect((conn or self.conn).wait(request), code).result
+
+    def order(self, step, want, conn=None, **fields):
+        """Returns the order for a claim that does not wait."""
+        return self.claim(step, want, conn, wait_ms=0, **fields).order
+
+    def list_blobs(self, step, state, want=wire.WANT_RESULT):
         """Returns the indices of the blobs that the server lacks."""
-        self.assertEqual(self.claim(step, wire.WANT_CHECKPOINT).order, wire.SAVE)
+        self.assertEqual(self.claim(step, want, state_hash=step + 1).order, wire.SAVE)
         blobs = [blob_of(data) for data in state]
         reply = self.conn.call("save", job=self.job, step=step, hash=step + 1, blobs=blobs)
         return list(self.expect(reply, OK).result.missing)
@@ -67,11 +93,11 @@ class ElasticCase(ServerCase):
         tensors = [tensor(0, dtype=I32, data=data)]
         return self.push(self.job, tensors, code, part="checkpoint", blob=blob or blob_of(data))
 
-    def save(self, step, state=(b"1234",), **fields):
-        missing = self.list_blobs(step, state)
+    def save(self, step, state=(b"1234",), want=wire.WANT_RESULT, **fields):
+        missing = self.list_blobs(step, state, want)
         for index in missing:
             self.push_blob(state[index])
-        self.assertEqual(self.claim(step, wire.WANT_CHECKPOINT, **fields).order, wire.DONE)
+        self.assertEqual(self.claim(step, want, state_hash=step + 1, **fields).order, wire.DONE)
         return missing
 
     def load(self):
@@ -106,9 +132,7 @@ class Steps(ElasticCase):
         self.assertEqual(self.claim(0, assignments=[assignment(0, 1)]).assignment.first, 1)
 
         held = [assignment(0, 1), assignment(1, 3)]
-        waiting = self.conn.send(
-            "claim", job=self.job, want=wire.WANT_WORK, wait_ms=LONG_MS, assignments=held
-        )
+        waiting = self.send_claim(0, assignments=held)
         self.push_chunk(0, 0, 1, 0, [2**-20, 1], weight=5)
         self.push_chunk(0, 1, 3, 0, [1, -(2**32), 3], high_components=1)
         early = self.pull(self.job, [0], wait_ms=LONG_MS)
@@ -132,24 +156,9 @@ class Steps(ElasticCase):
         again = self.claim(0).assignment
         self.assertEqual((again.first, again.microbatches), (1, 2))
 
-    def test_no_step_retires_a_mean_that_the_checkpoint_needs(self):
-        self.push_chunk(0, 0, 4, 0, code=wire.NOT_FOUND)
-        self.save(0)
-        for step in range(3):
-            self.run_step(step)
-        self.push_chunk(3, 0, 4, 0, code=wire.FUTURE_ROUND)
-        self.save(2)
-        self.run_step(3)
-
     def test_a_waiting_claim_ends_with_its_job(self):
         self.save(0)
-        waiting = self.conn.send(
-            "claim",
-            job=self.job,
-            want=wire.WANT_WORK,
-            wait_ms=LONG_MS,
-            assignments=[assignment(0, 4)],
-        )
+        waiting = self.send_claim(0, assignments=[assignment(0, 4)])
         self.expect(self.conn.call("delete_job", job=self.job), OK)
         self.expect(self.conn.wait(waiting), wire.NOT_FOUND, "cannot claim work")
 
@@ -229,11 +238,13 @@ class BadInput(ElasticCase):
         self.assertNotIn(job, self.conn.call("list_jobs").result.jobs)
 
     def test_wrong_means_leave_room_for_the_right_ones(self):
-        job = self.name()
-        self.expect(self.conn.call("create_job", spec=training_spec(job)), OK)
+        self.job = self.name()
+        self.register(run=7)
+        self.placement = self.claim(0, wire.WANT_RESUME).placement
 
-        def create(**changes):
-            return self.conn.call("create_job", spec=means_spec(job, **changes))
+        def create(placement=self.placement, **changes):
+            spec = means_spec(self.job, placement=placement, **changes)
+            return self.conn.call("create_job", spec=spec)
 
         for changes, words in (
             ({"elastic": False}, "exact sum"),
@@ -250,21 +261,21 @@ class BadInput(ElasticCase):
         ):
             self.expect(create(**changes), wire.INVALID_ARGUMENT, words)
         self.expect(create(chunks=[3] + [0] * 1024), wire.RESOURCE_EXHAUSTED, "1025 chunks")
-        self.expect(create(elastic=False, chunks=[]), wire.ALREADY_EXISTS, "an elastic job has")
-        run = self.conn.call("load", job=job, health_check=new("HealthCheck")).result.job_id
-        for stale in ({"run": run ^ 1}, {"run": run, "first_step": 1}):
-            reply = create(placement=new("Placement", id=1, **stale))
+        self.expect(
+            create(None, elastic=False, chunks=[]), wire.ALREADY_EXISTS, "an elastic job has"
+        )
+        for stale in ({"run": 8}, {"first_step": 1}, {"id": 2}):
+            reply = create(new("Placement", **{"id": self.placement.id, "run": 7} | stale))
             self.expect(reply, wire.NOT_FOUND, "has been replaced")
-        reply = self.conn.call("claim", job=job, want=wire.WANT_WORK)
-        self.expect(reply, wire.NOT_FOUND, "no part for its gradients")
+        self.claim(0, code=wire.NOT_FOUND)
         self.expect(create(quorum=4), OK)
 
     def test_claims_and_lists(self):
-        recovery = {"run": 7, "state_hash": 1, "want": wire.WANT_CHECKPOINT}
         computing = {"assignments": [assignment(0, 1)], "computing": 0}
         for fields, code, words in (
             ({"want": None}, wire.INVALID_ARGUMENT, "`want`"),
-            ({"step": 1}, wire.FUTURE_ROUND, "step 1 has not begun"),
+            ({"step": 1}, wire.NOT_FOUND, "not on the placement"),
+            ({"lineage": 2}, wire.NOT_FOUND, "not on the placement"),
             ({"assignments": [assignment(3, 2**32 - 1)]}, wire.INVALID_ARGUMENT, "ends behind"),
             (
                 {"assignments": [assignment(0, 1)] * 3},
@@ -277,22 +288,14 @@ class BadInput(ElasticCase):
             (computing | {"computing": 4}, wire.INVALID_ARGUMENT, "`computing`"),
             (computing | {"assignments": []}, wire.INVALID_ARGUMENT, "`computing`"),
             (computing | {"want": wire.WANT_WORK}, wire.INVALID_ARGUMENT, "`computing`"),
-            ({"replaces": 5}, wire.INVALID_ARGUMENT, "only with `run`"),
-            (recovery | {"want": wire.WANT_NOTHING}, wire.INVALID_ARGUMENT, "a claim with `run`"),
-            (recovery | {"state_hash": None}, wire.INVALID_ARGUMENT, "a claim with `run`"),
-            (
-                recovery | {"assignments": [assignment(0, 1)]},
-                wire.INVALID_ARGUMENT,
-                "a claim with `run`",
-            ),
-            (recovery | {"computing": 0}, wire.INVALID_ARGUMENT, "a claim with `run`"),
-            (recovery | {"step": 2**62}, wire.INVALID_ARGUMENT, "a claim with `run`"),
+            ({"placement": 2}, wire.NOT_FOUND, "has been replaced"),
+            ({"step": 2**62}, wire.INVALID_ARGUMENT, "a step below"),
             ({"job": self.vector_job()}, wire.NOT_FOUND, "no checkpoint of an elastic loop"),
         ):
-            fields = {"job": self.job, "want": wire.WANT_NOTHING, **fields}
-            self.expect(self.conn.call("claim", **fields), code, words)
+            request = self.send_claim(**{"step": 0, "want": wire.WANT_NOTHING} | fields)
+            self.expect(self.conn.wait(request), code, words)
         self.expect(self.conn.call("save", job=self.job), wire.STALE_ROUND, "not told to save")
-        self.claim(0, wire.WANT_CHECKPOINT)
+        self.claim(0, wire.WANT_RESULT, state_hash=1)
         for blobs, code in (
             ([], wire.INVALID_ARGUMENT),
             ([blob_of(b"")], wire.INVALID_ARGUMENT),
@@ -357,71 +360,145 @@ class PlacementCase(ElasticCase):
         fields = {"part": f"m{number}", "internal": True, "number": 1, "placement": placement}
         self.expect(self.conn.call("create_job", spec=means_spec(job, **fields | changes)), code)
 
-    def health_check(self, job, **fields):
+    def health_check(self, job, conn=None, **fields):
         return self.expect(
-            self.conn.call("load", job=job, health_check=new("HealthCheck", **fields)), OK
+            (conn or self.conn).call("load", job=job, health_check=new("HealthCheck", **fields)), OK
         ).result
 
     def parts(self, job):
         return sorted(self.conn.call("list_jobs", job=job).result.jobs)
 
-    def spread(self, servers):
-        """Gives the job means with a placement, whose id is 5."""
-        self.expect(self.conn.call("delete_job", job=self.job, part=""), OK)
-        run = self.health_check(self.job).job_id
-        placement = new("Placement", id=5, run=run, servers=servers)
-        self.expect(
-            self.conn.call("create_job", spec=means_spec(self.job, placement=placement)), OK
-        )
-        return run
+    def replica(self):
+        job = self.name()
+        self.expect(self.conn.call("create_job", spec=training_spec(job), run=7), OK)
+        return job
+
+
+class Votes(ElasticCase):
+    """Three workers have done the first step, after which a checkpoint is due."""
+
+    def setUp(self):
+        super().setUp()
+        self.save(0)
+        self.open_placement(is_placement_invalid=True)
+        self.workers = [self.conn, self.connect(), self.connect()]
+        for worker in self.workers:
+            self.claim(0, wire.WANT_NOTHING, worker)
+        self.run_step(0)
+
+    def vote(self, worker, state_hash, **fields):
+        return self.order(1, wire.WANT_STEP, self.workers[worker], state_hash=state_hash, **fields)
+
+    def test_the_hash_of_two_wins_and_the_third_loads(self):
+        self.assertEqual(self.vote(1, None), wire.HASH)
+        self.assertEqual([self.vote(1, 9), self.vote(2, 2)], [wire.CONTINUE] * 2)
+        self.list_blobs(1, [b"good"], wire.WANT_STEP)
+        self.assertEqual([self.vote(1, 9), self.vote(2, 2)], [wire.CONTINUE, wire.START])
+        self.push_blob(b"good")
+        self.assertEqual([self.vote(1, 9), self.vote(0, 2)], [wire.LOAD, wire.START])
+        self.assertEqual(self.load()[1], [b"good"])
+
+    def test_fewer_nans_beat_a_majority(self):
+        orders = [self.vote(1, 9, non_finite=1), self.vote(2, 9, non_finite=1), self.vote(0, 2)]
+        self.assertEqual(orders, [wire.CONTINUE, wire.CONTINUE, wire.SAVE])
+
+    def test_the_order_lapses_if_its_saver_is_unresponsive(self):
+        self.vote(0, 2)
+        self.assertEqual(self.vote(1, 2, presence_ms=1), wire.SAVE)
+        self.assertEqual(self.vote(0, 2), wire.START)
+        self.run_step(1)
+        wait_until(lambda: self.order(1, wire.WANT_WORK) == wire.DONE, "the end of the step")
+        late = self.workers[1].call("save", job=self.job, step=1, blobs=[blob_of(b"late")])
+        self.expect(late, wire.STALE_ROUND)
+
+
+class Runs(PlacementCase):
+    def test_the_plan_is_the_largest_of_the_workers(self):
+        self.claim(0, wire.WANT_NOTHING, planned_steps=9)
+        self.run_step(0)
+        self.save(1, planned_steps=9)
+        for conn, is_result in ((self.connect(), False), (self.conn, True)):
+            result = self.claim(1, wire.WANT_RESULT, conn, planned_steps=1, state_hash=2)
+            self.assertEqual(result.checkpoint.is_result, is_result)
+
+    def test_a_worker_without_a_state_changes_nothing(self):
+        self.run_step(0)
+        self.save(1)
+        fields = {"planned_steps": 1, "finish": True, "is_placement_invalid": True}
+        for step in (0, 50):
+            result = self.claim(step, wire.WANT_STATE, self.connect(), **fields)
+            self.assertEqual((result.order, result.checkpoint.is_result), (wire.LOAD, False))
+        self.assertEqual(self.claim(1).order, wire.COMPUTE)
+
+    def test_a_run_is_never_overwritten(self):
+        self.register(wire.CONFLICT, run=8)
+        self.claim(0, wire.WANT_BEGIN, code=wire.NOT_FOUND, state_hash=5)
+        self.job = self.name()
+        self.register()
+        self.save(0, [b"mine"], wire.WANT_BEGIN)
+        self.register(wire.CONFLICT, run=8)
+        self.register()
+        self.assertEqual(self.order(9, wire.WANT_BEGIN, state_hash=5), wire.DONE)
+        self.assertEqual(self.load()[1], [b"mine"])
+
+    def test_only_the_last_worker_abandons_a_job(self):
+        other = self.connect()
+        self.claim(0, wire.WANT_NOTHING, other)
+        self.expect(self.conn.call("delete_job", job=self.job, abandon=True), wire.CONFLICT)
+        self.expect(other.call("delete_job", job=self.job, abandon=True), OK)
+
+    def test_a_job_with_progress_or_a_result_is_not_abandoned(self):
+        replica = self.replica()
+        self.health_check(replica, run=7, saved_step=4)
+        self.save(0, finish=True)
+        for job in (replica, self.job):
+            self.expect(self.conn.call("delete_job", job=job, abandon=True), wire.CONFLICT)
+
+    def test_a_job_with_a_copied_checkpoint_is_not_abandoned(self):
+        self.save(50, want=wire.WANT_COPY)
+        self.expect(self.conn.call("delete_job", job=self.job, abandon=True), wire.CONFLICT)
 
 
 class Placements(PlacementCase):
-    def test_a_health_check_deletes_only_means_that_are_replaced_or_behind(self):
-        job = self.name()
-        for number, first_step in ((1, 3), (2, 3), (3, 8), (4, 8), (5, 9)):
-            self.place(job, number, first_step=first_step)
-        self.assertEqual(self.health_check(job, placement=2, replaced=5, behind=8).placed_step, 3)
-        self.assertEqual(self.parts(job), ["m2", "m3", "m4"])
+    def test_a_shard_stays_while_a_worker_names_it(self):
+        job, other = self.replica(), self.connect()
+        self.place(job, 1)
+        self.place(job, 2)
+        self.health_check(job, run=7)
+        self.health_check(job, run=8, placement=3, discarded=2)
+        self.health_check(job, other, run=7, placement=2, presence_ms=LONG_MS)
+        self.health_check(job, run=7, placement=3)
+        self.assertEqual(self.parts(job), ["checkpoint", "m2"])
+        self.health_check(job, other, run=7, placement=3, presence_ms=LONG_MS)
+        self.assertEqual(self.parts(job), ["checkpoint"])
 
     def test_the_means_of_a_coordinator_stay_while_it_has_workers(self):
-        self.spread([])
-        self.save(0)
-        self.health_check(self.job, behind=9, is_coordinator=True)
+        self.health_check(self.job, run=7, placement=2, is_coordinator=True)
         self.assertEqual(self.parts(self.job), ["", "checkpoint"])
-        self.health_check(self.job, behind=9)
+        self.health_check(self.job, run=7, placement=2)
         self.assertEqual(self.parts(self.job), ["checkpoint"])
 
-    def test_a_deleted_run_loses_its_means_and_deletes_no_others(self):
-        job = self.name()
-        self.place(job, 1, run=7)
-        self.place(job, 2, run=8)
-        self.assertEqual(self.health_check(job, run=7, tombstones=[7], behind=9).tombstones, [7])
-        self.assertEqual(self.parts(job), ["m2"])
-        self.place(job, 3, wire.NOT_FOUND, run=7)
-        self.expect(self.conn.call("delete_job", job=job), OK)
-        self.assertEqual(self.health_check(job).tombstones, [8, 7])
+    def test_a_deleted_run_loses_its_means_and_does_not_return(self):
+        job = self.replica()
+        self.place(job, 1)
+        self.health_check(job, tombstones=[8])
+        self.assertEqual(self.parts(job), ["checkpoint", "m1"])
+        self.health_check(job, tombstones=[7])
+        self.assertEqual(self.parts(job), [])
+        self.expect(self.conn.call("create_job", spec=training_spec(job), run=7), wire.NOT_FOUND)
 
-    def test_a_server_is_excluded_for_checkpoint_every_steps(self):
-        self.spread([11, 12])
-        self.assertEqual(self.claim(0, wire.WANT_NOTHING, servers=[11, 12]).excluded, [])
-        self.assertEqual(self.claim(0, wire.WANT_NOTHING, servers=[12, 13]).excluded, [11, 13])
+    def test_a_new_placement_has_the_most_recent_position_and_the_common_servers(self):
         self.save(0)
         self.run_step(0)
-        self.run_step(1)
-        self.assertEqual(self.claim(2, wire.WANT_NOTHING, servers=[11, 12]).excluded, [13])
-
-    def test_the_furthest_worker_replaces_a_placement(self):
-        run, behind = self.spread([11]), self.connect()
-        self.save(0)
-        self.run_step(0)
-        self.claim(1, wire.WANT_NOTHING)
-        move = {"run": run, "replaces": 5, "state_hash": 1, "wait_ms": 0}
-        self.assertEqual(self.claim(0, wire.WANT_CHECKPOINT, behind, **move).order, wire.CONTINUE)
-        self.assertEqual(self.claim(1, wire.WANT_CHECKPOINT, **move).order, wire.SAVE)
+        self.claim(1, wire.WANT_NOTHING, servers=[11, 12])
+        fault = {"is_placement_invalid": True, "servers": [12, 13], "chunks": 3}
+        self.assertEqual(self.order(0, wire.WANT_RESUME, self.connect(), **fault), wire.CONTINUE)
+        self.claim(1, code=wire.NOT_FOUND)
+        placement = self.claim(1, wire.WANT_RESUME, servers=[11, 12]).placement
+        self.assertEqual((placement.first_step, placement.servers), (1, [12]))
 
     def test_wrong_placements_are_refused(self):
-        job = self.name()
+        job = self.replica()
         for changes in (
             {"run": 0},
             {"internal": False},
@@ -430,7 +507,8 @@ class Placements(PlacementCase):
         ):
             self.place(job, 1, wire.INVALID_ARGUMENT, **changes)
         self.place(job, 0, wire.INVALID_ARGUMENT)
-        self.place(self.vector_job(), 1, wire.CONFLICT)
+        self.place(self.vector_job(), 1, wire.NOT_FOUND)
+        self.place(job, 1, wire.NOT_FOUND, run=8)
         self.place(job, 1)
         health_check = new("HealthCheck", tombstones=[7] * 9)
         self.expect(
@@ -443,23 +521,26 @@ class Placements(PlacementCase):
 
 
 class Restarts(test_disk.Disk, PlacementCase):
-    def test_a_restart_drops_all_means_and_placements(self):
-        other = self.name()
-        self.spread([11, 12])
+    def test_a_restart_drops_all_means_and_keeps_the_runs(self):
+        other = self.replica()
+        self.health_check(other, run=7, saved_step=6)
         self.save(0, [b"old."])
         self.place(other, 3, first_step=6)
         self.run_restarts()
-        self.assertEqual((self.parts(self.job), self.parts(other)), (["checkpoint"], []))
+        self.assertEqual(
+            (self.parts(self.job), self.parts(other)), (["checkpoint"], ["checkpoint"])
+        )
+        result = self.health_check(other)
+        self.assertEqual((result.job_id, result.saved_step, result.is_origin), (7, 6, False))
 
     def test_the_finish_survives_and_ends_each_claim(self):
         self.save(0)
         self.run_step(0)
         self.save(1, finish=True)
         self.run_restarts()
-        self.create_parts()
         for step in (0, 1, 9):
-            result = self.claim(step)
-            self.assertEqual((result.order, result.checkpoint.finish), (wire.DONE, True))
+            result = self.claim(step, wire.WANT_STEP)
+            self.assertEqual((result.order, result.checkpoint.finish), (wire.LOAD, True))
 
     def test_the_checkpoint_survives_and_its_step_begins_again(self):
         large = random.Random(0).randbytes(PIECE_BYTES)
@@ -471,7 +552,8 @@ class Restarts(test_disk.Disk, PlacementCase):
         result, state = self.load()
         self.assertEqual((result.checkpoint.step, result.checkpoint.finish), (1, False))
         self.assertEqual(state, [large, b"new."])
-        self.create_parts()
+        self.assertEqual(result.checkpoint.lineage, self.placement.id)
+        self.open_placement(1)
         self.run_step(1)
         self.assertEqual(self.pull_closed(self.job, 1)[1], [[0.25], [0.25], [0]])
 
@@ -485,10 +567,12 @@ class Restarts(test_disk.Disk, PlacementCase):
         self.run_step(0)
         self.assertEqual(self.save(1, [b"here", b"lost"]), [1])
 
-    def test_a_job_without_a_checkpoint_is_dropped(self):
-        self.list_blobs(0, [b"here", b"lost"])
+    def test_a_run_that_has_not_begun_is_dropped(self):
+        self.job = self.name()
+        self.register()
+        self.list_blobs(0, [b"here", b"lost"], wire.WANT_BEGIN)
         self.run_restarts()
-        self.assertFalse(self.health_check(self.job).job_id)
+        self.assertEqual(self.parts(self.job), [])
 
     def test_the_space_of_old_blobs_is_used_again(self):
         generator, steps, blobs = random.Random(0), 16, 8
@@ -525,8 +609,8 @@ class Rights(test_tokens.TokenCase):
     def test_a_reader_cannot_delete_by_a_health_check(self):
         for fields in (
             {},
-            {"behind": 1},
-            {"replaced": 1},
+            {"run": 1, "placement": 1},
+            {"run": 1, "discarded": 1},
             {"tombstones": [1]},
             {"superseded": [1]},
         ):
@@ -538,6 +622,20 @@ class Rights(test_tokens.TokenCase):
             self.assertTrue(
                 self.is_allowed(["role=worker"], "load", job="a", health_check=health_check)
             )
+
+    def test_only_a_worker_of_the_job_replaces_or_abandons(self):
+        for rules, allowed in (
+            (["role=reader"], False),
+            (["role=worker", "job=b"], False),
+            (["role=worker", "job=a"], True),
+        ):
+            for op, fields in (
+                ("create_job", {"spec": training_spec("a"), "run": 7}),
+                ("claim", {"job": "a", "want": wire.WANT_COPY}),
+                ("load", {"job": "a", "health_check": new("HealthCheck", run=7, has_ended=True)}),
+                ("delete_job", {"job": "a", "abandon": True}),
+            ):
+                self.assertEqual(self.is_allowed(rules, op, **fields), allowed, (rules, op))
 
     def test_a_token_for_some_workers_must_cover_the_whole_share(self):
         for first, microbatches, allowed in ((2, 2, True), (1, 2, False), (3, 2, False)):

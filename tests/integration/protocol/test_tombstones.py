@@ -5,7 +5,7 @@ import test_disk
 import test_tokens
 import wire
 from case import push_message, tensor
-from test_elastic_jobs import LONG_MS, PlacementCase, assignment, blob_of, means_spec, training_spec
+from test_elastic_jobs import LONG_MS, PlacementCase, assignment, blob_of, training_spec
 from wire import OK, new
 
 
@@ -52,15 +52,13 @@ class Runs(test_disk.Disk, PlacementCase):
         name = self.job
         self.save(0, [b"old."])
         worker = self.connect()
-        waiting = worker.send(
-            "claim", job=name, want=wire.WANT_WORK, wait_ms=LONG_MS, assignments=[assignment(0, 4)]
-        )
+        waiting = self.send_claim(0, conn=worker, assignments=[assignment(0, 4)])
         worker.call("list_jobs")
         run = self.supersede()
         aside = f"{name}.{run:016x}"
         self.expect(worker.wait(waiting), wire.NOT_FOUND, "superseded")
-        self.create_parts()
-        self.save(0, [b"new."])
+        self.register()
+        self.save(0, [b"new."], wire.WANT_BEGIN)
         self.restart_durably()
         reply = self.conn.call("create_job", spec=training_spec(name), run=run)
         self.expect(reply, wire.NOT_FOUND, "superseded")
@@ -108,12 +106,10 @@ class Tokens(test_tokens.TokenCase):
 
     def test_a_superseded_run_stays_in_the_quota_of_its_token(self):
         conn, data = self.client("job=q", f"memory={2**20}"), bytes(16384)
-        claim = {"job": "q", "want": wire.WANT_CHECKPOINT, "wait_ms": LONG_MS}
+        claim = {"job": "q", "want": wire.WANT_BEGIN, "state_hash": 1, "wait_ms": LONG_MS}
         tensors = [tensor(0, dtype=wire.I32, data=data)]
         for _ in range(2**20 // len(data)):
             reply = conn.call("create_job", spec=training_spec("q"))
-            if reply.code == OK:
-                reply = conn.call("create_job", spec=means_spec("q"))
             if reply.code == OK:
                 conn.call("claim", **claim)
                 reply = conn.call("save", job="q", hash=1, blobs=[blob_of(data)])

@@ -205,6 +205,7 @@ static void make_chunk_push(struct sim_send send, struct sim_push *push)
 {
     struct push_offer *offer = &push->offer;
     offer->has_round = offer->has_partial_sum = true;
+    offer->part = "";
     offer->round = send.step;
     offer->worker = send.assignment.first;
     offer->sequence = partial_sum_sequence(send.assignment.microbatches, send.index);
