@@ -62,6 +62,8 @@ void health_check_answer(struct core *core, const struct event *event, struct up
         elastic->saved_step = check->saved_step;
         elastic_job_record(core, elastic);
     }
+    if (check->discarded == elastic->placement.id)
+        elastic->placement.id = 0;
     list_each (link, &elastic->part->job->parts) {
         struct part *part = list_entry(link, struct part, of_job);
         if (is_obsolete(core, part, check))
