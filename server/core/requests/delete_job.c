@@ -110,6 +110,8 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
                   event->job);
         return;
     }
+    /* The main part of an elastic job is only in memory, but its deletion must be durable. */
+    reply->unrecorded &= event->part != NULL || record_part_of(core, named->job) == NULL;
     if (event->when_needed) {
         job_leave(core, event->peer, named->job);
         job_end(core, named->job);
