@@ -26,11 +26,18 @@ class Plan:
     checkpoint_every: int
     elements: int
     drifts: bool
-    loses_disks: bool  # a finished step is then lost with the last worker that has it
+    loses_disks: bool  # the state can then be lost, and a second run can begin
 
 
-def new_state(plan):
-    return {"exact": np.linspace(-1, 1, plan.elements, dtype="f4"), "loose": np.ones(9, "f4")}
+def new_state(plan, origin):
+    """Each worker has other initial weights. `origin` tells with whose the run has begun."""
+    exact = np.linspace(-1, origin % 997 / 997, plan.elements, dtype="f4")
+    return {"exact": exact, "loose": np.ones(9, "f4"), "origin": origin}
+
+
+def begin_step(state):
+    """A weight decay before the micro-batches, which a checkpoint within a step would repeat."""
+    state["exact"] *= np.float32(0.999)
 
 
 def microbatch(plan, state, step, index):
@@ -50,9 +57,10 @@ def update(state, step, mean, loss):
         state[f"copy {step}"] = state["exact"][: len(mean) // 4 + 1000].copy()
 
 
-def oracle(plan):
-    state = new_state(plan)
+def oracle(plan, origin):
+    state = new_state(plan, origin)
     for step in range(plan.steps):
+        begin_step(state)
         pushes = [microbatch(plan, state, step, index) for index in range(plan.microbatches)]
         total = sum(weight for _, _, weight in pushes)
         mean = sum(gradient.astype("f8") * weight for gradient, _, weight in pushes) / total
@@ -64,7 +72,7 @@ def oracle(plan):
 def is_spliced(signature):
     """True if the mean of the signatures changes within a slice.
 
-    Different workers may have pushed the chunks of a share, so the mean may change between slices.
+    Different workers may have pushed the chunks of a partial sum, so the mean may change between slices.
     """
     begins = np.flatnonzero(np.diff(signature)) + 1
     lengths = np.diff(begins, prepend=0)
@@ -76,23 +84,24 @@ def work(plan, address, token, seconds, finished, folder):
 
     Args:
         seconds: The time for a micro-batch.
-        finished: Shared by all workers: a number of steps that have had their mean.
+        finished: Shared by all workers: grows with each update.
     """
     import gradfold
 
     with open(folder / f"{os.getpid()}.log", "w", encoding="utf-8") as log:
         os.dup2(log.fileno(), sys.stderr.fileno())
     client = gradfold.connect(address, token=token, connect_timeout=math.inf, shared_memory=False)
-    state = new_state(plan)
+    state = new_state(plan, os.getpid())
     like = {"exact": state["exact"], "signature": np.zeros(plan.elements, "f4")}
     signature = like["signature"] + (os.getpid() % 1000 if plan.drifts else 0)
     loop = gradfold.ElasticLoop(
         client, plan.job, state, like, plan.microbatches, checkpoint_every=plan.checkpoint_every
     )
-    finished_before = finished.value
+    last_steps = {}
     for step in loop.steps(plan.steps):
-        may_repeat = loop.is_replay or plan.loses_disks
-        assert may_repeat or step >= finished_before, f"the finished step {step} is lost"
+        assert step >= last_steps.get(state["origin"], 0), f"sent back to step {step}"
+        last_steps[state["origin"]] = step
+        begin_step(state)
         for index in loop.microbatches():
             time.sleep(seconds)
             gradient, loss, weight = microbatch(plan, state, step, index)
@@ -101,6 +110,6 @@ def work(plan, address, token, seconds, finished, folder):
         assert not is_spliced(mean["signature"]), f"step {step} has a spliced push"
         update(state, step, mean["exact"], loop.loss())
         state["loose"] += 1 + signature[0] * np.float32(1e-6)
-        finished.value = finished_before = max(finished.value, step + 1)
+        finished.value += 1
     (folder / f"{os.getpid()}.new").write_bytes(pickle.dumps(state))
     os.rename(folder / f"{os.getpid()}.new", folder / f"{os.getpid()}.state")

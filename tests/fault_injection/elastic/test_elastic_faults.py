@@ -2,9 +2,10 @@
 
 Real processes train over TLS, each through a proxy. Workers are killed, also between two chunks of
 a share. They are frozen and added, connections are cut at random bytes, and the server is killed,
-alone or with all workers. No worker may fail, find a finished step open again, or see a slice that
+alone or with all workers. No worker may fail, be sent back to an earlier step, or see a slice that
 is spliced from two pushes. One series also loses the server's disk, or gets an old backup.
 Another one does that to a list of servers, which also stop, freeze, and are cut off from a worker.
+Their disks also hang, and one such fault lasts until a worker has the result.
 
 GRADFOLD_TEST_SEED repeats the plans, but not their timing. GRADFOLD_TEST_FAULTS sets their number.
 """
@@ -37,7 +38,7 @@ WORKERS_MAX = 6
 KINDS = ["kill"] * 3 + ["join"] * 4 + ["freeze"] * 2 + ["cut"] * 3 + ["server", "all"]
 KINDS += ["kill in a push"] * 3 + ["join"] * 2
 DISK_KINDS = ["empty disk", "old backup", "backup"] * 2
-LIST_KINDS = ["stop server", "freeze server", "cut link", "all disks"] + ["heal"] * 3
+LIST_KINDS = ["stop server", "freeze server", "cut link", "hang disk", "all disks"] + ["heal"] * 3
 SERIES = {
     "exact": KINDS,
     "drifting and large": KINDS,
@@ -45,9 +46,12 @@ SERIES = {
     "a list of servers": KINDS + DISK_KINDS * 2 + LIST_KINDS * 2,
 }
 ROUTINE = re.compile(
-    "waiting for|has lost job|has another training|cannot catch up|continuing without a server"
-    "|no server that answers|gets no copy"
+    "waiting for|has lost job|had lost job|cannot catch up|a server is excluded"
+    "|It resumes from step|gets no copy|slows each step"
 )
+# After lost disks, these lines tell that only a user can help.
+NEEDS_USER = re.compile("waiting for the state|has a different training|two trainings have")
+STUCK_SECONDS = 12
 CHUNK_BYTES_MIN = 32 << 10  # as in client/elastic/layout.c
 FORKS = ForkServer(["numpy", "gradfold"], {"OPENBLAS_NUM_THREADS": "1"})
 
@@ -62,6 +66,7 @@ class Training:
         self._proxies = {}  # by worker, one for each server
         self._thaw_at = {}
         self._outages = {}  # functions that end them, by server or proxy
+        self.restarts = 0  # with empty disks, because no worker could get a result
         self.incomplete_shares = 0  # that a server had at a kill in a push
 
     def join(self):
@@ -80,7 +85,10 @@ class Training:
         for proxy in self._proxies.pop(worker):
             proxy.close()
         self._thaw_at.pop(worker, None)
-        assert worker.exitcode in (0, -signal.SIGKILL), self._log_of(worker)
+        is_refused = worker.exitcode == 1 and "two trainings have" in self._last_line(worker)
+        assert worker.exitcode in (0, -signal.SIGKILL) or (is_refused and self._plan.loses_disks), (
+            self._log_of(worker)
+        )
         self._check_warnings(worker)
 
     def _check_warnings(self, worker):
@@ -126,12 +134,17 @@ class Training:
         if reply.code == wire.NOT_FOUND:  # the first checkpoint comes before the first step
             return False
         job = reply.result.job
-        if not job.spec.chunks:  # the job is being put back
+        if not job.spec.chunks:  # the job has no placement
             return False
         return job.rounds[-1].pushes % len(job.spec.chunks) != 0
 
     def _log_of(self, worker):
         return (self._folder / f"{worker.pid}.log").read_text()
+
+    def _last_line(self, worker):
+        with contextlib.suppress(FileNotFoundError):
+            return self._log_of(worker).strip().rpartition("\n")[2]
+        return ""
 
     def _signal(self, worker, number):
         if worker.is_alive():
@@ -151,6 +164,9 @@ class Training:
         elif kind == "freeze server":
             server.process.send_signal(signal.SIGSTOP)
             self._outages[server] = lambda: server.process.send_signal(signal.SIGCONT)
+        elif kind == "hang disk":
+            server.hangs.touch()
+            self._outages[server] = server.hangs.unlink
         else:  # in one direction: the server still hears the worker
             proxy = self._proxies[victim][self._servers.index(server)]
             proxy.is_deaf = True
@@ -167,7 +183,7 @@ class Training:
     def disturb(self, kind):
         victim, server = self._draw.choice(self._workers), self._draw.choice(self._servers)
         self._thaw(time.monotonic())
-        if kind in ("kill in a push", "stop server", "freeze server"):
+        if kind in ("kill in a push", "stop server", "freeze server", "hang disk"):
             self.heal(server)
         if kind == "freeze":
             self._signal(victim, signal.SIGSTOP)
@@ -205,15 +221,37 @@ class Training:
     def has_ended(self):
         return any(worker.exitcode is not None for worker in self._workers)
 
+    def _wait_until(self, condition, excuse):
+        """Also returns if no step is made for a while, and all workers have logged the excuse."""
+        updates, since = None, None
+        while not condition():
+            if self._finished.value != updates:
+                updates, since = self._finished.value, time.monotonic()
+            waited = time.monotonic() - since
+            logs = [self._log_of(w) for w in self._workers if w.is_alive() and self._last_line(w)]
+            if waited > STUCK_SECONDS and self._plan.loses_disks and all(map(excuse.search, logs)):
+                return
+            assert waited < 60 * SCALE, "\n\n".join(logs)
+            time.sleep(0.05)
+
     def results(self):
         """Waits for all workers, also for one that comes after the end."""
         self._thaw(float("inf"))
+        for where in list(self._outages)[1:]:
+            self.heal(where)
+        if self._outages:
+            self._wait_until(self.has_ended, re.compile("waiting for"))
         self.heal()
         self.join()
-        for worker in self._workers:
-            worker.join(120 * SCALE)
-            assert worker.exitcode == 0, self._log_of(worker)
-        return [pickle.loads(path.read_bytes()) for path in self._folder.glob("*.state")]
+        self._wait_until(lambda: not any(worker.is_alive() for worker in self._workers), NEEDS_USER)
+        self.kill_all()
+        if files := list(self._folder.glob("*.state")):
+            return [pickle.loads(path.read_bytes()) for path in files]
+        self.restarts += 1
+        assert self.restarts == 1
+        for server in self._servers:
+            self._restart(server, "empty disk")
+        return self.results()
 
     def kill_all(self):
         for worker in list(self._workers):
@@ -247,10 +285,16 @@ def servers(tmp_path, series):
         started = []
         for number in range(4 if series == "a list of servers" else 1):
             state = tmp_path / f"state{number}"
-            server = Restartable("--local=token", state=state, environment=variables)
+            hangs = tmp_path / f"hangs{number}"
+            disk = {
+                "LD_PRELOAD": f"{BUILD}/bin/tests/libhanging_disk.so",
+                "ASAN_OPTIONS": os.environ.get("ASAN_OPTIONS", "") + ":verify_asan_link_order=0",
+                "GRADFOLD_TEST_DISK_HANGS": str(hangs),
+            }
+            server = Restartable("--local=token", state=state, environment=variables | disk)
             started.append(stack.enter_context(server))
             server.token = subprocess.check_output(command, env=variables, text=True).strip()
-            server.state = state
+            server.state, server.hangs = state, hangs
         yield started
 
 
@@ -261,7 +305,7 @@ def test_random_faults_change_no_bit(servers, tmp_path, series):
     seed = int(os.environ.get("GRADFOLD_TEST_SEED") or random.randrange(2**32))
     print(f"GRADFOLD_TEST_SEED={seed}")
     draw, faults, jobs = random.Random(seed), collections.Counter(), 0
-    incomplete_shares = 0
+    incomplete_shares = restarts = 0
     while faults.total() < FAULTS:
         jobs += 1
         plan = draw_plan(draw, jobs, drifts, loses_disks)
@@ -281,7 +325,12 @@ def test_random_faults_change_no_bit(servers, tmp_path, series):
             training.heal()
             training.kill_all()
         incomplete_shares += training.incomplete_shares
-        right = elastic_training.oracle(plan) | {"loose": results[0]["loose"]}
-        assert all(bits(result) == bits(right) for result in results), plan
-        assert np.allclose(right["loose"], 1 + plan.steps, rtol=2e-3 if drifts else 0), plan
+        restarts += training.restarts
+        origins = {result["origin"] for result in results}
+        assert loses_disks or len(origins) == 1, plan
+        loose = {"loose": results[0]["loose"]}
+        right = {origin: bits(elastic_training.oracle(plan, origin) | loose) for origin in origins}
+        assert all(bits(result) == right[result["origin"]] for result in results), plan
+        assert np.allclose(loose["loose"], 1 + plan.steps, rtol=2e-3 if drifts else 0), plan
+    print(f"{restarts} jobs had to begin again")
     print(f"{jobs} jobs: {dict(faults)}; {incomplete_shares} kills left a share incomplete")

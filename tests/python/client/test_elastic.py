@@ -2,6 +2,7 @@
 
 import collections
 import concurrent.futures
+import contextlib
 import itertools
 import logging
 import operator
@@ -144,7 +145,7 @@ def test_divergence_is_logged_once_and_repaired(client, name, logged):
         if diverging.seen[-1][0] == 9:
             list(leader)
     assert bits(diverging.state) == bits(exact.state) == expected(10)
-    assert logged(r"differs from the checkpoint of step 1,.* 1 of 3 arrays differ, 'w' by \d") == 1
+    assert logged(r"differs from the checkpoint of step 1: 1 of 3 arrays differ, 'w' by \d") == 1
     assert logged("differs from the checkpoint") == 1
 
 
@@ -176,6 +177,50 @@ def test_ctrl_c_ends_the_wait_for_a_server(request):
         threading.Timer(0.2, signal.pthread_kill, [main, signal.SIGINT]).start()
         with pytest.raises(KeyboardInterrupt):
             worker.run(5)
+
+
+@pytest.mark.parametrize("how", ["break", "exception", "with"])
+def test_a_loop_that_was_left_holds_no_work(client, name, how):
+    left = Worker(client, name, check_determinism=False)
+    if how == "with":
+        with left.loop as loop:
+            steps = loop.steps(9)
+            next(steps)
+            next(loop.microbatches())
+        with pytest.raises(RuntimeError, match="after close"):
+            loop.mean()
+    else:
+        with contextlib.suppress(MemoryError):
+            for _ in left.loop.steps(9):
+                next(left.loop.microbatches())
+                if how == "exception":
+                    raise MemoryError
+                break
+    other = Worker(client, name).run(9)
+    assert (other.loop.info.workers, bits(other.state)) == (1, expected(9))
+
+
+def test_finish_can_follow_a_break(client, name):
+    Worker(client, name).run(20, leave_after=6).loop.finish()
+    assert bits(Worker(client, name).run(20).state) == expected(7)
+
+
+def test_a_faulty_worker_that_ends_first_does_not_outvote_two_others(client, name, logged):
+    workers = [Worker(client, name, check_determinism=False) for _ in range(3)]
+    barrier = threading.Barrier(3, timeout=20 * SCALE)
+
+    def work(worker):
+        for step in worker.each_step(3):
+            barrier.wait()
+            if step == 2 and worker is workers[0]:
+                worker.state["w"][0] = 0
+            elif step == 2:
+                time.sleep(0.3)
+
+    with concurrent.futures.ThreadPoolExecutor(3) as pool:
+        list(pool.map(work, workers))
+    assert {bits(worker.state) for worker in workers} == {expected(3)}
+    assert logged("differs from the checkpoint of step 3") == 1
 
 
 def test_a_step_cannot_be_closed_without_its_microbatches(client, name):
@@ -298,7 +343,7 @@ def test_the_upload_does_not_grow_with_the_microbatches():
 
 
 @pytest.mark.slow
-def test_only_pieces_travel_that_the_other_side_lacks(logged):
+def test_only_blobs_travel_that_the_other_side_lacks():
     base = np.random.default_rng(0).standard_normal(5_000_000, "f4")
 
     def train(steps, own_base):
@@ -314,7 +359,6 @@ def test_only_pieces_travel_that_the_other_side_lacks(logged):
 
     with server.Server("--max-body-bytes=1M") as own, connect(own) as client:
         assert train(8, base.copy()) == 1
-        assert logged("have not changed in 4 steps.* left out of the state") == 1
         assert train(10, base.copy()) == 0
         assert train(12, np.zeros_like(base)) == 1
 
@@ -437,7 +481,7 @@ def test_a_state_that_is_too_large_is_refused_by_the_second_step(at_start):
                 for index in loop.microbatches():
                     loop.push(index, LIKE)
                 state["large"] = large
-        assert (steps, client.jobs()) == (([], []) if at_start else ([0, 1], ["job"]))
+        assert (steps, client.jobs()) == (([], []) if at_start else ([0], ["job"]))
         client.close()
 
 
@@ -479,6 +523,18 @@ def test_a_mistake_shows_with_one_worker(client, name, logged, mistake, text):
         with pytest.raises(gradfold.InvalidArgument, match=text):
             train()
         assert f"{name}0" not in client.jobs()
+
+
+def test_a_failed_check_does_not_delete_the_job_of_another_worker(client, name):
+    sound = Worker(client, name, check_determinism=False)
+    rest = sound.each_step(6)
+    next(rest)
+    faulty = Worker(client, name)
+    with pytest.raises(gradfold.InvalidArgument, match="undone and repeated.* The job stays"):
+        for number, step in enumerate(faulty.each_step(6)):
+            faulty.state["w"] += number * step
+    list(rest)
+    assert bits(sound.state) == expected(6)
 
 
 def test_weights_outside_the_state_are_said_although_the_moments_change(client, name, logged):

@@ -82,7 +82,7 @@ def test_a_worker_recovers_its_job_and_repeats_no_step(machine, caplog, has_back
     machine.server.restart()
     assert [step for step, _, _ in worker.seen] == list(range(20))
     assert bits(worker.state) == bits(machine.worker().state) == expected(20)
-    assert caplog.text.count("the server has lost job 'job'") == 1
+    assert caplog.text.count("has lost job 'job'") == (not has_backup)
 
 
 def test_a_loss_within_a_step_changes_no_bit(machine):
@@ -123,17 +123,46 @@ def test_a_new_worker_at_the_empty_server_mixes_nothing_in(machine, caplog):
     list(its_rest)
     list(rest)
     assert bits(newcomer.state) == bits(survivor.state) == expected(20)
-    assert caplog.text.count("now has another training") == 1
+    assert caplog.text.count("The original training is back") == 1
+    with gradfold.connect(machine.server.where) as client:
+        (kept,) = set(client.jobs()) - {"job"}
+        assert kept in caplog.text and gradfold.read_checkpoint(client, kept).step == 1
 
 
-def test_a_survivor_that_is_behind_takes_the_other_training_whole(machine):
+def test_a_survivor_that_is_behind_waits_and_neither_training_is_lost(machine, caplog):
     survivor = machine.worker()
     rest = paused(survivor, 20, 3)
     machine.lose_disk()
     newcomer, its_rest = other_training(machine, 10)
-    list(rest)
-    list(its_rest)
-    assert bits(survivor.state) == bits(newcomer.state) != expected(20)
+    with concurrent.futures.ThreadPoolExecutor(1) as pool:
+        ended = pool.submit(list, rest)
+        try:
+            wait_until(lambda: "has a different training" in caplog.text, "the warning")
+            list(its_rest)
+            assert bits(machine.worker().state) == bits(newcomer.state) != expected(20)
+        finally:
+            machine.delete_job()
+        ended.result()
+    assert bits(survivor.state) == expected(20)
+
+
+def test_a_failover_saves_no_state_from_the_middle_of_a_step(machine):
+    def train(loses_disk):
+        worker = machine.worker()
+        for step in worker.loop.steps(9):
+            worker.state["begun"] = worker.state.get("begun", 0) + 1
+            if loses_disk and step == 5:
+                machine.lose_disk()
+            for index in worker.loop.microbatches():
+                worker.loop.push(index, gradient(worker.state, step, index))
+            update(worker.state, worker.loop.mean())
+            if loses_disk and step == 6:
+                break
+        return worker.state
+
+    train(loses_disk=True)
+    state = train(loses_disk=False)
+    assert (state["begun"], bits(state)) == (9, expected(9))
 
 
 def test_a_deleted_job_stays_deleted_after_a_restart(machine):

@@ -8,12 +8,13 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 
 import numpy as np
 import pytest
 import tensor_file
-from harness import BUILD, Restartable, die_with_the_tests
-from server import Server, wait_until
+from harness import BUILD, Restartable, die_with_the_tests, reserve_port
+from server import SCALE, Server, wait_until
 from small_disk import SmallDisk
 
 import gradfold
@@ -124,7 +125,7 @@ class Cluster:
         return json.loads(self.control("status", "--json", "--admin", admin).stdout)["jobs"]
 
 
-SPREAD = [["", "checkpoint"], ["means"], ["means"]]
+SPREAD = [["", "checkpoint"], ["checkpoint", "means"], ["checkpoint", "means"]]
 
 
 @pytest.fixture
@@ -159,7 +160,7 @@ def test_lists_in_other_orders_make_one_training(cluster, caplog):
     ]
     with concurrent.futures.ThreadPoolExecutor(3) as pool:
         workers = list(pool.map(Worker, orders[::2]))
-        assert [machine.parts() for machine in cluster.machines].count([]) == 2
+        assert cluster.parts() == SPREAD
         assert set(pool.map(lambda worker: worker.run(12), workers)) == {expected(12)}
     assert "WARNING" not in caplog.text
 
@@ -175,16 +176,96 @@ def test_a_worker_with_a_shorter_list_takes_part(cluster):
 
 
 @pytest.mark.parametrize("role", ["coordinator", "shard_server"])
-def test_a_restart_with_the_disk_needs_no_new_placement(cluster, role):
+def test_a_restart_costs_at_most_the_open_step(cluster, role):
     worker = Worker(cluster.address)
     rest = worker.paused(10, 6)
-    shard_server = gradfold.connect(cluster.with_role("shard_server").where)
-    before = shard_server.parts("job")
     cluster.with_role(role).server.restart()
-    next(rest)
-    assert shard_server.parts("job") == before
     list(rest)
-    assert worker.state["w"].tobytes() == expected(10)
+    assert worker.state["w"].tobytes() == expected(10) and len(worker.computed) <= 11 * N
+
+
+def test_a_server_that_is_named_twice_counts_once(cluster, caplog):
+    again = cluster.machines[0].where.replace("127.0.0.1", "localhost")
+    assert Worker(f"{again},{cluster.address}").run(6) == expected(6)
+    assert "uses 3 of 3 servers" in caplog.text and "WARNING" not in caplog.text
+
+
+def test_a_new_worker_that_finds_two_runs_is_refused(cluster):
+    first, second, _ = (machine.where for machine in cluster.machines)
+    Worker(first).run(3)
+    Worker(second).run(5)
+    with pytest.raises(gradfold.Conflict, match=f"two trainings.* on {first} and .* on {second}"):
+        Worker(cluster.address)
+    assert Worker(first).run(3) == expected(3)
+
+
+def test_no_run_begins_while_a_server_is_unresponsive(cluster, caplog):
+    absent = cluster.machines[1]
+    absent.stop()
+    with concurrent.futures.ThreadPoolExecutor(1) as pool:
+        late = pool.submit(Worker, cluster.address)
+        try:
+            wait_until(lambda: f"waiting for {absent.where}" in caplog.text, "the warning")
+            assert cluster.parts() == [[], []]
+        finally:
+            absent.start()
+        assert late.result().run(2) == expected(2)
+
+
+def test_an_export_does_not_silently_go_back_to_a_former_coordinator(cluster):
+    rest = Worker(cluster.address).paused(10**6, 2)
+    former = cluster.with_role("coordinator")
+    former.stop()
+    list(itertools.islice(rest, 8))
+    former.start()
+    wait_until(
+        lambda: next(rest) and "means" in former.parts(), "the use of the former coordinator"
+    )
+    cluster.with_role("coordinator").stop()
+    for address in cluster.address, former.where:
+        with gradfold.connect(address) as client:
+            with pytest.raises(gradfold.Unavailable, match="has saved step.* is of step 1"):
+                gradfold.read_checkpoint(client, "job")
+            assert gradfold.read_checkpoint(client, "job", allow_older=True).step == 1
+
+
+TRAIN_UNTIL_TOLD = """
+import os, sys, time
+from test_elastic_servers import Worker, expected
+worker = Worker(sys.argv[1])
+for step in worker.each_step(10**6):
+    time.sleep(0.05)
+    if os.path.exists(sys.argv[2]):
+        worker.loop.finish()
+assert worker.state["w"].tobytes() == expected(step + 1)
+"""
+
+
+@pytest.mark.slow
+def test_a_worker_follows_a_dns_name_whose_servers_are_all_replaced(tmp_path):
+    port, records, log = reserve_port(), tmp_path / "records", tmp_path / "log"
+    environment = os.environ | {
+        "LD_PRELOAD": f"{BUILD}/bin/tests/libname_server.so {os.environ.get('LD_PRELOAD', '')}",
+        "ASAN_OPTIONS": os.environ.get("ASAN_OPTIONS", "") + ":verify_asan_link_order=0",
+        "GRADFOLD_TEST_ADDRESSES": str(records),
+        "PYTHONPATH": os.pathsep.join(sys.path),
+    }
+    with contextlib.ExitStack() as stack:
+        hosts = [f"127.0.0.{number}" for number in range(2, 6)]
+        servers = [stack.enter_context(Server(listen=[f"{host}:{port}"])) for host in hosts]
+        records.write_text(" ".join(hosts[:2]))
+        command = [sys.executable, "-c", TRAIN_UNTIL_TOLD, f"servers.test:{port}", tmp_path / "end"]
+        worker = subprocess.Popen(
+            command, env=environment, stderr=stack.enter_context(log.open("w"))
+        )
+        stack.callback(worker.kill)
+        wait_until(lambda: "uses 2 of 2 servers" in log.read_text(), "both addresses")
+        for old in range(2):
+            servers[old].stop()
+            records.write_text(" ".join(hosts[old + 1 : old + 3]))
+            wait_until(lambda new=hosts[old + 2]: new in log.read_text(), "the new server")
+        (tmp_path / "end").touch()
+        assert worker.wait(60 * SCALE) == 0, log.read_text()
 
 
 @pytest.mark.parametrize("has_backup", [False, True], ids=["empty", "backup"])
@@ -202,7 +283,7 @@ def test_a_server_that_has_lost_its_disk_is_used_again(cluster, role, has_backup
     assert sorted(means) == [[""], ["means"], ["means"]]
     list(rest)
     assert worker.state["w"].tobytes() == expected(24)
-    assert len(worker.computed) <= 25 * N
+    assert len(worker.computed) <= (25 + has_backup) * N  # the backup is a restart, too
 
 
 def test_a_shard_server_that_forgets_accepted_pushes_is_noticed(cluster):
@@ -232,7 +313,7 @@ def test_any_server_may_be_lost_permanently(cluster, caplog, role, how):
         victim.stop()
     assert worker.state["w"].tobytes() == expected(12)
     assert [step for step, _ in worker.computed].count(5) == N
-    assert caplog.text.count("continuing without a server") == 1
+    assert caplog.text.count("a server is excluded") == 1
     assert victim.where in caplog.text
 
 
@@ -245,7 +326,7 @@ def test_a_server_with_a_full_disk_stops_neither_the_steps_nor_the_end(cluster, 
         with disk.enter(Server(*options, preexec=die_with_the_tests)) as full:
             disk.fill()
             assert Worker("{},{}:{}".format(coordinator, *full.address)).run(10) == expected(10)
-    assert "has no room on its disk" in caplog.text and "gets no copy" in caplog.text
+    assert "a server is excluded" in caplog.text and "is full" in caplog.text
 
 
 def test_a_job_that_fits_on_no_server_alone_survives_the_loss_of_a_disk():
@@ -264,20 +345,20 @@ def test_a_job_that_fits_on_no_server_alone_survives_the_loss_of_a_disk():
 
 
 @pytest.mark.slow
-def test_a_worker_that_finds_no_job_waits_for_the_unresponsive_server(cluster, caplog):
+def test_a_worker_that_finds_no_state_begins_no_second_run(cluster, caplog):
     Worker(cluster.address).paused(12, 6)
     coordinator = cluster.with_role("coordinator")
     coordinator.stop()
     with concurrent.futures.ThreadPoolExecutor(1) as pool:
         late = pool.submit(Worker, cluster.address)
         try:
-            wait_until(lambda: f"waiting for {coordinator.where}" in caplog.text, "the warning")
-            assert "A list without that server begins a new training" in caplog.text
-            assert cluster.parts() == [["means"], ["means"]]
+            wait_until(lambda: "waiting for the state" in caplog.text, "the warning")
+            assert "`gradfoldctl delete job` frees the name" in caplog.text
+            assert cluster.parts() == SPREAD[1:]
         finally:
             coordinator.start()
         assert late.result().run(12) == expected(12)
-    assert late.result().computed[0] == (6, 0)
+    assert late.result().computed[0] == (4, 0)
 
 
 def test_a_deletion_that_the_coordinator_has_missed_ends_its_run(cluster, tmp_path):

@@ -106,7 +106,7 @@ def test_the_adapter_is_that_of_one_undisturbed_worker(tmp_path):
         assert ann.status() == 1
         shutil.rmtree(ann.folder / ".local/state/gradfold-workers")
         start(ann, [*first, *training])
-        cy.wait_for("the server has lost job")
+        cy.wait_for("has lost job")
         assert (cy.status(), ann.status()) == (0, 0), hosts.outputs()
 
     for host in (ann, cy):
