@@ -600,6 +600,7 @@ void sim_restart_server(struct elastic_sim *sim)
     const bool has_begun = training_of(sim)->checkpoints.current.blobs != NULL;
     struct error error = {.code = CODE_OK};
     rig_kill(&sim->rig);
+    sim->config.uid_seed = random_below(&sim->random, UINT64_MAX / 2);
     if (rig_revive(&sim->rig, &sim->config, &error) != CODE_OK)
         require_ok(sim, &error);
     rig_forget(&sim->rig);
