@@ -97,8 +97,8 @@ void server_fault(const struct loop_job *job, const struct server_view *server, 
     if (run != 0 && job->run != 0 && run != job->run) {
         report(error, GF_CONFLICT,
                "%.100s has a different training named '%.100s' (run %016" PRIx64
-               "). `gradfoldctl --server %.100s delete` frees the name there",
-               address, job->name, run, address);
+               "). `gradfoldctl delete --server ADDRESS JOB` frees the name there",
+               address, job->name, run);
         return;
     }
     call_fault(job->client, server->control, error);
