@@ -157,7 +157,7 @@ bool checkpoint_put(struct loop_job *job, Gradfold__V1__Want want, const struct 
     SET(&claim, planned_steps, head->is_result && !head->is_finish ? claim.step : 0);
     SET(&claim, wait_ms, PUT_WAIT_MS);
     SET(&claim, presence_ms, servers_presence_ms(job->servers));
-    for (;;) {
+    for (uint64_t waited_ms = 0;;) {
         gf_op *op = NULL;
         gf_error error;
         if (loop_call(job, job->control, REQUEST(claim, CLAIM, &claim), &op, &error) != GF_OK) {
@@ -167,7 +167,10 @@ bool checkpoint_put(struct loop_job *job, Gradfold__V1__Want want, const struct 
         const Gradfold__V1__Order order = call_response(op)->claim->order;
         *head = checkpoint_head_of(call_response(op)->claim->checkpoint);
         gf_op_free(op);
-        if (order == ORDER(DONE))
+        waited_ms += order == ORDER(CONTINUE) ? PUT_WAIT_MS : 0;
+        /* A copy that another worker uploads is left to that one. Otherwise a stalled server would
+         * cost one timeout after the other, for each worker. */
+        if (order == ORDER(DONE) || (want == WANT(COPY) && waited_ms >= job->servers->timeout_ms))
             return true;
         if (order == ORDER(SAVE) && !checkpoint_save(job, claim.step, state))
             return false;
