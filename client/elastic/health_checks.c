@@ -63,6 +63,9 @@ static bool send_health_check(struct loop_job *job, struct server_view *server)
     server->check.due_ms = clock_now_ms() + servers->timeout_ms / CHECKS_IN_TIMEOUT;
     load.job = job->name;
     load.health_check = &check;
+    /* In an outage, a new connection finds out whether the address has a different server now. */
+    if (server->state == SERVER_DUPLICATE && (servers->outage_ms > 0 || !servers_have_usable(job)))
+        call_disconnect(job->client, server->control);
     if (servers->use != USE_READING && server->state != SERVER_DUPLICATE) {
         SET(&check, run, job->id);
         SET(&check, presence_ms, server->check.was_usable ? servers_presence_ms(servers) : 0);
@@ -211,6 +214,11 @@ static bool measure_stalls(struct loop_job *job, struct server_view *server, uin
     server->progress = data.progress;
     server->control_stall_ms = control_waits && !has_moved ? server->control_stall_ms + waited_ms : 0;
     server->data_stall_ms = data_waits ? server->data_stall_ms + waited_ms : 0;
+    if (control.is_connected && data.is_connected && control.process_id != data.process_id) {
+        /* The address leads to a different server now, but an old connection has survived. */
+        call_disconnect(job->client, server->control);
+        call_disconnect(job->client, server->data);
+    }
     if (control.is_refused)
         server->state = SERVER_UNRESPONSIVE;
     if (server->state == SERVER_ANSWERS && control.process_id != server->id) {

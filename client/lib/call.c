@@ -137,6 +137,7 @@ struct link_activity call_activity(gf_client *client, const struct link *link)
     if (server->server_id != 0)
         activity.process_id =
             (uint32_t)xxh3(&server->started_us, sizeof server->started_us, server->server_id) | 1;
+    activity.is_connected = link->state == LINK_READY;
     activity.is_refused = link->is_refused;
     note_requests(&activity, &link->queue);
     note_requests(&activity, &link->awaiting);

@@ -32,6 +32,7 @@ void call_disconnect(gf_client *client, struct link *link);
 /* A snapshot of a link, from which a caller can tell whether its requests advance. */
 struct link_activity {
     uint32_t process_id;     /* differs for each server and each restart; 0: none has answered */
+    bool is_connected;       /* to the server with that id */
     bool is_refused;         /* no program listens at the address */
     uint64_t oldest_request; /* identifies the oldest request without an answer; 0: none */
     bool has_only_pulls;     /* all those requests are pulls, which may wait for other workers */
