@@ -216,7 +216,7 @@ bool elastic_job_is_finished(const struct elastic_job *elastic)
     const struct checkpoint *current = &elastic->checkpoints.current;
     return elastic_job_has_ended(elastic) ||
            (current->blobs != NULL && current->step >= done && elastic->planned_steps > 0 &&
-            done >= elastic->planned_steps && current->step >= elastic->saved_step);
+            current->step >= elastic->planned_steps && current->step >= elastic->saved_step);
 }
 
 const struct death *elastic_job_worst_death(const struct elastic_job *elastic)

@@ -25,13 +25,17 @@ static bool has_newer_save(const struct elastic_job *elastic, const struct healt
 static bool is_obsolete(const struct core *core, const struct part *part,
                         const struct health_check *check)
 {
+    const struct elastic_job *elastic = part->job->elastic;
     const uint64_t id = part->placement.id;
     if (id == 0 || id == check->discarded)
         return id != 0;
+    if (part->kind == PART_GRADIENTS &&
+        elastic->checkpoints.current.step > elastic_job_steps_done(elastic))
+        return true; /* the result was copied here from a later placement */
     if (part->kind == PART_GRADIENTS && (check->is_coordinator || id == check->placement))
         return false;
     return (check->has_ended || (check->placement != 0 && check->placement != id)) &&
-           !presence_names_placement(part->job->elastic, id, core->now_ms);
+           !presence_names_placement(elastic, id, core->now_ms);
 }
 
 static void update_presence(struct core *core, struct update *update, struct elastic_job *elastic,
