@@ -156,7 +156,7 @@ void call_fault(gf_client *client, const struct link *link, gf_error *error)
     if (link->state != LINK_READY && link->last_error.code != GF_OK)
         report(error, GF_CLIENT_UNREACHABLE, "%s", link->last_error.message);
     else if (stall_reason[0] != '\0')
-        report(error, GF_UNAVAILABLE, "%.100s: %.380s", link->text, stall_reason);
+        report(error, GF_UNAVAILABLE, "%s", stall_reason);
     else
         report_ok(error);
     pthread_mutex_unlock(&client->lock);

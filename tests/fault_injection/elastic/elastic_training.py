@@ -72,7 +72,7 @@ def oracle(plan, origin):
 def is_spliced(signature):
     """True if the mean of the signatures changes within a slice.
 
-    Different workers may have pushed the chunks of a partial sum, so the mean may change between slices.
+    Several workers may have pushed the chunks of a partial sum, so it may change between slices.
     """
     begins = np.flatnonzero(np.diff(signature)) + 1
     lengths = np.diff(begins, prepend=0)

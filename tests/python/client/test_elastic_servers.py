@@ -326,7 +326,7 @@ def test_a_server_with_a_full_disk_stops_neither_the_steps_nor_the_end(cluster, 
         with disk.enter(Server(*options, preexec=die_with_the_tests)) as full:
             disk.fill()
             assert Worker("{},{}:{}".format(coordinator, *full.address)).run(10) == expected(10)
-    assert "a server is excluded" in caplog.text and "is full" in caplog.text
+    assert "gets no copy" in caplog.text and "is full" in caplog.text
 
 
 def test_a_job_that_fits_on_no_server_alone_survives_the_loss_of_a_disk():
