@@ -257,7 +257,7 @@ bool job_begin_run(struct loop_job *job, uint64_t step, const struct packed_stat
         *is_own = head.position.step == step && head.hash == state->hash;
         return true;
     }
-    if (job->cause == CAUSE_REFUSAL)
+    if (job->cause == CAUSE_REFUSAL || job->failure.code == GF_INVALID_ARGUMENT)
         job_abandon(job);
     return false;
 }
