@@ -72,11 +72,11 @@ static long long job_rank(const json_t *job)
            (json_is_true(json_object_get(job, "internal")) ? 1LL << 32 : 0);
 }
 
-/* The coordinator of an elastic job is the server with the newest checkpoint. In a tie, it is the
- * one with live workers, or else the one with the mean gradients. */
+/* The coordinator of an elastic job is the server that has done most steps. In a tie, it is the one
+ * with live workers, or else with the newest checkpoint. After a failover, it has no checkpoint. */
 static bool job_is_better(const json_t *job, const json_t *known)
 {
-    static const char *const keys[] = {"checkpoint_step", "live_workers"};
+    static const char *const keys[] = {"step", "live_workers", "checkpoint_step"};
     for (size_t i = 0; i < sizeof keys / sizeof *keys; i++) {
         const json_t *a = json_object_get(job, keys[i]), *b = json_object_get(known, keys[i]);
         if ((a == NULL) != (b == NULL) || json_integer_value(a) != json_integer_value(b))

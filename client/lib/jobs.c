@@ -2,6 +2,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "lib/all_addresses.h"
 #include "lib/call.h"
 #include "lib/spec.h"
 #include "link/report.h"
@@ -386,7 +387,12 @@ static gf_code job_remove(gf_client *client, const char *name, const gf_part *pa
 gf_code gf_job_delete(gf_client *client, const char *name, const gf_part *part, uint32_t timeout_ms,
                       gf_error *error)
 {
-    const gf_code code = job_remove(client, name, part, false, timeout_ms, error);
+    gf_client *all = NULL;
+    gf_code code =
+        part == NULL ? client_open_all_addresses(client, timeout_ms, &all, error) : GF_OK;
+    if (code == GF_OK)
+        code = job_remove(all != NULL ? all : client, name, part, false, timeout_ms, error);
+    gf_close(all);
     if (code == GF_OK && name != NULL) {
         pthread_mutex_lock(&client->lock);
         known_jobs_forget(client, name, part_text(part));

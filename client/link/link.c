@@ -202,7 +202,7 @@ static bool link_begin_sections(struct link *link)
 /* The link to which the server with this id belongs, if that is a different link. Else NULL. */
 static const struct link *link_other_owner(const struct link *link, uint32_t server_id)
 {
-    for (size_t i = 0; i < link->n_siblings; i++)
+    for (size_t i = 0; link->siblings != NULL && i < link->n_siblings; i++)
         if (&link->siblings[i] != link && link->siblings[i].server.server_id == server_id)
             return &link->siblings[i];
     return NULL;

@@ -172,6 +172,10 @@ static void a_missing_job_is_a_sign_of_different_lists(void **state)
 {
     struct servers_fixture *f = *state;
     const char *advice = "the same list of servers";
+    gf_job_names *names;
+    /* Greets all servers, so the deletion uses these connections. A fake server takes only one. */
+    assert_ok(&f->one, gf_job_list(f->one.client, GF_DEFAULT_TIMEOUT, &names, &f->one.error));
+    gf_job_names_free(names);
     assert_int_equal(gf_job_delete(f->one.client, "gone", NULL, GF_DEFAULT_TIMEOUT, &f->one.error),
                      GF_NOT_FOUND);
     assert_non_null(strstr(f->one.error.message, "no job 'gone'"));

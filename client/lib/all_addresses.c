@@ -1,0 +1,138 @@
+#include "lib/all_addresses.h"
+
+#include <errno.h>
+#include <poll.h>
+#include <stdio.h>
+
+#include "link/clock.h"
+#include "link/report.h"
+#include "link/resolve.h"
+
+enum {
+    LOOKUP_MS_MAX = 30000
+};
+
+struct endpoints {
+    size_t n; /* can exceed SERVERS_MAX */
+    struct endpoint {
+        size_t link;
+        char ip[sizeof((struct address *)NULL)->ip];
+    } list[SERVERS_MAX];
+};
+
+/* Leaves *list alone for a Unix socket, and sets NULL for an unknown name, which its link reports. */
+static gf_code look_up(const struct address *address, uint64_t deadline_ms, struct addrinfo **list,
+                       gf_error *error)
+{
+    if (address->path[0] != '\0')
+        return GF_OK;
+    struct resolve *resolve = resolve_start(address);
+    if (resolve == NULL)
+        return report(error, GF_CLIENT_SYSTEM, "cannot look up '%s'", address->host);
+    struct pollfd result = {.fd = resolve_fd(resolve), .events = POLLIN};
+    while (result.fd >= 0 && result.revents == 0) {
+        const uint64_t now_ms = clock_now_ms();
+        if (now_ms >= deadline_ms ||
+            (poll(&result, 1, (int)(deadline_ms - now_ms)) < 0 && errno != EINTR)) {
+            resolve_abandon(resolve);
+            return report(error, GF_DEADLINE_EXCEEDED, "cannot look up '%s' in time",
+                          address->host);
+        }
+    }
+    *list = resolve_finish(resolve, NULL);
+    return GF_OK;
+}
+
+static size_t count_family(const struct addrinfo *list, int family)
+{
+    size_t n = 0;
+    for (; list != NULL; list = list->ai_next)
+        n += list->ai_family == family;
+    return n;
+}
+
+/* at: NULL for any address of the link's name */
+static void add_endpoint(struct endpoints *endpoints, size_t link, const struct addrinfo *at)
+{
+    struct endpoint one = {.link = link};
+    if (at != NULL)
+        getnameinfo(at->ai_addr, at->ai_addrlen, one.ip, sizeof one.ip, NULL, 0, NI_NUMERICHOST);
+    if (endpoints->n < SERVERS_MAX)
+        endpoints->list[endpoints->n] = one;
+    endpoints->n++;
+}
+
+static void add_name(struct endpoints *endpoints, size_t link, const struct addrinfo *list)
+{
+    const int family =
+        count_family(list, AF_INET6) > count_family(list, AF_INET) ? AF_INET6 : AF_INET;
+    if (count_family(list, family) <= 1) {
+        add_endpoint(endpoints, link, NULL);
+        return;
+    }
+    for (; list != NULL; list = list->ai_next)
+        if (list->ai_family == family)
+            add_endpoint(endpoints, link, list);
+}
+
+static gf_code link_endpoint(gf_client *all, gf_client *like, const struct endpoints *endpoints,
+                             size_t index, gf_error *error)
+{
+    const struct endpoint *endpoint = &endpoints->list[index];
+    struct link *link;
+    const gf_code code = client_copy_link(all, like, endpoint->link, &link, error);
+    if (code != GF_OK)
+        return code;
+    pthread_mutex_lock(&all->lock);
+    link->n_siblings =
+        endpoints->n; /* errors name the server; without `siblings`, ids may repeat */
+    snprintf(link->address.ip, sizeof link->address.ip, "%s", endpoint->ip);
+    if (endpoint->ip[0] != '\0')
+        snprintf(link->text, sizeof link->text, "%.230s[%s]", like->links[endpoint->link].text,
+                 endpoint->ip);
+    pthread_mutex_unlock(&all->lock);
+    return GF_OK;
+}
+
+/* A link does not accept a server whose id a different link has. */
+static bool has_distinct_servers(gf_client *client)
+{
+    bool are_all_accepted = true;
+    pthread_mutex_lock(&client->lock);
+    link_each (link, client)
+        are_all_accepted &= link->server.server_id != 0;
+    pthread_mutex_unlock(&client->lock);
+    return are_all_accepted;
+}
+
+gf_code client_open_all_addresses(gf_client *like, uint32_t timeout_ms, gf_client **all,
+                                  gf_error *error)
+{
+    const uint32_t wait_ms = timeout_ms == GF_DEFAULT_TIMEOUT ? like->call_timeout_ms : timeout_ms;
+    const uint64_t deadline_ms =
+        clock_now_ms() + (wait_ms < LOOKUP_MS_MAX ? wait_ms : LOOKUP_MS_MAX);
+    struct endpoints endpoints = {.n = 0};
+    gf_code code = GF_OK;
+    *all = NULL;
+    for (size_t i = 0; i < like->n_links && code == GF_OK; i++) {
+        struct addrinfo *list = NULL;
+        code = look_up(&like->links[i].address, deadline_ms, &list, error);
+        add_name(&endpoints, i, list);
+        if (list != NULL)
+            freeaddrinfo(list);
+    }
+    if (code != GF_OK || endpoints.n == 1 ||
+        (endpoints.n == like->n_links && has_distinct_servers(like)))
+        return code;
+    if (endpoints.n > SERVERS_MAX)
+        return report(error, GF_INVALID_ARGUMENT, "the servers have more than %d addresses",
+                      SERVERS_MAX);
+    code = client_open_empty(like, all, error);
+    for (size_t i = 0; i < endpoints.n && code == GF_OK; i++)
+        code = link_endpoint(*all, like, &endpoints, i, error);
+    if (code != GF_OK) {
+        gf_close(*all);
+        *all = NULL;
+    }
+    return code;
+}
