@@ -35,6 +35,7 @@ from server import SCALE
 
 FAULTS = int(os.environ.get("GRADFOLD_TEST_FAULTS") or 60)
 WORKERS_MAX = 6
+FAULTS_IN_JOB = 25
 KINDS = ["kill"] * 3 + ["join"] * 4 + ["freeze"] * 2 + ["cut"] * 3 + ["server", "all"]
 KINDS += ["kill in a push"] * 3 + ["join"] * 2
 DISK_KINDS = ["empty disk", "old backup", "backup"] * 2
@@ -312,20 +313,23 @@ def test_random_faults_change_no_bit(servers, tmp_path, series):
         folder = tmp_path / plan.job
         folder.mkdir()
         training = Training(plan, draw, servers, folder)
+        its_faults, limit = collections.Counter(), min(FAULTS_IN_JOB, FAULTS - faults.total())
         try:
             for _ in range(3):
                 training.join()
-            while not training.has_ended() and faults.total() < FAULTS:
+            while not training.has_ended() and its_faults.total() < limit:
                 training.let_run()
                 kind = draw.choice(SERIES[series])
                 training.disturb(kind)
-                faults[kind] += 1
+                its_faults[kind] += 1
             results = training.results()
         finally:
             training.heal()
             training.kill_all()
         incomplete_shares += training.incomplete_shares
         restarts += training.restarts
+        if not training.restarts:  # otherwise the result has not met these faults
+            faults += its_faults
         origins = {result["origin"] for result in results}
         assert loses_disks or len(origins) == 1, plan
         loose = {"loose": results[0]["loose"]}
