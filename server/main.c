@@ -151,7 +151,11 @@ static int process_open_signals(bool is_private)
 {
     sigset_t set;
     sigemptyset(&set);
-    sigaddset(&set, SIGTERM);
+    /* `gradfold worker` starts its server with SIGTERM ignored: a scheduler signals all processes,
+     * and the workers then need the server for their last checkpoint. */
+    struct sigaction inherited;
+    if (sigaction(SIGTERM, NULL, &inherited) != 0 || inherited.sa_handler != SIG_IGN)
+        sigaddset(&set, SIGTERM);
     sigaddset(&set, SIGINT);
     sigaddset(&set, SIGHUP);
     if (is_private) { /* schedulers also warn with these signals */

@@ -50,6 +50,7 @@ static void print_problems(FILE *out, const json_t *job)
     const char *name = member_text(job, "name");
     const json_t *deaths = json_object_get(job, "deaths");
     const json_t *refusal = json_object_get(job, "refusal");
+    const long long unsaved = member_integer(job, "unsaved_steps");
     const long long skipped = member_integer(job, "skipped_microbatches");
     if (json_object_get(job, "reason") != NULL)
         fprintf(out, "%s: %s\n", name, member_text(job, "reason"));
@@ -58,6 +59,13 @@ static void print_problems(FILE *out, const json_t *job)
                 member_integer(deaths, "workers"),
                 member_integer(deaths, "workers") == 1 ? "worker was" : "workers were",
                 member_integer(deaths, "microbatch"), member_integer(deaths, "step"));
+    if (unsaved > 0) {
+        fprintf(out, "%s: %s step%s at risk if all workers are killed", name,
+                text_count((uint64_t)unsaved).text, text_plural((uint64_t)unsaved));
+        if (json_object_get(job, "checkpoint_age_ms") != NULL)
+            fprintf(out, "; the checkpoint is %s old", member_ms(job, "checkpoint_age_ms").text);
+        fputc('\n', out);
+    }
     if (skipped > 0)
         fprintf(out, "%s: %s %s skipped with the weight 0\n", name,
                 text_count((uint64_t)skipped).text,

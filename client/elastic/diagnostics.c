@@ -11,13 +11,15 @@ enum {
 /* A difference of two states up to this one is taken for rounding. */
 #define STATE_ROUNDING 1e-6
 
-static void log_divergence(struct loop_job *job, const gf_state *own, const gf_state *saved)
+/* Returns true if the states differ by more than rounding. */
+static bool log_divergence(struct loop_job *job, const gf_state *own, const gf_state *saved)
 {
     char text[DIFFERENCE_TEXT_MAX];
-    if ((job->logged & TOPIC_OTHER_STATE) != 0 || !state_difference(saved, own, text))
-        return;
+    if (!state_difference(saved, own, text))
+        return false;
     const bool is_rounding = state_distance(saved, own) <= STATE_ROUNDING;
-    if (loop_log_once(job, is_rounding ? TOPIC_DIVERGENCE : TOPIC_OTHER_STATE))
+    if ((job->logged & TOPIC_OTHER_STATE) == 0 &&
+        loop_log_once(job, is_rounding ? TOPIC_DIVERGENCE : TOPIC_OTHER_STATE))
         loop_log(job, !is_rounding,
                  "this worker's state differs from the checkpoint of step %" PRIu64
                  ": %s. The worker takes the checkpoint, now and whenever that happens. %s",
@@ -25,8 +27,9 @@ static void log_divergence(struct loop_job *job, const gf_state *own, const gf_s
                  is_rounding
                      ? "That is rounding, as between unequal processors or numbers of threads"
                      : "That is more than the rounding of 32 bits. Usual causes: the update uses "
-                       "something that is not in the state, or a device is faulty. A smaller "
+                       "something that is not in the state, or a device is faulty. A small "
                        "checkpoint_every repairs it sooner");
+    return !is_rounding;
 }
 
 void diagnose_replacement(gf_loop *loop, const struct packed_state *own, bool is_between_steps)
@@ -46,7 +49,7 @@ void diagnose_replacement(gf_loop *loop, const struct packed_state *own, bool is
                  position.step, array);
     if (is_between_steps && position.step == job->position.step &&
         position.lineage == job->position.lineage)
-        log_divergence(job, &own->state, &saved->state);
+        loop->work.has_diverged = log_divergence(job, &own->state, &saved->state);
 }
 
 void diagnose_kept_state(gf_loop *loop, struct state_digest own)
@@ -85,7 +88,8 @@ void diagnose_lag(gf_loop *loop)
             "this worker cannot catch up: it is at step %" PRIu64 " of %" PRIu64
             ", and has computed nothing while the job has done %" PRIu64
             " steps. Its link or its update is slower than a step of the others, or it loads a "
-            "checkpoint for longer than checkpoint_every steps. It keeps trying",
+            "checkpoint for longer than the servers keep the means. It keeps trying, less and "
+            "less often",
             loop->job.position.step, done, done - loop->behind_since_step);
     }
 }
@@ -96,14 +100,28 @@ void diagnose_wait(gf_loop *loop)
     if (!loop_log_once(job, TOPIC_NO_STATE))
         return;
     if (!job->has_state && !loop->work.newest.exists)
-        loop_log(job, true,
-                 "waiting for the state of job '%s', without a limit: the job exists, but no server "
-                 "that this worker can use has a checkpoint. If its other servers and its workers "
-                 "are lost, `gradfoldctl delete %s` frees the name",
-                 job->name, job->name);
+        loop_log(
+            job, true,
+            "waiting for the state of job '%s', without a limit: the job exists, but no server "
+            "that this worker can use has a checkpoint. If its other servers and its workers "
+            "are lost, `gradfoldctl delete %s` frees the name",
+            job->name, job->name);
     else
         loop_log(job, false,
                  "waiting for a checkpoint of job '%s' from other workers, without a limit. They "
                  "may use a server that this worker cannot reach. `gradfoldctl status` shows them",
                  job->name);
+}
+
+void diagnose_unsaved_steps(gf_loop *loop)
+{
+    struct loop_job *job = &loop->job;
+    if (loop->is_joined && !loop_has_failed(loop) && loop->work.n_workers == 1 &&
+        loop->work.steps_done > job->saved_step)
+        loop_log(job, true,
+                 "the last worker of job '%s' has left its loop, and %" PRIu64
+                 " steps are unsaved. "
+                 "The next worker may compute them again. To save them, end the loop with leave() "
+                 "or finish()",
+                 job->name, loop->work.steps_done - job->saved_step);
 }

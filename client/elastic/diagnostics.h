@@ -1,4 +1,4 @@
-/* Warnings about a worker's state and speed. They change nothing of the training. */
+/* Warnings about a worker's state and speed. */
 #pragma once
 
 #include "elastic/loop.h"
@@ -18,3 +18,6 @@ void diagnose_lag(gf_loop *loop);
 
 /* Tells why the coordinator makes the worker wait for a state. */
 void diagnose_wait(gf_loop *loop);
+
+/* Warns if the last worker leaves without a checkpoint of the finished steps. */
+void diagnose_unsaved_steps(gf_loop *loop);

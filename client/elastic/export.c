@@ -4,12 +4,18 @@
  * current coordinator is down. So the read fails if a newer checkpoint may exist. */
 #include <inttypes.h>
 #include <stdlib.h>
+#include <sys/param.h>
 
 #include "elastic/addresses.h"
 #include "elastic/checkpoints.h"
 #include "elastic/health_checks.h"
 #include "elastic/joining.h"
+#include "link/clock.h"
 #include "link/report.h"
+
+enum {
+    POLL_MS = 125
+};
 
 #define OLDER_ADVICE "To read it anyway, use --allow-older (allow_older in C and Python)"
 
@@ -42,8 +48,8 @@ static bool fail_without_checkpoint(struct loop_job *job)
     const struct server_view *absent = servers_find_absent(job);
     gf_error fault;
     if (absent == NULL)
-        return loop_fail(job, GF_NOT_FOUND, "there is no job '%s' with a checkpoint of an elastic loop",
-                         job->name);
+        return loop_fail(job, GF_NOT_FOUND,
+                         "there is no job '%s' with a checkpoint of an elastic loop", job->name);
     server_fault(job, absent, &fault);
     if (absent->state == SERVER_REFUSES)
         return loop_fail_with(job, &fault);
@@ -61,14 +67,16 @@ static bool check_is_newest(struct loop_job *job, const struct checkpoint_head *
         if (!head->is_finish && server_live_run(job, server) != 0 &&
             server->report.saved_step > head->position.step)
             return loop_fail(job, GF_UNAVAILABLE,
-                             "job '%s' has saved step %" PRIu64 ", but the newest checkpoint on the "
+                             "job '%s' has saved step %" PRIu64
+                             ", but the newest checkpoint on the "
                              "servers that answer is of step %" PRIu64 ". " OLDER_ADVICE,
                              job->name, server->report.saved_step, head->position.step);
     if (absent == NULL || head->is_result)
         return true;
     server_fault(job, absent, &fault);
     return loop_fail(job, GF_UNAVAILABLE,
-                     "the checkpoint of step %" PRIu64 " may not be the newest of job '%s', because "
+                     "the checkpoint of step %" PRIu64
+                     " may not be the newest of job '%s', because "
                      "a server is missing (%.200s). " OLDER_ADVICE,
                      head->position.step, job->name, fault.message);
 }
@@ -86,9 +94,42 @@ static void log_if_copies_differ(struct loop_job *job, const struct checkpoint_h
     }
 }
 
+/* The highest step of the servers that coordinate responsive workers. 0: there are none. */
+static uint64_t live_step(const struct loop_job *job)
+{
+    uint64_t step = 0;
+    server_each (server, job->servers)
+        if (server_live_run(job, server) != 0 && server->report.workers > 0)
+            step = MAX(step, server->report.steps_done);
+    return step;
+}
+
+/* Asks the workers for a checkpoint of the current step, and waits for it while they live. */
+static bool await_current_step(struct loop_job *job)
+{
+    const uint64_t wanted = job->servers->wanted_step = live_step(job);
+    const uint64_t begun_ms = clock_now_ms();
+    for (;;) {
+        const struct server_view *source = server_with_newest(job);
+        if (wanted == 0 || live_step(job) < wanted ||
+            (source != NULL && (source->report.checkpoint.position.step >= wanted ||
+                                source->report.checkpoint.is_finish)))
+            return true;
+        if (clock_now_ms() - begun_ms > job->given->call_timeout_ms)
+            return loop_fail(job, GF_DEADLINE_EXCEEDED,
+                             "the workers of job '%s' have not saved step %" PRIu64
+                             " in time. Raise "
+                             "the timeout, or take the last checkpoint with --allow-older",
+                             job->name, wanted);
+        if (!loop_pause(job, POLL_MS) || !health_checks_run_all(job))
+            return false;
+    }
+}
+
 static bool read_newest(struct loop_job *job, bool allow_older, struct loaded_checkpoint *to)
 {
-    if (!addresses_open(job) || !health_checks_run_all(job) || !job_find_run(job))
+    if (!addresses_open(job) || !health_checks_run_all(job) || !job_find_run(job) ||
+        (!allow_older && !await_current_step(job)))
         return false;
     struct server_view *source = server_with_newest(job);
     if (source == NULL)

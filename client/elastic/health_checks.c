@@ -10,8 +10,8 @@
 enum {
     CHECKS_IN_TIMEOUT = 2,
     TURN_MS_MIN = 20,
-    TURN_MS_MAX = 250,   /* a worker that was away for longer has not waited meanwhile */
-    SUSPECT_MS = 1500,   /* a healthy server answers sooner, also a claim that waits */
+    TURN_MS_MAX = 250,    /* a worker that was away for longer has not waited meanwhile */
+    SUSPECT_MS = 1500,    /* a healthy server answers sooner, also a claim that waits */
     OUTAGE_LOG_MS = 3000, /* a restart of a server is over sooner */
     WAIT_SLICE_MS = 125
 };
@@ -63,6 +63,7 @@ static bool send_health_check(struct loop_job *job, struct server_view *server)
     server->check.due_ms = clock_now_ms() + servers->timeout_ms / CHECKS_IN_TIMEOUT;
     load.job = job->name;
     load.health_check = &check;
+    SET(&check, wanted_step, servers->wanted_step);
     /* In an outage, a new connection finds out whether the address has a different server now. */
     if (server->state == SERVER_DUPLICATE && (servers->outage_ms > 0 || !servers_have_usable(job)))
         call_disconnect(job->client, server->control);
@@ -212,7 +213,8 @@ static bool measure_stalls(struct loop_job *job, struct server_view *server, uin
         data.oldest_request != 0 && (!data.has_only_pulls || job->servers->awaits_pulls);
     server->oldest_request = control.oldest_request;
     server->progress = data.progress;
-    server->control_stall_ms = control_waits && !has_moved ? server->control_stall_ms + waited_ms : 0;
+    server->control_stall_ms =
+        control_waits && !has_moved ? server->control_stall_ms + waited_ms : 0;
     server->data_stall_ms = data_waits ? server->data_stall_ms + waited_ms : 0;
     if (control.is_connected && data.is_connected && control.process_id != data.process_id) {
         /* The address leads to a different server now, but an old connection has survived. */
@@ -255,7 +257,7 @@ static void log_outage(struct loop_job *job, uint32_t waited_ms)
     const bool is_out = target->state == SERVER_UNRESPONSIVE ||
                         MAX(target->control_stall_ms, target->data_stall_ms) >= SUSPECT_MS;
     servers->outage_ms = is_out && !timeout_runs(servers, target)
-                             ? MIN(servers->outage_ms + waited_ms, OUTAGE_LOG_MS)
+                             ? MIN(servers->outage_ms + waited_ms, TIMEOUT_MS_MAX)
                              : 0;
     if (servers->outage_ms < OUTAGE_LOG_MS || !job->waits_forever ||
         !loop_log_once(job, TOPIC_NO_SERVER))
@@ -294,7 +296,10 @@ static bool take_turn(struct loop_job *job, bool is_periodic)
     if (has_requests)
         call_send_now(job->client);
     log_outage(job, waited_ms);
-    return true;
+    servers->unusable_ms =
+        servers_have_usable(job) ? 0 : MIN(servers->unusable_ms + waited_ms, TIMEOUT_MS_MAX);
+    return MAX(servers->outage_ms, servers->unusable_ms) < servers->timeout_ms ||
+           loop_keep_waiting(job);
 }
 
 bool health_checks_turn(struct loop_job *job)

@@ -31,8 +31,8 @@ enum {
 /* The phases that may follow each phase. A replay has its mean from the start, so its program may
  * skip the pass over the micro-batches. */
 static const unsigned transitions[PHASES] = {
-    [PHASE_OPENED] = TO(BETWEEN_STEPS),
-    [PHASE_BETWEEN_STEPS] = TO(STEP_BEGUN) | TO(PLAN_DONE) | TO(FINISHED),
+    [PHASE_OPENED] = TO(BETWEEN_STEPS) | TO(LEFT),
+    [PHASE_BETWEEN_STEPS] = TO(STEP_BEGUN) | TO(PLAN_DONE) | TO(FINISHED) | TO(LEFT),
     [PHASE_STEP_BEGUN] = TO(COMPUTING) | TO(HAS_OUTCOME) | TO(UPDATING) | TO(BETWEEN_STEPS),
     [PHASE_COMPUTING] = TO(PUSHED),
     [PHASE_PUSHED] = TO(COMPUTING) | TO(HAS_OUTCOME) | TO(UPDATING) | TO(BETWEEN_STEPS),
@@ -41,6 +41,7 @@ static const unsigned transitions[PHASES] = {
     [PHASE_PLAN_DONE] = TO(BETWEEN_STEPS),
     [PHASE_FINISHED] = TO(OVER),
     [PHASE_OVER] = 0,
+    [PHASE_LEFT] = 0,
 };
 
 static bool may_enter(const gf_loop *loop, enum phase next)
@@ -62,7 +63,7 @@ static bool is_in_step(const gf_loop *loop)
 /* Ends each public call. A loop that has failed holds no work, so nobody waits for it. */
 static bool end_call(gf_loop *loop, bool result)
 {
-    if (loop_has_failed(loop))
+    if (loop_has_failed(loop) || loop->phase == PHASE_LEFT)
         gf_loop_release(loop);
     return result;
 }
@@ -98,7 +99,7 @@ static bool end_step(gf_loop *loop, bool is_last)
     if (!check_has_outcome(loop, is_last ? "gf_loop_finish" : "gf_loop_next_step"))
         return false;
     enter_phase(loop, PHASE_BETWEEN_STEPS);
-    if (!determinism_end_step(loop, !is_last, &repeats))
+    if (!determinism_end_step(loop, !is_last && !loop->job.wants_to_leave, &repeats))
         return false;
     if (repeats) {
         loop->is_replay = true;
@@ -106,8 +107,9 @@ static bool end_step(gf_loop *loop, bool is_last)
         return true;
     }
     loop->retry_ms = 0;
-    if (loop->work.outcome == STEP_LOST)
-        return recovery_take_fetched(loop);
+    if (loop->work.outcome == STEP_LOST) /* without a checkpoint, the worker has given up */
+        return recovery_has_fetched(loop) ? recovery_take_fetched(loop)
+                                          : loop_keep_waiting(&loop->job);
     loop->updates++;
     loop->loaded = (struct checkpoint_head){.exists = false};
     loop->job.position = (struct position){loop->job.position.step + 1, loop->work.lineage};
@@ -130,7 +132,8 @@ static bool check_new_plan(gf_loop *loop, uint64_t steps)
     if (loop->phase == PHASE_PLAN_DONE)
         return loop->job.position.step != steps || loop->updates == 0 || loop->loaded.is_finish ||
                loop_fail(&loop->job, GF_INVALID_ARGUMENT,
-                         "cannot run %" PRIu64 " steps again: this loop has done them. " EPOCHS_ADVICE,
+                         "cannot run %" PRIu64
+                         " steps again: this loop has done them. " EPOCHS_ADVICE,
                          steps);
     if (loop->loaded.is_finish || (done == steps && steps > 0))
         loop_log(&loop->job, false,
@@ -161,11 +164,28 @@ static void check_state_is_as_finished(gf_loop *loop)
                   loop->job.position.step);
 }
 
+static void leave_without_saving(gf_loop *loop)
+{
+    struct loop_job *job = &loop->job;
+    loop_log(job, true,
+             "this worker leaves job '%s' at step %" PRIu64 " without a checkpoint, because it has "
+             "waited too long. The job's last checkpoint is of step %" PRIu64,
+             job->name, job->position.step, job->saved_step);
+    gf_loop_release(loop);
+    loop_forget_failure(job);
+    enter_phase(loop, PHASE_LEFT);
+}
+
 static bool advance_step(gf_loop *loop, uint64_t steps)
 {
     const struct position *position = &loop->job.position;
+    if (loop->phase == PHASE_OPENED && loop->job.wants_to_leave)
+        enter_phase(loop, PHASE_LEFT);
+    if (loop->phase == PHASE_LEFT)
+        return false;
     if (loop->phase == PHASE_OVER)
-        return loop_fail_in_step(loop, "no step follows finish(). Leave all loops over steps after it");
+        return loop_fail_in_step(loop,
+                                 "no step follows finish(). Leave all loops over steps after it");
     if (loop->phase == PHASE_FINISHED) {
         enter_phase(loop, PHASE_OVER);
         check_state_is_as_finished(loop);
@@ -179,11 +199,15 @@ static bool advance_step(gf_loop *loop, uint64_t steps)
     while (!loop_has_failed(loop) && loop->phase == PHASE_BETWEEN_STEPS &&
            check_plan_covers(loop, steps, position->step)) {
         bool is_final = false;
-        if (position->step < steps && !loop->loaded.is_finish)
+        const bool has_steps = position->step < steps && !loop->loaded.is_finish;
+        loop->work.is_leaving = has_steps && loop->job.wants_to_leave;
+        if (has_steps && !loop->work.is_leaving)
             begin_step(loop);
         else if (result_finalize(loop, &is_final) && is_final)
-            enter_phase(loop, PHASE_PLAN_DONE);
+            enter_phase(loop, loop->work.is_leaving ? PHASE_LEFT : PHASE_PLAN_DONE);
     }
+    if (loop->job.cause == CAUSE_LEAVE)
+        leave_without_saving(loop);
     return !loop_has_failed(loop) && loop->phase == PHASE_STEP_BEGUN;
 }
 
@@ -212,13 +236,16 @@ static bool finish_training(gf_loop *loop)
         loop->phase == PHASE_STEP_BEGUN && loop->check.update != CHECK_SECOND_TIME;
     if (loop->phase == PHASE_FINISHED || loop->phase == PHASE_OVER)
         return true;
+    if (loop->phase == PHASE_LEFT)
+        return loop_fail_in_step(loop, "cannot finish() a job that this worker has left");
     if (!is_in_step(loop) || is_step_unused) {
         step_cancel(&loop->job, &loop->work);
         enter_phase(loop, PHASE_BETWEEN_STEPS);
     } else if (loop->phase != PHASE_UPDATING) {
-        return loop_fail_in_step(loop, "finish() comes before the update, which the checkpoint would "
-                                       "lack. Call it after mean() and the update. To leave at "
-                                       "once, just leave the loop");
+        return loop_fail_in_step(loop,
+                                 "finish() comes before the update, which the checkpoint would "
+                                 "lack. Call it after mean() and the update. To leave at "
+                                 "once, just leave the loop");
     } else if (!end_step(loop, true)) {
         return false;
     }
@@ -233,6 +260,16 @@ static bool finish_training(gf_loop *loop)
 bool gf_loop_finish(gf_loop *loop)
 {
     return end_call(loop, !loop_has_failed(loop) && finish_training(loop));
+}
+
+void gf_loop_leave(gf_loop *loop)
+{
+    loop->job.wants_to_leave = true;
+}
+
+bool gf_loop_has_left(const gf_loop *loop)
+{
+    return loop->phase == PHASE_LEFT;
 }
 
 bool gf_loop_is_replay(const gf_loop *loop)
@@ -258,9 +295,13 @@ static bool next_of_assignment(gf_loop *loop)
 static bool resume_step(gf_loop *loop)
 {
     determinism_drop_microbatch(&loop->check);
-    if (!recovery_sync(loop, WANT(RESUME)))
+    if (!recovery_sync(loop, WANT(RESUME)) && loop->job.cause != CAUSE_LEAVE)
         return false;
-    if (recovery_has_fetched(loop)) {
+    if (loop_has_failed(
+            loop)) /* the program ends the step with zeros, and the worker then leaves */
+        gf_loop_release(loop);
+    if (recovery_has_fetched(loop) || loop_has_failed(loop)) {
+        loop_forget_failure(&loop->job);
         step_lose(&loop->work);
         loop->is_replay = true;
     }
@@ -348,8 +389,8 @@ bool gf_loop_add_metric(gf_loop *loop, const char *name, double value)
     return end_call(loop, !loop_has_failed(loop));
 }
 
-static bool push_microbatch(gf_loop *loop, uint32_t index, const void *const *gradients, const double *loss,
-                  uint32_t weight)
+static bool push_microbatch(gf_loop *loop, uint32_t index, const void *const *gradients,
+                            const double *loss, uint32_t weight)
 {
     static const double one = 1;
     const struct layout *layout = &loop->work.layout;
@@ -380,8 +421,8 @@ static bool push_microbatch(gf_loop *loop, uint32_t index, const void *const *gr
 bool gf_loop_push(gf_loop *loop, uint32_t index, const void *const *gradients, const double *loss,
                   uint32_t weight)
 {
-    return end_call(loop,
-                    !loop_has_failed(loop) && push_microbatch(loop, index, gradients, loss, weight));
+    return end_call(loop, !loop_has_failed(loop) &&
+                              push_microbatch(loop, index, gradients, loss, weight));
 }
 
 /* -- The outcome of a step --------------------------------------------------------------------- */
@@ -407,7 +448,9 @@ bool gf_loop_has_gradient(gf_loop *loop, size_t gradient)
     if (!check_has_outcome(loop, __func__))
         return false;
     if (gradient >= work->layout.n_gradients)
-        return end_call(loop, loop_fail_in_step(loop, "gf_loop_has_gradient() got a gradient that does not exist"));
+        return end_call(
+            loop,
+            loop_fail_in_step(loop, "gf_loop_has_gradient() got a gradient that does not exist"));
     return work->outcome == STEP_LOST || offsets[gradient] == offsets[gradient + 1] ||
            !means_has_array(&work->means, layout_presence(&work->layout)) ||
            means_has_array(&work->means, gradient);
@@ -419,7 +462,8 @@ bool gf_loop_loss(gf_loop *loop, double *loss)
     if (loop_has_failed(loop))
         return false;
     if (work->outcome == STEP_OPEN && is_in_step(loop))
-        return end_call(loop, loop_fail_in_step(loop, "the loop over the micro-batches has not ended"));
+        return end_call(loop,
+                        loop_fail_in_step(loop, "the loop over the micro-batches has not ended"));
     if (work->outcome != STEP_HAS_MEAN ||
         !means_has_array(&work->means, layout_loss(&work->layout)))
         return false;

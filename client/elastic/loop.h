@@ -27,6 +27,7 @@ enum phase {
     PHASE_PLAN_DONE,   /* next_step() has returned false; a larger plan may follow */
     PHASE_FINISHED,    /* the program has called finish() */
     PHASE_OVER,        /* next_step() has returned false after finish() */
+    PHASE_LEFT,        /* next_step() has returned false after leave() */
     PHASES
 };
 
@@ -68,8 +69,10 @@ struct gf_loop {
     struct checkpoint_head loaded;
     struct loaded_checkpoint fetched; /* replaces the state before the next step */
     uint64_t state_bytes;
-    uint64_t non_finite;    /* NaNs and infinities in the state, at the last count */
-    uint64_t finished_hash; /* of the state when gf_loop_finish() returned */
+    uint64_t hash_us;        /* how long the last hash of the state has taken */
+    uint64_t own_saved_step; /* the last step whose checkpoint this worker has uploaded */
+    uint64_t non_finite;     /* NaNs and infinities in the state, at the last count */
+    uint64_t finished_hash;  /* of the state when gf_loop_finish() returned */
 
     struct determinism_check check;
     struct comparison comparison;

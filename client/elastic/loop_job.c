@@ -19,7 +19,7 @@ struct checkpoint_head checkpoint_head_of(const Gradfold__V1__CheckpointHead *me
     return (struct checkpoint_head){.exists = true,
                                     .position = {message->step, message->lineage},
                                     .hash = message->hash,
-.non_finite = message->non_finite,
+                                    .non_finite = message->non_finite,
                                     .is_finish = message->finish,
                                     .is_result = message->is_result};
 }
@@ -67,6 +67,15 @@ bool loop_fail_as_loss(struct loop_job *job, const char *why)
     if (job->failure.code == GF_OK)
         job->cause = CAUSE_LOSS;
     return loop_fail(job, GF_UNAVAILABLE, "%s", why);
+}
+
+bool loop_keep_waiting(struct loop_job *job)
+{
+    if (!job->wants_to_leave)
+        return true;
+    if (job->failure.code == GF_OK)
+        job->cause = CAUSE_LEAVE;
+    return loop_fail(job, GF_CLIENT_CANCELLED, "the worker leaves");
 }
 
 void loop_forget_failure(struct loop_job *job)

@@ -36,6 +36,7 @@ enum log_topic {
 /* Why a loop has failed. elastic/recovery.h recovers from the last two. */
 enum cause {
     CAUSE_FINAL,
+    CAUSE_LEAVE,  /* a worker that leaves has given up a wait, which is no error of the loop */
     CAUSE_LOSS,   /* a server, or something that it had, is gone */
     CAUSE_REFUSAL /* a server refuses a request, for example for lack of memory */
 };
@@ -70,7 +71,8 @@ struct loop_job {
     struct placement *placement; /* see elastic/placement.h; NULL: the caller is no worker */
     /* Is called during each wait, and ends it by a failure. NULL: nothing is watched. */
     bool (*watch)(struct loop_job *job);
-    bool waits_forever; /* false: calls have the timeout of the client */
+    atomic_bool wants_to_leave; /* set by gf_loop_leave(), also from a signal handler */
+    bool waits_forever;         /* false: calls have the timeout of the client */
 
     uint64_t run;   /* 0: no server knows a run of the job */
     uint64_t id;    /* the job_id of requests: `run`, or the run that the worker is beginning */
@@ -102,6 +104,9 @@ bool loop_fail_for_memory(struct loop_job *job);
 
 /* Fails with CAUSE_LOSS. */
 bool loop_fail_as_loss(struct loop_job *job, const char *why);
+
+/* Fails with CAUSE_LEAVE if the worker wants to leave. Call it when a wait has no end in sight. */
+bool loop_keep_waiting(struct loop_job *job);
 
 void loop_forget_failure(struct loop_job *job);
 

@@ -4,14 +4,13 @@
 
 #include "elastic/addresses.h"
 #include "elastic/determinism.h"
+#include "elastic/diagnostics.h"
 #include "elastic/joining.h"
 #include "elastic/recovery.h"
 #include "elastic/user_state.h"
 #include "link/report.h"
 
 enum {
-    CHECKPOINT_EVERY_DEFAULT = 4,
-    CHECKPOINT_EVERY_MAX = 127,
     MICROBATCHES_MAX = 1 << 16
 };
 
@@ -20,8 +19,6 @@ static bool check_arguments(struct loop_job *job, const gf_loop_args *args)
     const char *wrong = NULL;
     if (args->microbatches < 1 || args->microbatches > MICROBATCHES_MAX)
         wrong = "microbatches must be 1 to 65,536";
-    else if (args->checkpoint_every > CHECKPOINT_EVERY_MAX)
-        wrong = "checkpoint_every must be 1 to 127";
     else if (args->non_finite != GF_REJECT && args->non_finite != GF_PROPAGATE)
         wrong = "non_finite must be GF_REJECT or GF_PROPAGATE";
     else if (args->reduction != GF_SUM && args->reduction != GF_MEAN)
@@ -65,7 +62,6 @@ static void describe_job(const gf_loop *loop, Gradfold__V1__ElasticSpec *spec)
     gradfold__v1__elastic_spec__init(spec);
     spec->settings = (char *)(uintptr_t)loop->args.settings;
     SET(spec, microbatches, loop->args.microbatches);
-    SET(spec, checkpoint_every, loop->args.checkpoint_every);
     SET(spec, gradients_hash, loop->work.layout.hash);
     SET(spec, reduction, (Gradfold__V1__Reduction)loop->args.reduction);
     SET(spec, non_finite, (Gradfold__V1__NonFinite)loop->args.non_finite);
@@ -126,8 +122,6 @@ gf_code gf_loop_open(gf_client *client, const gf_loop_args *given, gf_loop **loo
     gf_code code = args_read(&args, sizeof args, given, "gf_loop_args", error);
     if (code != GF_OK)
         return code;
-    if (args.checkpoint_every == 0)
-        args.checkpoint_every = CHECKPOINT_EVERY_DEFAULT;
     if (args.non_finite == 0)
         args.non_finite = GF_REJECT;
     if (args.reduction == 0)
@@ -155,6 +149,7 @@ void gf_loop_release(gf_loop *loop)
 {
     if (loop->job.client == NULL)
         return;
+    diagnose_unsaved_steps(loop);
     step_cancel(&loop->job, &loop->work);
     addresses_close(&loop->job);
     loop->is_joined = false;

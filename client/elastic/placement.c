@@ -82,7 +82,8 @@ static struct server_view *server_with_id(const struct loop_job *job, uint32_t i
 bool placement_is_usable(const struct loop_job *job)
 {
     const struct placement *placement = job->placement;
-    for (const struct shard *s = placement->shards; s < placement->shards + placement->n_shards; s++)
+    for (const struct shard *s = placement->shards; s < placement->shards + placement->n_shards;
+         s++)
         if (s->server == NULL || s->server->id != s->server_id || !server_is_usable(job, s->server))
             return false;
     return true;
@@ -170,9 +171,8 @@ static void describe_rules(const struct loop_job *job, size_t shard, Gradfold__V
     SET(spec, reduction, job->spec.reduction);
     SET(spec, non_finite, job->spec.non_finite);
     SET(spec, durability, GRADFOLD__V1__DURABILITY__DURABILITY_MEMORY);
-    /* The means since the checkpoint, and that of the step whose checkpoint replaces it. A shard
-     * closes each step before the coordinator does, so it keeps one more. */
-    SET(spec, retain_rounds, MIN(job->spec.checkpoint_every + 1 + is_shard, 128));
+    /* A shard closes each step before the coordinator does, so it keeps one more. */
+    SET(spec, retain_rounds, spec->placement->kept_means + is_shard);
 }
 
 static bool submit_part(struct loop_job *job, const struct layout *layout,
@@ -265,6 +265,7 @@ static void replace_placement(struct loop_job *job, const struct layout *layout,
     struct placement *placement = job->placement;
     uint32_t nodes[SERVERS_MAX] = {0};
     placement->id = message->id;
+    placement->first_mean = 0;
     snprintf(placement->part_name, sizeof placement->part_name, "means-%016" PRIx64, message->id);
     placement->n_shards = 1 + message->n_servers;
     placement->shards[COORDINATOR].part_id = 0;

@@ -6,6 +6,7 @@
 #include "elastic/failover.h"
 #include "elastic/joining.h"
 #include "elastic/user_state.h"
+#include "link/clock.h"
 
 enum {
     RETRY_MS_MIN = 10,
@@ -61,13 +62,15 @@ static bool clear_failure(gf_loop *loop)
 {
     struct loop_job *job = &loop->job;
     const uint32_t pause_ms = loop->retry_ms;
-    if (job->cause == CAUSE_FINAL || (job->cause == CAUSE_REFUSAL && !survive_refusal(job)))
+    if (job->cause == CAUSE_FINAL || job->cause == CAUSE_LEAVE ||
+        (job->cause == CAUSE_REFUSAL && !survive_refusal(job)))
         return false;
     loop_forget_failure(job);
     step_cancel(job, &loop->work);
     loop->is_joined = false;
     loop->retry_ms = MIN(MAX(2 * pause_ms, RETRY_MS_MIN), RETRY_MS_MAX);
-    return pause_ms == 0 || loop_pause(job, pause_ms);
+    return pause_ms == 0 ||
+           ((pause_ms < RETRY_MS_MAX || loop_keep_waiting(job)) && loop_pause(job, pause_ms));
 }
 
 /* A server may show no progress while it syncs a large checkpoint, or behind a proxy's buffer. */
@@ -172,14 +175,28 @@ static bool hash_state(gf_loop *loop, Gradfold__V1__Want want, struct packed_sta
     if (want != WANT(STEP) && want != WANT(RESULT))
         return loop_fail(&loop->job, GF_CLIENT_PROTOCOL,
                          "the server asks for a checkpoint out of turn");
-    if (view->n_blobs == 0 && !user_state_view(loop, view))
-        return false;
+    if (view->n_blobs == 0) {
+        const uint64_t begun_us = clock_now_us();
+        if (!user_state_view(loop, view))
+            return false;
+        loop->hash_us = clock_now_us() - begun_us;
+    }
     if (want == WANT(RESULT))
         diagnose_last_state(loop, view);
     *digest = (struct state_digest){true, view->hash, view->non_finite};
     loop->non_finite = view->non_finite;
     loop->state_bytes = view->bytes;
     adapt_timeout(loop);
+    return true;
+}
+
+static bool save_state(gf_loop *loop, const struct packed_state *view)
+{
+    const uint64_t begun_us = clock_now_us();
+    if (!checkpoint_save(&loop->job, loop->job.position.step, view))
+        return false;
+    loop->work.save_ms = whole_ms(clock_now_us() - begun_us + loop->hash_us + 1);
+    loop->own_saved_step = loop->job.position.step;
     return true;
 }
 
@@ -202,12 +219,15 @@ static bool follow_orders(gf_loop *loop, Gradfold__V1__Want want, struct packed_
             diagnose_kept_state(loop, digest);
             return true;
         }
-        if ((order == ORDER(HASH) || order == ORDER(SAVE)) && !hash_state(loop, want, view, &digest))
+        if ((order == ORDER(HASH) || order == ORDER(SAVE)) &&
+            !hash_state(loop, want, view, &digest))
             return false;
-        if (order == ORDER(SAVE) && !checkpoint_save(job, job->position.step, view))
+        if (order == ORDER(SAVE) && !save_state(loop, view))
             return false;
         if (order == ORDER(CONTINUE) && ++waits == WAITS_BEFORE_LOG)
             diagnose_wait(loop);
+        if (waits >= WAITS_BEFORE_LOG && want != WANT(RESULT) && !loop_keep_waiting(job))
+            return false;
     }
 }
 

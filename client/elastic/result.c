@@ -7,7 +7,7 @@
 static bool lacks_result(const struct server_view *server, const struct checkpoint_head *result)
 {
     const struct checkpoint_head *its = &server->report.checkpoint;
-    return !its->is_result || its->position.step < result->position.step ||
+    return its->is_result < result->is_result || its->position.step < result->position.step ||
            its->is_finish < result->is_finish || its->non_finite > result->non_finite;
 }
 
@@ -19,7 +19,8 @@ static void copy_result_to(gf_loop *loop, struct server_view *server, struct pac
     if ((view->n_blobs == 0 && !user_state_view(loop, view)) || view->hash != head.hash)
         return;
     servers_set_target(job, server);
-    if (checkpoint_put(job, WANT(COPY), view, &head) || job->cause == CAUSE_FINAL)
+    if (checkpoint_put(job, WANT(COPY), view, &head) || job->cause == CAUSE_FINAL ||
+        job->cause == CAUSE_LEAVE)
         return;
     loop_log(job, true, "%s gets no copy of the result: %s", server->control->text,
              job->failure.message);
@@ -69,5 +70,8 @@ bool result_finalize(gf_loop *loop, bool *is_final)
     if (job->client == NULL)
         return true;
     step_cancel(job, &loop->work);
-    return (!loop->loaded.is_result || replicate_result(loop)) && leave_servers(loop);
+    const bool is_last_to_leave =
+        loop->work.is_leaving && loop->loaded.exists && loop->own_saved_step == job->position.step;
+    return (!(loop->loaded.is_result || is_last_to_leave) || replicate_result(loop)) &&
+           leave_servers(loop);
 }

@@ -82,23 +82,26 @@ struct server_list {
     struct name_lookups *lookups;    /* see elastic/addresses.h */
     struct server_view *coordinator; /* NULL: none is chosen yet */
     struct server_view *target;      /* gets the requests: the coordinator, except for a copy */
-    struct server_view *refuser;     /* the shard server that has caused the failure; NULL: target */
+    struct server_view *refuser; /* the shard server that has caused the failure; NULL: target */
     enum server_use use;
 
     uint32_t timeout_ms;
-    uint32_t away_ms;    /* for how long the program usually computes without a call on the loop */
-    bool awaits_pulls;   /* the servers have all that the worker pulls, so those pulls can stall */
-    uint64_t turn_ms;    /* when health_checks_turn() last ran */
-    uint64_t content_ms; /* when the coordinator was last the best one */
-    uint32_t outage_ms;  /* for how long the target has not worked */
+    uint32_t away_ms;     /* for how long the program usually computes without a call on the loop */
+    bool awaits_pulls;    /* the servers have all that the worker pulls, so those pulls can stall */
+    uint64_t turn_ms;     /* when health_checks_turn() last ran */
+    uint64_t content_ms;  /* when the coordinator was last the best one */
+    uint32_t outage_ms;   /* for how long the target has not worked */
+    uint32_t unusable_ms; /* for how long no server has been usable */
 
     /* For the message HealthCheck. */
     uint64_t placement;
     uint64_t discarded;
+    uint64_t wanted_step;
 };
 
-#define server_each(server, servers) \
-    for (struct server_view *server = (servers)->all; server < (servers)->all + (servers)->n; server++)
+#define server_each(server, servers)                                                          \
+    for (struct server_view *server = (servers)->all; server < (servers)->all + (servers)->n; \
+         server++)
 
 /* Sends all further requests about the job to this server. */
 void servers_set_target(struct loop_job *job, struct server_view *server);

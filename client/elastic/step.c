@@ -2,6 +2,7 @@
 
 #include <inttypes.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/param.h>
 #include <unistd.h>
@@ -14,7 +15,9 @@ enum {
     WAIT_MS_MAX = 1000,
     WAIT_MS_MIN = 50,
     REPORTS_IN_PUSH = 4,
-    LONG_STEP_MS = 10000,  /* a worker that waits so long says so */
+    CACHE_MIB = 64,
+    BOOKKEEPING_BYTES = 256, /* about what a server keeps for each push and each node of a step */
+    LONG_STEP_MS = 10000,    /* a worker that waits so long says so */
     IDLE_STEPS = 8 /* after so many steps without work, a worker's times may be out of date */
 };
 
@@ -26,6 +29,9 @@ bool step_init(struct loop_job *job, struct step *step, const gf_loop_args *args
     gethostname(host, sizeof host - 1);
     snprintf(step->name, sizeof step->name, "%s:%ld", host, (long)getpid());
     step->microbatches = args->microbatches;
+    step->checkpoint_every = args->checkpoint_every;
+    const char *cache_mib = getenv("GRADFOLD_MEAN_CACHE_MIB");
+    step->cache_bytes = (cache_mib != NULL ? strtoull(cache_mib, NULL, 10) : CACHE_MIB) << 20;
     step->idle_steps_max = IDLE_STEPS;
     if (!layout_init(job, &step->layout, args->gradients, args->n_gradients,
                      args->has_metrics ? args->microbatches : 0))
@@ -87,8 +93,7 @@ void step_lose(struct step *step)
 /* -- Claims ------------------------------------------------------------------------------------ */
 
 /* Lists the newest assignments of the step that the worker sends or computes. Returns their number. */
-static size_t list_assignments(const struct step *step,
-                               struct assignment held[static UPLOADS])
+static size_t list_assignments(const struct step *step, struct assignment held[static UPLOADS])
 {
     const struct upload *all = step->uploads.all;
     const bool is_swapped = all[0].begun_ms > all[1].begun_ms;
@@ -130,9 +135,24 @@ static void report_times(const struct step *step, want_kind want, Gradfold__V1__
     }
 }
 
+static void report_checkpoint_facts(struct step *step, Gradfold__V1__Claim *claim)
+{
+    const struct layout *layout = &step->layout;
+    const uint64_t entries =
+        (uint64_t)step->microbatches * (layout->n_chunks + 2) + layout->n_slices;
+    SET(claim, checkpoint_every, step->checkpoint_every);
+    SET(claim, mean_bytes, layout->offsets[layout->n_arrays] + entries * BOOKKEEPING_BYTES);
+    SET(claim, cache_bytes, step->cache_bytes);
+    SET(claim, is_leaving, step->is_leaving);
+    SET(claim, save_ms, step->save_ms);
+    SET(claim, has_diverged, step->has_diverged);
+    step->save_ms = 0;
+    step->has_diverged = false;
+}
+
 /* A claim replaces the one before, whose answer does not matter any more. */
 static bool claim_submit_with(struct loop_job *job, struct step *step, want_kind want,
- struct state_digest digest)
+                              struct state_digest digest)
 {
     Gradfold__V1__Claim claim = GRADFOLD__V1__CLAIM__INIT;
     Gradfold__V1__Assignment assignments[UPLOADS], *list[UPLOADS];
@@ -170,6 +190,7 @@ static bool claim_submit_with(struct loop_job *job, struct step *step, want_kind
         SET(list[i], microbatches, held[i].microbatches);
     }
     report_times(step, want, &claim);
+    report_checkpoint_facts(step, &claim);
     claim.servers = servers;
     claim.n_servers = placement_usable(job, servers);
     return loop_submit(job, job->control, request, &step->claim, &error) == GF_OK ||
@@ -235,6 +256,8 @@ static gf_op *claim_wait(struct loop_job *job, struct step *step)
     step->steps_done = report->steps_done = result->means;
     step->newest = report->checkpoint = checkpoint_head_of(result->checkpoint);
     step->n_workers = result->workers;
+    if (result->order == ORDER(COMPUTE))
+        job->placement->first_mean = result->first_mean;
     step->is_reporter = result->is_reporter;
     job->saved_step = MAX(job->saved_step, step->newest.position.step);
     return op;
@@ -255,8 +278,7 @@ static bool claim_is_answered(struct loop_job *job, struct step *step)
 {
     struct assignment held[UPLOADS];
     while (!gf_op_test(step->claim)) {
-        if (step->n_claimed_assignments == UPLOADS &&
-            list_assignments(step, held) < UPLOADS)
+        if (step->n_claimed_assignments == UPLOADS && list_assignments(step, held) < UPLOADS)
             return false;
         gf_op *ops[1 + UPLOADS] = {step->claim};
         for (size_t i = 0; i < UPLOADS; i++) {

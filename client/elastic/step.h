@@ -33,9 +33,11 @@ struct step {
     struct uploads uploads;
     struct means means;
     uint32_t microbatches;
-    char name[64];            /* of this worker, for people */
-    uint64_t planned_steps;   /* 0: unknown */
-    bool is_finish;           /* the program has ended the training before this step */
+    uint32_t checkpoint_every;
+    uint64_t cache_bytes;   /* see the message Claim */
+    char name[64];          /* of this worker, for people */
+    uint64_t planned_steps; /* 0: unknown */
+    bool is_finish;         /* the program has ended the training before this step */
 
     uint64_t number;
     enum step_outcome outcome;
@@ -50,12 +52,15 @@ struct step {
     uint32_t fatal;
 
     /* Claims. */
-    gf_op *claim;                 /* NULL: all answers are taken */
-    bool has_claimed_work;        /* `claim` was sent with the last assignment, and asks for work */
-    size_t n_claimed_assignments; /* that `claim` lists */
-    uint32_t unsubmitted_chunks;  /* of the last assignment, while that claim is made */
-    bool is_done;                 /* ORDER_DONE has come */
-    uint64_t steps_done;          /* of the job, at the last answer */
+    uint32_t save_ms;      /* for the next claim: the duration of a save; 0: there was none */
+    bool has_diverged;     /* for the next claim */
+    bool is_leaving;       /* the worker ends here because of gf_loop_leave() */
+    gf_op *claim;          /* NULL: all answers are taken */
+    bool has_claimed_work; /* `claim` was sent with the last assignment, and asks for work */
+    size_t n_claimed_assignments;  /* that `claim` lists */
+    uint32_t unsubmitted_chunks;   /* of the last assignment, while that claim is made */
+    bool is_done;                  /* ORDER_DONE has come */
+    uint64_t steps_done;           /* of the job, at the last answer */
     struct checkpoint_head newest; /* at the last answer */
     uint32_t n_workers;            /* at the last answer */
     bool is_reporter;              /* at the last answer */

@@ -90,8 +90,9 @@ bool uploads_push_begin_marker(struct loop_job *job, const struct uploads *uploa
     return true;
 }
 
-static bool upload_push(struct loop_job *job, struct uploads *uploads, struct upload *upload, size_t shard,
-                 gf_push_args args, struct push_options options, uint64_t bytes)
+static bool upload_push(struct loop_job *job, struct uploads *uploads, struct upload *upload,
+                        size_t shard, gf_push_args args, struct push_options options,
+                        uint64_t bytes)
 {
     gf_error error;
     if (upload->n_pushes == upload->capacity) {
@@ -119,6 +120,7 @@ static bool push_to_place(struct loop_job *job, struct uploads *uploads, struct 
                           struct chunk_place place, const struct local_sum *sum, uint32_t factor)
 {
     Gradfold__V1__PartialSum partial = partial_sum_of(upload->assignment, upload->weights, place);
+    SET(&partial, first_mean, job->placement->first_mean);
     SET(&partial, high_components, sum != NULL ? (uint32_t)sum->n_high_components : 0);
     const gf_push_args push = {.part = &place.part,
                                .job_id = place.part_id,
@@ -205,7 +207,8 @@ static bool take_refusal(struct loop_job *job, struct upload *upload, size_t sha
     return true;
 }
 
-static void note_end(struct loop_job *job, struct uploads *uploads, const struct upload *upload, uint64_t ended_ms)
+static void note_end(struct loop_job *job, struct uploads *uploads, const struct upload *upload,
+                     uint64_t ended_ms)
 {
     const uint64_t begun_ms = MAX(upload->begun_ms, MIN(uploads->ended_ms, ended_ms));
     if (!upload->is_withdrawn)

@@ -9,6 +9,7 @@
 
 #include <inttypes.h>
 #include <poll.h>
+#include <signal.h>
 #include <stdlib.h>
 
 enum {
@@ -37,6 +38,15 @@ static void train(gf_loop *loop, int pause_ms, bool traces)
     }
 }
 
+static gf_loop *_Atomic running_loop;
+
+/* A scheduler sends SIGTERM before it takes the machine. */
+static void leave_on_signal(int number)
+{
+    signal(number, leave_on_signal); /* the signal may come twice */
+    gf_loop_leave(running_loop);
+}
+
 int main(int argc, char **argv)
 {
     char *rest = NULL;
@@ -62,8 +72,13 @@ int main(int argc, char **argv)
     gf_loop *loop;
     gf_error error;
     gf_code code = gf_loop_open(NULL, &args, &loop, &error);
+    bool has_left = false;
     if (code == GF_OK) {
+        running_loop = loop;
+        signal(SIGTERM, leave_on_signal);
         train(loop, (int)pause_ms, argc > 3);
+        signal(SIGTERM, SIG_DFL);
+        has_left = gf_loop_has_left(loop);
         code = gf_loop_error(loop, &error);
         gf_loop_close(loop);
     }
@@ -71,6 +86,8 @@ int main(int argc, char **argv)
         fprintf(stderr, "%s: %s\n", gf_code_name(code), error.message);
         return 1;
     }
+    if (has_left) /* the weights are not the result */
+        return 128 + SIGTERM;
     print_accuracy_and_hash();
     return 0;
 }

@@ -20,7 +20,7 @@
  * same bits, if a gradient depends only on the state, the step and the index, and an update only on
  * the state, the step, the mean and the loss.
  *
- * The server keeps the newest checkpoint of the state, and the means of the steps after it. A
+ * The server keeps the newest checkpoint of the state, and the means of recent steps. A
  * worker that is new or far behind loads the checkpoint, and replays these steps. So the numbers of
  * steps can jump or repeat.
  *
@@ -62,8 +62,7 @@ typedef struct gf_loop_args {
     size_t size;           /* sizeof(gf_loop_args) */
     const char *job;       /* copied */
     uint32_t microbatches; /* number of micro-batches in each step: 1 to 65,536 */
-    /* Steps from one checkpoint to the next: 1 to 127; 0: 4. For replays, the server keeps the
-     * means of this many steps plus one. */
+    /* Steps from one checkpoint to the next. 0: checkpoints go by time, and take about 5 % of it. */
     uint32_t checkpoint_every;
     const gf_array *gradients; /* names, dtypes and shapes, copied; `data` is not used */
     size_t n_gradients;
@@ -166,9 +165,18 @@ GF_API bool gf_loop_is_replay(const gf_loop *loop);
 
 /* Ends the job permanently, for all workers. Call it after gf_loop_mean() and the update, or before
  * the first gf_loop_next_microbatch() of a step. This state becomes the result, unless the job has
- * a later checkpoint: then that one replaces the state. A worker that only wants to leave closes
- * its loop. */
+ * a later checkpoint: then that one replaces the state. A worker that only wants to leave calls
+ * gf_loop_leave(). */
 GF_API bool gf_loop_finish(gf_loop *loop);
+
+/* Ends this worker without the loss of a step. The call only sets a flag, so a signal handler or
+ * another thread may make it. gf_loop_next_step() returns false after the current step, and first
+ * saves a checkpoint if no other worker stays. If no server answers for a timeout, the worker leaves
+ * without that, and logs a warning. */
+GF_API void gf_loop_leave(gf_loop *loop);
+
+/* Has the loop ended because of gf_loop_leave()? Then the state is not the job's result. */
+GF_API bool gf_loop_has_left(const gf_loop *loop);
 
 /* The first error of the loop, or GF_OK. Beside those of gf_loop_open() and gf_push():
  * GF_INVALID_ARGUMENT: the calls had a wrong order, or the determinism check has failed.
@@ -190,12 +198,13 @@ typedef struct gf_checkpoint {
     gf_state state;
 } gf_checkpoint;
 
-/* Reads the newest checkpoint of an elastic job without joining the job. Uses the timeout of the
- * client. checkpoint: the caller's. GF_NOT_FOUND: there is no such job, or it has no checkpoint.
+/* Reads the newest checkpoint of an elastic job without joining the job. Unless allow_older is set,
+ * live workers save their current step first. Uses the timeout of the client.
+ * checkpoint: the caller's. GF_NOT_FOUND: there is no such job, or it has no checkpoint.
  * GF_UNAVAILABLE, unless allow_older is set: a server that does not answer may have a newer one.
  * GF_CONFLICT: the servers have two trainings of this name. */
-GF_API gf_code gf_checkpoint_read(gf_client *client, const char *job, bool allow_older, gf_checkpoint **checkpoint,
-                                  gf_error *error);
+GF_API gf_code gf_checkpoint_read(gf_client *client, const char *job, bool allow_older,
+                                  gf_checkpoint **checkpoint, gf_error *error);
 GF_API void gf_checkpoint_free(gf_checkpoint *checkpoint); /* NULL is allowed */
 
 /* Begins a new elastic job with this checkpoint, at its step. The first worker decides on the

@@ -96,6 +96,12 @@ void elastic_write_summary(struct text *out, const struct part *part, uint64_t n
         text_number(out, "planned_steps", elastic->planned_steps);
     if (elastic->checkpoints.current.blobs != NULL)
         text_number(out, "checkpoint_step", elastic->checkpoints.current.step);
+    const uint64_t done = elastic_job_steps_done(elastic),
+                   saved = elastic->checkpoints.current.step;
+    text_number(out, "unsaved_steps",
+                done > saved && !elastic_job_has_ended(elastic) ? done - saved : 0);
+    if (elastic->timer.saved_ms != 0)
+        text_number(out, "checkpoint_age_ms", age_at(now_ms, elastic->timer.saved_ms));
     text_number(out, "microbatches", elastic->spec.microbatches);
     text_number(out, "skipped_microbatches", part->skipped);
     write_problems(out, elastic, now_ms);

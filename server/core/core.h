@@ -206,6 +206,9 @@ struct worker {
     struct state_position position;
     struct state_report state; /* at `position`; stays known during that step */
     bool is_in_step;           /* the state may have changed, so it cannot be hashed or saved */
+    bool is_leaving;
+    uint32_t checkpoint_every;
+    unsigned loads; /* checkpoints that the worker has loaded without catching up */
     uint64_t placement;
     uint32_t servers[LIMIT_SERVERS];
     size_t n_servers;

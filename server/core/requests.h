@@ -39,7 +39,6 @@ struct node_spec {
 /* What all workers of an elastic job must agree on. */
 struct elastic_spec {
     uint32_t microbatches; /* 0: the job is imported, and its first worker sets all of this */
-    uint32_t checkpoint_every;
     const char *settings;
     uint64_t gradients_hash;
     uint32_t reduction;  /* only compared; the gradient parts have their own rules */
@@ -148,7 +147,8 @@ struct push_offer {
     /* `worker` is the first micro-batch of an assignment: see partial_sum_sequence(). */
     bool has_partial_sum;
     struct partial_sum partial;
-    bool has_blob; /* the body is a blob of a checkpoint */
+    uint64_t first_mean; /* with a partial sum: no worker needs the rounds before this one */
+    bool has_blob;       /* the body is a blob of a checkpoint */
     struct blob_name blob;
 };
 
@@ -258,6 +258,12 @@ struct claim_offer {
     uint64_t placement;
     bool is_placement_invalid;
     uint32_t chunks;
+    uint32_t checkpoint_every;
+    uint32_t save_ms;
+    bool has_diverged;
+    bool is_leaving;
+    uint64_t mean_bytes;
+    uint64_t cache_bytes;
     uint32_t presence_ms;
     const uint32_t *servers;
     size_t n_servers;
@@ -276,6 +282,7 @@ struct health_check {
     uint64_t saved_step;
     uint32_t presence_ms;
     bool has_ended;
+    uint64_t wanted_step;
     bool is_coordinator;
 };
 

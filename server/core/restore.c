@@ -258,8 +258,7 @@ static enum code restore_elastic_job(struct elastic_job *elastic,
                                      const struct elastic_change *change, struct error *error)
 {
     const struct elastic_spec *spec = &change->spec;
-    if (change->has_spec && (spec->microbatches == 0 || spec->microbatches > LIMIT_WORLD_SIZE ||
-                             spec->checkpoint_every == 0))
+    if (change->has_spec && (spec->microbatches == 0 || spec->microbatches > LIMIT_WORLD_SIZE))
         return contradiction(error, "an imported job has an invalid spec");
     if (change->has_spec && !elastic_job_set_spec(elastic, spec))
         return no_memory(error);

@@ -65,7 +65,6 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
     if (from->elastic_spec)
         to->spec.elastic_spec = (struct elastic_spec){
             .microbatches = from->elastic_spec->microbatches,
-            .checkpoint_every = from->elastic_spec->checkpoint_every,
             .settings = text_or_empty(from->elastic_spec->settings),
             .gradients_hash = from->elastic_spec->gradients_hash,
             .reduction = (uint32_t)from->elastic_spec->reduction,
@@ -170,6 +169,7 @@ static struct blob_name decode_blob(const Gradfold__V1__Blob *from)
 static void decode_partial_sum(const Gradfold__V1__PartialSum *from, struct push_offer *to)
 {
     to->has_partial_sum = true;
+    to->first_mean = from->first_mean;
     to->sequence = partial_sum_sequence(from->microbatches, from->chunk);
     to->partial =
         (struct partial_sum){from->weight, from->loss_weight, from->high_components, from->skipped};
@@ -319,6 +319,12 @@ static enum code decode_claim(struct arena *arena, const Gradfold__V1__Claim *fr
         .is_placement_invalid = from->is_placement_invalid,
         .chunks = from->chunks,
         .presence_ms = from->presence_ms,
+        .checkpoint_every = from->checkpoint_every,
+        .save_ms = from->save_ms,
+        .has_diverged = from->has_diverged,
+        .is_leaving = from->is_leaving,
+        .mean_bytes = from->mean_bytes,
+        .cache_bytes = from->cache_bytes,
         .servers = from->servers,
         .n_servers = from->n_servers,
     };
@@ -343,6 +349,7 @@ static void decode_load(const Gradfold__V1__Load *from, struct decoded *to)
                                   .step = from->health_check->step,
                                   .saved_step = from->health_check->saved_step,
                                   .presence_ms = from->health_check->presence_ms,
+                                  .wanted_step = from->health_check->wanted_step,
                                   .has_ended = from->health_check->has_ended,
                                   .is_coordinator = from->health_check->is_coordinator};
 }

@@ -173,7 +173,6 @@ static bool encode_elastic(struct arena *arena, const struct part *part, Gradfol
     const struct elastic_spec *from = &part->elastic->spec;
     gradfold__v1__elastic_spec__init(to->elastic_spec);
     SET(to->elastic_spec, microbatches, from->microbatches);
-    SET(to->elastic_spec, checkpoint_every, from->checkpoint_every);
     SET(to->elastic_spec, gradients_hash, from->gradients_hash);
     SET(to->elastic_spec, reduction, (Gradfold__V1__Reduction)from->reduction);
     SET(to->elastic_spec, non_finite, (Gradfold__V1__NonFinite)from->non_finite);
@@ -404,6 +403,7 @@ static bool encode_coordination(struct arena *arena, const struct part *part,
                                         from->n_servers};
     if (!encode_placement(arena, &placement, to))
         return false;
+    SET(*to, kept_means, from->kept_means);
     SET(*to, dropped_steps, from->dropped_steps);
     return true;
 }
@@ -415,6 +415,7 @@ static bool encode_claim(struct arena *arena, const struct reply *reply,
     SET(to, order, (Gradfold__V1__Order)answer->order);
     SET(to, means, elastic_job_steps_done(reply->part->elastic));
     SET(to, workers, (uint32_t)reply->part->elastic->n_workers);
+    SET(to, first_mean, reply->part->elastic->placement.first_mean);
     SET(to, is_reporter, answer->is_reporter);
     if (answer->deaths > 0) {
         SET(to, deaths, answer->deaths);
@@ -451,7 +452,8 @@ static bool encode_load(struct arena *arena, const struct reply *reply, const st
     }
     const bool replays =
         placement_continues_checkpoint(part->elastic) && !elastic_job_has_ended(part->elastic);
-    SET(to, means, replays ? elastic_job_steps_done(part->elastic) : current->step);
+    SET(to, means,
+        replays || reply->is_health_check ? elastic_job_steps_done(part->elastic) : current->step);
     SET(to, job_id, part->uid);
     return encode_head(arena, part->elastic, &to->checkpoint);
 }

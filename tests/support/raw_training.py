@@ -23,7 +23,7 @@ class RawTraining:
         self.connections = []
         self.numbers = itertools.count(1)
         creator = self.connect()
-        training = new("ElasticSpec", microbatches=microbatches, checkpoint_every=16)
+        training = new("ElasticSpec", microbatches=microbatches)
         self.create(creator, part="checkpoint", internal=True, world_size=1, elastic_spec=training)
         self.save(creator, wire.WANT_BEGIN)
         placement = self.claim(creator, wire.WANT_RESUME).result.placement
@@ -61,6 +61,8 @@ class RawTraining:
             lineage=self.placement if self.step else 0,
             placement=self.placement,
             presence_ms=60_000,
+            checkpoint_every=16,
+            cache_bytes=64 << 20,
             planned_steps=self.planned_steps,
             **fields,
         )

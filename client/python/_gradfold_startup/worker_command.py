@@ -4,13 +4,17 @@ The Trainer may be in any descendant of the command's child: `trl sft` starts an
 so does a shell script. So each report is an empty file, in a private directory of the command.
 """
 
+import contextlib
 import enum
 import functools
 import hashlib
 import itertools
 import os
 import pkgutil
+import signal
 import sys
+import threading
+from collections.abc import Callable, Iterator
 from types import ModuleType
 from typing import Any
 
@@ -19,6 +23,7 @@ from _gradfold_startup.imports import after_import
 
 DIRECTORY = "GRADFOLD_WORKER_REPORTS"  # the variable with the directory of the reports
 NUMBER = "GRADFOLD_WORKER_NUMBER"  # the variable that tells the workers of one command apart
+CHECKPOINT_EVERY = "GRADFOLD_WORKER_CHECKPOINT_EVERY"
 _JOB = "GRADFOLD_JOB"
 # The first words of the programs with which pools of processes start their children
 _POOL_PROGRAMS = ("from multiprocess", "joblib.externals.loky")
@@ -64,6 +69,51 @@ def report_finish() -> None:
     """Is called when this worker has the job's result. Does nothing without `gradfold worker`."""
     if DIRECTORY in os.environ:
         _create(Report.FINISHED.value)
+
+
+@contextlib.contextmanager
+def leaving_at_sigterm(leave: Callable[[], None], has_left: Callable[[], bool]) -> Iterator[None]:
+    """Makes SIGTERM call `leave` within the block. Does nothing without `gradfold worker`.
+
+    The process is listed meanwhile, so the command can signal it without its data loaders.
+
+    Raises:
+        SystemExit: The worker has left after the signal. The lines after the training must not
+            publish half a model.
+    """
+    if DIRECTORY not in os.environ or threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    pid, is_signalled = os.getpid(), False
+
+    def handle(*_: object) -> None:
+        nonlocal is_signalled
+        if os.getpid() != pid:  # a forked child has inherited the handler
+            os._exit(128 + signal.SIGTERM)
+        is_signalled = True
+        leave()
+
+    before = signal.signal(signal.SIGTERM, handle)
+    _create(f"loop.{pid}")
+    try:
+        yield
+    finally:
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(os.path.join(os.environ[DIRECTORY], f"{os.environ[NUMBER]}.loop.{pid}"))
+        with contextlib.suppress(ValueError):  # the garbage collector may run on any thread
+            signal.signal(signal.SIGTERM, before or signal.SIG_DFL)
+    if is_signalled and has_left():
+        raise SystemExit(128 + signal.SIGTERM)
+
+
+def processes_in_loop(directory: str) -> set[int]:
+    """Returns the ids of the processes that have entered leaving_at_sigterm(), and not left it."""
+    return {int(name.rpartition(".")[2]) for name in os.listdir(directory) if ".loop." in name}
+
+
+def checkpoint_every() -> int | None:
+    """Returns the value of `gradfold worker --checkpoint-every`."""
+    return int(os.environ.get(CHECKPOINT_EVERY) or 0) or None
 
 
 def set_initial_seeds() -> None:

@@ -108,10 +108,6 @@ enum code elastic_job_compare(const struct elastic_spec *is, const struct elasti
         return error_set(error, CODE_ALREADY_EXISTS,
                          "it has %" PRIu32 " micro-batches, not %" PRIu32, is->microbatches,
                          asked->microbatches);
-    if (is->checkpoint_every != asked->checkpoint_every)
-        return error_set(error, CODE_ALREADY_EXISTS,
-                         "its checkpoint_every is %" PRIu32 ", not %" PRIu32, is->checkpoint_every,
-                         asked->checkpoint_every);
     if (is->reduction != asked->reduction)
         return error_set(error, CODE_ALREADY_EXISTS, "it has the other reduction");
     if (is->non_finite != asked->non_finite)
@@ -140,12 +136,9 @@ enum code elastic_job_admit_part(const struct job *job, const struct part *part,
                    : error_set(error, CODE_ALREADY_EXISTS, "an elastic job has this name");
     if (elastic == NULL)
         return error_set(error, CODE_NOT_FOUND, "the job has no part '" CHECKPOINT_PART "'");
-    if (part->rules.world_size != elastic->spec.microbatches ||
-        part->rules.retain_rounds <= elastic->spec.checkpoint_every)
-        return error_set(
-            error, CODE_INVALID_ARGUMENT,
-            "the gradient part needs a worker for each micro-batch, and more retained rounds "
-            "than checkpoint_every");
+    if (part->rules.world_size != elastic->spec.microbatches)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "the gradient part needs a worker for each micro-batch");
     const bool is_current = elastic_job_has_placement(elastic) &&
                             part->placement.id == elastic->placement.id &&
                             part->placement.first_step == elastic->placement.base.step;

@@ -29,7 +29,18 @@ struct coordination {
     size_t n_servers;
     uint64_t dropped_steps; /* steps after `base` that the job had done before */
     bool has_part;          /* a worker has created the gradient part */
-    bool has_checkpoint;    /* one was committed since the placement was opened */
+    uint32_t kept_means;    /* means for which the servers reserve memory */
+    uint32_t cached_means;  /* so many of the newest stay although no worker needs them */
+    uint64_t first_mean;    /* the means of earlier steps may be retired */
+};
+
+/* When the next checkpoint is due: see core/elastic/saves.h. */
+struct save_timer {
+    uint64_t started_ms;
+    uint64_t saved_ms;    /* when the last checkpoint was committed; 0: not by this process */
+    bool has_saved;       /* a checkpoint was committed since started_ms */
+    uint32_t costs_ms[2]; /* of the last two saves, the newest first; 0: unknown */
+    uint64_t wanted_step; /* an export waits for a checkpoint of this step */
 };
 
 /* A checkpoint between its order and its commit: see core/elastic/saves.h. */
@@ -66,6 +77,8 @@ struct elastic_job {
 
     struct coordination placement;
     struct save_order save;
+    struct save_timer timer;
+    bool lacks_memory; /* a placement was discarded, so later ones reserve no extra means */
     struct list users; /* struct presence.link */
 
     /* For status reports only. */

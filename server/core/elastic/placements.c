@@ -9,7 +9,10 @@
 enum {
     /* A placement gets more servers only after so many steps. So a server that comes and goes costs
      * at most one step in so many. */
-    GROWTH_STEPS = 4
+    GROWTH_STEPS = 4,
+    KEPT_MEANS_MIN = 5,
+    KEPT_MEANS_FOR_JOIN = 16, /* a worker may load its checkpoint for so many steps */
+    SPARE_MEMORY_DIVISOR = 8  /* extra means take at most this fraction of the free memory */
 };
 
 /* -- Positions -- */
@@ -22,7 +25,7 @@ bool placement_continues(const struct elastic_job *elastic, struct state_positio
     const uint64_t lineage =
         position.step == placement->base.step ? placement->base.lineage : placement->id;
     return elastic_job_has_placement(elastic) && position.lineage == lineage &&
-           position.step >= placement->base.step && position.step <= done &&
+           position.step >= placement->first_mean && position.step <= done &&
            (means == NULL || done - position.step <= means->rules.retain_rounds);
 }
 
@@ -73,6 +76,44 @@ static struct state_position most_recent_position(const struct worker *asker, ui
             best = worker->position;
     }
     return elastic->checkpoints.current.step > best.step ? checkpoint_position(elastic) : best;
+}
+
+/* -- Means -- */
+
+void placement_retire_means(struct elastic_job *elastic, uint64_t now_ms)
+{
+    struct coordination *placement = &elastic->placement;
+    const uint64_t done = elastic_job_steps_done(elastic);
+    uint64_t first = left_of(done, placement->cached_means);
+    for (size_t i = 0; i < elastic->n_workers && first > placement->first_mean; i++) {
+        const struct worker *worker = worker_at(elastic, i);
+        uint64_t needed = done;
+        if (worker_has_position(worker) && placement_continues(elastic, worker->position))
+            needed = worker->position.step;
+        else if (placement_offers_checkpoint(elastic, worker))
+            needed = elastic->checkpoints.current.step;
+        if (needed + KEPT_MEANS_MIN > done || worker_is_responsive(worker, now_ms))
+            first = least(first, needed);
+    }
+    placement->first_mean = most(placement->first_mean, first);
+}
+
+static void plan_means(const struct core *core, const struct worker *asker,
+                       const struct claim_offer *claim, struct coordination *next)
+{
+    const struct elastic_job *elastic = asker->elastic;
+    const uint64_t quota = list_entry(asker, struct peer, worker)->quota.bytes;
+    const uint64_t free_bytes = least(core_memory_left(core), quota != 0 ? quota : UINT64_MAX);
+    const uint64_t mean_bytes = most(claim->mean_bytes, 1);
+    const uint64_t spare =
+        elastic->lacks_memory ? 0 : free_bytes / SPARE_MEMORY_DIVISOR / mean_bytes;
+    const uint64_t cached = claim->cache_bytes / mean_bytes;
+    const uint64_t limit = /* a shard retains one more */
+        least(LIMIT_RETAIN_ROUNDS, LIMIT_RETAINED_WORKERS / elastic->spec.microbatches) - 1;
+    next->kept_means = (uint32_t)most(least(least(spare, limit), most(cached, KEPT_MEANS_FOR_JOIN)),
+                                      KEPT_MEANS_MIN);
+    next->cached_means = (uint32_t)least(cached, next->kept_means);
+    next->first_mean = next->base.step;
 }
 
 /* -- Servers -- */
@@ -156,6 +197,7 @@ bool placement_plan(const struct core *core, const struct worker *asker,
                                   .base = most_recent_position(asker, core->now_ms)};
     next->dropped_steps =
         left_of(most(elastic_job_steps_done(elastic), elastic->saved_step), next->base.step);
+    plan_means(core, asker, claim, next);
     choose_servers(asker, claim->chunks, core->now_ms, next);
     if (!is_needed)
         return next->n_servers > elastic->placement.n_servers;

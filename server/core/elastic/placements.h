@@ -26,3 +26,7 @@ bool placement_has_worker(const struct elastic_job *elastic, uint64_t now_ms);
 /* Decides after a claim whether a new placement is needed. If so, returns true and sets *next. */
 bool placement_plan(const struct core *core, const struct worker *asker,
                     const struct claim_offer *claim, struct coordination *next);
+
+/* Advances placement.first_mean past the means that no worker needs, and that are not cached. The
+ * workers' pushes tell that step to all shard servers. */
+void placement_retire_means(struct elastic_job *elastic, uint64_t now_ms);

@@ -2,13 +2,18 @@
 
 #include "core/elastic/placements.h"
 #include "core/elastic/presence.h"
+#include "core/rounds/memory.h"
 #include "core/state.h"
 
 enum {
     VOTERS_MIN = 3, /* of two workers that differ, neither is known to be right */
     VOTE_MS = 5000,
     /* For a result, which no later checkpoint repairs, and for a state with new NaNs. */
-    LONG_VOTE_MS = 60000
+    LONG_VOTE_MS = 60000,
+    /* The time between checkpoints, in saves: normally, and if somebody waits for one. */
+    INTERVAL_SAVES = 20,
+    URGENT_INTERVAL_SAVES = 4,
+    INTERVAL_MS_MIN = 250 /* a save of a tiny state costs more than its upload shows */
 };
 
 static bool is_at_order(const struct worker *worker)
@@ -81,7 +86,7 @@ static bool vote_is_over(const struct core *core, const struct worker *leader)
     const struct checkpoint *current = &elastic->checkpoints.current;
     const bool has_new_nans =
         current->blobs != NULL && leader->state.non_finite > current->non_finite;
-    const bool is_long = has_new_nans || leader->want == WANT_RESULT;
+    const bool is_long = has_new_nans || (leader->want == WANT_RESULT && !leader->is_leaving);
     unsigned voted = 0, missing = 0;
     for (size_t i = 0; i < elastic->n_workers; i++) {
         const struct worker *worker = worker_at(elastic, i);
@@ -134,7 +139,7 @@ static bool is_commit_due(const struct elastic_job *elastic)
     for (size_t i = 0; i < elastic->n_workers; i++)
         if (is_at_order(worker_at(elastic, i)) && wants_commit(worker_at(elastic, i)))
             return true;
-    const bool is_urgent = !elastic->placement.has_checkpoint || elastic->has_finish;
+    const bool is_urgent = !elastic->timer.has_saved || elastic->has_finish;
     return save->position.step < elastic_job_steps_done(elastic) ||
            (is_urgent && save->winner.non_finite <= elastic->checkpoints.current.non_finite);
 }
@@ -165,7 +170,8 @@ void saves_review(struct core *core, struct elastic_job *elastic)
     if (!is_commit_due(elastic))
         return;
     checkpoints_commit(core, &elastic->checkpoints);
-    elastic->placement.has_checkpoint = true;
+    elastic->timer.has_saved = true;
+    elastic->timer.saved_ms = core->now_ms;
     elastic_job_record(core, elastic);
     end_order(core, elastic);
 }
@@ -194,23 +200,65 @@ static bool is_stranded(const struct worker *worker)
            !(worker_has_position(worker) && placement_continues(worker->elastic, worker->position));
 }
 
+void saves_restart_timer(struct elastic_job *elastic, uint64_t now_ms)
+{
+    elastic->timer.started_ms = now_ms;
+    elastic->timer.has_saved = false;
+}
+
+void saves_note_claim(struct worker *worker, const struct claim_offer *claim, uint64_t now_ms)
+{
+    struct save_timer *timer = &worker->elastic->timer;
+    if (claim->save_ms > 0) {
+        timer->costs_ms[1] = timer->costs_ms[0];
+        timer->costs_ms[0] = claim->save_ms;
+    }
+    if (claim->has_diverged && claim->checkpoint_every == 0)
+        saves_restart_timer(worker->elastic, now_ms);
+}
+
+/* The shorter of two saves is used, so that one freeze does not postpone all checkpoints. */
+static uint64_t save_cost_ms(const struct save_timer *timer)
+{
+    return timer->costs_ms[1] == 0 ? timer->costs_ms[0]
+                                   : least(timer->costs_ms[0], timer->costs_ms[1]);
+}
+
+static bool worker_wants_checkpoint(const struct worker *worker, uint64_t now_ms)
+{
+    const struct elastic_job *elastic = worker->elastic;
+    const struct save_timer *timer = &elastic->timer;
+    const uint64_t age_ms = now_ms - timer->saved_ms, every = worker->checkpoint_every;
+    if (is_stranded(worker))
+        return age_ms >= save_cost_ms(timer) * URGENT_INTERVAL_SAVES << least(worker->loads, 16);
+    if (!worker_has_position(worker))
+        return false;
+    if (every != 0)
+        return elastic_job_steps_done(elastic) / every > elastic->checkpoints.current.step / every;
+    const uint64_t doubled_ms = left_of(timer->saved_ms, timer->started_ms);
+    return age_ms >= most(least(save_cost_ms(timer) * INTERVAL_SAVES, doubled_ms), INTERVAL_MS_MIN);
+}
+
 /* For the open step. Once a worker has begun the step, it is too late for a vote. */
 static bool is_checkpoint_due(const struct core *core, const struct elastic_job *elastic)
 {
     const struct checkpoint *current = &elastic->checkpoints.current;
-    const uint64_t step = elastic_job_steps_done(elastic), every = elastic->spec.checkpoint_every;
-    bool is_due = !elastic->placement.has_checkpoint || step / every > current->step / every ||
-                  (elastic->has_finish && step >= elastic->finish_step);
+    const struct save_timer *timer = &elastic->timer;
+    const uint64_t step = elastic_job_steps_done(elastic);
+    const bool export_waits =
+        timer->wanted_step > current->step &&
+        core->now_ms - timer->saved_ms >= save_cost_ms(timer) * URGENT_INTERVAL_SAVES;
+    bool is_due =
+        !timer->has_saved || export_waits || (elastic->has_finish && step >= elastic->finish_step);
     if (current->blobs != NULL && current->step >= step)
         return false;
     for (size_t i = 0; i < elastic->n_workers; i++) {
         const struct worker *worker = worker_at(elastic, i);
         if (!worker_is_responsive(worker, core->now_ms))
             continue;
-        if (is_stranded(worker))
-            is_due = true;
-        else if (worker->is_in_step && worker->position.step == step)
+        if (worker->is_in_step && worker->position.step == step && !is_stranded(worker))
             return false;
+        is_due |= worker_wants_checkpoint(worker, core->now_ms);
     }
     return is_due;
 }
@@ -284,12 +332,30 @@ static enum order direct_to_step(struct core *core, struct worker *worker)
     return ORDER_START;
 }
 
+/* Will a different worker carry this worker's steps on? Of several that leave, the most recent ones
+ * save. */
+static bool has_successor(const struct core *core, const struct worker *worker)
+{
+    const struct elastic_job *elastic = worker->elastic;
+    for (size_t i = 0; i < elastic->n_workers; i++) {
+        const struct worker *other = worker_at(elastic, i);
+        if (worker_has_position(other) && worker_is_responsive(other, core->now_ms) &&
+            placement_continues(elastic, other->position) &&
+            other->position.step + other->is_in_step >= worker->position.step + other->is_leaving)
+            return true;
+    }
+    return false;
+}
+
 static enum order direct_to_result(struct core *core, struct worker *worker)
 {
     const struct elastic_job *elastic = worker->elastic;
     const struct checkpoint *current = &elastic->checkpoints.current;
     if (is_at_order(worker))
         return take_part_in_order(worker);
+    if (worker->is_leaving &&
+        (current->step >= worker->position.step || has_successor(core, worker)))
+        return ORDER_DONE;
     if (current->blobs != NULL && current->step == worker->position.step)
         return compare_with_checkpoint(core, worker, ORDER_DONE);
     if (elastic_job_has_ended(elastic))

@@ -7,7 +7,14 @@
  * 3. One worker with that hash uploads its state. Those that agree compute meanwhile. The others
  *    wait, and then load the checkpoint.
  * 4. The checkpoint is committed when its step has a mean, because then the state has given finite
- *    gradients. A result, and the first checkpoint of a placement, are committed at once.
+ *    gradients. A result, and the first checkpoint after a restart of the timer, are committed at
+ *    once.
+ *
+ * Checkpoints go by time, unless the workers set checkpoint_every. One is due after 20 times the
+ * duration of a save, so saves take about 5 % of the time. A worker with a short life would never
+ * see one. So the timer restarts with each placement, and after a time without workers: the first
+ * checkpoint is due at once, and the interval then doubles up to that limit. An export, or a worker
+ * that needs a checkpoint, waits for 4 saves. That doubles each time the worker fails to catch up.
  *
  * The order lapses if its saver leaves or is unresponsive, or if no worker has the state any
  * more. */
@@ -27,3 +34,8 @@ bool saves_hold_step(const struct elastic_job *elastic, uint64_t step);
 
 /* The saver has listed checkpoints.pending. */
 void saves_note_list(struct elastic_job *elastic);
+
+void saves_restart_timer(struct elastic_job *elastic, uint64_t now_ms);
+
+/* Takes from a claim what the timer needs. */
+void saves_note_claim(struct worker *worker, const struct claim_offer *claim, uint64_t now_ms);

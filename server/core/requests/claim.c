@@ -304,6 +304,8 @@ static void update_position(struct core *core, struct worker *worker,
     worker->want = (enum want)claim->want;
     worker->position = (struct state_position){claim->step, claim->lineage};
     worker->placement = claim->placement;
+    worker->is_leaving = claim->is_leaving;
+    worker->checkpoint_every = claim->checkpoint_every;
     worker->is_in_step = is_for_scheduler(claim->want) || claim->want == WANT_RESUME;
     if (!worker->is_in_step)
         worker->state = claim->state;
@@ -376,6 +378,7 @@ static void update_placement(struct core *core, struct update *update, struct wo
     if (means != NULL)
         remove_part_in_use(core, update, means, "the placement has been replaced");
     elastic->placement = next;
+    saves_restart_timer(elastic, core->now_ms);
     core->placements_made++;
     for (size_t i = 0; i < elastic->n_workers; i++) {
         struct worker_status *status = elastic->workers[i];
@@ -401,13 +404,20 @@ void claim_take(struct core *core, const struct event *event, struct update *upd
     job_use(core, event->peer, elastic->part->job);
     if (worker->status.is_waiting) /* the new claim needs worker->reply */
         reply_send(core, update, &update->action, reply_to_claim(core, worker, &update->reply));
+    const bool is_new = worker->elastic != elastic || !worker_has_position(worker);
+    if (is_new && claim->want == WANT_STEP && claim->checkpoint_every == 0 &&
+        presence_count_workers(elastic, worker, core->now_ms) == 0)
+        saves_restart_timer(elastic, core->now_ms);
     if (worker->elastic != elastic)
         worker_join(core, update, elastic, event->peer);
     worker->request_id = event->request_id;
     update_position(core, worker, claim);
     const bool is_of_use = update_status(core, worker, claim);
     update_placement(core, update, worker, claim);
+    saves_note_claim(worker, claim, core->now_ms);
     saves_review(core, elastic);
+    if (claim->want == WANT_STEP)
+        placement_retire_means(elastic, core->now_ms);
     direct_worker(core, update, worker);
     if (worker->status.is_waiting && claim->want == WANT_NOTHING)
         answer_claim(core, update, worker,

@@ -78,8 +78,9 @@ static void retire_old_rounds(struct core *core, struct part *part, uint64_t fir
 /* The first round that is not retired when this one is closed. */
 static uint64_t first_retained(const struct round *closed)
 {
-    uint64_t retain_rounds = closed->part->rules.retain_rounds;
-    return closed->number < retain_rounds ? 0 : closed->number + 1 - retain_rounds;
+    const struct part *part = closed->part;
+    return most(left_of(closed->number + 1, part->rules.retain_rounds),
+                least(part->first_mean, closed->number));
 }
 
 /* The residuals of a round that closes take the place of those of the round before. */

@@ -52,12 +52,24 @@ static void update_presence(struct core *core, struct update *update, struct ela
     worker->presence.placement = check->placement;
 }
 
+static void request_checkpoint(struct core *core, const struct event *event)
+{
+    const struct job *job = core_find_job(core, event->job);
+    if (job == NULL || job->elastic == NULL)
+        return;
+    struct save_timer *timer = &job->elastic->timer;
+    timer->wanted_step = least(most(timer->wanted_step, event->health_check->wanted_step),
+                               elastic_job_steps_done(job->elastic));
+}
+
 void health_check_answer(struct core *core, const struct event *event, struct update *update,
                          struct reply *reply)
 {
     const struct health_check *check = event->health_check;
     struct elastic_job *elastic;
     reply->is_health_check = reply->without_values = reply->unrecorded = true;
+    if (check->wanted_step != 0)
+        request_checkpoint(core, event);
     if (runs_learn_tombstones(core, update, event, &reply->error) != CODE_OK ||
         (elastic = checked_job(core, event)) == NULL)
         return;
@@ -66,8 +78,10 @@ void health_check_answer(struct core *core, const struct event *event, struct up
         elastic->saved_step = check->saved_step;
         elastic_job_record(core, elastic);
     }
-    if (check->discarded == elastic->placement.id)
+    if (check->discarded == elastic->placement.id && check->discarded != 0) {
         elastic->placement.id = 0;
+        elastic->lacks_memory = true;
+    }
     list_each (link, &elastic->part->job->parts) {
         struct part *part = list_entry(link, struct part, of_job);
         if (is_obsolete(core, part, check))

@@ -306,6 +306,8 @@ static enum code make_probe(struct core *core, const struct event *event, struct
     push_choose_round(probe);
     if (offer->has_partial_sum && partial_sum_check(probe, error) != CODE_OK)
         return error->code;
+    if (offer->first_mean > part->first_mean && offer->first_mean <= round_open(part)->number)
+        probe->part->first_mean = offer->first_mean;
     return check_weight(part, offer->weight, error);
 }
 

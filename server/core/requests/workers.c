@@ -70,6 +70,10 @@ static void follow_order(struct core *core, struct worker *worker, struct decisi
         status->quiet_ms = 0;
         worker->is_in_step = true;
         worker->presence.placement = worker->elastic->placement.id;
+        if (worker->position.step == elastic_job_steps_done(worker->elastic))
+            worker->loads = 0;
+    } else if (decision.order == ORDER_LOAD) {
+        worker->loads++;
     } else if (decision.order == ORDER_HASH) {
         status->is_idle = worker->want != WANT_STEP;
     }

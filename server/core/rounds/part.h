@@ -102,6 +102,7 @@ struct part {
     uint32_t n_chunks;          /* the part has the mean gradients: its workers are micro-batches */
     uint32_t *chunk_begins;     /* the first node of each chunk, and then the number of nodes */
     struct placement placement; /* of the mean gradients; owns `servers` */
+    uint64_t first_mean;        /* with chunks: the rounds before this one are retired early */
     uint64_t skipped;           /* micro-batches with the weight 0 that this server has accepted */
 
     /* Memory: see core/rounds/memory.h. */

@@ -202,14 +202,11 @@ static enum code check_elastic_spec(const struct part_spec *s, struct error *err
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "a part with `elastic_spec` is elastic and internal, has the name "
                          "'" CHECKPOINT_PART "', and has no nodes");
-    if (t->microbatches == 0 && t->checkpoint_every == 0 && t->settings[0] == '\0') /* an import */
+    if (t->microbatches == 0 && t->settings[0] == '\0') /* an import */
         return CODE_OK;
     if (t->microbatches == 0 || t->microbatches > LIMIT_WORLD_SIZE)
         return error_set(error, CODE_INVALID_ARGUMENT, "a step has 1 to %d micro-batches",
                          LIMIT_WORLD_SIZE);
-    if (t->checkpoint_every == 0 || t->checkpoint_every >= LIMIT_RETAIN_ROUNDS)
-        return error_set(error, CODE_INVALID_ARGUMENT, "checkpoint_every must be 1 to %d",
-                         LIMIT_RETAIN_ROUNDS - 1);
     if (strlen(t->settings) > LIMIT_SETTINGS)
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "the settings have more than %d bytes",
                          LIMIT_SETTINGS);

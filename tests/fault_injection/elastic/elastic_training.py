@@ -23,10 +23,11 @@ class Plan:
     job: str
     steps: int
     microbatches: int
-    checkpoint_every: int
+    checkpoint_every: int | None
     elements: int
     drifts: bool
     loses_disks: bool  # the state can then be lost, and a second run can begin
+    cache_mib: int  # of means
 
 
 def new_state(plan, origin):
@@ -90,6 +91,7 @@ def work(plan, address, token, seconds, finished, folder):
 
     with open(folder / f"{os.getpid()}.log", "w", encoding="utf-8") as log:
         os.dup2(log.fileno(), sys.stderr.fileno())
+    os.environ["GRADFOLD_MEAN_CACHE_MIB"] = str(plan.cache_mib)
     client = gradfold.connect(address, token=token, connect_timeout=math.inf, shared_memory=False)
     state = new_state(plan, os.getpid())
     like = {"exact": state["exact"], "signature": np.zeros(plan.elements, "f4")}

@@ -273,9 +273,18 @@ def draw_plan(draw, number, drifts, loses_disks):
     else:  # 3 to 8 chunks, and shares of several micro-batches
         steps, elements = draw.randrange(40, 100), draw.randrange(10_000, 30_000)
         microbatches = draw.choice([5, 12, 24, 24])
-    checkpoint_every = draw.choice([1, 2, 4, 7])
+    checkpoint_every = draw.choice([None, None, 1, 4])
     job = f"elastic-{number}"
-    return Plan(job, steps, microbatches, checkpoint_every, elements, drifts, loses_disks)
+    return Plan(
+        job,
+        steps,
+        microbatches,
+        checkpoint_every,
+        elements,
+        drifts,
+        loses_disks,
+        draw.choice([0, 64]),
+    )
 
 
 @pytest.fixture

@@ -58,7 +58,7 @@ class ElasticServers(Case):
         run = training.connect().call("load", job="fit").result.job_id
         worker = replica.connect()
         self.addCleanup(worker.close)
-        settings = new("ElasticSpec", microbatches=4, checkpoint_every=16)
+        settings = new("ElasticSpec", microbatches=4)
         part = {"part": "checkpoint", "elastic": True, "internal": True, "world_size": 1}
         spec = new("JobSpec", name="fit", elastic_spec=settings, **part)
         succeed(worker.call("create_job", spec=spec, run=run))

@@ -18,10 +18,8 @@ LONG_MS = int(wire.DEADLINE * 1000)
 PIECE_BYTES = 16 * 1024  # the hash of a body up to this size is its XXH3-64
 
 
-def training_spec(job, microbatches=4, every=2, settings="lr=1", **changes):
-    training = new(
-        "ElasticSpec", microbatches=microbatches, checkpoint_every=every, settings=settings
-    )
+def training_spec(job, microbatches=4, settings="lr=1", **changes):
+    training = new("ElasticSpec", microbatches=microbatches, settings=settings)
     fields = {"part": "checkpoint", "world_size": 1, "elastic": True, "internal": True}
     return new("JobSpec", name=job, elastic_spec=training, **fields | changes)
 
@@ -213,10 +211,8 @@ class BadInput(ElasticCase):
             ),
             (means_spec(new_job), wire.NOT_FOUND, "no part 'checkpoint'"),
             (means_spec(new_job, chunks=[1, 1]), wire.INVALID_ARGUMENT, "chunks have 2 nodes"),
-            (training_spec(new_job, every=0), wire.INVALID_ARGUMENT, "checkpoint_every"),
             (training_spec(self.job, microbatches=5), wire.ALREADY_EXISTS, "4 micro-batches"),
             (training_spec(self.job, settings="lr=2"), wire.ALREADY_EXISTS, "'lr=1',not 'lr=2'"),
-            (training_spec(self.job, every=3), wire.ALREADY_EXISTS, "checkpoint"),
             (training_spec(self.vector_job()), wire.CONFLICT, "not an elastic job"),
         ):
             self.expect(self.conn.call("create_job", spec=spec), code, words)
@@ -229,7 +225,7 @@ class BadInput(ElasticCase):
             ({"nodes": [wire.node()]}, wire.INVALID_ARGUMENT, "with `elastic_spec`"),
             ({"chunks": [0]}, wire.INVALID_ARGUMENT, "with `elastic_spec`"),
             ({"part": "state"}, wire.INVALID_ARGUMENT, "with `elastic_spec`"),
-            ({"microbatches": 0, "every": 0}, wire.INVALID_ARGUMENT, "a step has 1 to"),
+            ({"microbatches": 0}, wire.INVALID_ARGUMENT, "a step has 1 to"),
             ({"microbatches": 2**16 + 1}, wire.INVALID_ARGUMENT, "a step has 1 to"),
             ({"settings": "x" * (2**20 + 1)}, wire.RESOURCE_EXHAUSTED, "the settings"),
         ):

@@ -54,6 +54,7 @@ def bits(state):
 class Worker:
     def __init__(self, client, name, **options):
         self.state = new_state()
+        options.setdefault("checkpoint_every", 4)
         self.loop = gradfold.ElasticLoop(client, name, self.state, LIKE, N, **options)
         self.seen = []  # (step, is_replay, loss)
 
@@ -110,13 +111,14 @@ def test_after_the_end_a_worker_gets_the_final_state_or_continues(client, name, 
         Worker(client, name).run(10)
 
 
-@pytest.mark.parametrize("steps", [16, 20])
-def test_a_worker_whose_mean_is_gone_takes_a_checkpoint(client, name, steps):
+@pytest.mark.parametrize("steps", [24, 28])
+def test_a_worker_whose_mean_is_gone_takes_a_checkpoint(client, name, steps, monkeypatch):
+    monkeypatch.setenv("GRADFOLD_MEAN_CACHE_MIB", "0")
     frozen = Worker(client, name, check_determinism=False)
     for step in frozen.each_step(steps):
         if step == 2:
-            Worker(client, name).run(16)
-    assert frozen.seen[3:] == [(step, False, step + 1) for step in range(16, steps)]
+            Worker(client, name).run(24)
+    assert frozen.seen[3:] == [(step, False, step + 1) for step in range(24, steps)]
     assert bits(frozen.state) == expected(steps)
 
 
@@ -420,7 +422,6 @@ class Model:
     "change, error, text",
     [
         ({"microbatches": 4}, gradfold.AlreadyExists, "it has 3 micro-batches, not 4"),
-        ({"checkpoint_every": 2}, gradfold.AlreadyExists, "checkpoint_every is 4, not 2"),
         ({"non_finite": "propagate"}, gradfold.AlreadyExists, "other value of non_finite"),
         ({"settings": "lr=1"}, gradfold.AlreadyExists, "settings are '', not 'lr=1'"),
         ({"like": {"w": np.zeros(6, "f4")}}, gradfold.AlreadyExists, "other gradients"),
@@ -607,7 +608,7 @@ def test_a_call_that_can_do_nothing_is_an_error_also_in_a_replay(client, name, p
 def fit(client, name, steps, *, rate=0.1, data=0, noise=0.0, frozen=False, weight=1, **options):
     """Leaves after `steps` of 20 steps. Returns how many micro-batches its replays had."""
     state, replayed = {"w": np.zeros(40), "b": np.zeros(())}, 0
-    loop = gradfold.ElasticLoop(client, name, state, dict(state), 6, **options)
+    loop = gradfold.ElasticLoop(client, name, state, dict(state), 6, checkpoint_every=4, **options)
     for step in loop.steps(20):
         for index in loop.microbatches():
             x = np.random.default_rng([step, index, data]).normal(size=(8, 40))
@@ -651,7 +652,7 @@ def test_rounding_is_told_once_and_is_no_warning(client, name, caplog, logged):
     fit(client, name, 14, noise=1e-7)
     assert logged(r"differ by \d\.\de-0[78], which is rounding") == 1
     warnings = [record.message for record in caplog.records if record.levelno > logging.INFO]
-    assert all("only saved copy" in line for line in warnings)
+    assert all(re.search("only saved copy|are unsaved", line) for line in warnings)
 
 
 @pytest.mark.parametrize("is_broken", [True, False])

@@ -64,7 +64,7 @@ def other_training(machine, steps):
     worker.state, worker.seen = new_state() | {"w": np.ones(5, np.float32)}, []
     client = gradfold.connect(machine.server.where)
     worker.loop = gradfold.ElasticLoop(
-        client, "job", worker.state, LIKE, N, check_determinism=False
+        client, "job", worker.state, LIKE, N, checkpoint_every=4, check_determinism=False
     )
     return worker, paused(worker, 20, steps)
 

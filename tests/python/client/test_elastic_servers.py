@@ -49,6 +49,7 @@ class Worker:
             self.state,
             like,
             N,
+            checkpoint_every=4,
             check_determinism=False,
             **options,
         )
@@ -329,12 +330,13 @@ def test_a_server_with_a_full_disk_stops_neither_the_steps_nor_the_end(cluster, 
     assert "gets no copy" in caplog.text and "is full" in caplog.text
 
 
-def test_a_job_that_fits_on_no_server_alone_survives_the_loss_of_a_disk():
+def test_a_job_that_fits_on_no_server_alone_survives_the_loss_of_a_disk(monkeypatch):
+    monkeypatch.setattr(sys.modules[__name__], "SIZE", 360_000)
     with contextlib.ExitStack() as stack:
-        servers = [stack.enter_context(Restartable("--memory=36M")) for _ in range(2)]
+        servers = [stack.enter_context(Restartable("--memory=16M")) for _ in range(2)]
         with pytest.raises(gradfold.ResourceExhausted):
-            Worker(servers[0].where, checkpoint_every=100)
-        worker = Worker(",".join(one.where for one in servers), checkpoint_every=100)
+            Worker(servers[0].where)
+        worker = Worker(",".join(one.where for one in servers))
         rest = worker.paused(12, 6)
         shard_server = next(
             one for one in servers if "" not in gradfold.connect(one.where).parts("job")

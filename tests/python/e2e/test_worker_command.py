@@ -131,6 +131,50 @@ def test_all_descendants_end_with_the_command(start, running, tmp_path, number):
     wait_until(lambda: not processes_with(never), "the end of the workers")
 
 
+OWN_LOOP = """
+import time
+import numpy, gradfold
+
+state = {"w": numpy.zeros(1)}
+loop = gradfold.ElasticLoop(None, "chat", state, state["w"], 1, check_determinism=False)
+for step in loop.steps(10**6):
+    for index in loop.microbatches():
+        time.sleep(0.02)
+        loop.push(index, numpy.ones(1))
+    state["w"] += loop.mean()
+    print("done", step + 1, flush=True)
+print("publishes")
+"""
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+def test_a_signal_loses_no_step_and_publishes_nothing(start, tmp_path, number):
+    words = "--checkpoint-every", "1000000", "python", "-c", OWN_LOOP
+    command = start(*words)
+    command.wait_for("done 5")
+    for server in processes_with(f"--state-dir={tmp_path}/"):  # Slurm signals each process
+        os.kill(server, signal.SIGTERM)
+    command.process.send_signal(number)
+    assert command.status() == (143 if number == signal.SIGTERM else 130)
+    assert "publishes" not in command.output()
+    steps = re.findall(r"done (\d+)", command.output())[-1]
+    assert start(*words).wait_for(r"with the checkpoint of step (\d+)")[1] == steps
+
+
+@pytest.mark.slow
+def test_a_trainer_saves_its_step_at_sigterm(start, tmp_path):
+    words = "--checkpoint-every", "1000", "python", "trains.py", "out", "go"
+    command = start(*words)
+    command.wait_for("step 3")
+    command.process.terminate()
+    command.wait_for("the workers leave")
+    (tmp_path / "go").touch()
+    assert command.status() == 143 and "weights" not in command.output()
+    steps = re.findall(r"^step (\d+)", command.output(), re.M)[-1]
+    resumed = start(*words)
+    assert resumed.status() == 0 and f"checkpoint of step {steps}" in resumed.output()
+
+
 def test_a_second_command_uses_the_server_which_outlives_the_first(start, tmp_path):
     first = start("python", "pretends.py", "first")
     address = first.wait_for(r"started a server at (\S+),")[1]

@@ -315,6 +315,8 @@ static void send_claim(struct elastic_sim *sim, int i)
         .want = (int)(computes ? WANT_NOTHING : w->want),
         .state = {.is_known = w->has_hash, .hash = w->step + 1},
         .presence_ms = PRESENCE_MS,
+        .checkpoint_every = sim->checkpoint_every,
+        .cache_bytes = UINT32_MAX,
         .wait_ms = sends ? 20 + w->known_push_ms / 4 : WAIT_MS,
         .planned_steps = SIM_STEPS,
         .assignments = assignments,
@@ -579,15 +581,14 @@ void sim_kill(struct elastic_sim *sim, int worker)
 
 static void create_job(struct elastic_sim *sim)
 {
-    const struct part_spec elastic = {.job = "job",
-                                      .name = CHECKPOINT_PART,
-                                      .is_elastic = true,
-                                      .internal = true,
-                                      .rules = rig_rules(1),
-                                      .has_elastic_spec = true,
-                                      .elastic_spec = {.microbatches = sim->microbatches,
-                                                       .checkpoint_every = sim->checkpoint_every,
-                                                       .settings = ""}};
+    const struct part_spec elastic = {
+        .job = "job",
+        .name = CHECKPOINT_PART,
+        .is_elastic = true,
+        .internal = true,
+        .rules = rig_rules(1),
+        .has_elastic_spec = true,
+        .elastic_spec = {.microbatches = sim->microbatches, .settings = ""}};
     rig_create(&sim->rig, 0, &elastic);
     require_ok(sim, &rig_last(&sim->rig)->error);
 }

@@ -8,7 +8,7 @@ import os
 import signal
 import sys
 
-from gradfold._cli.errors import CommandError, ExitStatus
+from gradfold._cli.errors import CommandError, ExitStatus, Terminated
 from gradfold._util.log import log_to_stderr
 from gradfold._version import VERSION
 
@@ -35,6 +35,10 @@ _ENDING_SIGNALS = (
 )
 
 
+def _interrupt(number: int, _: object) -> None:
+    raise Terminated if number == signal.SIGTERM else KeyboardInterrupt
+
+
 def _run_worker(arguments: list[str]) -> int:
     try:
         from gradfold import errors
@@ -50,9 +54,11 @@ def _run_worker(arguments: list[str]) -> int:
     log_to_stderr("gradfold worker")
     for number in _ENDING_SIGNALS:
         if signal.getsignal(number) is signal.SIG_DFL:
-            signal.signal(number, signal.default_int_handler)
+            signal.signal(number, _interrupt)
     try:
         return worker.main(arguments)
+    except Terminated:
+        return ExitStatus.TERMINATED
     except KeyboardInterrupt:
         return ExitStatus.INTERRUPTED
     except (CommandError, errors.Error, OSError) as error:

@@ -4,7 +4,8 @@
 2. It runs the user's command once for each GPU. In each Python of that command,
    _gradfold_startup/worker_command.py makes Trainer.train() elastic, and reports how far it came.
 3. It waits for the workers, and restarts none: the others take over the work of one that fails.
-4. It ends what the workers have left behind. After SIGKILL of this command, the reaper does that.
+4. At SIGTERM or Ctrl-C, the workers finish their step and leave. A second signal kills them.
+5. It ends what the workers have left behind. After SIGKILL of this command, the reaper does that.
 
 The status is 0 if a worker has the result of the finished job, and has then ended with status 0.
 """
@@ -12,6 +13,7 @@ The status is 0 if a worker has the result of the finished job, and has then end
 import argparse
 import contextlib
 import logging
+import math
 import os
 import re
 import shlex
@@ -124,6 +126,12 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         help="where the server of this machine keeps the job "
         "[default: ~/.local/state/gradfold-workers/NAME]",
     )
+    parser.add_argument(
+        "--checkpoint-every",
+        type=int,
+        metavar="STEPS",
+        help="steps from one checkpoint to the next [default: by time, a twentieth of it]",
+    )
     parser.add_argument("command", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
     args = parser.parse_args(argv)
     if args.command[:1] == ["--"]:
@@ -137,6 +145,8 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
             f"cannot use {'--listen' if args.listen else '--state-dir'}: this command starts no "
             f"server, because --server or {env.SERVER} names '{args.server}'"
         )
+    if args.checkpoint_every is not None and args.checkpoint_every < 1:
+        parser.error("--checkpoint-every must be at least 1")
     program = args.command[0]
     if not shutil.which(program):
         hint = f". Write `python {program}`" if program.endswith(".py") else ""
@@ -193,6 +203,25 @@ def _count_gpus() -> int:
     return int(result.stdout.split()[-1])
 
 
+def _sessions(workers: list[Worker]) -> list[int]:
+    """Omits the workers that have ended, because another process may have got their id."""
+    return [worker.process.pid for worker in workers if worker.process.returncode is None]
+
+
+def _let_workers_leave(workers: list[Worker], mark: str, reports: str) -> None:
+    """Python's loops get SIGTERM first, because they need their data loaders for the last step."""
+    sessions = _sessions(workers)
+    try:
+        loops = worker_command.processes_in_loop(reports) & leftovers.find(mark, sessions)
+        leftovers.send(loops, signal.SIGTERM)
+        logger.info("the workers leave after their step. A second signal kills them")
+        leftovers.wait(loops, math.inf)
+        leftovers.send(leftovers.find(mark, sessions), signal.SIGTERM)
+        leftovers.wait(set(sessions), math.inf)
+    except KeyboardInterrupt:
+        leftovers.kill(mark, sessions)
+
+
 @contextlib.contextmanager
 def _started(job: str, command: list[str]) -> Iterator[list[Worker]]:
     """Starts the workers. No process of theirs outlives the block."""
@@ -228,9 +257,11 @@ def _started(job: str, command: list[str]) -> Iterator[list[Worker]]:
                 )
                 workers.append(Worker(name, number, reports, process))
             yield workers
+        except KeyboardInterrupt:
+            _let_workers_leave(workers, mark, reports)
+            raise
         finally:
-            # Another process may have got the id of a worker that has ended long ago.
-            sessions = [each.process.pid for each in workers if each.process.returncode is None]
+            sessions = _sessions(workers)
             remaining = leftovers.find(mark, sessions)
             leftovers.send(remaining, signal.SIGTERM)
             leftovers.wait(remaining, _STOP_SECONDS)
@@ -303,4 +334,5 @@ def _run_with_local_server(args: argparse.Namespace) -> int:
 
 def main(argv: Sequence[str]) -> int:
     args = _parse(argv)
+    os.environ[worker_command.CHECKPOINT_EVERY] = str(args.checkpoint_every or "")
     return _run_with_named_server(args) if args.server else _run_with_local_server(args)

@@ -16,6 +16,7 @@ import fcntl
 import ipaddress
 import logging
 import os
+import signal
 import socket
 import subprocess
 import time
@@ -150,6 +151,8 @@ class JobServer:
                     stderr=log,
                     pass_fds=[lock.fileno()],
                     start_new_session=True,  # Ctrl-C must not reach the server
+                    # Slurm signals each process, and the workers then save their last checkpoint.
+                    preexec_fn=lambda: signal.signal(signal.SIGTERM, signal.SIG_IGN),
                 )
 
     def _answers(self) -> bool:

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from _gradfold_startup import worker_command
 from gradfold import errors
 from gradfold._client import arrays, interrupt, leaves, trees
 from gradfold._client.arrays import unsigned
@@ -208,8 +209,8 @@ def read_checkpoint(client: Client, job: str, *, allow_older: bool = False) -> E
     Args:
         client: Its `call_timeout` limits each request.
         job: The name of the job.
-        allow_older: Reads the newest checkpoint of the servers that answer, even if a missing
-            server may have a newer one.
+        allow_older: Reads the newest checkpoint of the servers that answer at once. Otherwise live
+            workers save their current step first, and a missing server is an error.
 
     Returns:
         The step, and the arrays of the state by name.
@@ -257,7 +258,8 @@ class ElasticLoop:
             state may get further arrays, but each array must keep its shape.
         like: A tree of arrays with the shapes and dtypes of the gradients.
         microbatches: The number of micro-batches in each step, 1 to 65,536.
-        checkpoint_every: Steps from one checkpoint to the next, 1 to 127.
+        checkpoint_every: Steps from one checkpoint to the next. With None, checkpoints go by time,
+            and take about 5 % of it.
         settings: What must be equal for all workers, such as the hyperparameters: a text, or a
             dict. With a dict, the error names the key that differs.
         reduction: With "sum", `mean()` and `loss()` do not divide by the weights.
@@ -288,7 +290,7 @@ class ElasticLoop:
         like: Tree,
         microbatches: int,
         *,
-        checkpoint_every: int = 4,
+        checkpoint_every: int | None = None,
         settings: str | Mapping[str, Any] = "",
         reduction: str = "mean",
         metrics: bool = False,
@@ -299,8 +301,10 @@ class ElasticLoop:
     ):
         if not isinstance(state, dict):
             raise TypeError(f"state must be a dict, not {type(state).__name__}")
-        if checkpoint_every < 1:
-            raise ValueError(f"checkpoint_every is {checkpoint_every}, but must be 1 to 127")
+        if checkpoint_every is None:
+            checkpoint_every = worker_command.checkpoint_every()
+        if checkpoint_every is not None and checkpoint_every < 1:
+            raise ValueError(f"checkpoint_every is {checkpoint_every}, but must be at least 1")
         if non_finite not in _NON_FINITE:
             raise ValueError(f'non_finite is {non_finite!r}, but must be "reject" or "propagate"')
         if reduction not in _REDUCTIONS:
@@ -312,7 +316,7 @@ class ElasticLoop:
         self._slot = ffi.new("gf_loop **")
         self._close = lib.gf_loop_close  # `lib` is gone at the interpreter's exit
         self._callbacks = _Callbacks(state, uncompared)
-        self._is_in_step = self._is_in_call = False
+        self._is_in_step = self._is_in_call = self._has_left = False
         like_leaves, self._structure = trees.flatten(like)
         self._gradients = []
         for path, leaf in zip(trees.paths(self._structure), like_leaves):
@@ -330,7 +334,7 @@ class ElasticLoop:
             size=ffi.sizeof("gf_loop_args"),
             job=job.encode(),
             microbatches=unsigned("microbatches", microbatches, 32),
-            checkpoint_every=unsigned("checkpoint_every", checkpoint_every, 32),
+            checkpoint_every=unsigned("checkpoint_every", checkpoint_every or 0, 32),
             gradients=gradients,
             n_gradients=len(gradients),
             settings=_settings_text(settings).encode(),
@@ -409,6 +413,7 @@ class ElasticLoop:
             InvalidArgument: The job has done more steps already, this loop has ended them, or the
                 determinism check has failed.
             NotFound: The job was deleted.
+            SystemExit: Under `gradfold worker`, the worker has left after SIGTERM.
         """
         if self._is_in_step:
             raise RuntimeError(
@@ -417,10 +422,12 @@ class ElasticLoop:
             )
         step = ffi.new("uint64_t *")
         try:
-            while self._call(lib.gf_loop_next_step, unsigned("count", count, 64), step):
-                self._is_in_step = True
-                yield int(step[0])
-                self._is_in_step = False
+            with worker_command.leaving_at_sigterm(self.leave, lambda: self.has_left):
+                while self._call(lib.gf_loop_next_step, unsigned("count", count, 64), step):
+                    self._is_in_step = True
+                    yield int(step[0])
+                    self._is_in_step = False
+                self._has_left = bool(lib.gf_loop_has_left(self._handle()))
         except BaseException:  # a `for` that ends early closes this generator with GeneratorExit
             if self._is_open() and not self._is_in_call:
                 lib.gf_loop_release(self._slot[0])
@@ -560,8 +567,22 @@ class ElasticLoop:
         """True if the step had its mean before this worker began it. Do not log such a step."""
         return bool(lib.gf_loop_is_replay(self._handle()))
 
+    def leave(self) -> None:
+        """Ends this worker without the loss of a step. A signal handler may call it.
+
+        `steps()` ends after the current step, and first saves a checkpoint if no other worker
+        stays. If no server answers for a timeout, the worker leaves without that, and warns.
+        """
+        if self._is_open():
+            lib.gf_loop_leave(self._slot[0])
+
+    @property
+    def has_left(self) -> bool:
+        """True if `steps()` has ended because of `leave()`. Then the state is not the result."""
+        return self._has_left
+
     def finish(self) -> None:
-        """Ends the job permanently, for all workers. A worker that only leaves uses `break`.
+        """Ends the job permanently, for all workers. A worker that only leaves calls `leave()`.
 
         Call it after an update, or before `microbatches()`. This state becomes the result, unless
         the job has a later checkpoint: then that one replaces the state.

@@ -29,7 +29,7 @@ def _is_no_warning_of_skipped_epoch(record: logging.LogRecord) -> bool:
 def _ignore_resume(client: Client, job: str) -> None:
     """Some tools resume by themselves whenever they find a checkpoint in their directory."""
     try:
-        read_checkpoint(client, job)
+        read_checkpoint(client, job, allow_older=True)
     except errors.NotFound:
         raise checks.refusal(
             f"job '{job}' is new, and cannot begin with resume_from_checkpoint. To train from step "

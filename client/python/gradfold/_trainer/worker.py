@@ -35,7 +35,7 @@ from gradfold._client.client import Client
 from gradfold._elastic.loop import ElasticLoop, log_line
 from gradfold._trainer import checks, outputs, settings, state
 
-_CHECKPOINT_EVERY = 4
+_CHECK_EVERY = 4  # steps between two checks of the arrays outside of the state
 _EARLY_STEPS = 3  # check 2 follows each of these. With a warm-up, the first update changes nothing
 _SKIPPING_SECONDS = 10  # between two progress messages
 _PUSH_SECONDS_MIN = 0.5  # a busy machine can delay any push for so long
@@ -104,6 +104,9 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
             self._loop.close()
         self._loop, self._steps = None, iter(())
 
+    def _has_left(self) -> bool:
+        return self._loop is not None and self._loop.has_left
+
     def check_has_trained(self) -> None:
         if self._job_step < 0 and not self.has_finished:
             raise checks.refusal("it has read no batch, or it has a training loop of its own")
@@ -167,7 +170,6 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
             self._state,
             self._weights,
             trainer.args.gradient_accumulation_steps,
-            checkpoint_every=_CHECKPOINT_EVERY,
             settings=same,
             reduction="sum",
             metrics=True,
@@ -235,7 +237,7 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
         """The loop may load a checkpoint here, and so begin a later step."""
         job_step = next(self._steps, None)
         if job_step is None:
-            self.has_finished = True
+            self.has_finished = not self._has_left()
             return
         if job_step < step:
             raise RuntimeError(
@@ -283,12 +285,12 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
             self._set_training_mode()
             if self._loop is None:
                 self._join(raw, count, device)
-            elif step <= _EARLY_STEPS or step % _CHECKPOINT_EVERY == 0 or self._has_evaluated:
+            elif step <= _EARLY_STEPS or step % _CHECK_EVERY == 0 or self._has_evaluated:
                 self._check_steps()
             self._is_lost = False
             self._begin_job_step(step)
             self._told_at = time.monotonic()
-        if self.has_finished:
+        if self.has_finished or self._has_left():
             self._trainer.control.should_training_stop = True
             return [], None
         if step < self._job_step:
@@ -400,6 +402,10 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         state.epoch = self._epoch + self._epoch_batches / self._epoch_length
         self._leaves_alone = control.should_training_stop and state.global_step < state.max_steps
+        if self._leaves_alone and self._loop is not None:
+            # A checkpoint has the checksum of the next step's data, so the Trainer must read that.
+            self._loop.leave()
+            control.should_training_stop = False
         self._decide(control)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:

@@ -1,0 +1,132 @@
+"""leave(), checkpoints by time, and which means a server keeps."""
+
+import concurrent.futures
+import itertools
+import threading
+import time
+
+import pytest
+from harness import Restartable
+from server import SCALE, wait_until
+from test_elastic import Worker, bits, expected, gradient, update
+
+import gradfold
+
+NEVER = 10**6  # as checkpoint_every, and as a number of steps
+
+
+def leave_after(worker, steps):
+    for step in worker.each_step(NEVER):
+        if step + 1 == steps:
+            worker.loop.leave()
+    assert worker.loop.has_left
+    return worker
+
+
+def saved_step(client, name):
+    return gradfold.read_checkpoint(client, name, allow_older=True).step
+
+
+def test_the_last_worker_that_leaves_loses_no_step(tmp_path, caplog):
+    with Restartable(state=tmp_path) as server, gradfold.connect(server.where) as client:
+        leave_after(Worker(client, "job", checkpoint_every=NEVER), 7)
+        server.restart()
+        late = Worker(client, "job").run(9)
+    assert (late.seen[0][0], bits(late.state), late.loop.has_left) == (7, expected(9), False)
+    assert "WARNING" not in caplog.text
+
+
+def test_of_workers_that_leave_in_turn_only_the_last_saves(client, name):
+    first, second = (
+        Worker(client, name, checkpoint_every=NEVER, check_determinism=False) for _ in range(2)
+    )
+    rest = second.each_step(NEVER)
+    list(itertools.islice(rest, 7))
+    leave_after(first, 7)
+    assert saved_step(client, name) == 1
+    second.loop.leave()
+    assert not list(rest) and saved_step(client, name) == 7
+
+
+def test_workers_that_leave_together_lose_no_step(client, name):
+    workers = [Worker(client, name, checkpoint_every=NEVER) for _ in range(4)]
+    with concurrent.futures.ThreadPoolExecutor(4) as pool:
+        list(pool.map(leave_after, workers, [9] * 4))
+    assert bits(Worker(client, name).state) == expected(9)
+
+
+def test_a_loop_that_has_not_begun_leaves_at_once(client, name):
+    worker = Worker(client, name)
+    worker.loop.leave()
+    assert not worker.run(9).seen and worker.loop.has_left
+
+
+def test_a_break_of_the_last_worker_names_the_unsaved_steps(client, name, caplog):
+    Worker(client, name, checkpoint_every=NEVER).run(20, leave_after=6)
+    assert "6 steps are unsaved" in caplog.text and "leave()" in caplog.text
+
+
+@pytest.mark.slow
+def test_a_worker_leaves_although_its_server_is_gone(caplog):
+    with Restartable() as server, gradfold.connect(server.where) as client:
+        worker = Worker(client, "job")
+        for step in worker.loop.steps(NEVER):
+            if step == 5:
+                server.stop()
+                worker.loop.leave()
+            for index in worker.loop.microbatches():
+                worker.loop.push(index, gradient(worker.state, step, index))
+            update(worker.state, worker.loop.mean())
+    assert worker.loop.has_left and "at step 5 without a checkpoint" in caplog.text
+
+
+def test_workers_with_short_lives_make_progress_without_cached_means(client, name, monkeypatch):
+    monkeypatch.setenv("GRADFOLD_MEAN_CACHE_MIB", "0")
+    for _ in range(6):
+        worker = Worker(client, name, checkpoint_every=None, check_determinism=False)
+        with worker.loop:
+            list(itertools.islice(worker.each_step(NEVER), 3))
+    assert saved_step(client, name) >= 6
+
+
+@pytest.fixture
+def train_in_background(client, name):
+    """Starts a worker that trains until the end of the test."""
+    started = []
+
+    def start(**options):
+        worker = Worker(client, name, **options)
+        thread = threading.Thread(
+            target=lambda: [time.sleep(0.01) for _ in worker.each_step(NEVER)]
+        )
+        thread.start()
+        started.append((worker, thread))
+        wait_until(lambda: len(worker.seen) > 10, "some steps")
+        return worker
+
+    yield start
+    for worker, thread in started:
+        worker.loop.leave()
+        thread.join(20 * SCALE)
+
+
+def test_checkpoints_need_no_setting(client, name, train_in_background):
+    train_in_background(checkpoint_every=None)
+    wait_until(lambda: saved_step(client, name) > 10, "a later checkpoint")
+
+
+def test_an_export_has_the_current_step_while_a_worker_lives(client, name, train_in_background):
+    step = train_in_background(checkpoint_every=NEVER).seen[-1][0]
+    checkpoint = gradfold.read_checkpoint(client, name)
+    assert checkpoint.step > step
+    assert checkpoint.arrays["w"].tobytes() == expected(checkpoint.step)[0]
+
+
+def test_unneeded_means_go_and_a_new_worker_gets_a_checkpoint(
+    client, name, train_in_background, monkeypatch
+):
+    monkeypatch.setenv("GRADFOLD_MEAN_CACHE_MIB", "0")
+    train_in_background(checkpoint_every=NEVER)
+    assert len(client.describe(name).rounds) <= 3  # one is open, and one may be closing
+    late = Worker(client, name)
+    assert late.state["count"] >= 10 and bits(late.state) == expected(late.state["count"])
