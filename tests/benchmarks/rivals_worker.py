@@ -18,7 +18,7 @@ import torch
 
 WORKERS = 3
 MICROBATCHES = 12
-CHECKPOINT_EVERY = 4  # the default of the elastic loop
+CHECKPOINT_EVERY = 4  # steps between the checkpoints of the script under torchrun
 SLOW_MACHINE, SLOW_FACTOR = 1, 3
 WIDTH = 512
 

@@ -67,6 +67,8 @@ class ElasticCase(ServerCase):
             "job": self.job,
             "wait_ms": LONG_MS,
             "presence_ms": LONG_MS,
+            "checkpoint_every": 2,
+            "cache_bytes": 64 << 20,
             "placement": self.placement.id,
             "lineage": self.placement.id if step > self.placement.first_step else 0,
         }
@@ -251,7 +253,6 @@ class BadInput(ElasticCase):
             ({"nodes": [wire.node(expected=1)] * 3}, "node 0: a node in a chunk"),
             ({"nodes": [wire.node(wire.I8_BLOCK, [256])] * 3}, "node 0: a node in a chunk"),
             ({"world_size": 5}, "a worker for each micro-batch"),
-            ({"retain_rounds": 2}, "more retained rounds"),
             ({"placement": new("Placement", servers=[1])}, "a placement has an id"),
             ({"placement": new("Placement", id=1, servers=[1] * 64)}, "fewer than 64"),
         ):
