@@ -30,7 +30,7 @@
 
 enum {
     BACKLOG_MODELS = 8, /* a fold adds so many tensors in one pass; more would only cost memory */
-    BACKLOG_MODELS_ELASTIC = 4 /* the workers have added most of the micro-batches already */
+    BACKLOG_MODELS_ELASTIC = 1 /* the workers have added most of the micro-batches already */
 };
 
 /* A repeated push is only compared. An empty one may be the final push that lets others continue.
