@@ -191,6 +191,25 @@ def test_the_device_is_bitwise_identical_to_the_reference(row, address, name):
     assert len(set(found)) == 1 and None not in found, found
 
 
+def count_waits_of_a_step(_):
+    gradients = [torch.full((3, 5), float(number), device=DEVICE).T for number in range(420)]
+    loop = gradfold.ElasticLoop(
+        None, os.environ["GRADFOLD_JOB"], {}, gradients, 1, check_determinism=False
+    )
+    for _ in loop.steps(2):
+        with fakecuda.counting() as count:
+            for index in loop.microbatches():
+                loop.push(index, gradients)
+            means = loop.mean()
+    assert torch.equal(torch.stack(means), torch.stack(gradients))
+    return count.waits
+
+
+@pytest.mark.skipif(gpus.IS_REAL, reason="only the stand-in counts waits")
+def test_a_push_and_a_mean_of_many_tensors_wait_once_each(address, name):
+    assert gpus.run(count_waits_of_a_step, [1], address, name, backend=None) == [2]
+
+
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("row", ["backend no_stream_waits", "backend no_host_waits"])
 def test_a_missing_wait_is_noticed(row, address, name):

@@ -22,7 +22,7 @@ from gradfold._client.dtypes import DTYPES, NAME_OF_NUMPY, NUMPY
 from gradfold._client.ffi import CODES, NAMES, CData, Struct, ffi, lib, to_str
 from gradfold._client.leaves import LeafType
 from gradfold._client.trees import Path, Tree, path_text
-from gradfold._elastic import state_trees
+from gradfold._elastic import state_trees, torch_gradients
 
 logger = logging.getLogger("gradfold.elastic")
 logger.setLevel(logging.INFO)  # the loop logs little, and the user needs each line
@@ -173,6 +173,7 @@ class _Gradient(NamedTuple):
     dtype: str
     leaf_type: LeafType
     leaf: Any
+    leaf_dtype: Any  # as it was when the loop was opened
 
 
 def _convert(leaf: Any, what: str) -> tuple[NDArray[Any], LeafType, str]:
@@ -321,7 +322,9 @@ class ElasticLoop:
         self._gradients = []
         for path, leaf in zip(trees.paths(self._structure), like_leaves):
             array, leaf_type, dtype = _convert(leaf, f"cannot use like{path_text(path)}")
-            self._gradients.append(_Gradient(path, array.shape, dtype, leaf_type, leaf))
+            self._gradients.append(
+                _Gradient(path, array.shape, dtype, leaf_type, leaf, getattr(leaf, "dtype", None))
+            )
         names = trees.node_names(gradient.path or ("gradient",) for gradient in self._gradients)
         gradients, borrowed = _c_arrays(
             [
@@ -473,9 +476,9 @@ class ElasticLoop:
                 `non_finite="reject"`.
         """
         weight = unsigned("weight", _whole_number(weight), 32)
-        memories = [
-            ffi.NULL if array is None else _memory_of(array) for array in self._arrays_of(gradients)
-        ]
+        given_leaves, structure = trees.flatten(gradients)
+        given_leaves = torch_gradients.to_host(given_leaves)  # `memories` may point into these
+        memories = self._memories_of(given_leaves, structure)
         number = ffi.NULL
         if loss is not None:
             number = ffi.new("double *", float(loss.item() if hasattr(loss, "item") else loss))
@@ -484,12 +487,21 @@ class ElasticLoop:
         pointers = ffi.new("void *[]", memories)
         self._call(lib.gf_loop_push, unsigned("index", index, 32), pointers, number, weight)
 
-    def _arrays_of(self, gradients: Tree) -> list[NDArray[Any] | None]:
-        given_leaves, structure = trees.flatten(gradients)
+    def _memories_of(self, given_leaves: list[Any], structure: Any) -> list[CData]:
+        addresses = [
+            torch_gradients.address_of(leaf, gradient.shape, gradient.leaf_dtype)
+            for leaf, gradient in zip(given_leaves, self._gradients)
+        ]
+        if all(addresses) and list(trees.paths(structure)) == [g.path for g in self._gradients]:
+            return [ffi.cast("void *", address) for address in addresses]
+        converted = self._arrays_of(given_leaves, structure)
+        return [ffi.NULL if array is None else _memory_of(array) for array in converted]
+
+    def _arrays_of(self, given_leaves: list[Any], structure: Any) -> list[NDArray[Any] | None]:
         given: dict[Path, Any] = dict.fromkeys(trees.paths(structure, with_none=True))
         given.update(zip(trees.paths(structure), given_leaves))
         found: list[NDArray[Any] | None] = []
-        for path, shape, dtype, _, _ in self._gradients:
+        for path, shape, dtype, *_ in self._gradients:
             leaf = given.get(path)
             if leaf is None:
                 if not any(
@@ -530,12 +542,13 @@ class ElasticLoop:
         memories = [_memory_of(mean) for mean in means]
         self._call(lib.gf_loop_mean, ffi.new("void *[]", memories))
         converted = [
-            leaves.from_numpy(mean, gradient.leaf_type, beside=gradient.leaf)
+            leaves.from_numpy(mean, gradient.leaf_type)
             if lib.gf_loop_has_gradient(self._slot[0], number)
             else None
             for number, (mean, gradient) in enumerate(zip(means, self._gradients))
         ]
-        return trees.unflatten(self._structure, converted)
+        likes = [gradient.leaf for gradient in self._gradients]
+        return trees.unflatten(self._structure, torch_gradients.to_devices(converted, likes))
 
     def loss(self) -> float | None:
         """Returns the weighted mean of the step's losses, which is the same for all workers.
