@@ -2,6 +2,7 @@
 
 #include <stdlib.h>
 #include <string.h>
+#include <sys/mman.h>
 #include <sys/param.h>
 
 #include "lib/float_mode.h"
@@ -11,45 +12,125 @@ static void choose_kernels(void)
     fold_kernels_choose(NULL);
 }
 
-bool local_sum_init(struct local_sum *sum, const struct layout *layout)
-{
-    static pthread_once_t once = PTHREAD_ONCE_INIT;
-    pthread_once(&once, choose_kernels);
-    *sum = (struct local_sum){.layout = layout,
-                              .slices = calloc(layout->n_slices, sizeof *sum->slices)};
-    budget_init(&sum->budget, UINT64_MAX / 2);
-    return sum->slices != NULL;
-}
-
-void local_sum_free(struct local_sum *sum)
-{
-    for (size_t i = 0; sum->slices != NULL && i < sum->layout->n_slices; i++)
-        accumulator_free(sum->slices[i].accumulator);
-    free(sum->slices);
-    free(sum->components);
-    free(sum->offsets);
-}
-
 static enum dtype dtype_of(const struct layout *layout, const struct slice *slice)
 {
     return (enum dtype)layout->arrays[slice->array].dtype;
 }
 
+/* -- Memory -- */
+
+static bool pairs_allocate(struct pair_memory *pairs)
+{
+    if (pairs->data == NULL) {
+        void *data = mmap(NULL, 2 * pairs->half * sizeof(float), PROT_READ | PROT_WRITE,
+                          MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+        pairs->data = data != MAP_FAILED ? data : NULL;
+    }
+    return pairs->data != NULL;
+}
+
+static void pairs_free(struct pair_memory *pairs)
+{
+    if (pairs->data != NULL)
+        munmap(pairs->data, 2 * pairs->half * sizeof(float));
+    pairs->data = NULL;
+}
+
+static void pairs_move(struct pair_memory *to, struct pair_memory *from)
+{
+    *to = *from;
+    from->data = NULL;
+}
+
+void component_memory_free(struct component_memory *memory)
+{
+    pairs_free(&memory->pairs);
+    free(memory->data);
+    *memory = (struct component_memory){0};
+}
+
+void local_sum_recycle(struct local_sum *sum, uint32_t chunk, struct component_memory *memory)
+{
+    if (sum->pairs[chunk].data == NULL && memory->pairs.data != NULL)
+        pairs_move(&sum->pairs[chunk], &memory->pairs);
+    component_memory_free(memory);
+}
+
+bool local_sum_init(struct local_sum *sum, const struct layout *layout)
+{
+    static pthread_once_t once = PTHREAD_ONCE_INIT;
+    pthread_once(&once, choose_kernels);
+    *sum = (struct local_sum){.layout = layout,
+                              .pairs = calloc(layout->n_chunks, sizeof *sum->pairs),
+                              .slices = calloc(layout->n_slices, sizeof *sum->slices)};
+    budget_init(&sum->budget, UINT64_MAX / 2);
+    if (sum->pairs == NULL || sum->slices == NULL)
+        return false;
+    for (uint32_t chunk = 0; chunk < layout->n_chunks; chunk++)
+        for (size_t i = layout->chunk_begins[chunk]; i < layout->chunk_begins[chunk + 1]; i++) {
+            sum->slices[i].pair_offset = sum->pairs[chunk].half;
+            if (pair_sum_supports(dtype_of(layout, &layout->slices[i])))
+                sum->pairs[chunk].half += layout->slices[i].elements;
+        }
+    return true;
+}
+
+void local_sum_trim(struct local_sum *sum)
+{
+    for (struct slice_sum *own = sum->slices; own < sum->slices + sum->layout->n_slices; own++) {
+        accumulator_free(own->accumulator);
+        own->accumulator = NULL;
+    }
+    local_sum_clear(sum);
+    for (uint32_t chunk = 0; chunk < sum->layout->n_chunks; chunk++)
+        pairs_free(&sum->pairs[chunk]);
+}
+
+void local_sum_free(struct local_sum *sum)
+{
+    if (sum->pairs != NULL && sum->slices != NULL)
+        local_sum_trim(sum);
+    free(sum->pairs);
+    free(sum->slices);
+    free(sum->components);
+    free(sum->offsets);
+}
+
 /* -- Adding -- */
 
-static bool add_slice(struct local_sum *sum, size_t index, const uint8_t *array, uint32_t weight)
+static bool accumulate(struct local_sum *sum, size_t index, const void *data, uint32_t weight)
 {
     const struct slice *slice = &sum->layout->slices[index];
     struct slice_sum *own = &sum->slices[index];
     const struct fold_rule rule = {.dtype = dtype_of(sum->layout, slice),
                                    .accumulation = ACCUMULATION_EXACT,
                                    .reduction = REDUCTION_MEAN};
-    const struct tensor tensor = {array + slice->offset, rule.dtype, weight};
+    const struct tensor tensor = {data, rule.dtype, weight};
     const struct terms terms = {.tensors = &tensor, .count = 1, .first = own->contributions++};
     if (own->accumulator == NULL)
         own->accumulator = accumulator_new(&rule, slice->elements, &sum->budget);
     return own->accumulator != NULL &&
            accumulator_add(own->accumulator, &terms, 0, fold_blocks(slice->elements));
+}
+
+static bool add_slice(struct local_sum *sum, struct pair_memory *pairs, size_t index,
+                      const uint8_t *array, uint32_t weight)
+{
+    const struct slice *slice = &sum->layout->slices[index];
+    struct slice_sum *own = &sum->slices[index];
+    const struct tensor tensor = {array + slice->offset, dtype_of(sum->layout, slice), weight};
+    if (!pair_sum_supports(tensor.dtype) || pair_sum_is_full(&own->pair))
+        return accumulate(sum, index, tensor.data, weight);
+    if (!pairs_allocate(pairs))
+        return false;
+    own->pair.high = pairs->data + own->pair_offset;
+    own->pair.low = own->pair.high + pairs->half;
+    own->pair.elements = slice->elements;
+    void *rejected;
+    const bool has_memory = pair_sum_add(&own->pair, &tensor, &rejected) &&
+                            (rejected == NULL || accumulate(sum, index, rejected, weight));
+    free(rejected);
+    return has_memory;
 }
 
 bool local_sum_add(struct local_sum *sum, uint32_t chunk, const void *const *arrays,
@@ -60,7 +141,8 @@ bool local_sum_add(struct local_sum *sum, uint32_t chunk, const void *const *arr
     bool has_memory = true;
     for (size_t i = layout->chunk_begins[chunk]; i < layout->chunk_begins[chunk + 1]; i++)
         if (has_memory && arrays[layout->slices[i].array] != NULL)
-            has_memory = add_slice(sum, i, arrays[layout->slices[i].array], weight);
+            has_memory =
+                add_slice(sum, &sum->pairs[chunk], i, arrays[layout->slices[i].array], weight);
     float_mode_set(mode);
     return has_memory;
 }
@@ -68,6 +150,11 @@ bool local_sum_add(struct local_sum *sum, uint32_t chunk, const void *const *arr
 static void clear_slices(struct local_sum *sum, size_t begin, size_t end)
 {
     for (struct slice_sum *own = sum->slices + begin; own < sum->slices + end; own++) {
+        if (own->pair.contributions > 0) { /* such a slice seldom needs its accumulator again */
+            accumulator_free(own->accumulator);
+            own->accumulator = NULL;
+        }
+        pair_sum_clear(&own->pair);
         if (own->contributions > 0 && own->accumulator != NULL)
             accumulator_clear(own->accumulator);
         own->contributions = 0;
@@ -95,24 +182,36 @@ static bool reserve_component(struct local_sum *sum)
     return components != NULL && offsets != NULL;
 }
 
+/* data: NULL if end_components() sets it */
+static bool list_component(struct local_sum *sum, size_t index, enum dtype dtype, const void *data)
+{
+    if (!reserve_component(sum))
+        return false;
+    gf_tensor *component = &sum->components[sum->n_components++];
+    *component = layout_tensor(sum->layout, index);
+    component->dtype = (gf_dtype)dtype;
+    component->data = data;
+    sum->bytes += sum->layout->slices[index].elements * dtype_size(dtype);
+    return true;
+}
+
 /* Returns the memory for a further component of the slice, until the next call. NULL: there is none. */
 static void *append_component(struct local_sum *sum, size_t index, enum dtype dtype,
                               struct component_memory *memory)
 {
-    const uint64_t offset = roundup(sum->bytes, dtype_size(dtype));
+    const uint64_t offset = roundup(memory->used, dtype_size(dtype));
     const uint64_t end = offset + sum->layout->slices[index].elements * dtype_size(dtype);
     if (end > memory->room) {
         uint8_t *data = realloc(memory->data, end + end / 4);
         if (data == NULL)
             return NULL;
-        *memory = (struct component_memory){data, end + end / 4};
+        memory->data = data;
+        memory->room = end + end / 4;
     }
-    if (!reserve_component(sum))
+    if (!list_component(sum, index, dtype, NULL))
         return NULL;
-    sum->components[sum->n_components] = layout_tensor(sum->layout, index);
-    sum->components[sum->n_components].dtype = (gf_dtype)dtype;
-    sum->offsets[sum->n_components++] = offset;
-    sum->bytes = end;
+    sum->offsets[sum->n_components - 1] = offset;
+    memory->used = end;
     return memory->data + offset;
 }
 
@@ -121,10 +220,29 @@ static void begin_components(struct local_sum *sum)
     sum->n_components = sum->n_high_components = sum->bytes = 0;
 }
 
-static void end_components(struct local_sum *sum, const struct component_memory *memory)
+static void end_components(struct local_sum *sum, uint32_t chunk, struct component_memory *memory)
 {
+    pairs_move(&memory->pairs, &sum->pairs[chunk]);
     for (size_t i = 0; i < sum->n_components; i++)
-        sum->components[i].data = memory->data + sum->offsets[i];
+        if (sum->components[i].data == NULL)
+            sum->components[i].data = memory->data + sum->offsets[i];
+}
+
+/* Takes the component with this rank from the slice's pair sum, if it has one. */
+static bool take_from_pair(struct local_sum *sum, size_t index, unsigned rank,
+                           struct component_memory *memory)
+{
+    struct pair_sum *pair = &sum->slices[index].pair;
+    if (rank == 0 && pair->contributions > 0)
+        return list_component(sum, index, DTYPE_F32, pair->high);
+    if (rank == 1 && pair->has_low)
+        return list_component(sum, index, DTYPE_F32, pair->low);
+    if (pair->n_spills == 0)
+        return true;
+    float *component = append_component(sum, index, DTYPE_F32, memory);
+    if (component != NULL)
+        pair_sum_take_spills(pair, component);
+    return component != NULL;
 }
 
 static bool take_component(struct local_sum *sum, size_t index, bool is_high,
@@ -150,10 +268,12 @@ static bool take_components(struct local_sum *sum, size_t begin, size_t end,
         own->has_rest = own->contributions > 0;
     }
     sum->n_high_components = sum->n_components;
-    for (size_t before = SIZE_MAX; before != sum->n_components;) {
+    size_t before = SIZE_MAX;
+    for (unsigned rank = 0; before != sum->n_components; rank++) {
         before = sum->n_components;
         for (size_t i = begin; i < end; i++)
-            if (sum->slices[i].has_rest && !take_component(sum, i, false, memory))
+            if (!take_from_pair(sum, i, rank, memory) ||
+                (sum->slices[i].has_rest && !take_component(sum, i, false, memory)))
                 return false;
     }
     return true;
@@ -167,9 +287,22 @@ bool local_sum_take(struct local_sum *sum, uint32_t chunk, struct component_memo
     begin_components(sum);
     const bool has_memory = take_components(sum, begin, end, memory);
     float_mode_set(mode);
-    end_components(sum, memory);
+    end_components(sum, chunk, memory);
     clear_slices(sum, begin, end);
     return has_memory;
+}
+
+/* Like append_component(), in the slice's own dtype. Uses the idle memory of its pair sum. */
+static void *append_copy(struct local_sum *sum, struct pair_memory *pairs, size_t index,
+                         struct component_memory *memory)
+{
+    const enum dtype dtype = dtype_of(sum->layout, &sum->layout->slices[index]);
+    if (!pair_sum_supports(dtype))
+        return append_component(sum, index, dtype, memory);
+    if (!pairs_allocate(pairs))
+        return NULL;
+    float *component = pairs->data + sum->slices[index].pair_offset;
+    return list_component(sum, index, dtype, component) ? component : NULL;
 }
 
 bool local_sum_copy(struct local_sum *sum, uint32_t chunk, const void *const *arrays,
@@ -181,12 +314,12 @@ bool local_sum_copy(struct local_sum *sum, uint32_t chunk, const void *const *ar
         const struct slice *slice = &layout->slices[i];
         if (arrays[slice->array] == NULL)
             continue;
-        void *component = append_component(sum, i, dtype_of(layout, slice), memory);
+        void *component = append_copy(sum, &sum->pairs[chunk], i, memory);
         if (component == NULL)
             return false;
         memcpy(component, (const uint8_t *)arrays[slice->array] + slice->offset, slice->bytes);
     }
-    end_components(sum, memory);
+    end_components(sum, chunk, memory);
     return true;
 }
 

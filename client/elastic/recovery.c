@@ -128,6 +128,7 @@ static bool fetch_checkpoint(gf_loop *loop, struct server_view *source, Gradfold
                              struct packed_state *own)
 {
     struct loop_job *job = &loop->job;
+    step_free_sums(&loop->work);
     servers_set_target(job, source);
     if ((own->n_blobs > 0 || user_state_view(loop, own)) &&
         checkpoint_load(job, own, &loop->fetched) && is_forward(job, &loop->fetched.head, want)) {

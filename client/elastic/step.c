@@ -84,6 +84,14 @@ void step_cancel(struct loop_job *job, struct step *step)
             call_disconnect(job->client, job->servers->all[i].data);
 }
 
+void step_free_sums(struct step *step)
+{
+    if (step->sum.layout == NULL || step->assignment.microbatches > 0)
+        return;
+    uploads_recycle(&step->uploads, &step->sum);
+    local_sum_trim(&step->sum);
+}
+
 void step_lose(struct step *step)
 {
     memset(step->means.data, 0, step->layout.offsets[step->layout.n_arrays]);
@@ -452,6 +460,7 @@ static bool push_assignment(struct loop_job *job, struct step *step, const void 
     struct upload *upload =
         uploads_begin_assignment(job, &step->uploads, step->number, step->assignment);
     forget_assignment(step);
+    uploads_recycle(&step->uploads, sum);
     if (upload != NULL)
         upload->weights = step->weights;
     for (uint32_t chunk = 0; upload != NULL && chunk < step->layout.n_chunks; chunk++) {
@@ -497,6 +506,7 @@ bool step_add(struct loop_job *job, struct step *step, const void *const *arrays
         return true;
     if (++step->n_added == step->assignment.microbatches)
         return push_assignment(job, step, arrays, weight);
+    uploads_recycle(&step->uploads, &step->sum);
     for (uint32_t chunk = 0; chunk < step->layout.n_chunks; chunk++)
         if (!local_sum_add(&step->sum, chunk, arrays, weight))
             return loop_fail_for_memory(job);

@@ -93,5 +93,8 @@ bool step_add(struct loop_job *job, struct step *step, const void *const *arrays
 /* Ends all requests, and drops the assignment. The step can then begin again. */
 void step_cancel(struct loop_job *job, struct step *step);
 
+/* Makes room for a copy of the state. Sums that are being added or sent stay. */
+void step_free_sums(struct step *step);
+
 /* Sets the outcome STEP_LOST, and the means to zeros. */
 void step_lose(struct step *step);

@@ -45,10 +45,26 @@ void uploads_free(struct uploads *uploads)
     for (struct upload *upload = uploads->all; upload < uploads->all + UPLOADS; upload++) {
         upload_cancel(uploads, upload);
         for (uint32_t i = 0; upload->chunks != NULL && i < uploads->n_chunks; i++)
-            free(upload->chunks[i].data);
+            component_memory_free(&upload->chunks[i]);
         free(upload->chunks);
         free(upload->pushes);
     }
+}
+
+static bool upload_is_answered(const struct upload *upload)
+{
+    for (size_t i = upload->n_pushes; i-- > upload->n_ended;)
+        if (!gf_op_test(upload->pushes[i].op))
+            return false;
+    return true;
+}
+
+void uploads_recycle(struct uploads *uploads, struct local_sum *sum)
+{
+    for (struct upload *upload = uploads->all; upload < uploads->all + UPLOADS; upload++)
+        if (upload_is_answered(upload))
+            for (uint32_t i = 0; i < uploads->n_chunks; i++)
+                local_sum_recycle(sum, i, &upload->chunks[i]);
 }
 
 gf_op *upload_last_op(const struct upload *upload)

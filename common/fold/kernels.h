@@ -6,6 +6,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
+#include "fold/pair_sum.h"
 #include "fold/policy.h"
 
 /* The kernels of one float dtype. n is a multiple of CHUNK, except for non_finite() and encode().
@@ -58,6 +59,10 @@ struct kernels {
 
     /* Converts planes to doubles, rounded to odd. A `special` that is not finite wins. */
     void (*round_planes)(int64_t planes[][CHUNK], const double *special, double *out);
+
+    /* Adds whole vectors, from element `from` on, while the pairs can hold the sums exactly. Returns
+     * the first element that is not added. */
+    size_t (*add_to_pair_sum)(struct pair_sum *sum, const struct tensor *tensor, size_t from);
 
     /* By dtype. A dtype with scales has the kernels that add, widen and those of codes. */
     struct float_kernels of[DTYPE_I4_BLOCK + 1];

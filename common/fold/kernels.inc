@@ -27,6 +27,7 @@ INLINE vd load_term(struct kind kind, const struct group *g, unsigned k, size_t 
     return kind.scaled && kind.dtype != DTYPE_F64 ? x * g->scales[scale_row(kind.dtype, i)][k] : x;
 }
 
+#include "fold/pair_sum.inc"
 #include "fold/planes.inc"
 
 /* -- Sums of a chunk --------------------------------------------------------------------------- */
@@ -463,6 +464,7 @@ const struct kernels KERNELS = {
     .name = KERNELS_NAME,
     .uses_fused = LANES > 2,
     .round_planes = round_planes,
+    .add_to_pair_sum = add_to_pair_sum,
     .of = {ROW(f32, F32, add_planes_f32), ROW(f64, F64, NULL), ROW(f16, F16, add_planes_f16),
            ROW(bf16, BF16, add_planes_bf16), CODE_ROW(i8_block, I8_BLOCK),
            CODE_ROW(i4_block, I4_BLOCK)},

@@ -12,6 +12,7 @@ endforeach()
 
 gradfold_test(test_fused SOURCES test_fused.c LINKS fold_trials)
 gradfold_test(test_leader_arithmetic SOURCES test_leader_arithmetic.c LINKS fold_trials collectives)
+gradfold_test(test_local_sum SOURCES test_local_sum.c LINKS fold_trials elastic lib)
 
 # Measures; prints; is no test.
 add_executable(fold_speed fold_speed.c)

@@ -1,0 +1,82 @@
+/* The kernel of fold/pair_sum.h. Only kernels.inc includes this file. */
+
+enum {
+    FLOATS = 2 * LANES
+};
+
+/* Vectors of FLOATS elements. */
+typedef float floats __attribute__((vector_size(8 * LANES)));
+typedef uint32_t words __attribute__((vector_size(8 * LANES)));
+typedef uint16_t half_words __attribute__((vector_size(4 * LANES)));
+
+INLINE floats load_floats(enum dtype dtype, const void *data, size_t i)
+{
+    floats f;
+    half_words h;
+    if (dtype == DTYPE_F32) {
+        memcpy(&f, (const char *)data + 4 * i, sizeof f);
+        return f;
+    }
+    memcpy(&h, (const char *)data + 2 * i, sizeof h);
+    return (floats)(__builtin_convertvector(h, words) << 16);
+}
+
+INLINE floats two_sum_floats(floats a, floats b, floats *error)
+{
+    const floats sum = a + b, b_part = sum - a;
+    *error = (a - (sum - b_part)) + (b - b_part);
+    return sum;
+}
+
+/* x * weight - product, exactly. The weight is an integer, so the result cannot underflow. */
+INLINE floats product_error(floats x, float weight, floats product)
+{
+#if LANES == 8
+    return (floats)_mm512_fmsub_ps((__m512)x, _mm512_set1_ps(weight), (__m512)product);
+#elif LANES == 4
+    return (floats)_mm256_fmsub_ps((__m256)x, _mm256_set1_ps(weight), (__m256)product);
+#else
+    for (int k = 0; k < FLOATS; k++)
+        x[k] = (float)((double)x[k] * (double)weight - (double)product[k]);
+    return x;
+#endif
+}
+
+INLINE size_t add_floats(struct kind kind, struct pair_sum *sum, const struct tensor *tensor,
+                         size_t i)
+{
+    const struct pair_sum to = *sum;
+    const void *data = tensor->data;
+    const float weight = (float)tensor->weight;
+    words low_bits = {0};
+    for (; i + FLOATS <= to.elements; i += FLOATS) {
+        const floats x = load_floats(kind.dtype, data, i), product = kind.scaled ? x * weight : x;
+        floats high = {0}, low = {0}, carry, lost, lost_of_product = {0};
+        if (to.contributions > 0) {
+            high = load_floats(DTYPE_F32, to.high, i);
+            low = load_floats(DTYPE_F32, to.low, i);
+        }
+        high = two_sum_floats(high, product, &carry);
+        low = two_sum_floats(low, carry, &lost);
+        if (kind.scaled)
+            low = two_sum_floats(low, product_error(x, weight, product), &lost_of_product);
+        high = two_sum_floats(high, low, &low); /* `low` becomes 0 if one f32 can hold the sum */
+        const floats nan_if_not_finite = low * 0.0F;
+        if (any_bit((vu)(((words)lost | (words)lost_of_product | (words)nan_if_not_finite) << 1)))
+            break;
+        memcpy(to.high + i, &high, sizeof high);
+        memcpy(to.low + i, &low, sizeof low);
+        low_bits |= (words)low;
+    }
+    sum->has_low |= any_bit((vu)(low_bits << 1));
+    return i;
+}
+
+static size_t add_to_pair_sum(struct pair_sum *sum, const struct tensor *tensor, size_t from)
+{
+    if (tensor->dtype == DTYPE_F32)
+        return tensor->weight > 1 ? add_floats((struct kind){DTYPE_F32, true}, sum, tensor, from)
+                                  : add_floats((struct kind){DTYPE_F32, false}, sum, tensor, from);
+    return tensor->weight > 1 ? add_floats((struct kind){DTYPE_BF16, true}, sum, tensor, from)
+                              : add_floats((struct kind){DTYPE_BF16, false}, sum, tensor, from);
+}
