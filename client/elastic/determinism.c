@@ -24,6 +24,7 @@ void determinism_init(gf_loop *loop)
 void determinism_free(struct determinism_check *check)
 {
     packed_state_free(&check->before);
+    packed_state_free(&check->before_hashes);
     packed_state_free(&check->reference);
     packed_state_free(&check->first_gradient);
 }
@@ -44,6 +45,14 @@ static bool fail_determinism_check(gf_loop *loop)
 
 /* -- The repeated update ----------------------------------------------------------------------- */
 
+static bool copy_before(gf_loop *loop)
+{
+    step_free_sums(&loop->work);
+    return user_state_copy(loop, &loop->check.before);
+}
+
+/* If possible, the copy waits until the step has its mean, so that it can replace the sums. That may
+ * postpone the check, which must not happen to the check of a worker's first update. */
 bool determinism_begin_step(gf_loop *loop)
 {
     const uint64_t step = loop->job.position.step;
@@ -52,7 +61,25 @@ bool determinism_begin_step(gf_loop *loop)
     if (loop->check.update != CHECK_DUE || (loop->updates == 0 && !computes_next))
         return true;
     loop->check.update = CHECK_FIRST_TIME;
-    return user_state_copy(loop, &loop->check.before);
+    const bool copies_now =
+        loop->is_replay || loop->updates == 0 || loop->check.changes_state_early;
+    return user_state_hash_arrays(loop, &loop->check.before_hashes) &&
+           (!copies_now || copy_before(loop));
+}
+
+bool determinism_begin_update(gf_loop *loop)
+{
+    struct determinism_check *check = &loop->check;
+    char text[DIFFERENCE_TEXT_MAX];
+    if (check->update != CHECK_FIRST_TIME || check->before.data != NULL ||
+        loop->work.outcome == STEP_LOST)
+        return true;
+    if (!user_state_compare(loop, &check->before_hashes, &check->changes_state_early, text))
+        return false;
+    if (!check->changes_state_early)
+        return copy_before(loop);
+    check->update = CHECK_DUE; /* this step cannot be undone, so the next one is checked */
+    return true;
 }
 
 /* An update may do nothing if the means are zeros, and GradScaler skips those that are not finite. */
@@ -83,9 +110,10 @@ static const char *unchanged_weights(const gf_loop *loop)
             return NULL;
         while (a < end && !shape_equal(a->shape, a->ndim, like->shape, like->ndim))
             a++;
-        const gf_array *b =
-            a < end ? state_find(after, a->name, (size_t)(a - before->arrays)) : NULL;
-        if (b == NULL || state_difference(&(gf_state){a, 1, NULL}, &(gf_state){b, 1, NULL}, text))
+        const size_t i = (size_t)(a - before->arrays);
+        const gf_array *b = a < end ? state_find(after, a->name, i) : NULL;
+        const gf_state hash_before = {loop->check.before_hashes.state.arrays + i, 1, NULL};
+        if (b == NULL || state_difference(&hash_before, &(gf_state){b, 1, NULL}, text))
             return NULL;
         name = name != NULL ? name : a->name;
     }
@@ -98,7 +126,7 @@ static bool check_update_has_effect(gf_loop *loop)
 {
     if (loop->job.position.step > EARLY_STEP_MAX || !means_call_for_update(&loop->work.means))
         return true;
-    if (loop->check.reference.hash == loop->check.before.hash)
+    if (loop->check.reference.hash == loop->check.before_hashes.hash)
         return loop_fail_in_step(
             loop, "the update has not changed the state, so the server would keep an untrained "
                   "model. Usual cause: the program has put new arrays in its own variables, as in "
@@ -116,7 +144,7 @@ static bool check_update_has_effect(gf_loop *loop)
 
 static bool undo_update(gf_loop *loop)
 {
-    if (!user_state_copy(loop, &loop->check.reference) || !check_update_has_effect(loop))
+    if (!user_state_hash_arrays(loop, &loop->check.reference) || !check_update_has_effect(loop))
         return false;
     loop->comparison.wanted = 0;
     loop->check.update = CHECK_SECOND_TIME;
@@ -153,6 +181,7 @@ bool determinism_end_step(gf_loop *loop, bool may_repeat, bool *repeats)
     else if (check->update == CHECK_FIRST_TIME)
         check->update = CHECK_DUE;
     packed_state_free(&check->before);
+    packed_state_free(&check->before_hashes);
     return is_ok || fail_determinism_check(loop);
 }
 
@@ -189,7 +218,7 @@ bool determinism_begin_microbatch(gf_loop *loop)
     if (loop->check.microbatch != CHECK_DUE)
         return true;
     loop->check.microbatch = CHECK_FIRST_TIME;
-    return user_state_copy(loop, &loop->check.reference);
+    return user_state_hash_arrays(loop, &loop->check.reference);
 }
 
 void determinism_drop_microbatch(struct determinism_check *check)

@@ -6,6 +6,8 @@
  *     a later checkpoint, and would next compute for the job, checks its first update, too.
  *   - elastic/comparison.h compares the worker with the job.
  *
+ * States are compared by the hashes of their arrays. The only copy is for undoing the update.
+ *
  * A worker that fails the check deletes a young job that it has trained, unless the job has other
  * workers. Otherwise a corrected program would continue from wrong steps. */
 #pragma once
@@ -17,6 +19,9 @@ void determinism_free(struct determinism_check *check);
 
 /* Call it before the program gets a step. */
 bool determinism_begin_step(gf_loop *loop);
+
+/* Call it when the step has its outcome. Further calls do nothing. */
+bool determinism_begin_update(gf_loop *loop);
 
 /* Call it after the update. *repeats: the update is undone, and the program must get the step
  * again. may_repeat: false if the training ends here. */

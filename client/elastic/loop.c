@@ -326,6 +326,8 @@ static bool advance_microbatch(gf_loop *loop)
         if (!resume_step(loop))
             return false;
     if (loop->work.outcome != STEP_OPEN) {
+        if (!determinism_begin_update(loop))
+            return false;
         if (!comparison_next(&loop->comparison, &loop->work)) {
             enter_phase(loop, PHASE_HAS_OUTCOME);
             return false;

@@ -42,9 +42,11 @@ enum check_stage {
 struct determinism_check {
     enum check_stage microbatch, update;
     struct packed_state before;         /* the state before the repeated step */
-    struct packed_state reference;      /* the state before the micro-batch, or after the update */
+    struct packed_state before_hashes;  /* of its arrays */
+    struct packed_state reference;      /* hashes before the micro-batch, or after the update */
     struct packed_state first_gradient; /* of the repeated micro-batch */
-    bool has_contributed; /* this worker has added a micro-batch, or has begun the run */
+    bool changes_state_early; /* the program changes its state before a step has its mean */
+    bool has_contributed;     /* this worker has added a micro-batch, or has begun the run */
 };
 
 struct gf_loop {

@@ -2,10 +2,12 @@
 
 #include <math.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 
+#include "base/body_hash.h"
 #include "base/shape.h"
-#include "elastic/packed_state.h"
+#include "link/report.h"
 
 static bool are_alike(const gf_array *a, const gf_array *b)
 {
@@ -76,6 +78,46 @@ bool state_difference(const gf_state *a, const gf_state *b, char text[static DIF
     snprintf(text, DIFFERENCE_TEXT_MAX, "%zu of %zu arrays differ, '%.80s' %s", n_different,
              larger->n_arrays, worst_name, size);
     return true;
+}
+
+struct array_hash {
+    uint64_t type, shape, bytes, data;
+};
+
+static struct array_hash array_hash_of(const gf_array *a)
+{
+    struct array_hash hash = {.type = (uint64_t)a->dtype};
+    if (a->dtype == 0)
+        hash.type = body_hash(a->typestr, 0, strlen(a->typestr));
+    if (a->ndim > 0)
+        hash.shape = body_hash(a->shape, 0, a->ndim * sizeof *a->shape);
+    if (array_bytes(a, &hash.bytes) && hash.bytes > 0)
+        hash.data = body_hash(a->data, 0, hash.bytes);
+    return hash;
+}
+
+gf_code state_hash_arrays(struct packed_state *hashes, const gf_state *state, gf_error *error)
+{
+    const size_t n = state->n_arrays;
+    gf_code code = state_check(state, error);
+    if (code != GF_OK)
+        return code;
+    gf_array *arrays = calloc(n + 1, sizeof *arrays);
+    struct array_hash *values = calloc(n + 1, sizeof *values);
+    const bool has_memory = arrays != NULL && values != NULL;
+    for (size_t i = 0; has_memory && i < n; i++) {
+        values[i] = array_hash_of(&state->arrays[i]);
+        arrays[i] = (gf_array){.name = state->arrays[i].name,
+                               .typestr = "hash",
+                               .item_bytes = sizeof *values,
+                               .data = &values[i]};
+    }
+    code = has_memory
+               ? packed_state_copy(hashes, &(gf_state){arrays, n, state->tree_definition}, error)
+               : report(error, GF_CLIENT_NO_MEMORY, "no memory for the hashes of the state");
+    free(arrays);
+    free(values);
+    return code;
 }
 
 /* 0: the arrays are not alike, or have no numbers. */

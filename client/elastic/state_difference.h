@@ -1,7 +1,7 @@
 /* Tells people how two states differ. */
 #pragma once
 
-#include "gradfold/elastic.h"
+#include "elastic/packed_state.h"
 
 enum {
     DIFFERENCE_TEXT_MAX = 200
@@ -10,6 +10,10 @@ enum {
 /* Returns false if the states are equal. Otherwise writes a text such as "2 of 6 arrays differ,
  * 'head.bias' by 3.1e-02 of its largest value". All arrays must be valid. */
 bool state_difference(const gf_state *a, const gf_state *b, char text[static DIFFERENCE_TEXT_MAX]);
+
+/* Makes a small state in which each array is replaced by a hash of its type, shape and data. Two
+ * such states differ in the same arrays as their originals. */
+gf_code state_hash_arrays(struct packed_state *hashes, const gf_state *state, gf_error *error);
 
 /* The norm of the difference of all arrays, relative to the larger of their norms. Infinite: the
  * states have other arrays, or differ in something that is no finite number. */

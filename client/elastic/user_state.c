@@ -74,15 +74,20 @@ bool user_state_set(gf_loop *loop, const struct packed_state *from)
     return true;
 }
 
-bool user_state_compare(gf_loop *loop, const struct packed_state *copy, bool *differs,
-                          char text[static DIFFERENCE_TEXT_MAX])
+bool user_state_hash_arrays(gf_loop *loop, struct packed_state *hashes)
 {
-    gf_state now;
+    gf_state state;
     gf_error error;
-    if (!get_state(loop, &now))
-        return false;
-    if (state_check(&now, &error) != GF_OK)
-        return loop_fail_with(&loop->job, &error);
-    *differs = state_difference(&copy->state, &now, text);
-    return true;
+    return get_state(loop, &state) && (state_hash_arrays(hashes, &state, &error) == GF_OK ||
+                                       loop_fail_with(&loop->job, &error));
+}
+
+bool user_state_compare(gf_loop *loop, const struct packed_state *hashes, bool *differs,
+                        char text[static DIFFERENCE_TEXT_MAX])
+{
+    struct packed_state now = {0};
+    const bool is_ok = user_state_hash_arrays(loop, &now);
+    *differs = is_ok && state_difference(&hashes->state, &now.state, text);
+    packed_state_free(&now);
+    return is_ok;
 }

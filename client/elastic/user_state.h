@@ -13,6 +13,9 @@ bool user_state_view(gf_loop *loop, struct packed_state *view);
 /* Fails with GF_SHAPE_MISMATCH if the saved state does not fit the program's. */
 bool user_state_set(gf_loop *loop, const struct packed_state *from);
 
-/* Compares the state with a copy. If *differs is set, `text` tells how. */
-bool user_state_compare(gf_loop *loop, const struct packed_state *copy, bool *differs,
+/* See state_hash_arrays(). */
+bool user_state_hash_arrays(gf_loop *loop, struct packed_state *hashes);
+
+/* Compares the state with such hashes. If *differs is set, `text` tells how. */
+bool user_state_compare(gf_loop *loop, const struct packed_state *hashes, bool *differs,
                         char text[static DIFFERENCE_TEXT_MAX]);
