@@ -112,8 +112,8 @@ static const char *unchanged_weights(const gf_loop *loop)
             a++;
         const size_t i = (size_t)(a - before->arrays);
         const gf_array *b = a < end ? state_find(after, a->name, i) : NULL;
-        const gf_state hash_before = {loop->check.before_hashes.state.arrays + i, 1, NULL};
-        if (b == NULL || state_difference(&hash_before, &(gf_state){b, 1, NULL}, text))
+        a = b != NULL ? state_find(&loop->check.before_hashes.state, b->name, i) : NULL;
+        if (a == NULL || state_difference(&(gf_state){a, 1, NULL}, &(gf_state){b, 1, NULL}, text))
             return NULL;
         name = name != NULL ? name : a->name;
     }

@@ -494,7 +494,7 @@ def test_a_state_that_is_too_large_is_refused_by_the_second_step(at_start):
     [
         ("statistics", "a micro-batch has changed the state: 1 of 2 arrays differ, 'count'"),
         ("new name", "the update has not changed the state"),
-        ("hidden moment", r"undone and repeated.* 'w' by \d\.\de-0\d"),
+        ("hidden moment", "step 1: the update was undone and repeated.* 1 of 2 arrays differ, 'w'"),
         ("iterator", None),
     ],
 )
@@ -524,6 +524,18 @@ def test_a_mistake_shows_with_one_worker(client, name, logged, mistake, text):
         with pytest.raises(gradfold.InvalidArgument, match=text):
             train()
         assert f"{name}0" not in client.jobs()
+
+
+def test_a_change_before_the_microbatches_is_undone_with_the_update(client, name):
+    state, steps = {"w": np.ones(5, "f4"), "count": 0}, []
+    loop = gradfold.ElasticLoop(client, name, state, LIKE, N)
+    for step in loop.steps(4):
+        steps.append(step)
+        state["count"] += 1
+        for index in loop.microbatches():
+            loop.push(index, gradient(state, step, index))
+        state["w"] = state["w"] - loop.mean()["w"] / 100
+    assert (steps, state["count"]) == ([0, 1, 2, 2, 3], 4)
 
 
 def test_a_failed_check_does_not_delete_the_job_of_another_worker(client, name):
