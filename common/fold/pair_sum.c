@@ -3,7 +3,6 @@
 #include <math.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/param.h>
 
 #include "fold/kernels.h"
 
@@ -60,8 +59,8 @@ static bool add_element(struct pair_sum *sum, const struct tensor *tensor, size_
 {
     if (sum->contributions == 0)
         sum->high[i] = sum->low[i] = 0;
-    const double product =
-        dtype_value(tensor->dtype, tensor->data, i) * (double)MAX(tensor->weight, 1);
+    const double product = dtype_value(tensor->dtype, tensor->data, i) *
+                           (double)(tensor->weight > 0 ? tensor->weight : 1);
     const float rounded = (float)product;
     float carry, lost[2];
     float high = two_sum(sum->high[i], rounded, &carry);
@@ -81,7 +80,7 @@ bool pair_sum_add(struct pair_sum *sum, const struct tensor *tensor, void **reje
     sum->has_low = false;
     for (size_t i = 0; i < sum->elements;) {
         i = kernels_chosen()->add_to_pair_sum(sum, tensor, i);
-        for (const size_t end = MIN(i + WIDEST_VECTOR, sum->elements); i < end; i++) {
+        for (const size_t end = i + WIDEST_VECTOR; i < end && i < sum->elements; i++) {
             if (!add_element(sum, tensor, i, rejected))
                 return false;
             sum->has_low |= sum->low[i] != 0;
