@@ -12,6 +12,7 @@ enum {
     UNKNOWN_US = 1000 * 1000, /* the guess for a time that no worker has measured */
     DOUBLINGS_MAX = 6,        /* limit of the exponential backoff of an assignment's timeout */
     SMALL_ASSIGNMENTS = 8,    /* a worker gets at most about so many assignments of a step */
+    LARGE_BYTES = 16 << 20,   /* pushing such a gradient costs much CPU time and memory */
     PUSHES_IN_ASSIGNMENT = 8  /* the least compute time of a shortened assignment, in push times */
 };
 #define NEVER_US (UINT64_C(1) << 62)
@@ -213,7 +214,8 @@ static uint32_t assignment_size(const struct scheduler *d, const struct worker_s
         return 1;
     const uint64_t push_us = UINT64_C(1000) * asker->push_ms;
     uint64_t size = divided_up(d->microbatches, SMALL_ASSIGNMENTS * n_workers);
-    if (push_us > asker->microbatch_us) /* the push takes longer than the next micro-batch */
+    /* A push is free only if it is small, and ends within the next micro-batch. */
+    if (asker->mean_bytes >= LARGE_BYTES || push_us > asker->microbatch_us)
         size = most(size, divided_up(PUSHES_IN_ASSIGNMENT * push_us, asker->microbatch_us));
     return count < 2 * size ? count : (uint32_t)size;
 }

@@ -316,6 +316,7 @@ static void send_claim(struct elastic_sim *sim, int i)
         .state = {.is_known = w->has_hash, .hash = w->step + 1},
         .presence_ms = PRESENCE_MS,
         .checkpoint_every = sim->checkpoint_every,
+        .mean_bytes = sim->mean_bytes,
         .cache_bytes = UINT32_MAX,
         .wait_ms = sends ? 20 + w->known_push_ms / 4 : WAIT_MS,
         .planned_steps = SIM_STEPS,

@@ -63,6 +63,7 @@ struct elastic_sim {
     /* Set by the test. */
     uint32_t microbatches;
     uint32_t checkpoint_every;
+    uint64_t mean_bytes;        /* what the workers report */
     bool shares_link;           /* all workers send over one link */
     unsigned wrong_plan_one_in; /* how rarely a worker ignores its assignment; 0: never */
     struct elastic_worker workers[SIM_WORKERS];
