@@ -77,7 +77,8 @@ static void add_address(struct loop_job *job, size_t name, const char *ip)
 }
 
 /* Marks the known addresses as listed. With `adds`, also adds the unknown ones. */
-static void list_addresses(struct loop_job *job, size_t name, const struct addrinfo *list, bool adds)
+static void list_addresses(struct loop_job *job, size_t name, const struct addrinfo *list,
+                           bool adds)
 {
     for (const struct addrinfo *at = list; at != NULL; at = at->ai_next) {
         char ip[sizeof job->control->address.ip];

@@ -110,8 +110,8 @@ static gf_code blob_push_submit(struct loop_job *job, const struct packed_state 
                                .tensors = &(gf_tensor){0, GF_I32, &words, 1, state->places[index]},
                                .n_tensors = 1,
                                .timeout_ms = loop_timeout_ms(job)};
-    return call_push(job->client, &push, (struct push_options){.link = job->data, .blob = &blob}, op,
-                     error);
+    return call_push(job->client, &push, (struct push_options){.link = job->data, .blob = &blob},
+                     op, error);
 }
 
 /* All pushes are submitted at once, so that many of them share each sync of the server's disk. */
@@ -246,8 +246,7 @@ static gf_code fill_blobs(struct loop_job *job, const struct packed_state *own,
                           struct packed_state *to, gf_error *error)
 {
     struct places wanted = {0}, known = {0};
-    gf_code code = places_init(&wanted, to) &&
-                           places_init(&known, own)
+    gf_code code = places_init(&wanted, to) && places_init(&known, own)
                        ? fetch_blobs(job, to, &wanted, &known, error)
                        : report(error, GF_CLIENT_NO_MEMORY, "no memory for a checkpoint");
     for (size_t i = 1; code == GF_OK && i < wanted.n; i++) {

@@ -96,11 +96,12 @@ void diagnose_wait(gf_loop *loop)
     if (!loop_log_once(job, TOPIC_NO_STATE))
         return;
     if (!job->has_state && !loop->work.newest.exists)
-        loop_log(job, true,
-                 "waiting for the state of job '%s', without a limit: the job exists, but no server "
-                 "that this worker can use has a checkpoint. If its other servers and its workers "
-                 "are lost, `gradfoldctl delete %s` frees the name",
-                 job->name, job->name);
+        loop_log(
+            job, true,
+            "waiting for the state of job '%s', without a limit: the job exists, but no server "
+            "that this worker can use has a checkpoint. If its other servers and its workers "
+            "are lost, `gradfoldctl delete %s` frees the name",
+            job->name, job->name);
     else
         loop_log(job, false,
                  "waiting for a checkpoint of job '%s' from other workers, without a limit. They "

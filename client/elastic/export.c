@@ -42,8 +42,8 @@ static bool fail_without_checkpoint(struct loop_job *job)
     const struct server_view *absent = servers_find_absent(job);
     gf_error fault;
     if (absent == NULL)
-        return loop_fail(job, GF_NOT_FOUND, "there is no job '%s' with a checkpoint of an elastic loop",
-                         job->name);
+        return loop_fail(job, GF_NOT_FOUND,
+                         "there is no job '%s' with a checkpoint of an elastic loop", job->name);
     server_fault(job, absent, &fault);
     if (absent->state == SERVER_REFUSES)
         return loop_fail_with(job, &fault);
@@ -61,14 +61,16 @@ static bool check_is_newest(struct loop_job *job, const struct checkpoint_head *
         if (!head->is_finish && server_live_run(job, server) != 0 &&
             server->report.saved_step > head->position.step)
             return loop_fail(job, GF_UNAVAILABLE,
-                             "job '%s' has saved step %" PRIu64 ", but the newest checkpoint on the "
+                             "job '%s' has saved step %" PRIu64
+                             ", but the newest checkpoint on the "
                              "servers that answer is of step %" PRIu64 ". " OLDER_ADVICE,
                              job->name, server->report.saved_step, head->position.step);
     if (absent == NULL || head->is_result)
         return true;
     server_fault(job, absent, &fault);
     return loop_fail(job, GF_UNAVAILABLE,
-                     "the checkpoint of step %" PRIu64 " may not be the newest of job '%s', because "
+                     "the checkpoint of step %" PRIu64
+                     " may not be the newest of job '%s', because "
                      "a server is missing (%.200s). " OLDER_ADVICE,
                      head->position.step, job->name, fault.message);
 }

@@ -150,8 +150,8 @@ bool failover_watch(struct loop_job *job)
     log_exclusions(job);
     if (job->placement != NULL && job->placement->is_in_use && !placement_is_usable(job))
         return loop_fail_as_loss(job, "a shard server is lost");
-    const bool may_move = servers->use == USE_TRAINING && job->run != 0 &&
-                          servers->target == servers->coordinator;
+    const bool may_move =
+        servers->use == USE_TRAINING && job->run != 0 && servers->target == servers->coordinator;
     return !may_move || next_coordinator(job) == servers->coordinator ||
            loop_fail_as_loss(job, "more workers can use a different server");
 }

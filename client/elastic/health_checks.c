@@ -10,8 +10,8 @@
 enum {
     CHECKS_IN_TIMEOUT = 2,
     TURN_MS_MIN = 20,
-    TURN_MS_MAX = 250,   /* a worker that was away for longer has not waited meanwhile */
-    SUSPECT_MS = 1500,   /* a healthy server answers sooner, also a claim that waits */
+    TURN_MS_MAX = 250,    /* a worker that was away for longer has not waited meanwhile */
+    SUSPECT_MS = 1500,    /* a healthy server answers sooner, also a claim that waits */
     OUTAGE_LOG_MS = 3000, /* a restart of a server is over sooner */
     WAIT_SLICE_MS = 125
 };
@@ -212,7 +212,8 @@ static bool measure_stalls(struct loop_job *job, struct server_view *server, uin
         data.oldest_request != 0 && (!data.has_only_pulls || job->servers->awaits_pulls);
     server->oldest_request = control.oldest_request;
     server->progress = data.progress;
-    server->control_stall_ms = control_waits && !has_moved ? server->control_stall_ms + waited_ms : 0;
+    server->control_stall_ms =
+        control_waits && !has_moved ? server->control_stall_ms + waited_ms : 0;
     server->data_stall_ms = data_waits ? server->data_stall_ms + waited_ms : 0;
     if (control.is_connected && data.is_connected && control.process_id != data.process_id) {
         /* The address leads to a different server now, but an old connection has survived. */

@@ -130,7 +130,8 @@ static bool check_new_plan(gf_loop *loop, uint64_t steps)
     if (loop->phase == PHASE_PLAN_DONE)
         return loop->job.position.step != steps || loop->updates == 0 || loop->loaded.is_finish ||
                loop_fail(&loop->job, GF_INVALID_ARGUMENT,
-                         "cannot run %" PRIu64 " steps again: this loop has done them. " EPOCHS_ADVICE,
+                         "cannot run %" PRIu64
+                         " steps again: this loop has done them. " EPOCHS_ADVICE,
                          steps);
     if (loop->loaded.is_finish || (done == steps && steps > 0))
         loop_log(&loop->job, false,
@@ -165,7 +166,8 @@ static bool advance_step(gf_loop *loop, uint64_t steps)
 {
     const struct position *position = &loop->job.position;
     if (loop->phase == PHASE_OVER)
-        return loop_fail_in_step(loop, "no step follows finish(). Leave all loops over steps after it");
+        return loop_fail_in_step(loop,
+                                 "no step follows finish(). Leave all loops over steps after it");
     if (loop->phase == PHASE_FINISHED) {
         enter_phase(loop, PHASE_OVER);
         check_state_is_as_finished(loop);
@@ -216,9 +218,10 @@ static bool finish_training(gf_loop *loop)
         step_cancel(&loop->job, &loop->work);
         enter_phase(loop, PHASE_BETWEEN_STEPS);
     } else if (loop->phase != PHASE_UPDATING) {
-        return loop_fail_in_step(loop, "finish() comes before the update, which the checkpoint would "
-                                       "lack. Call it after mean() and the update. To leave at "
-                                       "once, just leave the loop");
+        return loop_fail_in_step(loop,
+                                 "finish() comes before the update, which the checkpoint would "
+                                 "lack. Call it after mean() and the update. To leave at "
+                                 "once, just leave the loop");
     } else if (!end_step(loop, true)) {
         return false;
     }
@@ -348,8 +351,8 @@ bool gf_loop_add_metric(gf_loop *loop, const char *name, double value)
     return end_call(loop, !loop_has_failed(loop));
 }
 
-static bool push_microbatch(gf_loop *loop, uint32_t index, const void *const *gradients, const double *loss,
-                  uint32_t weight)
+static bool push_microbatch(gf_loop *loop, uint32_t index, const void *const *gradients,
+                            const double *loss, uint32_t weight)
 {
     static const double one = 1;
     const struct layout *layout = &loop->work.layout;
@@ -380,8 +383,8 @@ static bool push_microbatch(gf_loop *loop, uint32_t index, const void *const *gr
 bool gf_loop_push(gf_loop *loop, uint32_t index, const void *const *gradients, const double *loss,
                   uint32_t weight)
 {
-    return end_call(loop,
-                    !loop_has_failed(loop) && push_microbatch(loop, index, gradients, loss, weight));
+    return end_call(loop, !loop_has_failed(loop) &&
+                              push_microbatch(loop, index, gradients, loss, weight));
 }
 
 /* -- The outcome of a step --------------------------------------------------------------------- */
@@ -407,7 +410,9 @@ bool gf_loop_has_gradient(gf_loop *loop, size_t gradient)
     if (!check_has_outcome(loop, __func__))
         return false;
     if (gradient >= work->layout.n_gradients)
-        return end_call(loop, loop_fail_in_step(loop, "gf_loop_has_gradient() got a gradient that does not exist"));
+        return end_call(
+            loop,
+            loop_fail_in_step(loop, "gf_loop_has_gradient() got a gradient that does not exist"));
     return work->outcome == STEP_LOST || offsets[gradient] == offsets[gradient + 1] ||
            !means_has_array(&work->means, layout_presence(&work->layout)) ||
            means_has_array(&work->means, gradient);
@@ -419,7 +424,8 @@ bool gf_loop_loss(gf_loop *loop, double *loss)
     if (loop_has_failed(loop))
         return false;
     if (work->outcome == STEP_OPEN && is_in_step(loop))
-        return end_call(loop, loop_fail_in_step(loop, "the loop over the micro-batches has not ended"));
+        return end_call(loop,
+                        loop_fail_in_step(loop, "the loop over the micro-batches has not ended"));
     if (work->outcome != STEP_HAS_MEAN ||
         !means_has_array(&work->means, layout_loss(&work->layout)))
         return false;

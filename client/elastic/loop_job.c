@@ -19,7 +19,7 @@ struct checkpoint_head checkpoint_head_of(const Gradfold__V1__CheckpointHead *me
     return (struct checkpoint_head){.exists = true,
                                     .position = {message->step, message->lineage},
                                     .hash = message->hash,
-.non_finite = message->non_finite,
+                                    .non_finite = message->non_finite,
                                     .is_finish = message->finish,
                                     .is_result = message->is_result};
 }

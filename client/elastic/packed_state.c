@@ -220,7 +220,8 @@ gf_code packed_state_reserve(struct packed_state *packed, uint64_t bytes, size_t
     free(packed->places);
     packed->places = calloc(n_blobs + 1, sizeof *packed->places);
     packed->state.n_arrays = 0;
-    const bool has_memory = packed->room >= bytes && packed->blobs != NULL && packed->places != NULL;
+    const bool has_memory =
+        packed->room >= bytes && packed->blobs != NULL && packed->places != NULL;
     packed->bytes = has_memory ? bytes : 0;
     packed->n_blobs = has_memory ? n_blobs : 0;
     return has_memory ? GF_OK

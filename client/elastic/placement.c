@@ -82,7 +82,8 @@ static struct server_view *server_with_id(const struct loop_job *job, uint32_t i
 bool placement_is_usable(const struct loop_job *job)
 {
     const struct placement *placement = job->placement;
-    for (const struct shard *s = placement->shards; s < placement->shards + placement->n_shards; s++)
+    for (const struct shard *s = placement->shards; s < placement->shards + placement->n_shards;
+         s++)
         if (s->server == NULL || s->server->id != s->server_id || !server_is_usable(job, s->server))
             return false;
     return true;

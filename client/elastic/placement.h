@@ -18,18 +18,18 @@ enum {
 };
 
 struct placement {
-    uint64_t id; /* 0: the worker has none yet */
+    uint64_t id;        /* 0: the worker has none yet */
     char part_name[24]; /* on the other shard servers */
     struct shard {
         uint32_t server_id;
         struct server_view *server; /* NULL: no server of the list has that id */
-        uint64_t part_id;                 /* 0: the worker has not created or checked the part */
+        uint64_t part_id;           /* 0: the worker has not created or checked the part */
     } shards[SERVERS_MAX];
     size_t n_shards;
     uint32_t *first_nodes; /* for each chunk, where it begins in the part of its shard server */
 
-    bool is_in_use; /* in a step: the loss of a shard server ends the worker's waits */
-    bool is_invalid; /* a shard server has lost its part, which the next claim reports */
+    bool is_in_use;          /* in a step: the loss of a shard server ends the worker's waits */
+    bool is_invalid;         /* a shard server has lost its part, which the next claim reports */
     uint64_t logged_servers; /* identifies the servers that the last log line has named */
 };
 

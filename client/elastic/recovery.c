@@ -202,7 +202,8 @@ static bool follow_orders(gf_loop *loop, Gradfold__V1__Want want, struct packed_
             diagnose_kept_state(loop, digest);
             return true;
         }
-        if ((order == ORDER(HASH) || order == ORDER(SAVE)) && !hash_state(loop, want, view, &digest))
+        if ((order == ORDER(HASH) || order == ORDER(SAVE)) &&
+            !hash_state(loop, want, view, &digest))
             return false;
         if (order == ORDER(SAVE) && !checkpoint_save(job, job->position.step, view))
             return false;

@@ -82,7 +82,7 @@ struct server_list {
     struct name_lookups *lookups;    /* see elastic/addresses.h */
     struct server_view *coordinator; /* NULL: none is chosen yet */
     struct server_view *target;      /* gets the requests: the coordinator, except for a copy */
-    struct server_view *refuser;     /* the shard server that has caused the failure; NULL: target */
+    struct server_view *refuser; /* the shard server that has caused the failure; NULL: target */
     enum server_use use;
 
     uint32_t timeout_ms;
@@ -97,8 +97,9 @@ struct server_list {
     uint64_t discarded;
 };
 
-#define server_each(server, servers) \
-    for (struct server_view *server = (servers)->all; server < (servers)->all + (servers)->n; server++)
+#define server_each(server, servers)                                                          \
+    for (struct server_view *server = (servers)->all; server < (servers)->all + (servers)->n; \
+         server++)
 
 /* Sends all further requests about the job to this server. */
 void servers_set_target(struct loop_job *job, struct server_view *server);

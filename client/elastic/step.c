@@ -14,7 +14,7 @@ enum {
     WAIT_MS_MAX = 1000,
     WAIT_MS_MIN = 50,
     REPORTS_IN_PUSH = 4,
-    LONG_STEP_MS = 10000,  /* a worker that waits so long says so */
+    LONG_STEP_MS = 10000, /* a worker that waits so long says so */
     IDLE_STEPS = 8 /* after so many steps without work, a worker's times may be out of date */
 };
 
@@ -87,8 +87,7 @@ void step_lose(struct step *step)
 /* -- Claims ------------------------------------------------------------------------------------ */
 
 /* Lists the newest assignments of the step that the worker sends or computes. Returns their number. */
-static size_t list_assignments(const struct step *step,
-                               struct assignment held[static UPLOADS])
+static size_t list_assignments(const struct step *step, struct assignment held[static UPLOADS])
 {
     const struct upload *all = step->uploads.all;
     const bool is_swapped = all[0].begun_ms > all[1].begun_ms;
@@ -132,7 +131,7 @@ static void report_times(const struct step *step, want_kind want, Gradfold__V1__
 
 /* A claim replaces the one before, whose answer does not matter any more. */
 static bool claim_submit_with(struct loop_job *job, struct step *step, want_kind want,
- struct state_digest digest)
+                              struct state_digest digest)
 {
     Gradfold__V1__Claim claim = GRADFOLD__V1__CLAIM__INIT;
     Gradfold__V1__Assignment assignments[UPLOADS], *list[UPLOADS];
@@ -255,8 +254,7 @@ static bool claim_is_answered(struct loop_job *job, struct step *step)
 {
     struct assignment held[UPLOADS];
     while (!gf_op_test(step->claim)) {
-        if (step->n_claimed_assignments == UPLOADS &&
-            list_assignments(step, held) < UPLOADS)
+        if (step->n_claimed_assignments == UPLOADS && list_assignments(step, held) < UPLOADS)
             return false;
         gf_op *ops[1 + UPLOADS] = {step->claim};
         for (size_t i = 0; i < UPLOADS; i++) {

@@ -33,9 +33,9 @@ struct step {
     struct uploads uploads;
     struct means means;
     uint32_t microbatches;
-    char name[64];            /* of this worker, for people */
-    uint64_t planned_steps;   /* 0: unknown */
-    bool is_finish;           /* the program has ended the training before this step */
+    char name[64];          /* of this worker, for people */
+    uint64_t planned_steps; /* 0: unknown */
+    bool is_finish;         /* the program has ended the training before this step */
 
     uint64_t number;
     enum step_outcome outcome;

@@ -90,8 +90,9 @@ bool uploads_push_begin_marker(struct loop_job *job, const struct uploads *uploa
     return true;
 }
 
-static bool upload_push(struct loop_job *job, struct uploads *uploads, struct upload *upload, size_t shard,
-                 gf_push_args args, struct push_options options, uint64_t bytes)
+static bool upload_push(struct loop_job *job, struct uploads *uploads, struct upload *upload,
+                        size_t shard, gf_push_args args, struct push_options options,
+                        uint64_t bytes)
 {
     gf_error error;
     if (upload->n_pushes == upload->capacity) {
@@ -205,7 +206,8 @@ static bool take_refusal(struct loop_job *job, struct upload *upload, size_t sha
     return true;
 }
 
-static void note_end(struct loop_job *job, struct uploads *uploads, const struct upload *upload, uint64_t ended_ms)
+static void note_end(struct loop_job *job, struct uploads *uploads, const struct upload *upload,
+                     uint64_t ended_ms)
 {
     const uint64_t begun_ms = MAX(upload->begun_ms, MIN(uploads->ended_ms, ended_ms));
     if (!upload->is_withdrawn)

@@ -27,11 +27,11 @@ struct upload {
     size_t n_ended; /* the upload is over if that is n_pushes */
     size_t capacity;
     uint64_t step;
-    struct assignment assignment;    
+    struct assignment assignment;
     struct component_memory *chunks; /* the memory of each chunk of an assignment */
     struct assignment_weights weights;
     uint64_t begun_ms;
-    uint64_t answered_ms; /* when the last answer came */
+    uint64_t answered_ms;           /* when the last answer came */
     uint64_t shard_ms[SERVERS_MAX]; /* how long each shard server has taken to answer */
     enum {
         COMMIT_MARKER_NONE,
@@ -43,8 +43,8 @@ struct upload {
 };
 
 struct uploads {
-    struct upload all[UPLOADS];  
-    const struct layout *layout; 
+    struct upload all[UPLOADS];
+    const struct layout *layout;
     uint32_t n_chunks;
     struct recent_times assignment_times; /* for sending the sum of an assignment */
     struct recent_times

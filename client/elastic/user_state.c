@@ -75,7 +75,7 @@ bool user_state_set(gf_loop *loop, const struct packed_state *from)
 }
 
 bool user_state_compare(gf_loop *loop, const struct packed_state *copy, bool *differs,
-                          char text[static DIFFERENCE_TEXT_MAX])
+                        char text[static DIFFERENCE_TEXT_MAX])
 {
     gf_state now;
     gf_error error;

@@ -147,7 +147,8 @@ static gf_code client_keep_options(gf_client *client, const struct link_options 
 
 gf_code client_open_empty(const gf_client *like, gf_client **client, gf_error *error)
 {
-    gf_client *made = client_new(LINKS_MAX, &(gf_options){.call_timeout_ms = like->call_timeout_ms});
+    gf_client *made =
+        client_new(LINKS_MAX, &(gf_options){.call_timeout_ms = like->call_timeout_ms});
     if (made == NULL)
         return report(error, GF_CLIENT_SYSTEM, "no memory or file descriptor for a handle");
     const gf_code code = background_start(made, error);

@@ -194,8 +194,8 @@ typedef struct gf_checkpoint {
  * client. checkpoint: the caller's. GF_NOT_FOUND: there is no such job, or it has no checkpoint.
  * GF_UNAVAILABLE, unless allow_older is set: a server that does not answer may have a newer one.
  * GF_CONFLICT: the servers have two trainings of this name. */
-GF_API gf_code gf_checkpoint_read(gf_client *client, const char *job, bool allow_older, gf_checkpoint **checkpoint,
-                                  gf_error *error);
+GF_API gf_code gf_checkpoint_read(gf_client *client, const char *job, bool allow_older,
+                                  gf_checkpoint **checkpoint, gf_error *error);
 GF_API void gf_checkpoint_free(gf_checkpoint *checkpoint); /* NULL is allowed */
 
 /* Begins a new elastic job with this checkpoint, at its step. The first worker decides on the
