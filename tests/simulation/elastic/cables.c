@@ -137,5 +137,5 @@ uint64_t path_open_time(unsigned machine, const struct host *host)
     const struct path *path = &world.paths[machine][host->number];
     if (host->rig == NULL || path->cuts[UP] + path->cuts[DOWN] > 0)
         return 0;
-    return virtual_now() - MAX(path->open_since, host->started);
+    return virtual_now() - MAX(path->open_since, MAX(host->started, host->healed));
 }

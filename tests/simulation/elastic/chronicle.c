@@ -236,6 +236,35 @@ static void reset_connections(void)
     }
 }
 
+static void make_sick(struct host *host)
+{
+    static const char *const names[SICKNESSES] = {
+        "", "a hanging disk", "a full disk", "too little memory", "a link for small packets only"};
+    host->sickness = (enum sickness)(1 + any_below(SICKNESSES - 1));
+    tell("server %u has %s", host->number, names[host->sickness]);
+    if (host->sickness == MEMORY_IS_SHORT) {
+        host_kill(host);
+        host_start(host);
+    }
+}
+
+/* The server recovers without a restart, so its exclusion must end by itself. */
+static void sicken_host(void)
+{
+    struct host *host = choose_host();
+    if (storm.is_busy[host->number])
+        return;
+    storm.is_busy[host->number] = true;
+    make_sick(host);
+    let_fault_last();
+    tell("server %u is healthy again", host->number);
+    host->sickness = HEALTHY;
+    host->has_unsynced_records = false;
+    host->healed = virtual_now();
+    host_close_sessions(host);
+    storm.is_busy[host->number] = false;
+}
+
 static void swap_addresses(void)
 {
     struct host **a = &world.listeners[any_below(world.n_hosts)];
@@ -303,7 +332,7 @@ static void delete_job(void)
 static void (*faults[])(void) = {
     restart_host,  restart_host,  restart_host,   roll_back_host, roll_back_host, roll_back_host,
     back_up_host,  silence_host,  cut_one_path,   cut_one_path,   partition,      reset_connections,
-    kill_trainers, kill_trainers, freeze_trainer, delete_job,     swap_addresses};
+    kill_trainers, kill_trainers, freeze_trainer, delete_job,     swap_addresses, sicken_host};
 
 enum {
     FAULTS = sizeof faults / sizeof *faults
@@ -445,21 +474,18 @@ static void *flap(void *data)
     return NULL;
 }
 
-/* One server stays healthy. A restart repairs the others after the training. */
+/* One server stays healthy, and all workers reach it. The others are repaired after the training. */
 static void play_sickness(void)
 {
-    static const char *const names[SICKNESSES] = {
-        "", "a hanging disk", "a full disk", "too little memory", "a link for small packets only"};
-    for (uint64_t n = 1 + any_below(world.n_hosts - 1); n > 0; n--) {
-        struct host *host = choose_host();
-        host->sickness = (enum sickness)(1 + any_below(SICKNESSES - 1));
-        tell("server %u has %s", host->number, names[host->sickness]);
-        if (host->sickness == MEMORY_IS_SHORT) {
-            host_kill(host);
-            host_start(host);
-        }
-    }
-    await_results();
+    const struct host *sound = world.hosts;
+    for (uint64_t n = 1 + any_below(world.n_hosts - 1); n > 0; n--)
+        make_sick(choose_host());
+    while (sound->sickness != HEALTHY)
+        sound++;
+    if (any_below(3) == 0)
+        partition_during(await_results, sound);
+    else
+        await_results();
     for (struct host *host = world.hosts; host < world.hosts + world.n_hosts; host++) {
         if (host->sickness == HEALTHY)
             continue;
@@ -560,8 +586,7 @@ static void play_race_for_name(void)
     for (const struct trainer *rival = trainer_start(1); rival->step == 0;)
         pass_time(50 * MS);
     process_thaw(old->process);
-    while (world.trainers[1]->run != old->run && is_running(old))
-        pass_time(SECOND);
+    pass_time(5 * SECOND);
     check_all_have_result();
 }
 

@@ -112,6 +112,16 @@ void promise_state(struct trainer *trainer, uint64_t step)
     trainer->step = step;
 }
 
+/* Has a server been able to take the worker's run for some time? */
+static bool has_sound_host(const struct trainer *trainer)
+{
+    for (const struct host *host = world.hosts; host < world.hosts + world.n_hosts; host++)
+        if (host->sickness == HEALTHY && path_open_time(trainer->process->machine, host) >=
+                                             MIN(virtual_now() - trainer->started, 30 * SECOND))
+            return excuse_of(trainer) == NULL;
+    return false;
+}
+
 void promise_failure(const struct trainer *trainer, const gf_error *error)
 {
     const bool has_nothing = trainer->step == 0 || facts_of(trainer->run)->is_superseded;
@@ -121,7 +131,7 @@ void promise_failure(const struct trainer *trainer, const gf_error *error)
         return;
     if (error->code == GF_CONFLICT && has_nothing && runs[1].id != 0)
         return;
-    if (error->code == GF_RESOURCE_EXHAUSTED && trainer->step < 2 && excuse_of(trainer) != NULL)
+    if (error->code == GF_RESOURCE_EXHAUSTED && trainer->step < 2 && !has_sound_host(trainer))
         return;
     broken("lost steps: worker %u has failed: %s", trainer->process->number, error->message);
 }

@@ -144,7 +144,7 @@ static void train(struct trainer *trainer, float *numbers)
         if (gf_loop_mean(trainer->loop, (void *[]){numbers}))
             model_update(trainer->state, numbers);
         trainer->state->flaw += trainer->is_faulty;
-        task_sleep(time / 10);
+        task_sleep(trainer->is_faulty ? 0 : time / 10); /* a faulty worker votes first */
         if (world.calls_finish && step + 1 == world.steps && any_below(2) == 0)
             gf_loop_finish(trainer->loop);
     }

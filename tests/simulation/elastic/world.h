@@ -111,6 +111,7 @@ enum sickness {
 struct host {
     unsigned number;
     enum sickness sickness;
+    uint64_t healed; /* when the last sickness ended */
     bool has_unsynced_records;
     struct rig *rig; /* NULL: the server is not running */
     uint64_t started;
