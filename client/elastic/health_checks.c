@@ -191,11 +191,15 @@ static bool take_answer(struct loop_job *job, struct server_view *server)
 
 /* -- Timeouts ---------------------------------------------------------------------------------- */
 
-static bool timeout_runs(struct server_list *servers, const struct server_view *stalled)
+/* A duplicate counts against an address without a connection, whose server may have moved to it. */
+static bool timeout_runs(const struct loop_job *job, const struct server_view *stalled)
 {
+    struct server_list *servers = job->servers;
     server_each (other, servers)
-        if (other != stalled && other->state == SERVER_ANSWERS &&
-            other->control_stall_ms < SUSPECT_MS)
+        if (other != stalled && other->control_stall_ms < SUSPECT_MS &&
+            (other->state == SERVER_ANSWERS ||
+             (other->state == SERVER_DUPLICATE &&
+              !call_activity(job->client, stalled->control).is_connected)))
             return true;
     return servers->use == USE_COPYING || servers->use == USE_ENDING;
 }
@@ -234,7 +238,7 @@ static bool measure_stalls(struct loop_job *job, struct server_view *server, uin
 static void apply_timeout(struct loop_job *job, struct server_view *server)
 {
     struct server_list *servers = job->servers;
-    const uint32_t limit_ms = timeout_runs(servers, server) ? servers->timeout_ms : SUSPECT_MS;
+    const uint32_t limit_ms = timeout_runs(job, server) ? servers->timeout_ms : SUSPECT_MS;
     server->control_stall_ms = MIN(server->control_stall_ms, limit_ms);
     server->data_stall_ms = MIN(server->data_stall_ms, limit_ms);
     if (MAX(server->control_stall_ms, server->data_stall_ms) < servers->timeout_ms)
@@ -255,7 +259,7 @@ static void log_outage(struct loop_job *job, uint32_t waited_ms)
     gf_error fault;
     const bool is_out = target->state == SERVER_UNRESPONSIVE ||
                         MAX(target->control_stall_ms, target->data_stall_ms) >= SUSPECT_MS;
-    servers->outage_ms = is_out && !timeout_runs(servers, target)
+    servers->outage_ms = is_out && !timeout_runs(job, target)
                              ? MIN(servers->outage_ms + waited_ms, OUTAGE_LOG_MS)
                              : 0;
     if (servers->outage_ms < OUTAGE_LOG_MS || !job->waits_forever ||

@@ -183,6 +183,20 @@ static bool hash_state(gf_loop *loop, Gradfold__V1__Want want, struct packed_sta
     return true;
 }
 
+/* What the worker waits for may be on a server that has restarted, or on one whose address is hidden
+ * by an old connection to a different server. Then two addresses seem to have the same server. */
+static void reconsider_servers(gf_loop *loop)
+{
+    struct loop_job *job = &loop->job;
+    bool has_duplicate = false;
+    servers_note_progress(job);
+    server_each (server, job->servers)
+        has_duplicate |= server->state == SERVER_DUPLICATE;
+    if (has_duplicate && !job->has_state && !loop->work.newest.exists)
+        server_each (server, job->servers)
+            call_disconnect(job->client, server->control);
+}
+
 /* view: empty, or a view of the state */
 static bool follow_orders(gf_loop *loop, Gradfold__V1__Want want, struct packed_state *view)
 {
@@ -209,6 +223,8 @@ static bool follow_orders(gf_loop *loop, Gradfold__V1__Want want, struct packed_
             return false;
         if (order == ORDER(CONTINUE) && ++waits == WAITS_BEFORE_LOG)
             diagnose_wait(loop);
+        if (order == ORDER(CONTINUE) && waits % WAITS_BEFORE_LOG == 0)
+            reconsider_servers(loop);
     }
 }
 
