@@ -109,6 +109,7 @@ static void choose_saver(struct core *core, struct elastic_job *elastic)
         return;
     save->stage = SAVE_ASSIGNED;
     save->saver = leader;
+    save->retries_end_ms = 0;
     save->winner = leader->state;
     elastic_job_wake(core, elastic);
 }
@@ -183,6 +184,15 @@ void saves_note_list(struct elastic_job *elastic)
     pending->non_finite = save->winner.non_finite;
     save->winner.hash = save->saver->state.hash = pending->hash;
     save->stage = SAVE_LISTED;
+}
+
+void saves_note_attempt(struct core *core, struct worker *saver)
+{
+    struct save_order *save = &saver->elastic->save;
+    if (save->retries_end_ms == 0)
+        save->retries_end_ms = core->now_ms + saver->presence.valid_ms;
+    else if (core->now_ms > save->retries_end_ms && !is_uploaded(saver->elastic))
+        end_order(core, saver->elastic);
 }
 
 /* -- When a checkpoint is due -- */

@@ -9,8 +9,8 @@
  * 4. The checkpoint is committed when its step has a mean, because then the state has given finite
  *    gradients. A result, and the first checkpoint of a placement, are committed at once.
  *
- * The order lapses if its saver leaves or is unresponsive, or if no worker has the state any
- * more. */
+ * The order lapses if its saver leaves, is unresponsive or keeps retrying, or if no worker has the
+ * state any more. */
 #pragma once
 
 #include "core/elastic/elastic_job.h"
@@ -24,6 +24,10 @@ enum order saves_direct(struct core *core, struct worker *worker);
 /* True while the checkpoint before this step is being chosen or uploaded. The step does not end
  * meanwhile, so the saver does not fall behind. */
 bool saves_hold_step(const struct elastic_job *elastic, uint64_t step);
+
+/* The saver has sent a list, accepted or not. If it still retries after its timeout, as on a full
+ * disk, the order lapses and no longer holds the step. A slow upload has only one attempt. */
+void saves_note_attempt(struct core *core, struct worker *saver);
 
 /* The saver has listed checkpoints.pending. */
 void saves_note_list(struct elastic_job *elastic);

@@ -443,6 +443,8 @@ void claim_save(struct core *core, const struct event *event, struct reply *repl
         saves_note_list(elastic);
         elastic_job_wake(core, elastic);
     }
+    if (elastic != NULL && elastic->save.saver == worker)
+        saves_note_attempt(core, elastic->save.saver);
     if (reply->error.code != CODE_OK)
         error_prefix(&reply->error, "cannot save the checkpoint of step %" PRIu64 ": ",
                      offer->step);

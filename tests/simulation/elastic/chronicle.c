@@ -474,16 +474,13 @@ static void *flap(void *data)
     return NULL;
 }
 
-/* One server stays healthy, and all workers reach it. The others are repaired after the training. */
+/* One server stays healthy. The others are repaired after the training. */
 static void play_sickness(void)
 {
-    const struct host *sound = world.hosts;
     for (uint64_t n = 1 + any_below(world.n_hosts - 1); n > 0; n--)
         make_sick(choose_host());
-    while (sound->sickness != HEALTHY)
-        sound++;
     if (any_below(3) == 0)
-        partition_during(await_results, sound);
+        partition_during(await_results, NULL);
     else
         await_results();
     for (struct host *host = world.hosts; host < world.hosts + world.n_hosts; host++) {
