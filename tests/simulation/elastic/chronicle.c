@@ -289,6 +289,13 @@ static void kill_trainers(void)
     }
 }
 
+static void dismiss_trainers(void)
+{
+    for (unsigned machine = 0; machine < world.n_trainers; machine++)
+        if (any_below(2) == 0)
+            trainer_ask_to_leave(world.trainers[machine]);
+}
+
 static void freeze_trainer(void)
 {
     struct trainer *trainer = world.trainers[any_below(world.n_trainers)];
@@ -329,10 +336,11 @@ static void delete_job(void)
     }
 }
 
-static void (*faults[])(void) = {
-    restart_host,  restart_host,  restart_host,   roll_back_host, roll_back_host, roll_back_host,
-    back_up_host,  silence_host,  cut_one_path,   cut_one_path,   partition,      reset_connections,
-    kill_trainers, kill_trainers, freeze_trainer, delete_job,     swap_addresses, sicken_host};
+static void (*faults[])(void) = {restart_host,   restart_host,   restart_host,    roll_back_host,
+                                 roll_back_host, roll_back_host, back_up_host,    silence_host,
+                                 cut_one_path,   cut_one_path,   partition,       reset_connections,
+                                 kill_trainers,  kill_trainers,  freeze_trainer,  delete_job,
+                                 swap_addresses, sicken_host,    dismiss_trainers};
 
 enum {
     FAULTS = sizeof faults / sizeof *faults
@@ -598,6 +606,47 @@ static void play_faulty_worker(void)
     check_all_have_result();
 }
 
+/* All workers leave while the servers are well. Returns the steps that the job has done. */
+static uint64_t dismiss_all(void)
+{
+    const uint64_t spread = any_below(2) == 0 ? 1 : SECOND, end = virtual_now() + 150 * SECOND;
+    uint64_t done = 0;
+    for (unsigned machine = 0; machine < world.n_trainers; machine++) {
+        pass_time(any_below(spread));
+        trainer_ask_to_leave(world.trainers[machine]);
+    }
+    for (unsigned machine = 0; machine < world.n_trainers; machine++) {
+        const struct trainer *trainer = world.trainers[machine];
+        for (; is_running(trainer); pass_time(100 * MS))
+            if (virtual_now() > end)
+                broken("no progress: worker %u does not leave", trainer->process->number);
+        done = MAX(done, trainer->step);
+    }
+    return done;
+}
+
+/* Workers come and leave, again and again. No step may be lost. */
+static void play_preemptions(void)
+{
+    for (uint64_t done = 0, n = 8; n > 0 && done < world.steps; n--) {
+        uint64_t saved = 0;
+        for (unsigned machine = 0; machine < world.n_trainers; machine++) {
+            trainer_start(machine);
+            pass_time(any_below(2 * SECOND));
+        }
+        pass_time(any_below(2) * any_below(10 * SECOND));
+        done = dismiss_all();
+        for (const struct host *host = world.hosts; host < world.hosts + world.n_hosts; host++) {
+            done = MAX(done, steps_done_on(host));
+            saved = MAX(saved, host->held_step);
+        }
+        if (saved < done)
+            broken("lost steps: all workers have left after %" PRIu64 " steps, but %" PRIu64
+                   " are saved",
+                   done, saved);
+    }
+}
+
 /* -- A history -- */
 
 static void play_calm(void)
@@ -630,6 +679,8 @@ static void *chronicle_main(void *data)
         play_race_for_name();
     } else if (plot < 4 && world.n_trainers >= 4) {
         play_faulty_worker();
+    } else if (plot == 4 || plot == 5) {
+        play_preemptions();
     } else if (plot >= 13 && world.n_hosts > 1) {
         if (any_below(4) != 0)
             await_step(1 + any_below(5));
@@ -652,7 +703,9 @@ static void world_plan(void)
     world.n_trainers = 1 + (unsigned)any_below(TRAINERS_MAX);
     const bool has_slow_links = any_below(3) == 0; /* then shares have several micro-batches */
     world.microbatches = (has_slow_links ? 5 : 1) + (uint32_t)any_below(8);
-    world.checkpoint_every = 1 + (uint32_t)any_below(5);
+    world.checkpoint_every = any_below(2) == 0 ? 0 : 1 + (uint32_t)any_below(5);
+    const char *cache_mib = any_below(2) == 0 ? "0" : "64";
+    must(setenv("GRADFOLD_MEAN_CACHE_MIB", cache_mib, 1) == 0);
     world.steps = 10 + any_below(STEPS_MAX - 9);
     world.calls_finish = any_below(4) == 0;
     world.checks_determinism = true;
@@ -668,8 +721,9 @@ static void world_plan(void)
             world.microbatch_time[machine] = time / 2 + any_below(time);
     }
     tell("%u servers, %u machines with workers, %" PRIu64 " steps of %" PRIu32
-         " micro-batches, a checkpoint every %" PRIu32,
-         world.n_hosts, world.n_trainers, world.steps, world.microbatches, world.checkpoint_every);
+         " micro-batches, checkpoint_every %" PRIu32 ", a cache of %s MiB",
+         world.n_hosts, world.n_trainers, world.steps, world.microbatches, world.checkpoint_every,
+         cache_mib);
 }
 
 void chronicle_play(uint64_t seed, bool tells)

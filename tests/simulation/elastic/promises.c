@@ -112,6 +112,14 @@ void promise_state(struct trainer *trainer, uint64_t step)
     trainer->step = step;
 }
 
+void promise_departure(struct trainer *trainer)
+{
+    trainer->step = ((const struct loop_job *)trainer->loop)->position.step;
+    tell("worker %u has left at step %" PRIu64, trainer->process->number, trainer->step);
+    if (!trainer->is_leaving)
+        broken("lost steps: worker %u has left unasked", trainer->process->number);
+}
+
 /* Has a server been able to take the worker's run for some time? */
 static bool has_sound_host(const struct trainer *trainer)
 {

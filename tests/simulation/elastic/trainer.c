@@ -173,10 +173,13 @@ static void *trainer_main(void *data)
     must(numbers != NULL);
     if (gf_loop_open(client, &args, &trainer->loop, &error) == GF_OK) {
         train(trainer, numbers);
-        trainer->has_result = gf_loop_error(trainer->loop, &error) == GF_OK;
+        trainer->has_result =
+            gf_loop_error(trainer->loop, &error) == GF_OK && !gf_loop_has_left(trainer->loop);
     }
     if (trainer->has_result)
         promise_state(trainer, world.steps);
+    else if (trainer->loop != NULL && gf_loop_has_left(trainer->loop))
+        promise_departure(trainer);
     else
         promise_failure(trainer, &error);
     gf_loop *loop = trainer->loop;
@@ -198,6 +201,18 @@ struct trainer *trainer_start(unsigned machine)
     task_start(trainer->process, trainer_main, trainer);
     tell("worker %u starts on machine %u", trainer->process->number, machine);
     return world.trainers[machine] = trainer;
+}
+
+void trainer_ask_to_leave(struct trainer *trainer)
+{
+    if (trainer == NULL || trainer->process->is_dead)
+        return;
+    tell("worker %u is asked to leave", trainer->process->number);
+    trainer->is_leaving = true;
+    if (trainer->loop != NULL)
+        gf_loop_leave(trainer->loop);
+    else
+        trainer_kill(trainer, true);
 }
 
 void trainer_kill(struct trainer *trainer, bool is_noticed)

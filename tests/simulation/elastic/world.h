@@ -158,12 +158,16 @@ struct trainer {
     uint64_t started;
     uint64_t microbatches;
     bool has_result;
-    bool is_faulty; /* each update adds to model_state.flaw */
+    bool is_leaving; /* gf_loop_leave() was called */
+    bool is_faulty;  /* each update adds to model_state.flaw */
     struct model_state *state;
 };
 
 gf_client *trainer_connect(void);
 struct trainer *trainer_start(unsigned machine);
+
+/* Like a signal: a worker whose loop is not open yet is killed. */
+void trainer_ask_to_leave(struct trainer *trainer);
 
 /* is_noticed false: the machine vanishes, and no connection closes. */
 void trainer_kill(struct trainer *trainer, bool is_noticed);
@@ -187,6 +191,9 @@ const char *excuse_of(const struct trainer *trainer);
 /* A worker begins a step, or has the result. */
 void promise_state(struct trainer *trainer, uint64_t step);
 
+/* A worker's loop has ended because of gf_loop_leave(). */
+void promise_departure(struct trainer *trainer);
+
 /* A worker's loop has failed. */
 void promise_failure(const struct trainer *trainer, const gf_error *error);
 
@@ -207,7 +214,8 @@ struct world {
     struct random random;
 
     unsigned n_hosts, n_trainers;
-    uint32_t microbatches, checkpoint_every;
+    uint32_t microbatches;
+    uint32_t checkpoint_every; /* 0: checkpoints go by time */
     uint64_t steps, elements;
     bool calls_finish;       /* the programs plan more than `steps`, and end with finish() */
     bool checks_determinism; /* half of the workers do */
