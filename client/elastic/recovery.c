@@ -241,7 +241,9 @@ static bool follow_orders(gf_loop *loop, Gradfold__V1__Want want, struct packed_
             return false;
         if (order == ORDER(CONTINUE) && ++waits == WAITS_BEFORE_LOG)
             diagnose_wait(loop);
-        if (waits >= WAITS_BEFORE_LOG && want != WANT(RESULT) && !loop_keep_waiting(job))
+        /* A worker that has voted stays until the vote ends, because it may have to save. */
+        const bool may_give_up = want != WANT(RESULT) && view->n_blobs == 0;
+        if (waits >= WAITS_BEFORE_LOG && may_give_up && !loop_keep_waiting(job))
             return false;
         if (order == ORDER(CONTINUE) && waits % WAITS_BEFORE_LOG == 0)
             reconsider_servers(loop);
