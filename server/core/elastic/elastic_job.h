@@ -53,6 +53,7 @@ struct save_order {
     } stage;
     struct state_position position;
     uint64_t ordered_ms;
+    bool lacks_room;            /* the saver's last list was refused, because the disk is full */
     uint64_t retries_end_ms;    /* 0: the saver has not tried to upload yet */
     struct state_report winner; /* from SAVE_ASSIGNED on */
     struct worker *saver;       /* NULL: none is chosen, it has left, or its upload is complete */

@@ -127,6 +127,15 @@ static struct worker *best_waiting(const struct core *core, const struct elastic
     return best;
 }
 
+/* A worker that waits for a checkpoint gets the saver's refusal, so that it tries other servers. */
+static void refuse_if_disk_is_full(struct core *core, struct update *update, struct worker *worker)
+{
+    if (worker->elastic->save.lacks_room)
+        refuse_claim(
+            core, update, worker, CODE_RESOURCE_EXHAUSTED,
+            "the server has no room for the checkpoint that this worker needs (--state-dir)");
+}
+
 /* Answers a waiting claim, if that needs no decision of the scheduler. */
 static void direct_worker(struct core *core, struct update *update, struct worker *worker)
 {
@@ -141,6 +150,8 @@ static void direct_worker(struct core *core, struct update *update, struct worke
         order = ORDER_DONE;
     if (order != ORDER_CONTINUE)
         answer_claim(core, update, worker, (struct decision){.order = order});
+    else if (worker->want == WANT_STEP || worker->want == WANT_RESUME)
+        refuse_if_disk_is_full(core, update, worker);
 }
 
 static void serve_elastic_job(struct core *core, struct update *update, struct elastic_job *elastic)
@@ -454,8 +465,10 @@ void claim_save(struct core *core, const struct event *event, struct reply *repl
         saves_note_list(elastic);
         elastic_job_wake(core, elastic);
     }
-    if (elastic != NULL && elastic->save.saver == worker)
+    if (elastic != NULL && elastic->save.saver == worker) {
+        elastic->save.lacks_room = reply->error.code != CODE_OK && core->store_is_full;
         saves_note_attempt(core, elastic->save.saver);
+    }
     if (reply->error.code != CODE_OK)
         error_prefix(&reply->error, "cannot save the checkpoint of step %" PRIu64 ": ",
                      offer->step);
