@@ -119,9 +119,8 @@ void diagnose_unsaved_steps(gf_loop *loop)
     if (loop->is_joined && !loop_has_failed(loop) && loop->work.n_workers == 1 &&
         loop->work.steps_done > job->saved_step)
         loop_log(job, true,
-                 "the last worker of job '%s' has left its loop, and %" PRIu64
-                 " steps are unsaved. "
-                 "The next worker may compute them again. To save them, end the loop with leave() "
-                 "or finish()",
+                 "the last worker of job '%s' has left its loop with unsaved steps: %" PRIu64
+                 ". The next worker may compute them again. To save them, end the loop with "
+                 "leave() or finish()",
                  job->name, loop->work.steps_done - job->saved_step);
 }

@@ -664,7 +664,7 @@ def test_rounding_is_told_once_and_is_no_warning(client, name, caplog, logged):
     fit(client, name, 14, noise=1e-7)
     assert logged(r"differ by \d\.\de-0[78], which is rounding") == 1
     warnings = [record.message for record in caplog.records if record.levelno > logging.INFO]
-    assert all(re.search("only saved copy|are unsaved", line) for line in warnings)
+    assert all(re.search("only saved copy|unsaved", line) for line in warnings)
 
 
 @pytest.mark.parametrize("is_broken", [True, False])

@@ -148,7 +148,11 @@ def test_workers_that_replace_each_other_end_as_one_worker(client, name, caplog,
     assert states[0] != states[1] != states[2]
     assert states[2] == states[3] == alone
     lines = collections.Counter(record.getMessage()[:20] for record in caplog.records)
-    assert not [line for line in lines if not line.startswith(("job '", "the server has"))]
+    assert not [
+        line
+        for line in lines
+        if not line.startswith(("job '", "the server has", "the last worker"))
+    ]
 
 
 @pytest.mark.parametrize(

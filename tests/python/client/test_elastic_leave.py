@@ -63,7 +63,7 @@ def test_a_loop_that_has_not_begun_leaves_at_once(client, name):
 
 def test_a_break_of_the_last_worker_names_the_unsaved_steps(client, name, caplog):
     Worker(client, name, checkpoint_every=NEVER).run(20, leave_after=6)
-    assert "6 steps are unsaved" in caplog.text and "leave()" in caplog.text
+    assert "unsaved steps: 6." in caplog.text and "leave()" in caplog.text
 
 
 @pytest.mark.slow

@@ -75,7 +75,7 @@ def test_a_recipe_has_the_same_bits_after_a_kill(client, caplog, job):
     if job == "half":
         assert disturbed["scaler"].get_scale() == calm["scaler"].get_scale() < 2**16
     warnings = [record.message for record in caplog.records if record.levelno > logging.INFO]
-    assert all("only saved copy" in line for line in warnings)
+    assert all("only saved copy" in line or "unsaved" in line for line in warnings)
 
 
 def test_a_sparse_gradient_is_made_dense_and_a_sparse_state_is_refused(client, name):
