@@ -146,6 +146,23 @@ static void log_if_no_disk(struct loop_job *job)
                  survives == GF_SURVIVES_SERVER ? "in a power failure" : "when it ends");
 }
 
+/* Two addresses also seem to have one server if servers have swapped their addresses between the
+ * two connections. The hidden server may have a run, so a name is free only on new connections. */
+static bool confirm_free_name(struct loop_job *job)
+{
+    bool has_duplicate = false;
+    server_each (server, job->servers)
+        has_duplicate |= server->state == SERVER_DUPLICATE;
+    if (job->run != 0 || !has_duplicate || servers_find_absent(job) != NULL)
+        return true;
+    server_each (server, job->servers) {
+        call_disconnect(job->client, server->control);
+        if (server->state == SERVER_ANSWERS || server->state == SERVER_DUPLICATE)
+            server->state = SERVER_UNKNOWN;
+    }
+    return health_checks_run_all(job) && job_find_run(job);
+}
+
 bool job_join(struct loop_job *job, bool may_begin)
 {
     if (job->client == NULL && !addresses_open(job))
@@ -158,7 +175,8 @@ bool job_join(struct loop_job *job, bool may_begin)
         if (job->has_state && job->position.step == 0 && !servers_have_usable(job) &&
             find_obstacle(job) != NULL && has_other_run(job, find_obstacle(job)))
             forget_state(job); /* an untrained state is not worth a wait */
-        if (!check_run_lives(job) || (!job->has_state && !job_find_run(job)))
+        if (!check_run_lives(job) || (!job->has_state && !job_find_run(job)) ||
+            (may_begin && !confirm_free_name(job)))
             return false;
         if (!job->has_state)
             job->servers->coordinator = NULL;
