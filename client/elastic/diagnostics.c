@@ -68,8 +68,11 @@ void diagnose_last_state(gf_loop *loop, const struct packed_state *own)
     if (own->non_finite > loop->non_finite && loop_log_once(&loop->job, TOPIC_NON_FINITE))
         loop_log(&loop->job, true,
                  "this worker's last state has %" PRIu64 " NaNs or infinities, and had %" PRIu64
-                 " before. It becomes the result, unless another worker has one with fewer",
-                 own->non_finite, loop->non_finite);
+                 " before. %s",
+                 own->non_finite, loop->non_finite,
+                 loop->work.is_leaving
+                     ? "So it does not replace the job's checkpoint"
+                     : "It becomes the result, unless another worker has one with fewer");
 }
 
 void diagnose_lag(gf_loop *loop)

@@ -361,6 +361,10 @@ static enum order direct_to_result(struct core *core, struct worker *worker)
 {
     const struct elastic_job *elastic = worker->elastic;
     const struct checkpoint *current = &elastic->checkpoints.current;
+    /* No step would show whether new NaNs are a fault, so the last checkpoint stays. */
+    if (worker->is_leaving && worker->state.is_known && current->blobs != NULL &&
+        worker->state.non_finite > current->non_finite)
+        return ORDER_DONE;
     if (is_at_order(worker))
         return take_part_in_order(worker);
     if (worker->is_leaving &&

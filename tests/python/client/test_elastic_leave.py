@@ -17,7 +17,7 @@ NEVER = 10**6  # as checkpoint_every, and as a number of steps
 
 def leave_after(worker, steps):
     for step in worker.each_step(NEVER):
-        if step + 1 == steps:
+        if step + 1 >= steps:
             worker.loop.leave()
     assert worker.loop.has_left
     return worker
@@ -53,6 +53,16 @@ def test_workers_that_leave_together_lose_no_step(client, name):
     with concurrent.futures.ThreadPoolExecutor(4) as pool:
         list(pool.map(leave_after, workers, [9] * 4))
     assert bits(Worker(client, name).state) == expected(9)
+
+
+def test_a_worker_that_leaves_with_a_new_nan_keeps_the_checkpoint(client, name, caplog):
+    faulty = Worker(client, name)
+    for step in faulty.each_step(NEVER):
+        if step == 6:
+            faulty.state["w"][0] = float("nan")
+            faulty.loop.leave()
+    assert "does not replace the job's checkpoint" in caplog.text
+    assert bits(Worker(client, name).run(9).state) == expected(9)
 
 
 def test_a_loop_that_has_not_begun_leaves_at_once(client, name):
