@@ -33,6 +33,7 @@ class Report(enum.Enum):
     BEGUN = "begun"  # the script has called train()
     FINISHED = "finished"  # the job has finished, and this worker has the result
     REPEATED = "repeated"  # the script has called train() a second time
+    LOOP_FINISHED = "loop-finished"  # an ElasticLoop has its job's result
 
 
 def has_reported(directory: str, number: int, report: Report) -> bool:
@@ -69,6 +70,12 @@ def report_finish() -> None:
     """Is called when this worker has the job's result. Does nothing without `gradfold worker`."""
     if DIRECTORY in os.environ:
         _create(Report.FINISHED.value)
+
+
+def report_loop_finish() -> None:
+    """Is called when a loop has its job's result. Does nothing without `gradfold worker`."""
+    if DIRECTORY in os.environ:
+        _create(Report.LOOP_FINISHED.value)
 
 
 @contextlib.contextmanager

@@ -147,10 +147,18 @@ print("publishes")
 """
 
 
+@pytest.mark.parametrize("ending, status", [("pass", 0), ("loop.finish()", 0), ("loop.leave()", 1)])
+def test_the_status_says_whether_an_own_loop_has_finished(start, ending, status):
+    script = OWN_LOOP.replace("10**6", "3").replace('print("done", step + 1, flush=True)', ending)
+    assert start("python", "-c", script).status() == status
+
+
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
 def test_a_signal_loses_no_step_and_publishes_nothing(start, tmp_path, number):
     words = "--checkpoint-every", "1000000", "python", "-c", OWN_LOOP
+    before = signal.signal(number, signal.SIG_DFL)  # under nohup, the command would ignore SIGHUP
     command = start(*words)
+    signal.signal(number, before)
     command.wait_for("done 5")
     for server in processes_with(f"--state-dir={tmp_path}/"):  # Slurm signals each process
         os.kill(server, signal.SIGTERM)

@@ -67,10 +67,12 @@ class Worker:
         if status > 0:
             return f"has ended with status {status}"
         if not self.has_reported(Report.BEGUN):
+            if self.has_reported(Report.LOOP_FINISHED):
+                return None
             return (
-                "has ended, and gradfold has seen no call of train() of transformers' Trainer. "
-                "The command must call it, in a Python that has gradfold installed. For any "
-                "other training, use gradfold.ElasticLoop, or torchrun"
+                "has ended, and gradfold has seen no call of train() of transformers' Trainer, "
+                "and no ElasticLoop that has finished. The command needs one of them, in a Python "
+                "that has gradfold installed. For any other training, use torchrun"
             )
         if not self.has_reported(Report.FINISHED):
             return "has left before the end of the job. The same command joins the job again"

@@ -431,6 +431,8 @@ class ElasticLoop:
                     yield int(step[0])
                     self._is_in_step = False
                 self._has_left = bool(lib.gf_loop_has_left(self._handle()))
+                if not self._has_left:
+                    worker_command.report_loop_finish()
         except BaseException:  # a `for` that ends early closes this generator with GeneratorExit
             if self._is_open() and not self._is_in_call:
                 lib.gf_loop_release(self._slot[0])
@@ -604,4 +606,5 @@ class ElasticLoop:
             InvalidArgument: The step has begun, but `mean()` and so its update are missing.
         """
         self._call(lib.gf_loop_finish)
+        worker_command.report_loop_finish()
         self._is_in_step = False
