@@ -29,7 +29,8 @@ void determinism_free(struct determinism_check *check)
     packed_state_free(&check->first_gradient);
 }
 
-/* Adds to the failure what has become of the job. */
+/* After a failure in the first steps, tries to delete the job, and appends the outcome to the error
+ * message. Always returns false. */
 static bool fail_determinism_check(gf_loop *loop)
 {
     const gf_error plain = loop->job.failure;
@@ -51,8 +52,9 @@ static bool copy_before(gf_loop *loop)
     return user_state_copy(loop, &loop->check.before);
 }
 
-/* If possible, the copy waits until the step has its mean, so that it can replace the sums. That may
- * postpone the check, which must not happen to the check of a worker's first update. */
+/* Undoing an update needs a copy of the state. To lower the peak memory, the copy is made after the
+ * gradient sums are freed. That can postpone the check by a step, so a worker's first update gets
+ * its copy at once. */
 bool determinism_begin_step(gf_loop *loop)
 {
     const uint64_t step = loop->job.position.step;

@@ -195,7 +195,8 @@ static bool list_component(struct local_sum *sum, size_t index, enum dtype dtype
     return true;
 }
 
-/* Returns the memory for a further component of the slice, until the next call. NULL: there is none. */
+/* Returns the memory for a further component of the slice, valid until the next call.
+ * Returns NULL if the allocation fails. */
 static void *append_component(struct local_sum *sum, size_t index, enum dtype dtype,
                               struct component_memory *memory)
 {
@@ -228,7 +229,8 @@ static void end_components(struct local_sum *sum, uint32_t chunk, struct compone
             sum->components[i].data = memory->data + sum->offsets[i];
 }
 
-/* Takes the component with this rank from the slice's pair sum, if it has one. */
+/* Takes the component at this position from the slice's pair sum, if it has one.
+ * rank: 0 is the high part, 1 is the low part, and the spills follow. */
 static bool take_from_pair(struct local_sum *sum, size_t index, unsigned rank,
                            struct component_memory *memory)
 {
