@@ -60,10 +60,10 @@ struct tls_channel {
 
 /* -- The socket, as OpenSSL sees it -- */
 
-static int channel_send(struct tls_channel *c)
+static int channel_send(struct tls_channel *c, int flags)
 {
     while (c->out_at < c->out_n) {
-        ssize_t n = send(c->fd, c->out + c->out_at, c->out_n - c->out_at, MSG_NOSIGNAL);
+        ssize_t n = send(c->fd, c->out + c->out_at, c->out_n - c->out_at, MSG_NOSIGNAL | flags);
         if (n < 0 && errno != EINTR)
             return errno == ENOBUFS ? -EAGAIN : -errno;
         c->out_at += n > 0 ? (size_t)n : 0;
@@ -78,7 +78,7 @@ static int channel_bio_write(BIO *bio, const char *from, size_t n, size_t *writt
 {
     struct tls_channel *c = BIO_get_data(bio);
     if (c->out_n + n > c->out_room) {
-        size_t room = c->out_n + n > OUT_BYTES / 2 ? OUT_BYTES_MAX : c->out_n + n;
+        size_t room = c->out_n + n > RECORD_BYTES ? OUT_BYTES_MAX : c->out_n + n;
         unsigned char *out = room < c->out_n + n ? NULL : realloc(c->out, room);
         if (!out) {
             c->failure = -ENOBUFS;
@@ -198,13 +198,18 @@ static int stop_reason(struct tls_channel *c, int result)
 }
 
 /* Sends what the last call of OpenSSL has produced, and counts the rest. */
-static void send_out(struct stream *s)
+static void send_out_with(struct stream *s, int flags)
 {
     struct tls_channel *c = s->tls;
-    int sent = channel_send(c);
+    int sent = channel_send(c, flags);
     if (sent != 0 && sent != -EAGAIN && c->failure == 0)
         c->failure = sent;
     s->unsent = c->out_n - c->out_at;
+}
+
+static void send_out(struct stream *s)
+{
+    send_out_with(s, 0);
 }
 
 static ssize_t tls_read(struct stream *s, struct iovec *buffers, size_t n)
@@ -298,7 +303,9 @@ static ssize_t tls_write(struct stream *s, struct iovec *buffers, size_t n, int 
             }
             total += length;
         }
-        send_out(s);
+        /* Four records are a little more than one TCP segment of 64 KiB. Without MSG_MORE, that
+         * rest would be a packet of its own. */
+        send_out_with(s, run.i < run.n && buffers[run.i].iov_len > 0 ? MSG_MORE : 0);
     }
     if (c->failure != 0)
         return c->failure;
