@@ -5,6 +5,7 @@
 #include <sys/mman.h>
 #include <sys/param.h>
 
+#include "fold/packed.h"
 #include "lib/float_mode.h"
 
 static void choose_kernels(void)
@@ -66,13 +67,16 @@ bool local_sum_init(struct local_sum *sum, const struct layout *layout)
     budget_init(&sum->budget, UINT64_MAX / 2);
     if (sum->pairs == NULL || sum->slices == NULL)
         return false;
+    uint64_t largest = 1;
     for (uint32_t chunk = 0; chunk < layout->n_chunks; chunk++)
         for (size_t i = layout->chunk_begins[chunk]; i < layout->chunk_begins[chunk + 1]; i++) {
+            largest = MAX(largest, layout->slices[i].elements);
             sum->slices[i].pair_offset = sum->pairs[chunk].half;
             if (pair_sum_supports(dtype_of(layout, &layout->slices[i])))
                 sum->pairs[chunk].half += layout->slices[i].elements;
         }
-    return true;
+    sum->scratch = malloc(2 * largest * sizeof *sum->scratch);
+    return sum->scratch != NULL;
 }
 
 void local_sum_trim(struct local_sum *sum)
@@ -93,7 +97,8 @@ void local_sum_free(struct local_sum *sum)
     free(sum->pairs);
     free(sum->slices);
     free(sum->components);
-    free(sum->offsets);
+    free(sum->places);
+    free(sum->scratch);
 }
 
 /* -- Adding -- */
@@ -105,8 +110,10 @@ static bool accumulate(struct local_sum *sum, size_t index, const void *data, ui
     const struct fold_rule rule = {.dtype = dtype_of(sum->layout, slice),
                                    .accumulation = ACCUMULATION_EXACT,
                                    .reduction = REDUCTION_MEAN};
-    const struct tensor tensor = {data, rule.dtype, weight};
+    const struct tensor tensor = {.data = data, .dtype = rule.dtype, .weight = weight};
     const struct terms terms = {.tensors = &tensor, .count = 1, .first = own->contributions++};
+    sum->has_non_finite |=
+        fold_find_non_finite(rule.dtype, data, slice->elements) != FOLD_ALL_FINITE;
     if (own->accumulator == NULL)
         own->accumulator = accumulator_new(&rule, slice->elements, &sum->budget);
     return own->accumulator != NULL &&
@@ -118,7 +125,8 @@ static bool add_slice(struct local_sum *sum, struct pair_memory *pairs, size_t i
 {
     const struct slice *slice = &sum->layout->slices[index];
     struct slice_sum *own = &sum->slices[index];
-    const struct tensor tensor = {array + slice->offset, dtype_of(sum->layout, slice), weight};
+    const struct tensor tensor = {
+        .data = array + slice->offset, .dtype = dtype_of(sum->layout, slice), .weight = weight};
     if (!pair_sum_supports(tensor.dtype) || pair_sum_is_full(&own->pair))
         return accumulate(sum, index, tensor.data, weight);
     if (!pairs_allocate(pairs))
@@ -164,6 +172,7 @@ static void clear_slices(struct local_sum *sum, size_t begin, size_t end)
 void local_sum_clear(struct local_sum *sum)
 {
     clear_slices(sum, 0, sum->layout->n_slices);
+    sum->has_non_finite = false;
 }
 
 /* -- Components -- */
@@ -175,11 +184,11 @@ static bool reserve_component(struct local_sum *sum)
     const size_t capacity = 2 * sum->capacity + 16;
     gf_tensor *components = realloc(sum->components, capacity * sizeof *components);
     sum->components = components != NULL ? components : sum->components;
-    uint64_t *offsets = realloc(sum->offsets, capacity * sizeof *offsets);
-    sum->offsets = offsets != NULL ? offsets : sum->offsets;
-    if (components != NULL && offsets != NULL)
+    struct component_place *places = realloc(sum->places, capacity * sizeof *places);
+    sum->places = places != NULL ? places : sum->places;
+    if (components != NULL && places != NULL)
         sum->capacity = capacity;
-    return components != NULL && offsets != NULL;
+    return components != NULL && places != NULL;
 }
 
 /* data: NULL if end_components() sets it */
@@ -187,6 +196,7 @@ static bool list_component(struct local_sum *sum, size_t index, enum dtype dtype
 {
     if (!reserve_component(sum))
         return false;
+    sum->places[sum->n_components] = (struct component_place){0};
     gf_tensor *component = &sum->components[sum->n_components++];
     *component = layout_tensor(sum->layout, index);
     component->dtype = (gf_dtype)dtype;
@@ -211,7 +221,7 @@ static void *append_component(struct local_sum *sum, size_t index, enum dtype dt
     }
     if (!list_component(sum, index, dtype, NULL))
         return NULL;
-    sum->offsets[sum->n_components - 1] = offset;
+    sum->places[sum->n_components - 1].offset = offset;
     memory->used = end;
     return memory->data + offset;
 }
@@ -224,9 +234,24 @@ static void begin_components(struct local_sum *sum)
 static void end_components(struct local_sum *sum, uint32_t chunk, struct component_memory *memory)
 {
     pairs_move(&memory->pairs, &sum->pairs[chunk]);
-    for (size_t i = 0; i < sum->n_components; i++)
-        if (sum->components[i].data == NULL)
-            sum->components[i].data = memory->data + sum->offsets[i];
+    for (size_t i = 0; i < sum->n_components; i++) {
+        gf_tensor *component = &sum->components[i];
+        if (component->data == NULL)
+            component->data = memory->data + sum->places[i].offset;
+        if (sum->places[i].packed_words > 0)
+            *component = (gf_tensor){component->node, GF_I32, &sum->places[i].packed_words, 1,
+                                     component->data};
+    }
+}
+
+/* Returns the bytes that are saved. */
+static uint64_t pack_last_component(struct local_sum *sum, float *data, uint64_t elements)
+{
+    const uint32_t words = packed_encode(data, elements, sum->scratch);
+    const uint64_t saved = words > 0 ? (elements - words) * sizeof *data : 0;
+    sum->places[sum->n_components - 1].packed_words = words;
+    sum->bytes -= saved;
+    return saved;
 }
 
 /* Takes the component at this position from the slice's pair sum, if it has one.
@@ -237,14 +262,20 @@ static bool take_from_pair(struct local_sum *sum, size_t index, unsigned rank,
     struct pair_sum *pair = &sum->slices[index].pair;
     if (rank == 0 && pair->contributions > 0)
         return list_component(sum, index, DTYPE_F32, pair->high);
-    if (rank == 1 && pair->has_low)
-        return list_component(sum, index, DTYPE_F32, pair->low);
+    if (rank == 1 && pair->has_low) {
+        if (!list_component(sum, index, DTYPE_F32, pair->low))
+            return false;
+        pack_last_component(sum, pair->low, pair->elements);
+        return true;
+    }
     if (pair->n_spills == 0)
         return true;
     float *component = append_component(sum, index, DTYPE_F32, memory);
-    if (component != NULL)
-        pair_sum_take_spills(pair, component);
-    return component != NULL;
+    if (component == NULL)
+        return false;
+    pair_sum_take_spills(pair, component);
+    memory->used -= pack_last_component(sum, component, pair->elements);
+    return true;
 }
 
 static bool take_component(struct local_sum *sum, size_t index, bool is_high,

@@ -41,10 +41,15 @@ struct local_sum {
         uint64_t contributions;          /* to the accumulator */
         bool has_rest;                   /* while the components are taken */
     } * slices;
+    uint32_t *scratch;   /* for packed_encode() of the largest slice */
+    bool has_non_finite; /* a NaN or an infinity was added since local_sum_clear() */
 
     /* The components of one chunk. */
     gf_tensor *components;
-    uint64_t *offsets; /* of the components that lie in component_memory.data */
+    struct component_place {
+        uint64_t offset;       /* in component_memory.data, if the component lies there */
+        uint64_t packed_words; /* the shape of a packed component; else 0 */
+    } * places;
     size_t n_components;
     size_t n_high_components; /* they come first */
     size_t capacity;

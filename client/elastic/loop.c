@@ -369,15 +369,22 @@ static bool check_finite(gf_loop *loop)
         loop->index, loop->job.position.step, what);
 }
 
+/* The addition finds a NaN without a pass of its own. That is too late for the last micro-batch of
+ * an assignment, whose chunks leave while it is added, and for the determinism check. */
 static bool add_pushed(gf_loop *loop, uint32_t weight)
 {
+    struct step *work = &loop->work;
+    const bool scans_first =
+        work->n_added + 1 >= work->assignment.microbatches || loop->check.microbatch != CHECK_OVER;
     bool counts = false;
-    if (!check_finite(loop) || !determinism_check_push(loop, &counts))
+    if ((scans_first && !check_finite(loop)) || !determinism_check_push(loop, &counts))
         return false;
     if (!counts)
         return true;
-    comparison_record(&loop->comparison, &loop->work, loop->index, loop->pushed, weight);
-    return step_add(&loop->job, &loop->work, loop->pushed, weight) || resume_step(loop);
+    comparison_record(&loop->comparison, work, loop->index, loop->pushed, weight);
+    if (!step_add(&loop->job, work, loop->pushed, weight))
+        return resume_step(loop);
+    return !work->sum.has_non_finite || check_finite(loop);
 }
 
 bool gf_loop_add_metric(gf_loop *loop, const char *name, double value)

@@ -9,6 +9,7 @@ gradfold_layer(fold
         integers.c
         kernels.c
         kernels_scalar.c
+        packed.c
         pair_sum.c
         squares.c
         tape.c

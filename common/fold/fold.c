@@ -7,6 +7,7 @@
 #include "base/checked.h"
 #include "base/fused.h"
 #include "fold/kernels.h"
+#include "fold/packed.h"
 #include "fold/policy.h"
 
 /* The rule of a node's sums. With scales, they are sums of f32, which are encoded afterwards. */
@@ -87,7 +88,11 @@ uint64_t group_take(struct group *group, const struct terms *terms, uint64_t num
             low = weight % LOW_WEIGHT;
         if (count + (low != 0) >= GROUP_MAX)
             break;
-        const unsigned char *data = (const unsigned char *)tensor->data + offset;
+        const unsigned char *data = (const unsigned char *)group->unpacked[count];
+        if (tensor->packed_words > 0)
+            packed_decode(tensor, span.elements, span.first, span.n, group->unpacked[count]);
+        else
+            data = (const unsigned char *)tensor->data + offset;
         if (span.n < CHUNK)
             data = pad_elements(group->dtype, data, span.n, group->padded[count], CHUNK);
         for (unsigned row = 0; row < group->rows; row++) {

@@ -53,6 +53,7 @@ enum {
 struct tensor {
     const void *data;
     enum dtype dtype;
+    uint32_t packed_words; /* not 0: the dtype is f32, and `data` is as in fold/packed.h */
     /* 1 … FOLD_WEIGHT_MAX, or FOLD_HIGH_FACTOR; 0 means 1. ACCUMULATION_IN_ORDER ignores it. */
     uint64_t weight;
 };

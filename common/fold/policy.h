@@ -81,6 +81,7 @@ struct group {
     enum dtype dtype;
     bool scaled;                                      /* false: all factors are 1 */
     unsigned char padded[GROUP_MAX][CHUNK_BYTES_MAX]; /* copies of a span shorter than a chunk */
+    uint32_t unpacked[GROUP_MAX][FOLD_BLOCK];         /* the span of each packed tensor */
 };
 
 /* The row of group.scales for element i of a span. A span with several rows begins a block. */

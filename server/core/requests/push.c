@@ -29,6 +29,7 @@
 #include "core/rounds/sources.h"
 #include "core/rounds/traces.h"
 #include "core/state.h"
+#include "fold/packed.h"
 
 enum {
     CHUNK_WORDS = 512
@@ -107,13 +108,24 @@ static enum code name_mismatched_node(const struct tape *tape, const struct cont
                      tape->nodes[refused->node].name);
 }
 
+/* A packed component travels as a vector of i32. Returns 0 for any other contribution. */
+static uint32_t packed_words_of(const struct tape *tape, const struct contribution *c)
+{
+    const bool is_packed = c->dtype == DTYPE_I32 && c->ndim == 1 && c->node < tape->size &&
+                           fold_term_dtype(tape->nodes[c->node].dtype) == DTYPE_F32 &&
+                           packed_size_is_valid(tape->nodes[c->node].elements, c->shape[0]);
+    return is_packed ? (uint32_t)c->shape[0] : 0;
+}
+
 /* Like grad_decide_list(), for the components of a partial sum. They can be wider than their
- * node. */
+ * node, or packed. */
 static size_t decide_terms(const struct tape *tape, const struct contribution *list, size_t n,
                            struct error *error)
 {
     for (size_t i = 0; i < n; i++) {
         struct contribution c = list[i];
+        if (packed_words_of(tape, &c) > 0)
+            continue;
         if (c.node < tape->size && partial_sum_takes_dtype(&tape->nodes[c.node], c.dtype))
             c.dtype = (int)tape->nodes[c.node].dtype;
         if (grad_decide(tape, &c, error) == GRAD_ERROR)
@@ -178,12 +190,14 @@ static void fill_terms(struct push *push, const struct push_offer *offer)
     struct term *term = push->terms;
     for (size_t i = 0; i < offer->n_contributions; i++) {
         const struct contribution *c = &offer->contributions[i];
+        const uint32_t packed_words = packed_words_of(&push->part->tape, c);
         offset += i > 0 ? contribution_bytes(c - 1) : 0;
         if (push->part->tape.nodes[c->node].requires_grad)
             *term++ = (struct term){.push = push,
                                     .offset = offset,
                                     .node = (uint32_t)c->node,
-                                    .dtype = (enum dtype)c->dtype};
+                                    .dtype = packed_words > 0 ? DTYPE_F32 : (enum dtype)c->dtype,
+                                    .packed_words = packed_words};
     }
 }
 

@@ -184,8 +184,7 @@ static struct terms list_staged(struct batch *batch, const struct node *node,
     uint32_t *places = batch->places + (tensors - batch->tensors);
     for (const struct term *t = slot->first; t != NULL; t = t->next) {
         places[n] = t->push->place;
-        tensors[n++] = (struct tensor){
-            .data = t->push->body + t->offset, .dtype = t->dtype, .weight = term_factor(t)};
+        tensors[n++] = term_tensor(t);
         batch->bytes += dtype_array_bytes(t->dtype, node->elements);
     }
     return (struct terms){.tensors = tensors,

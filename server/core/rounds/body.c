@@ -4,7 +4,7 @@
 #include <xxhash.h>
 
 #include "core/rounds/pushes.h"
-#include "fold/fold.h"
+#include "fold/packed.h"
 
 enum {
     COPY_BYTES = 256 * 1024 /* fits the cache, where it is checked */
@@ -50,6 +50,19 @@ static void scan_term(struct body_check *check, const struct push *push, const s
                        (scales ? dtype_scale_elements(term->dtype) : 1);
 }
 
+/* Returns false if the term has not arrived in full. */
+static bool scan_packed_term(struct body_check *check, const struct term *term, uint64_t elements)
+{
+    const struct tensor tensor = term_tensor(term);
+    if (check->received < term->offset + sizeof(uint32_t) * term->packed_words)
+        return false;
+    const int64_t bad = packed_find_non_finite(&tensor, elements);
+    check->non_finite = bad != FOLD_ALL_FINITE;
+    check->bad_node = term->node;
+    check->bad_index = (uint64_t)bad;
+    return true;
+}
+
 static void scan(struct body_check *check, const struct push *push)
 {
     while (check->term < push->n_terms && !check->non_finite) {
@@ -59,7 +72,10 @@ static void scan(struct body_check *check, const struct push *push)
                                            ? dtype_scales_bytes(term->dtype, node->elements)
                                            : node->elements * dtype_size(term->dtype));
         bool whole = check->received >= end;
-        scan_term(check, push, term, whole ? end : check->received);
+        if (term->packed_words > 0)
+            whole = scan_packed_term(check, term, node->elements);
+        else
+            scan_term(check, push, term, whole ? end : check->received);
         if (!whole)
             return;
         check->term++;

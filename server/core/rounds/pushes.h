@@ -53,6 +53,14 @@ static inline uint64_t term_factor(const struct term *term)
                                                               : push->digest.weight;
 }
 
+static inline struct tensor term_tensor(const struct term *term)
+{
+    return (struct tensor){.data = term->push->body + term->offset,
+                           .dtype = term->dtype,
+                           .packed_words = term->packed_words,
+                           .weight = term_factor(term)};
+}
+
 enum {
     /* Bytes of staging for a repeated push, outside of any reservation. */
     REPEATED_BYTES = BODY_PIECE_BYTES

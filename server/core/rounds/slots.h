@@ -22,6 +22,7 @@ struct term {
     uint64_t offset;   /* where the tensor begins in the body */
     uint32_t node;
     enum dtype dtype;
+    uint32_t packed_words; /* as in struct tensor */
 };
 
 struct slot {

@@ -4,6 +4,7 @@
 import math
 import os
 import random
+import struct
 
 import test_disk
 import test_tokens
@@ -118,6 +119,44 @@ class ElasticCase(ServerCase):
         for chunk in (0, 1):
             self.push_chunk(step, 0, 4, chunk)
         self.pull_closed(self.job, step)
+
+
+class PackedComponents(ElasticCase):
+    ELEMENTS = 2051  # two blocks, and an odd rest
+
+    def setUp(self):
+        ServerCase.setUp(self)
+        self.job = self.name()
+        self.register(run=7)
+        self.placement = self.claim(0, wire.WANT_RESUME).placement
+        nodes = [wire.node(F32, [self.ELEMENTS])]
+        spec = means_spec(self.job, placement=self.placement, nodes=nodes, chunks=[1])
+        self.expect(self.conn.call("create_job", spec=spec), OK)
+
+    def packed(self, patches, all_elements=None):
+        data = b"".join(struct.pack("<If", *patch) for patch in patches)
+        if all_elements is not None:
+            data = struct.pack("<f", all_elements)[2:] * (self.ELEMENTS + 1) + data
+        return tensor(0, dtype=I32, data=data)
+
+    def push_all(self, tensors, code=OK):
+        partial = new("PartialSum", microbatches=4, weight=1)
+        self.push(self.job, tensors, code, worker=0, partial_sum=partial)
+
+    def test_patches_replace_elements(self):
+        dense = self.packed([(0, 257), (1024, 513), (2050, -1025)], all_elements=2)
+        self.push_all([dense, self.packed([(1023, 5), (1024, 7), (2048, 1)])])
+        wanted = {0: 257, 1023: 7, 1024: 520, 2048: 3, 2050: -1025}
+        self.assertEqual(
+            self.pull_closed(self.job)[1], [[wanted.get(i, 2) for i in range(self.ELEMENTS)]]
+        )
+
+    def test_bad_components_harm_nothing(self):
+        self.push_all([self.packed([(5, math.inf)])], wire.NON_FINITE)
+        self.push_all([self.packed([], all_elements=math.nan)], wire.NON_FINITE)
+        self.push_all([tensor(0, [1, 2, 3], I32)], wire.SHAPE_MISMATCH)
+        self.push_all([self.packed([(2051, 1), (2**30, 1), (3000, 1)])])
+        self.assertEqual(self.pull_closed(self.job)[1], [[0] * self.ELEMENTS])
 
 
 class Steps(ElasticCase):

@@ -230,9 +230,11 @@ static void planes_hold_the_largest_and_the_smallest_codes(void **state)
     } tiny = {0x1p-149F, -3}, one = {1, 1}, large = {0x1.fffffep127F, -128},
       opposite = {-0x1.fffffep127F, -128};
     const struct fold_rule f64_sum = {DTYPE_F64, ACCUMULATION_EXACT, REDUCTION_SUM};
-    struct tensor tensors[ALL] = {{&tiny, DTYPE_I8_BLOCK, 1}, {&one, DTYPE_I8_BLOCK, 1}};
+    struct tensor tensors[ALL] = {{&tiny, DTYPE_I8_BLOCK, .weight = 1},
+                                  {&one, DTYPE_I8_BLOCK, .weight = 1}};
     for (size_t k = 0; k < 2 * HALF; k++)
-        tensors[2 + k] = (struct tensor){k < HALF ? &large : &opposite, DTYPE_I8_BLOCK, 1 << 24};
+        tensors[2 + k] =
+            (struct tensor){k < HALF ? &large : &opposite, DTYPE_I8_BLOCK, .weight = 1 << 24};
     struct terms terms = {.tensors = tensors, .count = 2 + HALF};
     double out;
     assert_true(fold_read(&f64_sum, NULL, &terms, terms.count, 1, &out, 0, 1));
@@ -261,7 +263,8 @@ static void a_tie_with_large_weights_goes_to_the_even_neighbour(void **state)
         struct tensor tensors[TERMS];
         struct terms terms = {.tensors = tensors, .count = TERMS};
         for (size_t k = 0; k < TERMS; k++) {
-            tensors[k] = (struct tensor){&neighbours[k % 2], DTYPE_F32, (1 << 24) - (k < 6)};
+            tensors[k] =
+                (struct tensor){&neighbours[k % 2], DTYPE_F32, .weight = (1 << 24) - (k < 6)};
             terms.weight += tensors[k].weight;
         }
         uint32_t out;
@@ -284,7 +287,7 @@ static clock_t time_of_wide_sum(enum dtype dtype, uint32_t weight)
         const uint32_t bits = (uint32_t)(k % 2 << 31 | (1 + k * 37 % 200) << 23 | 0x357135);
         for (size_t i = 0; i < FOLD_BLOCK; i++)
             memcpy(&data[k][i], &bits, sizeof bits);
-        tensors[k] = (struct tensor){data[k], dtype, weight};
+        tensors[k] = (struct tensor){data[k], dtype, .weight = weight};
     }
     clock_t least = 0;
     for (int run = 0; run < 30; run++) {

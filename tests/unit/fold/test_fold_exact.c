@@ -115,7 +115,7 @@ static void codes_with_large_weights_are_summed_exactly(void **state)
     for (unsigned k = 0; k < 2; k++) {
         memcpy(data[k], &scale, sizeof scale);
         data[k][sizeof scale] = (unsigned char)(k == 0 ? 127 : -127);
-        tensors[k] = (struct tensor){data[k], DTYPE_I8_BLOCK, FOLD_WEIGHT_MAX - 1 - k};
+        tensors[k] = (struct tensor){data[k], DTYPE_I8_BLOCK, .weight = FOLD_WEIGHT_MAX - 1 - k};
     }
     struct fold_rule sum = {DTYPE_F64, ACCUMULATION_EXACT, REDUCTION_SUM};
     struct terms terms = {.tensors = tensors, .count = 2, .weight = 2 * FOLD_WEIGHT_MAX - 3};

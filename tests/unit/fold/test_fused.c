@@ -37,7 +37,7 @@ static struct sample *sample_new(struct random *r, enum dtype dtype, uint64_t el
     s->terms.count = random_one_in(r, 2) ? 2 : 1 + random_below(r, FUSED_TERMS_MAX);
     s->terms.weight = s->terms.count;
     for (size_t k = 0; k < s->terms.count; k++)
-        s->tensors[k] = (struct tensor){s->memory[k] + 1 + k, dtype, 1};
+        s->tensors[k] = (struct tensor){s->memory[k] + 1 + k, dtype, .weight = 1};
     return s;
 }
 

@@ -48,6 +48,20 @@ static void draw(struct random *r, struct example *e)
     }
 }
 
+/* Reads a packed component by the words of the protocol's page. */
+static uint64_t component_bits(const gf_tensor *component, uint64_t elements, uint64_t i)
+{
+    if (component->dtype == GF_F32)
+        return bits_load(DTYPE_F32, component->data, i);
+    const uint64_t words = component->shape[0];
+    const bool has_halves = 2 * words >= elements;
+    assert_in_range(words, 1, elements - 1);
+    for (uint64_t at = has_halves ? (elements + 1) / 2 : 0; at < words; at += 2)
+        if (bits_load(DTYPE_F32, component->data, at) == i)
+            return bits_load(DTYPE_F32, component->data, at + 1);
+    return has_halves ? bits_load(DTYPE_BF16, component->data, i) << 16 : 0;
+}
+
 static void check_element(const struct example *e, const struct local_sum *sum, uint64_t i)
 {
     struct oracle wanted, got;
@@ -61,7 +75,7 @@ static void check_element(const struct example *e, const struct local_sum *sum, 
         oracle_add(&wanted, e->dtype, bits_load(e->dtype, e->data[k % e->n_drawn], i));
     }
     for (size_t c = 0; c < sum->n_components; c++) {
-        oracle_add(&got, DTYPE_F32, bits_load(DTYPE_F32, sum->components[c].data, i));
+        oracle_add(&got, DTYPE_F32, component_bits(&sum->components[c], e->elements, i));
         if (c + 1 == sum->n_high_components)
             mpz_mul_ui(got.sum, got.sum, FOLD_HIGH_FACTOR);
     }
@@ -91,7 +105,7 @@ static uint64_t add_and_check(const struct example *e, struct local_sum *sum)
     for (uint64_t i = 0; i < e->elements; i++)
         check_element(e, sum, i);
     for (size_t c = 0; c < sum->n_components; c++)
-        hash = 31 * hash + body_hash(sum->components[c].data, 0, 4 * e->elements);
+        hash = 31 * hash + body_hash(sum->components[c].data, 0, 4 * sum->components[c].shape[0]);
     local_sum_recycle(sum, 0, &memory);
     return hash;
 }

@@ -83,7 +83,7 @@ static bool take_term(struct split_trial *t, struct accumulator *acc, bool is_hi
 {
     const enum dtype dtype = fold_term_dtype(t->rule.dtype);
     void *data = new_tensor(t, dtype);
-    t->terms[t->n_terms++] = (struct tensor){data, dtype, is_high ? FOLD_HIGH_FACTOR : 1};
+    t->terms[t->n_terms++] = (struct tensor){data, dtype, .weight = is_high ? FOLD_HIGH_FACTOR : 1};
     t->n_high_components += is_high;
     return accumulator_take(acc, is_high, data);
 }

@@ -1,0 +1,132 @@
+#include "fold/packed.h"
+
+#include <string.h>
+
+enum {
+    WORD_BYTES = 4,
+    PATCH_WORDS = 2,
+    ELEMENTS_MAX = 1 << 30, /* so the bits of an index are those of a finite f32 */
+    LOWER_HALF = 0xffff,
+    MAGNITUDE = 0x7fffffff
+};
+
+static uint32_t word_at(const void *data, size_t i)
+{
+    uint32_t word;
+    memcpy(&word, (const char *)data + i * WORD_BYTES, sizeof word);
+    return word;
+}
+
+/* The words before the patches. */
+static uint64_t words_of_halves(uint64_t elements, uint64_t words)
+{
+    return words >= (elements + 1) / 2 ? (elements + 1) / 2 : 0;
+}
+
+bool packed_size_is_valid(uint64_t elements, uint64_t words)
+{
+    return elements <= ELEMENTS_MAX && words > 0 && words < elements &&
+           (words - words_of_halves(elements, words)) % PATCH_WORDS == 0;
+}
+
+/* -- Encoding -- */
+
+static uint64_t count_with_bits(const float *data, size_t n, uint32_t mask)
+{
+    uint32_t count = 0;
+    for (size_t i = 0; i < n; i++)
+        count += (word_at(data, i) & mask) != 0;
+    return count;
+}
+
+/* Has no branch, because the patches lie at random. */
+static uint64_t list_with_bits(const float *data, size_t n, uint32_t mask, uint32_t *indices)
+{
+    size_t count = 0;
+#pragma GCC unroll 8
+    for (size_t i = 0; i < n; i++) {
+        indices[count] = (uint32_t)i;
+        count += (word_at(data, i) & mask) != 0;
+    }
+    return count;
+}
+
+static void write_upper_halves(const float *restrict data, size_t n, uint32_t *restrict out)
+{
+    for (size_t i = 0; i < n / 2; i++)
+        out[i] = word_at(data, 2 * i) >> 16 | (word_at(data, 2 * i + 1) & ~(uint32_t)LOWER_HALF);
+    if (n % 2 != 0)
+        out[n / 2] = word_at(data, n - 1) >> 16;
+}
+
+uint32_t packed_encode(float *data, uint64_t elements, uint32_t *scratch)
+{
+    uint32_t *indices = scratch + elements;
+    const uint64_t halves =
+        words_of_halves(elements, PATCH_WORDS * count_with_bits(data, elements, MAGNITUDE));
+    const uint64_t n_patches =
+        list_with_bits(data, elements, halves > 0 ? LOWER_HALF : MAGNITUDE, indices);
+    const uint64_t words = halves + PATCH_WORDS * n_patches;
+    if (!packed_size_is_valid(elements, words))
+        return 0;
+    if (halves > 0)
+        write_upper_halves(data, elements, scratch);
+    for (size_t k = 0; k < n_patches; k++) {
+        scratch[halves + PATCH_WORDS * k] = indices[k];
+        scratch[halves + PATCH_WORDS * k + 1] = word_at(data, indices[k]);
+    }
+    memcpy(data, scratch, words * WORD_BYTES);
+    return (uint32_t)words;
+}
+
+/* -- Decoding -- */
+
+static void read_upper_halves(const char *restrict halves, size_t n, uint32_t *restrict out)
+{
+    for (size_t i = 0; i < n; i++) {
+        uint16_t half;
+        memcpy(&half, halves + i * sizeof half, sizeof half);
+        out[i] = (uint32_t)half << 16;
+    }
+}
+
+static size_t first_patch_from(const char *patches, size_t n_patches, uint64_t element)
+{
+    size_t low = 0, high = n_patches;
+    while (low < high) {
+        const size_t middle = low + (high - low) / 2;
+        if (word_at(patches, PATCH_WORDS * middle) < element)
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    return low;
+}
+
+void packed_decode(const struct tensor *tensor, uint64_t elements, uint64_t first, size_t n,
+                   uint32_t *out)
+{
+    const uint64_t halves = words_of_halves(elements, tensor->packed_words);
+    const char *patches = (const char *)tensor->data + halves * WORD_BYTES;
+    const size_t n_patches = (tensor->packed_words - halves) / PATCH_WORDS;
+    if (halves > 0)
+        read_upper_halves((const char *)tensor->data + first * sizeof(uint16_t), n, out);
+    else
+        memset(out, 0, n * sizeof *out);
+    for (size_t k = first_patch_from(patches, n_patches, first); k < n_patches; k++) {
+        const uint64_t at = word_at(patches, PATCH_WORDS * k) - first;
+        if (at >= n)
+            break;
+        out[at] = word_at(patches, PATCH_WORDS * k + 1);
+    }
+}
+
+int64_t packed_find_non_finite(const struct tensor *tensor, uint64_t elements)
+{
+    const uint64_t halves = words_of_halves(elements, tensor->packed_words);
+    const char *patches = (const char *)tensor->data + halves * WORD_BYTES;
+    const int64_t word = fold_find_non_finite(DTYPE_F32, patches, tensor->packed_words - halves);
+    if (word != FOLD_ALL_FINITE)
+        return word_at(patches, (size_t)(word - word % PATCH_WORDS));
+    return fold_find_non_finite(DTYPE_BF16, tensor->data, halves > 0 ? elements : 0);
+}

@@ -1,0 +1,26 @@
+/* A packed tensor is a lossless form of f32 whose elements mostly fit bf16, or are mostly zero. The
+ * second and later components of a partial sum are like that.
+ *
+ * It consists of 32-bit words:
+ *   1. The upper halves of all elements, padded to a whole word. A packed tensor that is too short
+ *      for them has none, and its elements are zeros.
+ *   2. Patches, by ascending index. Each is an index, and the f32 that replaces that element.
+ *
+ * Patches that are out of order or out of range give wrong elements, and do no other harm. */
+#pragma once
+
+#include "fold/fold.h"
+
+/* Can a packed tensor with so many elements have so many words? */
+bool packed_size_is_valid(uint64_t elements, uint64_t words);
+
+/* Packs the elements in place, and returns the number of words. Returns 0, with the elements
+ * unchanged, if that would save nothing. scratch: room for twice as many words as elements */
+uint32_t packed_encode(float *data, uint64_t elements, uint32_t *scratch);
+
+/* Writes n elements, from `first` on. elements: of the whole tensor */
+void packed_decode(const struct tensor *tensor, uint64_t elements, uint64_t first, size_t n,
+                   uint32_t *out);
+
+/* Like fold_find_non_finite(), but the element need not be the first one. */
+int64_t packed_find_non_finite(const struct tensor *tensor, uint64_t elements);
