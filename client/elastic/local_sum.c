@@ -262,7 +262,7 @@ static bool take_from_pair(struct local_sum *sum, size_t index, unsigned rank,
     struct pair_sum *pair = &sum->slices[index].pair;
     if (rank == 0 && pair->contributions > 0)
         return list_component(sum, index, DTYPE_F32, pair->high);
-    if (rank == 1 && pair->has_low) {
+    if (rank == 1 && pair->contributions > 0 && pair_sum_normalize(pair)) {
         if (!list_component(sum, index, DTYPE_F32, pair->low))
             return false;
         pack_last_component(sum, pair->low, pair->elements);

@@ -64,6 +64,9 @@ struct kernels {
      * the first element that is not added. */
     size_t (*add_to_pair_sum)(struct pair_sum *sum, const struct tensor *tensor, size_t from);
 
+    /* pair_sum_normalize() for whole vectors. */
+    bool (*normalize_pairs)(float *high, float *low, size_t n);
+
     /* By dtype. A dtype with scales has the kernels that add, widen and those of codes. */
     struct float_kernels of[DTYPE_I4_BLOCK + 1];
 };

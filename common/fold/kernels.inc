@@ -465,6 +465,7 @@ const struct kernels KERNELS = {
     .uses_fused = LANES > 2,
     .round_planes = round_planes,
     .add_to_pair_sum = add_to_pair_sum,
+    .normalize_pairs = normalize_pairs,
     .of = {ROW(f32, F32, add_planes_f32), ROW(f64, F64, NULL), ROW(f16, F16, add_planes_f16),
            ROW(bf16, BF16, add_planes_bf16), CODE_ROW(i8_block, I8_BLOCK),
            CODE_ROW(i4_block, I4_BLOCK)},

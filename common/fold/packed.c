@@ -6,6 +6,8 @@ enum {
     WORD_BYTES = 4,
     PATCH_WORDS = 2,
     ELEMENTS_MAX = 1 << 30, /* so the bits of an index are those of a finite f32 */
+    RUN = 8,                /* elements that are tested at once */
+    SPARSE_DIVISOR = 16,    /* with more elements that are not zero, the halves are sent */
     LOWER_HALF = 0xffff,
     MAGNITUDE = 0x7fffffff
 };
@@ -31,23 +33,24 @@ bool packed_size_is_valid(uint64_t elements, uint64_t words)
 
 /* -- Encoding -- */
 
-static uint64_t count_with_bits(const float *data, size_t n, uint32_t mask)
+/* Lists the elements that have a bit of the mask. May stop when it has listed more than `most`. */
+static size_t list_with_bits(const float *data, size_t n, uint32_t mask, size_t most,
+                             uint32_t *indices)
 {
-    uint32_t count = 0;
-    for (size_t i = 0; i < n; i++)
-        count += (word_at(data, i) & mask) != 0;
-    return count;
-}
-
-/* Has no branch, because the patches lie at random. */
-static uint64_t list_with_bits(const float *data, size_t n, uint32_t mask, uint32_t *indices)
-{
-    size_t count = 0;
-#pragma GCC unroll 8
-    for (size_t i = 0; i < n; i++) {
-        indices[count] = (uint32_t)i;
-        count += (word_at(data, i) & mask) != 0;
+    size_t count = 0, i = 0;
+    for (; i + RUN <= n && count <= most; i += RUN) {
+        uint64_t pairs[RUN / 2];
+        memcpy(pairs, data + i, sizeof pairs);
+        if (((pairs[0] | pairs[1] | pairs[2] | pairs[3]) & ((uint64_t)mask << 32 | mask)) == 0)
+            continue;
+        for (size_t k = 0; k < RUN; k++) { /* without a branch, because patches lie at random */
+            indices[count] = (uint32_t)(i + k);
+            count += (word_at(data, i + k) & mask) != 0;
+        }
     }
+    for (; i < n && count <= most; i++)
+        if ((word_at(data, i) & mask) != 0)
+            indices[count++] = (uint32_t)i;
     return count;
 }
 
@@ -62,10 +65,11 @@ static void write_upper_halves(const float *restrict data, size_t n, uint32_t *r
 uint32_t packed_encode(float *data, uint64_t elements, uint32_t *scratch)
 {
     uint32_t *indices = scratch + elements;
-    const uint64_t halves =
-        words_of_halves(elements, PATCH_WORDS * count_with_bits(data, elements, MAGNITUDE));
-    const uint64_t n_patches =
-        list_with_bits(data, elements, halves > 0 ? LOWER_HALF : MAGNITUDE, indices);
+    const size_t sparse_max = elements / SPARSE_DIVISOR;
+    size_t n_patches = list_with_bits(data, elements, MAGNITUDE, sparse_max, indices);
+    const uint64_t halves = n_patches > sparse_max ? (elements + 1) / 2 : 0;
+    if (halves > 0)
+        n_patches = list_with_bits(data, elements, LOWER_HALF, halves / PATCH_WORDS, indices);
     const uint64_t words = halves + PATCH_WORDS * n_patches;
     if (!packed_size_is_valid(elements, words))
         return 0;

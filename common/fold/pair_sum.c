@@ -63,10 +63,9 @@ static bool add_element(struct pair_sum *sum, const struct tensor *tensor, size_
                            (double)(tensor->weight > 0 ? tensor->weight : 1);
     const float rounded = (float)product;
     float carry, lost[2];
-    float high = two_sum(sum->high[i], rounded, &carry);
+    const float high = two_sum(sum->high[i], rounded, &carry);
     float low = two_sum(sum->low[i], carry, &lost[0]);
     low = two_sum(low, (float)(product - (double)rounded), &lost[1]);
-    high = two_sum(high, low, &low);
     if (!isfinite(low))
         return reject(sum, tensor, i, rejected);
     sum->high[i] = high;
@@ -77,17 +76,23 @@ static bool add_element(struct pair_sum *sum, const struct tensor *tensor, size_
 bool pair_sum_add(struct pair_sum *sum, const struct tensor *tensor, void **rejected)
 {
     *rejected = NULL;
-    sum->has_low = false;
     for (size_t i = 0; i < sum->elements;) {
         i = kernels_chosen()->add_to_pair_sum(sum, tensor, i);
-        for (const size_t end = i + WIDEST_VECTOR; i < end && i < sum->elements; i++) {
+        for (const size_t end = i + WIDEST_VECTOR; i < end && i < sum->elements; i++)
             if (!add_element(sum, tensor, i, rejected))
                 return false;
-            sum->has_low |= sum->low[i] != 0;
-        }
     }
     sum->contributions++;
     return true;
+}
+
+bool pair_sum_normalize(struct pair_sum *sum)
+{
+    const size_t whole = sum->elements - sum->elements % WIDEST_VECTOR;
+    bool has_low = kernels_chosen()->normalize_pairs(sum->high, sum->low, whole);
+    for (size_t i = whole; i < sum->elements; i++)
+        has_low |= sum->low[i] != 0;
+    return has_low;
 }
 
 void pair_sum_take_spills(struct pair_sum *sum, float *term)

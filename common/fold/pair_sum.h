@@ -1,6 +1,6 @@
 /* An exact sum of f32 or bf16 tensors that is its own terms: see "Partial sums" in fold/fold.h.
  *
- * Each element is a pair of f32: the rounded sum, and its rounding error. A tensor is added in
+ * Each element is a pair of f32: the rounded sum, and the sum of its errors. A tensor is added in
  * place, in one pass. Low bits that a pair cannot hold go to a list of spills. Elements that are not
  * finite, or would overflow, are rejected, and the caller adds them to an accumulator.
  *
@@ -14,7 +14,6 @@ struct pair_sum {
     float *high, *low; /* borrowed; they need no initial values */
     size_t elements;
     uint32_t contributions;
-    bool has_low; /* false: `low` is all zeros */
     struct spill {
         size_t index;
         float value;
@@ -35,6 +34,10 @@ bool pair_sum_is_full(const struct pair_sum *sum);
  * tensor's data with zeros for the elements that were added. The caller frees it in any case.
  * Returns false without memory; the sum is then wrong. */
 MUST_USE bool pair_sum_add(struct pair_sum *sum, const struct tensor *tensor, void **rejected);
+
+/* Moves as much as possible from `low` to `high`, so that `low` has few bits. Returns false if `low`
+ * is then all zeros. The sum must have a contribution. */
+bool pair_sum_normalize(struct pair_sum *sum);
 
 /* Moves spills to a further term. Repeat it until n_spills is 0. */
 void pair_sum_take_spills(struct pair_sum *sum, float *term);

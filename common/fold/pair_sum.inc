@@ -1,7 +1,8 @@
 /* The kernel of fold/pair_sum.h. Only kernels.inc includes this file. */
 
 enum {
-    FLOATS = 2 * LANES
+    FLOATS = 2 * LANES,
+    PREFETCHED_FLOATS = 512
 };
 
 /* Vectors of FLOATS elements. */
@@ -42,34 +43,58 @@ INLINE floats product_error(floats x, float weight, floats product)
 #endif
 }
 
+/* Returns a + b. Sets bits of *inexact if that is rounded or NaN. */
+INLINE floats checked_sum(floats a, floats b, words *inexact)
+{
+    const floats sum = a + b;
+    *inexact |= (words)(sum - a != b) | (words)(sum - b != a);
+    return sum;
+}
+
 INLINE size_t add_floats(struct kind kind, struct pair_sum *sum, const struct tensor *tensor,
                          size_t i)
 {
     const struct pair_sum to = *sum;
-    const void *data = tensor->data;
+    const char *data = tensor->data;
     const float weight = (float)tensor->weight;
-    words low_bits = {0};
     for (; i + FLOATS <= to.elements; i += FLOATS) {
         const floats x = load_floats(kind.dtype, data, i), product = kind.scaled ? x * weight : x;
-        floats high = {0}, low = {0}, carry, lost, lost_of_product = {0};
+        floats high = {0}, low = {0}, carry;
+        words inexact = {0};
+        __builtin_prefetch(data + (i + PREFETCHED_FLOATS) * dtype_bytes(kind.dtype));
+        __builtin_prefetch(to.high + i + PREFETCHED_FLOATS);
+        __builtin_prefetch(to.low + i + PREFETCHED_FLOATS);
         if (to.contributions > 0) {
             high = load_floats(DTYPE_F32, to.high, i);
             low = load_floats(DTYPE_F32, to.low, i);
         }
         high = two_sum_floats(high, product, &carry);
-        low = two_sum_floats(low, carry, &lost);
+        low = checked_sum(low, carry, &inexact);
         if (kind.scaled)
-            low = two_sum_floats(low, product_error(x, weight, product), &lost_of_product);
-        high = two_sum_floats(high, low, &low); /* `low` becomes 0 if one f32 can hold the sum */
-        const floats nan_if_not_finite = low * 0.0F;
-        if (any_bit((vu)(((words)lost | (words)lost_of_product | (words)nan_if_not_finite) << 1)))
+            low = checked_sum(low, product_error(x, weight, product), &inexact);
+        if (any_bit((vu)inexact))
             break;
         memcpy(to.high + i, &high, sizeof high);
         memcpy(to.low + i, &low, sizeof low);
-        low_bits |= (words)low;
     }
-    sum->has_low |= any_bit((vu)(low_bits << 1));
     return i;
+}
+
+static bool normalize_pairs(float *restrict high, float *restrict low, size_t n)
+{
+    words low_bits = {0};
+    for (size_t i = 0; i < n; i += FLOATS) {
+        const floats a = load_floats(DTYPE_F32, high, i), b = load_floats(DTYPE_F32, low, i);
+        floats error;
+        const floats sum = two_sum_floats(a, b, &error);
+        const words is_finite = (words)(error * 0.0F == 0.0F);
+        const words new_high = ((words)sum & is_finite) | ((words)a & ~is_finite);
+        const words new_low = ((words)error & is_finite) | ((words)b & ~is_finite);
+        memcpy(high + i, &new_high, sizeof new_high);
+        memcpy(low + i, &new_low, sizeof new_low);
+        low_bits |= new_low;
+    }
+    return any_bit((vu)(low_bits << 1));
 }
 
 static size_t add_to_pair_sum(struct pair_sum *sum, const struct tensor *tensor, size_t from)
