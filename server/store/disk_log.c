@@ -22,6 +22,10 @@ struct disk_span {
     uint64_t entries_hash;
 };
 
+enum {
+    SHORT_BYTES = 4 * DISK_BLOCK /* a batch up to this size takes one write */
+};
+
 static uint64_t whole_blocks(uint64_t bytes)
 {
     return (bytes + DISK_BLOCK - 1) / DISK_BLOCK * DISK_BLOCK;
@@ -67,12 +71,13 @@ uint64_t disk_log_batch_bytes(const void *entries, uint64_t bytes)
 
 /* -- Writing -- */
 
-int disk_log_create(struct disk_log *log, struct disk *disk, const struct state_log *copy)
+int disk_log_create(struct disk_log *log, struct disk *disk, const struct state_log *copy,
+                    bool is_lazy)
 {
     struct state_log_head head = {.end = 0}; /* another thread may change copy->head->end now */
     memcpy(&head, copy->head, offsetof(struct state_log_head, end));
     memcpy(head.version, copy->head->version, sizeof head.version);
-    *log = (struct disk_log){.end = DISK_BLOCK};
+    *log = (struct disk_log){.end = DISK_BLOCK, .is_lazy = is_lazy};
     int error = disk_create_log(disk);
     return error != 0 ? error : disk_write(disk, DISK_NEW_LOG, 0, &head, sizeof head);
 }
@@ -111,12 +116,21 @@ bool disk_log_fits(const struct disk_log *log, uint64_t bytes)
     return next_end(log, bytes) <= log->zeroed;
 }
 
-/* A short batch takes one write. Of a long one, the head is written last. */
-static int write_batch(struct disk *disk, enum disk_file file, uint64_t at, uint64_t seed,
-                       const struct disk_batch *batch, const unsigned char *entries)
+/* The empty batch that follows a batch, and shows that it has been durable. */
+static struct disk_batch confirmation_of(const struct disk_batch *batch, uint64_t seed)
 {
-    unsigned char joined[4 * DISK_BLOCK];
-    const bool is_short = disk_log_batch_bytes(entries, batch->bytes) <= sizeof joined;
+    struct disk_batch empty = {.number = batch->number + 1, .entries_hash = xxh3("", 0, 0)};
+    empty.hash = batch_hash(&empty, seed);
+    return empty;
+}
+
+/* A short batch takes one write, which can include its confirmation. Of a long one, the head is
+ * written last. */
+static int write_batch(struct disk *disk, enum disk_file file, uint64_t at, uint64_t seed,
+                       const struct disk_batch *batch, const unsigned char *entries, bool confirms)
+{
+    unsigned char joined[SHORT_BYTES + sizeof *batch];
+    const bool is_short = disk_log_batch_bytes(entries, batch->bytes) <= SHORT_BYTES;
     uint64_t joined_at = at, joined_bytes = 0;
     int error = 0;
     if (is_short) {
@@ -132,7 +146,7 @@ static int write_batch(struct disk *disk, enum disk_file file, uint64_t at, uint
         span.entries_hash = xxh3(entries + done, span.bytes, 0);
         span.hash = span_hash(&span, seed);
         done += span.bytes;
-        if (joined_bytes + sizeof span > sizeof joined) {
+        if (joined_bytes + sizeof span > SHORT_BYTES) {
             error = disk_write(disk, file, joined_at, joined, joined_bytes);
             joined_at += joined_bytes;
             joined_bytes = 0;
@@ -140,18 +154,23 @@ static int write_batch(struct disk *disk, enum disk_file file, uint64_t at, uint
         memcpy(joined + joined_bytes, &span, sizeof span);
         joined_bytes += sizeof span;
     }
+    if (confirms) {
+        const struct disk_batch empty = confirmation_of(batch, seed);
+        const uint64_t padded_bytes = whole_blocks(joined_bytes);
+        memset(joined + joined_bytes, 0, padded_bytes - joined_bytes);
+        memcpy(joined + padded_bytes, &empty, sizeof empty);
+        joined_bytes = padded_bytes + sizeof empty;
+    }
     if (error == 0)
         error = disk_write(disk, file, joined_at, joined, joined_bytes);
     return error != 0 || is_short ? error : disk_write(disk, file, at, batch, sizeof *batch);
 }
 
-/* Writes an empty batch, which shows that the last batch has been durable. Nothing depends on it
- * unless the file gets damaged, so it needs no sync, and an error does not matter. */
+/* Nothing depends on a confirmation unless the file gets damaged, so it needs no sync, and an error
+ * does not matter. */
 static void confirm_batch(const struct disk_log *log, struct disk *disk, enum disk_file file,
-                          uint64_t seed)
+                          struct disk_batch empty)
 {
-    struct disk_batch empty = {.number = log->batches + 1, .entries_hash = xxh3("", 0, 0)};
-    empty.hash = batch_hash(&empty, seed);
     if (disk_log_fits(log, sizeof empty))
         (void)!disk_write(disk, file, log->end, &empty, sizeof empty);
 }
@@ -165,15 +184,19 @@ int disk_log_append(struct disk_log *log, struct disk *disk, enum disk_file file
                                .bytes = bytes,
                                .entries_hash = xxh3(entries, bytes, 0)};
     batch.hash = batch_hash(&batch, seed);
-    int error = write_batch(disk, file, log->end, seed, &batch, entries);
+    const uint64_t batch_bytes = whole_blocks(disk_log_batch_bytes(entries, bytes));
+    const bool confirms_at_once = log->is_lazy && batch_bytes <= SHORT_BYTES &&
+                                  disk_log_fits(log, batch_bytes + sizeof batch);
+    int error = write_batch(disk, file, log->end, seed, &batch, entries, confirms_at_once);
     if (error != 0)
         return error;
     if (disk_sync(disk, file) != 0)
         return EIO; /* after a failed fsync, a retry could falsely report success */
-    log->end = next_end(log, disk_log_batch_bytes(entries, bytes));
+    log->end = next_end(log, batch_bytes);
     log->batches++;
     log->safe_blocks = blocks;
-    confirm_batch(log, disk, file, seed);
+    if (!confirms_at_once)
+        confirm_batch(log, disk, file, confirmation_of(&batch, seed));
     return 0;
 }
 
@@ -191,7 +214,7 @@ struct log_reading {
     struct state_log *copy;
     uint64_t at;      /* where the next batch begins */
     uint32_t batches; /* number of the batch before that one */
-    /* As the last valid batch has told. 0 after confirm_batch(): that is the true end. */
+    /* As the last valid batch has told. 0 after a confirmation: that is the true end. */
     uint32_t safe_blocks;
 };
 

@@ -7,7 +7,8 @@
  * An invalid batch is damaged, and not incomplete, if it has been durable:
  *   - The first batch was durable before the file got its name.
  *   - A batch was durable if a valid one follows. So an empty batch is written behind each batch
- *     after its sync. The next real batch replaces the empty one.
+ *     after its sync. The next real batch replaces the empty one. A lazy log has no sync, so one
+ *     write can have both batches: a process that is killed leaves a prefix of its write.
  *   - Each batch tells how long the file has been. The file is zeroed in advance, so one that has
  *     lost its end is shorter than its last batch says.
  *
@@ -28,10 +29,12 @@ struct disk_log {
     uint64_t zeroed;      /* length of the file; what lies behind `end` is zero */
     uint32_t batches;     /* number of batches in the file */
     uint32_t safe_blocks; /* the last sync has made the file at least so long */
+    bool is_lazy;         /* the file must survive only the end of the process: see disk_open() */
 };
 
 /* Begins a new log with the head of the copy in memory. Returns 0 or an errno. */
-MUST_USE int disk_log_create(struct disk_log *log, struct disk *disk, const struct state_log *copy);
+MUST_USE int disk_log_create(struct disk_log *log, struct disk *disk, const struct state_log *copy,
+                             bool is_lazy);
 
 /* The size of a batch with these entries, for disk_log_reserve() and disk_log_fits(). */
 uint64_t disk_log_batch_bytes(const void *entries, uint64_t bytes);

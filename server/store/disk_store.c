@@ -478,8 +478,10 @@ static void compact_if_due(struct disk_store *w)
 {
     struct error error;
     const uint64_t end = w->log.end + w->copy.head->end - w->taken;
-    const bool is_due = end > w->compact_at || (w->refused && w->can_shrink) ||
-                        (end > w->compact_early_at && disk_free_bytes(w->disk) / 4 < end);
+    if (end > w->compact_early_at && disk_free_bytes(w->disk) / 4 >= end)
+        w->compact_early_at = end + w->sizes.ahead / 8; /* saves a system call in most batches */
+    const bool is_due =
+        end > MIN(w->compact_at, w->compact_early_at) || (w->refused && w->can_shrink);
     if (!is_due || (disk_create_log(w->disk) == 0 && compact_copy(w, &w->copy, &error)))
         return;
     /* There is no descriptor, memory or space. The old log stays in use. */
@@ -567,7 +569,7 @@ static int run_batch(struct disk_task *task)
     if (task->has_bodies && disk_sync(w->disk, DISK_TENSORS) != 0)
         return EIO;
     if (task->compacts)
-        error = disk_log_create(&w->log, w->disk, &w->copy);
+        error = disk_log_create(&w->log, w->disk, &w->copy, w->store.lazy);
     if (error == 0)
         error = disk_log_reserve(&w->log, w->disk, file, batch_bytes, w->sizes.ahead);
     task->almost_full = is_full(error) && disk_log_fits(&w->log, batch_bytes);

@@ -106,6 +106,19 @@ class DefaultState(unittest.TestCase):
                 self.assertEqual(len(jobs), 0 if loses_power else 1)
             self.assertEqual(glob.glob(f"{self.home}/gradfold/state/*/boot"), [])
 
+    def test_damage_of_the_last_record_is_not_taken_for_an_interrupted_write(self):
+        first = self.make().start()
+        conn = first.connect()
+        self.addCleanup(conn.close)
+        self.assertEqual(make_job(conn, "the-last-job"), OK)
+        first.kill()
+        [path] = glob.glob(f"{self.home}/gradfold/state/*/log")
+        with open(path, "r+b") as log:
+            log.seek(log.read().rindex(b"the-last-job"))
+            log.write(b"x")
+        with self.make() as server:
+            self.assertRegex(server.log(), "Z error .*is damaged")
+
     def test_a_server_without_a_place_for_the_state_serves(self):
         with self.make("/proc") as server:
             self.assertIn("jobs end with this server", server.log())
