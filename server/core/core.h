@@ -208,7 +208,8 @@ struct worker {
     bool is_in_step;           /* the state may have changed, so it cannot be hashed or saved */
     bool is_leaving;
     uint32_t checkpoint_every;
-    unsigned loads; /* checkpoints that the worker has loaded without catching up */
+    unsigned loads;   /* checkpoints that the worker has loaded without catching up */
+    uint32_t save_ms; /* duration of this worker's last save; 0: unknown */
     uint64_t placement;
     uint32_t servers[LIMIT_SERVERS];
     size_t n_servers;

@@ -39,7 +39,8 @@ struct save_timer {
     uint64_t started_ms;
     uint64_t saved_ms;    /* when the last checkpoint was committed; 0: not by this process */
     bool has_saved;       /* a checkpoint was committed since started_ms */
-    uint32_t costs_ms[2]; /* of the last two saves, the newest first; 0: unknown */
+    uint32_t last_ms;     /* duration of the last save; 0: unknown */
+    uint64_t cost_ms;     /* that duration, without the effect of a freeze */
     uint64_t wanted_step; /* an export waits for a checkpoint of this step */
 };
 

@@ -13,6 +13,7 @@ enum {
     /* The time between checkpoints, in saves: normally, and if somebody waits for one. */
     INTERVAL_SAVES = 20,
     URGENT_INTERVAL_SAVES = 4,
+    NEW_SAVER_FACTOR = 4, /* a worker's first save counts as at most so many of the job's last */
     INTERVAL_MS_MIN = 250 /* a save of a tiny state costs more than its upload shows */
 };
 
@@ -216,22 +217,23 @@ void saves_restart_timer(struct elastic_job *elastic, uint64_t now_ms)
     elastic->timer.has_saved = false;
 }
 
+uint32_t saves_expected_ms(const struct worker *worker)
+{
+    return worker->save_ms != 0 ? worker->save_ms : worker->elastic->timer.last_ms;
+}
+
 void saves_note_claim(struct worker *worker, const struct claim_offer *claim, uint64_t now_ms)
 {
     struct save_timer *timer = &worker->elastic->timer;
     if (claim->save_ms > 0) {
-        timer->costs_ms[1] = timer->costs_ms[0];
-        timer->costs_ms[0] = claim->save_ms;
+        /* The shorter of two saves is used, so that one freeze does not postpone all checkpoints. */
+        const uint64_t before_ms =
+            worker->save_ms != 0 ? worker->save_ms : (uint64_t)timer->last_ms * NEW_SAVER_FACTOR;
+        timer->cost_ms = before_ms == 0 ? claim->save_ms : least(before_ms, claim->save_ms);
+        timer->last_ms = worker->save_ms = claim->save_ms;
     }
     if (claim->has_diverged && claim->checkpoint_every == 0)
         saves_restart_timer(worker->elastic, now_ms);
-}
-
-/* The shorter of two saves is used, so that one freeze does not postpone all checkpoints. */
-static uint64_t save_cost_ms(const struct save_timer *timer)
-{
-    return timer->costs_ms[1] == 0 ? timer->costs_ms[0]
-                                   : least(timer->costs_ms[0], timer->costs_ms[1]);
 }
 
 static bool worker_wants_checkpoint(const struct worker *worker, uint64_t now_ms)
@@ -240,13 +242,13 @@ static bool worker_wants_checkpoint(const struct worker *worker, uint64_t now_ms
     const struct save_timer *timer = &elastic->timer;
     const uint64_t age_ms = now_ms - timer->saved_ms, every = worker->checkpoint_every;
     if (is_stranded(worker))
-        return age_ms >= save_cost_ms(timer) * URGENT_INTERVAL_SAVES << least(worker->loads, 16);
+        return age_ms >= timer->cost_ms * URGENT_INTERVAL_SAVES << least(worker->loads, 16);
     if (!worker_has_position(worker))
         return false;
     if (every != 0)
         return elastic_job_steps_done(elastic) / every > elastic->checkpoints.current.step / every;
     const uint64_t doubled_ms = left_of(timer->saved_ms, timer->started_ms);
-    return age_ms >= most(least(save_cost_ms(timer) * INTERVAL_SAVES, doubled_ms), INTERVAL_MS_MIN);
+    return age_ms >= most(least(timer->cost_ms * INTERVAL_SAVES, doubled_ms), INTERVAL_MS_MIN);
 }
 
 /* For the open step. Once a worker has begun the step, it is too late for a vote. */
@@ -257,7 +259,7 @@ static bool is_checkpoint_due(const struct core *core, const struct elastic_job 
     const uint64_t step = elastic_job_steps_done(elastic);
     const bool export_waits =
         timer->wanted_step > current->step &&
-        core->now_ms - timer->saved_ms >= save_cost_ms(timer) * URGENT_INTERVAL_SAVES;
+        core->now_ms - timer->saved_ms >= timer->cost_ms * URGENT_INTERVAL_SAVES;
     bool is_due =
         !timer->has_saved || export_waits || (elastic->has_finish && step >= elastic->finish_step);
     if (current->blobs != NULL && current->step >= step)

@@ -41,5 +41,9 @@ void saves_note_list(struct elastic_job *elastic);
 
 void saves_restart_timer(struct elastic_job *elastic, uint64_t now_ms);
 
+/* The duration of the worker's last save, or else of the job's; 0: unknown. Workers can differ much:
+ * one on the coordinator's machine needs no network. */
+uint32_t saves_expected_ms(const struct worker *worker);
+
 /* Takes from a claim what the timer needs. */
 void saves_note_claim(struct worker *worker, const struct claim_offer *claim, uint64_t now_ms);

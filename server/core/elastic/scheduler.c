@@ -12,7 +12,7 @@ enum {
     UNKNOWN_US = 1000 * 1000, /* the guess for a time that no worker has measured */
     DOUBLINGS_MAX = 6,        /* limit of the exponential backoff of an assignment's timeout */
     SMALL_ASSIGNMENTS = 8,    /* a worker gets at most about so many assignments of a step */
-    LARGE_BYTES = 16 << 20,   /* pushing such a gradient costs much CPU time and memory */
+    LARGE_BYTES = 1 << 20,    /* pushing such a gradient costs milliseconds of CPU time */
     PUSHES_IN_ASSIGNMENT = 8  /* the least compute time of a shortened assignment, in push times */
 };
 #define NEVER_US (UINT64_C(1) << 62)

@@ -27,7 +27,7 @@
 struct worker_status {
     uint64_t step;
     bool is_waiting; /* a claim of the worker waits for an order */
-    bool is_idle;    /* the worker saves, loads, or waits for a checkpoint, and computes nothing */
+    bool is_idle;    /* the worker loads, ends, or waits for a checkpoint, so it gets no work */
     /* The assignments of `step` that it computes or sends. */
     struct assignment assignments[LIMIT_HELD_ASSIGNMENTS];
     unsigned n_assignments;

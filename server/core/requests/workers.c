@@ -5,6 +5,7 @@
 
 #include "core/elastic/elastic_job.h"
 #include "core/elastic/presence.h"
+#include "core/elastic/saves.h"
 #include "core/requests/reply.h"
 #include "core/rounds/memory.h"
 #include "core/rounds/partial_sums.h"
@@ -76,6 +77,11 @@ static void follow_order(struct core *core, struct worker *worker, struct decisi
         worker->loads++;
     } else if (decision.order == ORDER_HASH) {
         status->is_idle = worker->want != WANT_STEP;
+    } else if (decision.order == ORDER_SAVE && worker->want == WANT_STEP) {
+        /* After a short save, the worker can still compute its part of the step. */
+        status->is_idle = false;
+        status->quiet_ms = saves_expected_ms(worker);
+        status->ready_ms += status->quiet_ms;
     }
 }
 
@@ -214,5 +220,6 @@ void worker_join(struct core *core, struct update *update, struct elastic_job *e
     worker->elastic = elastic;
     worker->state.is_known = false;
     worker->assigned = worker->assigned_before = 0;
+    worker->save_ms = 0;
     elastic->workers[elastic->n_workers++] = &worker->status;
 }

@@ -129,13 +129,27 @@ static void a_large_gradient_is_pushed_once_even_on_a_fast_link(void **state)
     (void)state;
     for (int is_large = 0; is_large < 2; is_large++) {
         struct elastic_sim *sim = begin_four_workers(16, 50, 10);
-        sim->mean_bytes = is_large ? 16 << 20 : 1 << 20;
+        sim->mean_bytes = is_large ? 1 << 20 : 64 << 10;
         run_steps(sim, WARM_STEPS);
         const unsigned assigned = sim->n_assigned;
         run_steps(sim, SIM_STEPS);
         assert_int_equal(sim->n_assigned - assigned <= 4 * (SIM_STEPS - WARM_STEPS), is_large);
         finish(sim);
     }
+}
+
+static void a_saver_computes_its_part_of_the_step(void **state)
+{
+    (void)state;
+    struct elastic_sim *sim = &simulation;
+    sim_begin(sim, 0, 12, 1);
+    sim->mean_bytes = 1 << 20;
+    for (int i = 0; i < 2; i++)
+        sim_join(sim, i, 50, 20);
+    run_steps(sim, SIM_STEPS);
+    for (uint64_t step = WARM_STEPS; step < SIM_STEPS; step++)
+        assert_in_range(step_ms(sim, step), 6 * 50, 11 * 50);
+    finish(sim);
 }
 
 static void shares_follow_the_speed(void **state)
@@ -196,6 +210,7 @@ int main(void)
         cmocka_unit_test(faults_never_change_a_mean),
         cmocka_unit_test(healthy_workers_compute_nothing_twice),
         cmocka_unit_test(a_large_gradient_is_pushed_once_even_on_a_fast_link),
+        cmocka_unit_test(a_saver_computes_its_part_of_the_step),
         cmocka_unit_test(shares_follow_the_speed),
         cmocka_unit_test(the_work_of_a_dead_worker_is_reassigned_at_once),
         cmocka_unit_test(the_share_of_a_frozen_worker_is_taken_over),
