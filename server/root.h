@@ -67,7 +67,7 @@ struct server {
     struct list tickets; /* struct ticket.link */
     struct update update;
     struct list done_actions; /* struct action.link: their events are still to be sent */
-    unsigned storing;         /* number of sums that the store is copying */
+    unsigned storing;         /* sums that the store copies, and blobs that it reads */
     uint64_t wake_at_ms;      /* when the core needs a tick */
     bool stopping;
     unsigned threads; /* I/O threads that still run */

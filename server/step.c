@@ -6,8 +6,8 @@
  *    Actions for a connection of another loop are posted to that loop.
  * 3. Some actions lead to an event at once, such as the reply to a connection that is closed. The
  *    event must wait until all actions of the step are carried out. The action itself is queued, so
- *    that no memory is needed. The writers of a store queue the sums that they have copied in the
- *    same way.
+ *    that no memory is needed. The writers of a store queue the sums that they have copied, and
+ *    the blobs that they have read, in the same way.
  * 4. The loop releases the mutex, and runs the small folds itself. The thread pool gets the others,
  *    if it can take them. */
 #include <stdlib.h>
@@ -34,6 +34,8 @@ static struct event event_after(const struct action *action)
     switch (action->kind) {
     case ACTION_STORE:
         return (struct event){.kind = EVENT_STORED, .copy = action->copy};
+    case ACTION_FETCH:
+        return (struct event){.kind = EVENT_FETCHED, .fetch = action->fetch};
     default: /* the answer to a pull that could not be sent */
         must(action->kind == ACTION_REPLY && action->reply->pull);
         return (struct event){.kind = EVENT_SENT, .pull = action->reply->pull};
@@ -107,6 +109,11 @@ static void carry_out_action(struct io_loop *l, const struct event *event, struc
         if (disk_store_keep_sums(s->store, action->copy))
             action_done(s, action);
         break;
+    case ACTION_FETCH:
+        s->storing++;
+        list_remove(&action->link);
+        disk_store_fetch(s->store, action->fetch);
+        break;
     case ACTION_PART_TAKEN:
         logging_part_taken(s, action->part);
         break;
@@ -145,6 +152,8 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
         logging_push_event(s, event);
     if (s->store)
         write_records(s);
+    if (event->kind == EVENT_FETCHED)
+        s->storing--;
     if (event->kind == EVENT_STORED) {
         s->storing--;
         disk_store_forget_sums(s->store, sums);

@@ -1,4 +1,4 @@
-/* The threads that write to the state directory.
+/* The threads that write to the state directory. They also read the blobs that clients pull.
  *
  * 1. A writer is woken for sums, for a piece of a body, and when a reply waits for records. Other
  *    records wait for such a reply, or for a second at most. So a small round needs one write.
@@ -10,6 +10,7 @@
  *   2  the disk is full       the store keeps the records, and the writer tries again. The log and
  *                             the heartbeats of waiting clients say so
  *   2  the disk hangs         /readyz fails until the task ends
+ *   2  a read fails           the pull gets an error
  *   2  any other I/O error    the process ends at once, so that no client learns of lost records */
 #include <sched.h>
 #include <string.h>
@@ -115,9 +116,9 @@ bool writers_hang(struct server *s)
 }
 
 /* The next step of the core comes at once, in the first loop. */
-static void sums_are_ready(struct server *s, struct sums_copy *copy)
+static void finish_action(struct server *s, struct action *action)
 {
-    list_append(&s->done_actions, &copy->action.link);
+    list_append(&s->done_actions, &action->link);
     s->wake_at_ms = 0;
     uv_async_send(&s->wakeup);
 }
@@ -138,7 +139,10 @@ static void end_task(struct server *s, struct disk_task *task)
         net_notify(NULL, task->ready);
         break;
     case DISK_SUMS_READY:
-        sums_are_ready(s, task->copy);
+        finish_action(s, &task->copy->action);
+        break;
+    case DISK_FETCHED:
+        finish_action(s, &task->fetch->action);
         break;
     case DISK_FULL:
         wait_for_space(s);

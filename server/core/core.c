@@ -109,6 +109,7 @@ void peer_init(struct peer *peer)
 {
     *peer = (struct peer){0};
     list_init(&peer->pulls);
+    list_init(&peer->blob_pulls);
     list_init(&peer->reads);
     list_init(&peer->intake.link);
     list_init(&peer->intake.wait);
@@ -156,8 +157,11 @@ static void handle_event(struct core *core, const struct event *event, struct up
     case EVENT_STORED:
         folds_on_stored(core, event, update);
         break;
+    case EVENT_FETCHED:
+        pull_on_fetched(core, update, event->fetch);
+        break;
     case EVENT_SENT:
-        pull_end(core, event->pull, false);
+        pull_on_sent(core, update, event->pull);
         break;
     case EVENT_VIEW_LOST:
         core->lost_until_ms = event->now_ms + LOST_VIEW_MS;

@@ -6,6 +6,7 @@
  *   - granted staging, until EVENT_BODY_COMPLETE, EVENT_BODY_DROPPED or EVENT_PEER_LOST;
  *   - a fold task, until EVENT_FOLDED;
  *   - sums for a store, until EVENT_STORED;
+ *   - a blob that a store reads, until EVENT_FETCHED;
  *   - the pull of a successful reply, until EVENT_SENT or EVENT_VIEW_LOST. */
 #pragma once
 
@@ -62,6 +63,7 @@ enum event_kind {
     EVENT_FOLDED,        /* a fold task has ended: see event.task */
     /* The store has written event.copy, and can drop it if no record of the step names it. */
     EVENT_STORED,
+    EVENT_FETCHED,   /* the store has carried out event.fetch, or has failed to */
     EVENT_SENT,      /* the reply to event.pull is sent: nobody reads its results any more */
     EVENT_VIEW_LOST, /* pull: its client may read the segment forever; never write it again */
     /* Everything else. */
@@ -121,6 +123,7 @@ enum action_kind {
                            close this one */
     ACTION_FOLD,         /* call fold_task_run() on any thread, then send EVENT_FOLDED */
     ACTION_STORE,        /* copy sums to the store, then send EVENT_STORED */
+    ACTION_FETCH,        /* read a blob from the store, then send EVENT_FETCHED */
     ACTION_ROUND_CLOSED, /* log that a round is closed */
     ACTION_PART_TAKEN    /* log that a part was deleted, because other jobs need its memory */
 };
@@ -133,6 +136,7 @@ struct action {
         struct peer *peer; /* the peer of ACTION_GRANT and ACTION_ABANDON */
         struct fold_task *task;
         struct sums_copy *copy;
+        struct blob_fetch *fetch;
         const struct round *round;
         const struct part *part; /* the deleted part of ACTION_PART_TAKEN */
     };
@@ -151,6 +155,15 @@ struct sums_copy {
     struct stored_sums stored;
     unsigned unwritten; /* copies that are still being written */
     bool failed;        /* the store had no memory or space for a copy */
+};
+
+/* A read of a blob whose bytes are only in the store. */
+struct blob_fetch {
+    struct action action; /* ACTION_FETCH */
+    struct stored_body stored;
+    unsigned char *data; /* a block of the pool, which the store fills */
+    uint64_t bytes;
+    int error; /* set by the store: 0 or an errno. EBADMSG: the bytes have the wrong hash */
 };
 
 /* -- A connection, as the core sees it -- */
@@ -229,7 +242,7 @@ struct worker {
     uint32_t assigned_before; /* micro-batches assigned to the worker in the previous step */
 };
 
-/* Keeps the blobs of a checkpoint in memory while a connection loads them. */
+/* Keeps the blobs of a checkpoint while a connection loads them. */
 struct blob_pin {
     struct checkpoints *from; /* NULL: nothing is pinned */
     struct list link;
@@ -249,6 +262,8 @@ struct peer {
     bool reads_only;         /* the client's token does not allow pushes */
     struct list pulls;       /* struct pull.peer_link: the pulls that wait */
     unsigned n_pulls;
+    struct list
+        blob_pulls;    /* struct pull.link: pulls of blobs from the store, until they are sent */
     struct list reads; /* struct waiting_read.peer_link */
     unsigned n_reads;
     uint64_t n_pull_nodes;     /* number of nodes in all waiting pulls */
@@ -296,6 +311,7 @@ struct event {
         const struct save_offer *save;
         struct fold_task *task;
         struct sums_copy *copy;
+        struct blob_fetch *fetch;
         struct pull *pull;
     };
 };

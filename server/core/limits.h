@@ -140,6 +140,7 @@ enum {
 #define LIMIT_OUTGOING_BYTES (UINT64_C(64) << 10) /* unsent replies; above it no request is read */
 enum {
     LIMIT_WAITING_PULLS = 1024,
+    LIMIT_FETCHED_BLOBS = 4, /* blobs from the store that are being read or sent */
     LIMIT_WAITING_READS = 64,
     LIMIT_WAITING_PULL_NODES = 1 << 20, /* most nodes in all waiting pulls together */
     /* A connection is a worker of at most this many jobs, the last ones that it used. */

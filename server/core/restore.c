@@ -245,12 +245,11 @@ static enum code restore_blob(struct core *core, const struct record *record, st
     struct push *push = push_new(&like, 1, bytes);
     if (push == NULL)
         return no_memory(error);
-    const char *why = checkpoints_restore_blob(&part->elastic->checkpoints, record->round, push);
+    const char *why = checkpoints_restore_blob(core, record, push);
     if (why != NULL) {
         push_end(core, push);
         return contradiction(error, why);
     }
-    push_restore_staging(core, push, record->push.body);
     return CODE_OK;
 }
 

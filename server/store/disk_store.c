@@ -15,7 +15,8 @@
  *    core can let the sums of a round replace its bodies: see core/record.h. The sums are written
  *    first, and then their record. The space of bodies is used again when the record that ends them
  *    is durable. Residuals are kept until the next round is closed, and the blobs of checkpoints
- *    until a record of their elastic job does not keep them.
+ *    until a record of their elastic job does not keep them. The core has no copy of these blobs,
+ *    so tasks read them for each pull.
  * 6. If the log has grown, its copy is compacted, and written to a new file that
  *    replaces the old one.
  *
@@ -108,6 +109,8 @@ struct disk_store {
     struct list queue;             /* bodies with a piece to write */
     struct list parts[PART_LISTS]; /* bodies of accepted pushes, in this order */
     struct list over;              /* bodies whose space is free after a batch */
+    struct list fetches;           /* struct action.link: blobs to read */
+    bool has_just_fetched;         /* reads and writes of bodies take turns */
 
     /* Batches. A running task uses the log. */
     struct disk_log log;
@@ -502,14 +505,24 @@ static bool has_batch(const struct disk_store *w)
     return has_upkeep(w) || (!w->writing && w->copy.head->end != w->taken);
 }
 
+static bool has_body_task(const struct disk_store *w)
+{
+    return !list_empty(&w->queue) || !list_empty(&w->fetches);
+}
+
+void disk_store_fetch(struct store *store, struct blob_fetch *fetch)
+{
+    list_append(&on_disk(store)->fetches, &fetch->action.link);
+}
+
 bool disk_store_has_urgent_task(struct store *store)
 {
-    return has_upkeep(on_disk(store)) || !list_empty(&on_disk(store)->queue);
+    return has_upkeep(on_disk(store)) || has_body_task(on_disk(store));
 }
 
 bool disk_store_has_task(struct store *store)
 {
-    return has_batch(on_disk(store)) || !list_empty(&on_disk(store)->queue);
+    return has_batch(on_disk(store)) || has_body_task(on_disk(store));
 }
 
 static bool take_batch(struct disk_store *w, struct disk_task *task)
@@ -534,8 +547,16 @@ bool disk_store_take_task(struct store *store, struct disk_task *task)
     struct disk_store *w = on_disk(store);
     struct list *first = list_first(&w->queue);
     /* On a full disk, a body finds out that it must be refused. */
-    if ((!w->full || first == NULL) && take_batch(w, task))
+    if ((!w->full || !has_body_task(w)) && take_batch(w, task))
         return true;
+    struct list *fetch = list_first(&w->fetches);
+    w->has_just_fetched = fetch != NULL && (first == NULL || !w->has_just_fetched);
+    if (w->has_just_fetched) {
+        list_remove(fetch);
+        *task =
+            (struct disk_task){.store = w, .fetch = list_entry(fetch, struct action, link)->fetch};
+        return true;
+    }
     if (first == NULL)
         return false;
     struct disk_body *body = list_entry(first, struct disk_body, list);
@@ -583,10 +604,33 @@ static int run_batch(struct disk_task *task)
     return error;
 }
 
+/* Reads a body to a block of the pool. Returns 0 or an errno, which is EBADMSG for a wrong hash. */
+static int read_range(const struct disk_store *w, struct stored_body stored, uint64_t length,
+                      unsigned char *data)
+{
+    uint64_t hash = 0;
+    _Alignas(DISK_BLOCK) unsigned char aligned[SMALL_BYTES_MAX];
+    const bool is_small = length < w->sizes.body_min;
+    const int error = disk_read(w->disk, DISK_TENSORS, stored.offset, is_small ? aligned : data,
+                                roundup(length, w->sizes.block));
+    if (error != 0)
+        return error;
+    if (is_small)
+        memcpy(data, aligned, length);
+    for (uint64_t at = 0; at < length; at += w->sizes.piece)
+        hash += xxh3(data + at, MIN(length - at, w->sizes.piece), at / w->sizes.piece);
+    return hash == stored.hash ? 0 : EBADMSG;
+}
+
 void disk_task_run(struct disk_task *task)
 {
     const struct disk_store *w = task->store;
     uint64_t block = w->sizes.block;
+    struct blob_fetch *fetch = task->fetch;
+    if (fetch != NULL) {
+        fetch->error = read_range(w, fetch->stored, fetch->bytes, fetch->data);
+        return;
+    }
     if (task->body == NULL) {
         task->error = run_batch(task);
         return;
@@ -629,6 +673,8 @@ enum disk_news disk_store_end_task(struct store *store, struct disk_task *task)
 {
     struct disk_store *w = on_disk(store);
     struct disk_body *body = task->body;
+    if (task->fetch != NULL)
+        return DISK_FETCHED;
     if (body == NULL)
         return end_batch(w, task);
     if (task->error != 0 && !is_full(task->error))
@@ -656,19 +702,8 @@ enum disk_news disk_store_end_task(struct store *store, struct disk_task *task)
 static const char *read_body(struct disk_store *w, const struct disk_body *body,
                              unsigned char *data)
 {
-    uint64_t hash = 0;
-    _Alignas(DISK_BLOCK) unsigned char aligned[SMALL_BYTES_MAX];
-    int error = disk_read(w->disk, DISK_TENSORS, body->stored.offset,
-                          body->is_small ? aligned : data, body->bytes);
-    if (error != 0)
-        return strerror(error);
-    if (body->is_small)
-        memcpy(data, aligned, body->length);
-    for (uint64_t at = 0; at < body->length; at += w->sizes.piece) {
-        uint64_t left = body->length - at;
-        hash += xxh3(data + at, left < w->sizes.piece ? left : w->sizes.piece, at / w->sizes.piece);
-    }
-    return hash == body->stored.hash ? NULL : "its hash is wrong";
+    const int error = read_range(w, body->stored, body->length, data);
+    return error == 0 ? NULL : error == EBADMSG ? "its hash is wrong" : strerror(error);
 }
 
 static bool claim_range(struct disk_store *w, struct disk_body *body)
@@ -878,6 +913,7 @@ struct store *disk_store_new(const struct disk_store_sizes *sizes)
     list_init(&w->bodies);
     list_init(&w->queue);
     list_init(&w->over);
+    list_init(&w->fetches);
     for (size_t i = 0; i < PART_LISTS; i++)
         list_init(&w->parts[i]);
     w->next = &w->bodies;

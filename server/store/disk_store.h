@@ -60,10 +60,14 @@ bool disk_store_keep_sums(struct store *store, struct sums_copy *copy);
 /* The records of the step with EVENT_STORED are written. Frees a copy that they do not name. */
 void disk_store_forget_sums(struct store *store, struct stored_sums stored);
 
+/* Begins ACTION_FETCH, whose link must be free. disk_store_end_task() tells when it is done. */
+void disk_store_fetch(struct store *store, struct blob_fetch *fetch);
+
 /* Work for any thread. */
 struct disk_task {
     struct disk_store *store;
-    struct disk_body *body; /* NULL: a batch of records */
+    struct blob_fetch *fetch; /* NULL: the task writes */
+    struct disk_body *body;   /* NULL: a batch of records */
     const void *data;
     uint64_t bytes;
     uint64_t number;  /* number of the batch, or of the piece in its body */
@@ -83,6 +87,7 @@ enum disk_news {
     DISK_MOVED,      /* record_progress.safe has moved */
     DISK_BODY_READY, /* call disk_store_keep_body() again */
     DISK_SUMS_READY, /* send EVENT_STORED */
+    DISK_FETCHED,    /* send EVENT_FETCHED */
     DISK_FULL,       /* the records will be written when there is space; try again a little later */
     DISK_BROKEN,     /* task.error: the process must end, and must not send anything before */
 };

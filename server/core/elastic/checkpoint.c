@@ -8,11 +8,16 @@
 #include "core/rounds/admission.h"
 #include "core/rounds/memory.h"
 #include "core/rounds/pushes.h"
+#include "core/rounds/recording.h"
 #include "core/state.h"
 
 enum {
     BLOB_OWN_BYTES = 1024, /* the structures of a blob, and its records in a store's memory */
-    SPARE_BLOBS = 2        /* room for blobs that arrive twice, or that a pull still reads */
+    SPARE_BLOBS = 2,       /* room for blobs that arrive twice, or that a pull still reads */
+    MOVING_BLOBS = 2 * LIMIT_FETCHED_BLOBS, /* room for blobs on their way to or from the disk */
+    /* Bytes on the disk for each reserved byte. So --memory and quotas also limit the disk. */
+    DISK_PER_MEMORY = 64,
+    PINNED_CHECKPOINTS = 2 /* pins keep replaced blobs of at most so many times a checkpoint */
 };
 
 static const char no_memory[] = "memory is exhausted";
@@ -90,12 +95,33 @@ static void table_sort(struct checkpoints *all)
         qsort(all->table, all->n_table, sizeof *all->table, compare_name_pointers);
 }
 
-void blob_store(struct checkpoints *all, struct blob *blob, struct push *push)
+void blob_store(struct core *core, struct blob *blob, struct push *push,
+                const struct stored_body *stored)
 {
+    struct checkpoints *all = &push->part->elastic->checkpoints;
+    if (blob->push != NULL) /* the damaged copy */
+        push_end(core, blob->push);
     blob->push = push;
+    blob->is_missing = blob->is_damaged = false;
     blob->serial = ++all->last_serial;
+    list_remove(&blob->link);
     list_append(&all->stored, &blob->link);
     all->n_missing--;
+    if (stored == NULL || push->body_bytes <= PUSH_INLINE_BYTES)
+        return;
+    blob->stored = *stored;
+    push->part->has_blobs_on_disk = true;
+    push_free_body(core, push);
+}
+
+bool blob_is_in_memory(const struct blob *blob)
+{
+    return !blob->push->without_body;
+}
+
+bool blob_is_dropped(const struct blob *blob)
+{
+    return list_empty(&blob->link);
 }
 
 void blob_unref(struct core *core, struct blob *blob)
@@ -107,17 +133,38 @@ void blob_unref(struct core *core, struct blob *blob)
     free(blob);
 }
 
-/* Marks the blobs of the checkpoint. Returns the staging of those that were not marked before. */
-static uint64_t mark_blobs(const struct checkpoint *checkpoint)
+/* Bytes that blobs need. */
+struct blob_space {
+    uint64_t memory;
+    uint64_t disk;
+};
+
+/* A store may keep a small blob in its log, and then the blob stays in memory. */
+static void add_blob_space(struct blob_space *space, const struct blob *blob, bool has_store)
 {
-    uint64_t bytes = 0;
+    space->memory += sizeof(struct push) + sizeof(struct term);
+    if (has_store && blob->name.bytes >= RECORD_TENSOR_BYTES)
+        space->disk += blob->name.bytes;
+    else
+        space->memory += blob->name.bytes;
+}
+
+static void mark_blobs(const struct checkpoint *checkpoint)
+{
+    for (size_t i = 0; i < checkpoint->n_blobs; i++)
+        checkpoint->blobs[i]->is_marked = true;
+}
+
+/* Marks the blobs of the checkpoint. Returns the space of those that were not marked before. */
+static struct blob_space measure_blobs(const struct checkpoint *checkpoint, bool has_store)
+{
+    struct blob_space space = {0};
     for (size_t i = 0; i < checkpoint->n_blobs; i++) {
-        struct blob *blob = checkpoint->blobs[i];
-        if (!blob->is_marked)
-            bytes += blob->name.bytes + sizeof(struct push) + sizeof(struct term);
-        blob->is_marked = true;
+        if (!checkpoint->blobs[i]->is_marked)
+            add_blob_space(&space, checkpoint->blobs[i], has_store);
+        checkpoint->blobs[i]->is_marked = true;
     }
-    return bytes;
+    return space;
 }
 
 /* Drops the blobs that no checkpoint and no pin lists, and leaves no blob marked. */
@@ -134,6 +181,7 @@ static void drop_unlisted(struct core *core, struct checkpoints *all)
             blob->is_marked = false;
             all->table[n++] = blob;
         } else {
+            all->has_dropped_blobs |= blob->push != NULL;
             list_remove(&blob->link);
             blob_unref(core, blob);
         }
@@ -229,37 +277,43 @@ static bool resolve_blobs(struct checkpoints *all, const struct save_offer *offe
     return has_memory;
 }
 
-/* Sets `missing` to the first index of each missing blob. Returns the bytes of these blobs. */
-static uint64_t list_missing(const struct checkpoint *listed, uint32_t *missing, size_t *n_missing)
+/* Sets `missing` to the first index of each missing blob. Returns the space of these blobs. */
+static struct blob_space list_missing(const struct checkpoint *listed, bool has_store,
+                                      uint32_t *missing, size_t *n_missing)
 {
-    uint64_t bytes = 0;
+    struct blob_space space = {0};
     for (size_t i = 0; i < listed->n_blobs; i++) {
         struct blob *blob = listed->blobs[i];
-        if (blob->push != NULL || blob->is_marked)
+        if ((blob->push != NULL && !blob->is_damaged) || blob->is_marked)
             continue;
         blob->is_marked = true;
         missing[(*n_missing)++] = (uint32_t)i;
-        bytes += blob->name.bytes;
+        add_blob_space(&space, blob, has_store);
     }
     for (size_t i = 0; i < *n_missing; i++)
         listed->blobs[missing[i]]->is_marked = false;
-    return bytes;
+    return space;
 }
 
 /* The next checkpoint will need about as many new bytes as this one. Reserving them now makes a
  * state that is too large fail in the first steps, when little work is lost. */
 static struct reservation reservation_for_list(const struct part *part,
-                                               const struct checkpoint *listed,
-                                               uint64_t missing_bytes)
+                                               const struct checkpoint *listed, bool has_store,
+                                               struct blob_space missing)
 {
     const struct checkpoints *all = &part->elastic->checkpoints;
     struct reservation reservation = part->reservation;
     uint64_t largest = 0;
     for (size_t i = 0; i < listed->n_blobs; i++)
         largest = most(largest, listed->blobs[i]->name.bytes);
-    const uint64_t new_bytes = mark_blobs(listed), old_bytes = mark_blobs(&all->current);
-    const uint64_t other_bytes = all->current.blobs == NULL ? 0 : most(old_bytes, missing_bytes);
-    const uint64_t needed = new_bytes + other_bytes;
+    struct blob_space space = measure_blobs(listed, has_store);
+    if (all->current.blobs != NULL) {
+        const struct blob_space old = measure_blobs(&all->current, has_store);
+        space.memory += most(old.memory, missing.memory);
+        space.disk += most(old.disk, missing.disk);
+    }
+    const uint64_t moving = least(space.disk, MOVING_BLOBS * largest);
+    const uint64_t needed = space.memory + most(moving, space.disk / DISK_PER_MEMORY);
     if (needed + largest > reservation.staging) /* the spare room takes small changes */
         reservation.staging = needed + SPARE_BLOBS * largest + needed / 64;
     reservation.keys = most(reservation.keys, 2 * listed->n_blobs * BLOB_OWN_BYTES);
@@ -274,12 +328,13 @@ enum code checkpoints_list(struct core *core, const struct save_offer *offer, st
     struct checkpoint listed = {.step = offer->step, .hash = offer->hash};
     uint32_t *missing = malloc(offer->n_blobs * sizeof *missing);
     size_t n_missing = 0;
-    uint64_t missing_bytes = 0;
+    const bool has_store = is_recorded(core, reply->part);
     enum code code;
     if (checkpoint_allocate(&listed, offer->n_blobs) && missing != NULL &&
         resolve_blobs(all, offer, &listed)) {
-        missing_bytes = list_missing(&listed, missing, &n_missing);
-        const struct reservation needed = reservation_for_list(reply->part, &listed, missing_bytes);
+        const struct blob_space space = list_missing(&listed, has_store, missing, &n_missing);
+        const struct reservation needed =
+            reservation_for_list(reply->part, &listed, has_store, space);
         code = admission_grow(core, reply->part, &needed, reply);
     } else {
         code = error_set(&reply->error, CODE_RESOURCE_EXHAUSTED, no_memory);
@@ -290,10 +345,30 @@ enum code checkpoints_list(struct core *core, const struct save_offer *offer, st
         all->pending = listed;
         all->missing = missing;
         all->n_missing = n_missing;
+        for (size_t i = 0; i < all->n_table; i++)
+            all->table[i]->is_missing = false;
+        for (size_t i = 0; i < n_missing; i++)
+            listed.blobs[missing[i]]->is_missing = true;
         keep_record_room(core, all, checkpoints_record_room(all, listed.n_blobs));
     }
     drop_unlisted(core, all);
     return code;
+}
+
+/* There must be no pending checkpoint. Blobs in memory are limited by their reservation. */
+static bool pins_keep_too_much(const struct checkpoints *all)
+{
+    uint64_t current = 0, replaced = 0;
+    mark_blobs(&all->current);
+    for (size_t i = 0; i < all->n_table; i++) {
+        struct blob *blob = all->table[i];
+        if (blob->is_marked)
+            current += blob->name.bytes;
+        else if (!blob_is_in_memory(blob))
+            replaced += blob->name.bytes;
+        blob->is_marked = false;
+    }
+    return replaced > PINNED_CHECKPOINTS * current;
 }
 
 void checkpoints_commit(struct core *core, struct checkpoints *all)
@@ -302,6 +377,8 @@ void checkpoints_commit(struct core *core, struct checkpoints *all)
     all->current = all->pending;
     all->pending = (struct checkpoint){.blobs = NULL};
     drop_unlisted(core, all);
+    while (!list_empty(&all->blob_pins) && pins_keep_too_much(all))
+        blob_pin_end(core, list_entry(all->blob_pins.next, struct blob_pin, link));
     keep_record_room(core, all, 0);
 }
 
@@ -318,6 +395,7 @@ void checkpoints_describe(struct checkpoints *all, struct elastic_change *change
     change->n_blobs = current->n_blobs;
     change->kept = all->kept;
     change->n_kept = 0;
+    all->has_dropped_blobs = false;
     list_each (link, &all->stored)
         all->kept[change->n_kept++] = list_entry(link, struct blob, link)->serial;
 }
@@ -361,8 +439,11 @@ bool blob_pins_end_all(struct core *core, struct checkpoints *all)
 
 /* -- Restoring: until its end, the table is ascending by serial -- */
 
-const char *checkpoints_restore_blob(struct checkpoints *all, uint64_t serial, struct push *push)
+const char *checkpoints_restore_blob(struct core *core, const struct record *record,
+                                     struct push *push)
 {
+    struct checkpoints *all = &push->part->elastic->checkpoints;
+    const uint64_t serial = record->round;
     if (serial <= all->last_serial || serial == UINT64_MAX)
         return "the blobs of a checkpoint are out of order";
     struct blob *blob = table_reserve(all, 1) ? table_append(all, push_blob_name(push)) : NULL;
@@ -370,7 +451,8 @@ const char *checkpoints_restore_blob(struct checkpoints *all, uint64_t serial, s
         return no_memory;
     all->last_serial = serial - 1;
     all->n_missing = 1;
-    blob_store(all, blob, push);
+    push_restore_staging(core, push, record->push.body);
+    blob_store(core, blob, push, record->push.stored);
     return NULL;
 }
 

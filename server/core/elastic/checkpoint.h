@@ -3,7 +3,8 @@
  *
  * 1. A worker lists the blobs of a new checkpoint, which is then *pending*. The part reserves
  *    memory for the blobs that it lacks, and the answer names those.
- * 2. Pushes bring the missing blobs, in any order and from any worker.
+ * 2. Pushes bring the missing blobs, in any order and from any worker. A blob that the store
+ *    has written to its file leaves the memory, and each pull reads it from there.
  * 3. core/elastic/saves.h commits the whole checkpoint, in one record. Blobs that it does not
  *    list are dropped.
  * 4. A connection that loads a checkpoint *pins* its blobs. Without that, a slow reader
@@ -12,7 +13,9 @@
  * What can go wrong:
  *   2  the worker is lost     a different worker lists its own state, and sends what is missing
  *   2  the server restarts    the list is gone, but the blobs stay until the next one
- *   4  memory is short        all pins are released, and their readers begin again */
+ *   4  memory is short        all pins are released, and their readers begin again
+ *   4  pins keep too much     the same for the oldest pins
+ *   4  a blob cannot be read  the pull fails, and the next list with that blob asks for it again */
 #pragma once
 
 #include "core/core.h"
@@ -20,14 +23,17 @@
 
 struct blob {
     struct blob_name name;
-    struct push *push;  /* has the bytes as its body; NULL: the blob is missing */
-    uint64_t serial;    /* names a stored blob in records */
-    struct list link;   /* checkpoints.stored */
-    unsigned refs;      /* references from the table and from pulls */
-    unsigned blob_pins; /* number of pins, which keep the blob in the table */
-    bool is_marked;     /* for one walk over the blobs */
-    uint64_t words;     /* the shape of `node` */
-    struct node node;   /* describes the blob in the answer to a pull */
+    struct push *push;         /* NULL: the blob has not arrived */
+    struct stored_body stored; /* where the store has the bytes, if `push` has no body */
+    bool is_missing;           /* the pending checkpoint waits for the blob */
+    bool is_damaged;           /* the store could not read the bytes */
+    uint64_t serial;           /* names a stored blob in records */
+    struct list link;          /* checkpoints.stored */
+    unsigned refs;             /* references from the table and from pulls */
+    unsigned blob_pins;        /* number of pins, which keep the blob in the table */
+    bool is_marked;            /* for one walk over the blobs */
+    uint64_t words;            /* the shape of `node` */
+    struct node node;          /* describes the blob in the answer to a pull */
 };
 
 struct checkpoint {
@@ -53,6 +59,7 @@ struct checkpoints {
     struct list stored;    /* struct blob.link: blobs that have their bytes, ascending by serial */
     struct list blob_pins; /* struct blob_pin.link */
     uint64_t last_serial;
+    bool has_dropped_blobs;     /* since the last record, so the store still keeps them */
     uint64_t kept_record_bytes; /* room in the store for the record of the commit */
     uint64_t spec_bytes;        /* what that record needs for elastic_change.spec */
 };
@@ -94,8 +101,14 @@ bool blob_pins_end_all(struct core *core, struct checkpoints *all);
 /* NULL: no checkpoint lists the blob. */
 struct blob *blob_find(const struct checkpoints *all, struct blob_name name);
 
-/* Step 2: the blob takes over the push with its bytes. */
-void blob_store(struct checkpoints *all, struct blob *blob, struct push *push);
+/* Step 2: the blob takes over the push with its bytes. stored: the store's copy, which replaces the
+ * body of the push; NULL: there is none. */
+void blob_store(struct core *core, struct blob *blob, struct push *push,
+                const struct stored_body *stored);
+
+/* Both are for a blob that has arrived. A dropped blob is kept only by pulls. */
+bool blob_is_in_memory(const struct blob *blob);
+bool blob_is_dropped(const struct blob *blob);
 
 void blob_unref(struct core *core, struct blob *blob); /* NULL is allowed */
 
@@ -105,7 +118,8 @@ struct blob_name push_blob_name(const struct push *push);
 /* -- Restoring -- */
 
 /* Takes over the push of a RECORD_BLOB. Returns a reason if it cannot, and else NULL. */
-const char *checkpoints_restore_blob(struct checkpoints *all, uint64_t serial, struct push *push);
+const char *checkpoints_restore_blob(struct core *core, const struct record *record,
+                                     struct push *push);
 
 /* Restores the checkpoint of a RECORD_ELASTIC_JOB. Returns a reason if it cannot, and else NULL. */
 const char *checkpoints_restore(struct checkpoints *all, const struct elastic_change *change);

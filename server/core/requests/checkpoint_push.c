@@ -1,6 +1,7 @@
 /* The pushes that bring the blobs of a checkpoint: see core/elastic/checkpoint.h.
  *
- * Such a push gets its staging like any other, and stays there as long as its blob does. */
+ * Such a push gets its staging like any other, and keeps it until a store has the body in its
+ * file, or else as long as its blob stays. */
 #include "core/requests/checkpoint_push.h"
 
 #include <inttypes.h>
@@ -34,7 +35,7 @@ enum code blob_push_check(const struct push_offer *offer, struct push *probe, bo
     const struct blob *blob = blob_find(&probe->part->elastic->checkpoints, offer->blob);
     if (blob == NULL)
         return refuse_unlisted(error);
-    *is_stored = blob->push != NULL;
+    *is_stored = !blob->is_missing;
     probe->n_terms = 1;
     probe->digest = (struct request_digest){.contributions = {offer->blob.hash, offer->blob.check},
                                             .body_bytes = offer->blob.bytes,
@@ -59,7 +60,7 @@ static void commit_blob(struct core *core, struct peer *peer, struct blob *blob,
     struct elastic_job *elastic = push->part->elastic;
     sources_free(push->sources);
     push->sources = NULL;
-    blob_store(&elastic->checkpoints, blob, push);
+    blob_store(core, blob, push, peer->intake.stored);
     record_add(core, push->part, &peer->intake.record,
                (struct record){.kind = RECORD_BLOB,
                                .round = blob->serial,
@@ -79,7 +80,7 @@ void blob_push_complete(struct core *core, struct update *update, struct peer *p
     struct push *push = peer->intake.push;
     struct blob *blob = blob_find(&push->part->elastic->checkpoints, push_blob_name(push));
     struct reply *reply = reply_to_push(peer, push);
-    const bool is_stored = blob != NULL && blob->push != NULL;
+    const bool is_stored = blob != NULL && !blob->is_missing;
     const bool counts =
         !is_stored && check_blob_body(core, &peer->intake, blob, &reply->error) == CODE_OK;
     intake_take(core, peer);

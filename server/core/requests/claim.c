@@ -463,6 +463,8 @@ void claim_save(struct core *core, const struct event *event, struct reply *repl
     else if (elastic != NULL && record_check_room(core, elastic->part, &reply->error) == CODE_OK &&
              checkpoints_list(core, offer, reply) == CODE_OK) {
         saves_note_list(elastic);
+        if (elastic->checkpoints.has_dropped_blobs) /* frees their space for the new ones */
+            elastic_job_record(core, elastic);
         elastic_job_wake(core, elastic);
     }
     if (elastic != NULL && elastic->save.saver == worker) {
@@ -484,5 +486,7 @@ const struct part *claim_room_needed(const struct core *core, const struct event
         return NULL;
     *bytes = RECORD_OWN_BYTES +
              checkpoints_record_room(&elastic->checkpoints, is_save ? event->save->n_blobs : 0);
+    if (is_save) /* the list can have a record before that of its commit */
+        *bytes += checkpoints_record_room(&elastic->checkpoints, 0);
     return elastic->part;
 }

@@ -147,8 +147,7 @@ void remove_peer(struct core *core, struct peer *peer, uint64_t now_ms)
     kv_forget_reads(core, peer);
     worker_disconnect(core, &peer->worker);
     blob_pin_end(core, &peer->blob_pin);
-    list_each (link, &peer->pulls)
-        pull_end(core, list_entry(link, struct pull, peer_link), false);
+    pull_forget_peer(core, peer);
 }
 
 void remove_all_requests(struct core *core, struct update *update)

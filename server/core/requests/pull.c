@@ -1,13 +1,16 @@
 #include "core/requests/pull.h"
 
+#include <errno.h>
 #include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 
 #include "base/must.h"
 #include "core/elastic/checkpoint.h"
 #include "core/elastic/elastic_job.h"
 #include "core/requests/reply.h"
+#include "core/rounds/admission.h"
 #include "core/rounds/jobs.h"
 #include "core/rounds/results.h"
 #include "core/rounds/round.h"
@@ -32,7 +35,7 @@ void pull_gradient(const struct pull *pull, size_t i, struct gradient *gradient)
     *gradient = (struct gradient){.node = node, .id = id};
     if (pull->blob != NULL) {
         gradient->contributions = gradient->weight = 1;
-        gradient->data = pull->blob->push->body;
+        gradient->data = pull->fetch.data != NULL ? pull->fetch.data : pull->blob->push->body;
     }
     if (results == NULL || results->nodes[id].contributions == 0)
         return;
@@ -80,6 +83,16 @@ static uint64_t count_numbers(const struct pull *pull)
     return n;
 }
 
+static void pull_start_waiting(struct core *core, struct pull *pull)
+{
+    struct peer *peer = pull->reply.peer;
+    list_append(&peer->pulls, &pull->peer_link);
+    peer->n_pulls++;
+    peer->n_pull_nodes += pull->n_nodes;
+    pull->part->job->waiting_numbers += pull->numbers;
+    core->stats.pulls_waiting++;
+}
+
 /* Does nothing for a pull that does not wait. */
 static void pull_stop_waiting(struct core *core, struct pull *pull)
 {
@@ -103,6 +116,10 @@ void pull_end(struct core *core, struct pull *pull, bool view_lost)
         results_end_view(core, pull->results, view_lost);
     results_unref(core, pull->results);
     blob_unref(core, pull->blob);
+    if (pull->fetch.data != NULL) {
+        pool_give(&core->memory.pool, pull->fetch.data, pull->fetch.bytes);
+        memory_end_use(&core->memory, pull->part, USE_STAGING, pull->fetch.bytes);
+    }
     part_unref(pull->part);
     free(pull);
 }
@@ -269,21 +286,13 @@ static void wait_for_round(struct core *core, const struct event *event, struct 
     uint64_t wait_ms = event->ask->wait_ms < LIMIT_TIME_MS ? event->ask->wait_ms : LIMIT_TIME_MS;
     pull->round = round;
     list_append(&round->pulls, &pull->link);
-    list_append(&event->peer->pulls, &pull->peer_link);
-    event->peer->n_pulls++;
-    event->peer->n_pull_nodes += pull->n_nodes;
-    pull->part->job->waiting_numbers += pull->numbers;
-    core->stats.pulls_waiting++;
+    pull_start_waiting(core, pull);
     heap_insert(&core->pull_deadlines, &pull->deadline, event->now_ms + wait_ms);
 }
 
-static enum code check_wait(const struct event *event, struct pull *pull, const struct round *round,
-                            struct error *error)
+static enum code check_peer_limits(const struct event *event, const struct pull *pull,
+                                   struct error *error)
 {
-    if (event->ask->wait_ms == 0)
-        return error_set(error, CODE_DEADLINE_EXCEEDED,
-                         "cannot pull round %" PRIu64 ": it is not closed, and wait_ms is 0",
-                         round->number);
     if (event->peer->n_pulls >= LIMIT_WAITING_PULLS)
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "cannot wait for a pull: %d pulls of this connection already wait",
@@ -293,6 +302,18 @@ static enum code check_wait(const struct event *event, struct pull *pull, const 
             error, CODE_RESOURCE_EXHAUSTED,
             "cannot wait for a pull of %zu nodes: %d may wait on a connection, %" PRIu64 " do",
             pull->n_nodes, LIMIT_WAITING_PULL_NODES, event->peer->n_pull_nodes);
+    return CODE_OK;
+}
+
+static enum code check_wait(const struct event *event, struct pull *pull, const struct round *round,
+                            struct error *error)
+{
+    if (event->ask->wait_ms == 0)
+        return error_set(error, CODE_DEADLINE_EXCEEDED,
+                         "cannot pull round %" PRIu64 ": it is not closed, and wait_ms is 0",
+                         round->number);
+    if (check_peer_limits(event, pull, error) != CODE_OK)
+        return error->code;
     pull->numbers = count_numbers(pull);
     if (pull->part->job->waiting_numbers + pull->numbers > LIMIT_WAITING_NUMBERS)
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
@@ -301,7 +322,109 @@ static enum code check_wait(const struct event *event, struct pull *pull, const 
     return CODE_OK;
 }
 
-/* Answers at once. A blob is small, so it is always sent whole. */
+static enum code refuse_dropped_blob(struct error *error)
+{
+    return error_set(error, CODE_STALE_ROUND, "cannot pull a blob: no checkpoint has it");
+}
+
+/* The bytes use the staging of their part until they are sent. */
+static enum code begin_fetch(struct core *core, struct update *update, struct pull *pull)
+{
+    struct error *error = &pull->reply.error;
+    struct part *part = pull->part;
+    const uint64_t bytes = pull->blob->name.bytes;
+    if (core->stopping)
+        return error_set(error, CODE_UNAVAILABLE, "the server is stopping");
+    if (blob_is_dropped(pull->blob))
+        return refuse_dropped_blob(error);
+    struct reservation reservation = part->reservation;
+    reservation.staging = most(reservation.staging, part->staged_bytes + bytes);
+    if (admission_grow(core, part, &reservation, &pull->reply) != CODE_OK) {
+        error_prefix(error, "cannot pull a blob: ");
+        return error->code = CODE_UNAVAILABLE; /* other transfers will free the memory */
+    }
+    memory_use(&core->memory, part, USE_STAGING, bytes);
+    pull->fetch = (struct blob_fetch){.action = {.kind = ACTION_FETCH, .fetch = &pull->fetch},
+                                      .stored = pull->blob->stored,
+                                      .data = memory_take_block(&core->memory, bytes),
+                                      .bytes = bytes};
+    if (pull->fetch.data == NULL) {
+        memory_end_use(&core->memory, part, USE_STAGING, bytes);
+        return error_set(error, CODE_RESOURCE_EXHAUSTED, "cannot pull: memory is exhausted");
+    }
+    list_append(&update->actions, &pull->fetch.action.link);
+    return CODE_OK;
+}
+
+/* The limit is for each connection, so that a frozen reader delays no other. A connection gets more
+ * than one blob at a time only while that leaves reserved memory for other connections. */
+static void fetch_next_blobs(struct core *core, struct update *update, struct peer *peer)
+{
+    unsigned n = 0;
+    list_each (link, &peer->blob_pulls) {
+        struct pull *pull = list_entry(link, struct pull, link);
+        const uint64_t with_spare = (uint64_t)pull->blob->name.bytes * (1 + LIMIT_FETCHED_BLOBS);
+        if (pull->fetch.data != NULL)
+            n++;
+        else if (blob_is_in_memory(pull->blob)) /* a damaged blob was uploaded again */
+            answer_pull(core, update, pull);
+        else if (n == LIMIT_FETCHED_BLOBS ||
+                 (n > 0 && !memory_fits_reservation(pull->part, USE_STAGING, with_spare)))
+            return;
+        else if (begin_fetch(core, update, pull) == CODE_OK)
+            n++;
+        else
+            refuse_pull(core, update, pull);
+    }
+}
+
+void pull_on_fetched(struct core *core, struct update *update, struct blob_fetch *fetch)
+{
+    struct pull *pull = list_entry(fetch, struct pull, fetch);
+    struct peer *peer = pull->reply.peer;
+    if (peer == NULL) {
+        pull_end(core, pull, false);
+        return;
+    }
+    if (blob_is_dropped(pull->blob)) { /* its range of the file may have other contents now */
+        refuse_dropped_blob(&pull->reply.error);
+    } else if (fetch->error != 0) {
+        pull->blob->is_damaged = true;
+        error_set(&pull->reply.error, CODE_CHECKSUM_MISMATCH,
+                  "cannot pull a blob: the checkpoint is damaged on the server's disk: %s",
+                  fetch->error == EBADMSG ? "its hash is wrong" : strerror(fetch->error));
+    } else {
+        answer_pull(core, update, pull);
+        list_append(peer->blob_pulls.next, &pull->link); /* in front of the pulls that wait */
+        return;
+    }
+    refuse_pull(core, update, pull);
+    fetch_next_blobs(core, update, peer);
+}
+
+void pull_on_sent(struct core *core, struct update *update, struct pull *pull)
+{
+    struct peer *reader = pull->fetch.data != NULL ? pull->reply.peer : NULL;
+    pull_end(core, pull, false);
+    if (reader != NULL)
+        fetch_next_blobs(core, update, reader);
+}
+
+void pull_forget_peer(struct core *core, struct peer *peer)
+{
+    list_each (link, &peer->blob_pulls) {
+        struct pull *pull = list_entry(link, struct pull, link);
+        if (pull->fetch.data == NULL)
+            continue;
+        pull_stop_waiting(core, pull);
+        list_remove(link);
+        pull->reply.peer = NULL;
+    }
+    list_each (link, &peer->pulls)
+        pull_end(core, list_entry(link, struct pull, peer_link), false);
+}
+
+/* A blob is small, so it is always sent whole. */
 static void pull_blob(struct core *core, const struct event *event, struct update *update)
 {
     struct reply *reply = reply_to(update, event);
@@ -309,7 +432,7 @@ static void pull_blob(struct core *core, const struct event *event, struct updat
     struct blob *blob = elastic ? blob_find(&elastic->checkpoints, event->ask->blob) : NULL;
     struct pull *pull = NULL;
     if (elastic != NULL && (blob == NULL || blob->push == NULL))
-        error_set(&reply->error, CODE_STALE_ROUND, "cannot pull a blob: no checkpoint has it");
+        refuse_dropped_blob(&reply->error);
     else if (elastic != NULL && (pull = pull_create(reply->part, &(struct pull_offer){0})) == NULL)
         error_set(&reply->error, CODE_RESOURCE_EXHAUSTED, "cannot pull: memory is exhausted");
     if (pull == NULL) {
@@ -322,7 +445,15 @@ static void pull_blob(struct core *core, const struct event *event, struct updat
     pull->as_list = event->ask->as_list;
     pull->state = ROUND_CLOSED;
     pull->reply = *reply;
-    answer_pull(core, update, pull);
+    if (blob_is_in_memory(blob)) {
+        answer_pull(core, update, pull);
+    } else if (check_peer_limits(event, pull, &pull->reply.error) != CODE_OK) {
+        refuse_pull(core, update, pull);
+    } else {
+        pull_start_waiting(core, pull);
+        list_append(&event->peer->blob_pulls, &pull->link);
+        fetch_next_blobs(core, update, event->peer);
+    }
 }
 
 void pull_ask(struct core *core, const struct event *event, struct update *update)

@@ -6,7 +6,7 @@
 #include "memory/segment.h"
 
 struct pull {
-    struct list link;          /* entry in round.pulls while waiting, then in core.ready_pulls */
+    struct list link;          /* entry in round.pulls, core.ready_pulls or peer.blob_pulls */
     struct list peer_link;     /* entry in peer.pulls while waiting */
     struct heap_node deadline; /* entry in core.pull_deadlines while waiting */
     struct part *part;         /* the pull holds a reference to its part */
@@ -20,9 +20,10 @@ struct pull {
     bool view;              /* the client can map a segment; once answered: it has a view */
     bool as_list;           /* the client reads a TensorList: a copy of pull_offer.as_list */
     size_t n_nodes;
-    size_t ready;     /* number of leading nodes that have a final sum */
-    uint64_t skip;    /* bytes at the beginning of the sums that are not sent */
-    uint64_t numbers; /* nodes and dimensions that a waiting pull adds to its job */
+    size_t ready;            /* number of leading nodes that have a final sum */
+    uint64_t skip;           /* bytes at the beginning of the sums that are not sent */
+    uint64_t numbers;        /* nodes and dimensions that a waiting pull adds to its job */
+    struct blob_fetch fetch; /* data NULL: no read of a blob has begun */
     struct action action;
     struct reply reply;
     uint32_t nodes[]; /* the nodes that the pull asks for, unless `all` is set */
@@ -65,6 +66,12 @@ void pull_refuse_all(struct core *core, struct update *update, struct round *rou
 
 /* Refuses the pulls that have waited for their whole wait_ms. */
 void pull_expire(struct core *core, struct update *update, uint64_t now_ms);
+
+void pull_on_fetched(struct core *core, struct update *update, struct blob_fetch *fetch);
+void pull_on_sent(struct core *core, struct update *update, struct pull *pull);
+
+/* Ends the waiting pulls of a lost peer. One whose blob is being read ends with EVENT_FETCHED. */
+void pull_forget_peer(struct core *core, struct peer *peer);
 
 /* Frees a waiting or answered pull. view_lost: the client may read the segment forever. */
 void pull_end(struct core *core, struct pull *pull, bool view_lost);

@@ -184,6 +184,8 @@ struct reservation admission_used_reservation(const struct part *part)
         .accumulators = is_at_rest ? 0 : part->reservation.accumulators,
         .keys = part->reservation.keys,
         .values = part->reservation.values};
+    if (part->has_blobs_on_disk)
+        reservation.staging = part->reservation.staging;
     for (const struct round *r = open; is_at_rest && r != NULL; r = round_before(r))
         reservation.sums +=
             (r->results ? r->results->bytes : 0) + (r->residuals ? r->residuals->bytes : 0);

@@ -109,11 +109,12 @@ struct part {
     struct reservation needs;       /* the reservation with which the part begins */
     struct reservation reservation; /* what the part has reserved */
     uint64_t list_bytes;            /* size of the nodes and rounds, without tensors and keys */
-    uint64_t reserved_bytes;    /* reservation_bytes() of `reservation`; 0: the part is in no job */
-    uint64_t sums_bytes;        /* sums and residuals that exist and are not pinned */
-    uint64_t staged_bytes;      /* staging that pushes use */
-    uint64_t arriving_bytes;    /* staging of the pushes whose bodies are arriving */
-    struct budget accumulators; /* limits early folds to reservation.accumulators */
+    uint64_t reserved_bytes; /* reservation_bytes() of `reservation`; 0: the part is in no job */
+    uint64_t sums_bytes;     /* sums and residuals that exist and are not pinned */
+    uint64_t staged_bytes;   /* staging that pushes use */
+    bool has_blobs_on_disk;  /* pulls need the reserved staging, also while the job is inactive */
+    uint64_t arriving_bytes; /* staging of the pushes whose bodies are arriving */
+    struct budget accumulators;       /* limits early folds to reservation.accumulators */
     struct record reservation_record; /* RECORD_RESERVATION */
     uint64_t reservation_step;        /* core.steps when reservation_record was last listed */
 

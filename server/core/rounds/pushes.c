@@ -62,6 +62,14 @@ bool push_take_staging(struct core *core, struct push *push)
     return push->body != NULL;
 }
 
+void push_free_body(struct core *core, struct push *push)
+{
+    pool_give(&core->memory.pool, push->body, push->body_bytes);
+    memory_end_use(&core->memory, push->part, USE_STAGING, push->body_bytes);
+    push->body = NULL;
+    push->without_body = true;
+}
+
 void push_end(struct core *core, struct push *push)
 {
     if (push->in_place != NULL && push->in_place->state == IN_PLACE_FOLDING) {

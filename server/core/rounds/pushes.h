@@ -36,7 +36,7 @@ struct push {
     uint64_t body_bytes;
     uint64_t own_bytes;          /* size of this structure, the terms and a small body */
     bool granted;                /* the push has staging, which is included in part.staged_bytes */
-    bool without_body;           /* the push was folded in place and has no staging */
+    bool without_body;           /* the body was folded in place, or is only in the store */
     struct kept_scalar *scalars; /* scalars of the offer, until the push is added; NULL: none */
     uint32_t n_scalars;
     uint32_t place; /* index of the worker in the round's traces, once the push is added */
@@ -77,6 +77,9 @@ bool push_take_staging(struct core *core, struct push *push);
 
 /* Counts the push in the staging. Takes over a large body, and copies a small one. */
 void push_restore_staging(struct core *core, struct push *push, unsigned char *body);
+
+/* Frees the staging of a body of more than PUSH_INLINE_BYTES. */
+void push_free_body(struct core *core, struct push *push);
 
 /* Frees the push and its staging; an in-place fold that reads its tensors delays that. */
 void push_end(struct core *core, struct push *push);

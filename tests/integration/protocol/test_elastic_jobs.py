@@ -4,13 +4,14 @@
 import math
 import os
 import random
+import shutil
 import struct
 
 import test_disk
 import test_tokens
 import wire
 from case import ServerCase, push_message, tensor
-from server import wait_until
+from server import Server, wait_until
 from shared import SharedCase, lying
 from wire import F32, F64, I32, OK, new
 from xxhash import xxh3_64_intdigest
@@ -33,7 +34,9 @@ def means_spec(job, **changes):
 
 
 def blob_of(data):
-    return new("Blob", hash=xxh3_64_intdigest(data), check=1, bytes=len(data))
+    starts = enumerate(range(0, len(data), PIECE_BYTES))
+    hashes = (xxh3_64_intdigest(data[at : at + PIECE_BYTES], seed) for seed, at in starts)
+    return new("Blob", hash=sum(hashes) % 2**64, check=1, bytes=len(data))
 
 
 def assignment(first, microbatches):
@@ -625,6 +628,92 @@ class Restarts(test_disk.Disk, PlacementCase):
         """The second server reads the log that the first one has renewed."""
         self.restart()
         self.restart()
+
+
+class BlobsOnDisk(test_disk.Disk, ElasticCase):
+    BLOB_BYTES = 256 << 10
+
+    @classmethod
+    def make_server(cls):
+        path = os.path.join(cls.folder.name, "state")
+        return Server("--state-dir", path, "--memory", "64M").start()
+
+    def setUp(self):
+        """Each test begins with an empty file."""
+        self.server.stop()
+        shutil.rmtree(os.path.join(self.folder.name, "state"))
+        type(self).server = self.make_server()
+        self.tensors = os.path.join(self.folder.name, "state", "tensors")
+        super().setUp()
+
+    def new_state(self, blobs):
+        return [os.urandom(self.BLOB_BYTES) for _ in range(blobs)]
+
+    def send_pulls(self, conn, state):
+        return [conn.send("pull", job=self.job, blob=blob_of(data)) for data in state]
+
+    def test_a_checkpoint_can_be_larger_than_the_memory(self):
+        state = self.new_state(300)
+        self.save(0, state)
+        self.expect_growth_below(self.server.memory_bytes(), 32 << 20)
+        self.restart()
+        frozen = self.connect()
+        self.send_pulls(frozen, state)
+        for request, data in zip(self.send_pulls(self.conn, state), state):
+            self.assertTrue(self.expect(self.conn.wait(request), OK).body == data)
+        self.expect_growth_below(self.server.memory_bytes(), 32 << 20)
+
+    def test_the_memory_limits_the_disk(self):
+        self.claim(0, wire.WANT_RESULT, state_hash=1)
+        blobs = [new("Blob", hash=i, bytes=1 << 20) for i in range(64 * 64)]
+        self.expect(self.conn.call("save", job=self.job, blobs=blobs), wire.RESOURCE_EXHAUSTED)
+
+    def test_abandoned_uploads_do_not_fill_the_disk(self):
+        for _ in range(20):
+            state = self.new_state(2)
+            self.list_blobs(0, state)
+            self.push_blob(state[0])
+        self.assertLessEqual(os.path.getsize(self.tensors), 2 * self.BLOB_BYTES)
+
+    def test_a_damaged_blob_is_refused_and_uploaded_again(self):
+        state = self.new_state(2)
+        self.save(0, state)
+        with open(self.tensors, "r+b") as file:
+            file.seek(file.read().index(state[1]) + 999)
+            file.write(bytes([state[1][999] ^ 1]))
+        reply = self.pull(self.job, code=wire.CHECKSUM_MISMATCH, blob=blob_of(state[1]))
+        self.assertIn("damaged on the server's disk", reply.message)
+        self.run_step(0)
+        self.assertEqual(self.save(1, state), [1])
+        self.assertTrue(self.load()[1] == state)
+        self.restart()
+        self.assertTrue(self.load()[1] == state)
+
+    def test_readers_keep_at_most_two_replaced_checkpoints(self):
+        states = [self.new_state(1) for _ in range(4)]
+        for step, state in enumerate(states):
+            self.save(step, state)
+            self.expect(self.connect().call("load", job=self.job), OK)
+            self.run_step(step)
+        self.pull(self.job, code=wire.STALE_ROUND, blob=blob_of(states[0][0]))
+        for (data,) in states[1:]:
+            self.assertTrue(self.pull(self.job, blob=blob_of(data)).body == data)
+
+    def test_waiting_pulls_end_with_their_connection_or_job(self):
+        state = self.new_state(1)
+        self.save(0, state)
+        for _ in range(20):
+            lost = self.connect()
+            lost.wait(self.send_pulls(lost, 20 * state)[0])
+            lost.close()
+        slow = self.connect()
+        requests = self.send_pulls(slow, 500 * state)
+        wait_until(lambda: self.metric("pulls_waiting") > 200, "pulls that wait")
+        self.expect(self.conn.call("delete_job", job=self.job), OK)
+        replies = [slow.wait(request) for request in requests]
+        self.assertIn(wire.STALE_ROUND, {reply.code for reply in replies})
+        self.assertTrue(all(reply.body == state[0] for reply in replies if reply.code == OK))
+        self.until_metric("pulls_waiting", 0)
 
 
 class Rights(test_tokens.TokenCase):
