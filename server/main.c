@@ -16,6 +16,7 @@
 #include <fenv.h>
 #include <glob.h>
 #include <limits.h>
+#include <malloc.h>
 #include <signal.h>
 #include <stddef.h>
 #include <stdio.h>
@@ -379,6 +380,9 @@ int main(int argc, char **argv)
     static struct server_options options;
     char error[COMMAND_LINE_ERROR_MAX];
     struct machine machine;
+    /* Any I/O thread can allocate the accumulators of a round. With an arena for each thread, each
+     * arena would keep the memory of a whole set of them. */
+    mallopt(M_ARENA_MAX, 1);
     machine_detect(&machine);
     switch (options_read(argc, argv, &machine, &options, error)) {
     case OPTIONS_HELP:

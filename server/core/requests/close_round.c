@@ -83,6 +83,16 @@ static uint64_t first_retained(const struct round *closed)
                 least(part->first_mean, closed->number));
 }
 
+void rounds_retire_means(struct core *core, struct part *part, uint64_t first_mean)
+{
+    if (first_mean <= part->first_mean || first_mean > round_open(part)->number)
+        return;
+    part->first_mean = first_mean;
+    const struct round *closed = round_newest_closed(part);
+    if (closed != NULL)
+        retire_old_rounds(core, part, first_retained(closed));
+}
+
 /* The residuals of a round that closes take the place of those of the round before. */
 static void replace_residuals(struct core *core, struct round *round)
 {

@@ -11,6 +11,10 @@ void folds_start_due(struct core *core, struct update *update, uint64_t now_ms);
  * that nor anything in progress can free staging of the part. */
 bool folds_start_early(struct core *core, struct update *update, struct part *part);
 
+/* No worker needs the means before first_mean. They are retired at once, except for the newest one,
+ * so that the mean of the open step can use their memory. */
+void rounds_retire_means(struct core *core, struct part *part, uint64_t first_mean);
+
 void folds_on_folded(struct core *core, const struct event *event, struct update *update);
 void folds_on_stored(struct core *core, const struct event *event, struct update *update);
 

@@ -16,6 +16,7 @@
 #include <xxhash.h>
 
 #include "core/requests/checkpoint_push.h"
+#include "core/requests/close_round.h"
 #include "core/requests/in_place.h"
 #include "core/requests/interrupted.h"
 #include "core/requests/push_check.h"
@@ -320,8 +321,7 @@ static enum code make_probe(struct core *core, const struct event *event, struct
     push_choose_round(probe);
     if (offer->has_partial_sum && partial_sum_check(probe, error) != CODE_OK)
         return error->code;
-    if (offer->first_mean > part->first_mean && offer->first_mean <= round_open(part)->number)
-        probe->part->first_mean = offer->first_mean;
+    rounds_retire_means(core, probe->part, offer->first_mean);
     return check_weight(part, offer->weight, error);
 }
 

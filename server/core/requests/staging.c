@@ -30,7 +30,9 @@
 
 enum {
     BACKLOG_MODELS = 8, /* a fold adds so many tensors in one pass; more would only cost memory */
-    BACKLOG_MODELS_ELASTIC = 1 /* the workers have added most of the micro-batches already */
+    /* An elastic job stages half a model: its workers have added most micro-batches already, and
+     * the pool keeps a backlog of blocks for each size of push. */
+    ELASTIC_BACKLOGS_PER_MODEL = 2
 };
 
 /* A repeated push is only compared. An empty one may be the final push that lets others continue.
@@ -79,8 +81,10 @@ static bool can_repay(const struct part *part, uint64_t cost)
 bool staging_has_backlog(const struct core *core, const struct part *part)
 {
     const struct round *open = round_open(part);
-    const uint64_t models = part_takes_partial_sums(part) ? BACKLOG_MODELS_ELASTIC : BACKLOG_MODELS;
-    const uint64_t backlog_bytes = most(models * part->grads_bytes, core->config.backlog_bytes_min);
+    const uint64_t usual_bytes = part_takes_partial_sums(part)
+                                     ? part->grads_bytes / ELASTIC_BACKLOGS_PER_MODEL
+                                     : BACKLOG_MODELS * part->grads_bytes;
+    const uint64_t backlog_bytes = most(usual_bytes, core->config.backlog_bytes_min);
     /* Bodies that arrive count for at most half, so that slow senders keep nobody waiting. */
     return part->reservation.accumulators > 0 && !open->stuck &&
            open->staged_bytes + least(part->arriving_bytes, backlog_bytes / 2) >= backlog_bytes;

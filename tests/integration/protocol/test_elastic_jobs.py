@@ -185,6 +185,14 @@ class Steps(ElasticCase):
         self.assertEqual((done.order, done.means), (wire.DONE, 1))
         self.assertEqual(self.pull_closed(self.job)[1], [[0.5], [0.125], [3]])
 
+    def test_unneeded_means_are_retired_before_the_next_one_needs_memory(self):
+        self.run_step(0)
+        self.run_step(1)
+        self.pull(self.job, round=0)
+        self.push_chunk(2, 0, 1, 0, first_mean=1)
+        self.assertIn("retired", self.pull(self.job, round=0, code=wire.NOT_FOUND).message)
+        self.pull(self.job, round=1)
+
     def test_each_microbatch_counts_once(self):
         self.save(0)
         self.push_chunk(0, 1, 2, 0)
