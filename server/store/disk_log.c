@@ -143,7 +143,8 @@ static int write_batch(struct disk *disk, enum disk_file file, uint64_t at, uint
     }
     for (uint64_t done = 0; done < batch->bytes && error == 0;) {
         struct disk_span span = span_at(entries + done, entries + batch->bytes);
-        span.entries_hash = xxh3(entries + done, span.bytes, 0);
+        span.entries_hash =
+            span.bytes == batch->bytes ? batch->entries_hash : xxh3(entries + done, span.bytes, 0);
         span.hash = span_hash(&span, seed);
         done += span.bytes;
         if (joined_bytes + sizeof span > SHORT_BYTES) {
