@@ -220,6 +220,7 @@ struct worker {
     struct state_report state; /* at `position`; stays known during that step */
     bool is_in_step;           /* the state may have changed, so it cannot be hashed or saved */
     bool is_leaving;
+    uint64_t leaving_since_ms;
     uint32_t checkpoint_every;
     unsigned loads;   /* checkpoints that the worker has loaded without catching up */
     uint32_t save_ms; /* duration of this worker's last save; 0: unknown */

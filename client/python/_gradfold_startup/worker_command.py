@@ -27,6 +27,9 @@ CHECKPOINT_EVERY = "GRADFOLD_WORKER_CHECKPOINT_EVERY"
 _JOB = "GRADFOLD_JOB"
 # The first words of the programs with which pools of processes start their children
 _POOL_PROGRAMS = ("from multiprocess", "joblib.externals.loky")
+_signalled: set[int] = (
+    set()
+)  # processes that have got SIGTERM, maybe in an earlier loop's last step
 
 
 class Report(enum.Enum):
@@ -91,17 +94,18 @@ def leaving_at_sigterm(leave: Callable[[], None], has_left: Callable[[], bool]) 
     if DIRECTORY not in os.environ or threading.current_thread() is not threading.main_thread():
         yield
         return
-    pid, is_signalled = os.getpid(), False
+    pid = os.getpid()
 
     def handle(*_: object) -> None:
-        nonlocal is_signalled
         if os.getpid() != pid:  # a forked child has inherited the handler
             os._exit(128 + signal.SIGTERM)
-        is_signalled = True
+        _signalled.add(pid)
         leave()
 
     before = signal.signal(signal.SIGTERM, handle)
     _create(f"loop.{pid}")
+    if pid in _signalled:
+        leave()
     try:
         yield
     finally:
@@ -109,7 +113,7 @@ def leaving_at_sigterm(leave: Callable[[], None], has_left: Callable[[], bool]) 
             os.unlink(os.path.join(os.environ[DIRECTORY], f"{os.environ[NUMBER]}.loop.{pid}"))
         with contextlib.suppress(ValueError):  # the garbage collector may run on any thread
             signal.signal(signal.SIGTERM, before or signal.SIG_DFL)
-    if is_signalled and has_left():
+    if pid in _signalled and has_left():
         raise SystemExit(128 + signal.SIGTERM)
 
 

@@ -8,6 +8,7 @@
 enum {
     VOTERS_MIN = 3, /* of two workers that differ, neither is known to be right */
     VOTE_MS = 5000,
+    SUCCESSOR_WAIT_MS = 2000, /* then a worker that leaves saves its state */
     /* For a result, which no later checkpoint repairs, and for a state with new NaNs. */
     LONG_VOTE_MS = 60000,
     /* The time between checkpoints, in saves: normally, and if somebody waits for one. */
@@ -141,7 +142,8 @@ static bool is_commit_due(const struct elastic_job *elastic)
     for (size_t i = 0; i < elastic->n_workers; i++)
         if (is_at_order(worker_at(elastic, i)) && wants_commit(worker_at(elastic, i)))
             return true;
-    const bool is_urgent = !elastic->timer.has_saved || elastic->has_finish;
+    const bool is_urgent = !elastic->timer.has_saved || elastic->has_finish ||
+                           elastic->timer.wanted_step > elastic->checkpoints.current.step;
     return save->position.step < elastic_job_steps_done(elastic) ||
            (is_urgent && save->winner.non_finite <= elastic->checkpoints.current.non_finite);
 }
@@ -344,19 +346,30 @@ static enum order direct_to_step(struct core *core, struct worker *worker)
     return ORDER_START;
 }
 
+enum successor {
+    SUCCESSOR_NONE,
+    SUCCESSOR_EXPECTED, /* a worker has not reported the end of its step, so it may be frozen */
+    SUCCESSOR_CONFIRMED
+};
+
 /* Will a different worker carry this worker's steps on? Of several that leave, the most recent ones
  * save. */
-static bool has_successor(const struct core *core, const struct worker *worker)
+static enum successor find_successor(const struct core *core, const struct worker *worker)
 {
     const struct elastic_job *elastic = worker->elastic;
+    enum successor best = SUCCESSOR_NONE;
     for (size_t i = 0; i < elastic->n_workers; i++) {
         const struct worker *other = worker_at(elastic, i);
-        if (worker_has_position(other) && worker_is_responsive(other, core->now_ms) &&
-            placement_continues(elastic, other->position) &&
-            other->position.step + other->is_in_step >= worker->position.step + other->is_leaving)
-            return true;
+        if (!worker_has_position(other) || !worker_is_responsive(other, core->now_ms) ||
+            !placement_continues(elastic, other->position))
+            continue;
+        if (other->position.step >= worker->position.step + other->is_leaving)
+            return SUCCESSOR_CONFIRMED;
+        if (other->is_in_step && other->position.step + 1 == worker->position.step &&
+            core->now_ms < worker->leaving_since_ms + SUCCESSOR_WAIT_MS)
+            best = SUCCESSOR_EXPECTED;
     }
-    return false;
+    return best;
 }
 
 static enum order direct_to_result(struct core *core, struct worker *worker)
@@ -369,9 +382,13 @@ static enum order direct_to_result(struct core *core, struct worker *worker)
         return ORDER_DONE;
     if (is_at_order(worker))
         return take_part_in_order(worker);
-    if (worker->is_leaving &&
-        (current->step >= worker->position.step || has_successor(core, worker)))
-        return ORDER_DONE;
+    if (worker->is_leaving) {
+        const enum successor successor = find_successor(core, worker);
+        if (current->step >= worker->position.step || successor == SUCCESSOR_CONFIRMED)
+            return ORDER_DONE;
+        if (successor == SUCCESSOR_EXPECTED)
+            return ORDER_CONTINUE;
+    }
     if (current->blobs != NULL && current->step == worker->position.step)
         return compare_with_checkpoint(core, worker, ORDER_DONE);
     if (elastic_job_has_ended(elastic))

@@ -315,6 +315,8 @@ static void update_position(struct core *core, struct worker *worker,
     worker->want = (enum want)claim->want;
     worker->position = (struct state_position){claim->step, claim->lineage};
     worker->placement = claim->placement;
+    if (!worker->is_leaving)
+        worker->leaving_since_ms = core->now_ms;
     worker->is_leaving = claim->is_leaving;
     worker->checkpoint_every = claim->checkpoint_every;
     worker->is_in_step = is_for_scheduler(claim->want) || claim->want == WANT_RESUME;

@@ -9,6 +9,7 @@
 #include "base/must.h"
 #include "core/elastic/checkpoint.h"
 #include "core/elastic/elastic_job.h"
+#include "core/elastic/saves.h"
 #include "core/requests/reply.h"
 #include "core/rounds/admission.h"
 #include "core/rounds/jobs.h"
@@ -390,8 +391,10 @@ void pull_on_fetched(struct core *core, struct update *update, struct blob_fetch
         refuse_dropped_blob(&pull->reply.error);
     } else if (fetch->error != 0) {
         pull->blob->is_damaged = true;
+        saves_restart_timer(pull->blob->push->part->elastic, core->now_ms);
         error_set(&pull->reply.error, CODE_CHECKSUM_MISMATCH,
-                  "cannot pull a blob: the checkpoint is damaged on the server's disk: %s",
+                  "cannot pull a blob: the checkpoint is damaged on the server's disk: %s. If a "
+                  "worker runs, it replaces the checkpoint after its step. Then try again",
                   fetch->error == EBADMSG ? "its hash is wrong" : strerror(fetch->error));
     } else {
         answer_pull(core, update, pull);

@@ -2,6 +2,7 @@
 
 import concurrent.futures
 import itertools
+import signal
 import threading
 import time
 
@@ -11,6 +12,7 @@ from server import SCALE, wait_until
 from test_elastic import Worker, bits, expected, gradient, update
 
 import gradfold
+from _gradfold_startup import worker_command
 
 NEVER = 10**6  # as checkpoint_every, and as a number of steps
 
@@ -36,16 +38,35 @@ def test_the_last_worker_that_leaves_loses_no_step(tmp_path, caplog):
     assert "WARNING" not in caplog.text
 
 
-def test_of_workers_that_leave_in_turn_only_the_last_saves(client, name):
-    first, second = (
+@pytest.mark.parametrize("steps_of_other, saved", [(8, 1), (7, 7)])
+def test_a_worker_that_leaves_saves_unless_another_has_begun_the_next_step(
+    client, name, steps_of_other, saved
+):
+    first, other = (
         Worker(client, name, checkpoint_every=NEVER, check_determinism=False) for _ in range(2)
     )
-    rest = second.each_step(NEVER)
-    list(itertools.islice(rest, 7))
+    rest = other.each_step(NEVER)
+    list(itertools.islice(rest, steps_of_other))
     leave_after(first, 7)
-    assert saved_step(client, name) == 1
-    second.loop.leave()
-    assert not list(rest) and saved_step(client, name) == 7
+    assert saved_step(client, name) == saved
+
+
+def test_a_sigterm_in_the_last_step_of_an_epoch_ends_the_next(client, name, monkeypatch, tmp_path):
+    monkeypatch.setenv(worker_command.DIRECTORY, str(tmp_path))
+    monkeypatch.setenv(worker_command.NUMBER, "0")
+    monkeypatch.setattr(worker_command, "_signalled", set())
+    worker = Worker(client, name)
+    for step in worker.each_step(6):
+        if step == 5:
+            signal.raise_signal(signal.SIGTERM)
+    with pytest.raises(SystemExit, match="143"):
+        worker.run(12)
+
+
+def test_an_export_without_a_worker_names_the_missing_steps(client, name, capfd):
+    Worker(client, name, checkpoint_every=NEVER).run(20, leave_after=6)
+    assert gradfold.read_checkpoint(client, name).step == 1
+    assert "has done 7 steps, but no worker answers" in capfd.readouterr().err
 
 
 def test_workers_that_leave_together_lose_no_step(client, name):
