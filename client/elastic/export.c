@@ -140,12 +140,12 @@ static bool read_newest(struct loop_job *job, bool allow_older, struct loaded_ch
     if (!to->head.exists)
         return fail_without_checkpoint(job);
     log_if_copies_differ(job, &to->head);
-    if (!allow_older && !to->head.is_finish && to->steps_done > to->head.position.step &&
+    if (!allow_older && !to->head.is_finish && source->report.steps_done > to->head.position.step &&
         source->report.workers == 0)
         loop_log(job, true,
                  "job '%s' has done %" PRIu64 " steps, but no worker answers that could save them. "
                  "The checkpoint is of step %" PRIu64,
-                 job->name, to->steps_done, to->head.position.step);
+                 job->name, source->report.steps_done, to->head.position.step);
     return allow_older || check_is_newest(job, &to->head);
 }
 

@@ -27,9 +27,8 @@ CHECKPOINT_EVERY = "GRADFOLD_WORKER_CHECKPOINT_EVERY"
 _JOB = "GRADFOLD_JOB"
 # The first words of the programs with which pools of processes start their children
 _POOL_PROGRAMS = ("from multiprocess", "joblib.externals.loky")
-_signalled: set[int] = (
-    set()
-)  # processes that have got SIGTERM, maybe in an earlier loop's last step
+# Processes that have got SIGTERM, maybe in the last step of an earlier loop
+_signalled: set[int] = set()
 
 
 class Report(enum.Enum):

@@ -63,7 +63,8 @@ def test_a_sigterm_in_the_last_step_of_an_epoch_ends_the_next(client, name, monk
         worker.run(12)
 
 
-def test_an_export_without_a_worker_names_the_missing_steps(client, name, capfd):
+def test_an_export_without_a_worker_names_the_missing_steps(client, name, capfd, monkeypatch):
+    monkeypatch.setenv("GRADFOLD_MEAN_CACHE_MIB", "0")
     Worker(client, name, checkpoint_every=NEVER).run(20, leave_after=6)
     assert gradfold.read_checkpoint(client, name).step == 1
     assert "has done 7 steps, but no worker answers" in capfd.readouterr().err
