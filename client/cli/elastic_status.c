@@ -3,7 +3,7 @@
 #include <string.h>
 
 enum {
-    UNRESPONSIVE_MS = 10000 /* a worker is shown as unresponsive after this time */
+    EVENTS_SHOWN = 5
 };
 
 bool is_elastic_job(const json_t *job)
@@ -17,6 +17,14 @@ static struct short_text member_count(const json_t *object, const char *key)
     if (!json_is_integer(json_object_get(object, key)))
         return text_printf("-");
     return text_count((uint64_t)member_integer(object, key));
+}
+
+static struct short_text member_us(const json_t *object, const char *key)
+{
+    const long long us = member_integer(object, key);
+    if (us == 0)
+        return text_printf("-");
+    return us < 1000 ? text_printf("%lld us", us) : text_ms((uint64_t)us / 1000);
 }
 
 static struct short_text progress_text(const json_t *job)
@@ -41,7 +49,41 @@ static struct short_text state_text(const json_t *job)
         return text_printf("no workers for %s", member_ms(job, "state_ms").text);
     if (strcmp(state, "waiting") == 0)
         return text_printf("no progress for %s", member_ms(job, "state_ms").text);
+    if (json_object_get(job, "remaining_ms") != NULL)
+        return text_printf("%s, %s left", state, member_ms(job, "remaining_ms").text);
     return text_printf("%s", state);
+}
+
+/* Prints nothing unless `text` is a string, which may come from a worker. */
+static void print_fact(FILE *out, const json_t *job, const char *before, const json_t *text)
+{
+    if (!json_is_string(text))
+        return;
+    fprintf(out, "%s: ", member_text(job, "name"));
+    print_clean(out, before, json_string_value(text));
+    fputc('\n', out);
+}
+
+static void print_outlook(FILE *out, const json_t *job)
+{
+    const json_t *excluded = json_object_get(job, "excluded_servers");
+    const char *phase, *separator = ":";
+    json_t *us;
+    if (member_integer(job, "step_us") > 0) {
+        fprintf(out, "%s: a step takes %s", member_text(job, "name"),
+                member_us(job, "step_us").text);
+        json_object_foreach(json_object_get(job, "phase_us"), phase, us)
+        {
+            fprintf(out, "%s %s %.0f%%", separator, phase,
+                    100 * json_number_value(us) / member_number(job, "step_us"));
+            separator = ",";
+        }
+        fputc('\n', out);
+    }
+    print_fact(out, job, "", json_object_get(job, "advice"));
+    print_fact(out, job, "the coordinator is ", json_object_get(job, "coordinator"));
+    for (size_t i = 0; i < json_array_size(excluded); i++)
+        print_fact(out, job, "a server is excluded: ", json_array_get(excluded, i));
 }
 
 /* Each line begins with the name of the job. */
@@ -52,6 +94,7 @@ static void print_problems(FILE *out, const json_t *job)
     const json_t *refusal = json_object_get(job, "refusal");
     const long long unsaved = member_integer(job, "unsaved_steps");
     const long long skipped = member_integer(job, "skipped_microbatches");
+    print_outlook(out, job);
     if (json_object_get(job, "reason") != NULL)
         fprintf(out, "%s: %s\n", name, member_text(job, "reason"));
     if (deaths != NULL)
@@ -66,6 +109,9 @@ static void print_problems(FILE *out, const json_t *job)
             fprintf(out, "; the checkpoint is %s old", member_ms(job, "checkpoint_age_ms").text);
         fputc('\n', out);
     }
+    if (member_integer(job, "reassigned_microbatches") > 0)
+        fprintf(out, "%s: micro-batches that were assigned again: %s\n", name,
+                member_count(job, "reassigned_microbatches").text);
     if (skipped > 0)
         fprintf(out, "%s: %s %s skipped with the weight 0\n", name,
                 text_count((uint64_t)skipped).text,
@@ -123,26 +169,18 @@ void print_elastic_jobs(FILE *out, const json_t *jobs, const json_t *rates)
     }
 }
 
-static struct short_text microbatch_time_text(const json_t *worker)
-{
-    const long long us = member_integer(worker, "microbatch_us");
-    if (us == 0)
-        return text_printf("-");
-    return us < 1000 ? text_printf("%lld us", us) : text_ms((uint64_t)us / 1000);
-}
-
 static void print_live_worker(FILE *out, const json_t *job, const json_t *worker)
 {
     struct short_text activity = text_printf("%s", member_text(worker, "activity"));
     if (json_object_get(worker, "microbatch") != NULL)
         activity = text_printf("computing micro-batch %lld", member_integer(worker, "microbatch"));
     fprintf(out, "%13lld  %11lld  %12s  %-26s", member_integer(worker, "microbatches"),
-            member_integer(worker, "microbatches_before"), microbatch_time_text(worker).text,
+            member_integer(worker, "microbatches_before"), member_us(worker, "microbatch_us").text,
             activity.text);
     print_clean(out, "  ", member_text(worker, "name"));
     if (member_integer(worker, "step") + 1 < member_integer(job, "step"))
         fprintf(out, ", at step %s", member_count(worker, "step").text);
-    if (member_integer(worker, "silent_ms") >= UNRESPONSIVE_MS)
+    if (json_is_true(json_object_get(worker, "unresponsive")))
         fprintf(out, ", unresponsive for %s", member_ms(worker, "silent_ms").text);
     fputc('\n', out);
 }
@@ -152,8 +190,16 @@ void print_elastic_step(FILE *out, const json_t *job)
     const json_t *open = json_object_get(job, "open_microbatches");
     const json_t *workers = json_object_get(job, "workers");
     const size_t n_shown = json_array_size(workers);
-    if (json_array_size(open) + n_shown > 0)
+    const json_t *events = json_object_get(job, "events");
+    const size_t n_events = json_array_size(events);
+    if (json_array_size(open) + n_shown + n_events > 0)
         fputc('\n', out);
+    for (size_t i = n_events > EVENTS_SHOWN ? n_events - EVENTS_SHOWN : 0; i < n_events; i++) {
+        const json_t *event = json_array_get(events, i);
+        const struct short_text before = text_printf(
+            "%s ago, %s: ", member_ms(event, "age_ms").text, member_text(event, "event"));
+        print_fact(out, job, before.text, json_object_get(event, "detail"));
+    }
     if (json_array_size(open) > 0) {
         fprintf(out, "%s: step %s lacks %zu of %lld micro-batches: ", member_text(job, "name"),
                 member_count(job, "step").text, json_array_size(open),

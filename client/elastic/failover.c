@@ -90,24 +90,13 @@ static struct server_view *end_exclusions(struct loop_job *job)
     return first;
 }
 
-/* An address at which no server has ever answered is no fault if its name has a good one. For
- * example, localhost also has an IPv6 address. */
-static bool has_fault(const struct loop_job *job, const struct server_view *server)
-{
-    const uint64_t run = server_live_run(job, server);
-    if (server->state == SERVER_UNRESPONSIVE || server->state == SERVER_REFUSES)
-        return server->id != 0 || !server_name_answers(job, server);
-    return clock_now_ms() < server->excluded_until_ms ||
-           (run != 0 && job->run != 0 && run != job->run);
-}
-
 static void log_exclusions(struct loop_job *job)
 {
     server_each (server, job->servers) {
         gf_error fault;
         if (server_is_usable(job, server))
             server->is_fault_logged = false;
-        if (server->is_fault_logged || !job->waits_forever || !has_fault(job, server))
+        if (server->is_fault_logged || !job->waits_forever || !server_has_fault(job, server))
             continue;
         server->is_fault_logged = true;
         server_fault(job, server, &fault);

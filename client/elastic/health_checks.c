@@ -9,6 +9,7 @@
 
 enum {
     CHECKS_IN_TIMEOUT = 2,
+    REPORTED_FAULTS = 8,
     TURN_MS_MIN = 20,
     TURN_MS_MAX = 250,    /* a worker that was away for longer has not waited meanwhile */
     SUSPECT_MS = 1500,    /* a healthy server answers sooner, also a claim that waits */
@@ -57,6 +58,8 @@ static bool send_health_check(struct loop_job *job, struct server_view *server)
     Gradfold__V1__Load load = GRADFOLD__V1__LOAD__INIT;
     Gradfold__V1__HealthCheck check = GRADFOLD__V1__HEALTH_CHECK__INIT;
     uint64_t deleted[TOMBSTONES_MAX], superseded[TOMBSTONES_MAX];
+    gf_error faults[REPORTED_FAULTS];
+    char *exclusions[REPORTED_FAULTS];
     gf_error error;
     server->check.is_registration = false;
     server->check.was_usable = is_in_use(job, server);
@@ -82,6 +85,17 @@ static bool send_health_check(struct loop_job *job, struct server_view *server)
         SET(&check, placement, servers->placement);
         SET(&check, discarded, servers->discarded);
         SET(&check, has_ended, servers->use == USE_ENDING);
+    }
+    if (check.has_run && servers->coordinator != NULL) {
+        check.coordinator = servers->coordinator->control->text;
+        check.exclusions = exclusions;
+        server_each (other, job->servers) {
+            if (check.n_exclusions == REPORTED_FAULTS || !server_has_fault(job, other))
+                continue;
+            gf_error *fault = &faults[check.n_exclusions];
+            server_fault(job, other, fault);
+            exclusions[check.n_exclusions++] = fault->message;
+        }
     }
     return call_submit(job->client, server->control, REQUEST(load, LOAD, &load),
                        loop_timeout_ms(job), &server->check.op, &error) == GF_OK ||

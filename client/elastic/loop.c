@@ -53,6 +53,8 @@ static void enter_phase(gf_loop *loop, enum phase next)
 {
     must(may_enter(loop, next));
     loop->phase = next;
+    const bool computes = next == PHASE_COMPUTING || next == PHASE_PUSHED;
+    stopwatch_switch(&loop->work.stopwatch, computes ? TIME_COMPUTING : TIME_UPDATE);
 }
 
 static bool is_in_step(const gf_loop *loop)
@@ -106,6 +108,8 @@ static bool end_step(gf_loop *loop, bool is_last)
         enter_phase(loop, PHASE_STEP_BEGUN);
         return true;
     }
+    stopwatch_lap(&loop->work.stopwatch,
+                  !loop->is_replay && loop->work.steps_done <= loop->work.number + 1);
     loop->retry_ms = 0;
     if (loop->work.outcome == STEP_LOST) /* without a checkpoint, the worker has given up */
         return recovery_has_fetched(loop) ? recovery_take_fetched(loop)
@@ -322,6 +326,7 @@ static bool advance_microbatch(gf_loop *loop)
             loop,
             "a step has one pass over its micro-batches, and this is a second one. Make a step of "
             "each pass in the same job, such as one for even steps and one for odd steps");
+    stopwatch_switch(&loop->work.stopwatch, TIME_WAITING);
     while (loop->work.outcome == STEP_OPEN && !(loop->is_joined && next_of_assignment(loop)))
         if (!resume_step(loop))
             return false;

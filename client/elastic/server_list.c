@@ -86,6 +86,17 @@ void servers_note_progress(struct loop_job *job)
         server->has_restarted = false;
 }
 
+/* An address at which no server has ever answered is no fault if its name has a good one. For
+ * example, localhost also has an IPv6 address. */
+bool server_has_fault(const struct loop_job *job, const struct server_view *server)
+{
+    const uint64_t run = server_live_run(job, server);
+    if (server->state == SERVER_UNRESPONSIVE || server->state == SERVER_REFUSES)
+        return server->id != 0 || !server_name_answers(job, server);
+    return clock_now_ms() < server->excluded_until_ms ||
+           (run != 0 && job->run != 0 && run != job->run);
+}
+
 void server_fault(const struct loop_job *job, const struct server_view *server, gf_error *error)
 {
     const char *address = server->control->text;

@@ -126,6 +126,9 @@ void server_exclude(struct loop_job *job, struct server_view *server, const gf_e
 /* Ends the exclusion of servers that have restarted, because the job has advanced without them. */
 void servers_note_progress(struct loop_job *job);
 
+/* Is the server out of use for a reason that the user should know? */
+bool server_has_fault(const struct loop_job *job, const struct server_view *server);
+
 /* Why the server cannot be used, or makes requests wait, with its address. */
 void server_fault(const struct loop_job *job, const struct server_view *server, gf_error *error);
 

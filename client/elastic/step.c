@@ -75,6 +75,7 @@ void step_cancel(struct loop_job *job, struct step *step)
     step->claim = NULL;
     step->has_claimed_work = false;
     step->done_us = 0;
+    step->stopwatch.is_undisturbed = false;
     uploads_cancel(&step->uploads);
     means_cancel(&step->means);
     drop_assignment(step);
@@ -197,6 +198,9 @@ static bool claim_submit_with(struct loop_job *job, struct step *step, want_kind
         SET(list[i], first, held[i].first);
         SET(list[i], microbatches, held[i].microbatches);
     }
+    claim.phase_us = step->stopwatch.lap_us;
+    claim.n_phase_us = step->stopwatch.has_lap ? STEP_PHASES : 0;
+    step->stopwatch.has_lap = false;
     report_times(step, want, &claim);
     report_checkpoint_facts(step, &claim);
     claim.servers = servers;
@@ -324,6 +328,9 @@ static bool claim_until_order(struct loop_job *job, struct step *step)
         step->has_claimed_work = false;
         if (job->failure.code != GF_OK)
             return false;
+        const bool is_sending = uploads_sending_ms(&step->uploads) > 0;
+        stopwatch_charge(&step->stopwatch, TIME_SENDING,
+                         is_sending ? UINT64_MAX : step->uploads.ended_ms * 1000);
     }
     return true;
 }
@@ -355,6 +362,7 @@ static void forget_old_times(struct step *step)
 
 static bool take_means(struct loop_job *job, struct step *step)
 {
+    stopwatch_switch(&step->stopwatch, TIME_SENDING);
     if (!means_wait(job, &step->means))
         return false;
     job->logged &= ~(unsigned)TOPICS_OF_OUTAGE;
@@ -391,6 +399,8 @@ bool step_ask(struct loop_job *job, struct step *step, want_kind want, struct st
     const Gradfold__V1__ClaimResult *result = call_response(op)->claim;
     job->placement->is_invalid = false;
     *order = result->order;
+    if (*order != ORDER(CONTINUE))
+        stopwatch_switch(&step->stopwatch, *order == ORDER(START) ? TIME_WAITING : TIME_CHECKPOINT);
     if (*order != ORDER(START)) /* a checkpoint is not part of the usual pause between steps */
         step->done_us = 0;
     const bool is_ok = *order != ORDER(START) || start_step(job, step, result->placement);
@@ -457,8 +467,10 @@ static bool push_assignment(struct loop_job *job, struct step *step, const void 
 {
     struct local_sum *sum = &step->sum;
     const bool is_alone = step->assignment.microbatches == 1;
+    stopwatch_switch(&step->stopwatch, TIME_SENDING);
     struct upload *upload =
         uploads_begin_assignment(job, &step->uploads, step->number, step->assignment);
+    stopwatch_switch(&step->stopwatch, TIME_COMPUTING);
     forget_assignment(step);
     uploads_recycle(&step->uploads, sum);
     if (upload != NULL)
@@ -481,7 +493,9 @@ static bool push_assignment(struct loop_job *job, struct step *step, const void 
 static bool wait_for_begin_marker(struct loop_job *job, struct step *step)
 {
     gf_error error;
+    stopwatch_switch(&step->stopwatch, TIME_SENDING);
     const gf_code code = loop_wait(job, GF_OK, step->begin_marker, &error);
+    stopwatch_switch(&step->stopwatch, TIME_COMPUTING);
     if (code != GF_ALREADY_EXISTS && code != GF_STALE_ROUND)
         return code == GF_OK || loop_fail_in_job(job, &error);
     drop_assignment(step);

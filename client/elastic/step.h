@@ -69,6 +69,7 @@ struct step {
     uint64_t done_us;                /* when ORDER_DONE came; 0: the pause is measured */
     uint64_t idle_steps;             /* steps in a row in which the worker has got no assignment */
     uint64_t idle_steps_max;
+    struct stopwatch stopwatch;
 };
 
 /* Call step_free() in any case. */

@@ -1,6 +1,9 @@
 #include "elastic/times.h"
 
+#include <string.h>
 #include <sys/param.h>
+
+#include "link/clock.h"
 
 void recent_times_add(struct recent_times *times, uint64_t us)
 {
@@ -18,4 +21,27 @@ uint64_t recent_times_usual(const struct recent_times *times)
 uint32_t whole_ms(uint64_t us)
 {
     return (uint32_t)MIN(howmany(us, 1000), UINT32_MAX);
+}
+
+void stopwatch_charge(struct stopwatch *watch, enum step_phase phase, uint64_t end_us)
+{
+    const uint64_t now_us = clock_now_us();
+    end_us = MAX(MIN(end_us, now_us), watch->since_us);
+    watch->us[phase] += end_us - watch->since_us;
+    watch->since_us = end_us;
+}
+
+void stopwatch_switch(struct stopwatch *watch, enum step_phase next)
+{
+    stopwatch_charge(watch, watch->phase, UINT64_MAX);
+    watch->phase = next;
+}
+
+void stopwatch_lap(struct stopwatch *watch, bool is_typical)
+{
+    stopwatch_switch(watch, TIME_WAITING);
+    memcpy(watch->lap_us, watch->us, sizeof watch->us);
+    memset(watch->us, 0, sizeof watch->us);
+    watch->has_lap = is_typical && watch->is_undisturbed;
+    watch->is_undisturbed = true;
 }

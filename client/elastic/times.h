@@ -1,7 +1,10 @@
 /* How long something has recently taken. The server assigns the work by these times. */
 #pragma once
 
+#include <stdbool.h>
 #include <stdint.h>
+
+#include "base/step_phases.h"
 
 enum {
     RECENT_TIMES = 3
@@ -19,3 +22,21 @@ uint64_t recent_times_usual(const struct recent_times *times);
 
 /* Rounds up, and caps the result. */
 uint32_t whole_ms(uint64_t us);
+
+/* Divides all time of a worker among the phases of its steps, for status reports. */
+struct stopwatch {
+    enum step_phase phase;
+    uint64_t since_us;
+    uint64_t us[STEP_PHASES];     /* of the current step */
+    bool is_undisturbed;          /* false in the worker's first step, and after a failure */
+    uint64_t lap_us[STEP_PHASES]; /* of the previous step */
+    bool has_lap;                 /* lap_us is still to be reported */
+};
+
+void stopwatch_switch(struct stopwatch *watch, enum step_phase next);
+
+/* Counts the time from the last switch until end_us, or at most until now, for `phase`. */
+void stopwatch_charge(struct stopwatch *watch, enum step_phase phase, uint64_t end_us);
+
+/* Ends a step. is_typical false: its times are discarded. */
+void stopwatch_lap(struct stopwatch *watch, bool is_typical);

@@ -14,7 +14,6 @@ const SCALARS_MAX = 20;  // each has a chart
 const WEIGHT = "weight"; // the scalar that tells a worker's weight in means
 const LANE_ROUNDS = 120; // at most; on a phone, there are fewer
 const LATE_SECONDS = 2;  // a worker that is later than this, and than usual, is an event
-const SILENT_MS = 10000; // a shorter silence of a worker of an elastic job is not shown
 const PALETTE = ["#2f6fde", "#d98a14", "#2b9a66", "#b04fc4", "#1c9ab0"]; // of parameters
 
 const theme = (name) => getComputedStyle(document.documentElement).getPropertyValue(name).trim();
@@ -40,7 +39,7 @@ async function getJobs() {
 function timeText(seconds) {
   if (seconds < 0.0995)
     return `${(seconds * 1000).toPrecision(2)} ms`;
-  if (seconds < 100)
+  if (seconds < 99.5)
     return `${seconds.toPrecision(2)} s`;
   if (seconds < 100 * 60)
     return `${Math.round(seconds / 60)} min`;
@@ -48,12 +47,14 @@ function timeText(seconds) {
   return hours < 48 ? `${hours} h` : `${Math.round(hours / 24)} days`;
 }
 
-function whenText(date) {
+function whenText(date, options = {second: "2-digit"}) {
   const isToday = date.toDateString() === new Date().toDateString();
   const day = isToday ? {} : {day: "numeric", month: "short"};
-  const time = {hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23"};
+  const time = {hour: "2-digit", minute: "2-digit", hourCycle: "h23", ...options};
   return date.toLocaleString([], {...day, ...time});
 }
+
+const endText = (job) => whenText(new Date(Date.now() + job.remaining_ms), {});
 
 function bytesText(bytes) {
   const units = ["bytes", "KiB", "MiB", "GiB", "TiB"];
@@ -97,6 +98,8 @@ function sentence(job, missing) {
   case "waiting": return [`waits for ${missing ? workersText(missing) : "workers"}`, `for ${time}`];
   case "no workers": return ["no workers", `for ${time}`];
   case "finished": return ["finished", job.elastic ? "" : `${time} ago`];
+  case "shard": return [`the coordinator is ${job.coordinator ?? "a different server"}`, ""];
+  case "running": return ["running", job.remaining_ms ? `until about ${endText(job)}` : ""];
   case "idle": return ["no push yet", ""];
   default: return [job.state, ""];
   }
@@ -106,6 +109,8 @@ function sentence(job, missing) {
 function problemsOf(job) {
   const {reason, deaths, refusal, skipped_microbatches: skipped} = job;
   const sentences = reason ? [reason] : [];
+  for (const why of job.excluded_servers ?? [])
+    sentences.push(`a server is excluded: ${why}`);
   if (deaths)
     sentences.push(`${deaths.workers} ${deaths.workers === 1 ? "worker was" : "workers were"} ` +
                    `lost in micro-batch ${deaths.microbatch} of step ${deaths.step}`);
@@ -117,15 +122,40 @@ function problemsOf(job) {
   return sentences;
 }
 
+/* Describes the checkpoints, the coordinator and the repeated work of an elastic job. */
+function factsOf(job) {
+  const saved = (where, step, ms) => step !== undefined &&
+    `${where}: step ${countText(step)}${ms === undefined ? "" : `, ${timeText(ms / 1000)} old`}`;
+  return [
+    saved("checkpoint", job.checkpoint_step, job.checkpoint_age_ms),
+    job.coordinator && `coordinator: ${job.coordinator}`,
+    job.reassigned_microbatches &&
+      `micro-batches assigned again: ${countText(job.reassigned_microbatches)}`,
+  ].filter(Boolean).join(" · ");
+}
+
+/* Returns a stacked bar and its legend, for the step times of a job or a worker. */
+function phaseElements({phase_us: phases = {}, step_us: total}) {
+  const bar = element("div", {className: "bar", role: "img"});
+  const legend = element("p", {className: "quiet keys"});
+  for (const [name, us] of Object.entries(phases)) {
+    const className = `phase-${name}`, percent = 100 * us / total;
+    bar.appendChild(element("span", {className})).style.width = `${percent}%`;
+    legend.append(element("span", {className}, `${name} ${Math.round(percent)}% `));
+  }
+  bar.title = bar.ariaLabel = legend.textContent || "not measured yet";
+  return [bar, legend];
+}
+
 /* The cells of a live worker of an elastic job. */
 function liveWorkerCells(worker) {
   const task = worker.microbatch === undefined ? "" : ` micro-batch ${worker.microbatch}`;
-  const silence =
-    worker.silent_ms < SILENT_MS ? "" : `, unresponsive for ${timeText(worker.silent_ms / 1000)}`;
+  const activity = worker.unresponsive
+    ? `unresponsive for ${timeText(worker.silent_ms / 1000)}` : worker.activity + task;
   return [worker.name, countText(worker.step), countText(worker.microbatches),
           countText(worker.microbatches_before),
           worker.microbatch_us > 0 ? timeText(worker.microbatch_us / 1e6) : "–",
-          worker.activity + task + silence];
+          phaseElements(worker)[0], activity];
 }
 
 /* -- Elements -- */
@@ -181,7 +211,8 @@ class Chart {
         gridLineColor: theme("--line"),
         axisLineColor: theme("--line"),
         highlightCircleSize: 3,
-        axes: {x: {drawGrid: false}, y: {axisLabelWidth: 45, axisLabelFormatter: axisText}},
+        axes: {x: {drawGrid: false, pixelsPerLabel: 100},
+               y: {axisLabelWidth: 45, axisLabelFormatter: axisText}},
         highlightCallback: (event, x, points) =>
           this.describe(new Map(points.map((point) => [point.name, point.yval]))),
         unhighlightCallback: () => this.describe(),
@@ -248,6 +279,7 @@ class JobView {
     this.number = Infinity; // of the main part: no part on any server has a lower number
     this.charts = new Map();
     this.scalars = new Set();
+    this.eventKeys = new Set(); // of the events that the status of an elastic job has listed
     this.part = null; // whose nodes are known
     this.nodes = [];
     this.view = show("job");
@@ -264,7 +296,8 @@ class JobView {
     } while (news.more);
     setText(part(this.view, "notice"), job?.notice ?? "");
     setText(part(this.view, "problems"), job?.elastic ? problemsOf(job).join("\n") : "");
-    part(this.view, "rest").hidden = (!job || job.internal) && this.rounds.length === 0;
+    part(this.view, "rest").hidden = job?.state === "shard" ||
+      ((!job || (job.internal && !job.elastic)) && this.rounds.length === 0);
     if (job)
       await this.drawJob();
     else
@@ -319,7 +352,9 @@ class JobView {
     this.drawState(job.state, ...sentence(job, open.missing_workers));
     setText(part(this.view, "rounds"), job.elastic ? progressText(job) : countText(open.round));
     setText(part(this.view, "rounds-name"), job.elastic ? "step" : "rounds since the start");
-    part(this.view, "lanes").hidden = Boolean(job.elastic);
+    part(this.view, "outlook").hidden = !job.advice;
+    for (const e of this.view.querySelectorAll("[data-plain]"))
+      e.hidden = Boolean(job.elastic);
     for (const e of this.view.querySelectorAll("[data-elastic]"))
       e.hidden = !job.elastic;
     if (job.elastic)
@@ -331,7 +366,18 @@ class JobView {
   drawTraining(job) {
     const open = job.open_microbatches.length;
     setText(part(this.view, "loss"), numberText(job.loss));
-    setText(part(this.view, "checkpoint-step"), countText(job.checkpoint_step));
+    setText(part(this.view, "step-time"), job.step_us ? timeText(job.step_us / 1e6) : "–");
+    setText(part(this.view, "remaining"),
+            job.remaining_ms ? timeText(job.remaining_ms / 1000) : "–");
+    setText(part(this.view, "facts"), factsOf(job));
+    setText(part(this.view, "advice"), job.advice ?? "");
+    part(this.view, "phases").replaceChildren(...phaseElements(job));
+    for (const {id, event, detail, age_ms: age} of job.events) {
+      const text = `${event}: ${detail}`;
+      if (!this.eventKeys.has(id + text))
+        this.drawEvents([{time: (Date.now() - age) / 1000, text}]);
+      this.eventKeys.add(id + text);
+    }
     setText(part(this.view, "live-count"), countText(job.live_workers));
     setText(part(this.view, "open"), open === 0 ? ""
       : `Step ${countText(job.step)} lacks ${open} of ${job.microbatches} micro-batches.`);
@@ -339,7 +385,8 @@ class JobView {
     part(this.view, "no-live").hidden = job.workers.length > 0;
     part(this.view, "live").replaceChildren(...job.workers.map((worker) => {
       const [name, ...cells] = liveWorkerCells(worker);
-      return element("tr", {}, element("th", {scope: "row"}, name),
+      return element("tr", {className: worker.unresponsive ? "alarm" : ""},
+                     element("th", {scope: "row"}, name),
                      ...cells.map((text) => element("td", {}, text)));
     }));
   }
@@ -392,11 +439,14 @@ class JobView {
   }
 
   drawHealth() {
-    this.chart("health", "Time a round", {stepPlot: true}).update(
+    // The nodes of an elastic job are slices, of which a server has only some: no norms are shown.
+    const isElastic = "loss" in this.rounds.at(-1);
+    const [where, title] = isElastic ? ["scalars", "Time a step"] : ["health", "Time a round"];
+    this.chart(where, title, {stepPlot: true}).update(
       [{name: "seconds", color: theme("--accent"), width: 2}],
       this.rounds.map((round) => [dateOf(round), round.seconds]));
     const measured = this.rounds.filter((round) => round.norms.length > 0);
-    if (measured.length > 0) {
+    if (measured.length > 0 && !isElastic) {
       this.drawWorkerNorms(measured);
       this.drawNodes(measured);
     }
@@ -457,9 +507,11 @@ class JobView {
 
   drawEvents(events) {
     const list = this.view.querySelector(".events");
-    list.prepend(...events.slice(-EVENTS_MAX).reverse().map((event) => element("li", {},
-      element("time", {}, whenText(new Date(event.time * 1000))),
-      element("span", {}, event.text))));
+    for (const {time, text} of events.slice(-EVENTS_MAX))
+      list.insertBefore(
+        element("li", {time}, element("time", {}, whenText(new Date(time * 1000))),
+                element("span", {}, text)),
+        [...list.children].find((item) => item.time <= time) ?? null);
     while (list.children.length > EVENTS_MAX)
       list.lastChild.remove();
     part(this.view, "no-events").hidden = list.children.length > 0;

@@ -5,7 +5,8 @@
 #include <string.h>
 
 #include "admin/http.h"
-#include "core/elastic/elastic_job.h"
+#include "admin/outlook.h"
+#include "core/elastic/presence.h"
 #include "core/elastic/tombstones.h"
 
 enum {
@@ -79,6 +80,65 @@ void elastic_write_tombstones(struct text *out, const struct core *core)
     text_add(out, n > 0 ? "]," : "");
 }
 
+uint32_t elastic_exclusions(struct text *out, const struct elastic_job *elastic, uint64_t now_ms)
+{
+    char lines[sizeof elastic->statistics.exclusions], *rest = lines;
+    uint32_t n = 0;
+    if (now_ms >= elastic->statistics.exclusions_end_ms)
+        return 0;
+    memcpy(lines, elastic->statistics.exclusions, sizeof lines);
+    for (const char *line; (line = strsep(&rest, "\n")) != NULL && line[0] != '\0'; n++)
+        if (out != NULL) {
+            text_add(out, n == 0 ? "" : ",");
+            text_json(out, line);
+        }
+    return n;
+}
+
+static void write_step_times(struct text *out, const struct step_times *times)
+{
+    if (times->total_s <= 0)
+        return;
+    text_number(out, "step_us", (uint64_t)llround(times->total_s * 1e6));
+    text_key(out, "phase_us");
+    for (size_t i = 0; i < STEP_PHASES; i++)
+        text_format(out, "%c\"%s\":%lld", i == 0 ? '{' : ',', step_phase_names[i],
+                    llround(times->phase_s[i] * 1e6));
+    text_add(out, "}");
+}
+
+static void write_statistics(struct text *out, const struct elastic_job *elastic, uint64_t now_ms)
+{
+    const struct outlook outlook = outlook_of(elastic, now_ms);
+    if (outlook.limit != NULL) {
+        write_step_times(out, &outlook.times);
+        text_string(out, "limit", outlook.limit);
+        text_string(out, "advice", outlook.advice);
+    }
+    if (outlook.remaining_ms > 0)
+        text_number(out, "remaining_ms", outlook.remaining_ms);
+    text_number(out, "reassigned_microbatches", elastic->statistics.reassigned);
+    if (now_ms < elastic->statistics.coordinator_end_ms)
+        text_string(out, "coordinator", elastic->statistics.coordinator);
+    text_add(out, ",\"excluded_servers\":[");
+    elastic_exclusions(out, elastic, now_ms);
+    text_add(out, "]");
+}
+
+static void write_events(struct text *out, const struct elastic_statistics *statistics,
+                         uint64_t now_ms)
+{
+    const uint64_t n = statistics->n_events, first = n > RECENT_EVENTS ? n - RECENT_EVENTS : 0;
+    for (uint64_t i = first; i < n; i++) {
+        const struct elastic_event *event = &statistics->events[i % RECENT_EVENTS];
+        text_format(out, "%s{\"id\":%" PRIu64, i == first ? "" : ",", i);
+        text_number(out, "age_ms", age_at(now_ms, event->at_ms));
+        text_string(out, "event", event->kind);
+        text_string(out, "detail", event->detail);
+        text_add(out, "}");
+    }
+}
+
 void elastic_write_summary(struct text *out, const struct part *part, uint64_t now_ms)
 {
     const struct elastic_job *elastic = part->job->elastic;
@@ -105,6 +165,7 @@ void elastic_write_summary(struct text *out, const struct part *part, uint64_t n
     text_number(out, "microbatches", elastic->spec.microbatches);
     text_number(out, "skipped_microbatches", part->skipped);
     write_problems(out, elastic, now_ms);
+    write_statistics(out, elastic, now_ms);
 }
 
 static const char *worker_activity(const struct worker *worker)
@@ -131,6 +192,9 @@ static void write_live_worker(struct text *out, const struct worker *worker, uin
     text_number(out, "microbatch_us", worker->status.microbatch_us);
     text_number(out, "microbatches", worker->assigned);
     text_number(out, "microbatches_before", worker->assigned_before);
+    write_step_times(out, &worker->times);
+    text_bool(out, "unresponsive",
+              !elastic_job_is_finished(worker->elastic) && !worker_is_responsive(worker, now_ms));
     text_number(out, "silent_ms",
                 worker->status.is_waiting ? 0 : age_at(now_ms, worker->status.heard_ms));
     text_add(out, "}");
@@ -149,6 +213,9 @@ void elastic_write_details(struct text *out, const struct part *part, uint64_t n
         text_add(out, i == 0 ? "" : ",");
         write_live_worker(out, worker_at(elastic, i), now_ms);
     }
+    text_add(out, "],\"events\":[");
+    if (elastic != NULL)
+        write_events(out, &elastic->statistics, now_ms);
     text_add(out, "],\"open_microbatches\":[");
     /* While a round closes, the step that is shown has all its micro-batches. */
     if (elastic != NULL && part_takes_partial_sums(part) && part->n_closing == 0 &&

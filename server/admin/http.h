@@ -144,11 +144,15 @@ double elastic_loss(const struct round *closed);
 /* The micro-batch in which most workers were lost. NULL: there is none, or the job is finished. */
 const struct death *elastic_death(const struct elastic_job *elastic);
 
+/* Returns the number of servers that a worker has excluded. Unless `out` is NULL, writes the reasons
+ * as elements of a JSON array. */
+uint32_t elastic_exclusions(struct text *out, const struct elastic_job *elastic, uint64_t now_ms);
+
 /* Writes the tombstones, if any, as the first member of a JSON object, with a comma. */
 void elastic_write_tombstones(struct text *out, const struct core *core);
 
 /* Both add members to the JSON object of a part for which part_shows_elastic_job() is true. The
- * details are the live workers and the open micro-batches. */
+ * details are the live workers, the events and the open micro-batches. */
 void elastic_write_summary(struct text *out, const struct part *part, uint64_t now_ms);
 void elastic_write_details(struct text *out, const struct part *part, uint64_t now_ms);
 

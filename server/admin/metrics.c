@@ -6,11 +6,12 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/param.h>
 #include <sys/resource.h>
 #include <unistd.h>
 
 #include "admin/http.h"
-#include "core/elastic/elastic_job.h"
+#include "admin/outlook.h"
 
 /* A metric without labels: one uint64_t in a struct. */
 struct metric {
@@ -196,8 +197,19 @@ enum job_metric {
     JOB_DEATHS,
     JOB_SKIPPED,
     JOB_REFUSAL_AGE,
+    JOB_REMAINING,
+    JOB_CHECKPOINT_AGE,
+    JOB_UNRESPONSIVE,
+    JOB_JOINED,
+    JOB_LOST,
+    JOB_REASSIGNED,
+    JOB_COORDINATOR,
+    JOB_EXCLUDED,
     JOB_LOSS,     /* a real number */
     JOB_REFUSALS, /* has a sample for each code */
+    JOB_PHASES,
+    JOB_LIMIT,
+    JOB_WORKER_PHASES,
     JOB_METRICS
 };
 
@@ -239,6 +251,28 @@ static const struct {
     [JOB_REFUSAL_AGE] = {"gradfoldd_job_refusal_age_seconds", "gauge",
                          "Time since the server last refused the elastic job for lack of space or "
                          "memory, or for bad data."},
+    [JOB_REMAINING] = {"gradfoldd_job_remaining_seconds", "gauge",
+                       "Estimated time until the elastic job has done its planned steps."},
+    [JOB_CHECKPOINT_AGE] = {"gradfoldd_job_checkpoint_age_seconds", "gauge",
+                            "Age of the newest checkpoint of the elastic job on this server."},
+    [JOB_UNRESPONSIVE] = {"gradfoldd_job_unresponsive_workers", "gauge",
+                          "Connected workers of the elastic job whose heartbeats are overdue."},
+    [JOB_JOINED] = {"gradfoldd_job_joined_workers_total", "counter",
+                    "Workers that have joined the elastic job."},
+    [JOB_LOST] = {"gradfoldd_job_lost_workers_total", "counter",
+                  "Workers of the elastic job that disconnected without notice."},
+    [JOB_REASSIGNED] = {"gradfoldd_job_reassigned_microbatches_total", "counter",
+                        "Micro-batches of the elastic job that were assigned again."},
+    [JOB_COORDINATOR] = {"gradfoldd_job_coordinator", "gauge",
+                         "1 if this server coordinates workers of the elastic job, else 0."},
+    [JOB_EXCLUDED] = {"gradfoldd_job_excluded_servers", "gauge",
+                      "Servers that a worker of the elastic job cannot use."},
+    [JOB_PHASES] = {"gradfoldd_job_step_seconds", "gauge",
+                    "Mean time of a step of the elastic job, by phase."},
+    [JOB_LIMIT] = {"gradfoldd_job_limit", "gauge",
+                   "Always 1. More workers help the elastic job if `limit` is computing."},
+    [JOB_WORKER_PHASES] = {"gradfoldd_job_worker_step_seconds", "gauge",
+                           "Mean time of a step of the elastic job, by worker and phase."},
     [JOB_LOSS] = {"gradfoldd_job_loss", "gauge", "Mean loss in the last step of the elastic job."},
     [JOB_REFUSALS] = {"gradfoldd_job_refusals_total", "counter",
                       "Refused requests of the job's workers that need an operator's attention, by "
@@ -251,6 +285,16 @@ static const enum code faults[] = {
     CODE_CONFLICT,          CODE_CHECKSUM_MISMATCH, CODE_UNAUTHENTICATED, CODE_OUT_OF_RANGE,
     CODE_PERMISSION_DENIED, CODE_RESOURCE_EXHAUSTED};
 
+enum {
+    WORKERS_WITH_METRICS = 64 /* of each job, to bound the number of time series */
+};
+
+struct worker_figures {
+    char name[LIMIT_HOST + 1];
+    uint64_t number; /* distinguishes workers of the same name */
+    struct step_times times;
+};
+
 /* Copied from the core, because writing text takes too long for its lock. */
 struct job_figures {
     char name[LIMIT_NAME + 1];
@@ -258,12 +302,45 @@ struct job_figures {
     uint64_t values[JOB_LOSS];
     double loss; /* NAN: the job has none */
     uint64_t refused[COUNT(faults)];
+    const char *limit; /* NULL: `times` is unknown */
+    struct step_times times;
+    struct worker_figures *workers;
+    size_t n_workers;
 };
 
 static void set_figure(struct job_figures *figures, enum job_metric metric, uint64_t value)
 {
     figures->has_value[metric] = true;
     figures->values[metric] = value;
+}
+
+static void read_statistics(const struct elastic_job *elastic, uint64_t now_ms,
+                            struct job_figures *figures)
+{
+    const struct outlook outlook = outlook_of(elastic, now_ms);
+    if (outlook.remaining_ms > 0)
+        set_figure(figures, JOB_REMAINING, outlook.remaining_ms / 1000);
+    if (elastic->timer.saved_ms != 0)
+        set_figure(figures, JOB_CHECKPOINT_AGE, age_at(now_ms, elastic->timer.saved_ms) / 1000);
+    set_figure(figures, JOB_UNRESPONSIVE, outlook.unresponsive_workers);
+    set_figure(figures, JOB_JOINED, elastic->statistics.joined_workers);
+    set_figure(figures, JOB_LOST, elastic->statistics.lost_workers);
+    set_figure(figures, JOB_REASSIGNED, elastic->statistics.reassigned);
+    set_figure(figures, JOB_COORDINATOR, elastic->n_workers > 0);
+    set_figure(figures, JOB_EXCLUDED, elastic_exclusions(NULL, elastic, now_ms));
+    if (outlook.limit == NULL)
+        return;
+    figures->limit = outlook.limit;
+    figures->times = outlook.times;
+    const size_t n = MIN(elastic->n_workers, WORKERS_WITH_METRICS);
+    figures->workers = calloc(n, sizeof *figures->workers);
+    for (size_t i = 0; figures->workers != NULL && i < n; i++) {
+        const struct worker *worker = worker_at(elastic, i);
+        struct worker_figures *copy = &figures->workers[figures->n_workers++];
+        *copy = (struct worker_figures){.number = worker->number, .times = worker->times};
+        for (size_t k = 0; worker->name[k] != '\0'; k++) /* so the label needs no escaping */
+            copy->name[k] = strchr("\"\\\n", worker->name[k]) != NULL ? '_' : worker->name[k];
+    }
 }
 
 static void read_elastic_job(const struct elastic_job *elastic, uint64_t now_ms,
@@ -282,6 +359,7 @@ static void read_elastic_job(const struct elastic_job *elastic, uint64_t now_ms,
     set_figure(figures, JOB_SKIPPED, part->skipped);
     if (elastic->refusal.code != CODE_OK)
         set_figure(figures, JOB_REFUSAL_AGE, age_at(now_ms, elastic->refusal_ms) / 1000);
+    read_statistics(elastic, now_ms, figures);
     figures->loss = elastic_loss(round_newest_closed(part));
 }
 
@@ -341,6 +419,23 @@ static void write_job_samples(struct text *out, enum job_metric metric,
         for (size_t k = 0; k < COUNT(faults); k++)
             text_format(out, "%s{job=\"%s\",code=\"%s\"} %" PRIu64 "\n", name, job->name,
                         code_name((int)faults[k]), job->refused[k]);
+    } else if (metric == JOB_PHASES) {
+        for (size_t k = 0; job->limit != NULL && k < STEP_PHASES; k++)
+            text_format(out, "%s{job=\"%s\",phase=\"%s\"} %.6f\n", name, job->name,
+                        step_phase_names[k], job->times.phase_s[k]);
+    } else if (metric == JOB_LIMIT) {
+        if (job->limit != NULL)
+            text_format(out, "%s{job=\"%s\",limit=\"%s\"} 1\n", name, job->name, job->limit);
+    } else if (metric == JOB_WORKER_PHASES) {
+        for (size_t i = 0; i < job->n_workers; i++) {
+            const struct worker_figures *worker = &job->workers[i];
+            for (size_t k = 0; worker->times.total_s > 0 && k < STEP_PHASES; k++) {
+                text_format(out, "%s{job=\"%s\",", name, job->name);
+                text_format(out, "worker=\"%s\",number=\"%" PRIu64 "\",phase=\"%s\"} %.6f\n",
+                            worker->name, worker->number, step_phase_names[k],
+                            worker->times.phase_s[k]);
+            }
+        }
     } else if (metric == JOB_LOSS) {
         if (isfinite(job->loss))
             text_format(out, "%s{job=\"%s\"} %.9g\n", name, job->name, job->loss);
@@ -368,7 +463,10 @@ static void job_metrics_write(struct long_answer *answer)
 
 static void job_metrics_free(struct long_answer *answer)
 {
-    free(list_entry(answer, struct job_metrics, answer));
+    struct job_metrics *m = list_entry(answer, struct job_metrics, answer);
+    for (size_t i = 0; i < m->n; i++)
+        free(m->jobs[i].workers);
+    free(m);
 }
 
 /* -- The process: the names are those of Prometheus' own client libraries -- */

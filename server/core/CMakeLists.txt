@@ -28,6 +28,7 @@ gradfold_layer(core
         elastic/presence.c
         elastic/saves.c
         elastic/scheduler.c
+        elastic/statistics.c
         elastic/tombstones.c
         rounds/admission.c
         rounds/batch.c

@@ -241,6 +241,9 @@ struct worker {
 
     uint32_t assigned;        /* micro-batches assigned to the worker in its current step */
     uint32_t assigned_before; /* micro-batches assigned to the worker in the previous step */
+    uint64_t joined_ms;
+    uint64_t number; /* in the order of joining, from 1; 0: the worker does not train yet */
+    struct step_times times;
 };
 
 /* Keeps the blobs of a checkpoint while a connection loads them. */

@@ -6,6 +6,7 @@
 #include <stdint.h>
 
 #include "base/mapping.h"
+#include "base/step_phases.h"
 #include "core/rounds/key_table.h"
 #include "fold/fold.h"
 #include "fold/tape.h"
@@ -234,6 +235,13 @@ struct state_position {
     uint64_t lineage; /* the placement that made the last mean; 0: the run began with the state */
 };
 
+/* A moving average of the times that a worker has measured. */
+struct step_times {
+    double phase_s[STEP_PHASES];
+    double total_s; /* 0: nothing is measured */
+    uint64_t steps; /* the weight of the average */
+};
+
 /* The message Claim of proto/gradfold.proto explains the fields. */
 struct claim_offer {
     const char *job;
@@ -253,6 +261,7 @@ struct claim_offer {
     uint32_t quiet_ms;
     uint32_t sending_ms;
     uint32_t backlog_ms;
+    const uint64_t *phase_us; /* STEP_PHASES times, or NULL */
     struct state_report state;
     uint64_t lineage;
     uint64_t placement;
@@ -284,6 +293,9 @@ struct health_check {
     bool has_ended;
     uint64_t wanted_step;
     bool is_coordinator;
+    const char *coordinator; /* may be NULL */
+    char *const *exclusions;
+    size_t n_exclusions;
 };
 
 struct save_offer {

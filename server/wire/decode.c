@@ -313,6 +313,7 @@ static enum code decode_claim(struct arena *arena, const Gradfold__V1__Claim *fr
         .quiet_ms = from->quiet_ms,
         .sending_ms = from->sending_ms,
         .backlog_ms = from->backlog_ms,
+        .phase_us = from->n_phase_us == STEP_PHASES ? from->phase_us : NULL,
         .state = {from->has_state_hash, from->state_hash, from->non_finite},
         .lineage = from->lineage,
         .placement = from->placement,
@@ -351,6 +352,9 @@ static void decode_load(const Gradfold__V1__Load *from, struct decoded *to)
                                   .presence_ms = from->health_check->presence_ms,
                                   .wanted_step = from->health_check->wanted_step,
                                   .has_ended = from->health_check->has_ended,
+                                  .coordinator = from->health_check->coordinator,
+                                  .exclusions = from->health_check->exclusions,
+                                  .n_exclusions = from->health_check->n_exclusions,
                                   .is_coordinator = from->health_check->is_coordinator};
 }
 

@@ -51,7 +51,7 @@ class RawTraining:
         for connection in self.connections:
             connection.close()
 
-    def claim(self, worker, want=wire.WANT_NOTHING, **fields):
+    def claim(self, worker, want=wire.WANT_NOTHING, presence_ms=60_000, **fields):
         """Returns the reply to a claim about the open step."""
         message = new(
             "Claim",
@@ -60,7 +60,7 @@ class RawTraining:
             want=want,
             lineage=self.placement if self.step else 0,
             placement=self.placement,
-            presence_ms=60_000,
+            presence_ms=presence_ms,
             checkpoint_every=16,
             cache_bytes=64 << 20,
             planned_steps=self.planned_steps,

@@ -9,6 +9,7 @@
 #include "core/core.h"
 #include "core/elastic/checkpoint.h"
 #include "core/elastic/scheduler.h"
+#include "core/elastic/statistics.h"
 
 enum {
     REMEMBERED_DEATHS = 4
@@ -19,6 +20,7 @@ struct death {
     uint64_t step;
     uint32_t microbatch;
     uint32_t count; /* 0: the entry is not in use */
+    uint64_t at_ms; /* of the last loss that was counted */
 };
 
 /* The placement that this server coordinates: see core/elastic/placements.h. */
@@ -85,6 +87,7 @@ struct elastic_job {
     struct list users; /* struct presence.link */
 
     /* For status reports only. */
+    struct elastic_statistics statistics;
     struct death deaths[REMEMBERED_DEATHS];
     struct error refusal; /* the last error that blocks the training; CODE_OK: none */
     uint64_t refusal_ms;

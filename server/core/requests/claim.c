@@ -428,6 +428,7 @@ void claim_take(struct core *core, const struct event *event, struct update *upd
     update_position(core, worker, claim);
     const bool is_of_use = update_status(core, worker, claim);
     update_placement(core, update, worker, claim);
+    statistics_note_claim(worker, claim, core->now_ms);
     saves_note_claim(worker, claim, core->now_ms);
     saves_review(core, elastic);
     if (claim->want == WANT_STEP)

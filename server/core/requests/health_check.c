@@ -74,6 +74,7 @@ void health_check_answer(struct core *core, const struct event *event, struct up
         (elastic = checked_job(core, event)) == NULL)
         return;
     update_presence(core, update, elastic, &event->peer->worker, check);
+    statistics_note_servers(&elastic->statistics, event, core->now_ms);
     if (has_newer_save(elastic, check) && !core->store_is_full) {
         elastic->saved_step = check->saved_step;
         elastic_job_record(core, elastic);

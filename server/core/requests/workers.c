@@ -12,7 +12,8 @@
 #include "core/state.h"
 
 enum {
-    REPORTER_LAG_STEPS = 5
+    REPORTER_LAG_STEPS = 5,
+    SAME_MOMENT_MS = 1000
 };
 
 static struct peer *peer_of_worker(struct worker *worker)
@@ -66,6 +67,7 @@ static void follow_order(struct core *core, struct worker *worker, struct decisi
         status->ready_ms += decision.assignment.microbatches * status->microbatch_us / 1000;
         worker->computing = decision.assignment.first;
         worker->assigned += decision.assignment.microbatches;
+        statistics_note_assignment(worker, decision.assignment.microbatches);
     } else if (decision.order == ORDER_START) {
         status->is_idle = false;
         status->quiet_ms = 0;
@@ -137,6 +139,7 @@ void worker_leave(struct core *core, struct worker *worker)
 {
     struct elastic_job *elastic = worker->elastic;
     size_t i = 0;
+    statistics_note_departure(worker, false, core->now_ms);
     while (elastic->workers[i] != &worker->status)
         i++;
     memmove(&elastic->workers[i], &elastic->workers[i + 1],
@@ -158,19 +161,24 @@ void worker_dismiss(struct core *core, struct update *update, struct worker *wor
     worker_leave(core, worker);
 }
 
-/* Counts a worker that died in this micro-batch. A new entry replaces the oldest or rarest one. */
-static void note_death(struct elastic_job *elastic, uint64_t step, uint32_t microbatch)
+/* Counts a worker that died in its micro-batch. A new entry replaces the oldest or rarest one.
+ * Workers that end together, as at a time limit, inherit each other's micro-batch and count once. */
+static void note_death(const struct worker *worker, uint64_t now_ms)
 {
+    struct elastic_job *elastic = worker->elastic;
+    const uint64_t step = worker->status.step;
+    const uint32_t microbatch = worker->computing;
     struct death *entry = elastic->deaths;
     for (struct death *d = elastic->deaths; d < elastic->deaths + REMEMBERED_DEATHS; d++) {
         if (d->step == step && d->microbatch == microbatch) {
-            d->count++;
+            if (worker->joined_ms >= d->at_ms || now_ms >= d->at_ms + SAME_MOMENT_MS)
+                *d = (struct death){step, microbatch, d->count + 1, now_ms};
             return;
         }
         if (d->step != entry->step ? d->step < entry->step : d->count < entry->count)
             entry = d;
     }
-    *entry = (struct death){step, microbatch, 1};
+    *entry = (struct death){step, microbatch, 1, now_ms};
 }
 
 void worker_disconnect(struct core *core, struct worker *worker)
@@ -180,7 +188,9 @@ void worker_disconnect(struct core *core, struct worker *worker)
         return;
     if (worker->status.is_computing &&
         worker->status.step >= elastic_job_steps_done(worker->elastic))
-        note_death(worker->elastic, worker->status.step, worker->computing);
+        note_death(worker, core->now_ms);
+    statistics_note_departure(worker, worker->want != WANT_RESULT && worker->want != WANT_COPY,
+                              core->now_ms);
     worker_leave(core, worker);
 }
 
@@ -218,6 +228,9 @@ void worker_join(struct core *core, struct update *update, struct elastic_job *e
         }
     }
     worker->elastic = elastic;
+    worker->joined_ms = core->now_ms;
+    worker->number = 0;
+    worker->times = (struct step_times){0};
     worker->state.is_known = false;
     worker->assigned = worker->assigned_before = 0;
     worker->save_ms = 0;

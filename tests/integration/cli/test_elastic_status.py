@@ -1,4 +1,4 @@
-# Tests elastic_status.c, elastic_json.c, activity.c.
+# Tests elastic_status.c, elastic_json.c, activity.c, outlook.c, statistics.c.
 """What gradfoldctl, the JSON and the metrics say about an elastic job."""
 
 import json
@@ -74,12 +74,54 @@ class ElasticStatus(Case):
         training.train(2)
         for microbatch in (29, 3, 29, 29):
             training.compute(microbatch).close()
+            self.until_status("no workers for ")
         self.until_status("3 workers were lost in micro-batch 29 of step 2\n")
         self.until_status("no workers for ")
         self.expect_metrics(microbatch_deaths=3, live_workers=0, finished=0)
         training.train(1)
-        self.assertNotIn("lost", self.output("status", self.job))
+        self.assertNotIn("lost in micro-batch", self.output("status", self.job))
         self.expect_metrics(microbatch_deaths=0)
+
+    def test_workers_that_end_together_count_as_one_loss_in_a_micro_batch(self):
+        training = self.start()
+        workers = [training.compute(1, name=name) for name in ("ann", "bob")]
+        self.until_status("worker joined: bob, at step 0")
+        for worker in workers:
+            worker.close()
+        self.assertIn("worker lost: ann, at step 0", self.until_status("no workers for "))
+        self.expect_metrics(microbatch_deaths=1)
+
+    def test_the_work_of_a_lost_worker_is_counted_when_it_is_assigned_again(self):
+        training = self.start(microbatches=1)
+        for count in range(2):
+            training.claim(training.connect(), wire.WANT_WORK, wait_ms=10_000)
+            self.expect_metrics(reassigned_microbatches_total=count)
+            training.close()
+
+    def test_each_limit_is_named(self):
+        # Two workers need 1 s for a micro-batch. The seconds are in the order of Claim.phase_us.
+        for microbatches, seconds, limit, words in (
+            (12, [6, 0, 0, 0, 1], "computing", "1 more worker like .* by about 29%"),
+            (4, [2, 0, 0, 0, 1], "computing", "2 more workers like"),
+            (1, [1, 0, 0, 0, 0], "microbatches", "too few micro-batches, 1 for 2 workers"),
+            (12, [6, 4, 0, 0, 0], "network", "40% of a step sending"),
+            (4, [2, 0, 18, 0, 0], "waiting", "90% of a step waiting"),
+            (4, [2, 0, 0, 18, 0], "checkpoint", "checkpoints are the limit"),
+            (4, [2, 0, 0, 0, 18], "update", "the update is the limit"),
+        ):
+            training = self.start(microbatches=microbatches)
+            training.train(2)
+            self.until_status("no workers for ")
+            times = {"microbatch_us": 10**6, "phase_us": [s * 10**6 for s in seconds]}
+            for _ in range(2):
+                training.claim(training.connect(), name='a"b', **times)
+            self.assertRegex(self.output("status", self.job), words)
+            self.expect_metrics(remaining_seconds=998 * sum(seconds))
+            metrics = self.server.http("/metrics")
+            self.assertIn(f'{{job="{self.job}",limit="{limit}"}} 1\n', metrics)
+            self.assertIn(
+                f'{self.job}",worker="a_b",number="3",phase="update"}} {seconds[4]}.', metrics
+            )
 
     def test_skipped_micro_batches_are_counted(self):
         self.start().train(2, skipped=3, loss=1.5)
@@ -143,7 +185,7 @@ class ElasticStatus(Case):
         abandoned = self.job
         training = self.start()
         training.train(1)
-        training.compute(0, name="frozen:1")
+        training.compute(0, name="frozen:1", presence_ms=1000)
         self.until_status(r"(?s)no progress for .*frozen:1, unresponsive for ")
         self.assertGreater(self.metrics()["stalled_seconds"], 0)
         self.job = abandoned

@@ -144,10 +144,14 @@ class Dashboard(unittest.TestCase):
         training.compute(2).close()
         self.open(text="step 3 of 1,000, loss 3.5")
         self.until_text("elastic\nno workers for")
-        training.compute(1, name=MARKUP)
+        training.compute(1, name=MARKUP, microbatch_us=250_000, phase_us=[10**6, 0, 0, 0, 250_000])
         self.open("elastic", "mean 3.5")
         self.assertRegex(self.browser.text(".figures"), r"^step\s+3 of 1,000\s+loss\s+3.5\s")
         self.until_text("1 worker was lost in micro-batch 2 of step 3")
+        self.until_text("21 min", "[data-is=remaining]")
+        self.until_text("computing 80%", "[data-is=phases]")
+        self.until_text(f"1 more worker like {MARKUP}", "[data-is=advice]")
+        self.until_text(f"worker joined: {MARKUP}", ".events")
         self.assertRegex(
             self.browser.text("[data-is=live]"), rf"{MARKUP}\s.*computing micro-batch 1"
         )

@@ -401,3 +401,31 @@ def test_status_export_and_delete_see_one_job(cluster, tmp_path):
     with pytest.raises(gradfold.NotFound, match="it was deleted"):
         list(rest)
     assert cluster.parts() == [[], [], []]
+
+
+def test_servers_report_the_coordinator_an_exclusion_and_the_times_of_a_worker():
+    def status(server):
+        return json.loads(server.http("/v1/jobs/job"))
+
+    with Server() as a, Server() as b, Server() as lost:
+        address = {server: "{}:{}".format(*server.listeners[0]) for server in (a, b, lost)}
+        worker = Worker(",".join(address.values()))
+        steps = worker.paused(10**6, after=2)
+        lost.stop()
+
+        def is_reported():
+            next(steps)
+            jobs = {address[server]: status(server) for server in (a, b)}
+            timed = [where for where, job in jobs.items() if "step_us" in job]
+            return all(
+                [job.get("coordinator")] == timed
+                and address[lost] in "".join(job["excluded_servers"])
+                for job in jobs.values()
+            ) and all(jobs[timed[0]]["phase_us"].values())
+
+        wait_until(is_reported, "the reports of the worker")
+        coordinator = a if status(a)["live_workers"] else b
+        worker.loop.leave()
+        list(steps)
+        wait_until(lambda: not status(coordinator)["live_workers"], "the worker's departure")
+        assert status(coordinator)["events"][-1]["event"] == "worker left"

@@ -1,0 +1,149 @@
+#include "admin/outlook.h"
+
+#include <math.h>
+#include <stdio.h>
+
+#include "core/elastic/presence.h"
+
+#define EFFICIENCY_MIN \
+    0.25 /* more workers help if they save this part of what perfect scaling saves */
+#define NO_HELP "Another worker would help little: "
+
+enum {
+    BISECTIONS = 24
+};
+
+const char *const step_phase_names[STEP_PHASES] = {"computing", "sending", "waiting", "checkpoint",
+                                                   "update"};
+
+/* The responsive workers that train. */
+struct team {
+    const struct elastic_job *elastic;
+    uint64_t now_ms;
+    unsigned n;
+    const struct worker *fastest;
+    const struct worker *longest[STEP_PHASES]; /* who spends most time in each phase */
+};
+
+static bool is_in_team(const struct team *team, const struct worker *worker)
+{
+    return worker_has_position(worker) && worker_is_responsive(worker, team->now_ms);
+}
+
+/* The shortest time in which the team and `extra` copies of its fastest worker compute a step. */
+static double makespan_s(const struct team *team, unsigned extra)
+{
+    const struct elastic_job *elastic = team->elastic;
+    const double fastest_us = (double)team->fastest->status.microbatch_us;
+    double low = 0, high = fastest_us * elastic->spec.microbatches;
+    for (int turn = 0; turn < BISECTIONS; turn++) {
+        const double us = (low + high) / 2;
+        double done = extra * floor(us / fastest_us);
+        for (size_t i = 0; i < elastic->n_workers; i++)
+            if (is_in_team(team, worker_at(elastic, i)))
+                done += floor(us / fmax((double)elastic->workers[i]->microbatch_us, fastest_us));
+        if (done >= elastic->spec.microbatches)
+            high = us;
+        else
+            low = us;
+    }
+    return high / 1e6;
+}
+
+/* Returns the phase that is the limit. Sets the advice if more workers would help. One more worker
+ * may be of no use where two are, because micro-batches are indivisible. */
+static enum step_phase find_limit(const struct team *team, struct outlook *outlook)
+{
+    const double step_s = outlook->times.total_s, planned_s = makespan_s(team, 0);
+    double seconds[STEP_PHASES], rest_s = step_s;
+    for (size_t i = 0; i < STEP_PHASES; i++) {
+        seconds[i] = team->longest[i]->times.phase_s[i];
+        rest_s -= i == TIME_WAITING ? 0 : seconds[i];
+    }
+    /* Waiting for a worker that computes, sends or saves belongs to that phase. */
+    const double computing_s = fmin(planned_s, seconds[TIME_COMPUTING] + fmax(rest_s, 0));
+    seconds[TIME_WAITING] = rest_s + seconds[TIME_COMPUTING] - computing_s;
+    seconds[TIME_COMPUTING] = computing_s;
+    enum step_phase limit = TIME_COMPUTING;
+    for (enum step_phase phase = 0; phase < STEP_PHASES; phase++)
+        limit = seconds[phase] > seconds[limit] ? phase : limit;
+    for (unsigned extra = 1; extra <= team->n; extra += 1 + extra / 8) {
+        const double needed_s = EFFICIENCY_MIN * step_s * extra / (team->n + extra);
+        const double saved_s = computing_s * (1 - makespan_s(team, extra) / planned_s);
+        const double traffic_s = outlook->times.phase_s[TIME_SENDING] * extra / team->n;
+        if (saved_s - traffic_s >= needed_s) {
+            snprintf(outlook->advice, sizeof outlook->advice,
+                     "Computing is the limit: %u more worker%s like %.64s would shorten a step by "
+                     "about %.0f%%.",
+                     extra, extra == 1 ? "" : "s", team->fastest->name,
+                     ceil(100 * (saved_s - traffic_s) / step_s));
+            return TIME_COMPUTING;
+        }
+        if (saved_s >= needed_s && limit == TIME_COMPUTING)
+            limit = TIME_SENDING;
+    }
+    return limit;
+}
+
+static void advise(const struct team *team, struct outlook *outlook)
+{
+    static const struct {
+        const char *name, *subject, *activity;
+    } limits[STEP_PHASES] = {
+        [TIME_SENDING] = {"network", "the network is", "sending and receiving"},
+        [TIME_WAITING] = {"waiting", "stragglers or the server's latency are", "waiting"},
+        [TIME_CHECKPOINT] = {"checkpoint", "checkpoints are", "on them"},
+        [TIME_UPDATE] = {"update", "the update is", "outside of the micro-batches"}};
+    const enum step_phase limit = find_limit(team, outlook);
+    const struct worker *worker = team->longest[limit];
+    if (outlook->advice[0] != '\0') {
+        outlook->limit = "computing";
+    } else if (limit == TIME_COMPUTING) {
+        outlook->limit = "microbatches";
+        snprintf(outlook->advice, sizeof outlook->advice,
+                 NO_HELP "a step has too few micro-batches, %u for %u worker%s.",
+                 team->elastic->spec.microbatches, team->n, team->n == 1 ? "" : "s");
+    } else {
+        outlook->limit = limits[limit].name;
+        snprintf(outlook->advice, sizeof outlook->advice,
+                 NO_HELP "%s the limit, and %.64s spends %.0f%% of a step %s.",
+                 limits[limit].subject, worker->name,
+                 100 * worker->times.phase_s[limit] / worker->times.total_s,
+                 limits[limit].activity);
+    }
+}
+
+struct outlook outlook_of(const struct elastic_job *elastic, uint64_t now_ms)
+{
+    struct outlook outlook = {.limit = NULL};
+    struct team team = {.elastic = elastic, .now_ms = now_ms};
+    struct step_times *mean = &outlook.times;
+    unsigned measured = 0;
+    if (elastic_job_is_finished(elastic))
+        return outlook;
+    for (size_t w = 0; w < elastic->n_workers; w++) {
+        const struct worker *worker = worker_at(elastic, w);
+        const uint64_t us = worker->status.microbatch_us;
+        outlook.unresponsive_workers += !worker_is_responsive(worker, now_ms);
+        if (!is_in_team(&team, worker))
+            continue;
+        team.n++;
+        if (us > 0 && (team.fastest == NULL || us < team.fastest->status.microbatch_us))
+            team.fastest = worker;
+        if (worker->times.total_s <= 0)
+            continue;
+        mean->total_s += (worker->times.total_s - mean->total_s) / ++measured;
+        for (size_t i = 0; i < STEP_PHASES; i++) {
+            mean->phase_s[i] += (worker->times.phase_s[i] - mean->phase_s[i]) / measured;
+            if (measured == 1 || worker->times.phase_s[i] > team.longest[i]->times.phase_s[i])
+                team.longest[i] = worker;
+        }
+    }
+    if (measured == 0 || team.fastest == NULL)
+        return outlook;
+    const double steps = (double)elastic->planned_steps - (double)elastic_job_steps_done(elastic);
+    const double ms = ceil(steps * mean->total_s * 1000);
+    outlook.remaining_ms = ms > 0 && ms < 0x1p53 ? (uint64_t)ms : 0;
+    advise(&team, &outlook);
+    return outlook;
+}

@@ -1,0 +1,102 @@
+#include "core/elastic/statistics.h"
+
+#include <inttypes.h>
+#include <stdio.h>
+#include <string.h>
+
+#include "base/utf8.h"
+#include "core/elastic/presence.h"
+#include "core/rounds/memory.h"
+
+enum {
+    /* The moving average of a worker's times covers at least so many steps and so much time. */
+    AVERAGED_STEPS = 16,
+    AVERAGED_S = 30,
+    REPORT_VALID_MS_MIN = 5000
+};
+
+static void add_event(struct elastic_statistics *statistics, const char *kind, const char *line,
+                      uint64_t now_ms)
+{
+    struct elastic_event *event = &statistics->events[statistics->n_events++ % RECENT_EVENTS];
+    *event = (struct elastic_event){.at_ms = now_ms, .kind = kind};
+    memcpy(event->detail, line, least(strcspn(line, "\n"), sizeof event->detail - 1));
+    utf8_clean(event->detail);
+}
+
+/* All averages restart, because the times of a step depend on the set of workers. */
+static void note_membership(const struct worker *worker, const char *kind, uint64_t now_ms)
+{
+    struct elastic_job *elastic = worker->elastic;
+    char line[sizeof worker->name + 32];
+    snprintf(line, sizeof line, "%s, at step %" PRIu64, worker->name,
+             elastic_job_steps_done(elastic));
+    add_event(&elastic->statistics, kind, line, now_ms);
+    for (size_t i = 0; i < elastic->n_workers; i++)
+        worker_at(elastic, i)->times.steps = 0;
+}
+
+void statistics_note_claim(struct worker *worker, const struct claim_offer *claim, uint64_t now_ms)
+{
+    struct step_times *times = &worker->times;
+    if (worker->number == 0 && worker_has_position(worker)) {
+        worker->number = ++worker->elastic->statistics.joined_workers;
+        note_membership(worker, "worker joined", now_ms);
+    }
+    if (claim->phase_us == NULL)
+        return;
+    if (times->steps < AVERAGED_STEPS || (double)times->steps * times->total_s < AVERAGED_S)
+        times->steps++;
+    times->total_s = 0;
+    for (size_t i = 0; i < STEP_PHASES; i++) {
+        const double seconds = (double)least(claim->phase_us[i], LIMIT_TIME_MS * 1000) / 1e6;
+        times->phase_s[i] += (seconds - times->phase_s[i]) / (double)times->steps;
+        times->total_s += times->phase_s[i];
+    }
+}
+
+void statistics_note_assignment(const struct worker *worker, uint32_t microbatches)
+{
+    struct elastic_statistics *statistics = &worker->elastic->statistics;
+    if (statistics->step != worker->status.step)
+        statistics->assigned = 0;
+    statistics->step = worker->status.step;
+    statistics->assigned += microbatches;
+    statistics->reassigned +=
+        least(microbatches, left_of(statistics->assigned, worker->elastic->spec.microbatches));
+}
+
+void statistics_note_departure(struct worker *worker, bool is_lost, uint64_t now_ms)
+{
+    if (worker->number == 0)
+        return;
+    worker->number = 0;
+    worker->elastic->statistics.lost_workers += is_lost;
+    note_membership(worker, is_lost ? "worker lost" : "worker left", now_ms);
+}
+
+/* Workers can disagree about a server. The first one that reports an exclusion is shown, until it
+ * withdraws that report or is gone. */
+void statistics_note_servers(struct elastic_statistics *statistics, const struct event *event,
+                             uint64_t now_ms)
+{
+    const struct health_check *check = event->health_check;
+    const uint64_t end_ms = now_ms + most(check->presence_ms, REPORT_VALID_MS_MIN);
+    if (check->coordinator == NULL)
+        return;
+    snprintf(statistics->coordinator, sizeof statistics->coordinator, "%s", check->coordinator);
+    statistics->coordinator_end_ms = end_ms;
+    if (statistics->exclusions[0] != '\0' && now_ms < statistics->exclusions_end_ms &&
+        statistics->excluding_client != event->peer->client_id)
+        return;
+    char lines[sizeof statistics->exclusions] = "";
+    for (size_t i = 0, n = 0; i < check->n_exclusions && n + 1 < sizeof lines; i++) {
+        snprintf(lines + n, sizeof lines - n, "%s\n", check->exclusions[i]);
+        if (strstr(statistics->exclusions, lines + n) == NULL)
+            add_event(statistics, "server excluded", lines + n, now_ms);
+        n = strlen(lines);
+    }
+    memcpy(statistics->exclusions, lines, sizeof lines);
+    statistics->exclusions_end_ms = end_ms;
+    statistics->excluding_client = event->peer->client_id;
+}
