@@ -89,7 +89,7 @@ gradfold_package(library libgradfold0 libs "client library of the gradfold param
     "Programs that push gradients to gradfoldd use this library.")
 gradfold_package(development libgradfold-dev libdevel "client library of gradfold (development)"
     "Headers, the static library, and files for pkg-config and CMake."
-    "libgradfold0 (${this})" "libprotobuf-c-dev" "libssl-dev" "libzstd-dev")
+    "libgradfold0 (${this})" "libprotobuf-c-dev" "libssl-dev" "libzstd-dev" "libjansson-dev")
 gradfold_package(python python3-gradfold python "summation service for distributed training (Python 3)"
     "Pushes and pulls NumPy arrays without a copy. With PyTorch 2.9 or newer,\n\
 the package is also a backend of torch.distributed."

@@ -17,6 +17,9 @@ static void print_imported(const char *job, const char *path, const struct check
     const gf_checkpoint *checkpoint = &file->checkpoint;
     printf("job %s begins with the state of %s after %" PRIu64 " step%s\n", job, path,
            checkpoint->step, text_plural(checkpoint->step));
+    if (checkpoint_file_metadata(file, "run") != NULL)
+        printf("This is a new training. It takes the settings of its first worker, not those of "
+               "the file, and continues even if the file's job had ended.\n");
     if (!file->has_checksum)
         printf("The file has no checksum, so its values were not checked for damage.\n");
     if (checkpoint->state.tree_definition == NULL)

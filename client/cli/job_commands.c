@@ -5,6 +5,7 @@
 #include "base/servers.h"
 #include "command.h"
 #include "interrupt.h"
+#include "safetensors/checkpoint_folder.h"
 
 /* -- Connections. All functions print their errors. -- */
 
@@ -287,24 +288,61 @@ enum exit_status close_command(const struct command_line *line)
 /* -- delete -- */
 
 const struct command_option delete_options[] = {
+    {.name = "checkpoint-dir",
+     .value = "DIR",
+     .kind = OPTION_TEXT,
+     .help = "also remove the job's files from this checkpoint folder"},
     OPTION_SERVER,
     OPTION_TIMEOUT,
     OPTION_QUIET,
     OPTION_HELP,
 };
 
+static enum exit_status delete_files(const struct command_line *line, const char *job,
+                                     size_t *n_files)
+{
+    const char *directory = command_line_text(line, "checkpoint-dir");
+    struct job_folder folder;
+    if (directory == NULL || directory[0] == '\0')
+        return STATUS_DONE;
+    int failure = job_folder_init(&folder, directory, job);
+    if (failure == 0 && (failure = job_folder_list(&folder)) == 0)
+        failure = job_folder_delete(&folder, n_files);
+    job_folder_free(&folder);
+    if (failure != 0)
+        return print_failure(STATUS_FILE, "cannot delete job '%s' from '%s': %s", job, directory,
+                             strerror(failure));
+    if (*n_files > 0 && !command_line_on(line, "quiet"))
+        printf("job %s is deleted from %s: %zu file%s\n", job, directory, *n_files,
+               text_plural(*n_files));
+    return STATUS_DONE;
+}
+
+/* client: NULL if no server answers. Workers then pass the folder's tombstone on. */
+static enum exit_status delete_job_and_files(const struct command_line *line, gf_client *client,
+                                             const char *job)
+{
+    size_t n_files = 0;
+    gf_error error;
+    enum exit_status status = delete_files(line, job, &n_files);
+    if (status != STATUS_DONE || client == NULL)
+        return status;
+    const gf_code code = gf_job_delete(client, job, NULL, GF_DEFAULT_TIMEOUT, &error);
+    if (code == GF_NOT_FOUND && n_files > 0)
+        return STATUS_DONE;
+    status = print_call(code, &error, NULL, "delete job", job);
+    if (status == STATUS_DONE && !command_line_on(line, "quiet"))
+        printf("job %s is deleted\n", job);
+    return status;
+}
+
 /* An error with one job does not stop the others. The first error decides the exit status. */
 enum exit_status delete_command(const struct command_line *line)
 {
     gf_client *client = NULL;
     enum exit_status status = command_connect(command_line_text(line, "server"), line, &client);
-    for (int i = 0; client != NULL && i < line->n_operands; i++) {
-        const char *job = line->operands[i];
-        gf_error error;
-        gf_code code = gf_job_delete(client, job, NULL, GF_DEFAULT_TIMEOUT, &error);
-        enum exit_status one = print_call(code, &error, NULL, "delete job", job);
-        if (one == STATUS_DONE && !command_line_on(line, "quiet"))
-            printf("job %s is deleted\n", job);
+    for (int i = 0; i < line->n_operands; i++) {
+        const enum exit_status one = delete_job_and_files(line, client, line->operands[i]);
         if (status == STATUS_DONE)
             status = one;
     }

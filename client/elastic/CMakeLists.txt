@@ -8,6 +8,8 @@ gradfold_layer(elastic
         export.c
         failover.c
         fingerprints.c
+        folder_reading.c
+        folder_writing.c
         health_checks.c
         import.c
         joining.c
@@ -29,5 +31,5 @@ gradfold_layer(elastic
         tombstone_list.c
         uploads.c
         user_state.c
-    LINKS lib fold m
+    LINKS lib safetensors fold m
 )

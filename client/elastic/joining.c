@@ -41,7 +41,7 @@ bool job_find_run(struct loop_job *job)
 static void forget_state(struct loop_job *job)
 {
     job->has_state = false;
-    job->id = job->run = job->saved_step = job->servers->placement = 0;
+    job->id = job->run = job->saved_step = job->folder.step = job->servers->placement = 0;
     server_each (server, job->servers) {
         gf_op_free(server->check.op); /* may register the old run */
         server->check.op = NULL;
@@ -139,7 +139,8 @@ static void log_if_no_disk(struct loop_job *job)
     pthread_mutex_lock(&job->client->lock);
     const int survives = job->control->server.survives;
     pthread_mutex_unlock(&job->client->lock);
-    if (survives != GF_SURVIVES_MACHINE && job->waits_forever && loop_log_once(job, TOPIC_NO_DISK))
+    if (survives != GF_SURVIVES_MACHINE && job->waits_forever && !job->folder.exists &&
+        loop_log_once(job, TOPIC_NO_DISK))
         loop_log(job, true,
                  "the server has the only saved copy of the model, and would lose it %s. To keep "
                  "it, start gradfoldd with --state-dir and a directory on a disk",
@@ -180,7 +181,8 @@ bool job_join(struct loop_job *job, bool may_begin)
             return false;
         if (!job->has_state)
             job->servers->coordinator = NULL;
-        const struct server_view *absent = job->run == 0 ? servers_find_absent(job) : NULL;
+        const struct server_view *absent =
+            job->run == 0 && !job->folder.may_have_run ? servers_find_absent(job) : NULL;
         if (absent == NULL && (job->run != 0 || may_begin) && failover_choose(job)) {
             log_if_no_disk(job);
             return true;

@@ -6,11 +6,13 @@
 #include "elastic/loop.h"
 
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 
 #include "base/checked.h"
 #include "elastic/determinism.h"
 #include "elastic/diagnostics.h"
+#include "elastic/folder.h"
 #include "elastic/recovery.h"
 #include "elastic/result.h"
 #include "elastic/user_state.h"
@@ -49,9 +51,24 @@ static bool may_enter(const gf_loop *loop, enum phase next)
     return (transitions[loop->phase] >> next & 1) != 0;
 }
 
+/* Tells `gradfold worker` whether the program has its job's result: the file then exists. */
+static void report_result(bool has_result)
+{
+    const char *path = getenv("GRADFOLD_WORKER_RESULT_FILE");
+    FILE *file = path != NULL && has_result ? fopen(path, "ae") : NULL;
+    if (file != NULL)
+        fclose(file);
+    if (path != NULL && !has_result)
+        remove(path);
+}
+
 static void enter_phase(gf_loop *loop, enum phase next)
 {
     must(may_enter(loop, next));
+    if (loop->phase == PHASE_OPENED || loop->phase == PHASE_PLAN_DONE)
+        report_result(false);
+    if (next == PHASE_PLAN_DONE || next == PHASE_FINISHED)
+        report_result(true);
     loop->phase = next;
     const bool computes = next == PHASE_COMPUTING || next == PHASE_PUSHED;
     stopwatch_switch(&loop->work.stopwatch, computes ? TIME_COMPUTING : TIME_UPDATE);
@@ -88,7 +105,7 @@ static bool begin_step(gf_loop *loop)
         return false;
     diagnose_lag(loop);
     if (recovery_has_fetched(loop))
-        return recovery_take_fetched(loop);
+        return user_state_take_fetched(loop);
     loop->is_replay = loop->work.outcome != STEP_OPEN;
     enter_phase(loop, PHASE_STEP_BEGUN);
     return determinism_begin_step(loop);
@@ -112,7 +129,7 @@ static bool end_step(gf_loop *loop, bool is_last)
                   !loop->is_replay && loop->work.steps_done <= loop->work.number + 1);
     loop->retry_ms = 0;
     if (loop->work.outcome == STEP_LOST) /* without a checkpoint, the worker has given up */
-        return recovery_has_fetched(loop) ? recovery_take_fetched(loop)
+        return recovery_has_fetched(loop) ? user_state_take_fetched(loop)
                                           : loop_keep_waiting(&loop->job);
     loop->updates++;
     loop->loaded = (struct checkpoint_head){.exists = false};
@@ -168,15 +185,24 @@ static void check_state_is_as_finished(gf_loop *loop)
                   loop->job.position.step);
 }
 
-static void leave_without_saving(gf_loop *loop)
+/* No server has taken the state. If the state is that of a whole step, the folder still can. */
+static void leave_without_server(gf_loop *loop)
 {
     struct loop_job *job = &loop->job;
-    loop_log(job, true,
-             "this worker leaves job '%s' at step %" PRIu64 " without a checkpoint, because it has "
-             "waited too long. The job's last checkpoint is of step %" PRIu64,
-             job->name, job->position.step, job->saved_step);
+    struct packed_state view = {0};
     gf_loop_release(loop);
     loop_forget_failure(job);
+    const bool is_saved = loop->folder != NULL && job->has_state &&
+                          loop->work.outcome != STEP_LOST && user_state_view(loop, &view) &&
+                          view.non_finite <= loop->work.newest.non_finite &&
+                          folder_write(loop, &view.state, false);
+    packed_state_free(&view);
+    if (!is_saved)
+        loop_log(job, true,
+                 "this worker leaves job '%s' at step %" PRIu64
+                 " without a checkpoint, because it has "
+                 "waited too long. The job's last checkpoint is of step %" PRIu64,
+                 job->name, job->position.step, job->saved_step);
     enter_phase(loop, PHASE_LEFT);
 }
 
@@ -211,7 +237,7 @@ static bool advance_step(gf_loop *loop, uint64_t steps)
             enter_phase(loop, loop->work.is_leaving ? PHASE_LEFT : PHASE_PLAN_DONE);
     }
     if (loop->job.cause == CAUSE_LEAVE)
-        leave_without_saving(loop);
+        leave_without_server(loop);
     return !loop_has_failed(loop) && loop->phase == PHASE_STEP_BEGUN;
 }
 

@@ -4,6 +4,7 @@
  *   open.c          opening, releasing and closing a loop
  *   recovery.c      bringing the worker in step with its job: checkpoints, joins and failovers
  *   result.c        the end of a training
+ *   folder.h        the checkpoint folder
  *   determinism.c   the determinism check
  *   diagnostics.c   warnings about a worker's state and speed
  *   user_state.c    all reads and writes of the program's state */
@@ -14,6 +15,7 @@
 #include "elastic/checkpoints.h"
 #include "elastic/comparison.h"
 #include "elastic/metrics.h"
+#include "safetensors/checkpoint_folder.h"
 
 /* Where the program is. loop.c has the table of the transitions. */
 enum phase {
@@ -49,6 +51,17 @@ struct determinism_check {
     bool has_contributed;     /* this worker has added a micro-batch, or has begun the run */
 };
 
+/* See elastic/folder.h. */
+struct loop_folder {
+    struct job_folder files;
+    struct folder_file own; /* the last file that this worker has written or loaded */
+    uint64_t first_step;    /* of the newest file at the worker's start, which it never deletes */
+    bool has_skipped;       /* a file was damaged, so a file's name proves nothing */
+    bool has_warned;        /* of the skipped files */
+    int channel;            /* to the thread of a write that has not ended; -1: there is none */
+    uint32_t pause_ms;      /* after the last failed write */
+};
+
 struct gf_loop {
     struct loop_job job;
     gf_loop_args args;     /* without the name and the gradients; owns `settings` */
@@ -76,6 +89,7 @@ struct gf_loop {
     uint64_t non_finite;     /* NaNs and infinities in the state, at the last count */
     uint64_t finished_hash;  /* of the state when gf_loop_finish() returned */
 
+    struct loop_folder *folder; /* NULL: the worker has no checkpoint folder */
     struct determinism_check check;
     struct comparison comparison;
     uint64_t behind_since_ms;   /* when the worker found itself behind the job; 0: it is not */

@@ -81,6 +81,16 @@ struct loop_job {
     uint64_t saved_step; /* the newest checkpoint of `run` that the worker has heard of */
     struct tombstone_list tombstones;
 
+    /* What claims and joins need to know of the checkpoint folder: see elastic/folder.h. */
+    struct {
+        bool exists;
+        bool may_have_run; /* the folder has files, which the worker has not read yet */
+        uint64_t step;     /* of the newest file that the worker knows; 0: there is none */
+        time_t written;    /* when that file was written */
+        uint32_t write_ms; /* for the next claim: the duration of a write; 0: there was none */
+        uint64_t paused_until_ms; /* after a failed write, the worker takes no ORDER_WRITE */
+    } folder;
+
     gf_error failure;
     enum cause cause; /* of `failure` */
     void (*log)(void *context, bool is_warning, const char *line);

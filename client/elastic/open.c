@@ -5,6 +5,7 @@
 #include "elastic/addresses.h"
 #include "elastic/determinism.h"
 #include "elastic/diagnostics.h"
+#include "elastic/folder.h"
 #include "elastic/joining.h"
 #include "elastic/recovery.h"
 #include "elastic/user_state.h"
@@ -88,7 +89,7 @@ static bool loop_init(gf_loop *loop, gf_client *client, const gf_loop_args *args
     job->given = client != NULL ? client : loop->own_client;
     describe_job(loop, &job->spec);
     determinism_init(loop);
-    return check_initial_state(loop);
+    return check_initial_state(loop) && folder_open(loop, args->checkpoint_dir);
 }
 
 /* Creates the means of a new job at once, so that a job that is too large is refused here. */
@@ -97,14 +98,15 @@ static bool reserve_means(gf_loop *loop)
     if (!recovery_sync(loop, WANT(RESUME)))
         return false;
     step_cancel(&loop->job, &loop->work);
-    return !recovery_has_fetched(loop) || recovery_take_fetched(loop);
+    return !recovery_has_fetched(loop) || user_state_take_fetched(loop);
 }
 
 /* The first worker loads its own checkpoint, too, so that all workers take one path. */
 static bool begin_or_resume(gf_loop *loop)
 {
     struct loop_job *job = &loop->job;
-    if (!recovery_sync(loop, WANT(STATE)) || !recovery_take_fetched(loop))
+    if (!recovery_sync(loop, WANT(STATE)) ||
+        (recovery_has_fetched(loop) && !user_state_take_fetched(loop)))
         return false;
     if (!loop->check.has_contributed) {
         loop_log(job, false,
@@ -152,6 +154,7 @@ void gf_loop_release(gf_loop *loop)
     diagnose_unsaved_steps(loop);
     step_cancel(&loop->job, &loop->work);
     addresses_close(&loop->job);
+    folder_store_own_tombstone(loop);
     loop->is_joined = false;
 }
 
@@ -161,6 +164,7 @@ void gf_loop_close(gf_loop *loop)
         return;
     gf_loop_release(loop);
     gf_close(loop->own_client);
+    folder_close(loop);
     step_free(&loop->work);
     placement_free(&loop->job);
     metrics_free(&loop->metrics);

@@ -4,6 +4,7 @@
 
 #include "elastic/diagnostics.h"
 #include "elastic/failover.h"
+#include "elastic/folder.h"
 #include "elastic/joining.h"
 #include "elastic/user_state.h"
 #include "link/clock.h"
@@ -32,8 +33,11 @@ static bool join_job(gf_loop *loop, bool may_begin)
 {
     struct loop_job *job = &loop->job;
     while (!loop->is_joined) {
-        if (!job_join(job, may_begin))
+        bool rejoins = false;
+        if (!job_join(job, may_begin) || (may_begin && !folder_resume(loop, &rejoins)))
             return false;
+        if (rejoins)
+            continue;
         if (!job->has_state &&
             !(job->run == 0 ? begin_run(loop) : job_check_spec(job, &loop->work.layout)))
             return false;
@@ -141,25 +145,6 @@ static bool fetch_checkpoint(gf_loop *loop, struct server_view *source, Gradfold
     return loop_fail_as_loss(job, "the server has lost its checkpoint");
 }
 
-bool recovery_take_fetched(gf_loop *loop)
-{
-    struct loop_job *job = &loop->job;
-    struct loaded_checkpoint *fetched = &loop->fetched;
-    if (!user_state_set(loop, &fetched->packed))
-        return false;
-    loop->is_joined &= job->has_state; /* a new worker must now register the run */
-    loop->loaded = fetched->head;
-    loop->non_finite = fetched->packed.non_finite;
-    job->has_state = true;
-    job->position = fetched->head.position;
-    job->saved_step = MAX(job->saved_step, job->position.step);
-    if (job->servers != NULL)
-        servers_note_progress(job);
-    fetched->head.exists = false;
-    packed_state_free(&fetched->packed);
-    return true;
-}
-
 /* -- Orders ------------------------------------------------------------------------------------ */
 
 /* A state that was just loaded counts as equal to its checkpoint. Otherwise a program that does not
@@ -203,16 +188,28 @@ static bool save_state(gf_loop *loop, const struct packed_state *view)
 
 /* What the worker waits for may be on a server that has restarted, or on one whose address is hidden
  * by an old connection to a different server. Then two addresses seem to have the same server. */
-static void reconsider_servers(gf_loop *loop)
+static bool reconsider_servers(gf_loop *loop)
 {
     struct loop_job *job = &loop->job;
     bool has_duplicate = false;
     servers_note_progress(job);
     server_each (server, job->servers)
         has_duplicate |= server->state == SERVER_DUPLICATE;
+    if (!job->has_state && loop->folder != NULL && !loop->work.newest.exists)
+        loop_fail_as_loss(job, "the checkpoint folder may have a file by now");
     if (has_duplicate && !job->has_state && !loop->work.newest.exists)
         server_each (server, job->servers)
             call_disconnect(job->client, server->control);
+    return !loop_has_failed(loop);
+}
+
+/* The last state goes to the folder before its upload. The machines may have only seconds left, and
+ * an engine may end them all when the first worker has the result. */
+static bool writes_file_now(const gf_loop *loop, Gradfold__V1__Want want, Gradfold__V1__Order order,
+                            const struct packed_state *view)
+{
+    return order == ORDER(WRITE) || (order == ORDER(SAVE) && want == WANT(RESULT) &&
+                                     view->non_finite <= loop->work.newest.non_finite);
 }
 
 /* view: empty, or a view of the state */
@@ -221,6 +218,8 @@ static bool follow_orders(gf_loop *loop, Gradfold__V1__Want want, struct packed_
     struct loop_job *job = &loop->job;
     struct state_digest digest = digest_of_loaded(loop, want);
     adapt_timeout(loop);
+    if (want == WANT(STATE) && job->has_state) /* from the checkpoint folder */
+        return true;
     for (unsigned waits = 0;;) {
         struct server_view *source = server_ahead(loop, want);
         Gradfold__V1__Order order;
@@ -234,8 +233,12 @@ static bool follow_orders(gf_loop *loop, Gradfold__V1__Want want, struct packed_
             diagnose_kept_state(loop, digest);
             return true;
         }
-        if ((order == ORDER(HASH) || order == ORDER(SAVE)) &&
+        if ((order == ORDER(HASH) || order == ORDER(SAVE) || order == ORDER(WRITE)) &&
             !hash_state(loop, want, view, &digest))
+            return false;
+        if (writes_file_now(loop, want, order, view))
+            folder_write(loop, &view->state, loop->work.is_finish);
+        if (loop_has_failed(loop))
             return false;
         if (order == ORDER(SAVE) && !save_state(loop, view))
             return false;
@@ -245,8 +248,8 @@ static bool follow_orders(gf_loop *loop, Gradfold__V1__Want want, struct packed_
         const bool may_give_up = want != WANT(RESULT) && view->n_blobs == 0;
         if (waits >= WAITS_BEFORE_LOG && may_give_up && !loop_keep_waiting(job))
             return false;
-        if (order == ORDER(CONTINUE) && waits % WAITS_BEFORE_LOG == 0)
-            reconsider_servers(loop);
+        if (order == ORDER(CONTINUE) && waits % WAITS_BEFORE_LOG == 0 && !reconsider_servers(loop))
+            return false;
     }
 }
 

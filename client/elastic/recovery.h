@@ -5,6 +5,7 @@
  * 2. It tells the coordinator its position, and follows the orders:
  *      ORDER_HASH   report the hash of the state, for a checkpoint
  *      ORDER_SAVE   upload the state
+ *      ORDER_WRITE  write the state to the checkpoint folder
  *      ORDER_LOAD   fetch the checkpoint
  *      ORDER_START  begin the step, on the placement that the answer names
  *
@@ -24,6 +25,3 @@ static inline bool recovery_has_fetched(const gf_loop *loop)
 {
     return loop->fetched.head.exists;
 }
-
-/* Replaces the program's state by loop.fetched. */
-bool recovery_take_fetched(gf_loop *loop);

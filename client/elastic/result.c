@@ -1,5 +1,6 @@
 #include "elastic/result.h"
 
+#include "elastic/folder.h"
 #include "elastic/health_checks.h"
 #include "elastic/recovery.h"
 #include "elastic/user_state.h"
@@ -52,6 +53,16 @@ static bool leave_servers(gf_loop *loop)
     return health_checks_run_all(&loop->job);
 }
 
+static bool copy_checkpoint_to_folder(gf_loop *loop)
+{
+    struct packed_state view = {0};
+    if (loop->folder != NULL && loop->loaded.exists && user_state_view(loop, &view) &&
+        view.hash == loop->loaded.hash)
+        folder_write(loop, &view.state, loop->loaded.is_finish);
+    packed_state_free(&view);
+    return !loop_has_failed(loop);
+}
+
 bool result_finalize(gf_loop *loop, bool *is_final)
 {
     struct loop_job *job = &loop->job;
@@ -62,11 +73,13 @@ bool result_finalize(gf_loop *loop, bool *is_final)
             return false;
         if (recovery_has_fetched(loop)) {
             *is_final = false;
-            return recovery_take_fetched(loop);
+            return user_state_take_fetched(loop);
         }
         if (newest->position.step == job->position.step) /* other workers may plan more steps */
             loop->loaded = *newest;
     }
+    if (!copy_checkpoint_to_folder(loop))
+        return false;
     if (job->client == NULL)
         return true;
     step_cancel(job, &loop->work);

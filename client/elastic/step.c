@@ -159,6 +159,17 @@ static void report_checkpoint_facts(struct step *step, Gradfold__V1__Claim *clai
     step->has_diverged = false;
 }
 
+static void report_folder(struct loop_job *job, Gradfold__V1__Claim *claim)
+{
+    if (!job->folder.exists || !job->has_state)
+        return;
+    SET(claim, can_write_file, clock_now_ms() >= job->folder.paused_until_ms);
+    SET(claim, file_step, job->folder.step);
+    SET(claim, file_age_s, (uint32_t)MAX(time(NULL) - job->folder.written, 0));
+    SET(claim, write_ms, job->folder.write_ms);
+    job->folder.write_ms = 0;
+}
+
 /* A claim replaces the one before, whose answer does not matter any more. */
 static bool claim_submit_with(struct loop_job *job, struct step *step, want_kind want,
                               struct state_digest digest)
@@ -203,6 +214,7 @@ static bool claim_submit_with(struct loop_job *job, struct step *step, want_kind
     step->stopwatch.has_lap = false;
     report_times(step, want, &claim);
     report_checkpoint_facts(step, &claim);
+    report_folder(job, &claim);
     claim.servers = servers;
     claim.n_servers = placement_usable(job, servers);
     return loop_submit(job, job->control, request, &step->claim, &error) == GF_OK ||

@@ -1,6 +1,7 @@
 #include "elastic/user_state.h"
 
 #include <string.h>
+#include <sys/param.h>
 
 #include "base/shape.h"
 
@@ -71,6 +72,25 @@ bool user_state_set(gf_loop *loop, const struct packed_state *from)
             memcpy(own.arrays[i].data, state_find(&from->state, own.arrays[i].name, i)->data,
                    bytes);
     }
+    return true;
+}
+
+bool user_state_take_fetched(gf_loop *loop)
+{
+    struct loop_job *job = &loop->job;
+    struct loaded_checkpoint *fetched = &loop->fetched;
+    if (!user_state_set(loop, &fetched->packed))
+        return false;
+    loop->is_joined &= job->has_state; /* a new worker must now register the run */
+    loop->loaded = fetched->head;
+    loop->non_finite = fetched->packed.non_finite;
+    job->has_state = true;
+    job->position = fetched->head.position;
+    job->saved_step = MAX(job->saved_step, job->position.step);
+    if (job->servers != NULL)
+        servers_note_progress(job);
+    fetched->head.exists = false;
+    packed_state_free(&fetched->packed);
     return true;
 }
 

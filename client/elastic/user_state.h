@@ -19,3 +19,6 @@ bool user_state_hash_arrays(gf_loop *loop, struct packed_state *hashes);
 /* Compares the state with such hashes. If *differs is set, `text` tells how. */
 bool user_state_compare(gf_loop *loop, const struct packed_state *hashes, bool *differs,
                         char text[static DIFFERENCE_TEXT_MAX]);
+
+/* Replaces the program's state by loop.fetched. */
+bool user_state_take_fetched(gf_loop *loop);

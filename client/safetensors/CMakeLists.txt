@@ -1,6 +1,7 @@
 # Depends on no other part of the client, so both gradfoldctl and the library can link it.
 gradfold_layer(safetensors
     SOURCES
+        checkpoint_folder.c
         checkpoint_reader.c
         checkpoint_writer.c
         stored_array.c

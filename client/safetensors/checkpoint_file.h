@@ -22,11 +22,22 @@ struct checkpoint_file_options {
 bool checkpoint_file_write(const char *path, const gf_checkpoint *checkpoint,
                            const struct checkpoint_file_options *options, struct error *error);
 
+/* Takes a file from its first byte to its last. Both functions return false, with errno, to end it. */
+struct checkpoint_sink {
+    bool (*begin)(void *context, uint64_t file_bytes);
+    bool (*write)(void *context, const void *data, size_t bytes);
+    void *context;
+};
+
+bool checkpoint_file_stream(const struct checkpoint_sink *sink, const gf_checkpoint *checkpoint,
+                            const struct checkpoint_file_options *options, struct error *error);
+
 struct checkpoint_file {
     /* Its tree_definition is NULL if the file has none. If a different program has written the
      * file, the data of the arrays may be unaligned. */
     gf_checkpoint checkpoint;
     bool has_checksum; /* false for an edited file. A wrong checksum is an error */
+    int read_errno; /* after a failure: why the file could not be read; 0: its content is wrong */
 
     /* The memory that `checkpoint` points to. */
     uint8_t *content;

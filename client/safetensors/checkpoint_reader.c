@@ -237,19 +237,25 @@ bool checkpoint_file_parse(struct checkpoint_file *file, uint8_t *content, uint6
     return is_ok;
 }
 
+static bool fail_to_read(struct checkpoint_file *file, struct error *error)
+{
+    file->read_errno = errno;
+    return file_fail(error, "%s", strerror(errno));
+}
+
 /* Does not map the file, because a read error of a bucket would then kill the process. */
 static bool read_open_file(struct checkpoint_file *file, FILE *stream, struct error *error)
 {
     struct stat status;
     if (fstat(fileno(stream), &status) != 0)
-        return file_fail(error, "%s", strerror(errno));
+        return fail_to_read(file, error);
     if (!S_ISREG(status.st_mode))
         return file_fail(error, "it is not a regular file");
     if ((file->content = malloc((size_t)status.st_size + 1)) == NULL)
-        return file_fail(error, "no memory");
+        return fail_to_read(file, error);
     const size_t bytes = fread(file->content, 1, (size_t)status.st_size, stream);
     if (ferror(stream))
-        return file_fail(error, "%s", strerror(errno));
+        return fail_to_read(file, error);
     return checkpoint_file_parse(file, file->content, bytes, error);
 }
 
@@ -258,7 +264,7 @@ bool checkpoint_file_read(struct checkpoint_file *file, const char *path, struct
     *file = (struct checkpoint_file){0};
     FILE *stream = fopen(path, "re");
     if (stream == NULL)
-        return file_fail(error, "%s", strerror(errno));
+        return fail_to_read(file, error);
     const bool is_ok = read_open_file(file, stream, error);
     fclose(stream);
     return is_ok;

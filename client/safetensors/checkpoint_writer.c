@@ -20,6 +20,7 @@ struct file_plan {
     struct stored_array *stored;
     size_t n_stored;
     char *header;
+    uint64_t data_bytes;
 };
 
 /* NULL: the array is outside of the subtree. */
@@ -140,6 +141,7 @@ static bool plan_header(struct file_plan *plan, const gf_checkpoint *checkpoint,
     if (is_ok && (plan->header = json_dumps(header, JSON_COMPACT)) == NULL)
         is_ok = file_fail(error, "no memory");
     json_decref(header);
+    plan->data_bytes = offset;
     if (is_ok && strlen(plan->header) > FILE_HEADER_BYTES_MAX)
         return file_fail(
             error, "the names and the tree definition exceed the 100 MB that safetensors allows");
@@ -148,7 +150,7 @@ static bool plan_header(struct file_plan *plan, const gf_checkpoint *checkpoint,
 
 struct hashed_file {
     XXH3_state_t hash;
-    FILE *file;
+    const struct checkpoint_sink *sink;
     bool (*is_cancelled)(void);
 };
 
@@ -161,18 +163,20 @@ static bool write_hashed(struct hashed_file *to, const void *data, uint64_t byte
             return false;
         }
         XXH3_64bits_update(&to->hash, (const uint8_t *)data + at, n);
-        if (fwrite((const uint8_t *)data + at, 1, n, to->file) != n)
+        if (!to->sink->write(to->sink->context, (const uint8_t *)data + at, n))
             return false;
     }
     return true;
 }
 
-static bool write_planned(FILE *file, const void *context)
+static bool write_planned(const struct checkpoint_sink *sink, const struct file_plan *plan)
 {
-    const struct file_plan *plan = context;
     const uint64_t text_bytes = strlen(plan->header), header_bytes = (text_bytes + 7) / 8 * 8;
-    struct hashed_file to = {.file = file, .is_cancelled = plan->options->is_cancelled};
+    struct hashed_file to = {.sink = sink, .is_cancelled = plan->options->is_cancelled};
     XXH3_64bits_reset(&to.hash);
+    if (sink->begin != NULL &&
+        !sink->begin(sink->context, sizeof header_bytes + header_bytes + plan->data_bytes))
+        return false;
     if (!write_hashed(&to, &header_bytes, sizeof header_bytes) ||
         !write_hashed(&to, plan->header, text_bytes) ||
         !write_hashed(&to, "       ", header_bytes - text_bytes))
@@ -183,7 +187,36 @@ static bool write_planned(FILE *file, const void *context)
             return false;
     }
     const uint64_t checksum = XXH3_64bits_digest(&to.hash);
-    return plan->options->subtree != NULL || fwrite(&checksum, sizeof checksum, 1, file) == 1;
+    return plan->options->subtree != NULL || sink->write(sink->context, &checksum, sizeof checksum);
+}
+
+static void file_plan_free(struct file_plan *plan)
+{
+    for (size_t i = 0; i < plan->n_stored; i++)
+        stored_array_free(&plan->stored[i]);
+    free(plan->stored);
+    free(plan->header);
+}
+
+bool checkpoint_file_stream(const struct checkpoint_sink *sink, const gf_checkpoint *checkpoint,
+                            const struct checkpoint_file_options *options, struct error *error)
+{
+    struct file_plan plan = {.options = options};
+    const bool is_ok = select_arrays(&plan, &checkpoint->state, error) &&
+                       plan_header(&plan, checkpoint, error) &&
+                       (write_planned(sink, &plan) || file_fail(error, "%s", strerror(errno)));
+    file_plan_free(&plan);
+    return is_ok;
+}
+
+static bool write_to_stdio(void *file, const void *data, size_t bytes)
+{
+    return fwrite(data, 1, bytes, file) == bytes;
+}
+
+static bool fill_with_plan(FILE *file, const void *plan)
+{
+    return write_planned(&(struct checkpoint_sink){.write = write_to_stdio, .context = file}, plan);
 }
 
 bool checkpoint_file_write(const char *path, const gf_checkpoint *checkpoint,
@@ -192,10 +225,7 @@ bool checkpoint_file_write(const char *path, const gf_checkpoint *checkpoint,
     struct file_plan plan = {.options = options};
     const bool is_ok = select_arrays(&plan, &checkpoint->state, error) &&
                        plan_header(&plan, checkpoint, error) &&
-                       whole_file_write(path, options->replaces, write_planned, &plan, error);
-    for (size_t i = 0; i < plan.n_stored; i++)
-        stored_array_free(&plan.stored[i]);
-    free(plan.stored);
-    free(plan.header);
+                       whole_file_write(path, options->replaces, fill_with_plan, &plan, error);
+    file_plan_free(&plan);
     return is_ok;
 }

@@ -14,9 +14,8 @@ static bool is_unsupported(int failure)
     return failure == ENOSYS || failure == EOPNOTSUPP || failure == EINVAL || failure == EXDEV;
 }
 
-/* Returns 0 or an errno. Removes an incomplete file. */
-static int write_and_sync(const char *path, bool replaces, whole_file_fill *fill,
-                          const void *context)
+int whole_file_write_directly(const char *path, bool replaces, whole_file_fill *fill,
+                              const void *context)
 {
     FILE *file = fopen(path, replaces ? "we" : "wxe");
     if (file == NULL)
@@ -44,8 +43,7 @@ static int give_final_name(const char *from, const char *to, bool replaces)
     return rename(from, to) == 0 ? 0 : errno;
 }
 
-/* Makes a new name survive a power failure, where the file system can. Changes the text `path`. */
-static void sync_folder_of(char *path)
+void whole_file_sync_name(char *path)
 {
     const int fd = open(dirname(path), O_RDONLY | O_DIRECTORY | O_CLOEXEC);
     if (fd >= 0) {
@@ -65,11 +63,11 @@ bool whole_file_write(const char *path, bool replaces, whole_file_fill *fill, co
         return false;
     }
     bool keeps_temporary = false;
-    int failure = write_and_sync(temporary, false, fill, context);
+    int failure = whole_file_write_directly(temporary, false, fill, context);
     if (failure == 0) {
         failure = give_final_name(temporary, path, replaces);
         if (is_unsupported(failure))
-            failure = write_and_sync(path, replaces, fill, context);
+            failure = whole_file_write_directly(path, replaces, fill, context);
         /* A bucket's rename is not atomic either: it may have deleted the old file. */
         keeps_temporary = failure != 0 && failure != EEXIST && failure != EISDIR;
         if (!keeps_temporary)
@@ -81,7 +79,7 @@ bool whole_file_write(const char *path, bool replaces, whole_file_fill *fill, co
     else if (failure != 0)
         error_set(error, CODE_UNAVAILABLE, "%s", strerror(failure));
     else
-        sync_folder_of(temporary);
+        whole_file_sync_name(temporary);
     free(temporary);
     return failure == 0;
 }

@@ -21,3 +21,10 @@ typedef bool whole_file_fill(FILE *file, const void *context);
 
 bool whole_file_write(const char *path, bool replaces, whole_file_fill *fill, const void *context,
                       struct error *error);
+
+/* Step 1 alone, under the final name. Returns 0 or an errno. Removes an incomplete file. */
+int whole_file_write_directly(const char *path, bool replaces, whole_file_fill *fill,
+                              const void *context);
+
+/* Makes a new name survive a power failure, where the file system can. Changes the text `path`. */
+void whole_file_sync_name(char *path);

@@ -91,6 +91,10 @@ typedef struct gf_loop_args {
     /* For a program that cannot make a step twice. The determinism check then skips the update. */
     bool no_repeated_steps;
     bool has_metrics; /* the program calls gf_loop_add_metric(); at most 4,096 micro-batches */
+
+    /* An existing directory that outlives all machines, such as a mounted bucket; copied. The job
+     * resumes from there if its servers have lost it. NULL: $GRADFOLD_CHECKPOINT_DIR. "": none. */
+    const char *checkpoint_dir;
 } gf_loop_args;
 
 /* A named number of a step, such as an accuracy. */
@@ -116,7 +120,7 @@ typedef struct gf_loop gf_loop;
  * client's address and options. NULL: with those of gf_connect(NULL, NULL). loop: the caller's.
  * GF_ALREADY_EXISTS: the job has different gradients, micro-batches or settings. GF_SHAPE_MISMATCH:
  * the checkpoint does not fit the state. GF_RESOURCE_EXHAUSTED, GF_TOO_LARGE: the job is too large
- * for the server. */
+ * for the server. GF_INVALID_ARGUMENT: also if the checkpoint folder cannot be read. */
 GF_API gf_code gf_loop_open(gf_client *client, const gf_loop_args *args, gf_loop **loop,
                             gf_error *error);
 

@@ -219,6 +219,7 @@ struct worker {
     struct state_position position;
     struct state_report state; /* at `position`; stays known during that step */
     bool is_in_step;           /* the state may have changed, so it cannot be hashed or saved */
+    bool can_write_file;
     bool is_leaving;
     uint64_t leaving_since_ms;
     uint32_t checkpoint_every;

@@ -218,7 +218,8 @@ enum order { /* numbered as on the wire */
     ORDER_DONE = 5,
     ORDER_HASH = 6,
     ORDER_LOAD = 7,
-    ORDER_START = 8
+    ORDER_START = 8,
+    ORDER_WRITE = 9
 };
 
 /* What a worker says of its state before a step. */
@@ -269,6 +270,10 @@ struct claim_offer {
     uint32_t chunks;
     uint32_t checkpoint_every;
     uint32_t save_ms;
+    bool can_write_file;
+    uint64_t file_step;
+    uint32_t file_age_s;
+    uint32_t write_ms;
     bool has_diverged;
     bool is_leaving;
     uint64_t mean_bytes;

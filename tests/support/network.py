@@ -8,6 +8,7 @@ Needs root. All processes end with the tests, and their networks with them.
 import contextlib
 import os
 import re
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -208,3 +209,12 @@ class Network:
         self.server.shell("echo 1 > /proc/sys/net/ipv4/ip_forward")
         for number, machine in enumerate(self.machines):
             machine.shell(f"ip route replace 10.9.0.0/16 via 10.9.{number + 1}.1")
+
+
+def joining_words(machine):
+    """Follows what `gradfold worker --listen` has told a log about adding a machine."""
+    line = machine.wait_for(r"GRADFOLD_SERVER=.*\n")[0]
+    assert "gf1," not in machine.output()
+    command = machine.wait_for(r"`(gradfoldctl token new .*)`")[1].split()
+    token = subprocess.check_output(command, env=environment(machine.folder), text=True).strip()
+    return shlex.split(line.replace("=TOKEN", f"={token}"))

@@ -24,6 +24,7 @@ from _gradfold_startup.imports import after_import
 DIRECTORY = "GRADFOLD_WORKER_REPORTS"  # the variable with the directory of the reports
 NUMBER = "GRADFOLD_WORKER_NUMBER"  # the variable that tells the workers of one command apart
 CHECKPOINT_EVERY = "GRADFOLD_WORKER_CHECKPOINT_EVERY"
+RESULT_FILE = "GRADFOLD_WORKER_RESULT_FILE"  # tells the C library the path of LOOP_FINISHED
 _JOB = "GRADFOLD_JOB"
 # The first words of the programs with which pools of processes start their children
 _POOL_PROGRAMS = ("from multiprocess", "joblib.externals.loky")
@@ -35,11 +36,11 @@ class Report(enum.Enum):
     BEGUN = "begun"  # the script has called train()
     FINISHED = "finished"  # the job has finished, and this worker has the result
     REPEATED = "repeated"  # the script has called train() a second time
-    LOOP_FINISHED = "loop-finished"  # an ElasticLoop has its job's result
+    LOOP_FINISHED = "loop-finished"  # a loop in C or Python has its job's result
 
 
-def has_reported(directory: str, number: int, report: Report) -> bool:
-    return os.path.exists(os.path.join(directory, f"{number}.{report.value}"))
+def report_path(directory: str, number: int, report: Report) -> str:
+    return os.path.join(directory, f"{number}.{report.value}")
 
 
 def _create(name: str) -> bool:
@@ -72,12 +73,6 @@ def report_finish() -> None:
     """Is called when this worker has the job's result. Does nothing without `gradfold worker`."""
     if DIRECTORY in os.environ:
         _create(Report.FINISHED.value)
-
-
-def report_loop_finish() -> None:
-    """Is called when a loop has its job's result. Does nothing without `gradfold worker`."""
-    if DIRECTORY in os.environ:
-        _create(Report.LOOP_FINISHED.value)
 
 
 @contextlib.contextmanager

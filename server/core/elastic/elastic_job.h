@@ -46,6 +46,17 @@ struct save_timer {
     uint64_t wanted_step; /* an export waits for a checkpoint of this step */
 };
 
+/* What workers have reported of their checkpoint folder. */
+struct folder_report {
+    uint64_t step;         /* of the newest file; 0: none is known */
+    uint64_t reported_ms;  /* when that file was first reported */
+    uint32_t age_s;        /* of the file, at reported_ms */
+    uint64_t written_ms;   /* when a worker last reported a write; 0: never */
+    uint32_t cost_ms;      /* the shorter of the last two writes */
+    uint32_t last_ms;      /* the duration of the last write */
+    struct worker *writer; /* has got ORDER_WRITE, and has not claimed since; NULL: none */
+};
+
 /* A checkpoint between its order and its commit: see core/elastic/saves.h. */
 struct save_order {
     enum save_stage {
@@ -83,6 +94,7 @@ struct elastic_job {
     struct coordination placement;
     struct save_order save;
     struct save_timer timer;
+    struct folder_report files;
     bool lacks_memory; /* a placement was discarded, so later ones reserve no extra means */
     struct list users; /* struct presence.link */
 

@@ -14,6 +14,7 @@ enum {
     /* The time between checkpoints, in saves: normally, and if somebody waits for one. */
     INTERVAL_SAVES = 20,
     URGENT_INTERVAL_SAVES = 4,
+    FILE_INTERVAL_MS_MIN = 300000, /* a mount with a cache hides what a write costs */
     NEW_SAVER_FACTOR = 4, /* a worker's first save counts as at most so many of the job's last */
     INTERVAL_MS_MIN = 250 /* a save of a tiny state costs more than its upload shows */
 };
@@ -224,9 +225,28 @@ uint32_t saves_expected_ms(const struct worker *worker)
     return worker->save_ms != 0 ? worker->save_ms : worker->elastic->timer.last_ms;
 }
 
+static void note_folder(struct worker *worker, const struct claim_offer *claim, uint64_t now_ms)
+{
+    struct folder_report *files = &worker->elastic->files;
+    worker->can_write_file = claim->can_write_file;
+    if (files->writer == worker)
+        files->writer = NULL;
+    if (claim->file_step > files->step) {
+        files->step = claim->file_step;
+        files->age_s = claim->file_age_s;
+        files->reported_ms = now_ms;
+    }
+    if (claim->write_ms > 0) {
+        files->written_ms = now_ms;
+        files->cost_ms = (uint32_t)least(files->last_ms, claim->write_ms);
+        files->last_ms = claim->write_ms;
+    }
+}
+
 void saves_note_claim(struct worker *worker, const struct claim_offer *claim, uint64_t now_ms)
 {
     struct save_timer *timer = &worker->elastic->timer;
+    note_folder(worker, claim, now_ms);
     if (claim->save_ms > 0) {
         /* The shorter of two saves is used, so that one freeze does not postpone all checkpoints. */
         const uint64_t before_ms =
@@ -275,6 +295,29 @@ static bool is_checkpoint_due(const struct core *core, const struct elastic_job 
         is_due |= worker_wants_checkpoint(worker, core->now_ms);
     }
     return is_due;
+}
+
+/* Files follow the checkpoints' timer, with a longer limit. */
+static bool is_file_due(const struct core *core, const struct elastic_job *elastic)
+{
+    const struct folder_report *files = &elastic->files;
+    const uint64_t limit_ms = most((uint64_t)files->cost_ms * INTERVAL_SAVES, FILE_INTERVAL_MS_MIN);
+    const uint64_t young_ms = left_of(files->written_ms, elastic->timer.started_ms) / 2;
+    return files->step < elastic_job_steps_done(elastic) &&
+           (files->writer == NULL || !worker_is_responsive(files->writer, core->now_ms)) &&
+           core->now_ms - files->written_ms >= least(limit_ms, young_ms);
+}
+
+/* For a worker that may start its step. Its state must have won a vote. */
+static bool should_write_file(const struct core *core, const struct worker *worker)
+{
+    const struct elastic_job *elastic = worker->elastic;
+    const uint64_t agreed =
+        is_at_order(worker) ? elastic->save.winner.hash : elastic->checkpoints.current.hash;
+    return worker->can_write_file && worker->state.hash == agreed && worker->want == WANT_STEP &&
+           worker->state.is_known &&
+           worker->state.non_finite <= elastic->checkpoints.current.non_finite &&
+           worker->position.step == elastic_job_steps_done(elastic) && is_file_due(core, elastic);
 }
 
 /* -- Directions -- */
@@ -427,7 +470,9 @@ enum order saves_direct(struct core *core, struct worker *worker)
         return needs_copy(worker->elastic, worker) ? await_checkpoint(core, worker) : ORDER_DONE;
     case WANT_RESULT:
         return direct_to_result(core, worker);
-    default:
-        return direct_to_step(core, worker);
+    default: {
+        const enum order order = direct_to_step(core, worker);
+        return order == ORDER_START && should_write_file(core, worker) ? ORDER_WRITE : order;
+    }
     }
 }

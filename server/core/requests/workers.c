@@ -75,6 +75,8 @@ static void follow_order(struct core *core, struct worker *worker, struct decisi
         worker->presence.placement = worker->elastic->placement.id;
         if (worker->position.step == elastic_job_steps_done(worker->elastic))
             worker->loads = 0;
+    } else if (decision.order == ORDER_WRITE) {
+        worker->elastic->files.writer = worker;
     } else if (decision.order == ORDER_LOAD) {
         worker->loads++;
     } else if (decision.order == ORDER_HASH) {
@@ -146,6 +148,8 @@ void worker_leave(struct core *core, struct worker *worker)
             (--elastic->n_workers - i) * sizeof *elastic->workers);
     if (elastic->save.saver == worker)
         elastic->save.saver = NULL;
+    if (elastic->files.writer == worker)
+        elastic->files.writer = NULL;
     if (elastic->reporter == worker)
         elastic->reporter = NULL;
     elastic->left_ms = core->now_ms;

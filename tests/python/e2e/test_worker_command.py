@@ -7,15 +7,17 @@ Trainer, and one test has a real one.
 import contextlib
 import os
 import re
-import shlex
 import signal
 import socket
+import subprocess
 import sys
 from pathlib import Path
 
 import gpus
+import mounts
 import network
 import pytest
+from harness import BUILD
 from server import wait_until
 
 # Trains until the file of its first argument exists.
@@ -169,6 +171,30 @@ def test_a_signal_loses_no_step_and_publishes_nothing(start, tmp_path, number):
     assert start(*words).wait_for(r"with the checkpoint of step (\d+)")[1] == steps
 
 
+def test_a_program_in_c_that_finishes_gives_status_0(start):
+    assert start(f"{BUILD}/bin/examples/worker").status() == 0
+
+
+@pytest.mark.parametrize("kind", [mounts.NFS, mounts.FUSE])
+def test_a_remote_home_becomes_the_checkpoint_folder(start, tmp_path, kind):
+    mount = mounts.imitate(tmp_path / "home", kind)
+    words = "python", "-c", OWN_LOOP.replace("10**6", "3")
+    for node in "first", "second":
+        (tmp_path / node).mkdir()
+        command = start(*words, TMPDIR=str(tmp_path / node), **mount)
+        assert command.status() == 0 and ("done 1" in command.output()) == (node == "first")
+    refused = start("--state-dir", "home/state", *words, **mount)
+    assert refused.status() == 1 and "GRADFOLD_CHECKPOINT_DIR" in refused.output()
+
+
+@pytest.mark.slow
+def test_a_hanging_folder_warns_and_the_job_finishes(start, tmp_path):
+    mount = mounts.imitate(tmp_path / "bucket", mounts.FUSE, hangs=True)
+    script = OWN_LOOP.replace("10**6", "9")
+    command = start("--checkpoint-dir", "bucket", "python", "-c", script, **mount)
+    assert command.status() == 0 and "the write hangs" in command.output()
+
+
 @pytest.mark.slow
 def test_a_trainer_saves_its_step_at_sigterm(start, tmp_path):
     words = "--checkpoint-every", "1000", "python", "trains.py", "out", "go"
@@ -203,6 +229,24 @@ def test_the_command_fails_if_its_server_dies(start):
     os.kill(*command.servers(), signal.SIGKILL)
     assert command.status() == 1
     assert "its server has ended" in command.output()
+
+
+@pytest.mark.slow
+def test_a_terminal_shows_the_token(tmp_path):
+    words = ["gradfold", "worker", "--job", "chat", "--listen", "0.0.0.0:7433", "true"]
+    reader, terminal = os.openpty()
+    with (
+        network.Network(tmp_path, machines=1, start_server=False) as hosts,
+        subprocess.Popen(
+            [*hosts.server.enter, *words], stderr=terminal, env=network.environment(tmp_path)
+        ) as command,
+    ):
+        os.close(terminal)
+        with open(reader) as lines:
+            assert "GRADFOLD_TOKEN=gf1," in next(line for line in lines if "_TOKEN" in line)
+            for server in processes_with(f"--state-dir={tmp_path}/"):
+                os.kill(server, signal.SIGKILL)
+            command.wait()
 
 
 def test_a_port_in_use_is_named(start):
@@ -259,7 +303,7 @@ def test_another_machine_finishes_an_unseeded_trainer_with_the_printed_line(star
         words = ["gradfold", "worker", "--job", "chat", "--listen", f"{network.SERVER}:7433"]
         words += [sys.executable, "trains.py", "out", "go"]
         first.execute([*first.enter, *words], first.folder, network.environment(first.folder))
-        line = shlex.split(first.wait_for(r"GRADFOLD_SERVER=.*\n")[0])
+        line = network.joining_words(first)
         first.wait_for("step 3")
         second.execute(
             [*second.enter, "env", *line], second.folder, network.environment(second.folder)

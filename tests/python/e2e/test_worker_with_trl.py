@@ -6,7 +6,6 @@ The model must be in the cache of Hugging Face: `hf download HuggingFaceTB/SmolL
 import contextlib
 import json
 import os
-import shlex
 import shutil
 import signal
 from pathlib import Path
@@ -89,7 +88,7 @@ def test_the_adapter_is_that_of_one_undisturbed_worker(tmp_path):
 
         first = ["gradfold", "worker", "--job", "chat", "--listen", f"{network.SERVER}:7433"]
         start(ann, [*first, *training])
-        line = ["env", *shlex.split(ann.wait_for(r"GRADFOLD_SERVER=.*\n")[0])]
+        line = ["env", *network.joining_words(ann)]
         wait_for_steps(ann, 1)
         with frozen(ann):
             start(bob, line)

@@ -32,13 +32,14 @@ import _gradfold_startup
 from _gradfold_startup import worker_command
 from _gradfold_startup.worker_command import Report
 from gradfold._cli import leftovers, worker_server
-from gradfold._cli.errors import CommandError, ExitStatus
+from gradfold._cli.errors import CommandError, ExitStatus, Terminated
 from gradfold._util import env
 
 logger = logging.getLogger(__name__)
 
 _POLL_SECONDS = 0.5
 _STOP_SECONDS = 5.0  # time from SIGTERM to SIGKILL
+_LAST_STEP_SECONDS = 20.0  # most engines kill a task 30 s after SIGTERM
 _COUNT_GPUS = "import torch; print(torch.cuda.device_count() if torch.cuda.is_available() else 0)"
 
 
@@ -52,7 +53,7 @@ class Worker:
     process: "subprocess.Popen[bytes]"
 
     def has_reported(self, report: Report) -> bool:
-        return worker_command.has_reported(self.reports, self.number, report)
+        return os.path.exists(worker_command.report_path(self.reports, self.number, report))
 
     def failure(self) -> str | None:
         """Returns what has gone wrong in a worker that has ended, or None."""
@@ -98,7 +99,7 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         description="Runs a command that trains with transformers' Trainer or TRL on one GPU, once "
         "for each GPU of this machine. All workers of a job, on any machines, share the batches of "
         "each step. Kill any of them, or add others. The exit status is 0 only if the job has "
-        "finished.",
+        "finished, and 143 after SIGTERM. The command may also have an elastic loop of its own.",
     )
     parser.add_argument(
         "-j",
@@ -129,6 +130,14 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         "[default: ~/.local/state/gradfold-workers/NAME]",
     )
     parser.add_argument(
+        "--checkpoint-dir",
+        default=os.environ.get(env.CHECKPOINT_DIR) or None,
+        type=os.path.abspath,
+        metavar="DIR",
+        help="existing folder on NFS or in a mounted bucket, from which the job resumes after the "
+        f"loss of all machines [environment: {env.CHECKPOINT_DIR}]",
+    )
+    parser.add_argument(
         "--checkpoint-every",
         type=int,
         metavar="STEPS",
@@ -149,6 +158,11 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         )
     if args.checkpoint_every is not None and args.checkpoint_every < 1:
         parser.error("--checkpoint-every must be at least 1")
+    if args.checkpoint_dir and not os.path.isdir(args.checkpoint_dir):
+        parser.error(
+            f"cannot read the checkpoint folder '{args.checkpoint_dir}'. Mount it, or create it "
+            "for a new training"
+        )
     program = args.command[0]
     if not shutil.which(program):
         hint = f". Write `python {program}`" if program.endswith(".py") else ""
@@ -170,12 +184,22 @@ def _announce(server: worker_server.JobServer, directory: Path, args: argparse.N
     if not server.public_address:
         logger.info("no other machine can join. To allow that, add --listen 0.0.0.0:7433")
         return
+    if sys.stderr.isatty():
+        token = worker_server.new_token(args.job)
+        logger.info("to add a machine, run this line there. Keep its token secret:")
+    else:  # others may read a log, such as Slurm's output file
+        token = "TOKEN"
+        logger.info(
+            "to add a machine, make a token here with `gradfoldctl token new --quiet --job %s`. "
+            "Then run this line there, with that token:",
+            args.job,
+        )
+    options = ["--checkpoint-dir", args.checkpoint_dir] if args.checkpoint_dir else []
     words = [
         f"{env.SERVER}={shlex.quote(server.public_address)}",
-        f"{env.TOKEN}={shlex.quote(worker_server.new_token(args.job))}",
-        shlex.join(["gradfold", "worker", "--job", args.job, *args.command]),
+        f"{env.TOKEN}={shlex.quote(token)}",
+        shlex.join(["gradfold", "worker", "--job", args.job, *options, *args.command]),
     ]
-    logger.info("to add a machine, run this line there. Keep its token secret:")
     print("   ", *words, file=sys.stderr, flush=True)
 
 
@@ -254,7 +278,14 @@ def _started(job: str, command: list[str]) -> Iterator[list[Worker]]:
                 logger.info("starting %s", name)
                 process = subprocess.Popen(
                     command,
-                    env={**variables, **gpu, worker_command.NUMBER: str(number)},
+                    env={
+                        **variables,
+                        **gpu,
+                        worker_command.NUMBER: str(number),
+                        worker_command.RESULT_FILE: worker_command.report_path(
+                            reports, number, Report.LOOP_FINISHED
+                        ),
+                    },
                     start_new_session=True,
                 )
                 workers.append(Worker(name, number, reports, process))
@@ -309,10 +340,22 @@ def _run_with_named_server(args: argparse.Namespace) -> int:
         return _run_workers(args.job, args.command, lambda _: presence.renew())
 
 
+def _default_state_directory(job: str) -> Path:
+    """A default that is not on a local disk becomes the checkpoint folder."""
+    directory = worker_server.default_directory(job).absolute()
+    if not worker_server.is_remote(directory):
+        return directory
+    if not os.environ.get(env.CHECKPOINT_DIR):
+        directory.mkdir(0o700, parents=True, exist_ok=True)
+        os.environ[env.CHECKPOINT_DIR] = str(directory.parent)
+        logger.info("%s is not on a local disk, so it is the checkpoint folder", directory.parent)
+    return worker_server.local_directory(directory)
+
+
 def _run_with_local_server(args: argparse.Namespace) -> int:
     for name in env.CREDENTIALS:  # they are meant for a different server
         os.environ.pop(name, None)
-    directory = (args.state_dir or worker_server.default_directory(args.job)).absolute()
+    directory = (args.state_dir or _default_state_directory(args.job)).absolute()
     server = worker_server.JobServer(directory, args.listen)
 
     def check_server(running: list[Worker]) -> None:
@@ -327,6 +370,11 @@ def _run_with_local_server(args: argparse.Namespace) -> int:
         _announce(server, directory, args)
         os.environ[env.SERVER] = server.local_address
         status = _run_workers(args.job, args.command, check_server)
+    except Terminated:
+        if server.public_address:  # workers elsewhere may be leaving, too, and need the server
+            server.disconnect()
+            server.wait(_LAST_STEP_SECONDS)
+        raise
     finally:
         server.disconnect()
     with contextlib.suppress(KeyboardInterrupt):
@@ -337,4 +385,5 @@ def _run_with_local_server(args: argparse.Namespace) -> int:
 def main(argv: Sequence[str]) -> int:
     args = _parse(argv)
     os.environ[worker_command.CHECKPOINT_EVERY] = str(args.checkpoint_every or "")
+    os.environ[env.CHECKPOINT_DIR] = args.checkpoint_dir or ""
     return _run_with_named_server(args) if args.server else _run_with_local_server(args)

@@ -12,14 +12,18 @@ The server's key is in gradfoldd's default directory, so a lost state directory 
 """
 
 import contextlib
+import ctypes
 import fcntl
 import ipaddress
 import logging
 import os
 import signal
 import socket
+import stat
 import subprocess
+import tempfile
 import time
+import zlib
 from pathlib import Path
 
 from gradfold import errors
@@ -35,11 +39,35 @@ _IDLE_SECONDS_WITH_LISTEN = 10  # a worker on another machine needs time to conn
 _POLL_SECONDS = 0.05
 _FIND_SECONDS = 60.0  # time for the server of another command to restore its state, and answer
 _PING_SECONDS = 2.0
+# The types of file systems that gradfoldd refuses: NFS, three of SMB, 9P, and FUSE
+_REMOTE_TYPES = (0x6969, 0x517B, 0xFF534D42, 0xFE534D42, 0x01021997, 0x65735546)
 
 
 def default_directory(job: str) -> Path:
     state_home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
     return Path(state_home) / "gradfold-workers" / job
+
+
+def is_remote(path: Path) -> bool:
+    """Would gradfoldd refuse the file system of this absolute path, which need not exist yet?"""
+    existing = next(folder for folder in (path, *path.parents) if folder.exists())
+    status = (ctypes.c_ulong * 32)()  # struct statfs begins with the type
+    ctypes.CDLL(None).statfs(os.fsencode(existing), status)
+    return status[0] in _REMOTE_TYPES
+
+
+def local_directory(remote: Path) -> Path:
+    """Returns a private directory on this machine, always the same for one `remote`."""
+    for root in map(Path, (tempfile.gettempdir(), "/var/tmp", "/tmp", "/dev/shm")):
+        own = root / f"gradfold-workers-{os.getuid()}"
+        with contextlib.suppress(OSError):
+            if is_remote(root):
+                continue
+            own.mkdir(0o700, exist_ok=True)
+            status = own.lstat()
+            if status.st_uid == os.getuid() and stat.filemode(status.st_mode) == "drwx------":
+                return own / f"{remote.name}-{zlib.crc32(os.fsencode(remote)):08x}"
+    raise CommandError("cannot find a local directory for the server. Name one with --state-dir")
 
 
 class Presence:
@@ -114,7 +142,7 @@ class JobServer:
         fcntl.flock(self._lock, fcntl.LOCK_UN)
         return False
 
-    def wait(self) -> None:
+    def wait(self, seconds: float | None = None) -> None:
         """Waits for the end of a server that this command has started.
 
         In a container, or under a scheduler, the end of the command would kill the server.
@@ -125,7 +153,8 @@ class JobServer:
             self._process.wait(_IDLE_SECONDS + 2)
         except subprocess.TimeoutExpired:
             logger.info("waiting until no other worker needs the server. Ctrl-C leaves it running")
-            self._process.wait()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self._process.wait(seconds)
 
     def _start_unless_running(self, listen: str | None) -> None:
         with open(self._lock_path, "ab") as lock:

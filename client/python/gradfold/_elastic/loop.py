@@ -4,6 +4,7 @@ import json
 import logging
 import math
 import operator
+import os
 import sys
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -261,6 +262,9 @@ class ElasticLoop:
         microbatches: The number of micro-batches in each step, 1 to 65,536.
         checkpoint_every: Steps from one checkpoint to the next. With None, checkpoints go by time,
             and take about 5 % of it.
+        checkpoint_dir: An existing directory that outlives all machines, such as a mounted bucket.
+            The job resumes from there if its servers have lost it. None takes
+            $GRADFOLD_CHECKPOINT_DIR, and "" means no folder.
         settings: What must be equal for all workers, such as the hyperparameters: a text, or a
             dict. With a dict, the error names the key that differs.
         reduction: With "sum", `mean()` and `loss()` do not divide by the weights.
@@ -280,6 +284,7 @@ class ElasticLoop:
         AlreadyExists: The job has different gradients, micro-batches or settings.
         ShapeMismatch: The job's checkpoint does not fit the state.
         ResourceExhausted: The job is too large for the server.
+        InvalidArgument: The checkpoint folder cannot be read.
         TypeError: The state has something that cannot be saved, or `like` cannot be added.
     """
 
@@ -292,6 +297,7 @@ class ElasticLoop:
         microbatches: int,
         *,
         checkpoint_every: int | None = None,
+        checkpoint_dir: str | os.PathLike[str] | None = None,
         settings: str | Mapping[str, Any] = "",
         reduction: str = "mean",
         metrics: bool = False,
@@ -338,6 +344,7 @@ class ElasticLoop:
             job=job.encode(),
             microbatches=unsigned("microbatches", microbatches, 32),
             checkpoint_every=unsigned("checkpoint_every", checkpoint_every or 0, 32),
+            checkpoint_dir=ffi.NULL if checkpoint_dir is None else os.fsencode(checkpoint_dir),
             gradients=gradients,
             n_gradients=len(gradients),
             settings=_settings_text(settings).encode(),
@@ -431,8 +438,6 @@ class ElasticLoop:
                     yield int(step[0])
                     self._is_in_step = False
                 self._has_left = bool(lib.gf_loop_has_left(self._handle()))
-                if not self._has_left:
-                    worker_command.report_loop_finish()
         except BaseException:  # a `for` that ends early closes this generator with GeneratorExit
             if self._is_open() and not self._is_in_call:
                 lib.gf_loop_release(self._slot[0])
@@ -606,5 +611,4 @@ class ElasticLoop:
             InvalidArgument: The step has begun, but `mean()` and so its update are missing.
         """
         self._call(lib.gf_loop_finish)
-        worker_command.report_loop_finish()
         self._is_in_step = False

@@ -1,0 +1,38 @@
+/* A worker's use of the checkpoint folder, which outlives all machines. docs/design/elastic.md has
+ * the rules, and safetensors/checkpoint_folder.h the files. Without a folder, nothing happens.
+ *
+ * 1. A worker without a state loads the most recent whole file, if that is ahead of all servers.
+ *    From then on it is like any worker whose servers have lost their disks.
+ * 2. A worker writes a file after ORDER_WRITE, and for a result or a leave().
+ *
+ * What can go wrong:
+ *   1  a file is incomplete or damaged     it is skipped, with a warning
+ *   1  the folder or a file is unreadable  the worker ends, because it may have the only model
+ *   2  a write fails or hangs              the worker warns, and takes no such order for a while */
+#pragma once
+
+#include "elastic/loop.h"
+
+/* The metadata of a file that must be equal for all workers of a job. */
+struct spec_metadata {
+    const char *pairs[24]; /* key, value, key, value, NULL; has room for more */
+    size_t n;
+    char microbatches[12], gradients[20];
+};
+
+void folder_describe_spec(const struct loop_job *job, struct spec_metadata *metadata);
+
+/* directory: NULL takes the environment's variable. Fails if the folder cannot be read. */
+bool folder_open(gf_loop *loop, const char *directory);
+void folder_close(gf_loop *loop);
+
+/* Step 1, after job_join(). Sets *rejoins if the worker must check its servers again, because it
+ * now has a state or knows more of the runs. */
+bool folder_resume(gf_loop *loop, bool *rejoins);
+
+/* Copies the tombstone of the worker's run to the folder, if the run has one. */
+void folder_store_own_tombstone(gf_loop *loop);
+
+/* Step 2: writes the state of the worker's position, unless the folder has it. Returns false,
+ * without a failure of the loop, if the folder still lacks it. */
+bool folder_write(gf_loop *loop, const gf_state *state, bool is_finish);

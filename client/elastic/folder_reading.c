@@ -1,0 +1,253 @@
+/* Step 1 of elastic/folder.h. */
+#include <errno.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/param.h>
+#include <unistd.h>
+
+#include "elastic/folder.h"
+#include "elastic/user_state.h"
+#include "safetensors/checkpoint_file.h"
+
+void folder_describe_spec(const struct loop_job *job, struct spec_metadata *to)
+{
+    const Gradfold__V1__ElasticSpec *spec = &job->spec;
+    const char *const pairs[][2] = {
+        {"microbatches", to->microbatches},
+        {"reduction", (int)spec->reduction == GF_SUM ? "sum" : "mean"},
+        {"non_finite", (int)spec->non_finite == GF_PROPAGATE ? "propagate" : "reject"},
+        {"settings", spec->settings},
+        {"gradients_hash", to->gradients}};
+    *to = (struct spec_metadata){.n = sizeof pairs / sizeof **pairs};
+    memcpy(to->pairs, pairs, sizeof pairs);
+    snprintf(to->microbatches, sizeof to->microbatches, "%" PRIu32, spec->microbatches);
+    snprintf(to->gradients, sizeof to->gradients, "%016" PRIx64, spec->gradients_hash);
+}
+
+static bool list_folder(gf_loop *loop)
+{
+    struct job_folder *files = &loop->folder->files;
+    const int failure = job_folder_list(files);
+    return failure == 0 ||
+           loop_fail(&loop->job, GF_INVALID_ARGUMENT,
+                     "cannot read the checkpoint folder '%.*s': %s%s",
+                     (int)(strrchr(files->path, '/') - files->path), files->path, strerror(failure),
+                     failure == ENOENT ? ". Mount it, or create it for a new training" : "");
+}
+
+static bool is_of_live_run(const gf_loop *loop, const struct folder_file *file)
+{
+    return job_folder_tombstone(&loop->folder->files, file->run) == NULL &&
+           tombstone_list_find(&loop->job.tombstones, file->run) == RUN_LIVES;
+}
+
+bool folder_open(gf_loop *loop, const char *directory)
+{
+    struct loop_job *job = &loop->job;
+    directory = directory != NULL ? directory : getenv(CHECKPOINT_DIR_VARIABLE);
+    if (directory == NULL || directory[0] == '\0')
+        return true;
+    if ((loop->folder = calloc(1, sizeof *loop->folder)) == NULL)
+        return loop_fail_for_memory(job);
+    loop->folder->channel = -1;
+    job->folder.exists = true;
+    const int failure = job_folder_init(&loop->folder->files, directory, job->name);
+    if (failure != 0)
+        return loop_fail(job, GF_INVALID_ARGUMENT,
+                         "cannot keep job '%s' in the checkpoint folder '%s': %s", job->name,
+                         directory, strerror(failure));
+    if (!list_folder(loop))
+        return false;
+    job->folder.may_have_run = loop->folder->files.n_files > 0;
+    return true;
+}
+
+void folder_close(gf_loop *loop)
+{
+    if (loop->folder == NULL)
+        return;
+    if (loop->folder->channel >= 0)
+        close(loop->folder->channel);
+    job_folder_free(&loop->folder->files);
+    free(loop->folder);
+}
+
+/* -- Tombstones -- */
+
+static void store_tombstones(gf_loop *loop)
+{
+    const struct job_folder *files = &loop->folder->files;
+    int failure = 0;
+    for (size_t i = 0; i < files->n_files && failure == 0; i++) {
+        const uint64_t run = files->files[i].run;
+        const enum run_fate fate = tombstone_list_find(&loop->job.tombstones, run);
+        if (fate != RUN_LIVES && job_folder_tombstone(files, run) == NULL)
+            failure = job_folder_add_tombstone(
+                files, run, fate == RUN_DELETED ? FILE_DELETED : FILE_SUPERSEDED);
+    }
+    if (failure != 0)
+        loop_log(&loop->job, true, "cannot note in '%s' that a training was deleted: %s",
+                 files->path, strerror(failure));
+}
+
+void folder_store_own_tombstone(gf_loop *loop)
+{
+    if (loop->folder != NULL && loop->folder->channel < 0 &&
+        tombstone_list_find(&loop->job.tombstones, loop->job.run) != RUN_LIVES &&
+        job_folder_list(&loop->folder->files) == 0)
+        store_tombstones(loop);
+}
+
+/* -- Loading -- */
+
+static uint64_t hex_metadata(const struct checkpoint_file *content, const char *key)
+{
+    const char *text = checkpoint_file_metadata(content, key);
+    return text != NULL ? strtoull(text, NULL, 16) : 0;
+}
+
+/* False: the file is skipped, or the loop has failed. `content` is then empty. */
+static bool read_whole_file(gf_loop *loop, const struct folder_file *file,
+                            struct checkpoint_file *content)
+{
+    char path[PATH_MAX];
+    struct error error = {.message = "it is incomplete, or a worker is still writing it"};
+    job_folder_path(&loop->folder->files, file, path);
+    if (file->is_complete && checkpoint_file_read(content, path, &error)) {
+        if (content->has_checksum && content->checkpoint.step == file->step &&
+            hex_metadata(content, "run") == file->run)
+            return true;
+        error_set(&error, CODE_MALFORMED, "its content does not fit its name");
+    }
+    if (content->read_errno != 0)
+        loop_fail(&loop->job, GF_INVALID_ARGUMENT,
+                  "cannot read the checkpoint '%.300s': %s. Try again, or remove the file to "
+                  "resume from an older one",
+                  path, error.message);
+    else if (!loop->folder->has_warned)
+        loop_log(&loop->job, true, "the checkpoint '%s' is skipped: %s", path, error.message);
+    loop->folder->has_skipped = true;
+    checkpoint_file_free(content);
+    *content = (struct checkpoint_file){.content = NULL};
+    return false;
+}
+
+/* Names the first line of a value that differs. */
+static bool check_file_spec(gf_loop *loop, const struct checkpoint_file *content)
+{
+    struct spec_metadata own;
+    folder_describe_spec(&loop->job, &own);
+    for (const char *const *pair = own.pairs; *pair != NULL; pair += 2) {
+        const char *saved = checkpoint_file_metadata(content, pair[0]), *wanted = pair[1];
+        saved = saved != NULL ? saved : "";
+        if (strcmp(saved, wanted) == 0)
+            continue;
+        for (size_t n; n = strcspn(saved, "\n") + 1, strncmp(saved, wanted, n) == 0; saved += n)
+            wanted += n;
+        return loop_fail(&loop->job, GF_ALREADY_EXISTS,
+                         "cannot resume job '%s' from '%s': it has the %s '%.*s', not "
+                         "'%.*s'. " LOOP_OTHER_JOB_ADVICE,
+                         loop->job.name, loop->folder->files.path, pair[0],
+                         (int)MIN(strcspn(saved, "\n"), 100), saved,
+                         (int)MIN(strcspn(wanted, "\n"), 100), wanted);
+    }
+    return true;
+}
+
+static bool load_file(gf_loop *loop, const struct folder_file *file,
+                      const struct checkpoint_file *content)
+{
+    struct loop_job *job = &loop->job;
+    struct packed_state *view = &loop->fetched.packed;
+    char path[PATH_MAX];
+    gf_error error;
+    if (!check_file_spec(loop, content))
+        return false;
+    if (packed_state_view(view, &content->checkpoint.state, &error) != GF_OK)
+        return loop_fail_with(job, &error);
+    job->id = job->run = file->run;
+    loop->fetched.steps_done = file->step;
+    loop->fetched.head =
+        (struct checkpoint_head){.exists = true,
+                                 .position = {file->step, hex_metadata(content, "lineage")},
+                                 .hash = view->hash,
+                                 .non_finite = view->non_finite,
+                                 .is_finish = file->kind == FILE_LAST,
+                                 .is_result = file->kind == FILE_LAST};
+    loop->folder->own = *file;
+    loop_log(job, false, "loading the checkpoint '%s'",
+             job_folder_path(&loop->folder->files, file, path));
+    return user_state_take_fetched(loop);
+}
+
+static bool is_ahead_of_servers(const struct loop_job *job, const struct folder_file *file)
+{
+    server_each (server, job->servers) {
+        const struct checkpoint_head *head = &server->report.checkpoint;
+        if (server_is_usable(job, server) && server->report.run == file->run && head->exists &&
+            (head->is_finish || (file->kind != FILE_LAST && head->position.step >= file->step)))
+            return false;
+    }
+    return true;
+}
+
+static void note_first_file(gf_loop *loop, const struct folder_file *file)
+{
+    loop->job.folder.step = loop->folder->first_step = file->step;
+    loop->job.folder.written = file->modified;
+}
+
+/* Goes through all files, because a second run must not go unnoticed. */
+static void load_most_recent(gf_loop *loop)
+{
+    struct loop_job *job = &loop->job;
+    const struct job_folder *files = &loop->folder->files;
+    bool has_file_of_run = false;
+    for (size_t i = 0; i < files->n_files && !loop_has_failed(loop); i++) {
+        const struct folder_file *file = &files->files[i];
+        struct checkpoint_file content = {.content = NULL};
+        if (!is_of_live_run(loop, file) || (has_file_of_run && file->run == job->run))
+            continue;
+        const bool is_needed = is_ahead_of_servers(job, file);
+        if (is_needed ? !read_whole_file(loop, file, &content) : !file->is_complete)
+            continue;
+        if (job->run != 0 && file->run != job->run)
+            loop_fail(job, GF_CONFLICT,
+                      "cannot use job '%s': two trainings have this name, run %016" PRIx64
+                      " %s, and run %016" PRIx64 " with %" PRIu64
+                      " steps in '%s'. Remove the files of the unwanted run, or delete it from its "
+                      "server",
+                      job->name, job->run,
+                      job->has_state ? "in the checkpoint folder" : "on the servers", file->run,
+                      file->step, files->path);
+        else if (is_needed)
+            load_file(loop, file, &content);
+        checkpoint_file_free(&content);
+        note_first_file(loop, file);
+        has_file_of_run = true;
+    }
+    loop->folder->has_warned = loop->folder->has_skipped;
+}
+
+bool folder_resume(gf_loop *loop, bool *rejoins)
+{
+    struct loop_job *job = &loop->job;
+    *rejoins = false;
+    if (loop->folder == NULL || job->has_state)
+        return true;
+    if (!list_folder(loop))
+        return false;
+    store_tombstones(loop);
+    const struct folder_file *tombstone = job_folder_tombstone(&loop->folder->files, job->run);
+    if (tombstone != NULL) {
+        tombstone_list_add(&job->tombstones, job->run,
+                           tombstone->kind == FILE_DELETED ? RUN_DELETED : RUN_SUPERSEDED);
+        *rejoins = true;
+        return true;
+    }
+    job->folder.step = 0;
+    load_most_recent(loop);
+    *rejoins = job->has_state || (job->run == 0 && job->folder.may_have_run);
+    job->folder.may_have_run = false;
+    return !loop_has_failed(loop);
+}

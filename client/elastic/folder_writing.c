@@ -1,0 +1,234 @@
+/* Step 2 of elastic/folder.h.
+ *
+ * A system call on a mount can hang forever, and the state is only borrowed. So the program's thread
+ * streams the file through a socket to a thread that does nothing but the system calls. That needs
+ * no copy of the state, and the program's thread can give up at any time. */
+#include <errno.h>
+#include <poll.h>
+#include <signal.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/param.h>
+#include <sys/random.h>
+#include <sys/socket.h>
+#include <unistd.h>
+
+#include "elastic/folder.h"
+#include "elastic/health_checks.h"
+#include "link/clock.h"
+#include "safetensors/checkpoint_file.h"
+
+enum {
+    BUFFER_BYTES = 1 << 20,
+    POLL_MS = 100,
+    STALL_MS = 10000,
+    UPLOAD_BYTES_PER_MS = 1000, /* some mounts upload the whole file within one call */
+    PAUSE_MS_MIN = 2000,        /* after a failed write; doubles with each */
+    PAUSE_MS_MAX = 300000
+};
+
+/* -- The writing thread -- */
+
+struct write_task {
+    int channel; /* brings the content, and takes the result, which is 0 or an errno */
+    struct job_folder folder;
+    struct folder_file file;
+    uint64_t kept_step;
+    bool trusts_listing; /* a complete file of the same position makes the write needless */
+    char *buffer;
+};
+
+static bool fill_from_channel(FILE *file, const void *context)
+{
+    const struct write_task *task = context;
+    for (uint64_t left = task->file.bytes; left > 0;) {
+        errno = ECANCELED;
+        const ssize_t n = recv(task->channel, task->buffer, MIN(left, BUFFER_BYTES), MSG_WAITALL);
+        if (n <= 0 || fwrite(task->buffer, 1, (size_t)n, file) != (size_t)n)
+            return false;
+        left -= (uint64_t)n;
+    }
+    return true;
+}
+
+static bool file_covers(const struct folder_file *file, const struct folder_file *wanted)
+{
+    return file->is_complete && file->run == wanted->run && file->step == wanted->step &&
+           (file->kind == wanted->kind || file->kind == FILE_LAST);
+}
+
+static int write_and_prune(struct write_task *task)
+{
+    int failure = job_folder_list(&task->folder);
+    for (size_t i = 0; task->trusts_listing && i < task->folder.n_files; i++)
+        if (file_covers(&task->folder.files[i], &task->file))
+            return 0;
+    if (failure == 0)
+        failure = job_folder_add(&task->folder, &task->file, fill_from_channel, task);
+    if (failure == 0)
+        job_folder_prune(&task->folder, &task->file, task->kept_step);
+    return failure;
+}
+
+static void *write_task_run(void *context)
+{
+    struct write_task *task = context;
+    const int channel = task->channel, failure = write_and_prune(task);
+    job_folder_free(&task->folder);
+    free(task);
+    send(channel, &failure, sizeof failure, MSG_NOSIGNAL);
+    close(channel);
+    return NULL;
+}
+
+/* -- The program's thread -- */
+
+struct file_stream {
+    gf_loop *loop;
+    struct folder_file file;
+    bool has_given_up;
+};
+
+static bool start_write_task(void *context, uint64_t file_bytes)
+{
+    struct file_stream *stream = context;
+    struct loop_folder *folder = stream->loop->folder;
+    struct write_task *task = malloc(sizeof *task + BUFFER_BYTES);
+    int ends[2];
+    pthread_t thread;
+    sigset_t all, before;
+    stream->file.bytes = file_bytes;
+    if (task == NULL || getrandom(&stream->file.nonce, sizeof stream->file.nonce, 0) < 0 ||
+        socketpair(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0, ends) != 0) {
+        free(task);
+        return false;
+    }
+    *task = (struct write_task){.channel = ends[1],
+                                .file = stream->file,
+                                .kept_step = folder->first_step,
+                                .trusts_listing = !folder->has_skipped,
+                                .buffer = (char *)(task + 1)};
+    memcpy(task->folder.path, folder->files.path, sizeof task->folder.path);
+    sigfillset(&all);
+    pthread_sigmask(SIG_SETMASK, &all, &before);
+    const int failure = pthread_create(&thread, NULL, write_task_run, task);
+    pthread_sigmask(SIG_SETMASK, &before, NULL);
+    if (failure != 0) {
+        close(ends[0]);
+        close(ends[1]);
+        free(task);
+        errno = failure;
+        return false;
+    }
+    pthread_detach(thread);
+    folder->channel = ends[0];
+    return true;
+}
+
+/* Waits for the events or the task's result, and keeps the worker responsive. Returns the events
+ * that have come, or 0 if the worker gives up. */
+static int await_write_task(struct file_stream *stream, short events)
+{
+    struct loop_job *job = &stream->loop->job;
+    const struct loop_folder *folder = stream->loop->folder;
+    struct pollfd channel = {.fd = folder->channel, .events = events | POLLIN};
+    const uint64_t limit_ms = STALL_MS + stream->file.bytes / UPLOAD_BYTES_PER_MS;
+    for (uint64_t waited_ms = 0; !stream->has_given_up; waited_ms += POLL_MS) {
+        if (job->client != NULL && job->failure.code == GF_OK && health_checks_turn(job) &&
+            waited_ms > 0 && waited_ms % 1000 == 0)
+            loop_pause(job, 2 * POLL_MS); /* fails if the program is interrupted */
+        if (poll(&channel, 1, POLL_MS) > 0)
+            return channel.revents;
+        if (waited_ms == STALL_MS && limit_ms >= 2 * STALL_MS)
+            loop_log(job, true,
+                     "a write to '%s' shows no progress. This worker waits for up to %" PRIu64 " s",
+                     folder->files.path, limit_ms / 1000);
+        stream->has_given_up = waited_ms >= limit_ms || job->failure.code == GF_CLIENT_CANCELLED;
+    }
+    return 0;
+}
+
+static bool send_to_write_task(void *context, const void *data, size_t bytes)
+{
+    struct file_stream *stream = context;
+    for (size_t at = 0; at < bytes;) {
+        if (await_write_task(stream, POLLOUT) != POLLOUT)
+            return false;
+        const ssize_t n = send(stream->loop->folder->channel, (const char *)data + at, bytes - at,
+                               MSG_NOSIGNAL | MSG_DONTWAIT);
+        if (n < 0 && errno != EAGAIN)
+            return false;
+        at += (size_t)MAX(n, 0);
+    }
+    return true;
+}
+
+/* Returns the result of the task, or EINPROGRESS. */
+static int take_task_result(struct loop_folder *folder)
+{
+    int failure = EIO;
+    if (recv(folder->channel, &failure, sizeof failure, MSG_DONTWAIT) < 0 && errno == EAGAIN)
+        return EINPROGRESS;
+    close(folder->channel);
+    folder->channel = -1;
+    return failure;
+}
+
+/* Returns NULL, or why the file was not written. */
+static const char *stream_file(struct file_stream *stream, const gf_state *state,
+                               struct error *error)
+{
+    const struct loop_job *job = &stream->loop->job;
+    struct loop_folder *folder = stream->loop->folder;
+    const struct checkpoint_sink sink = {start_write_task, send_to_write_task, stream};
+    struct spec_metadata metadata;
+    char run[20], lineage[20];
+    const char *const position[] = {"run",      run,
+                                    "lineage",  lineage,
+                                    "finished", stream->file.kind == FILE_LAST ? "true" : "false"};
+    if (folder->channel >= 0 && take_task_result(folder) == EINPROGRESS)
+        return "an earlier write still hangs";
+    folder_describe_spec(job, &metadata);
+    memcpy(metadata.pairs + metadata.n, position, sizeof position);
+    snprintf(run, sizeof run, "%016" PRIx64, job->run);
+    snprintf(lineage, sizeof lineage, "%016" PRIx64, job->position.lineage);
+    checkpoint_file_stream(&sink, &(gf_checkpoint){job->position.step, *state},
+                           &(struct checkpoint_file_options){.metadata = metadata.pairs}, error);
+    if (folder->channel < 0)
+        return error->message;
+    shutdown(folder->channel, SHUT_WR);
+    await_write_task(stream, 0);
+    const int failure = take_task_result(folder);
+    return failure == 0 ? NULL : failure == EINPROGRESS ? "the write hangs" : strerror(failure);
+}
+
+bool folder_write(gf_loop *loop, const gf_state *state, bool is_finish)
+{
+    struct loop_job *job = &loop->job;
+    struct loop_folder *folder = loop->folder;
+    struct file_stream stream = {.loop = loop,
+                                 .file = {.kind = is_finish ? FILE_LAST : FILE_STEP,
+                                          .run = job->run,
+                                          .step = job->position.step,
+                                          .is_complete = true}};
+    const uint64_t begun_ms = clock_now_ms();
+    struct error error;
+    if (folder == NULL || file_covers(&folder->own, &stream.file))
+        return folder != NULL;
+    const char *why = stream_file(&stream, state, &error);
+    if (why != NULL) {
+        loop_log(job, true,
+                 "cannot write the checkpoint of step %" PRIu64
+                 " to '%s': %s. The folder keeps its older files",
+                 job->position.step, folder->files.path, why);
+        folder->pause_ms = MIN(MAX(2 * folder->pause_ms, PAUSE_MS_MIN), PAUSE_MS_MAX);
+        job->folder.paused_until_ms = clock_now_ms() + folder->pause_ms;
+        return false;
+    }
+    folder->own = stream.file;
+    folder->pause_ms = 0;
+    job->folder.step = job->position.step;
+    job->folder.written = time(NULL);
+    job->folder.write_ms = whole_ms((clock_now_ms() - begun_ms + 1) * 1000);
+    return true;
+}

@@ -1,0 +1,233 @@
+#include "safetensors/checkpoint_folder.h"
+
+#include <dirent.h>
+#include <errno.h>
+#include <inttypes.h>
+#include <libgen.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+enum {
+    KEPT_NEWEST = 3,
+    KEPT_HOURS = 2,
+    HOUR_SECONDS = 3600
+};
+
+static const char *const kind_names[FILE_KINDS] = {"step", "last", "deleted", "superseded"};
+
+int job_folder_init(struct job_folder *folder, const char *directory, const char *job)
+{
+    char working[PATH_MAX] = ""; /* the program may change its directory later */
+    *folder = (struct job_folder){.files = NULL};
+    if (strchr(job, '/') != NULL || job[strspn(job, ".")] == '\0')
+        return EINVAL;
+    if (directory[0] != '/' && getcwd(working, sizeof working) == NULL)
+        return errno;
+    const int n = snprintf(folder->path, sizeof folder->path, "%s%s%s/%s", working,
+                           working[0] != '\0' ? "/" : "", directory, job);
+    return (size_t)n < sizeof folder->path ? 0 : ENAMETOOLONG;
+}
+
+void job_folder_free(struct job_folder *folder)
+{
+    free(folder->files);
+    folder->files = NULL;
+    folder->n_files = 0;
+}
+
+/* -- Names -- */
+
+static char *format_file_name(const struct folder_file *file, char name[static NAME_MAX])
+{
+    if (folder_file_is_checkpoint(file))
+        snprintf(name, NAME_MAX,
+                 "%s-%08" PRIu64 "-%016" PRIx64 "-%08" PRIx32 "-%" PRIu64 ".safetensors",
+                 kind_names[file->kind], file->step, file->run, file->nonce, file->bytes);
+    else
+        snprintf(name, NAME_MAX, "%s-%016" PRIx64, kind_names[file->kind], file->run);
+    return name;
+}
+
+static uint64_t number_after_dash(const char **at, int base)
+{
+    const char *dash = strchr(*at, '-');
+    *at = dash != NULL ? dash + 1 : "";
+    return strtoull(*at, NULL, base);
+}
+
+/* A name is valid only if its numbers give exactly that name again. */
+static bool parse_file_name(const char *name, struct folder_file *file)
+{
+    for (enum folder_file_kind kind = FILE_STEP; kind < FILE_KINDS; kind++) {
+        char again[NAME_MAX];
+        const char *at = name;
+        *file = (struct folder_file){.kind = kind};
+        if (folder_file_is_checkpoint(file))
+            file->step = number_after_dash(&at, 10);
+        file->run = number_after_dash(&at, 16);
+        file->nonce = (uint32_t)number_after_dash(&at, 16);
+        file->bytes = number_after_dash(&at, 10);
+        if (strcmp(name, format_file_name(file, again)) == 0)
+            return file->run != 0;
+    }
+    return false;
+}
+
+char *job_folder_path(const struct job_folder *folder, const struct folder_file *file,
+                      char path[static PATH_MAX])
+{
+    char name[NAME_MAX];
+    snprintf(path, PATH_MAX, "%s/%s", folder->path, format_file_name(file, name));
+    return path;
+}
+
+/* -- Listing -- */
+
+static int compare_most_recent_first(const void *left, const void *right)
+{
+    const struct folder_file *a = left, *b = right;
+    if (a->kind != b->kind)
+        return a->kind > b->kind ? -1 : 1;
+    if (a->step != b->step)
+        return a->step > b->step ? -1 : 1;
+    if (a->modified != b->modified)
+        return a->modified > b->modified ? -1 : 1;
+    return (a->nonce > b->nonce) - (a->nonce < b->nonce);
+}
+
+static int list_file(struct job_folder *folder, const char *name)
+{
+    char path[PATH_MAX];
+    struct folder_file file;
+    struct stat status;
+    if (!parse_file_name(name, &file))
+        return 0;
+    if (stat(job_folder_path(folder, &file, path), &status) != 0)
+        return errno == ENOENT ? 0 : errno;
+    file.is_complete = (uint64_t)status.st_size == file.bytes;
+    file.modified = status.st_mtime;
+    struct folder_file *files = realloc(folder->files, (folder->n_files + 1) * sizeof *files);
+    if (files == NULL)
+        return ENOMEM;
+    folder->files = files;
+    files[folder->n_files++] = file;
+    return 0;
+}
+
+/* A missing name means a new job only if the checkpoint folder itself can be listed. */
+static int check_parent_is_readable(const struct job_folder *folder)
+{
+    char path[sizeof folder->path];
+    DIR *names = opendir(dirname(memcpy(path, folder->path, sizeof path)));
+    if (names == NULL)
+        return errno;
+    errno = 0;
+    const int failure = readdir(names) == NULL ? errno : 0;
+    closedir(names);
+    return failure;
+}
+
+int job_folder_list(struct job_folder *folder)
+{
+    job_folder_free(folder);
+    DIR *names = opendir(folder->path);
+    if (names == NULL)
+        return errno == ENOENT ? check_parent_is_readable(folder) : errno;
+    int failure;
+    const struct dirent *entry;
+    do {
+        errno = 0;
+        entry = readdir(names);
+        failure = entry != NULL ? list_file(folder, entry->d_name) : errno;
+    } while (entry != NULL && failure == 0);
+    closedir(names);
+    if (folder->n_files > 1)
+        qsort(folder->files, folder->n_files, sizeof *folder->files, compare_most_recent_first);
+    return failure;
+}
+
+const struct folder_file *job_folder_tombstone(const struct job_folder *folder, uint64_t run)
+{
+    for (size_t i = 0; i < folder->n_files; i++)
+        if (folder->files[i].run == run && !folder_file_is_checkpoint(&folder->files[i]))
+            return &folder->files[i];
+    return NULL;
+}
+
+/* -- Adding and deleting -- */
+
+int job_folder_add(const struct job_folder *folder, const struct folder_file *file,
+                   whole_file_fill *fill, const void *context)
+{
+    char path[PATH_MAX];
+    if (mkdir(folder->path, 0777) == 0)
+        whole_file_sync_name(memcpy(path, folder->path, sizeof folder->path));
+    else if (errno != EEXIST)
+        return errno;
+    const int failure =
+        whole_file_write_directly(job_folder_path(folder, file, path), false, fill, context);
+    if (failure == 0)
+        whole_file_sync_name(path);
+    return failure;
+}
+
+static bool fill_with_text(FILE *file, const void *text)
+{
+    return fputs(text, file) >= 0;
+}
+
+int job_folder_add_tombstone(const struct job_folder *folder, uint64_t run,
+                             enum folder_file_kind kind)
+{
+    const int failure = job_folder_add(folder, &(struct folder_file){.kind = kind, .run = run},
+                                       fill_with_text, "Workers ignore the files of this run.\n");
+    return failure == EEXIST ? 0 : failure;
+}
+
+static bool is_first_of_its_hour(const struct job_folder *folder, const struct folder_file *file)
+{
+    for (const struct folder_file *older = file + 1; older < folder->files + folder->n_files;
+         older++)
+        if (older->run == file->run && older->is_complete)
+            return older->modified / HOUR_SECONDS != file->modified / HOUR_SECONDS;
+    return true;
+}
+
+/* A mount with a cache deletes at once, and uploads later. So besides the newest files, some stay
+ * that are old enough to have arrived. */
+void job_folder_prune(const struct job_folder *folder, const struct folder_file *added,
+                      uint64_t kept_step)
+{
+    unsigned n_newer = 1, n_hours = 0;
+    for (size_t i = 0; i < folder->n_files; i++) {
+        const struct folder_file *file = &folder->files[i];
+        char path[PATH_MAX];
+        if (file->kind != FILE_STEP || file->run != added->run || file->step >= added->step)
+            continue;
+        const bool stands_for_hour =
+            file->is_complete && is_first_of_its_hour(folder, file) && n_hours++ < KEPT_HOURS;
+        if (n_newer >= KEPT_NEWEST && !stands_for_hour && file->step != kept_step)
+            unlink(job_folder_path(folder, file, path));
+        n_newer += file->is_complete;
+    }
+}
+
+/* The tombstone comes first, so that an interrupted deletion leaves no older state to resume. */
+int job_folder_delete(const struct job_folder *folder, size_t *n_deleted)
+{
+    for (size_t i = 0; i < folder->n_files; i++) {
+        const struct folder_file *file = &folder->files[i];
+        char path[PATH_MAX];
+        if (!folder_file_is_checkpoint(file))
+            continue;
+        const int failure = job_folder_add_tombstone(folder, file->run, FILE_DELETED);
+        if (failure != 0)
+            return failure;
+        if (unlink(job_folder_path(folder, file, path)) != 0 && errno != ENOENT)
+            return errno;
+        ++*n_deleted;
+    }
+    return 0;
+}

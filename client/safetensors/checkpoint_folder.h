@@ -1,0 +1,76 @@
+/* The files of one job in a checkpoint folder:
+ *
+ *     FOLDER/JOB/step-STEP-RUN-NONCE-BYTES.safetensors    a checkpoint
+ *     FOLDER/JOB/last-STEP-RUN-NONCE-BYTES.safetensors    one with which a program has ended the job
+ *     FOLDER/JOB/deleted-RUN, superseded-RUN              tombstones
+ *
+ * The folder may be a mounted bucket. So each file is written once, from front to back, under a new
+ * name, and nothing is renamed, linked or locked. A listing tells all but the checksums: a file is
+ * complete if it has the size in its name. Files with other names are never touched.
+ *
+ * Each function that returns an int returns 0 or an errno. */
+#pragma once
+
+#include <limits.h>
+#include <stdint.h>
+#include <time.h>
+
+#include "safetensors/whole_file.h"
+
+#define CHECKPOINT_DIR_VARIABLE "GRADFOLD_CHECKPOINT_DIR"
+
+enum folder_file_kind {
+    FILE_STEP,
+    FILE_LAST,
+    FILE_DELETED,
+    FILE_SUPERSEDED,
+    FILE_KINDS
+};
+
+struct folder_file {
+    enum folder_file_kind kind;
+    uint64_t run;
+    /* Only for checkpoints. */
+    uint64_t step;
+    uint32_t nonce;
+    uint64_t bytes;
+    bool is_complete;
+    time_t modified;
+};
+
+static inline bool folder_file_is_checkpoint(const struct folder_file *file)
+{
+    return file->kind == FILE_STEP || file->kind == FILE_LAST;
+}
+
+struct job_folder {
+    char path[PATH_MAX - NAME_MAX]; /* FOLDER/JOB */
+    struct folder_file *files;      /* of the last listing; of checkpoints, the most recent first */
+    size_t n_files;
+};
+
+/* Touches no file. Call job_folder_free() after each result. */
+int job_folder_init(struct job_folder *folder, const char *directory, const char *job);
+void job_folder_free(struct job_folder *folder);
+
+/* Sets `files`. FOLDER must exist, because a missing one may be a bucket that is not mounted. */
+int job_folder_list(struct job_folder *folder);
+
+char *job_folder_path(const struct job_folder *folder, const struct folder_file *file,
+                      char path[static PATH_MAX]);
+
+/* NULL: the listing has no tombstone of the run. */
+const struct folder_file *job_folder_tombstone(const struct job_folder *folder, uint64_t run);
+
+int job_folder_add(const struct job_folder *folder, const struct folder_file *file,
+                   whole_file_fill *fill, const void *context);
+
+int job_folder_add_tombstone(const struct job_folder *folder, uint64_t run,
+                             enum folder_file_kind kind);
+
+/* Deletes the listed checkpoints that `added` has made useless. One of `kept_step` stays. */
+void job_folder_prune(const struct job_folder *folder, const struct folder_file *added,
+                      uint64_t kept_step);
+
+/* Replaces all listed checkpoints by tombstones, and counts them. */
+int job_folder_delete(const struct job_folder *folder, size_t *n_deleted);

@@ -1,0 +1,193 @@
+"""The checkpoint folder. Each `with machine()` is a new server, so all but the folder is lost."""
+
+import contextlib
+import os
+import shutil
+import subprocess
+import time
+
+import pytest
+from harness import BUILD, Restartable
+from test_elastic import Worker, bits, expected
+from test_elastic_leave import NEVER, leave_after
+
+import gradfold
+
+
+@contextlib.contextmanager
+def machine():
+    with Restartable() as server, gradfold.connect(server.where) as client:
+        yield client
+
+
+@pytest.fixture
+def folder(tmp_path, monkeypatch):
+    """The directory of the job named "job", which does not exist yet."""
+    (tmp_path / "bucket").mkdir()
+    monkeypatch.setenv("GRADFOLD_CHECKPOINT_DIR", str(tmp_path / "bucket"))
+    return tmp_path / "bucket" / "job"
+
+
+def train_until(steps, job="job", **options):
+    with machine() as client:
+        return leave_after(Worker(client, job, checkpoint_every=NEVER, **options), steps)
+
+
+def files(folder):
+    return {int(path.name.split("-")[1]): path for path in sorted(folder.glob("*-*-*"))}
+
+
+def first_step():
+    with machine() as client:
+        return Worker(client, "job").state["count"]
+
+
+def test_jobs_that_share_a_folder_resume_where_their_last_worker_left(folder, caplog):
+    train_until(7)
+    train_until(5, "job.2")
+    with machine() as client:
+        workers = [Worker(client, job).run(9) for job in ("job", "job.2")]
+    assert [(w.seen[0][0], bits(w.state)) for w in workers] == [(7, expected(9)), (5, expected(9))]
+    assert "WARNING" not in caplog.text
+
+
+def test_short_lives_without_a_warning_make_progress(folder):
+    for life in range(3):
+        with machine() as client:
+            worker = Worker(client, "job", checkpoint_every=None)
+            assert worker.state["count"] == max(files(folder), default=0) >= life
+            before = files(folder)
+            for _ in worker.each_step(worker.state["count"] + 1000):
+                time.sleep(0.01)
+                if files(folder) != before:
+                    break
+            else:
+                pytest.fail("no file was written before the end")
+
+
+@pytest.mark.parametrize("finishes", [False, True])
+def test_a_job_that_has_ended_stays_ended(folder, finishes):
+    with machine() as client:
+        worker = Worker(client, "job").run(6)
+        if finishes:
+            worker.loop.finish()
+    with machine() as client:
+        late = Worker(client, "job").run(20 if finishes else 6)
+        assert (late.seen, bits(late.state)) == ([], expected(6))
+        assert gradfold.read_checkpoint(client, "job").step == 6
+
+
+def test_a_result_is_copied_to_a_folder_that_lacks_it(folder):
+    with machine() as client:
+        Worker(client, "job", checkpoint_dir="").run(6)
+        assert not folder.exists()
+        Worker(client, "job", checkpoint_dir=folder.parent).run(6)
+    assert first_step() == 6
+
+
+def test_a_file_that_is_ahead_of_the_server_is_loaded(folder):
+    with machine() as client:
+        leave_after(Worker(client, "job"), 5)
+        train_until(9)
+        late = Worker(client, "job").run(11)
+    assert (late.seen[0][0], bits(late.state)) == (9, expected(11))
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [lambda data: b"", lambda data: data[:-20], lambda data: data[:-20] + b"?" + data[-19:]],
+)
+def test_a_damaged_file_is_skipped_and_written_again(folder, caplog, damage):
+    train_until(7)
+    newest = files(folder)[7]
+    newest.write_bytes(damage(newest.read_bytes()))
+    assert train_until(7).seen[0][0] == 1 and f"'{newest}' is skipped" in caplog.text
+    assert first_step() == 7 and newest.exists()
+
+
+@pytest.mark.parametrize("fault", [lambda path: path.parent.rmdir(), lambda path: path.touch()])
+def test_an_unreadable_folder_begins_no_training(folder, fault):
+    fault(folder)
+    with machine() as client:
+        with pytest.raises(gradfold.InvalidArgument, match=f"checkpoint folder '{folder.parent}'"):
+            Worker(client, "job")
+        with pytest.raises(gradfold.NotFound):
+            gradfold.read_checkpoint(client, "job")
+
+
+def test_a_failed_write_warns_and_the_training_continues(folder, caplog):
+    with machine() as client:
+        worker = Worker(client, "job")
+        folder.parent.rmdir()
+        assert bits(worker.run(9).state) == expected(9)
+    assert f"cannot write the checkpoint of step 1 to '{folder}'" in caplog.text
+
+
+def test_other_settings_are_refused(folder):
+    train_until(5, settings={"a": 1, "rate": 0.1})
+    with pytest.raises(gradfold.AlreadyExists, match=r"settings 'rate=0.1', not 'rate=0.2'"):
+        train_until(9, settings={"a": 1, "rate": 0.2})
+
+
+def test_two_trainings_of_one_name_are_refused(folder, tmp_path):
+    train_until(5)
+    with machine() as client:
+        Worker(client, "job", checkpoint_dir=tmp_path).run(9)
+        with pytest.raises(gradfold.Conflict, match="on the servers.* with 5 steps"):
+            Worker(client, "job")
+    shutil.copytree(tmp_path / "job", folder, dirs_exist_ok=True)
+    with pytest.raises(gradfold.Conflict, match="two trainings"):
+        first_step()
+
+
+def test_a_state_with_a_new_nan_gets_no_file(folder):
+    with machine() as client:
+        worker = Worker(client, "job", checkpoint_every=1, check_determinism=False)
+        with pytest.raises(gradfold.NonFinite):
+            for _ in worker.each_step(9):
+                worker.state["w"][0] = float("nan")
+    assert not files(folder)
+
+
+def test_only_old_files_of_the_own_run_are_deleted(folder):
+    train_until(4)
+    strangers = [folder / "notes.txt", folder / f"{files(folder)[1].name}.copy"]
+    strangers.append(folder / "step-00000002-00000000000000aa-00000000-99.safetensors")
+    for path in strangers:
+        path.touch()
+    hours_ago = {1: 9, 4: 5, 5: 5, 6: 2}
+    for steps in range(5, 12):
+        for path in folder.glob("step-*"):
+            modified = (400_000 - hours_ago.get(int(path.name.split("-")[1]), 2)) * 3600
+            os.utime(path, (modified, modified))
+        train_until(steps)
+    for path in strangers:
+        path.unlink()
+    assert list(files(folder)) == [4, 6, 9, 10, 11]
+
+
+def test_a_job_that_was_deleted_on_its_server_does_not_return(folder):
+    with machine() as client:
+        Worker(client, "job").run(6)
+        client.delete_job("job")
+        assert Worker(client, "job").state["count"] == 0
+    assert first_step() == 0 and 6 in files(folder)
+
+
+def test_delete_removes_the_files_and_reaches_a_server_that_was_away(folder):
+    with machine() as away, Restartable() as empty:
+        Worker(away, "job").run(6)
+        options = f"--server={empty.where}", f"--checkpoint-dir={folder.parent}"
+        subprocess.run([f"{BUILD}/bin/gradfoldctl", "delete", *options, "job"], check=True)
+        assert not files(folder) and Worker(away, "job").state["count"] == 0
+
+
+@pytest.mark.slow
+def test_a_worker_that_leaves_between_steps_needs_no_server(folder):
+    with Restartable() as server, gradfold.connect(server.where) as client:
+        worker = Worker(client, "job")
+        for step in worker.each_step(NEVER):
+            if step == 5:
+                server.stop()
+                worker.loop.leave()
+    assert first_step() == 6
