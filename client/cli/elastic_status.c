@@ -109,6 +109,9 @@ static void print_problems(FILE *out, const json_t *job)
             fprintf(out, "; the checkpoint is %s old", member_ms(job, "checkpoint_age_ms").text);
         fputc('\n', out);
     }
+    if (json_object_get(job, "folder_step") != NULL)
+        fprintf(out, "%s: the newest file in the checkpoint folder has step %s, and is %s old\n",
+                name, member_count(job, "folder_step").text, member_ms(job, "folder_age_ms").text);
     if (member_integer(job, "reassigned_microbatches") > 0)
         fprintf(out, "%s: micro-batches that were assigned again: %s\n", name,
                 member_count(job, "reassigned_microbatches").text);

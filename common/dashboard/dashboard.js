@@ -128,6 +128,7 @@ function factsOf(job) {
     `${where}: step ${countText(step)}${ms === undefined ? "" : `, ${timeText(ms / 1000)} old`}`;
   return [
     saved("checkpoint", job.checkpoint_step, job.checkpoint_age_ms),
+    saved("checkpoint folder", job.folder_step, job.folder_age_ms),
     job.coordinator && `coordinator: ${job.coordinator}`,
     job.reassigned_microbatches &&
       `micro-batches assigned again: ${countText(job.reassigned_microbatches)}`,
@@ -150,8 +151,8 @@ function phaseElements({phase_us: phases = {}, step_us: total}) {
 /* The cells of a live worker of an elastic job. */
 function liveWorkerCells(worker) {
   const task = worker.microbatch === undefined ? "" : ` micro-batch ${worker.microbatch}`;
-  const activity = worker.unresponsive
-    ? `unresponsive for ${timeText(worker.silent_ms / 1000)}` : worker.activity + task;
+  const activity = worker.activity +
+    (worker.unresponsive ? `, unresponsive for ${timeText(worker.silent_ms / 1000)}` : task);
   return [worker.name, countText(worker.step), countText(worker.microbatches),
           countText(worker.microbatches_before),
           worker.microbatch_us > 0 ? timeText(worker.microbatch_us / 1e6) : "–",

@@ -115,6 +115,10 @@ static void write_statistics(struct text *out, const struct elastic_job *elastic
         text_string(out, "limit", outlook.limit);
         text_string(out, "advice", outlook.advice);
     }
+    if (elastic->files.step > 0) {
+        text_number(out, "folder_step", elastic->files.step);
+        text_number(out, "folder_age_ms", outlook.file_age_ms);
+    }
     if (outlook.remaining_ms > 0)
         text_number(out, "remaining_ms", outlook.remaining_ms);
     text_number(out, "reassigned_microbatches", elastic->statistics.reassigned);
@@ -172,6 +176,8 @@ static const char *worker_activity(const struct worker *worker)
 {
     if (worker->status.is_computing)
         return "computing";
+    if (worker->elastic->files.writer == worker)
+        return "writing a file";
     if (worker->elastic->save.saver == worker)
         return "saving";
     if (worker->status.is_sending)

@@ -199,6 +199,8 @@ enum job_metric {
     JOB_REFUSAL_AGE,
     JOB_REMAINING,
     JOB_CHECKPOINT_AGE,
+    JOB_FOLDER_STEP,
+    JOB_FOLDER_AGE,
     JOB_UNRESPONSIVE,
     JOB_JOINED,
     JOB_LOST,
@@ -255,6 +257,10 @@ static const struct {
                        "Estimated time until the elastic job has done its planned steps."},
     [JOB_CHECKPOINT_AGE] = {"gradfoldd_job_checkpoint_age_seconds", "gauge",
                             "Age of the newest checkpoint of the elastic job on this server."},
+    [JOB_FOLDER_STEP] = {"gradfoldd_job_folder_step", "gauge",
+                         "Step of the elastic job's newest file in the checkpoint folder."},
+    [JOB_FOLDER_AGE] = {"gradfoldd_job_folder_age_seconds", "gauge",
+                        "Age of the elastic job's newest file in the checkpoint folder."},
     [JOB_UNRESPONSIVE] = {"gradfoldd_job_unresponsive_workers", "gauge",
                           "Connected workers of the elastic job whose heartbeats are overdue."},
     [JOB_JOINED] = {"gradfoldd_job_joined_workers_total", "counter",
@@ -322,6 +328,10 @@ static void read_statistics(const struct elastic_job *elastic, uint64_t now_ms,
         set_figure(figures, JOB_REMAINING, outlook.remaining_ms / 1000);
     if (elastic->timer.saved_ms != 0)
         set_figure(figures, JOB_CHECKPOINT_AGE, age_at(now_ms, elastic->timer.saved_ms) / 1000);
+    if (elastic->files.step > 0) {
+        set_figure(figures, JOB_FOLDER_STEP, elastic->files.step);
+        set_figure(figures, JOB_FOLDER_AGE, outlook.file_age_ms / 1000);
+    }
     set_figure(figures, JOB_UNRESPONSIVE, outlook.unresponsive_workers);
     set_figure(figures, JOB_JOINED, elastic->statistics.joined_workers);
     set_figure(figures, JOB_LOST, elastic->statistics.lost_workers);

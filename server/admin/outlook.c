@@ -3,6 +3,7 @@
 #include <math.h>
 #include <stdio.h>
 
+#include "admin/http.h"
 #include "core/elastic/presence.h"
 
 #define EFFICIENCY_MIN \
@@ -115,7 +116,8 @@ static void advise(const struct team *team, struct outlook *outlook)
 
 struct outlook outlook_of(const struct elastic_job *elastic, uint64_t now_ms)
 {
-    struct outlook outlook = {.limit = NULL};
+    struct outlook outlook = {.file_age_ms = UINT64_C(1000) * elastic->files.age_s +
+                                             age_at(now_ms, elastic->files.reported_ms)};
     struct team team = {.elastic = elastic, .now_ms = now_ms};
     struct step_times *mean = &outlook.times;
     unsigned measured = 0;

@@ -8,6 +8,7 @@ extern const char *const step_phase_names[STEP_PHASES];
 
 struct outlook {
     uint32_t unresponsive_workers;
+    uint64_t file_age_ms;    /* of the newest file in the checkpoint folder, if there is one */
     const char *limit;       /* NULL: no step is measured, and the fields below are not set */
     struct step_times times; /* the mean of the responsive workers */
     uint64_t remaining_ms;   /* 0: unknown */

@@ -45,17 +45,20 @@ class ElasticStatus(Case):
         training.compute(2, name="alpha:1", microbatch_us=250_000)
         sender = training.connect()
         succeed(training.push(sender, 0, 2))
-        training.claim(sender, name="beta:2", sending_ms=5, microbatch_us=40)
+        training.claim(
+            sender, name="beta:2", sending_ms=5, microbatch_us=40, file_step=6, file_age_s=7200
+        )
 
         text = self.until_status(r"step 8 of 1,000 +3\.5 +0 +2 .* running\n")
         self.assertIn("step 8 lacks 2 of 4 micro-batches: 2-3\n", text)
         self.assertRegex(text, r" 250 ms  computing micro-batch 2 +alpha:1\n")
         self.assertRegex(text, r" 40 us  sending +beta:2\n")
+        self.assertIn("checkpoint folder has step 6, and is 2 h", text)
         self.assertNotIn("MISSING WORKERS", text)
         self.expect_metrics(
             step=8, planned_steps=1000, checkpoint_step=0, loss=3.5, live_workers=2, finished=0
         )
-        self.expect_metrics(workers=None, final_workers=0)
+        self.expect_metrics(workers=None, final_workers=0, folder_step=6)
 
     def test_a_worker_is_shown_with_the_micro_batches_that_it_was_assigned(self):
         training = self.start(microbatches=1)

@@ -148,12 +148,14 @@ class Dashboard(unittest.TestCase):
         self.open("elastic", "mean 3.5")
         self.assertRegex(self.browser.text(".figures"), r"^step\s+3 of 1,000\s+loss\s+3.5\s")
         self.until_text("1 worker was lost in micro-batch 2 of step 3")
+        training.claim(training.connect(), wire.WANT_STATE, file_step=2, file_age_s=7200)
+        self.until_text("checkpoint folder: step 2, 2 h old")
         self.until_text("21 min", "[data-is=remaining]")
         self.until_text("computing 80%", "[data-is=phases]")
         self.until_text(f"1 more worker like {MARKUP}", "[data-is=advice]")
         self.until_text(f"worker joined: {MARKUP}", ".events")
         self.assertRegex(
-            self.browser.text("[data-is=live]"), rf"{MARKUP}\s.*computing micro-batch 1"
+            self.browser.text("[data-is=live]"), rf"{MARKUP}\s.*\s+computing micro-batch 1"
         )
         self.assertNotIn("on time", self.browser.text("body"))
         self.leave()
