@@ -17,7 +17,7 @@ import gpus
 import mounts
 import network
 import pytest
-from harness import BUILD
+from harness import BUILD, SUPPORT
 from server import wait_until
 
 # Trains until the file of its first argument exists.
@@ -172,7 +172,7 @@ def test_a_signal_loses_no_step_and_publishes_nothing(start, tmp_path, number):
 
 
 def test_a_program_in_c_that_finishes_gives_status_0(start):
-    assert start(f"{BUILD}/bin/examples/worker").status() == 0
+    assert start(f"{BUILD}/bin/examples/worker", f"{SUPPORT}/data/digits.csv").status() == 0
 
 
 @pytest.mark.parametrize("kind", [mounts.NFS, mounts.FUSE])
