@@ -303,6 +303,12 @@ static enum exit_status delete_files(const struct command_line *line, const char
 {
     const char *directory = command_line_text(line, "checkpoint-dir");
     struct job_folder folder;
+    const char *usual = getenv(CHECKPOINT_DIR_VARIABLE);
+    if ((directory == NULL || directory[0] == '\0') && usual != NULL && usual[0] != '\0')
+        print_failure(STATUS_DONE,
+                      "the files of job '%s' stay, so it can return. To remove them, add "
+                      "--checkpoint-dir '%s'",
+                      job, usual);
     if (directory == NULL || directory[0] == '\0')
         return STATUS_DONE;
     int failure = job_folder_init(&folder, directory, job);

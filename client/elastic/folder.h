@@ -33,6 +33,11 @@ bool folder_resume(gf_loop *loop, bool *rejoins);
 /* Copies the tombstone of the worker's run to the folder, if the run has one. */
 void folder_store_own_tombstone(gf_loop *loop);
 
+enum write_turn {
+    WRITE_BEFORE_UPLOAD, /* a worker that leaves waits only briefly, so that a server gets its state */
+    WRITE_LAST
+};
+
 /* Step 2: writes the state of the worker's position, unless the folder has it. Returns false,
  * without a failure of the loop, if the folder still lacks it. */
-bool folder_write(gf_loop *loop, const gf_state *state, bool is_finish);
+bool folder_write(gf_loop *loop, const gf_state *state, bool is_finish, enum write_turn turn);

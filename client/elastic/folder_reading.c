@@ -56,6 +56,7 @@ bool folder_open(gf_loop *loop, const char *directory)
         return loop_fail(job, GF_INVALID_ARGUMENT,
                          "cannot keep job '%s' in the checkpoint folder '%s': %s", job->name,
                          directory, strerror(failure));
+    loop_log(job, false, "reading the checkpoint folder '%s'", directory); /* a dead mount hangs */
     if (!list_folder(loop))
         return false;
     job->folder.may_have_run = loop->folder->files.n_files > 0;
@@ -125,7 +126,9 @@ static bool read_whole_file(gf_loop *loop, const struct folder_file *file,
                   "resume from an older one",
                   path, error.message);
     else if (!loop->folder->has_warned)
-        loop_log(&loop->job, true, "the checkpoint '%s' is skipped: %s", path, error.message);
+        loop_log(&loop->job, true, "the checkpoint '%s' is skipped: %.*s%s", path,
+                 (int)strcspn(error.message, "."), error.message,
+                 file->kind == FILE_LAST ? ". A program had ended the job at that step" : "");
     loop->folder->has_skipped = true;
     checkpoint_file_free(content);
     *content = (struct checkpoint_file){.content = NULL};
@@ -229,6 +232,18 @@ static void load_most_recent(gf_loop *loop)
     loop->folder->has_warned = loop->folder->has_skipped;
 }
 
+/* No file was whole. Only a run that has not come beyond its first step may be given up. */
+static void check_nothing_is_lost(gf_loop *loop)
+{
+    const struct job_folder *files = &loop->folder->files;
+    for (size_t i = 0; i < files->n_files; i++)
+        if (is_of_live_run(loop, &files->files[i]) && files->files[i].step > 1)
+            loop_fail(&loop->job, GF_INVALID_ARGUMENT,
+                      "cannot resume job '%s': no checkpoint in '%.300s' is whole. Wait for their "
+                      "upload, or remove them to begin a new training",
+                      loop->job.name, files->path);
+}
+
 bool folder_resume(gf_loop *loop, bool *rejoins)
 {
     struct loop_job *job = &loop->job;
@@ -247,6 +262,8 @@ bool folder_resume(gf_loop *loop, bool *rejoins)
     }
     job->folder.step = 0;
     load_most_recent(loop);
+    if (job->run == 0 && !job->folder.may_have_run)
+        check_nothing_is_lost(loop);
     *rejoins = job->has_state || (job->run == 0 && job->folder.may_have_run);
     job->folder.may_have_run = false;
     return !loop_has_failed(loop);

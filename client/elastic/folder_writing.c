@@ -22,6 +22,8 @@ enum {
     BUFFER_BYTES = 1 << 20,
     POLL_MS = 100,
     STALL_MS = 10000,
+    LEAVING_STALL_MS = 3000,
+    STREAMING_STALL_MS_MAX = 60000,
     UPLOAD_BYTES_PER_MS = 1000, /* some mounts upload the whole file within one call */
     PAUSE_MS_MIN = 2000,        /* after a failed write; doubles with each */
     PAUSE_MS_MAX = 300000
@@ -29,8 +31,13 @@ enum {
 
 /* -- The writing thread -- */
 
+struct write_result {
+    int failure;        /* 0 or an errno */
+    bool has_other_run; /* the folder has a complete file of a different live run */
+};
+
 struct write_task {
-    int channel; /* brings the content, and takes the result, which is 0 or an errno */
+    int channel; /* brings the content, and takes the struct write_result */
     struct job_folder folder;
     struct folder_file file;
     uint64_t kept_step;
@@ -73,10 +80,16 @@ static int write_and_prune(struct write_task *task)
 static void *write_task_run(void *context)
 {
     struct write_task *task = context;
-    const int channel = task->channel, failure = write_and_prune(task);
+    const int channel = task->channel;
+    struct write_result result = {.failure = write_and_prune(task)};
+    for (size_t i = 0; i < task->folder.n_files; i++) {
+        const struct folder_file *file = &task->folder.files[i];
+        result.has_other_run |= file->is_complete && file->run != task->file.run &&
+                                job_folder_tombstone(&task->folder, file->run) == NULL;
+    }
     job_folder_free(&task->folder);
     free(task);
-    send(channel, &failure, sizeof failure, MSG_NOSIGNAL);
+    send(channel, &result, sizeof result, MSG_NOSIGNAL);
     close(channel);
     return NULL;
 }
@@ -86,6 +99,7 @@ static void *write_task_run(void *context)
 struct file_stream {
     gf_loop *loop;
     struct folder_file file;
+    enum write_turn turn;
     bool has_given_up;
 };
 
@@ -130,9 +144,11 @@ static bool start_write_task(void *context, uint64_t file_bytes)
 static int await_write_task(struct file_stream *stream, short events)
 {
     struct loop_job *job = &stream->loop->job;
-    const struct loop_folder *folder = stream->loop->folder;
+    struct loop_folder *folder = stream->loop->folder;
     struct pollfd channel = {.fd = folder->channel, .events = events | POLLIN};
-    const uint64_t limit_ms = STALL_MS + stream->file.bytes / UPLOAD_BYTES_PER_MS;
+    const uint64_t limit_ms =
+        MIN(STALL_MS + MAX(stream->file.bytes, stream->loop->state_bytes) / UPLOAD_BYTES_PER_MS,
+            events == POLLOUT ? STREAMING_STALL_MS_MAX : NEVER);
     for (uint64_t waited_ms = 0; !stream->has_given_up; waited_ms += POLL_MS) {
         if (job->client != NULL && job->failure.code == GF_OK && health_checks_turn(job) &&
             waited_ms > 0 && waited_ms % 1000 == 0)
@@ -143,7 +159,11 @@ static int await_write_task(struct file_stream *stream, short events)
             loop_log(job, true,
                      "a write to '%s' shows no progress. This worker waits for up to %" PRIu64 " s",
                      folder->files.path, limit_ms / 1000);
-        stream->has_given_up = waited_ms >= limit_ms || job->failure.code == GF_CLIENT_CANCELLED;
+        const bool must_upload = stream->turn == WRITE_BEFORE_UPLOAD && job->wants_to_leave &&
+                                 waited_ms >= LEAVING_STALL_MS;
+        folder->has_hung = waited_ms >= limit_ms;
+        stream->has_given_up =
+            folder->has_hung || must_upload || job->failure.code == GF_CLIENT_CANCELLED;
     }
     return 0;
 }
@@ -163,15 +183,22 @@ static bool send_to_write_task(void *context, const void *data, size_t bytes)
     return true;
 }
 
-/* Returns the result of the task, or EINPROGRESS. */
-static int take_task_result(struct loop_folder *folder)
+/* Returns the task's errno, 0, or EINPROGRESS. */
+static int take_task_result(gf_loop *loop)
 {
-    int failure = EIO;
-    if (recv(folder->channel, &failure, sizeof failure, MSG_DONTWAIT) < 0 && errno == EAGAIN)
+    struct loop_folder *folder = loop->folder;
+    struct write_result result = {.failure = EIO};
+    if (recv(folder->channel, &result, sizeof result, MSG_DONTWAIT) < 0 && errno == EAGAIN)
         return EINPROGRESS;
     close(folder->channel);
     folder->channel = -1;
-    return failure;
+    if (result.has_other_run && loop_log_once(&loop->job, TOPIC_OTHER_RUN))
+        loop_log(&loop->job, true,
+                 "a second training writes to '%s'. Workers train together only if GRADFOLD_SERVER "
+                 "gives them a common server. To resume later, keep the files of one run; this one "
+                 "is %016" PRIx64,
+                 folder->files.path, loop->job.run);
+    return result.failure;
 }
 
 /* Returns NULL, or why the file was not written. */
@@ -186,7 +213,9 @@ static const char *stream_file(struct file_stream *stream, const gf_state *state
     const char *const position[] = {"run",      run,
                                     "lineage",  lineage,
                                     "finished", stream->file.kind == FILE_LAST ? "true" : "false"};
-    if (folder->channel >= 0 && take_task_result(folder) == EINPROGRESS)
+    if (folder->channel >= 0 && !folder->has_hung && stream->turn == WRITE_LAST)
+        await_write_task(stream, 0);
+    if (folder->channel >= 0 && take_task_result(stream->loop) == EINPROGRESS)
         return "an earlier write still hangs";
     folder_describe_spec(job, &metadata);
     memcpy(metadata.pairs + metadata.n, position, sizeof position);
@@ -198,15 +227,16 @@ static const char *stream_file(struct file_stream *stream, const gf_state *state
         return error->message;
     shutdown(folder->channel, SHUT_WR);
     await_write_task(stream, 0);
-    const int failure = take_task_result(folder);
+    const int failure = take_task_result(stream->loop);
     return failure == 0 ? NULL : failure == EINPROGRESS ? "the write hangs" : strerror(failure);
 }
 
-bool folder_write(gf_loop *loop, const gf_state *state, bool is_finish)
+bool folder_write(gf_loop *loop, const gf_state *state, bool is_finish, enum write_turn turn)
 {
     struct loop_job *job = &loop->job;
     struct loop_folder *folder = loop->folder;
     struct file_stream stream = {.loop = loop,
+                                 .turn = turn,
                                  .file = {.kind = is_finish ? FILE_LAST : FILE_STEP,
                                           .run = job->run,
                                           .step = job->position.step,

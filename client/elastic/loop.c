@@ -195,7 +195,7 @@ static void leave_without_server(gf_loop *loop)
     const bool is_saved = loop->folder != NULL && job->has_state &&
                           loop->work.outcome != STEP_LOST && user_state_view(loop, &view) &&
                           view.non_finite <= loop->work.newest.non_finite &&
-                          folder_write(loop, &view.state, false);
+                          folder_write(loop, &view.state, false, WRITE_LAST);
     packed_state_free(&view);
     if (!is_saved)
         loop_log(job, true,

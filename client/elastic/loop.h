@@ -59,6 +59,7 @@ struct loop_folder {
     bool has_skipped;       /* a file was damaged, so a file's name proves nothing */
     bool has_warned;        /* of the skipped files */
     int channel;            /* to the thread of a write that has not ended; -1: there is none */
+    bool has_hung;          /* that write has had its whole time */
     uint32_t pause_ms;      /* after the last failed write */
 };
 

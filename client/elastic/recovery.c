@@ -237,7 +237,7 @@ static bool follow_orders(gf_loop *loop, Gradfold__V1__Want want, struct packed_
             !hash_state(loop, want, view, &digest))
             return false;
         if (writes_file_now(loop, want, order, view))
-            folder_write(loop, &view->state, loop->work.is_finish);
+            folder_write(loop, &view->state, loop->work.is_finish, WRITE_BEFORE_UPLOAD);
         if (loop_has_failed(loop))
             return false;
         if (order == ORDER(SAVE) && !save_state(loop, view))

@@ -57,8 +57,13 @@ static bool copy_checkpoint_to_folder(gf_loop *loop)
 {
     struct packed_state view = {0};
     if (loop->folder != NULL && loop->loaded.exists && user_state_view(loop, &view) &&
-        view.hash == loop->loaded.hash)
-        folder_write(loop, &view.state, loop->loaded.is_finish);
+        view.hash == loop->loaded.hash &&
+        !folder_write(loop, &view.state, loop->loaded.is_finish, WRITE_LAST))
+        loop_log(&loop->job, true,
+                 "only the servers may have step %" PRIu64
+                 " of job '%s'. Keep their state directories. Repair the checkpoint folder and run "
+                 "a worker again, or use `gradfoldctl export`",
+                 loop->job.position.step, loop->job.name);
     packed_state_free(&view);
     return !loop_has_failed(loop);
 }

@@ -115,12 +115,30 @@ def test_an_unreadable_folder_begins_no_training(folder, fault):
             gradfold.read_checkpoint(client, "job")
 
 
+def test_without_a_whole_file_only_a_first_step_is_given_up(folder):
+    train_until(7)
+    for path in files(folder).values():
+        path.write_bytes(b"")
+    with pytest.raises(gradfold.InvalidArgument, match="no checkpoint in .* is whole"):
+        first_step()
+    files(folder)[7].unlink()
+    assert first_step() == 0
+
+
+def test_workers_without_a_common_server_are_warned(folder, caplog):
+    with machine() as first, machine() as second:
+        for worker in Worker(first, "job"), Worker(second, "job"):
+            worker.run(3)
+    assert "a second training writes to" in caplog.text
+
+
 def test_a_failed_write_warns_and_the_training_continues(folder, caplog):
     with machine() as client:
         worker = Worker(client, "job")
         folder.parent.rmdir()
         assert bits(worker.run(9).state) == expected(9)
     assert f"cannot write the checkpoint of step 1 to '{folder}'" in caplog.text
+    assert "only the servers may have step 9" in caplog.text
 
 
 def test_other_settings_are_refused(folder):

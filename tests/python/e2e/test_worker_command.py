@@ -20,6 +20,8 @@ import pytest
 from harness import BUILD, SUPPORT
 from server import wait_until
 
+import gradfold
+
 # Trains until the file of its first argument exists.
 PRETENDS = """
 import os, sys, time
@@ -193,6 +195,23 @@ def test_a_hanging_folder_warns_and_the_job_finishes(start, tmp_path):
     script = OWN_LOOP.replace("10**6", "9")
     command = start("--checkpoint-dir", "bucket", "python", "-c", script, **mount)
     assert command.status() == 0 and "the write hangs" in command.output()
+
+
+@pytest.mark.slow
+def test_a_hanging_folder_does_not_hold_back_the_upload_of_leave(
+    start, tmp_path, running, client, name
+):
+    mount = mounts.imitate(tmp_path / "bucket", mounts.FUSE, hangs=True)
+    script = OWN_LOOP.replace("zeros(1)}", 'zeros(1), "large": numpy.zeros(10**7)}').replace(
+        "chat", name
+    )
+    script = script.replace('print("done", step + 1, flush=True)', "loop.leave()")
+    command = start(
+        "--server", running.unix, "--checkpoint-dir", "bucket", "python", "-c", script, **mount
+    )
+    command.wait_for("the write hangs")
+    assert "shows no progress" not in command.output().partition("the write hangs")[0]
+    wait_until(lambda: gradfold.read_checkpoint(client, name, allow_older=True).step == 1, "a save")
 
 
 @pytest.mark.slow

@@ -346,7 +346,6 @@ def _default_state_directory(job: str) -> Path:
     if not worker_server.is_remote(directory):
         return directory
     if not os.environ.get(env.CHECKPOINT_DIR):
-        directory.mkdir(0o700, parents=True, exist_ok=True)
         os.environ[env.CHECKPOINT_DIR] = str(directory.parent)
         logger.info("%s is not on a local disk, so it is the checkpoint folder", directory.parent)
     return worker_server.local_directory(directory)

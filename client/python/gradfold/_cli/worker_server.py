@@ -17,13 +17,13 @@ import fcntl
 import ipaddress
 import logging
 import os
+import secrets
 import signal
 import socket
 import stat
 import subprocess
 import tempfile
 import time
-import zlib
 from pathlib import Path
 
 from gradfold import errors
@@ -57,7 +57,11 @@ def is_remote(path: Path) -> bool:
 
 
 def local_directory(remote: Path) -> Path:
-    """Returns a private directory on this machine, always the same for one `remote`."""
+    """Returns a private directory on this machine, which is the same until `remote` is deleted."""
+    remote.mkdir(0o700, parents=True, exist_ok=True)
+    if not any(remote.glob("server-*")):
+        (remote / f"server-{secrets.token_hex(8)}").touch()
+    name = f"{remote.name}-{min(remote.glob('server-*')).name}"
     for root in map(Path, (tempfile.gettempdir(), "/var/tmp", "/tmp", "/dev/shm")):
         own = root / f"gradfold-workers-{os.getuid()}"
         with contextlib.suppress(OSError):
@@ -66,7 +70,7 @@ def local_directory(remote: Path) -> Path:
             own.mkdir(0o700, exist_ok=True)
             status = own.lstat()
             if status.st_uid == os.getuid() and stat.filemode(status.st_mode) == "drwx------":
-                return own / f"{remote.name}-{zlib.crc32(os.fsencode(remote)):08x}"
+                return own / name
     raise CommandError("cannot find a local directory for the server. Name one with --state-dir")
 
 
