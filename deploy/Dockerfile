@@ -49,6 +49,7 @@ RUN apt-get update && \
     rm -rf /packages /var/lib/apt/lists/* /var/cache/apt/*
 COPY --from=build /source/build/deb/bin/examples/worker /usr/local/bin/
 COPY --chown=1000 tests/support/data/digits.csv /
+RUN install -d -o 1000 -g 1000 /checkpoints
 USER 1000:1000
 ENTRYPOINT ["worker"]
 
@@ -59,6 +60,7 @@ RUN apt-get update && \
     apt-get install -q -y --no-install-recommends gcc libc6-dev pkg-config \
         /packages/libgradfold0_*.deb /packages/libgradfold-dev_*.deb && \
     rm -rf /packages /var/lib/apt/lists/* /var/cache/apt/*
+RUN install -d -o 1000 -g 1000 /checkpoints
 
 # The server, with gradfoldctl for `docker exec`.
 FROM debian:trixie-slim

@@ -4,27 +4,12 @@
 #   docker compose up --build --scale worker=5 worker && docker compose run --rm worker
 #
 # `docker compose up` succeeds even if its workers fail. The second command starts one more worker,
-# which loads the result, and fails if the training has failed. The model stays on the servers until
-# `docker compose down --volumes`. docs/elastic.md is the guide.
+# which loads the result, and fails if the training has failed. The model stays in the volume
+# "checkpoints" until `docker compose down --volumes`. "Compose" in docs/clusters.md is the guide.
 #
 # All servers read one key from the volume "identity". A server's own volume has only its jobs. So
 # the workers' token is also valid for a server that starts again with an empty volume.
 name: gradfold-c
-
-x-server: &server
-  image: gradfoldd
-  pull_policy: never
-  depends_on:
-    token:
-      condition: service_completed_successfully
-  environment:
-    GRADFOLDD_IDENTITY: /identity
-    GRADFOLDD_STATE_DIR: /var/lib/gradfold/jobs # the model then survives a power failure
-    # For gradfoldctl in `docker compose exec`.
-    GRADFOLD_SERVER: &servers server{1..3}:7433
-    GRADFOLD_TOKEN_FILE: /identity/root.token
-  read_only: true
-  cap_drop: [ALL]
 
 services:
   # The first start makes the servers' key. Each start makes a 30-day token for all jobs.
@@ -51,15 +36,25 @@ services:
       - identity:/identity
       - token:/token
 
-  server1:
-    <<: *server
-    volumes: [identity:/identity:ro, server1:/var/lib/gradfold]
-  server2:
-    <<: *server
-    volumes: [identity:/identity:ro, server2:/var/lib/gradfold]
-  server3:
-    <<: *server
-    volumes: [identity:/identity:ro, server3:/var/lib/gradfold]
+  # The DNS name "server" stands for all replicas.
+  server:
+    image: gradfoldd
+    pull_policy: never
+    scale: 3
+    depends_on:
+      token:
+        condition: service_completed_successfully
+    environment:
+      GRADFOLDD_IDENTITY: /identity
+      GRADFOLDD_STATE_DIR: /var/lib/gradfold/jobs # the model then survives a power failure
+      # For gradfoldctl in `docker compose exec`.
+      GRADFOLD_SERVER: server:7433
+      GRADFOLD_TOKEN_FILE: /identity/root.token
+    volumes:
+      - identity:/identity:ro
+      - /var/lib/gradfold # a volume without a name, so that each replica has its own
+    read_only: true
+    cap_drop: [ALL]
 
   worker:
     build:
@@ -68,17 +63,18 @@ services:
       target: c-worker
     command: [/digits.csv, "100"] # a micro-batch takes 100 ms, so you have time to kill a worker
     environment:
-      GRADFOLD_SERVER: *servers
+      GRADFOLD_SERVER: server:7433
       GRADFOLD_TOKEN_FILE: /token/token
+      GRADFOLD_CHECKPOINT_DIR: /checkpoints
     volumes:
       - token:/token:ro
-    depends_on: [server1, server2, server3]
-    stop_signal: SIGKILL # a worker has nothing to save
+      - checkpoints:/checkpoints
+    depends_on: [server] # so Compose stops the servers only after the workers have left
+    stop_grace_period: 1m # for the current step and a checkpoint
+    init: true
     cap_drop: [ALL]
 
 volumes:
+  checkpoints:
   identity:
   token:
-  server1:
-  server2:
-  server3:

@@ -1,5 +1,5 @@
 # An example: five elastic workers in C. Delete any pod, or scale the Deployment while they train.
-# "Kubernetes" in docs/elastic.md tells why there are a Deployment and a Job.
+# "Kubernetes" in docs/clusters.md tells why there are a Deployment and a Job.
 #
 # First start the server, as kustomization.yaml tells. Build the workers' image with
 # `docker build -f deploy/Dockerfile --target c-worker -t c-worker:1 .`, push it to your registry,
@@ -8,12 +8,12 @@
 #   gradfoldctl token new --identity deploy/kubernetes/secrets --job c-digits --for 30d --quiet |
 #     kubectl create secret generic c-digits --from-file token=/dev/stdin --dry-run=client -o yaml |
 #     kubectl apply --server-side -f -
-#   kubectl apply -f deploy/kubernetes/elastic.yaml
+#   kubectl apply -f deploy/kubernetes/checkpoints.yaml -f deploy/kubernetes/elastic.yaml
 #
 # The token is valid for 30 days. To renew it, run the first command again. No worker restarts.
 #
 # When the Job is complete, run `kubectl delete -f deploy/kubernetes/elastic.yaml`. Until then, the
-# Deployment starts its finished workers again and again. The model stays on the server.
+# Deployment starts its finished workers again and again. The checkpoint folder stays.
 apiVersion: v1
 kind: List
 items:
@@ -30,20 +30,21 @@ items:
         metadata:
           labels: {app: c-digits}
         spec: &worker
-          terminationGracePeriodSeconds: 1 # a worker has nothing to save
+          # For the current step and a checkpoint. The preStop of servers.yaml must be longer.
+          terminationGracePeriodSeconds: 30
           automountServiceAccountToken: false
           securityContext:
             runAsNonRoot: true
             runAsUser: 1000
-            fsGroup: 1000 # the workers may read the token
+            fsGroup: 1000 # the workers may read the token, and write checkpoints
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: worker
               image: c-worker:1
               args: [/digits.csv, "100"] # a micro-batch takes 100 ms
-              envFrom:
-                - configMapRef: {name: gradfold-workers} # GRADFOLD_SERVER
               env:
+                - {name: GRADFOLD_SERVER, value: "gradfold:7433"} # all pods of the headless Service
+                - {name: GRADFOLD_CHECKPOINT_DIR, value: /checkpoints}
                 - {name: GRADFOLD_TOKEN_FILE, value: /token/token}
               resources: # an autoscaler adds a node only for pods that request something
                 requests: {cpu: 100m, memory: 64Mi}
@@ -53,7 +54,10 @@ items:
                 capabilities: {drop: [ALL]}
               volumeMounts:
                 - {name: token, mountPath: /token, readOnly: true}
+                - {name: checkpoints, mountPath: /checkpoints}
           volumes:
+            - name: checkpoints
+              persistentVolumeClaim: {claimName: gradfold-checkpoints}
             - name: token
               secret: {secretName: c-digits, defaultMode: 0440}
 
@@ -68,6 +72,8 @@ items:
         rules:
           - action: Ignore # an eviction does not count for backoffLimit
             onPodConditions: [{type: DisruptionTarget, status: "True"}]
+          - action: Ignore # nor does a worker that has left after SIGTERM
+            onExitCodes: {operator: In, values: [143]}
       template:
         spec:
           <<: *worker

@@ -4,8 +4,8 @@ metadata:
   name: gradfold
   labels: {app: gradfold}
 spec:
-  # To change it, also change GRADFOLD_SERVER in kustomization.yaml. A training uses the same
-  # servers from its start to its end.
+  # The workers of elastic.yaml follow a change at any time. Other jobs and gradfoldctl use the list
+  # GRADFOLD_SERVER in kustomization.yaml, so change that, too, between such jobs.
   replicas: 1
   serviceName: gradfold
   podManagementPolicy: Parallel
@@ -15,6 +15,7 @@ spec:
     metadata:
       labels: {app: gradfold}
     spec:
+      terminationGracePeriodSeconds: 60 # includes preStop
       automountServiceAccountToken: false
       securityContext:
         runAsNonRoot: true
@@ -41,6 +42,9 @@ spec:
           ports:
             - {name: workers, containerPort: 7433}
             - {name: http, containerPort: 7434}
+          lifecycle:
+            preStop: # workers that are evicted at the same time need a server to leave
+              exec: {command: [sleep, "35"]}
           startupProbe: # reading the state may take a while
             httpGet: {path: /readyz, port: http, scheme: HTTPS}
             periodSeconds: 1
@@ -71,8 +75,8 @@ spec:
         resources:
           requests: {storage: 32Gi}
 ---
-# Gives each server a name, such as gradfold-0.gradfold. The names also exist while a pod restarts,
-# so that workers wait for it.
+# The name "gradfold" stands for all servers, and gradfold-0.gradfold for the first. A pod keeps its
+# names while it starts or terminates, so that workers wait for it, and can still leave.
 apiVersion: v1
 kind: Service
 metadata:

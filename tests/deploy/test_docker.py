@@ -237,10 +237,10 @@ def test_the_server_keeps_a_push_through_a_restart_of_its_host_and_a_new_contain
 
 def test_compose_with_workers_in_c_fails_for_an_error_but_not_for_a_killed_worker(new_host):
     host = new_host()
-    up = pasted("docs/elastic.md", "--scale worker=5")
+    up = pasted("docs/clusters.md", "--scale worker=5")
     host.sh(f"(set +e; {up} echo $? >/tmp/status) >/tmp/log 2>&1 &")
     host.wait_for("grep 'step 20:' /tmp/log || test -e /tmp/status")
-    host.sh(pasted("docs/elastic.md", "docker kill"))
+    host.sh(pasted("docs/clusters.md", "docker kill"))
     host.wait_for("test -s /tmp/status")
     log = host.sh("cat /tmp/log")
     assert host.sh("cat /tmp/status") == "0", log
@@ -261,12 +261,12 @@ def test_compose_with_workers_in_c_keeps_the_training_when_servers_lose_their_vo
 
     # Slower micro-batches leave time for three losses.
     host.sh("""sed -i 's/"100"]/"500"]/' deploy/compose.c.yaml""")
-    up = pasted("docs/elastic.md", "--scale worker=5").replace("--build", "")
+    up = pasted("docs/clusters.md", "--scale worker=5").replace("--build", "")
     host.sh(f"(set +e; {up} echo $? >/tmp/status) >/tmp/log 2>&1 &")
     host.wait_for("grep 'step 20:' /tmp/log || test -e /tmp/status")
-    lose_server = pasted("docs/elastic.md", "docker volume rm")
-    for server in ("server1", "server2", "server3"):  # any of them may have the checkpoint
-        host.sh(lose_server.replace("server1", server))
+    lose_server = pasted("docs/clusters.md", "gradfold-c-server-1")
+    for server in host.sh(f"{compose} ps --quiet server").split():  # any may be the coordinator
+        host.sh(lose_server.replace("gradfold-c-server-1", server))
     assert weights_in(host.sh("cat /tmp/log")) == [], "the training has ended before the last loss"
 
     host.wait_for("test -s /tmp/status")
@@ -277,15 +277,33 @@ def test_compose_with_workers_in_c_keeps_the_training_when_servers_lose_their_vo
     assert "step 0:" not in log.partition("step 20:")[2], log
 
 
+def test_compose_with_workers_in_c_resumes_after_the_loss_of_all_containers(new_host):
+    host = new_host()
+    compose = "docker compose -f deploy/compose.c.yaml"
+    undisturbed = host.sh(f"{compose} run --rm worker /digits.csv && {compose} down --volumes")
+
+    host.sh(f"{compose} up --detach --scale worker=3 worker")
+    host.wait_for(f"{compose} logs worker | grep 'step 0:'")
+    host.sh(pasted("docs/clusters.md", "docker kill"))
+    host.wait_for(f"{compose} logs worker | grep 'step 20:'")
+    host.sh(pasted("docs/clusters.md", "docker compose stop"))
+    volumes = host.sh("docker volume ls --quiet").split()
+    assert volumes == [f"gradfold-c_{name}" for name in ("checkpoints", "identity", "token")]
+
+    log = host.sh(pasted("docs/clusters.md", "--scale worker=5").replace("--build", ""))
+    assert weights_in(log) == 6 * weights_in(undisturbed) != [], log
+    assert "of 3 servers" in log and "step 40:" in log and "step 20:" not in log, log
+
+
 def test_a_program_of_the_user_trains_in_containers_and_its_model_is_exported(new_host):
     host = new_host()
-    compose = shlex.quote(pasted("docs/elastic.md", "dockerfile_inline", "yaml"))
+    compose = shlex.quote(pasted("docs/clusters.md", "dockerfile_inline", "yaml"))
     edits = """s/c-digits/net/; s/argc < 2 || //; s,argv\\[1\\],"/src/digits.csv","""
     log = host.sh(
         f"""mkdir -p /mine/src && cd /mine && cp -a /gradfold . && echo {compose} >compose.yaml
         cp gradfold/client/examples/digits.h gradfold/tests/support/data/digits.csv src
         sed '{edits}' gradfold/client/examples/worker.c >src/net.c
-        {pasted("docs/elastic.md", "--scale net=3")}
+        {pasted("docs/clusters.md", "--scale net=3")}
         grep -q '"weights":' net.safetensors"""
     )
     assert weights_in(log) == 3 * weights_in(log)[:1] != [], log
