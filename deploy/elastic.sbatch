@@ -38,14 +38,23 @@ start_servers()
     export GRADFOLD_TOKEN GRADFOLD_SERVER
     for node in "${nodes[@]}"; do
         # A server ignores SIGTERM, because the workers need it to leave. SIGINT stops it.
+        # Its directory stays, because that has the only copy if the checkpoint folder has failed.
         # shellcheck disable=SC2016 # each node makes its own directory
         on "$node" sh -c 'trap "" TERM; trap : INT; state=$(mktemp -d) || exit
-            gradfoldd --state-dir "$state" "$@"; rm -rf "$state"' sh \
+            echo "the server on $SLURMD_NODENAME keeps its state in $state"
+            gradfoldd --state-dir "$state" "$@"' sh \
             --listen "0.0.0.0:$port" --admin off --local token --log-level warn &
     done
 }
 
+list_checkpoints()
+{
+    find "$GRADFOLD_CHECKPOINT_DIR/" -maxdepth 2 -name '*.safetensors' | sort
+}
+
+checkpoints_before="not compared"
 if [[ -z ${GRADFOLD_SERVER:-} ]]; then
+    checkpoints_before=$(list_checkpoints)
     if [[ -n ${SLURM_ARRAY_JOB_ID:-} ]]; then
         echo "cannot run as an array without GRADFOLD_SERVER: each task would train alone" >&2
         exit 2
@@ -78,7 +87,10 @@ if $has_finished; then
     exit 0
 fi
 # Slurm itself requeues neither at the time limit, nor a job that ends within its GraceTime.
-if $has_left; then
+# A long run without a new file would only repeat itself.
+if $has_left && ((SECONDS > 600)) && [[ $(list_checkpoints) == "$checkpoints_before" ]]; then
+    echo "the job is not requeued: it has written no checkpoint in $SECONDS s" >&2
+elif $has_left; then
     scontrol requeue "$job"
 fi
 exit 1

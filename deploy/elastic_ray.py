@@ -48,31 +48,33 @@ class Worker:
 @contextlib.contextmanager
 def running_server() -> Iterator[dict[str, str]]:
     """Yields the variables with which workers reach the server."""
-    with tempfile.TemporaryDirectory(prefix="gradfold-") as directory:
-        ports, identity = Path(directory, "ports"), f"--identity={directory}/identity"
-        command = ["setpriv", "--pdeathsig=TERM", "gradfoldd", identity, "--log-level=warn"]
-        command += ["--listen=0.0.0.0:0", "--admin=127.0.0.1:0", f"--port-file={ports}"]
-        command += [f"--state-dir={directory}/state"]
-        # A signal to this script's group must not reach the server: workers need it to leave.
-        with subprocess.Popen(command, start_new_session=True) as server:
-            try:
-                while not ports.exists():
-                    if server.poll() is not None:
-                        sys.exit("cannot start gradfoldd")
-                    time.sleep(0.1)
-                addresses = dict(line.split(" ", 1) for line in ports.read_text().splitlines())
-                port = addresses["listen"].rpartition(":")[2]
-                print(
-                    f"to see the progress: gradfoldctl status --admin {addresses['admin']}",
-                    flush=True,
-                )
-                new_token = ["gradfoldctl", "token", "new", identity, "--quiet", "--job=*"]
-                yield {
-                    "GRADFOLD_SERVER": f"{ray.util.get_node_ip_address()}:{port}",
-                    "GRADFOLD_TOKEN": subprocess.check_output(new_token, text=True).strip(),
-                }
-            finally:
-                server.terminate()
+    # The directory stays, because it has the only copy if the checkpoint folder has failed.
+    directory = tempfile.mkdtemp(prefix="gradfold-")
+    print(f"the server keeps its state in {directory}/state", flush=True)
+    ports, identity = Path(directory, "ports"), f"--identity={directory}/identity"
+    command = ["setpriv", "--pdeathsig=TERM", "gradfoldd", identity, "--log-level=warn"]
+    command += ["--listen=0.0.0.0:0", "--admin=127.0.0.1:0", f"--port-file={ports}"]
+    command += [f"--state-dir={directory}/state"]
+    # A signal to this script's group must not reach the server: workers need it to leave.
+    with subprocess.Popen(command, start_new_session=True) as server:
+        try:
+            while not ports.exists():
+                if server.poll() is not None:
+                    sys.exit("cannot start gradfoldd")
+                time.sleep(0.1)
+            addresses = dict(line.split(" ", 1) for line in ports.read_text().splitlines())
+            port = addresses["listen"].rpartition(":")[2]
+            print(
+                f"to see the progress: gradfoldctl status --admin {addresses['admin']}",
+                flush=True,
+            )
+            new_token = ["gradfoldctl", "token", "new", identity, "--quiet", "--job=*"]
+            yield {
+                "GRADFOLD_SERVER": f"{ray.util.get_node_ip_address()}:{port}",
+                "GRADFOLD_TOKEN": subprocess.check_output(new_token, text=True).strip(),
+            }
+        finally:
+            server.terminate()
 
 
 def wait_for(workers: list[Any]) -> int:
