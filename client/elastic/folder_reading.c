@@ -237,7 +237,8 @@ static void check_nothing_is_lost(gf_loop *loop)
 {
     const struct job_folder *files = &loop->folder->files;
     for (size_t i = 0; i < files->n_files; i++)
-        if (is_of_live_run(loop, &files->files[i]) && files->files[i].step > 1)
+        if (is_of_live_run(loop, &files->files[i]) &&
+            files->files[i].step > loop->args.first_step + 1)
             loop_fail(&loop->job, GF_INVALID_ARGUMENT,
                       "cannot resume job '%s': no checkpoint in '%.300s' is whole. Wait for their "
                       "upload, or remove them to begin a new training",

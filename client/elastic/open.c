@@ -109,6 +109,11 @@ static bool begin_or_resume(gf_loop *loop)
         (recovery_has_fetched(loop) && !user_state_take_fetched(loop)))
         return false;
     if (!loop->check.has_contributed) {
+        if (loop->args.first_step > 0)
+            loop_log(job, false,
+                     "this worker's own state of step %" PRIu64
+                     " is not used, because job '%s' exists",
+                     loop->args.first_step, job->name);
         loop_log(job, false,
                  "job '%s' resumes from step %" PRIu64 ", with the checkpoint of step %" PRIu64,
                  job->name, loop->fetched.steps_done, job->position.step);

@@ -22,8 +22,9 @@ enum {
 static bool begin_run(gf_loop *loop)
 {
     struct packed_state view = {0};
-    const bool is_ok = user_state_view(loop, &view) &&
-                       job_begin_run(&loop->job, 0, &view, &loop->check.has_contributed);
+    const bool is_ok =
+        user_state_view(loop, &view) &&
+        job_begin_run(&loop->job, loop->args.first_step, &view, &loop->check.has_contributed);
     packed_state_free(&view);
     return is_ok;
 }

@@ -95,6 +95,8 @@ typedef struct gf_loop_args {
     /* An existing directory that outlives all machines, such as a mounted bucket; copied. The job
      * resumes from there if its servers have lost it. NULL: $GRADFOLD_CHECKPOINT_DIR. "": none. */
     const char *checkpoint_dir;
+    /* The steps that the given state has done. Is used only if the job is new. */
+    uint64_t first_step;
 } gf_loop_args;
 
 /* A named number of a step, such as an accuracy. */

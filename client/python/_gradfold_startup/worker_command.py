@@ -56,11 +56,12 @@ def report_begin(job: str) -> None:
     """Is called at the start of an elastic train(). Does nothing without `gradfold worker`.
 
     Raises:
-        RuntimeError: A process of this worker has called train() before.
+        RuntimeError: A process of this worker has finished the job before.
     """
     if DIRECTORY not in os.environ:
         return
-    if not _create(Report.BEGUN.value):
+    _create(Report.BEGUN.value)
+    if os.path.exists(report_path(os.environ[DIRECTORY], int(os.environ[NUMBER]), Report.FINISHED)):
         _create(Report.REPEATED.value)
         raise RuntimeError(
             f"cannot call train() a second time for job '{job}': a job is one training, so this "
@@ -132,7 +133,7 @@ def set_initial_seeds() -> None:
         return
     digest = hashlib.sha256(os.fsencode(script)).hexdigest()
     repetition = next(count for count in itertools.count() if _create(f"start.{digest}.{count}"))
-    seeds.seed_libraries(f"{os.environ[_JOB]} {repetition}")
+    seeds.seed_libraries(f"start {repetition}")
 
 
 @functools.cache  # once in a process

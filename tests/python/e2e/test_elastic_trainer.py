@@ -176,7 +176,10 @@ def test_a_worker_that_differs_is_refused_and_the_difference_is_named(training, 
         ({"learning_rate": 1e-3}, "'learning_rate=0.005', not 'learning_rate=0.001'"),
         ({"gradient_accumulation_steps": 3}, "gradient_accumulation_steps=6"),
         ({"flaw": "one other text"}, "the data for training"),
-        ({"flaw": "one other frozen weight"}, "the frozen weights of model"),
+        (
+            {"flaw": "one other frozen weight"},
+            "other frozen weights in 'model.base_model.model.lm_head",
+        ),
     ):
         assert text in many.start("B", **options).refusal("B")
 

@@ -265,6 +265,7 @@ class ElasticLoop:
         checkpoint_dir: An existing directory that outlives all machines, such as a mounted bucket.
             The job resumes from there if its servers have lost it. None takes
             $GRADFOLD_CHECKPOINT_DIR, and "" means no folder.
+        first_step: The steps that `state` has done already. Is used only if the job is new.
         settings: What must be equal for all workers, such as the hyperparameters: a text, or a
             dict. With a dict, the error names the key that differs.
         reduction: With "sum", `mean()` and `loss()` do not divide by the weights.
@@ -298,6 +299,7 @@ class ElasticLoop:
         *,
         checkpoint_every: int | None = None,
         checkpoint_dir: str | os.PathLike[str] | None = None,
+        first_step: int = 0,
         settings: str | Mapping[str, Any] = "",
         reduction: str = "mean",
         metrics: bool = False,
@@ -345,6 +347,7 @@ class ElasticLoop:
             microbatches=unsigned("microbatches", microbatches, 32),
             checkpoint_every=unsigned("checkpoint_every", checkpoint_every or 0, 32),
             checkpoint_dir=ffi.NULL if checkpoint_dir is None else os.fsencode(checkpoint_dir),
+            first_step=unsigned("first_step", first_step, 62),
             gradients=gradients,
             n_gradients=len(gradients),
             settings=_settings_text(settings).encode(),

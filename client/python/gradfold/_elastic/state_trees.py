@@ -183,11 +183,12 @@ class StateLoader:
     def load(self, state: dict[Any, Tree], definition: str) -> None:
         """Raises ValueError if the definition has a tree that cannot be made from the state."""
         compared, _, uncompared = definition.partition("\n")
-        new = self._restore(state, json.loads(compared), ())
+        new = {}  # the uncompared values come first, so one of them can refuse the whole state
         for key, value in json.loads(uncompared or "{}").items():
             if stateful := _as_stateful(state.get(key)):
                 _write(stateful, value, (key,))
             new[key] = state[key] if stateful else value
+        new = self._restore(state, json.loads(compared), ()) | new
         state.clear()
         state.update(new)
 

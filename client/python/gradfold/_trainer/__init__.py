@@ -1,16 +1,21 @@
 """The Trainer of transformers as an elastic worker. docs/elastic-trainer.md is the guide.
 
-worker.py hooks into the Trainer. checks.py rejects unsupported scripts, settings.py compares the
-workers' configurations, state.py has the replicated state, and outputs.py elects the worker that
-writes files and reports.
+worker.py hooks into the Trainer. checks.py rejects unsupported scripts, and settings.py and
+base_model.py compare the workers. data.py reads the batches, state.py has the replicated state,
+stops.py judges a callback's stop, and outputs.py elects the worker that writes files and reports.
 """
 
 import contextlib
 import logging
 import math
+import os
 import weakref
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
+
+from transformers.trainer import TRAINER_STATE_NAME
+from transformers.trainer_utils import get_last_checkpoint
 
 from _gradfold_startup import patches, worker_command
 from gradfold import errors
@@ -18,6 +23,7 @@ from gradfold._client.client import Client
 from gradfold._elastic.loop import log_line, read_checkpoint
 from gradfold._trainer import checks
 from gradfold._trainer.worker import Worker
+from gradfold._util import env
 
 _jobs: "weakref.WeakKeyDictionary[Any, str]" = weakref.WeakKeyDictionary()  # of running Trainers
 
@@ -26,17 +32,28 @@ def _is_no_warning_of_skipped_epoch(record: logging.LogRecord) -> bool:
     return "not to be a single sample" not in record.getMessage()
 
 
-def _ignore_resume(client: Client, job: str) -> None:
-    """Some tools resume by themselves whenever they find a checkpoint in their directory."""
+def _job_exists(client: Client, job: str) -> bool:
+    folder = os.environ.get(env.CHECKPOINT_DIR)
+    if folder and any(Path(folder, job).glob("*.safetensors")):
+        return True
     try:
         read_checkpoint(client, job, allow_older=True)
     except errors.NotFound:
-        raise checks.refusal(
-            f"job '{job}' is new, and cannot begin with resume_from_checkpoint. To train from step "
-            "0, take an empty output directory, with the saved weights as the model if you like. "
-            "To continue the optimizer and the steps, too, run the script without gradfold"
-        ) from None
+        return False
+    return True
+
+
+def _checkpoint_to_load(trainer: Any, client: Client, job: str, given: Any) -> Any:
+    """A worker that joins may lack the files, or another worker may still be writing them."""
+    path, directory = given, trainer.args.output_dir
+    if given is True:
+        path = os.path.isdir(directory) and get_last_checkpoint(directory)
+    if not given or (path and Path(path, TRAINER_STATE_NAME).is_file()):
+        return path or None
+    if not _job_exists(client, job):
+        return given  # the Trainer says what is wrong
     log_line(f"resume_from_checkpoint is ignored, because job '{job}' has its own checkpoint")
+    return None
 
 
 def train(
@@ -55,14 +72,13 @@ def train(
                 f"make_elastic() names the job '{_jobs[trainer]}', and `gradfold worker` names "
                 f"'{job}'. Give both the same name"
             )
-        return original(trainer, None, None, *args, **kwargs)
+        return original(trainer, resume_from_checkpoint, None, *args, **kwargs)
     worker_command.report_begin(job)
     patches.ELASTIC_TRAINER.require()
     checks.check_arguments(trainer, is_trial=trial is not None)
     with contextlib.ExitStack() as stack:
         client = stack.enter_context(Client(connect_timeout=math.inf))
-        if resume_from_checkpoint:
-            _ignore_resume(client, job)
+        checkpoint = _checkpoint_to_load(trainer, client, job, resume_from_checkpoint)
         _jobs[trainer] = job
         stack.callback(_jobs.pop, trainer)
         trainer_logger = logging.getLogger("transformers.trainer")
@@ -70,14 +86,12 @@ def train(
         stack.callback(trainer_logger.removeFilter, _is_no_warning_of_skipped_epoch)
         worker = stack.enter_context(Worker(trainer, client, job).installed())
         if args:
-            output = original(trainer, None, None, *args, **kwargs)
+            output = original(trainer, checkpoint, None, *args, **kwargs)
+        elif checkpoint:
+            output = original(trainer, resume_from_checkpoint=checkpoint, **kwargs)
         else:
             output = original(trainer, **kwargs)
         worker.check_has_trained()
     if worker.has_finished:
         worker_command.report_finish()
-    else:
-        log_line(
-            f"this worker has left job '{job}' before its end, so its model is not the result", True
-        )
     return output._replace(training_loss=output.metrics["train_loss"])

@@ -117,7 +117,7 @@ class Reporters:
         for callback in self._active:
             if _is_a(callback, "TensorBoardCallback") and not getattr(callback, "logging_dir", ""):
                 callback.logging_dir = os.path.join(trainer.args.output_dir, "runs", run)
-            handler.callbacks.insert(-1, callback)
+            handler.callbacks.append(callback)
             with _continuing_wandb(run[-64:] if _is_a(callback, "WandbCallback") else None):
                 callback.on_train_begin(*arguments, **objects)
             for line in trainer.state.log_history if trainer.state.global_step == 0 else []:

@@ -17,7 +17,8 @@ _METRICS_BYTES, _METRIC_OWN_BYTES = 4000, 9  # as in ElasticLoop.push()
 
 
 def callbacks_with_state(trainer: Any) -> list[Any]:
-    callbacks = trainer.callback_handler.callbacks
+    """Sorted, because a Trainer that resumes changes their order."""
+    callbacks = sorted(trainer.callback_handler.callbacks, key=lambda each: type(each).__name__)
     return [callback for callback in callbacks if isinstance(callback, ExportableState)]
 
 
@@ -25,14 +26,17 @@ class Progress:
     """The numbers on which the rest of the training depends. The loop compares them.
 
     Attributes:
-        data: A step, and the checksum of all batches up to the last of that step.
+        epoch: That of the next step.
+        batches: The number of batches that this epoch has before the next step.
+        checksum: Of those batches, or without any, of the epoch before. None: it is unknown.
         best_step: The step of the best weights that a plain Trainer would have saved, or None.
         run_id: Names the training for W&B and TensorBoard. That of the first worker is used.
     """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self.data = [-1, 0]
+        self.epoch = self.batches = 0
+        self.checksum: int | None = None
         self.best_step: int | None = None
         self.run_id = secrets.token_hex(4)
 
@@ -40,7 +44,7 @@ class Progress:
         state = self._trainer.state
         callbacks = callbacks_with_state(self._trainer)
         return {
-            "own": [list(self.data), self.best_step, self.run_id],
+            "own": [self.epoch, self.batches, self.checksum, self.best_step, self.run_id],
             "global_step": state.global_step,
             "best_global_step": state.best_global_step,
             "best_metric": None if state.best_metric is None else float(state.best_metric),
@@ -48,7 +52,7 @@ class Progress:
         }
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
-        self.data, self.best_step, self.run_id = saved["own"]
+        self.epoch, self.batches, self.checksum, self.best_step, self.run_id = saved["own"]
         for name in ("global_step", "best_global_step", "best_metric"):
             vars(self._trainer.state)[name] = saved[name]
         callbacks = callbacks_with_state(self._trainer)
@@ -61,13 +65,14 @@ class Log:
 
     Attributes:
         losses: Of the steps since the last line.
-        loss_sum: Of all steps.
+        loss_sum: Of all steps of the job.
+        steps: The number of those steps.
     """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self.losses: list[float] = []
-        self.loss_sum = 0.0
+        self.loss_sum, self.steps = 0.0, 0
 
     def _tables(self) -> dict[str, Any]:
         tables: dict[str, Any] = {name: getattr(self._trainer, name, None) for name in _TABLES}
@@ -91,6 +96,7 @@ class Log:
             "history": state.log_history,
             "losses": self.losses,
             "loss_sum": self.loss_sum,
+            "steps": self.steps,
             "epoch": state.epoch,
             "flos": state.total_flos + self._trainer.current_flos,
             "tokens": self._tokens(),
@@ -100,7 +106,7 @@ class Log:
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         state = self._trainer.state
         state.log_history, state.epoch = saved["history"], saved["epoch"]
-        self.losses, self.loss_sum = saved["losses"], saved["loss_sum"]
+        self.losses, self.loss_sum, self.steps = saved["losses"], saved["loss_sum"], saved["steps"]
         state.total_flos, self._trainer.current_flos = saved["flos"], 0
         self._set_tokens(saved["tokens"])
         for name, table in self._tables().items():
@@ -133,6 +139,7 @@ class Log:
         """`metrics` are the means of those that `diverted()` has given for the batches."""
         self.losses.append(loss)
         self.loss_sum += loss
+        self.steps += 1
         tokens = self._tokens()
         for name in tokens:
             tokens[name] += round(metrics.get(name, 0) * batches)

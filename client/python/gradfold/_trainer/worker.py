@@ -1,8 +1,9 @@
 """The hooks that make a Trainer of one process a worker of an ElasticLoop.
 
-1. `get_batch_samples` reads all batches of a step, so the Trainer's counts of tokens are right. It
-   then begins the loop's step. For a step that the job has left behind it returns no batches, and
-   the Trainer does nothing. This one path serves a join and a freeze.
+1. The worker joins before the first epoch. It begins the loop's step before the callbacks of an
+   epoch, or else in `get_batch_samples`. The state says where that step lies in the data. Earlier
+   epochs do not happen. For earlier steps of its epoch, the Trainer gets no batches, and does
+   nothing. This one path serves a join, a freeze, and a Trainer's own checkpoint.
 2. The first call of `training_step` computes the batches that the server assigns to this worker,
    and puts the sum of all workers into the gradients. The other calls of the step do nothing.
 3. The Trainer clips, updates, logs, evaluates and saves as always. Each worker evaluates by itself.
@@ -13,8 +14,8 @@ Seeds follow the work: there is one for each batch that is read or computed, and
 
 What can go wrong:
   2  the job has advanced without this worker, as after a freeze. The Trainer makes an update with
-     zeros, which is not logged, and `get_batch_samples` replaces the state.
-  3  a callback stops the training at the end of a step, as a timer does. Only this worker leaves.
+     zeros, which no callback sees, and the next step replaces the state.
+  3  a callback stops the training. stops.py decides whether only this worker leaves.
 """
 
 import contextlib
@@ -28,20 +29,21 @@ from typing import Any
 
 import torch
 import transformers
-import xxhash
 
 from _gradfold_startup.patches import replaced
 from gradfold._client.client import Client
 from gradfold._elastic.loop import ElasticLoop, log_line
-from gradfold._trainer import checks, outputs, settings, state
+from gradfold._trainer import base_model, checks, data, outputs, settings, state, stops
 
 _CHECK_EVERY = 4  # steps between two checks of the arrays outside of the state
 _EARLY_STEPS = 3  # check 2 follows each of these. With a warm-up, the first update changes nothing
 _SKIPPING_SECONDS = 10  # between two progress messages
 _PUSH_SECONDS_MIN = 0.5  # a busy machine can delay any push for so long
 _SLOW_STEPS = 4  # in a row, before the warning about a slow link
-_HOOKS = ("get_batch_samples", "training_step", "log", "_save_checkpoint", "_load_best_model")
-_END = object()
+_HOOKS = (
+    *("get_batch_samples", "training_step", "log", "_save_checkpoint", "_load_best_model"),
+    *("_init_training_state", "_load_optimizer_and_scheduler", "_run_epoch"),
+)
 
 
 def _is_last_line(logs: dict[str, Any]) -> bool:
@@ -49,7 +51,7 @@ def _is_last_line(logs: dict[str, Any]) -> bool:
     return "train_loss" in logs and "total_flos" in logs
 
 
-class Worker(transformers.TrainerCallback):  # type: ignore[misc]
+class Worker:
     """One call of train().
 
     Attributes:
@@ -60,6 +62,8 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
         self._trainer, self._client, self._job = trainer, client, job
         self._original = {name: getattr(trainer, name) for name in _HOOKS}
         self._progress, self._log = state.Progress(trainer), state.Log(trainer)
+        self._base_model = base_model.BaseModel(trainer, job)
+        self._stops = stops.Stops(trainer.callback_handler)
         self._loop: ElasticLoop | None = None
         self._steps: Iterator[int] = iter(())
         self._said: set[str] = set()
@@ -67,22 +71,20 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
         self.has_finished = False
 
         # Reading
-        self._checksum = xxhash.xxh32()  # of all batches so far
-        self._epoch = -1
-        self._epoch_batches = 0  # that were read in this epoch
+        self._epoch = -1  # of the Trainer
         self._has_skipped_in_epoch = False
-        self._next_step = 0  # whose batches are read next
         self._job_step = -1  # the step that the loop has begun
-        self._loaded: list[Any] | None = None  # small parts of the state, while steps are skipped
+        self._first_step = 0  # of this worker
+        self._is_step_waiting = False  # the Trainer has not got the batches of that step yet
+        self._loaded: list[Any] | None = None  # small parts of the state, before on_epoch_begin
         self._told_at = time.monotonic()
 
         # The current step
         self._batches: Sequence[Any] = ()
         self._padding = 0
         self._calls = 0  # of training_step()
-        self._is_real = False  # the update uses the job's real gradients
-        self._is_lost = False
-        self._leaves_alone = False
+        self._is_lost = False  # the update has zeros in place of the job's gradients
+        self._is_muted = False  # the Trainer is not where the job is, so no callback is called
         self._has_evaluated = False
 
     @contextlib.contextmanager
@@ -94,8 +96,9 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
             on_save = functools.partial(self._on_save, handler.on_save)
             stack.enter_context(replaced(handler, "on_save", on_save))
             self._reporters = outputs.Reporters(trainer)
-            trainer.add_callback(self)  # last, to override the others
-            stack.callback(trainer.remove_callback, self)
+            stack.enter_context(replaced(handler, "call_event", self._call_event))
+            self._cleanup = stack
+            transformers.set_seed(trainer.args.seed)  # Accelerate takes the data's order from it
             stack.callback(self._leave)
             yield self
 
@@ -108,13 +111,11 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
         return self._loop is not None and self._loop.has_left
 
     def check_has_trained(self) -> None:
-        if self._job_step < 0 and not self.has_finished:
+        if self._epoch < 0:
             raise checks.refusal("it has read no batch, or it has a training loop of its own")
 
     def _seed(self, *place: Any) -> None:
-        transformers.set_seed(
-            xxhash.xxh32_intdigest(repr((self._trainer.args.seed, *place)).encode())
-        )
+        transformers.set_seed(data.seed_of(self._trainer, *place))
 
     def _warn_once(self, key: str, text: str) -> None:
         if key not in self._said:
@@ -146,13 +147,43 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
         checks.check_determinism(self._trainer, len(batches), compute)
         self._outside.check_batches()
 
-    def _join(self, raw: list[Any], count: int, device: torch.device) -> None:
+    def _init_training_state(self, *args: Any, **kwargs: Any) -> tuple[int, int]:
+        """A new job begins where the Trainer would resume. An existing one may be further back."""
+        trainer, progress = self._trainer, self._progress
+        progress.epoch, progress.batches = self._original["_init_training_state"](*args, **kwargs)
+        trainer.state.compute_steps(trainer.args, trainer.state.max_steps)  # as without checkpoint
+        return 0, 0
+
+    def _load_optimizer_and_scheduler(self, *args: Any, **kwargs: Any) -> None:
+        settings.of_optimizer(self._trainer.optimizer)  # keeps the script's own numbers
+        self._original["_load_optimizer_and_scheduler"](*args, **kwargs)
+
+    def _copy_weights(self) -> dict[str, torch.Tensor]:
+        return {name: w.detach().to("cpu", copy=True) for name, w in self._weights.items()}
+
+    def _first_best_weights(self) -> dict[str, torch.Tensor]:
+        """A Trainer's checkpoint names the files of the best model so far."""
+        state, current = self._trainer.state, self._copy_weights()
+        if not os.path.isdir(state.best_model_checkpoint or ""):
+            return current
+        self._original["_load_best_model"]()
+        best, self._progress.best_step = self._copy_weights(), state.best_global_step
+        for name, weight in self._weights.items():
+            weight.requires_grad_(True).detach().copy_(current[name])
+        self._set_training_mode()
+        return best
+
+    def _join(self) -> None:
         trainer = self._trainer
         parameters = trainer.model.named_parameters()
         self._weights = {name: weight for name, weight in parameters if weight.requires_grad}
         checks.check_trained_weights(trainer, self._weights.values())
-        same = settings.of_trainer(trainer, self._weights.values(), self._checksum.intdigest())
-        self._check_determinism(raw, count, device)
+        self._reader = reader = data.Reader(trainer, trainer.callback_handler.train_dataloader)
+        self._cleanup.callback(reader.close)
+        same = settings.of_trainer(trainer) | reader.settings
+        self._base_model.add_frozen_weights()
+        self._check_determinism(reader.first_step, len(reader.first_step), trainer.args.device)
+        reader.first_step = []
         self._state: dict[str, Any] = {
             "weights": self._weights,
             "optimizer": trainer.optimizer,
@@ -160,48 +191,28 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
             "scaler": trainer.accelerator.scaler,
             "progress": self._progress,
             "log": self._log,
+            "base model": self._base_model,
         }
         if trainer.args.load_best_model_at_end:  # a worker that joins lacks the files of that step
-            weights = self._weights.items()
-            self._state["best"] = {name: w.detach().to("cpu", copy=True) for name, w in weights}
+            self._state["best"] = self._first_best_weights()
         self._loop = ElasticLoop(
             self._client,
             self._job,
             self._state,
             self._weights,
             trainer.args.gradient_accumulation_steps,
+            first_step=trainer.state.global_step,
             settings=same,
             reduction="sum",
             metrics=True,
-            uncompared=["log"],
+            uncompared=["base model", "log"],
             repeat_steps=False,
             non_finite="propagate" if trainer.accelerator.scaler else "reject",
         )
+        self._first_step = trainer.state.global_step
         self._steps = self._loop.steps(trainer.state.max_steps)
 
     # -- Reading the batches -----------------------------------------------------------------------
-
-    def on_epoch_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
-        self._epoch += 1
-        self._epoch_batches, self._has_skipped_in_epoch = 0, False
-        try:
-            self._epoch_length, self._is_stream = len(objects["train_dataloader"]), False
-        except TypeError:  # as the Trainer counts a stream
-            self._epoch_length = state.max_steps * args.gradient_accumulation_steps
-            self._is_stream = True
-        self._seed("epoch", self._epoch)
-
-    def _read(self, iterator: Iterator[Any], count: int) -> list[Any]:
-        """A worker that joins reads all batches, too. Not every sampler can skip ahead."""
-        batches: list[Any] = []
-        while len(batches) < count:
-            self._seed("read", self._epoch, self._epoch_batches)
-            if (batch := next(iterator, _END)) is _END:
-                break
-            self._epoch_batches += 1
-            settings.add_batch(self._checksum, batch)
-            batches.append(batch)
-        return batches
 
     def _prepare(self, step: int, raw: list[Any], count: int, device: torch.device) -> Any:
         """Lets the Trainer count the tokens, and do what else it does while it reads."""
@@ -233,32 +244,76 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
     def _small_state(self) -> list[Any]:
         return [self._progress, self._log, self._trainer.lr_scheduler]
 
-    def _begin_job_step(self, step: int) -> None:
+    def _is_over(self) -> bool:
+        return self.has_finished or self._has_left()
+
+    def _begin_job_step(self) -> None:
         """The loop may load a checkpoint here, and so begin a later step."""
-        job_step = next(self._steps, None)
+        assert self._loop is not None
+        if self._stops.private:
+            self._loop.leave()
+        job_step, self._is_lost = next(self._steps, None), False
         if job_step is None:
             self.has_finished = not self._has_left()
             return
-        if job_step < step:
+        if job_step <= self._job_step:
             raise RuntimeError(
                 f"cannot continue job '{self._job}': it was replaced by a different run, whose "
                 f"checkpoint is of step {job_step}. A Trainer cannot go back. Start this worker "
                 "again"
             )
-        self._job_step = job_step
-        if job_step > step:
+        self._job_step, self._is_step_waiting = job_step, True
+        self._told_at = time.monotonic()
+
+    def _end_job_step(self, batches: int, checksum: int) -> None:
+        """Notes where the next step lies in the current epoch, and begins it."""
+        progress, step = self._progress, self._job_step + 1
+        progress.epoch, progress.batches, progress.checksum = self._epoch, batches, checksum
+        self._set_training_mode()
+        is_early = step <= self._first_step + _EARLY_STEPS
+        if is_early or step % _CHECK_EVERY == 0 or self._has_evaluated or self._is_lost:
+            self._check_steps()
+        self._begin_job_step()
+        if self._is_step_waiting and self._job_step == step:
+            self._check_data(batches, checksum)
+
+    def _begin_epoch(self) -> None:
+        self._epoch += 1
+        if self._loop is None:
+            self._set_training_mode()
+            self._join()
+            self._begin_job_step()
+        elif not self._is_step_waiting:
+            self._end_job_step(0, self._reader.checksum)
+        self._is_muted = self._is_over() or self._epoch < self._progress.epoch
+        self._has_skipped_in_epoch = False
+        if not self._is_muted and self._progress.batches > 0:
             groups = self._trainer.optimizer.param_groups
             options = [{k: v for k, v in group.items() if k != "params"} for group in groups]
             self._loaded = copy.deepcopy([options, *(s.state_dict() for s in self._small_state())])
+        self._seed("epoch", self._epoch)
 
-    def _skip(self, step: int) -> None:
+    def _run_epoch(self, **kwargs: Any) -> None:
+        if not self._is_muted:
+            self._epoch_length = kwargs["steps_in_epoch"]
+            self._is_stream = not transformers.trainer_utils.has_length(kwargs["train_dataloader"])
+            self._undo_epoch_begin()
+            self._reader.begin_epoch(self._epoch)
+            self._original["_run_epoch"](**kwargs | {"resume_from_checkpoint": None})
+        if self._is_muted:  # the Trainer takes an epoch without a step for the end of the data
+            self._trainer.control.should_training_stop = self._is_over()
+
+    def _skip(self) -> None:
         self._has_skipped_in_epoch = True
         if time.monotonic() > self._told_at + _SKIPPING_SECONDS:
             self._told_at = time.monotonic()
-            log_line(f"reading the data that the job has used: step {step:,} of {self._job_step:,}")
+            log_line(
+                f"reading the data that the job has used in this epoch: batch "
+                f"{self._reader.batches:,} of {self._progress.batches:,}"
+            )
 
-    def _end_skipping(self) -> None:
-        """Undoes what callbacks have done in the skipped epochs: the checkpoint has that."""
+    def _undo_epoch_begin(self) -> None:
+        """A checkpoint from within the epoch has the effects of its first callbacks already."""
         if self._loaded is not None:
             (options, *saved), self._loaded = self._loaded, None
             for group, loaded in zip(self._trainer.optimizer.param_groups, options):
@@ -266,39 +321,48 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
             for stateful, content in zip(self._small_state(), saved):
                 stateful.load_state_dict(content)
 
-    def _check_data(self, step: int) -> None:
-        if self._progress.data != [step, self._checksum.intdigest()]:
+    def _check_data(self, batches: int, checksum: int | None) -> None:
+        progress = self._progress
+        is_same = None in (checksum, progress.checksum) or checksum == progress.checksum
+        if (progress.epoch, progress.batches) != (self._epoch, batches) or not is_same:
             raise checks.refusal(
-                f"up to step {step}, it has read other data than the worker whose checkpoint job "
-                f"'{self._job}' has. Usual causes: other files, or random numbers from a generator "
-                "without a seed"
+                f"up to step {self._job_step}, it has read other data than the worker whose "
+                f"checkpoint job '{self._job}' has. Give all workers the same files, and the same "
+                "dataloader_num_workers"
             )
 
+    def _end_stream(self) -> None:
+        """A Trainer's checkpoint counts the batches of all passes over a stream as one epoch."""
+        progress, whole = self._progress, self._trainer.args.gradient_accumulation_steps
+        if not self._is_step_waiting:
+            return
+        if self._reader.batches == 0 or progress.checksum is not None:
+            raise checks.refusal(
+                f"its data ends in epoch {self._epoch}, before step {self._job_step}. Give all "
+                "workers the same data, and let each pass over it begin anew"
+            )
+        progress.epoch += 1
+        progress.batches -= math.ceil(self._reader.batches / whole) * whole
+
     def get_batch_samples(self, iterator: Iterator[Any], count: int, device: torch.device) -> Any:
-        raw = self._read(iterator, count)
-        if not raw:  # the end of a stream
+        progress, control = self._progress, self._trainer.control
+        batches, checksum = self._reader.batches, self._reader.checksum
+        raw, self._batches = self._reader.read(iterator, count), ()
+        if not raw:
+            self._end_stream()
+        elif not self._is_step_waiting:
+            self._end_job_step(batches, checksum)
+        if not raw or self._is_over() or self._epoch < progress.epoch:
+            self._is_muted |= self._is_step_waiting or self._is_over()
+            control.should_epoch_stop = True
             return [], None
-        step, self._next_step = self._next_step, self._next_step + 1
-        self._is_real, self._batches = False, ()
-        if step > self._job_step and not self.has_finished:
-            self._progress.data = [step, self._checksum.intdigest()]
-            self._set_training_mode()
-            if self._loop is None:
-                self._join(raw, count, device)
-            elif step <= _EARLY_STEPS or step % _CHECK_EVERY == 0 or self._has_evaluated:
-                self._check_steps()
-            self._is_lost = False
-            self._begin_job_step(step)
-            self._told_at = time.monotonic()
-        if self.has_finished or self._has_left():
-            self._trainer.control.should_training_stop = True
+        self._is_muted = batches < progress.batches
+        if self._is_muted:
+            self._skip()
             return [], None
-        if step < self._job_step:
-            self._skip(step)
-            return [], None
-        self._end_skipping()
-        self._check_data(step)
-        self._batches, items = self._prepare(step, raw, count, device)
+        self._check_data(batches, checksum if batches > 0 else None)
+        self._is_step_waiting = False
+        self._batches, items = self._prepare(self._job_step, raw, count, device)
         # transformers 5.6 finds an epoch's short last step by its count of the epoch's batches,
         # which lacks the skipped ones, and it misses that of a stream. A whole step always works.
         whole = self._trainer.args.gradient_accumulation_steps
@@ -307,10 +371,6 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
         return [self._batches[0]] * self._padding + list(self._batches), items
 
     # -- Computing the gradients -------------------------------------------------------------------
-
-    def on_step_begin(self, *_: Any, **__: Any) -> None:
-        if not self._batches:
-            raise checks.refusal(f"it has a training loop of its own. {checks.USE_TORCHRUN}")
 
     def _compute(
         self, model: Any, step: int, batches: Sequence[Any], index: int, items: Any
@@ -363,13 +423,12 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
             number = float(loss)
             finite = number if math.isfinite(number) else 0.0  # as logging_nan_inf_filter
             loop.push(index, self._take_gradients(), finite, metrics=metrics)
-        self._check_data(step)
         for name, gradient in loop.mean().items():
             self._weights[name].grad = gradient
         if scaler := trainer.accelerator.scaler:  # it makes its scale at the first call
             scaler.scale(torch.zeros((), device=trainer.args.device))
         total = loop.loss()
-        self._is_real, self._is_lost = total is not None, total is None
+        self._is_lost = self._is_muted = total is None
         if total is not None:
             self._log.add_step(total, loop.metrics(), len(batches))
             self._reporters.update(loop.info.is_reporter, self._job, self._progress.run_id)
@@ -388,32 +447,22 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
 
     # -- Updating and logging ----------------------------------------------------------------------
 
-    def _decide(self, control: Any) -> None:
-        if not self._is_real:
+    def _call_event(self, event: str, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
+        if event == "on_epoch_begin":
+            self._begin_epoch()
+        if event == "on_step_begin" and not self._batches:
+            raise checks.refusal(f"it has a training loop of its own. {checks.USE_TORCHRUN}")
+        if event == "on_step_end":
+            state.epoch = self._epoch + self._reader.batches / self._epoch_length
+        if self._is_muted:
             control.should_log = control.should_evaluate = control.should_save = False
-        if control.should_evaluate:
+            return control
+        control = self._stops.call_event(event, args, state, control, **kwargs)
+        if event in ("on_step_end", "on_epoch_end") and control.should_evaluate:
             self._check_steps()
             self._has_evaluated = True
             self._seed("evaluation", self._job_step)
-
-    def on_substep_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        self._leaves_alone = control.should_training_stop
-
-    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        state.epoch = self._epoch + self._epoch_batches / self._epoch_length
-        self._leaves_alone = control.should_training_stop and state.global_step < state.max_steps
-        if self._leaves_alone and self._loop is not None:
-            # A checkpoint has the checksum of the next step's data, so the Trainer must read that.
-            self._loop.leave()
-            control.should_training_stop = False
-        self._decide(control)
-
-    def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        if not self._is_real and self._epoch_batches > 0 and not self._leaves_alone:
-            # The Trainer takes a skipped epoch for an empty one, and would stop.
-            is_last = self._is_lost and state.global_step >= state.max_steps
-            control.should_training_stop = self.has_finished or is_last
-        self._decide(control)
+        return control
 
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
         state = self._trainer.state
@@ -441,24 +490,45 @@ class Worker(transformers.TrainerCallback):  # type: ignore[misc]
             for name, weight in self._weights.items():
                 weight.detach().copy_(self._state["best"][name])
 
+    def _explain_end(self) -> None:
+        step = self._trainer.state.global_step
+        if not self.has_finished:
+            log_line(
+                f"this worker has left job '{self._job}' at step {step}, before its end, because "
+                f"{self._stops.private or 'the Trainer'} has stopped it. Its model is not the "
+                "result. To end the job for all workers, a callback must be an ExportableState "
+                "with a state()",
+                is_warning=True,
+            )
+        elif self._stops.shared:
+            log_line(f"{self._stops.shared} has ended job '{self._job}' at step {step}")
+
     def _end(self, loop: ElasticLoop, logs: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         trainer, directory = self._trainer, self._trainer.args.output_dir
         if self._is_lost:
-            self._begin_job_step(self._job_step + 1)
-            self._leaves_alone = True
+            self._begin_job_step()
+        self._is_muted, is_early = False, trainer.state.global_step < trainer.state.max_steps
+        if trainer.control.should_training_stop and is_early and not self._stops.shared:
+            self._stops.private = self._stops.private or "the script"
+        leaves = (
+            self._has_left()
+            or self._is_step_waiting
+            or (is_early and self._stops.private and not self._stops.shared)
+        )
         has_line = self.has_finished and any(map(_is_last_line, trainer.state.log_history[-1:]))
         logs["total_flos"] = trainer.state.total_flos
-        logs["train_loss"] = self._log.loss_sum / max(trainer.state.global_step, 1)
+        logs["train_loss"] = self._log.loss_sum / max(self._log.steps, 1)
         self._original["log"](logs, *args, **kwargs)
         if has_line:
             trainer.state.log_history.pop()
-        if not (self.has_finished or self._leaves_alone):
+        if not (self.has_finished or leaves):
             self._check_steps()
             self._take_best_weights()
             loop.finish()
             self.has_finished = True
         self._take_best_weights()  # the result may be a checkpoint of a worker that had not stopped
         self._leave()
+        self._explain_end()
         outputs.wait_for_turn(directory, self._progress.run_id, self.has_finished)
         best = os.path.join(directory, f"checkpoint-{self._progress.best_step}")
         if self.has_finished and os.path.isdir(best):  # the Trainer may then delete the others
