@@ -16,7 +16,7 @@ def make_elastic(trainer: Any, job: str) -> None:
     would have trained. The server is that of `gradfold.connect()`. See docs/elastic-trainer.md.
 
     `train()` raises TypeError for a training that workers cannot share, and
-    `gradfold.AlreadyExists` if the job has other arguments, data or frozen weights.
+    `gradfold.AlreadyExists` if the job has other arguments, other data or another base model.
 
     Example:
         ```python

@@ -293,7 +293,7 @@ if __name__ == "__main__":
         "utf-8",
     )
     words = ["--server", running.unix, "sh", "-c", "python draws.py; python draws.py"]
-    commands = [start(*words), start(*words)]
+    commands = [start(*words), start("--job", "other", *words)]
     assert [command.status() for command in commands] == [1, 1]
     first, second = (re.findall(r"script .*", command.output()) for command in commands)
     assert first == second and len(set(first)) == 2

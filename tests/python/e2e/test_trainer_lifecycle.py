@@ -1,0 +1,148 @@
+"""How the job of a Trainer begins, stops and resumes. The plain script is the oracle."""
+
+import types
+
+import pytest
+from forkserver import FRAMEWORK_MODULES, ForkServer
+from server import SCALE
+
+torch = pytest.importorskip("torch")
+scripts = pytest.importorskip("trainer_scripts")
+
+FORKS = ForkServer([*FRAMEWORK_MODULES, "trl.trainer.sft_trainer", "gradfold.transformers"])
+
+
+@pytest.fixture
+def run(tmp_path, address):
+    """Runs one script to its end. Without a job, it is the plain script."""
+
+    def run_script(job, refused=None, variables=None, **options):
+        variables = {"GRADFOLD_SERVER": address, **(variables or {})}
+        process = FORKS.fork(scripts.run, tmp_path, variables, job, options)
+        process.join(60 * SCALE)
+        process.kill()
+        log = (tmp_path / "log").read_text()
+        assert process.exitcode == 0, log
+        result = torch.load(tmp_path / "result")
+        error = result.get("error", "")
+        assert refused in error.splitlines()[-1] if refused else not error, error
+        return types.SimpleNamespace(log=log, **result)
+
+    return run_script
+
+
+def close_to(result):
+    return pytest.approx(result.weights, abs=1e-5)
+
+
+def leaving_at(step):
+    return scripts.Stop, "on_step_end", step
+
+
+def test_a_stop_in_any_hook_ends_only_its_worker_and_loses_no_step(run, name):
+    steps = []
+    for event, step in (
+        *(("on_train_begin", 0), ("on_substep_end", 0), ("on_evaluate", 2), ("on_epoch_end", 4)),
+        *(("on_epoch_begin", 4), ("on_pre_optimizer_step", 5), ("on_log", 7), ("on_step_begin", 7)),
+    ):
+        result = run(name, stop=(scripts.Stop, event, step))
+        steps += result.steps
+        assert f"at step {len(steps)}, before its end, because Stop.{event}()" in result.log
+    last = run(name)
+    assert steps + last.steps == list(range(scripts.STEPS))
+    assert last.weights == run(f"{name}-calm").weights == close_to(run(None))
+
+
+def test_a_callback_with_a_state_ends_the_job(run, name):
+    stop = scripts.SharedStop, "on_evaluate", 6
+    first, late = run(name, stop=stop), run(name, stop=stop)
+    assert f"SharedStop.on_evaluate() has ended job '{name}' at step 6" in first.log
+    assert (late.steps, late.epoch_ends) == ([], [])
+    assert late.weights == first.weights == close_to(run(None, stop=stop))
+
+
+def test_a_skipped_epoch_reads_nothing_and_calls_no_callback(run, name):
+    run(name, max_steps=40, stop=leaving_at(37))
+    late, short = run(name, max_steps=40), run(f"{name}-short", max_steps=4)
+    assert (late.epoch_ends, late.reads) == ([40], short.reads)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"data": "unseeded variable"},
+        {"data": "stream"},
+        {
+            "data": "global generator",
+            "dataloader_num_workers": 1,
+            "dataloader_persistent_workers": True,
+        },
+    ],
+    ids=lambda options: options["data"],
+)
+def test_random_data_resumes_with_the_same_bits(run, name, options):
+    run(name, stop=leaving_at(7), **options)
+    run(name, refused="dataloader_num_workers", **options | {"dataloader_num_workers": 2})
+    assert run(name, **options).weights == run(f"{name}-calm", **options).weights
+
+
+def test_generators_with_one_seed_stay_equal(run, name):
+    assert run(name, data="paired generators").weights == close_to(run(None))
+
+
+@pytest.mark.parametrize(
+    "data, advice, remedy",
+    [
+        ("unseeded stream", "shuffle(seed=0)", "stream"),
+        ("counter", "global generator", "global generator"),
+    ],
+)
+def test_data_that_cannot_be_read_twice_is_refused_before_the_job_exists(
+    run, name, data, advice, remedy
+):
+    run(name, data=data, refused=advice)
+    assert "is new" in run(name, data=remedy).log
+
+
+def test_train_can_be_called_again_after_an_interrupt(run, name):
+    assert run(name, interrupts_at=6).weights == run(f"{name}-calm").weights
+
+
+BEST = {"load_best_model_at_end": True, "metric_for_best_model": "loss", "greater_is_better": True}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"max_steps": 13, "data": "stream", "ignore_data_skip": True}, BEST],
+    ids=["same", "more", "best"],
+)
+def test_a_job_begins_at_a_checkpoint_and_others_join_without_it(run, name, options):
+    saves = {"save_strategy": "steps", "save_steps": 2}
+    run(None, **saves, **(options if options is BEST else {}))
+    options = options | saves
+    first = run(name, resume="out/checkpoint-6", stop=leaving_at(7), **options)
+    late = run(name, resume=True, output_dir="empty", **options)
+    plain = run(None, resume="out/checkpoint-6", **options)
+    assert first.steps + late.steps == plain.steps and late.weights == close_to(plain)
+
+
+def test_a_checkpoint_in_a_later_pass_over_a_stream_resumes_there(run, name):
+    whole = run(f"{name}-whole", data="stream", save_strategy="steps", save_steps=6)
+    assert run(name, data="stream", resume="out/checkpoint-6").weights == whole.weights
+
+
+def test_an_existing_job_wins_against_a_later_checkpoint(run, name):
+    plain = run(None, save_strategy="steps", save_steps=9)
+    run(name, stop=leaving_at(2))
+    late = run(name, resume="out/checkpoint-9")
+    assert "own state of step 9 is not used" in late.log and late.weights == close_to(plain)
+
+
+def test_workers_may_differ_only_in_what_changes_no_result(run, name):
+    run(name, stop=leaving_at(2))
+    run(name, model={"seed": 1}, refused="GRADFOLD_ANY_FIRST_WEIGHTS=1")
+    run(name, model={"scale": 1.01}, refused="other frozen weights in 'model.frozen.weight'")
+    run(name, model={"seed": 1}, variables={"GRADFOLD_ANY_FIRST_WEIGHTS": "1"}, stop=leaving_at(3))
+    assert "'model.head.bias'" in run(name, model={"head_seed": 1}, stop=leaving_at(4)).log
+    local = {"logging_steps": 5, "per_device_eval_batch_size": 3, "dataloader_num_workers": 1}
+    assert run(name, model={"scale": 1 + 2e-7}, **local).weights == close_to(run(None))

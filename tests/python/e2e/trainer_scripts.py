@@ -1,0 +1,139 @@
+"""Scripts with unusual data, callbacks and checkpoints, for test_trainer_lifecycle.py."""
+
+import itertools
+import multiprocessing
+import os
+import traceback
+
+import datasets
+import numpy as np
+import torch
+import transformers
+
+import gradfold.transformers
+
+ROWS = np.random.default_rng(0).standard_normal((22, 5)).astype("f")  # 4 steps; the last is short
+STEPS = 10
+NOISE = np.random.default_rng()
+
+
+class Model(torch.nn.Module):
+    def __init__(self, seed=0, head_seed=0, scale=1.0):
+        super().__init__()
+        torch.manual_seed(seed)
+        self.frozen, self.body = torch.nn.Linear(4, 4), torch.nn.Linear(4, 16)
+        torch.manual_seed(0)
+        self.frozen.reset_parameters()
+        self.frozen.requires_grad_(False).weight.mul_(scale)
+        torch.manual_seed(head_seed)
+        self.head = torch.nn.Linear(16, 1)
+
+    def forward(self, x, labels):
+        return {"loss": (self.head(self.body(self.frozen(x)).tanh()) - labels).square().mean()}
+
+
+def _row(index, noise=0.0):
+    return {"x": torch.tensor(ROWS[index, :4]) + noise, "labels": torch.tensor(ROWS[index, 4:])}
+
+
+class Rows:
+    def __init__(self, noise=lambda: 0.0):
+        self.noise, self.reads = noise, 0
+
+    def __len__(self):
+        return len(ROWS)
+
+    def __getitem__(self, index):
+        self.reads += 1
+        return _row(index, self.noise())
+
+
+def _stream(seed):
+    rows = datasets.Dataset.from_dict({"x": ROWS[:, :4], "labels": ROWS[:, 4:]})
+    return rows.to_iterable_dataset(2).shuffle(seed=seed, buffer_size=5)
+
+
+def _paired():
+    first, second = np.random.RandomState(3), np.random.RandomState(3)
+    return Rows(lambda: first.rand() - second.rand())
+
+
+DATA = {
+    "plain": Rows,
+    "global generator": lambda: Rows(lambda: float(torch.rand(()))),
+    "unseeded variable": lambda: Rows(lambda: NOISE.random()),
+    "paired generators": _paired,
+    "stream": lambda: _stream(0),
+    "unseeded stream": lambda: _stream(None),
+    "counter": lambda: Rows(itertools.count().__next__),
+}
+
+
+class Stop(transformers.TrainerCallback):
+    def __init__(self, event, step):
+        def stop(args, state, control, **_):
+            control.should_training_stop |= state.global_step >= step
+
+        setattr(self, event, stop)
+
+
+class SharedStop(Stop, transformers.trainer_callback.ExportableState):
+    def state(self):
+        return {"args": {}, "attributes": {}}
+
+
+class _Watch(transformers.TrainerCallback):
+    """Also changes the weights between epochs, which no worker may do twice."""
+
+    def __init__(self, interrupts_at):
+        self.epoch_ends, self.steps, self._interrupts_at = [], [], interrupts_at
+
+    def on_step_begin(self, args, state, control, **_):
+        self.steps.append(state.global_step)
+        if state.global_step == self._interrupts_at:
+            self._interrupts_at = None
+            raise KeyboardInterrupt
+
+    def on_epoch_end(self, args, state, control, model, **_):
+        self.epoch_ends.append(state.global_step)
+        model.head.bias.data *= 0.5
+
+
+def _train(job, data="plain", model=None, stop=None, resume=None, interrupts_at=None, **changes):
+    global NOISE
+    NOISE = np.random.default_rng()  # a fork would inherit its parent's
+    usual = {"max_steps": STEPS, "per_device_train_batch_size": 2, "gradient_accumulation_steps": 3}
+    usual |= {"learning_rate": 0.03, "eval_strategy": "steps", "eval_steps": 2, "logging_steps": 1}
+    usual |= {"output_dir": "out", "save_strategy": "no", "report_to": [], "use_cpu": True}
+    rows, watch = DATA[data](), _Watch(interrupts_at)
+    trainer = transformers.Trainer(
+        Model(**model or {}),
+        transformers.TrainingArguments(disable_tqdm=True, **usual | changes),
+        train_dataset=rows,
+        eval_dataset=Rows(rows.noise) if isinstance(rows, Rows) else Rows(),
+        callbacks=[watch, *([stop[0](*stop[1:])] if stop else [])],
+    )
+    if job:
+        gradfold.transformers.make_elastic(trainer, job)
+    try:
+        trainer.train(resume)
+    except KeyboardInterrupt:
+        trainer.train()
+    weights = torch.nn.utils.parameters_to_vector(trainer.model.parameters()).tolist()
+    return {"weights": weights, "reads": getattr(rows, "reads", 0), **vars(watch)}
+
+
+def run(folder, variables, job, options):
+    """Writes the files "log" and "result"."""
+    os.chdir(folder)
+    os.environ |= variables
+    multiprocessing.set_start_method("fork", force=True)  # for the loader, as in a script
+    torch.set_num_threads(1)
+    with open("log", "w", encoding="utf-8") as log:
+        os.dup2(log.fileno(), 1)
+        os.dup2(log.fileno(), 2)
+    try:
+        result = _train(job, **options)
+    except Exception:
+        result = {"error": traceback.format_exc()}
+    torch.save(result, "result")
