@@ -83,13 +83,11 @@ bool result_finalize(gf_loop *loop, bool *is_final)
         if (newest->position.step == job->position.step) /* other workers may plan more steps */
             loop->loaded = *newest;
     }
-    if (!copy_checkpoint_to_folder(loop))
-        return false;
     if (job->client == NULL)
-        return true;
+        return copy_checkpoint_to_folder(loop);
     step_cancel(job, &loop->work);
     const bool is_last_to_leave =
         loop->work.is_leaving && loop->loaded.exists && loop->own_saved_step == job->position.step;
     return (!(loop->loaded.is_result || is_last_to_leave) || replicate_result(loop)) &&
-           leave_servers(loop);
+           leave_servers(loop) && copy_checkpoint_to_folder(loop);
 }

@@ -59,9 +59,11 @@ def is_remote(path: Path) -> bool:
 def local_directory(remote: Path) -> Path:
     """Returns a private directory on this machine, which is the same until `remote` is deleted."""
     remote.mkdir(0o700, parents=True, exist_ok=True)
-    if not any(remote.glob("server-*")):
-        (remote / f"server-{secrets.token_hex(8)}").touch()
-    name = f"{remote.name}-{min(remote.glob('server-*')).name}"
+    ids = remote / "server-id"
+    if not ids.exists() or not ids.read_bytes():
+        with open(ids, "a", encoding="ascii") as file:  # of two commands, the first one wins
+            file.write(secrets.token_hex(8))
+    name = f"{remote.name}-{ids.read_bytes()[:16].hex()}"
     for root in map(Path, (tempfile.gettempdir(), "/var/tmp", "/tmp", "/dev/shm")):
         own = root / f"gradfold-workers-{os.getuid()}"
         with contextlib.suppress(OSError):
