@@ -113,7 +113,16 @@ BEST = {"load_best_model_at_end": True, "metric_for_best_model": "loss", "greate
 
 @pytest.mark.parametrize(
     "options",
-    [{}, {"max_steps": 13, "data": "stream", "ignore_data_skip": True}, BEST],
+    [
+        {},
+        {
+            "max_steps": 13,
+            "data": "stream",
+            "ignore_data_skip": True,
+            "per_device_train_batch_size": 4,
+        },
+        BEST,
+    ],
     ids=["same", "more", "best"],
 )
 def test_a_job_begins_at_a_checkpoint_and_others_join_without_it(run, name, options):
