@@ -225,11 +225,20 @@ COMPRESSION = Feature(
 
 
 TRL_TOKENS = "_total_train_tokens"
+TRL_BATCH_COUNT, TRL_GENERATED = "_step", "_buffered_inputs"
+TRL_METHODS = (
+    "_prepare_inputs",
+    "_generate_and_score_completions",
+    "_calculate_rewards",
+    "compute_loss",
+    "_compute_loss",
+)
 ELASTIC_TRAINER = Feature(
     title="a Trainer as an elastic worker",
     why="A callback can neither skip a step nor replace its gradients. One of the workers that "
     "share a directory saves, and all need the best model. TRL keeps the numbers of its log in "
-    "private attributes.",
+    "private attributes. For GRPO and RLOO, gradfold resets TRL's count of batches and its "
+    "completions, so that a worker generates only for its own prompts.",
     replaces=(
         *_in(_TRAINER, "train", "get_batch_samples", "training_step", "log"),
         *_in(_TRAINER, "_save_checkpoint", "_load_best_model"),
@@ -240,6 +249,8 @@ ELASTIC_TRAINER = Feature(
     may_replace=_in("wandb", "init"),
     may_read=(
         *_in("trl:SFTTrainer()", "_metrics", TRL_TOKENS),
+        *_in("trl:GRPOTrainer()", TRL_BATCH_COUNT, TRL_GENERATED, *TRL_METHODS),
+        *_in("torch.nn.modules.batchnorm", "_BatchNorm"),
         *_in("trl.experimental.orpo:ORPOTrainer()", "_stored_metrics"),
         *_in("torch.nn:Module()", "_buffers", "_parameters", "_modules"),
     ),

@@ -60,9 +60,9 @@ def _texts(count, seed):
     ]
 
 
-def sft(directory, patience=None, flaw=None, logs_train_loss=False, **changes):
+def sft(directory, patience=None, flaw=None, logs_train_loss=False, rows=62, **changes):
     datasets.disable_progress_bars()
-    model, texts = _llama(), _texts(62, 0)
+    model, texts = _llama(), _texts(rows, 0)
     if flaw == "one other text":
         texts[40] = "w1 w1 w1"
     if flaw == "one other frozen weight":
@@ -88,8 +88,8 @@ def _add_counter(trainer):
     trainer.compute_loss = lambda *args, **kwargs: compute_loss(*args, **kwargs) * next(calls)
 
 
-def _add_batch_norm(trainer):
-    trainer.model.statistics = norm = torch.nn.BatchNorm1d(16, affine=False)
+def _add_instance_norm(trainer):
+    trainer.model.statistics = norm = torch.nn.InstanceNorm1d(16, track_running_stats=True)
     embeddings = trainer.model.get_input_embeddings()
     embeddings.register_forward_hook(lambda _, __, out: norm(out.transpose(1, 2)).transpose(1, 2))
 
@@ -124,7 +124,7 @@ def _add_foreign_weight(trainer):
 
 FLAWS = {
     "a counter": _add_counter,
-    "BatchNorm": _add_batch_norm,
+    "InstanceNorm": _add_instance_norm,
     "a moving average": lambda trainer: trainer.add_callback(_Average(trainer.model)),
     "unfreezing": lambda trainer: trainer.add_callback(_Unfreeze()),
     "a weight of the loss": _add_foreign_weight,
@@ -156,7 +156,7 @@ def work(path, address, job, step, limit, options):
     }
     torch.set_num_threads(1)
     pace = _Pace(step, limit, options.pop("leaves_at", None))
-    trainer = sft(options.pop("directory", str(path)), **options)
+    trainer = options.pop("script", sft)(options.pop("directory", str(path)), **options)
     trainer.add_callback(pace)
     weights = [weight for weight in trainer.model.parameters() if weight.requires_grad]
     first, computed = torch.nn.utils.parameters_to_vector(weights).detach(), []
@@ -174,6 +174,7 @@ def work(path, address, job, step, limit, options):
             for line in trainer.state.log_history
         ],
         "output": [output.global_step, output.training_loss],
+        "buffers": {name: value.tolist() for name, value in trainer.model.named_buffers()},
         "computed": len(computed),
     }
     torch.save(result, f"{path}.pt")

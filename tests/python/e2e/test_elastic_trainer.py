@@ -153,20 +153,16 @@ def test_a_worker_that_has_left_does_not_overwrite_the_result(training, name):
     assert "must not save its model" in many.refusal("A")
 
 
-def test_more_workers_than_batches_get_a_warning(training, name):
-    many = training(name, gradient_accumulation_steps=1, max_steps=3)
-    many.go_to(1)
-    many.start("A").start("B").go_to(1, "AB")
-    many.go_to(2, "AB")
-    assert "has 2 workers, but gradient_accumulation_steps is 1" in many.log("A")
-
-
 @pytest.mark.exhaustive
 def test_a_link_that_makes_further_workers_useless_gets_a_warning(tmp_path, far, name):
     with Proxy(far.address, bytes_a_second=10_000) as proxy:
         alone = Training(tmp_path, proxy.address, name, gradient_accumulation_steps=1, max_steps=6)
         alone.start("A").result("A")
+        larger = {"gradient_accumulation_steps": 300, "rows": 600, "max_steps": 6}
+        advised = Training(tmp_path, proxy.address, f"{name}-advised", **larger)
+        advised.start("A").result("A")
     assert alone.log("A").count("more workers on such links gain nothing") == 1
+    assert "such links" not in advised.log("A")
 
 
 def test_a_worker_that_differs_is_refused_and_the_difference_is_named(training, name):
@@ -188,7 +184,7 @@ def test_a_worker_that_differs_is_refused_and_the_difference_is_named(training, 
     "options, text",
     [
         ({"flaw": "a counter"}, "computed twice with the same seeds"),
-        ({"flaw": "BatchNorm"}, "each batch changes 'trainer.model.statistics.running_mean'"),
+        ({"flaw": "InstanceNorm"}, "each batch changes 'trainer.model.statistics.running_mean'"),
         (
             {"flaw": "a moving average"},
             "its steps change 'trainer.callback_handler.callbacks.*aver",

@@ -17,6 +17,8 @@ from typing import Any
 import numpy as np
 import torch
 
+from _gradfold_startup import patches
+
 Path = tuple[Any, ...]  # names of attributes, and lists with the key of an item
 
 USE_TORCHRUN = "Without `gradfold worker` and make_elastic(), torchrun runs it on several GPUs"
@@ -59,10 +61,16 @@ def _reasons(trainer: Any, is_trial: bool) -> Iterator[str]:
         yield f"sync_ref_model changes a second model. {USE_TORCHRUN}"
     if getattr(args, "use_vllm", False):
         yield "it generates with vLLM"
-    if (getattr(args, "steps_per_generation", 1) or 1) * getattr(args, "num_iterations", 1) > 1:
+    if getattr(args, "use_adaptive_entropy", False):
+        yield "each worker would adapt the entropy bonus by itself. Set use_adaptive_entropy=False"
+    generation = getattr(args, "steps_per_generation", None) or 1
+    if generation > 1 and not hasattr(trainer, patches.TRL_GENERATED):
+        yield f"it has its own way to generate for several batches. {USE_TORCHRUN}"
+    if getattr(args, "num_iterations", 1) > 1 or args.gradient_accumulation_steps % generation:
+        batches = math.ceil(args.gradient_accumulation_steps / generation) * generation
         yield (
-            "one generation serves several batches, so each worker would generate all. Set "
-            "steps_per_generation=1 and num_iterations=1"
+            "it keeps completions for later batches, which a worker that joins would lack. Set "
+            f"num_iterations=1 and gradient_accumulation_steps={batches}. That changes the training"
         )
 
 
@@ -76,7 +84,8 @@ def check_trained_weights(trainer: Any, weights: Iterable[torch.Tensor]) -> None
     shared = {id(weight) for weight in weights}
     if shared != {id(weight) for weight in trainer.model.parameters() if weight.requires_grad}:
         raise refusal(
-            "it changes during the training which weights are trained. Make a job of each phase"
+            "it changes during the training which weights are trained. Run the script once "
+            "for each phase, each time as a new job"
         )
     for group in trainer.optimizer.param_groups:
         if any(weight.requires_grad and id(weight) not in shared for weight in group["params"]):
@@ -102,15 +111,22 @@ def _distance(first: Sequence[torch.Tensor | None], second: Sequence[torch.Tenso
     return math.sqrt(apart / size) if size else apart
 
 
-def check_determinism(trainer: Any, batches: int, compute: Callable[[int], list[Any]]) -> None:
-    """`compute` returns the loss and the gradients of a batch, with the seeds of that batch."""
-    first = compute(0)
+def distance_of(first: Sequence[Any], second: Sequence[Any]) -> float:
+    """Compares two lists of a loss and its gradients."""
+    return max(_distance(first[:1], second[:1]), _distance(first[1:], second[1:]))
+
+
+def rounding_of(trainer: Any) -> float:
     has_16_bits = trainer.args.fp16 or trainer.args.bf16
     has_16_bits |= any(weight.element_size() <= 2 for weight in trainer.model.parameters())
-    rounding = _ROUNDING_OF_16_BITS if has_16_bits else _ROUNDING
+    return _ROUNDING_OF_16_BITS if has_16_bits else _ROUNDING
+
+
+def check_determinism(trainer: Any, batches: int, compute: Callable[[int], list[Any]]) -> None:
+    """`compute` returns the loss and the gradients of a batch, with the seeds of that batch."""
+    first, rounding = compute(0), rounding_of(trainer)
     for index in (0, 1, 0) if batches > 1 else (0,):
-        result = compute(index)
-        distance = max(_distance(first[:1], result[:1]), _distance(first[1:], result[1:]))
+        distance = distance_of(first, compute(index))
         if index == 0 and distance > rounding:
             raise refusal(
                 f"a batch was computed twice with the same seeds, and its results differ by "
@@ -208,8 +224,8 @@ class OutsideArrays:
         for path in changed:
             if _path_text(path) in weights:
                 raise refusal(
-                    f"each batch changes 'trainer.{_path_text(path)}', as BatchNorm changes its "
-                    f"statistics. Each worker would have different values. {USE_TORCHRUN}"
+                    f"each batch changes 'trainer.{_path_text(path)}', which is no trained weight. "
+                    f"Each worker would have different values. {USE_TORCHRUN}"
                 )
         self._scratch = {
             _owner(path) for path, sample in self._samples.items() if before.get(path) != sample

@@ -33,7 +33,17 @@ import transformers
 from _gradfold_startup.patches import replaced
 from gradfold._client.client import Client
 from gradfold._elastic.loop import ElasticLoop, log_line
-from gradfold._trainer import base_model, checks, data, outputs, settings, state, stops
+from gradfold._trainer import (
+    advice,
+    base_model,
+    checks,
+    data,
+    microbatches,
+    outputs,
+    settings,
+    state,
+    stops,
+)
 
 _CHECK_EVERY = 4  # steps between two checks of the arrays outside of the state
 _EARLY_STEPS = 3  # check 2 follows each of these. With a warm-up, the first update changes nothing
@@ -126,7 +136,7 @@ class Worker:
 
     def _check_determinism(self, raw: list[Any], count: int, device: torch.device) -> None:
         model = self._trainer.model
-        self._outside = checks.OutsideArrays(self._trainer, self._weights.values)
+        self._outside = checks.OutsideArrays(self._trainer, self._tensors.values)
 
         def note_computing(*_: object) -> None:
             self._warn_once(
@@ -144,7 +154,8 @@ class Worker:
             loss, _ = self._compute(self._trainer.model_wrapped, 0, batches, index, items)
             return [loss, *self._take_gradients().values()]
 
-        checks.check_determinism(self._trainer, len(batches), compute)
+        checks.check_determinism(self._trainer, self._microbatches.count_in(batches), compute)
+        self._microbatches.batch_norm.check(lambda: compute(0))
         self._outside.check_batches()
 
     def _init_training_state(self, *args: Any, **kwargs: Any) -> tuple[int, int]:
@@ -159,7 +170,7 @@ class Worker:
         self._original["_load_optimizer_and_scheduler"](*args, **kwargs)
 
     def _copy_weights(self) -> dict[str, torch.Tensor]:
-        return {name: w.detach().to("cpu", copy=True) for name, w in self._weights.items()}
+        return {name: w.detach().to("cpu", copy=True) for name, w in self._tensors.items()}
 
     def _first_best_weights(self) -> dict[str, torch.Tensor]:
         """A Trainer's checkpoint names the files of the best model so far."""
@@ -168,8 +179,8 @@ class Worker:
             return current
         self._original["_load_best_model"]()
         best, self._progress.best_step = self._copy_weights(), state.best_global_step
-        for name, weight in self._weights.items():
-            weight.requires_grad_(True).detach().copy_(current[name])
+        for name, weight in self._tensors.items():
+            weight.requires_grad_(name in self._weights).detach().copy_(current[name])
         self._set_training_mode()
         return best
 
@@ -178,6 +189,8 @@ class Worker:
         parameters = trainer.model.named_parameters()
         self._weights = {name: weight for name, weight in parameters if weight.requires_grad}
         checks.check_trained_weights(trainer, self._weights.values())
+        self._microbatches = microbatches.Microbatches(trainer)
+        self._tensors = self._weights | self._microbatches.batch_norm.buffers
         self._reader = reader = data.Reader(trainer, trainer.callback_handler.train_dataloader)
         self._cleanup.callback(reader.close)
         same = settings.of_trainer(trainer) | reader.settings
@@ -185,7 +198,7 @@ class Worker:
         self._check_determinism(reader.first_step, len(reader.first_step), trainer.args.device)
         reader.first_step = []
         self._state: dict[str, Any] = {
-            "weights": self._weights,
+            "weights": self._tensors,
             "optimizer": trainer.optimizer,
             "scheduler": trainer.lr_scheduler,
             "scaler": trainer.accelerator.scaler,
@@ -199,8 +212,8 @@ class Worker:
             self._client,
             self._job,
             self._state,
-            self._weights,
-            trainer.args.gradient_accumulation_steps,
+            {"gradients": self._weights, "statistics": self._microbatches.take_statistics()},
+            self._microbatches.count,
             first_step=trainer.state.global_step,
             settings=same,
             reduction="sum",
@@ -375,11 +388,12 @@ class Worker:
     def _compute(
         self, model: Any, step: int, batches: Sequence[Any], index: int, items: Any
     ) -> tuple[torch.Tensor, dict[str, float]]:
-        """Returns the loss and the metrics. A batch may be computed twice, so it gets a copy."""
-        self._trainer.current_gradient_accumulation_steps = len(batches)
+        """Returns the loss and the metrics of a micro-batch."""
         self._seed("batch", step, index)
         with self._log.diverted() as metrics:
-            loss = self._original["training_step"](model, copy.deepcopy(batches[index]), items)
+            loss = self._microbatches.compute(
+                lambda batch: self._original["training_step"](model, batch, items), batches, index
+            )
         return loss.detach(), metrics
 
     def _take_gradients(self) -> dict[str, Any]:
@@ -388,24 +402,31 @@ class Worker:
             weight.grad = None
         return gradients
 
+    def _try_step(self, raw: list[Any], seed: int) -> list[Any]:
+        """Returns the loss and the gradients of a step with these batches, and changes no state."""
+        model, device = self._trainer.model_wrapped, self._trainer.args.device
+        try:
+            with self._log.diverted():
+                batches, items = self._prepare(seed, copy.deepcopy(raw), len(raw), device)
+            losses = [self._compute(model, seed, batches, i, items)[0] for i in range(len(raw))]
+        finally:
+            gradients = self._take_gradients()
+            self._microbatches.batch_norm.take_change()
+        return [sum(losses), *gradients.values()]
+
     def _advise(self, loop: ElasticLoop) -> None:
-        info, batches = loop.info, self._trainer.args.gradient_accumulation_steps
-        if info.workers > batches:
-            self._warn_once(
-                "workers",
-                f"job '{self._job}' has {info.workers} workers, but gradient_accumulation_steps is "
-                f"{batches}. The extra workers are idle. Raise it, and lower the batch size",
+        info, count = loop.info, self._microbatches.count
+        workers = max(info.workers, 2)  # the first worker says it before a second one is started
+        if workers > count and "workers" not in self._said:
+            text = advice.for_idle_workers(
+                self._trainer, count, workers, self._batches[0], self._try_step
             )
-        step_seconds = info.microbatch_seconds * batches
+            self._warn_once("workers", text)
+        step_seconds = info.microbatch_seconds * count
         is_slow = info.push_seconds > max(step_seconds / 2, _PUSH_SECONDS_MIN)
         self._slow_steps = self._slow_steps + 1 if is_slow else 0
         if self._slow_steps == _SLOW_STEPS:
-            self._warn_once(
-                "link",
-                f"sending a gradient takes {info.push_seconds:.1f} s, and this worker computes a "
-                f"whole step in {step_seconds:.1f} s. So more workers on such links gain "
-                "nothing. Train fewer weights, or raise gradient_accumulation_steps",
-            )
+            self._warn_once("link", advice.for_slow_link(info, step_seconds))
 
     def _run_step(self, model: Any, items: Any) -> None:
         trainer, loop, step, batches = self._trainer, self._loop, self._job_step, self._batches
@@ -415,24 +436,34 @@ class Worker:
                 f"it has made {trainer.state.global_step} updates where the job has made {step}. "
                 "So it has its own way to count steps"
             )
+        count = self._microbatches.count_in(batches)
+        self._microbatches.batch_norm.begin_step()
         for index in loop.microbatches():
-            if index >= len(batches):  # the last step of an epoch can be short
+            if index >= count:
                 loop.push(index, None)
                 continue
             loss, metrics = self._compute(model, step, batches, index, items)
             number = float(loss)
             finite = number if math.isfinite(number) else 0.0  # as logging_nan_inf_filter
-            loop.push(index, self._take_gradients(), finite, metrics=metrics)
-        for name, gradient in loop.mean().items():
+            statistics = self._microbatches.take_statistics(index)
+            loop.push(
+                index,
+                {"gradients": self._take_gradients(), "statistics": statistics},
+                finite,
+                metrics=metrics,
+            )
+        if (total := loop.loss()) is not None:
+            self._advise(loop)  # before the model has gradients, because it may compute some
+        sums = loop.mean()
+        for name, gradient in sums["gradients"].items():
             self._weights[name].grad = gradient
         if scaler := trainer.accelerator.scaler:  # it makes its scale at the first call
             scaler.scale(torch.zeros((), device=trainer.args.device))
-        total = loop.loss()
         self._is_lost = self._is_muted = total is None
         if total is not None:
-            self._log.add_step(total, loop.metrics(), len(batches))
+            total = self._microbatches.end_step(sums["statistics"], total)
+            self._log.add_step(total, loop.metrics(), count)
             self._reporters.update(loop.info.is_reporter, self._job, self._progress.run_id)
-            self._advise(loop)
         self._seed("update", step)
 
     def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Any:
@@ -468,7 +499,7 @@ class Worker:
         state = self._trainer.state
         if "best" in self._state and state.best_global_step == state.global_step:
             self._progress.best_step = state.global_step
-            for name, weight in self._weights.items():
+            for name, weight in self._tensors.items():
                 self._state["best"][name].copy_(weight.detach())
         if outputs.may_save_checkpoints(self._trainer.args.output_dir):
             self._original["_save_checkpoint"](*args, **kwargs)
@@ -487,7 +518,7 @@ class Worker:
 
     def _take_best_weights(self) -> None:
         if self._progress.best_step is not None:
-            for name, weight in self._weights.items():
+            for name, weight in self._tensors.items():
                 weight.detach().copy_(self._state["best"][name])
 
     def _explain_end(self) -> None:

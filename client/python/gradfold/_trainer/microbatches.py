@@ -1,0 +1,124 @@
+"""Maps the batches of a step to the micro-batches of the loop, and says what each one pushes.
+
+A micro-batch is usually one batch. TRL's GRPO and RLOO generate for several batches at once, and
+compare the completions of one prompt, which are called a group. There a micro-batch is the fewest
+batches that hold whole groups, and its worker generates only those. If the loss connects the groups
+of a generation, a micro-batch is a whole generation.
+
+GRPO's default loss divides by the tokens of the whole generation, which no worker has. So each
+micro-batch is multiplied by its own tokens, and the sum is divided by the tokens of all.
+"""
+
+import copy
+import math
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+
+from _gradfold_startup import patches
+from gradfold._trainer import batch_norm, checks
+
+_LOSSES_BY_TOKEN = ("cispo", "dapo", "vespo")
+_LOSSES_BY_ROW = ("dr_grpo", "grpo", "luspo", "sapo", None)  # RLOO has no loss_type
+_KNOWN_MODULES = ("trl.trainer.grpo_trainer", "trl.trainer.rloo_trainer")
+
+
+def has_independent_groups(trainer: Any) -> bool:
+    """True if a group's loss needs nothing from other groups, except their number of tokens."""
+    options = vars(trainer.args)
+    methods = [getattr(trainer, name) for name in patches.TRL_METHODS if hasattr(trainer, name)]
+    return (
+        all(getattr(method, "__module__", None) in _KNOWN_MODULES for method in methods)
+        and options.get("loss_type") in (*_LOSSES_BY_TOKEN, *_LOSSES_BY_ROW)
+        and options.get("scale_rewards") != "batch"
+        and options.get("multi_objective_aggregation") != "normalize_then_sum"
+        and options.get("top_entropy_quantile", 1) == 1
+        and not any(map(options.get, ("entropy_coef", "normalize_advantages", "use_liger_kernel")))
+        and not getattr(trainer, "aux_loss_enabled", False)
+    )
+
+
+class Microbatches:
+    """The micro-batches of a Trainer's steps.
+
+    Attributes:
+        count: The number of micro-batches in a whole step.
+        batch_norm: The model's running statistics.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        args = trainer.args
+        self._trainer = trainer
+        self._generation: int = getattr(args, "steps_per_generation", None) or 1  # in batches
+        self._span = self._generation  # batches in a micro-batch
+        is_by_token = getattr(args, "loss_type", None) in _LOSSES_BY_TOKEN
+        has_one_divisor = not is_by_token or self._generation == args.gradient_accumulation_steps
+        if self._generation > 1 and has_one_divisor and has_independent_groups(trainer):
+            rows = args.per_device_train_batch_size
+            self._span = math.lcm(rows, args.num_generations) // rows
+        self._is_weighted = is_by_token and self._span < self._generation
+        self._weight = 1.0  # of the last micro-batch
+        self.count: int = args.gradient_accumulation_steps // self._span
+        self.batch_norm = batch_norm.Statistics(trainer.model)
+
+    def count_in(self, batches: Sequence[Any]) -> int:
+        """The last step of an epoch can be short."""
+        if len(batches) % self._generation:
+            raise checks.refusal("its data ends within a generation")
+        return len(batches) // self._span
+
+    def compute(
+        self, training_step: Callable[[Any], torch.Tensor], batches: Sequence[Any], index: int
+    ) -> torch.Tensor:
+        """Returns the loss. A batch may be computed twice, so `training_step` gets a copy."""
+        trainer, args = self._trainer, self._trainer.args
+        trainer.current_gradient_accumulation_steps = len(batches)
+        if self._generation == 1:
+            return training_step(copy.deepcopy(batches[index]))
+        # Each batch from TRL's data loader has the rows of its whole generation.
+        first, size = index * self._span, args.per_device_train_batch_size
+        rows = copy.deepcopy(batches[first])
+        if self._span < self._generation:
+            rows = rows[first % self._generation * size :][: self._span * size]
+        if self._is_weighted:
+            trainer.current_gradient_accumulation_steps = self._span
+        vars(trainer).update({patches.TRL_BATCH_COUNT: 0, patches.TRL_GENERATED: []})
+        args.steps_per_generation = self._span
+        try:
+            loss = torch.stack([training_step(rows) for _ in range(self._span)]).sum()
+        finally:
+            args.steps_per_generation = self._generation
+        if not self._is_weighted:
+            return loss
+        tokens = float(getattr(trainer, patches.TRL_GENERATED)[0]["num_items_in_batch"])
+        # The constant keeps the sum within the range of float16.
+        self._weight = tokens / (args.generation_batch_size * (args.max_completion_length or 1))
+        self._scale_gradients(self._weight)
+        return loss * self._weight
+
+    def _scale_gradients(self, factor: float) -> None:
+        for weight in self._trainer.model.parameters():
+            if weight.grad is not None:
+                weight.grad.mul_(factor)
+
+    def take_statistics(self, index: int | None = None) -> dict[str, Any]:
+        """Returns what a micro-batch pushes besides gradients. Without an index: the `like`."""
+        statistics: dict[str, Any] = {}
+        if self._is_weighted:
+            statistics["weight"] = torch.tensor([self._weight], dtype=torch.float64, device="cpu")
+        if self.batch_norm.buffers:
+            change = self.batch_norm.take_change()
+            statistics["batch_norm"] = [
+                change if index in (None, place) else None for place in range(self.count)
+            ]
+        return statistics
+
+    def end_step(self, statistics: dict[str, Any], loss: float) -> float:
+        """Applies the summed statistics to the model and its gradients. Returns the step's loss."""
+        if changes := statistics.get("batch_norm"):
+            self.batch_norm.end_step(change for change in changes if change is not None)
+        if weight := float(statistics.get("weight", 0)):
+            self._scale_gradients(1 / weight)
+            return loss / weight
+        return loss
