@@ -129,6 +129,15 @@ def _library(name: str) -> Any:
     return sys.modules[name]
 
 
+def torch_dtype(name: str) -> Any:
+    """The name may be from a checkpoint. For some names, getattr() would import a module."""
+    torch = _library("torch")
+    dtype = vars(torch).get(name)
+    if not isinstance(dtype, torch.dtype):
+        raise TypeError(f"PyTorch has no dtype '{name}'")
+    return dtype
+
+
 def jax_has(dtype: Any) -> bool:
     """Returns False for a dtype of 64 bits, unless the program has enabled these in JAX."""
     return bool(_library("jax").dtypes.canonicalize_dtype(dtype) == dtype)
@@ -147,7 +156,7 @@ def from_numpy(array: NDArray[Any], leaf_type: LeafType, beside: Any = None) -> 
             array = array.copy()
         tensor = torch.from_numpy(array.view(f"i{array.itemsize}") if detail else array)
         if detail:
-            tensor = tensor.view(getattr(torch, detail))
+            tensor = tensor.view(torch_dtype(detail))
         return tensor.to(beside.device) if isinstance(beside, torch.Tensor) else tensor
     if library == "mlx":
         mlx = _library("mlx.core")

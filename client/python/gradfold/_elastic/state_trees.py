@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from gradfold._client import leaves
 from gradfold._client.leaves import LeafType
 from gradfold._client.trees import BUILDERS, Path, Tree, open_container, path_text
+from gradfold._elastic import torch_state
 
 Definition = list[Any]  # the kind of a tree, followed by the values that this kind needs
 
@@ -53,6 +54,9 @@ def _load_module(module: Any, new: dict[str, Any]) -> None:
 def _as_stateful(tree: Any) -> _Stateful | None:
     if leaves.is_instance(tree, "torch.nn", "Module"):
         return _Stateful(tree.state_dict, functools.partial(_load_module, tree))
+    if leaves.is_instance(tree, "torch.optim", "Optimizer"):
+        torch_state.check_optimizer(tree)
+        return _Stateful(tree.state_dict, functools.partial(torch_state.load_optimizer, tree))
     if hasattr(tree, "load_state_dict"):
         return _Stateful(tree.state_dict, tree.load_state_dict)
     nnx: Any = sys.modules.get("flax.nnx")
@@ -79,6 +83,15 @@ def _is_function(tree: Any) -> bool:
     is_wrapper = callable(tree) and inspect.isroutine(inspect.unwrap(tree))
     is_compiled = type(tree).__name__ in ("ufunc", "nb_func")  # nb_func is a function of MLX
     return is_wrapper or is_compiled or isinstance(tree, (type, functools.partial))
+
+
+def _refuse_bytes(tree: Any, path: Path) -> None:
+    if isinstance(tree, (bytes, bytearray)):
+        raise TypeError(
+            f"cannot save state{path_text(path)}: it has bytes, which their owner may unpickle, as "
+            "the optimizers of heavyball do. A checkpoint could then run code in each worker. Use "
+            "a different optimizer, or keep plain data in an array of uint8"
+        )
 
 
 def _plain_value(value: Any) -> Any:
@@ -117,6 +130,9 @@ class SavedState:
 
     def _add(self, tree: Tree, path: Path) -> Definition:
         try:
+            if torch_state.is_wrapper(tree):
+                inner, description = torch_state.flatten(tree)
+                return ["tensor subclass", self._add(inner, path), description]
             converted = leaves.to_numpy(tree)
         except (TypeError, RuntimeError, KeyError) as error:
             raise TypeError(
@@ -143,6 +159,7 @@ class SavedState:
             ]
         if _is_function(tree):  # such as Equinox's activations
             return ["function"]
+        _refuse_bytes(tree, path)
         raise TypeError(
             f"cannot save state{path_text(path)}, a {type(tree).__name__}: the state can have "
             "arrays, numbers, strings, trees of these, and objects with load_state_dict()"
@@ -194,11 +211,14 @@ class StateLoader:
 
     def _restore(self, old: Tree, definition: Definition, path: Path) -> Tree:
         kind = definition[0]
+        _refuse_bytes(old, path)  # pickle.loads() would also take an array in their place
         if stateful := None if leaves.is_array(old) else _as_stateful(old):
             _write(stateful, self._restore(stateful.read(), definition, path), path)
             return old
         if kind == "array":
             return self._restore_array(old, definition[1], LeafType(*definition[2:]))
+        if kind == "tensor subclass":
+            return self._restore_wrapper(old, definition, path)
         if kind == "plain":
             return definition[1]
         if kind == "function":
@@ -223,6 +243,21 @@ class StateLoader:
         ):
             restored[key] = self._restore(children.get(key), child, (*path, key))
         return rebuild(restored)
+
+    def _restore_wrapper(self, old: Any, definition: Definition, path: Path) -> Any:
+        """Fills the old tensor in place if it fits, because a model may refer to it."""
+        _, inner_definition, description = definition
+        old_inner: dict[str, Any] = {}
+        old_description = None
+        if torch_state.is_wrapper(old):
+            old_inner, old_description = torch_state.flatten(old)
+        inner = self._restore(dict(old_inner), inner_definition, path)
+        if description == old_description and all(inner[k] is old_inner.get(k) for k in inner):
+            return old
+        try:
+            return torch_state.unflatten(inner, description)
+        except (TypeError, KeyError) as error:
+            raise ValueError(f"cannot load state{path_text(path)}: {error}") from error
 
     def _new(self, name: str, leaf_type: LeafType, old: Any) -> Any:
         return leaves.from_numpy(self._arrays[name].copy(), leaf_type, beside=old)
