@@ -242,6 +242,7 @@ ELASTIC_TRAINER = Feature(
     replaces=(
         *_in(_TRAINER, "train", "get_batch_samples", "training_step", "log"),
         *_in(_TRAINER, "_save_checkpoint", "_load_best_model"),
+        *_in(_TRAINER, "save_model", "push_to_hub", "_push_from_checkpoint"),
         *_in(_TRAINER, "_init_training_state", "_load_optimizer_and_scheduler", "_run_epoch"),
         *_in("transformers.trainer_callback:CallbackHandler", "on_save", "call_event"),
     ),

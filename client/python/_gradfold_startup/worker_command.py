@@ -6,6 +6,7 @@ so does a shell script. So each report is an empty file, in a private directory 
 
 import contextlib
 import enum
+import fcntl
 import functools
 import hashlib
 import itertools
@@ -36,6 +37,7 @@ class Report(enum.Enum):
     BEGUN = "begun"  # the script has called train()
     FINISHED = "finished"  # the job has finished, and this worker has the result
     REPEATED = "repeated"  # the script has called train() a second time
+    GPU_TAKEN = "gpu-taken"  # the script has chosen a GPU that another worker uses
     LOOP_FINISHED = "loop-finished"  # a loop in C or Python has its job's result
 
 
@@ -52,6 +54,24 @@ def _create(name: str) -> bool:
         return False
 
 
+def claim_gpu() -> None:
+    """Keeps one worker on a GPU that the script chooses. Does nothing without `gradfold worker`.
+
+    Raises:
+        SystemExit: Another worker of the command has claimed the GPU. The command tells the user.
+    """
+    if DIRECTORY not in os.environ:
+        return
+    visible = os.environ.get("HIP_VISIBLE_DEVICES", os.environ.get("CUDA_VISIBLE_DEVICES", "0"))
+    gpu = os.fsencode(visible.partition(",")[0].strip())
+    claim = os.path.join(os.environ[DIRECTORY], f"gpu.{gpu.hex()}")
+    with contextlib.suppress(FileExistsError):
+        os.symlink(os.environ[NUMBER], claim)  # creates the name and its content atomically
+    if os.readlink(claim) != os.environ[NUMBER]:
+        _create(Report.GPU_TAKEN.value)
+        raise SystemExit(1)
+
+
 def report_begin(job: str) -> None:
     """Is called at the start of an elastic train(). Does nothing without `gradfold worker`.
 
@@ -60,6 +80,7 @@ def report_begin(job: str) -> None:
     """
     if DIRECTORY not in os.environ:
         return
+    claim_gpu()
     _create(Report.BEGUN.value)
     if os.path.exists(report_path(os.environ[DIRECTORY], int(os.environ[NUMBER]), Report.FINISHED)):
         _create(Report.REPEATED.value)
@@ -74,6 +95,16 @@ def report_finish() -> None:
     """Is called when this worker has the job's result. Does nothing without `gradfold worker`."""
     if DIRECTORY in os.environ:
         _create(Report.FINISHED.value)
+
+
+def wait_for_turn() -> None:
+    """The workers of one command run the rest of their script one after the other.
+
+    A script for one GPU may write any file there. Does nothing without `gradfold worker`.
+    """
+    if DIRECTORY in os.environ:
+        path = os.path.join(os.environ[DIRECTORY], "turn")
+        fcntl.lockf(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), fcntl.LOCK_EX)  # until the exit
 
 
 @contextlib.contextmanager

@@ -23,6 +23,7 @@ class WideMomentum(torch.optim.SGD):
 
 def train(make_optimizer, job, leaves_at=None, dtype=torch.bfloat16):
     """Returns the steps that a new machine has made, and its state."""
+    torch.set_num_threads(1)
     torch.manual_seed(0)
     model = torch.nn.Linear(64, 64, dtype=dtype)
     weights = list(model.parameters())
@@ -43,7 +44,7 @@ def train(make_optimizer, job, leaves_at=None, dtype=torch.bfloat16):
                 loop.leave()
         loop.close()
     saved = SavedState(state)
-    return steps, {name: array.tobytes() for name, array in saved.arrays.items()}
+    return sorted(set(steps)), {name: array.tobytes() for name, array in saved.arrays.items()}
 
 
 @pytest.mark.filterwarnings("ignore:Optimizer.load_state_dict currently casts")

@@ -310,6 +310,15 @@ def test_each_visible_gpu_gets_a_worker_and_one_may_fail(start, running, tmp_pat
     assert "the worker on GPU 1 has ended with status 1" in command.output()
 
 
+def test_a_script_that_chooses_its_gpu_gets_one_worker_there(start, running, tmp_path):
+    variables = gpus.variables(tmp_path, gpus=2) | {"CUDA_VISIBLE_DEVICES": "0,1"}
+    script = "CUDA_VISIBLE_DEVICES=1 python pretends.py ."
+    command = start("--server", running.unix, "sh", "-c", script, **variables)
+    assert command.status() == 0
+    assert re.findall(r"trains on '(.*)'", command.output()) == ["1"]
+    assert "the script chooses its own GPU" in command.output()
+
+
 @pytest.mark.slow
 def test_another_machine_finishes_an_unseeded_trainer_with_the_printed_line(start, tmp_path):
     pytest.importorskip("transformers")

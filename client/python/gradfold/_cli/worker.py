@@ -60,6 +60,11 @@ class Worker:
         status = self.process.returncode
         if self.has_reported(Report.REPEATED):
             return "has called train() a second time, which was refused"
+        if self.has_reported(Report.GPU_TAKEN):
+            return (
+                "has ended, because the script chooses its own GPU, which another worker uses. To "
+                "use all GPUs, remove CUDA_VISIBLE_DEVICES or HIP_VISIBLE_DEVICES from the script"
+            )
         if status < 0:
             return (
                 f"was ended by signal {-status} ({signal.strsignal(-status)}). To join the job "

@@ -308,6 +308,7 @@ class ElasticLoop:
         non_finite: str = "reject",
         check_determinism: bool = True,
     ):
+        worker_command.claim_gpu()
         if not isinstance(state, dict):
             raise TypeError(f"state must be a dict, not {type(state).__name__}")
         if checkpoint_every is None:

@@ -94,4 +94,5 @@ def train(
         worker.check_has_trained()
     if worker.has_finished:
         worker_command.report_finish()
+        worker_command.wait_for_turn()
     return output._replace(training_loss=output.metrics["train_loss"])

@@ -55,8 +55,6 @@ def _reasons(trainer: Any, is_trial: bool) -> Iterator[str]:
         yield "without dataloader_in_order, each worker has different batches"
     if any(word in str(args.optim).lower() for word in ("lomo", "layerwise")):
         yield "its optimizer makes the update within the backward pass"
-    if args.push_to_hub and args.hub_strategy != "end":
-        yield "each machine would push its checkpoints to the hub. Set hub_strategy='end'"
     if getattr(args, "sync_ref_model", False):
         yield f"sync_ref_model changes a second model. {USE_TORCHRUN}"
     if getattr(args, "use_vllm", False):

@@ -1,20 +1,23 @@
-"""Decides which worker writes to a directory, and which one reports to W&B or TensorBoard."""
+"""Decides which worker writes to a directory, uploads to the hub, and reports to W&B and others."""
 
 import contextlib
 import copy
+import enum
 import errno
 import fcntl
 import functools
 import os
 import sys
 import time
+import zlib
+from collections.abc import Iterator
 from typing import IO, Any
 
 from _gradfold_startup.patches import replaced
 from gradfold._elastic.loop import log_line
 
-_LOCK_FILE = ".gradfold-lock"  # lists the trainings whose result the directory has
-_CHECKPOINTS_BYTE, _RESULTS_BYTE = 0, 1  # each is a lock of its own
+# Lists the trainings whose result the directory has. The Trainer uploads no file with this prefix.
+_LOCK_FILE = "_gradfold-lock"
 _SAVER_SECONDS = 30.0  # a worker that saves for longer after the end may be frozen
 _POLL_SECONDS = 0.1
 
@@ -32,49 +35,144 @@ def _warn_of_no_locks(directory: str) -> None:
     )
 
 
-def _try_lock(directory: str, byte: int, flags: int) -> bool:
-    try:
-        fcntl.lockf(_lock_file(os.path.realpath(directory)), fcntl.LOCK_EX | flags, 1, byte)
-    except (BlockingIOError, PermissionError):  # POSIX allows both for a lock that is taken
-        return False
-    except OSError as error:
-        if error.errno not in (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP):
-            raise
-        _warn_of_no_locks(directory)
-    return True
+class _Lock(enum.IntEnum):
+    """Each training has its own bytes of the lock file, one for each of these locks."""
+
+    CHECKPOINTS = 0  # held by the worker that saves the Trainer's checkpoints
+    RESULT = 1  # held while a worker writes or uploads the final model
+    REPORTER = 2  # held by the job's reporter, which may not be the worker that saves
 
 
-def may_save_checkpoints(directory: str) -> bool:
-    """Elects one writer for the directory: the first worker that asks, until it exits."""
-    return _try_lock(directory, _CHECKPOINTS_BYTE, fcntl.LOCK_NB)
+class Files:
+    """Coordinates the workers that share an output_dir or a repository on the hub.
 
-
-def wait_for_turn(directory: str, run_id: str, has_finished: bool) -> None:
-    """Workers that share the directory run the rest of their script one after the other.
-
-    Nothing else covers all that a script may write there. If the job has finished, the worker that
-    saves should be the first, because its last checkpoint may not be whole yet.
-
-    Raises:
-        RuntimeError: This worker has left early, and would overwrite the job's result.
+    `progress` has the training's `run_id`, which is final when the worker has joined.
     """
-    deadline = time.monotonic() + _SAVER_SECONDS
-    while has_finished and not may_save_checkpoints(directory) and time.monotonic() < deadline:
-        time.sleep(_POLL_SECONDS)
-    if not _try_lock(directory, _RESULTS_BYTE, fcntl.LOCK_NB):
-        log_line(f"waiting for the end of another worker that writes to '{directory}'")
-        _try_lock(directory, _RESULTS_BYTE, 0)
-    file = _lock_file(os.path.realpath(directory))
-    file.seek(0)
-    has_result = run_id.encode() in file.read().split()
-    if has_finished and not has_result:
-        file.write(f"{run_id}\n".encode())
-        file.flush()
-    elif has_result and not has_finished:
-        raise RuntimeError(
-            f"this worker has left before the end, and must not save its model in '{directory}': "
-            "another worker has written the job's result there"
-        )
+
+    def __init__(self, trainer: Any, progress: Any) -> None:
+        self._trainer, self._progress = trainer, progress
+        self._directory = os.path.realpath(trainer.args.output_dir)
+        self._held: dict[_Lock, int] = {}  # the byte of each lock
+        self._after_training = contextlib.ExitStack()
+        # A worker that starts after the end uploads, which makes up for an upload that failed.
+        self._is_reporter = True
+        self._has_left = False
+
+    @contextlib.contextmanager
+    def installed(self) -> Iterator["Files"]:
+        """The block is train(). The hooks for the final model stay until the next train()."""
+        trainer = self._trainer
+        earlier = getattr(trainer.save_model, "__self__", None)
+        if isinstance(earlier, Files):
+            earlier._after_training.close()
+        names = "save_model", "push_to_hub", "_push_from_checkpoint"
+        self._original = {name: getattr(trainer, name) for name in names}
+        try:
+            with replaced(trainer, "_push_from_checkpoint", self._push_from_checkpoint):
+                yield self
+        except BaseException:
+            self._unlock(*_Lock)
+            raise
+        self._unlock(_Lock.CHECKPOINTS, _Lock.REPORTER)
+        if self._has_left:  # all that this script still writes must come before the job's result
+            self._after_training.callback(self._unlock, _Lock.RESULT)
+        else:
+            self._unlock(_Lock.RESULT)
+        self._after_training.enter_context(replaced(trainer, "save_model", self._save_model))
+        self._after_training.enter_context(replaced(trainer, "push_to_hub", self._push_to_hub))
+
+    def _try_lock(self, lock: _Lock, flags: int = fcntl.LOCK_NB) -> bool:
+        byte = zlib.crc32(self._progress.run_id.encode()) % 2**28 * len(_Lock) + lock
+        try:
+            fcntl.lockf(_lock_file(self._directory), fcntl.LOCK_EX | flags, 1, byte)
+            self._held[lock] = byte
+        except (BlockingIOError, PermissionError):  # POSIX allows both for a lock that is taken
+            return False
+        except OSError as error:
+            if error.errno not in (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP):
+                raise
+            _warn_of_no_locks(self._directory)
+        return True
+
+    def _unlock(self, *locks: _Lock) -> None:
+        for lock in self._held.keys() & locks:
+            fcntl.lockf(_lock_file(self._directory), fcntl.LOCK_UN, 1, self._held.pop(lock))
+
+    def _lock_result(self) -> None:
+        if not self._try_lock(_Lock.RESULT):
+            log_line(f"waiting for another worker that writes to '{self._directory}'")
+            self._try_lock(_Lock.RESULT, flags=0)
+
+    def _has_result(self) -> bool:
+        file = _lock_file(self._directory)
+        file.seek(0)
+        return self._progress.run_id.encode() in file.read().split()
+
+    def may_save_checkpoints(self) -> bool:
+        """Elects one writer for the directory: the first that asks, until its train() ends."""
+        return self._try_lock(_Lock.CHECKPOINTS) and not self._has_result()
+
+    def set_reporter(self, is_reporter: bool) -> None:
+        self._is_reporter = is_reporter
+        if is_reporter and self._trainer.args.push_to_hub:
+            self._try_lock(_Lock.REPORTER)
+        else:
+            self._unlock(_Lock.REPORTER)
+
+    def _push_from_checkpoint(self, *args: Any, **kwargs: Any) -> None:
+        """Uploads the checkpoints of the directory that the reporter uses."""
+        if self._is_reporter or not self._try_lock(_Lock.REPORTER):
+            self._original["_push_from_checkpoint"](*args, **kwargs)
+        else:
+            self._unlock(_Lock.REPORTER)
+
+    def end(self, has_finished: bool) -> None:
+        """Waits for the worker that saves, because its last checkpoint may not be whole yet.
+
+        Raises:
+            RuntimeError: This worker has left early, and would overwrite the job's result.
+        """
+        self._has_left = not has_finished
+        deadline = time.monotonic() + _SAVER_SECONDS
+        while (
+            has_finished and not self._try_lock(_Lock.CHECKPOINTS) and time.monotonic() < deadline
+        ):
+            time.sleep(_POLL_SECONDS)
+        self._lock_result()
+        has_result = self._has_result()
+        if has_finished and not has_result:
+            file = _lock_file(self._directory)
+            file.write(f"{self._progress.run_id}\n".encode())
+            file.flush()
+        elif has_result and not has_finished:
+            raise RuntimeError(
+                "this worker has left before the end, and must not save its model in "
+                f"'{self._directory}': another worker has written the job's result there"
+            )
+
+    @contextlib.contextmanager
+    def _writing_result(self) -> Iterator[None]:
+        """Is reentrant, because save_model() and push_to_hub() call each other."""
+        with contextlib.ExitStack() as stack:
+            if _Lock.RESULT not in self._held:
+                self._lock_result()
+                stack.callback(self._unlock, _Lock.RESULT)
+            yield
+
+    def _save_model(self, *args: Any, **kwargs: Any) -> Any:
+        with self._writing_result():
+            return self._original["save_model"](*args, **kwargs)
+
+    def _push_to_hub(self, *args: Any, **kwargs: Any) -> Any:
+        if self._is_reporter and not self._has_left:
+            with self._writing_result():
+                return self._original["push_to_hub"](*args, **kwargs)
+        self._save_model(_internal_call=True)  # as push_to_hub() does
+        if self._has_left:
+            log_line("this worker has left before the end, so it uploads no model", is_warning=True)
+        else:
+            log_line("another worker uploads the model. If that fails, run the same command again")
+        return None
 
 
 def _is_reporting(callback: Any) -> bool:
@@ -85,7 +183,7 @@ def _is_reporting(callback: Any) -> bool:
 class Reporters:
     """The callbacks of `report_to`. The Trainer has them only while its worker is the reporter.
 
-    That also holds after train(), so that evaluate() begins no further runs.
+    That also holds after train() has returned, so that evaluate() begins no further runs.
     """
 
     def __init__(self, trainer: Any) -> None:
@@ -94,8 +192,19 @@ class Reporters:
         self._unused = [copy.copy(callback) for callback in self._given]
         self._active: list[Any] = []
         self._has_reported = False
+
+    @contextlib.contextmanager
+    def installed(self) -> Iterator["Reporters"]:
+        """The block is train(). After an exception, a further train() needs the callbacks."""
+        handler = self._trainer.callback_handler
         for callback in self._given:
-            trainer.remove_callback(callback)
+            handler.remove_callback(callback)
+        try:
+            yield self
+        except BaseException:
+            if not self._active:
+                handler.callbacks.extend(self._unused if self._has_reported else self._given)
+            raise
 
     def update(self, is_reporter: bool, job: str, run_id: str) -> None:
         if is_reporter and self._given and not self._active:

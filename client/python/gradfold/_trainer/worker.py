@@ -105,7 +105,8 @@ class Worker:
                 stack.enter_context(replaced(trainer, name, getattr(self, name)))
             on_save = functools.partial(self._on_save, handler.on_save)
             stack.enter_context(replaced(handler, "on_save", on_save))
-            self._reporters = outputs.Reporters(trainer)
+            self._reporters = stack.enter_context(outputs.Reporters(trainer).installed())
+            self._files = stack.enter_context(outputs.Files(trainer, self._progress).installed())
             stack.enter_context(replaced(handler, "call_event", self._call_event))
             self._cleanup = stack
             transformers.set_seed(trainer.args.seed)  # Accelerate takes the data's order from it
@@ -463,6 +464,7 @@ class Worker:
         if total is not None:
             total = self._microbatches.end_step(sums["statistics"], total)
             self._log.add_step(total, loop.metrics(), count)
+            self._files.set_reporter(loop.info.is_reporter)
             self._reporters.update(loop.info.is_reporter, self._job, self._progress.run_id)
         self._seed("update", step)
 
@@ -501,12 +503,12 @@ class Worker:
             self._progress.best_step = state.global_step
             for name, weight in self._tensors.items():
                 self._state["best"][name].copy_(weight.detach())
-        if outputs.may_save_checkpoints(self._trainer.args.output_dir):
+        if self._files.may_save_checkpoints():
             self._original["_save_checkpoint"](*args, **kwargs)
 
     def _on_save(self, original: Any, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         """Callbacks add their own files to the checkpoint."""
-        if outputs.may_save_checkpoints(args.output_dir):
+        if self._files.may_save_checkpoints():
             return original(args, state, control, **kwargs)
         control.should_save = False
         return control
@@ -560,7 +562,7 @@ class Worker:
         self._take_best_weights()  # the result may be a checkpoint of a worker that had not stopped
         self._leave()
         self._explain_end()
-        outputs.wait_for_turn(directory, self._progress.run_id, self.has_finished)
+        self._files.end(self.has_finished)
         best = os.path.join(directory, f"checkpoint-{self._progress.best_step}")
         if self.has_finished and os.path.isdir(best):  # the Trainer may then delete the others
             trainer.state.best_model_checkpoint = best
