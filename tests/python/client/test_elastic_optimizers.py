@@ -56,6 +56,8 @@ def test_a_new_machine_resumes_from_the_folder_with_the_same_bits(kind, tmp_path
     optimizer = WideMomentum if "wide" in kind else getattr(quantized, kind)
     train(optimizer, "job", leaves_at=3)
     assert train(optimizer, "job") == ([4, 5], train(optimizer, "calm")[1])
+    if kind == "AdamWFp8":
+        assert b'"F8_E4M3"' in max(tmp_path.glob("job/step-*.safetensors")).read_bytes()
 
 
 @pytest.mark.parametrize(

@@ -132,7 +132,8 @@ class SavedState:
         try:
             if torch_state.is_wrapper(tree):
                 inner, description = torch_state.flatten(tree)
-                return ["tensor subclass", self._add(inner, path), description]
+                # It has the form of a container, in which stored_array.c finds the dtypes.
+                return ["tensor subclass", self._add(inner, path)[1], description]
             converted = leaves.to_numpy(tree)
         except (TypeError, RuntimeError, KeyError) as error:
             raise TypeError(
@@ -246,12 +247,12 @@ class StateLoader:
 
     def _restore_wrapper(self, old: Any, definition: Definition, path: Path) -> Any:
         """Fills the old tensor in place if it fits, because a model may refer to it."""
-        _, inner_definition, description = definition
+        _, children, description = definition
         old_inner: dict[str, Any] = {}
         old_description = None
         if torch_state.is_wrapper(old):
             old_inner, old_description = torch_state.flatten(old)
-        inner = self._restore(dict(old_inner), inner_definition, path)
+        inner = self._restore(dict(old_inner), ["dict", children], path)
         if description == old_description and all(inner[k] is old_inner.get(k) for k in inner):
             return old
         try:
