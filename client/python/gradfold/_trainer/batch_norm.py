@@ -43,12 +43,16 @@ class Statistics:
 
     def _write(self, values: torch.Tensor) -> None:
         buffers = list(self.buffers.values())
-        for buffer, part in zip(buffers, values.split([buffer.numel() for buffer in buffers])):
+        for buffer, part in zip(
+            buffers, torch.split(values, [buffer.numel() for buffer in buffers])
+        ):
             buffer.copy_(part.reshape(buffer.shape).to(buffer.dtype))
 
     def _by_layer(self, values: torch.Tensor) -> list[torch.Tensor]:
         """Each view has a layer's means, its variances, and last its count."""
-        return list(values.split([2 * layer.num_features + 1 for layer in self._layers.values()]))
+        return list(
+            torch.split(values, [2 * layer.num_features + 1 for layer in self._layers.values()])
+        )
 
     def begin_step(self) -> None:
         self._start = self._read()

@@ -58,7 +58,7 @@ class Microbatches:
             rows = args.per_device_train_batch_size
             self._span = math.lcm(rows, args.num_generations) // rows
         self._is_weighted = is_by_token and self._span < self._generation
-        self._weight = 1.0  # of the last micro-batch
+        self._weight: float = 1.0  # of the last micro-batch
         self.count: int = args.gradient_accumulation_steps // self._span
         self.batch_norm = batch_norm.Statistics(trainer.model)
 
@@ -86,7 +86,7 @@ class Microbatches:
         vars(trainer).update({patches.TRL_BATCH_COUNT: 0, patches.TRL_GENERATED: []})
         args.steps_per_generation = self._span
         try:
-            loss = torch.stack([training_step(rows) for _ in range(self._span)]).sum()
+            loss: torch.Tensor = torch.stack([training_step(rows) for _ in range(self._span)]).sum()
         finally:
             args.steps_per_generation = self._generation
         if not self._is_weighted:
@@ -95,7 +95,7 @@ class Microbatches:
         # The constant keeps the sum within the range of float16.
         self._weight = tokens / (args.generation_batch_size * (args.max_completion_length or 1))
         self._scale_gradients(self._weight)
-        return loss * self._weight
+        return loss.mul(self._weight)
 
     def _scale_gradients(self, factor: float) -> None:
         for weight in self._trainer.model.parameters():
