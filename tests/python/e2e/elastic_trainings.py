@@ -60,9 +60,9 @@ def _texts(count, seed):
     ]
 
 
-def sft(directory, patience=None, flaw=None, logs_train_loss=False, rows=62, **changes):
+def sft(directory, patience=None, flaw=None, logs_train_loss=False, rank=4, **changes):
     datasets.disable_progress_bars()
-    model, texts = _llama(), _texts(rows, 0)
+    model, texts = _llama(), _texts(62, 0)
     if flaw == "one other text":
         texts[40] = "w1 w1 w1"
     if flaw == "one other frozen weight":
@@ -73,7 +73,7 @@ def sft(directory, patience=None, flaw=None, logs_train_loss=False, rows=62, **c
         train_dataset=datasets.Dataset.from_dict({"text": texts}),
         eval_dataset=datasets.Dataset.from_dict({"text": _texts(8, 1)}),
         processing_class=_tokenizer(),
-        peft_config=peft.LoraConfig(r=4, target_modules="all-linear", task_type="CAUSAL_LM"),
+        peft_config=peft.LoraConfig(r=rank, target_modules="all-linear", task_type="CAUSAL_LM"),
         callbacks=[transformers.EarlyStoppingCallback(patience)] if patience else [],
     )
     if logs_train_loss:
@@ -156,13 +156,14 @@ def work(path, address, job, step, limit, options):
     }
     torch.set_num_threads(1)
     pace = _Pace(step, limit, options.pop("leaves_at", None))
+    batch_seconds = options.pop("batch_seconds", 0.02)
     trainer = options.pop("script", sft)(options.pop("directory", str(path)), **options)
     trainer.add_callback(pace)
     weights = [weight for weight in trainer.model.parameters() if weight.requires_grad]
     first, computed = torch.nn.utils.parameters_to_vector(weights).detach(), []
     if job:
         trainer.model.register_forward_pre_hook(
-            lambda model, _: computed.append(time.sleep(0.02)) if model.training else None
+            lambda model, _: computed.append(time.sleep(batch_seconds)) if model.training else None
         )
         gradfold.transformers.make_elastic(trainer, job)
     output = trainer.train()

@@ -155,12 +155,12 @@ def test_a_worker_that_has_left_does_not_overwrite_the_result(training, name):
 
 @pytest.mark.exhaustive
 def test_a_link_that_makes_further_workers_useless_gets_a_warning(tmp_path, far, name):
-    with Proxy(far.address, bytes_a_second=10_000) as proxy:
-        alone = Training(tmp_path, proxy.address, name, gradient_accumulation_steps=1, max_steps=6)
-        alone.start("A").result("A")
-        larger = {"gradient_accumulation_steps": 300, "rows": 600, "max_steps": 6}
-        advised = Training(tmp_path, proxy.address, f"{name}-advised", **larger)
-        advised.start("A").result("A")
+    options = {"rank": 512, "batch_seconds": 0.25, "max_steps": 6}
+    with Proxy(far.address, bytes_a_second=600_000) as proxy:
+        alone = Training(tmp_path, proxy.address, name, **options)
+        alone.start("A", gradient_accumulation_steps=1).result("A")
+        advised = Training(tmp_path, proxy.address, f"{name}-advised", **options)
+        advised.start("A", gradient_accumulation_steps=31).result("A")
     assert alone.log("A").count("more workers on such links gain nothing") == 1
     assert "such links" not in advised.log("A")
 
