@@ -110,9 +110,9 @@ static bool begin_or_resume(gf_loop *loop)
         return false;
     if (!loop->check.has_contributed) {
         if (loop->args.first_step > 0)
-            loop_log(job, false,
+            loop_log(job, true,
                      "this worker's own state of step %" PRIu64
-                     " is not used, because job '%s' exists",
+                     " is not used, because job '%s' exists. To begin there, take another name",
                      loop->args.first_step, job->name);
         loop_log(job, false,
                  "job '%s' resumes from step %" PRIu64 ", with the checkpoint of step %" PRIu64,

@@ -61,10 +61,27 @@ def test_a_callback_with_a_state_ends_the_job(run, name):
     assert late.weights == first.weights == close_to(run(None, stop=stop))
 
 
+def test_only_a_callback_with_a_state_ends_an_epoch(run, name):
+    run(
+        name,
+        stop=(scripts.Stop, "on_substep_end", 1, ["should_training_stop", "should_epoch_stop"]),
+    )
+    run(name, stop=(scripts.Stop, "on_step_end", 5, ["should_epoch_stop"]))
+    assert run(name).weights == close_to(run(None))
+    stop = scripts.SharedStop, "on_step_end", 3, ["should_epoch_stop"]
+    assert run(f"{name}-shared", stop=stop).weights == close_to(run(None, stop=stop))
+
+
+def test_a_stop_before_the_join_does_not_end_the_job(run, name):
+    result = run(name, stop=(scripts.SharedStop, "on_evaluate", 0), eval_on_start=True)
+    assert len(result.steps) == scripts.STEPS
+
+
 def test_a_skipped_epoch_reads_nothing_and_calls_no_callback(run, name):
     run(name, max_steps=40, stop=leaving_at(37))
     late, short = run(name, max_steps=40), run(f"{name}-short", max_steps=4)
     assert (late.epoch_ends, late.reads) == ([40], short.reads)
+    assert "skips earlier epochs, and so _Watch.on_epoch_end()" in late.log
 
 
 @pytest.mark.parametrize(

@@ -70,9 +70,10 @@ DATA = {
 
 
 class Stop(transformers.TrainerCallback):
-    def __init__(self, event, step):
+    def __init__(self, event, step, flags=("should_training_stop",)):
         def stop(args, state, control, **_):
-            control.should_training_stop |= state.global_step >= step
+            if state.global_step == step:
+                vars(control).update(dict.fromkeys(flags, True))
 
         setattr(self, event, stop)
 

@@ -185,7 +185,8 @@ class Reader:
             raise checks.refusal(
                 "its first batches are missing or different when they are read again with the same "
                 "seeds, so no other worker could read the same data. Let each pass over the data "
-                "begin anew, and draw from the global generator of random, NumPy or PyTorch"
+                "begin anew: keep no counter, shuffle only a copy of a list, and draw from the "
+                "global generator of random, NumPy or PyTorch"
             )
         self.settings: dict[str, Any] = {"the data of the first step": f"{self.checksum:08x}"}
         # Each process of a loader has its own random numbers, and its own shards of a stream.

@@ -291,16 +291,31 @@ class Worker:
         if self._is_step_waiting and self._job_step == step:
             self._check_data(batches, checksum)
 
+    def _warn_of_skipped_callbacks(self) -> None:
+        for callback in self._trainer.callback_handler.callbacks:
+            kind, module = type(callback), getattr(callback.on_epoch_end, "__module__", "")
+            if not (module.startswith("transformers.") or hasattr(kind, "state")):
+                self._warn_once(
+                    kind.__name__,
+                    f"this worker skips earlier epochs, and so {kind.__name__}.on_epoch_end(). If "
+                    "that prepares the data or the model for the next epoch, do it in "
+                    "on_epoch_begin() instead, from state.epoch",
+                )
+
     def _begin_epoch(self) -> None:
         self._epoch += 1
         if self._loop is None:
             self._set_training_mode()
             self._join()
+            # A stop after eval_on_start has come from this worker's own state, not the job's.
+            self._stops.shared, self._trainer.control.should_training_stop = None, False
             self._begin_job_step()
         elif not self._is_step_waiting:
             self._end_job_step(0, self._reader.checksum)
         self._is_muted = self._is_over() or self._epoch < self._progress.epoch
         self._has_skipped_in_epoch = False
+        if self._is_muted and not self._is_over():
+            self._warn_of_skipped_callbacks()
         if not self._is_muted and self._progress.batches > 0:
             groups = self._trainer.optimizer.param_groups
             options = [{k: v for k, v in group.items() if k != "params"} for group in groups]
@@ -342,7 +357,7 @@ class Worker:
             raise checks.refusal(
                 f"up to step {self._job_step}, it has read other data than the worker whose "
                 f"checkpoint job '{self._job}' has. Give all workers the same files, and the same "
-                "dataloader_num_workers"
+                "dataloader_num_workers. Choose an epoch's data in on_epoch_begin(), not before"
             )
 
     def _end_stream(self) -> None:
@@ -529,8 +544,8 @@ class Worker:
             log_line(
                 f"this worker has left job '{self._job}' at step {step}, before its end, because "
                 f"{self._stops.private or 'the Trainer'} has stopped it. Its model is not the "
-                "result. To end the job for all workers, a callback must be an ExportableState "
-                "with a state()",
+                "result. To end a job or an epoch for all workers, a callback must be an "
+                "ExportableState with a state(), from the job's beginning on",
                 is_warning=True,
             )
         elif self._stops.shared:
