@@ -38,7 +38,7 @@ def _signs(*shape: int) -> Any:
 def _sketch(tensor: torch.Tensor) -> list[float]:
     """Uses no product of matrices, which a GPU may compute with only 11 bits."""
     sums, norm = np.zeros(_COLUMNS), 0.0
-    for part in tensor.detach().reshape(-1).split(_COLUMNS * _ROWS_AT_ONCE):
+    for part in torch.split(tensor.detach().reshape(-1), _COLUMNS * _ROWS_AT_ONCE):
         padding = 0, -len(part) % _COLUMNS
         rows = torch.nn.functional.pad(
             part.float().nan_to_num(0, 0, 0).clamp(-1e9, 1e9), padding

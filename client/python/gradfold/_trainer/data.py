@@ -200,8 +200,8 @@ class Reader:
             self._loader.set_epoch(0)
         batches = self.read(iter(self._loader), self._trainer.args.gradient_accumulation_steps)
         if (
-            getattr(getattr(self._loader, "gradient_state", None), "active_dataloader", None)
-            is self._loader
+            hasattr(self._loader, "gradient_state")
+            and self._loader.gradient_state.active_dataloader is self._loader
         ):
             self._loader.end()  # Accelerate does that only after the last batch
         return batches

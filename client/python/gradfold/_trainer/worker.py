@@ -195,6 +195,9 @@ class Worker:
         self._reader = reader = data.Reader(trainer, trainer.callback_handler.train_dataloader)
         self._cleanup.callback(reader.close)
         same = settings.of_trainer(trainer) | reader.settings
+        if self._microbatches.batch_norm.buffers:  # a second forward pass updates them again
+            names = "activation_checkpointing", "gradient_checkpointing"
+            same["gradient_checkpointing"] = any(vars(trainer.args).get(name) for name in names)
         self._base_model.add_frozen_weights()
         self._check_determinism(reader.first_step, len(reader.first_step), trainer.args.device)
         reader.first_step = []
