@@ -30,38 +30,35 @@ class Stops:
         self._handler = handler
         self.shared: str | None = None
         self.private: str | None = None
-        self._is_planned_end = self._ends_epoch = False
+        self._is_planned_end = self._ends_epoch = self._is_in_epoch = False
+        self._caller: tuple[Any, str] = None, "the script"  # a callback may cause further events
 
     def call_event(self, event: str, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
-        single = copy.copy(self._handler)
-        if control.should_training_stop and not (self.shared or self._is_planned_end):
-            self.private = self.private or "the script"
-        self._ends_epoch &= event != "on_epoch_begin"
+        single, outer = copy.copy(self._handler), self._caller
+        if event in ("on_epoch_begin", "on_epoch_end"):
+            self._is_in_epoch, self._ends_epoch = event == "on_epoch_begin", False
+        self._take_flags(control)
         for callback in self._handler.callbacks:
-            control.should_epoch_stop = was_ending_epoch = self._ends_epoch
             single.callbacks = [callback]
-            control.should_training_stop = was_stopping = bool(self.shared or self._is_planned_end)
+            self._caller = callback, f"{type(callback).__name__}.{event}()"
             control = type(single).call_event(single, event, args, state, control, **kwargs)
-            if control.should_training_stop and not was_stopping:
-                self._note(callback, event)
-            if control.should_epoch_stop and not was_ending_epoch:
-                self._note_epoch_stop(callback, event)
-        control.should_epoch_stop = self._ends_epoch and event not in _WITHIN_STEP
-        is_ending = self._is_planned_end or (self.shared and event not in _WITHIN_STEP)
-        control.should_training_stop = bool(is_ending)
+            self._take_flags(control)
+        self._caller = outer
+        if event in _WITHIN_STEP:
+            control.should_training_stop = control.should_epoch_stop = False
         return control
 
-    def _note_epoch_stop(self, callback: Any, event: str) -> None:
-        if isinstance(callback, ExportableState):
-            self._ends_epoch = True
-        elif not self._ends_epoch:  # a nested event may have set the flag
-            self._note(callback, event)
-
-    def _note(self, callback: Any, event: str) -> None:
-        name = f"{type(callback).__name__}.{event}()"
+    def _take_flags(self, control: Any) -> None:
+        """Notes new stops as those of the caller, and leaves only the shared ones set."""
+        callback, name = self._caller
+        stops = control.should_training_stop and not (self.shared or self._is_planned_end)
+        stops_epoch = control.should_epoch_stop and self._is_in_epoch and not self._ends_epoch
         if type(callback) is DefaultFlowCallback:
-            self._is_planned_end = True
+            self._is_planned_end |= bool(stops)
         elif isinstance(callback, ExportableState):
-            self.shared = self.shared or name
-        else:
+            self.shared = name if stops else self.shared
+            self._ends_epoch |= bool(stops_epoch)
+        elif stops or stops_epoch:
             self.private = self.private or name
+        control.should_training_stop = bool(self.shared or self._is_planned_end)
+        control.should_epoch_stop = self._ends_epoch
