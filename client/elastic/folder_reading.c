@@ -16,6 +16,7 @@ void folder_describe_spec(const struct loop_job *job, struct spec_metadata *to)
         {"microbatches", to->microbatches},
         {"reduction", (int)spec->reduction == GF_SUM ? "sum" : "mean"},
         {"non_finite", (int)spec->non_finite == GF_PROPAGATE ? "propagate" : "reject"},
+        {"rounding", rounding_name((enum rounding)spec->rounding)},
         {"settings", spec->settings},
         {"gradients_hash", to->gradients}};
     *to = (struct spec_metadata){.n = sizeof pairs / sizeof **pairs};

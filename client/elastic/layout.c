@@ -1,6 +1,7 @@
 #include "elastic/layout.h"
 
 #include <stdlib.h>
+#include <string.h>
 #include <sys/param.h>
 
 #include "base/body_hash.h"
@@ -88,7 +89,7 @@ static bool cut_slices(struct layout *layout)
         for (uint64_t first = 0; first < all; first += most) {
             const uint64_t elements = MIN(all - first, most);
             layout->slices[layout->n_slices++] =
-                (struct slice){i, first * size, elements, elements * size};
+                (struct slice){i, first * size, elements, elements * size, ROUNDING_OFF};
         }
     }
     return true;
@@ -128,6 +129,43 @@ bool layout_init(struct loop_job *job, struct layout *layout, const gf_array *gr
         return loop_fail_for_memory(job);
     return keep_arrays(job, layout, gradients) &&
            ((cut_slices(layout) && cut_chunks(layout)) || loop_fail_for_memory(job));
+}
+
+static bool choose_rounding(struct loop_job *job, gf_rounding given, enum rounding *chosen)
+{
+    const char *name = given == 0 ? getenv("GRADFOLD_ROUNDING") : NULL;
+    *chosen = given == GF_ROUNDING_OFF ? ROUNDING_OFF : (enum rounding)given;
+    if (name != NULL && name[0] != '\0')
+        while (*chosen <= ROUNDING_FINE && strcmp(name, rounding_name(*chosen)) != 0)
+            ++*chosen;
+    return *chosen <= ROUNDING_FINE ||
+           loop_fail(job, GF_INVALID_ARGUMENT,
+                     "cannot begin an elastic loop: %s must be off, coarse or fine",
+                     name != NULL ? "GRADFOLD_ROUNDING" : "rounding");
+}
+
+bool layout_set_rounding(struct loop_job *job, struct layout *layout, const gf_loop_args *args)
+{
+    uint64_t rounded_bytes = 0;
+    _Static_assert(FOLD_BLOCK % ROUNDING_BLOCK == 0, "no block of the rounding is cut");
+    if (!choose_rounding(job, args->rounding, &layout->rounding))
+        return false;
+    if (layout->rounding == ROUNDING_OFF)
+        return true;
+    for (struct slice *slice = layout->slices; slice->array < layout->n_gradients; slice++) {
+        const gf_array *array = &layout->arrays[slice->array];
+        if ((array->dtype == GF_F32 || array->dtype == GF_BF16) &&
+            (args->may_round != NULL ? args->may_round[slice->array] : array->ndim >= 2)) {
+            slice->rounding = layout->rounding;
+            layout->hash = xxh3(&layout->hash, sizeof layout->hash, slice->array);
+            rounded_bytes += slice->bytes;
+        }
+    }
+    if (2 * rounded_bytes < layout->offsets[layout->n_gradients])
+        loop_log(job, true,
+                 "rounding applies to less than half of the gradients' bytes. It needs float32 or "
+                 "bfloat16, and by default two or more dimensions");
+    return true;
 }
 
 void layout_free(struct layout *layout)

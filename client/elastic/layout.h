@@ -6,6 +6,7 @@
 
 #include "elastic/loop_job.h"
 #include "elastic/packed_state.h"
+#include "fold/rounding.h"
 
 enum {
     FINGERPRINTS = 3, /* micro-batches of a step that leave one: see elastic/fingerprints.h */
@@ -18,6 +19,7 @@ struct slice {
     uint64_t offset; /* bytes of the array before the slice */
     uint64_t elements;
     uint64_t bytes;
+    enum rounding rounding;
 };
 
 struct layout {
@@ -30,6 +32,7 @@ struct layout {
     size_t n_slices;
     uint32_t *chunk_begins; /* the first slice of each chunk, and then n_slices */
     uint32_t n_chunks;
+    enum rounding rounding;    /* the job's setting */
     uint64_t hash;             /* of the names, dtypes and shapes of the gradients */
     struct packed_state names; /* owns the names and shapes */
 };
@@ -38,6 +41,9 @@ struct layout {
 bool layout_init(struct loop_job *job, struct layout *layout, const gf_array *gradients, size_t n,
                  uint32_t metric_rows);
 void layout_free(struct layout *layout);
+
+/* Marks the slices that are rounded, and adds them to the hash. */
+bool layout_set_rounding(struct loop_job *job, struct layout *layout, const gf_loop_args *args);
 
 static inline size_t layout_loss(const struct layout *layout)
 {

@@ -75,7 +75,7 @@ bool local_sum_init(struct local_sum *sum, const struct layout *layout)
             if (pair_sum_supports(dtype_of(layout, &layout->slices[i])))
                 sum->pairs[chunk].half += layout->slices[i].elements;
         }
-    sum->scratch = malloc(2 * largest * sizeof *sum->scratch);
+    sum->scratch = malloc(2 * largest * sizeof(float));
     return sum->scratch != NULL;
 }
 
@@ -103,17 +103,16 @@ void local_sum_free(struct local_sum *sum)
 
 /* -- Adding -- */
 
-static bool accumulate(struct local_sum *sum, size_t index, const void *data, uint32_t weight)
+static bool accumulate(struct local_sum *sum, size_t index, struct tensor tensor)
 {
     const struct slice *slice = &sum->layout->slices[index];
     struct slice_sum *own = &sum->slices[index];
     const struct fold_rule rule = {.dtype = dtype_of(sum->layout, slice),
                                    .accumulation = ACCUMULATION_EXACT,
                                    .reduction = REDUCTION_MEAN};
-    const struct tensor tensor = {.data = data, .dtype = rule.dtype, .weight = weight};
     const struct terms terms = {.tensors = &tensor, .count = 1, .first = own->contributions++};
     sum->has_non_finite |=
-        fold_find_non_finite(rule.dtype, data, slice->elements) != FOLD_ALL_FINITE;
+        fold_find_non_finite(tensor.dtype, tensor.data, slice->elements) != FOLD_ALL_FINITE;
     if (own->accumulator == NULL)
         own->accumulator = accumulator_new(&rule, slice->elements, &sum->budget);
     return own->accumulator != NULL &&
@@ -125,18 +124,25 @@ static bool add_slice(struct local_sum *sum, struct pair_memory *pairs, size_t i
 {
     const struct slice *slice = &sum->layout->slices[index];
     struct slice_sum *own = &sum->slices[index];
-    const struct tensor tensor = {
+    struct tensor tensor = {
         .data = array + slice->offset, .dtype = dtype_of(sum->layout, slice), .weight = weight};
+    if (slice->rounding != ROUNDING_OFF) {
+        const uint32_t key = rounding_key(sum->step, sum->microbatch, (uint32_t)slice->array);
+        const uint32_t position = (uint32_t)(slice->offset / dtype_size(tensor.dtype));
+        round_gradient(slice->rounding, &tensor, slice->elements, key + position, sum->scratch);
+        tensor = (struct tensor){.data = sum->scratch, .dtype = DTYPE_F32, .weight = 1};
+    }
     if (!pair_sum_supports(tensor.dtype) || pair_sum_is_full(&own->pair))
-        return accumulate(sum, index, tensor.data, weight);
+        return accumulate(sum, index, tensor);
     if (!pairs_allocate(pairs))
         return false;
     own->pair.high = pairs->data + own->pair_offset;
     own->pair.low = own->pair.high + pairs->half;
     own->pair.elements = slice->elements;
     void *rejected;
-    const bool has_memory = pair_sum_add(&own->pair, &tensor, &rejected) &&
-                            (rejected == NULL || accumulate(sum, index, rejected, weight));
+    bool has_memory = pair_sum_add(&own->pair, &tensor, &rejected);
+    tensor.data = rejected;
+    has_memory = has_memory && (rejected == NULL || accumulate(sum, index, tensor));
     free(rejected);
     return has_memory;
 }

@@ -41,8 +41,12 @@ struct local_sum {
         uint64_t contributions;          /* to the accumulator */
         bool has_rest;                   /* while the components are taken */
     } * slices;
-    uint32_t *scratch;   /* for packed_encode() of the largest slice */
+    void *scratch;       /* for packed_encode() or the rounding of the largest slice */
     bool has_non_finite; /* a NaN or an infinity was added since local_sum_clear() */
+
+    /* Which micro-batch is added next, for the random bits of the rounding. */
+    uint64_t step;
+    uint32_t microbatch;
 
     /* The components of one chunk. */
     gf_tensor *components;

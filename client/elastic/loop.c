@@ -415,7 +415,8 @@ static bool add_pushed(gf_loop *loop, uint32_t weight)
     comparison_record(&loop->comparison, work, loop->index, loop->pushed, weight);
     if (!step_add(&loop->job, work, loop->pushed, weight))
         return resume_step(loop);
-    return !work->sum.has_non_finite || check_finite(loop);
+    return !work->sum.has_non_finite ||
+           (check_finite(loop) && step_check_products(&loop->job, work));
 }
 
 bool gf_loop_add_metric(gf_loop *loop, const char *name, double value)

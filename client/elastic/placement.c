@@ -136,6 +136,8 @@ void placement_describe_node(const struct layout *layout, size_t index, Gradfold
     node->shape = (uint64_t *)(uintptr_t)tensor.shape;
     node->n_shape = tensor.ndim;
     node->has_auxiliary = node->auxiliary = !is_gradient;
+    if (slice->rounding != ROUNDING_OFF)
+        SET(node, rounding, (Gradfold__V1__Rounding)slice->rounding);
     node->has_loss = node->loss = slice->array == layout_loss(layout);
 }
 

@@ -34,7 +34,8 @@ bool step_init(struct loop_job *job, struct step *step, const gf_loop_args *args
     step->cache_bytes = (cache_mib != NULL ? strtoull(cache_mib, NULL, 10) : CACHE_MIB) << 20;
     step->idle_steps_max = IDLE_STEPS;
     if (!layout_init(job, &step->layout, args->gradients, args->n_gradients,
-                     args->has_metrics ? args->microbatches : 0))
+                     args->has_metrics ? args->microbatches : 0) ||
+        !layout_set_rounding(job, &step->layout, args))
         return false;
     return (local_sum_init(&step->sum, &step->layout) && means_init(&step->means, &step->layout) &&
             uploads_init(&step->uploads, &step->layout)) ||
@@ -464,6 +465,16 @@ bool step_repeat(struct loop_job *job, struct step *step)
 
 /* -- Assignments ------------------------------------------------------------------------------------ */
 
+bool step_check_products(struct loop_job *job, const struct step *step)
+{
+    return !step->sum.has_non_finite || (int)job->spec.non_finite == GF_PROPAGATE ||
+           loop_fail(
+               job, GF_NON_FINITE,
+               "cannot push micro-batch %" PRIu32 " of step %" PRIu64
+               ": with rounding, a gradient times its weight must fit float32. The job is unharmed",
+               step->sum.microbatch, step->number);
+}
+
 static bool claim_before_push(struct loop_job *job, struct step *step)
 {
     step->unsubmitted_chunks = step->layout.n_chunks - 1;
@@ -478,7 +489,8 @@ static bool push_assignment(struct loop_job *job, struct step *step, const void 
                             uint32_t weight)
 {
     struct local_sum *sum = &step->sum;
-    const bool is_alone = step->assignment.microbatches == 1;
+    const bool is_alone =
+        step->assignment.microbatches == 1 && step->layout.rounding == ROUNDING_OFF;
     stopwatch_switch(&step->stopwatch, TIME_SENDING);
     struct upload *upload =
         uploads_begin_assignment(job, &step->uploads, step->number, step->assignment);
@@ -493,7 +505,8 @@ static bool push_assignment(struct loop_job *job, struct step *step, const void 
                 ? !local_sum_copy(sum, chunk, arrays, memory)
                 : !local_sum_add(sum, chunk, arrays, weight) || !local_sum_take(sum, chunk, memory))
             return loop_fail_for_memory(job);
-        if (!upload_push_chunk(job, &step->uploads, upload, chunk, sum, is_alone ? weight : 1) ||
+        if (!step_check_products(job, step) ||
+            !upload_push_chunk(job, &step->uploads, upload, chunk, sum, is_alone ? weight : 1) ||
             (chunk == 0 && !claim_before_push(job, step)))
             return false;
         call_send_now(job->client);
@@ -530,6 +543,8 @@ bool step_add(struct loop_job *job, struct step *step, const void *const *arrays
         return false;
     if (step->assignment.microbatches == 0)
         return true;
+    step->sum.step = step->number;
+    step->sum.microbatch = step->assignment.first + step->n_added;
     if (++step->n_added == step->assignment.microbatches)
         return push_assignment(job, step, arrays, weight);
     uploads_recycle(&step->uploads, &step->sum);

@@ -78,7 +78,7 @@ static bool wants_lossless(const struct link *link)
 {
     if (link->lossless == LINK_LOSSLESS_OFF || link->address.path[0] != '\0' || link->tcp.fd >= 0)
         return false;
-    return link->lossless == LINK_LOSSLESS_TUNNEL || !dial_is_local(link->stream.fd);
+    return link->lossless != LINK_LOSSLESS_REMOTE || !dial_is_local(link->stream.fd);
 }
 
 static gf_code hello_make(struct link *link, uint32_t timeout_ms, bool offers_lossless,
@@ -100,6 +100,7 @@ static gf_code hello_make(struct link *link, uint32_t timeout_ms, bool offers_lo
     op.client_id = link->client_id;
     op.has_heartbeats = op.heartbeats = true;
     op.has_lossless = op.lossless = made->offers_lossless = offers_lossless;
+    op.has_always_compress = op.always_compress = link->lossless == LINK_LOSSLESS_ALWAYS;
     char host[HOST_NAME_MAX + 1] = "";
     if (gethostname(host, sizeof host - 1) == 0)
         op.host = host;

@@ -192,8 +192,11 @@ static bool link_begin_sections(struct link *link)
     gf_error error;
     const struct iovec early = {link->in + link->in_at, link->in_end - link->in_at};
     receive_reset(link);
-    if (sections_wrap(&link->stream, &link->compressor, 0, early) == 0)
+    if (sections_wrap(&link->stream, &link->compressor, 0, early) == 0) {
+        if (link->lossless == LINK_LOSSLESS_ALWAYS)
+            sections_always_encode(&link->stream);
         return true;
+    }
     report(&error, GF_CLIENT_NO_MEMORY, "no memory for a connection");
     link_broke(link, &error);
     return false;

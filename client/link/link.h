@@ -69,6 +69,7 @@ enum link_fate {
 enum link_lossless {
     LINK_LOSSLESS_REMOTE, /* offer compression to servers at an address of another machine */
     LINK_LOSSLESS_TUNNEL, /* offer it also at addresses of this machine, which may be tunnels */
+    LINK_LOSSLESS_ALWAYS, /* like TUNNEL, and compress at any speed; for rounded gradients */
     LINK_LOSSLESS_OFF
 };
 

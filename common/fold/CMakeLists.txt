@@ -11,6 +11,7 @@ gradfold_layer(fold
         kernels_scalar.c
         packed.c
         pair_sum.c
+        rounding.c
         squares.c
         tape.c
         wide.c

@@ -366,6 +366,20 @@ bool fold_has_residuals(enum dtype dtype)
     return dtype == DTYPE_F16 || dtype == DTYPE_BF16 || dtype_has_scales(dtype);
 }
 
+/* The mean of bf16 is rounded from f32, too, so that both dtypes follow one rule. */
+static void read_rounded(const struct readout *r, enum dtype dtype, uint64_t block,
+                         uint64_t elements, unsigned char *out)
+{
+    float sums[FOLD_BLOCK];
+    const unsigned n = block_elements(elements, block);
+    must(read_block(r, block, elements, (unsigned char *)sums));
+    round_mean(r->rule->rounding, sums, n);
+    if (dtype == DTYPE_F32)
+        memcpy(out, sums, n * sizeof *sums);
+    else
+        encode(dtype, sums, out, n);
+}
+
 /* feedback: NULL is allowed. */
 static bool read_blocks(const struct fold_rule *rule, const struct feedback *feedback,
                         const struct accumulator *acc, const struct terms *terms, uint64_t n,
@@ -374,7 +388,7 @@ static bool read_blocks(const struct fold_rule *rule, const struct feedback *fee
     const uint64_t weight = terms->weight == 0 ? n : terms->weight;
     must((n <= weight || terms->are_partial_sums) && weight <= UINT32_MAX);
     struct fold_rule sums = rule_of_sums(rule);
-    if (feedback != NULL)
+    if (feedback != NULL || rule->rounding != ROUNDING_OFF)
         sums.dtype = DTYPE_F32; /* accumulators of all dtypes below f64 are alike */
     struct readout r = {
         .rule = &sums,
@@ -385,7 +399,10 @@ static bool read_blocks(const struct fold_rule *rule, const struct feedback *fee
     };
     bool in_range = true;
     for (uint64_t b = block; b < block + n_blocks; b++) {
-        if (sums.dtype == rule->dtype)
+        if (rule->rounding != ROUNDING_OFF)
+            read_rounded(&r, rule->dtype, b, elements,
+                         out + b * FOLD_BLOCK * dtype_size(rule->dtype));
+        else if (sums.dtype == rule->dtype)
             in_range &= read_block(&r, b, elements, out + b * FOLD_BLOCK * dtype_size(rule->dtype));
         else if (b % encoded_blocks(rule->dtype) == 0)
             read_encoded(&r, rule->dtype, feedback, b, elements, out);

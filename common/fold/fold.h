@@ -30,11 +30,19 @@ enum accumulation {
     ACCUMULATION_IN_ORDER = 2, /* each addition is rounded to the node's dtype */
 };
 
+/* See fold/rounding.h. Numbered as on the wire. */
+enum rounding {
+    ROUNDING_OFF = 0,
+    ROUNDING_COARSE = 1,
+    ROUNDING_FINE = 2
+};
+
 /* How a node is folded. */
 struct fold_rule {
     enum dtype dtype; /* dtype of the node and of its result */
     enum accumulation accumulation;
     enum reduction reduction;
+    enum rounding rounding; /* of the result; only for an exact sum of f32 or bf16 */
 };
 
 enum {

@@ -8,6 +8,7 @@
 
 #include "fold/pair_sum.h"
 #include "fold/policy.h"
+#include "fold/rounding.h"
 
 /* The kernels of one float dtype. n is a multiple of CHUNK, except for non_finite() and encode().
  *
@@ -66,6 +67,9 @@ struct kernels {
 
     /* pair_sum_normalize() for whole vectors. */
     bool (*normalize_pairs)(float *high, float *low, size_t n);
+
+    /* round_gradient() for one whole block. */
+    void (*round_block)(const struct tensor *tensor, int extra_bits, uint32_t counter, float *out);
 
     /* By dtype. A dtype with scales has the kernels that add, widen and those of codes. */
     struct float_kernels of[DTYPE_I4_BLOCK + 1];

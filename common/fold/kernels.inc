@@ -28,6 +28,7 @@ INLINE vd load_term(struct kind kind, const struct group *g, unsigned k, size_t 
 }
 
 #include "fold/pair_sum.inc"
+#include "fold/rounding.inc"
 #include "fold/planes.inc"
 
 /* -- Sums of a chunk --------------------------------------------------------------------------- */
@@ -465,6 +466,7 @@ const struct kernels KERNELS = {
     .uses_fused = LANES > 2,
     .round_planes = round_planes,
     .add_to_pair_sum = add_to_pair_sum,
+    .round_block = round_block,
     .normalize_pairs = normalize_pairs,
     .of = {ROW(f32, F32, add_planes_f32), ROW(f64, F64, NULL), ROW(f16, F16, add_planes_f16),
            ROW(bf16, BF16, add_planes_bf16), CODE_ROW(i8_block, I8_BLOCK),

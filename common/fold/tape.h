@@ -19,6 +19,7 @@ struct node {
     bool requires_grad;
     bool auxiliary;    /* the node is not a gradient, so its norm is not shown */
     bool is_loss;      /* the node is the loss of an elastic job, and has its own weight */
+    uint8_t rounding;  /* enum rounding of the sum */
     uint32_t expected; /* contributions that complete the node early; 0: only the close does */
     uint64_t elements;
     uint64_t bytes;

@@ -172,14 +172,14 @@ static bool take_magnitude(const uint64_t *words, unsigned n_words, uint64_t *ma
     return negative;
 }
 
-enum rounding {
+enum last_bit_rule {
     ROUND_NEAREST, /* ties to even; overflow gives infinity */
     ROUND_ODD,     /* towards zero; then the last bit is set if anything was cut off */
 };
 
 /* Rounds q · 2^unit to a double. The top bit of q is set. `inexact` says that nonzero bits below q
  * were cut off; the last bit of q, which is far below the double's last bit, stands for them. */
-static double round_top(uint64_t q, bool inexact, int unit, enum rounding rounding)
+static double round_top(uint64_t q, bool inexact, int unit, enum last_bit_rule rounding)
 {
     const uint64_t half = (uint64_t)1 << 63;
     q |= inexact;
@@ -207,7 +207,7 @@ static double round_top(uint64_t q, bool inexact, int unit, enum rounding roundi
 
 /* The integer divided by n, 1 <= n <= UINT32_MAX, rounded once. Zero is +0. */
 static double wide_quotient(const uint64_t *words, struct wide_format format, uint64_t n,
-                            enum rounding rounding)
+                            enum last_bit_rule rounding)
 {
     uint64_t m[FRACTION_WORDS + WIDE_WORDS_MAX]; /* the words of the fraction first */
     memset(m, 0, FRACTION_WORDS * sizeof *m);
@@ -275,7 +275,7 @@ void wide_chunk_add(struct wide_chunk *chunk, unsigned i, double x)
 void wide_chunk_round(const struct wide_chunk *chunk, unsigned n, uint64_t divisor,
                       double out[CHUNK])
 {
-    enum rounding rounding = chunk->node == DTYPE_F64 ? ROUND_NEAREST : ROUND_ODD;
+    enum last_bit_rule rounding = chunk->node == DTYPE_F64 ? ROUND_NEAREST : ROUND_ODD;
     for (unsigned i = 0; i < CHUNK; i++) {
         out[i] = i < n ? chunk->special[i] : 0;
         if (i < n && isfinite(out[i]))

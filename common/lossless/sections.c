@@ -24,6 +24,7 @@
 
 enum {
     LONG_BYTES = 4 << 10,        /* a shorter buffer is not encoded */
+    SHORT_BYTES = 512,           /* replaces LONG_BYTES after sections_always_encode() */
     RAW_BYTES = 64 << 10,        /* size of a raw section, unless the link is fast */
     FAST_RAW_BYTES = 4 << 20,    /* size of a raw section on a fast link */
     OUT_ENOUGH_BYTES = 16 << 10, /* `out` is sent when it has this many bytes */
@@ -48,6 +49,7 @@ struct sections {
     struct compressor *compressor;
 
     struct heuristic heuristic;
+    bool always_encodes;
     uint8_t header[SECTION_HEADER_BYTES]; /* header of the raw section that is being written */
     size_t header_left;                   /* bytes of `header` that are not written yet */
     size_t write_left;                    /* bytes of that section that are not written yet */
@@ -202,20 +204,34 @@ static int write_raw(struct stream *s, struct unused *from)
     return of_caller < bytes || s->unsent > 0 ? -EAGAIN : 0;
 }
 
+/* Joins short buffers that lie side by side, such as the matrices of a small LoRA. */
+static struct iovec first_run(const struct unused *u)
+{
+    struct iovec run = first_unused(u);
+    const bool is_short = run.iov_len < LONG_BYTES;
+    for (size_t i = 1; is_short && i < u->n && u->buffers[i].iov_len < LONG_BYTES &&
+                       run.iov_len < PLANES_PLAIN_BYTES_MAX &&
+                       u->buffers[i].iov_base == (uint8_t *)run.iov_base + run.iov_len;
+         i++)
+        run.iov_len += u->buffers[i].iov_len;
+    return run;
+}
+
 /* Appends one section to `out`. */
 static void add_section(struct sections *c, struct unused *from)
 {
-    const struct iovec next = first_unused(from);
+    const struct iovec next = c->always_encodes ? first_run(from) : first_unused(from);
     uint8_t *header = c->out.bytes + c->out.end;
     uint8_t *content = header + SECTION_HEADER_BYTES;
     size_t n = fewer(next.iov_len, PLANES_PLAIN_BYTES_MAX);
     size_t encoded = 0;
-    if (n >= LONG_BYTES) {
+    if (n >= (c->always_encodes ? SHORT_BYTES : LONG_BYTES)) {
         const uint64_t began_ns = heuristic_thread_ns();
         n -= n % PLANES;
         encoded = planes_encode(&c->compressor->planes, next.iov_base, n, content);
-        heuristic_note(&c->heuristic, &c->compressor->allowance, n, encoded > 0 ? encoded : n,
-                       began_ns);
+        if (!c->always_encodes) /* would use up the allowance of the thread's other streams */
+            heuristic_note(&c->heuristic, &c->compressor->allowance, n, encoded > 0 ? encoded : n,
+                           began_ns);
     }
     if (encoded == 0)
         memcpy(content, next.iov_base, n);
@@ -237,7 +253,8 @@ static int write_some(struct stream *s, struct unused *from)
     if (c->write_left > 0)
         return write_raw(s, from);
     const enum heuristic_advice advice =
-        heuristic_advise(&c->heuristic, &c->compressor->allowance, s->fd);
+        c->always_encodes ? HEURISTIC_ENCODE
+                          : heuristic_advise(&c->heuristic, &c->compressor->allowance, s->fd);
     if (advice != HEURISTIC_ENCODE || !reserve_room(&c->out, OUT_ROOM)) {
         begin_raw(c, advice == HEURISTIC_FAST_LINK ? FAST_RAW_BYTES : RAW_BYTES);
         return write_raw(s, from);
@@ -437,6 +454,12 @@ int sections_wrap(struct stream *s, struct compressor *compressor, size_t bare_b
     s->sections = c;
     s->transport = &transport_sections;
     return 0;
+}
+
+void sections_always_encode(struct stream *s)
+{
+    if (s->sections)
+        s->sections->always_encodes = true;
 }
 
 void sections_move(struct stream *s, struct compressor *compressor)

@@ -35,5 +35,8 @@ void compressor_free(struct compressor *compressor);
 MUST_USE int sections_wrap(struct stream *stream, struct compressor *compressor, size_t bare_bytes,
                            struct iovec early);
 
+/* Overrides the heuristic, for data that is known to shrink. The stream may be unwrapped. */
+void sections_always_encode(struct stream *stream);
+
 /* Another thread uses the stream from now on, with its compressor. The stream may be unwrapped. */
 void sections_move(struct stream *stream, struct compressor *compressor);

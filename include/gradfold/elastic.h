@@ -58,6 +58,13 @@ typedef struct gf_state {
     const char *tree_definition;
 } gf_state;
 
+/* Stochastic rounding of the gradients, for slow links: see docs/elastic.md. */
+typedef enum gf_rounding {
+    GF_ROUNDING_COARSE = 1, /* sends about 7 bits for an element; enough for Adam */
+    GF_ROUNDING_FINE = 2,   /* two more bits, which Muon needs */
+    GF_ROUNDING_OFF = 3
+} gf_rounding;
+
 typedef struct gf_loop_args {
     size_t size;           /* sizeof(gf_loop_args) */
     const char *job;       /* copied */
@@ -97,6 +104,12 @@ typedef struct gf_loop_args {
     const char *checkpoint_dir;
     /* The steps that the given state has done. Is used only if the job is new. */
     uint64_t first_step;
+
+    /* Must be equal for all workers. 0: $GRADFOLD_ROUNDING, or else GF_ROUNDING_OFF. */
+    gf_rounding rounding;
+    /* For each gradient: may it be rounded? Copied. Say false for statistics and counts. NULL: those
+     * with two or more dimensions. Only GF_F32 and GF_BF16 are ever rounded. */
+    const bool *may_round;
 } gf_loop_args;
 
 /* A named number of a step, such as an accuracy. */

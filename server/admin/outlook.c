@@ -107,10 +107,12 @@ static void advise(const struct team *team, struct outlook *outlook)
     } else {
         outlook->limit = limits[limit].name;
         snprintf(outlook->advice, sizeof outlook->advice,
-                 NO_HELP "%s the limit, and %.64s spends %.0f%% of a step %s.",
+                 NO_HELP "%s the limit, and %.64s spends %.0f%% of a step %s.%s",
                  limits[limit].subject, worker->name,
-                 100 * worker->times.phase_s[limit] / worker->times.total_s,
-                 limits[limit].activity);
+                 100 * worker->times.phase_s[limit] / worker->times.total_s, limits[limit].activity,
+                 limit == TIME_SENDING && team->elastic->spec.rounding == ROUNDING_OFF
+                     ? " A job with the setting rounding=\"fine\" sends fewer bytes."
+                     : "");
     }
 }
 

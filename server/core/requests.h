@@ -35,6 +35,7 @@ struct node_spec {
     uint32_t expected;
     bool auxiliary; /* the node is not a gradient, so its norm is not shown */
     bool is_loss;   /* the node is the loss of an elastic job, and has its own weight */
+    uint32_t rounding;
 };
 
 /* What all workers of an elastic job must agree on. */
@@ -44,6 +45,7 @@ struct elastic_spec {
     uint64_t gradients_hash;
     uint32_t reduction;  /* only compared; the gradient parts have their own rules */
     uint32_t non_finite; /* only compared */
+    uint32_t rounding;
 };
 
 /* Which servers have the mean gradients of an elastic job: see core/elastic/placements.h. */

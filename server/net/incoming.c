@@ -122,6 +122,8 @@ static enum code answer_hello(struct connection *c, uint64_t id, const Gradfold_
     connection_answer(c, &parts.response, NO_DESCRIPTOR);
     if (parts.hello.lossless)
         begin_sections(c);
+    if (hello->always_compress)
+        sections_always_encode(&c->socket.stream);
     return CODE_OK;
 }
 

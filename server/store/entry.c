@@ -35,7 +35,7 @@ enum {
 
 struct entry_elastic_spec { /* followed by the settings */
     uint32_t microbatches;
-    uint32_t unused;
+    uint32_t rounding;
     uint64_t gradients_hash;
     uint32_t reduction;
     uint32_t non_finite;
@@ -218,8 +218,9 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
 
 static void put_elastic_spec(struct entry_room *room, const struct elastic_spec *from)
 {
-    const struct entry_elastic_spec spec = {from->microbatches, 0, from->gradients_hash,
-                                            from->reduction, from->non_finite};
+    const struct entry_elastic_spec spec = {from->microbatches, from->rounding,
+                                            from->gradients_hash, from->reduction,
+                                            from->non_finite};
     put_bytes(room, &spec, sizeof spec);
     put_name(room, from->settings);
 }
@@ -487,8 +488,8 @@ static bool get_elastic_spec(struct entry_rest *rest, struct elastic_spec *spec)
     const struct entry_elastic_spec *from = get_bytes(rest, sizeof *from);
     const char *settings = from == NULL ? NULL : get_name(rest);
     if (settings != NULL)
-        *spec = (struct elastic_spec){from->microbatches, settings, from->gradients_hash,
-                                      from->reduction, from->non_finite};
+        *spec = (struct elastic_spec){from->microbatches, settings,         from->gradients_hash,
+                                      from->reduction,    from->non_finite, from->rounding};
     return settings != NULL;
 }
 

@@ -36,6 +36,7 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
             .expected = node->expected,
             .auxiliary = node->auxiliary,
             .is_loss = node->loss,
+            .rounding = (uint32_t)node->rounding,
         };
     }
     to->spec = (struct part_spec){
@@ -66,6 +67,7 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
         to->spec.elastic_spec = (struct elastic_spec){
             .microbatches = from->elastic_spec->microbatches,
             .settings = text_or_empty(from->elastic_spec->settings),
+            .rounding = (uint32_t)from->elastic_spec->rounding,
             .gradients_hash = from->elastic_spec->gradients_hash,
             .reduction = (uint32_t)from->elastic_spec->reduction,
             .non_finite = (uint32_t)from->elastic_spec->non_finite,

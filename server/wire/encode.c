@@ -122,6 +122,8 @@ static uint8_t *put_node(uint8_t *to, const struct node *node)
     to = put_field(to, 4, NUMBER, node->requires_grad);
     to = put_field(to, 5, NUMBER, node->expected);
     to = put_field(to, 6, NUMBER, node->auxiliary);
+    if (node->rounding != ROUNDING_OFF)
+        to = put_field(to, 8, NUMBER, node->rounding);
     return node->is_loss ? put_field(to, 7, NUMBER, true) : to;
 }
 
@@ -173,6 +175,7 @@ static bool encode_elastic(struct arena *arena, const struct part *part, Gradfol
     const struct elastic_spec *from = &part->elastic->spec;
     gradfold__v1__elastic_spec__init(to->elastic_spec);
     SET(to->elastic_spec, microbatches, from->microbatches);
+    SET(to->elastic_spec, rounding, (Gradfold__V1__Rounding)from->rounding);
     SET(to->elastic_spec, gradients_hash, from->gradients_hash);
     SET(to->elastic_spec, reduction, (Gradfold__V1__Reduction)from->reduction);
     SET(to->elastic_spec, non_finite, (Gradfold__V1__NonFinite)from->non_finite);

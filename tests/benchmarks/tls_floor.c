@@ -138,7 +138,7 @@ static void *run_floor_machine(void *argument)
     const size_t half = machine->half;
     float *own = machine->tensor + machine->rank * half;
     float *other = machine->tensor + (1 - machine->rank) * half;
-    const struct fold_rule rule = {DTYPE_F32, ACCUMULATION_EXACT, REDUCTION_SUM};
+    const struct fold_rule rule = {DTYPE_F32, ACCUMULATION_EXACT, REDUCTION_SUM, ROUNDING_OFF};
     const struct tensor tensors[] = {{.data = own, .dtype = DTYPE_F32},
                                      {.data = machine->received, .dtype = DTYPE_F32}};
     const struct terms terms = {.tensors = tensors, .count = 2};

@@ -12,6 +12,7 @@
 #include "core/rounds/part.h"
 #include "core/rounds/recording.h"
 #include "core/state.h"
+#include "fold/rounding.h"
 
 struct elastic_job *elastic_job_new(struct part *part, const struct elastic_spec *spec)
 {
@@ -112,8 +113,13 @@ enum code elastic_job_compare(const struct elastic_spec *is, const struct elasti
         return error_set(error, CODE_ALREADY_EXISTS, "it has the other reduction");
     if (is->non_finite != asked->non_finite)
         return error_set(error, CODE_ALREADY_EXISTS, "it has the other value of non_finite");
+    if (is->rounding != asked->rounding)
+        return error_set(error, CODE_ALREADY_EXISTS, "it has the rounding '%s', not '%s'",
+                         rounding_name((enum rounding)is->rounding),
+                         rounding_name((enum rounding)asked->rounding));
     if (is->gradients_hash != asked->gradients_hash)
-        return error_set(error, CODE_ALREADY_EXISTS, "it has other gradients");
+        return error_set(error, CODE_ALREADY_EXISTS, "it has other gradients%s",
+                         is->rounding != ROUNDING_OFF ? ", or rounds other ones" : "");
     return CODE_OK;
 }
 

@@ -59,6 +59,7 @@ struct scheduler {
     struct worker_status *const *workers; /* all workers of the job, at any step */
     size_t n_workers;
     struct held_assignment *scratch; /* room for LIMIT_HELD_ASSIGNMENTS of each worker */
+    bool saves_traffic;              /* each worker gets its whole share of the step at once */
 };
 
 struct decision {

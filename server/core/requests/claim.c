@@ -89,7 +89,8 @@ static struct scheduler scheduler_of(const struct core *core, const struct elast
                               .n_pushed = is_open ? open->partial_sums->n : 0,
                               .workers = elastic->workers,
                               .n_workers = elastic->n_workers,
-                              .scratch = elastic->scratch};
+                              .scratch = elastic->scratch,
+                              .saves_traffic = elastic->spec.rounding != ROUNDING_OFF};
 }
 
 /* -- Answers -- */

@@ -56,6 +56,7 @@ static bool build_tape(struct part *part, const struct part_spec *spec)
                            .requires_grad = s->requires_grad,
                            .auxiliary = s->auxiliary,
                            .is_loss = s->is_loss,
+                           .rounding = (uint8_t)s->rounding,
                            .expected = s->expected,
                            .offset = aligned(offset, (enum dtype)s->dtype)};
         if (s->ndim > 0)
@@ -166,6 +167,9 @@ static enum code compare_node(const struct node *n, const struct node_spec *s, s
     if (n->auxiliary != s->auxiliary)
         return error_set(error, CODE_ALREADY_EXISTS, "%s: node %zu: auxiliary is %s", exists, i,
                          n->auxiliary ? "true" : "false");
+    if (n->rounding != s->rounding)
+        return error_set(error, CODE_ALREADY_EXISTS, "%s: node %zu has another rounding", exists,
+                         i);
     if (n->is_loss != s->is_loss)
         return error_set(error, CODE_ALREADY_EXISTS, "%s: node %zu: loss is %s", exists, i,
                          n->is_loss ? "true" : "false");
@@ -258,6 +262,7 @@ struct fold_rule part_rule(const struct part *part, size_t node)
     const struct node *own = &part->tape.nodes[node];
     const bool is_always_mean = part_takes_partial_sums(part) && own->auxiliary && !own->is_loss;
     return (struct fold_rule){.dtype = own->dtype,
+                              .rounding = (enum rounding)own->rounding,
                               .accumulation = part->rules.accumulation,
                               .reduction = is_always_mean ? REDUCTION_MEAN : part->rules.reduction};
 }

@@ -120,6 +120,11 @@ static enum code check_node(const struct part_spec *s, size_t i, struct error *e
     if (dtype_has_scales((enum dtype)n->dtype) && s->rules.accumulation != ACCUMULATION_EXACT)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "node %zu: dtype %s needs accumulation EXACT", i, dtype_name(n->dtype));
+    if (n->rounding != ROUNDING_OFF && (n->rounding > ROUNDING_FINE || s->n_chunks == 0 ||
+                                        (n->dtype != DTYPE_F32 && n->dtype != DTYPE_BF16)))
+        return error_set(
+            error, CODE_INVALID_ARGUMENT,
+            "node %zu: rounding is COARSE or FINE, for f32 or bf16 in a part with chunks", i);
     if (n->expected > 0 && n->requires_grad && s->rules.quorum != 0 &&
         s->rules.quorum != s->rules.world_size)
         return error_set(error, CODE_INVALID_ARGUMENT,

@@ -12,6 +12,7 @@ import sys
 import time
 
 import numpy as np
+import rounding_oracle
 
 # As in client/elastic/layout.c
 BLOCK_ELEMENTS = 1024
@@ -28,6 +29,7 @@ class Plan:
     drifts: bool
     loses_disks: bool  # the state can then be lost, and a second run can begin
     cache_mib: int  # of means
+    rounding: str
 
 
 def new_state(plan, origin):
@@ -65,6 +67,12 @@ def oracle(plan, origin):
         pushes = [microbatch(plan, state, step, index) for index in range(plan.microbatches)]
         total = sum(weight for _, _, weight in pushes)
         mean = sum(gradient.astype("f8") * weight for gradient, _, weight in pushes) / total
+        if plan.rounding != "off":
+            rounded = sum(
+                rounding_oracle.round_gradient(plan.rounding, gradient, weight, step, index, 0)
+                for index, (gradient, _, weight) in enumerate(pushes)
+            )
+            mean = rounding_oracle.round_mean(plan.rounding, (rounded / total).astype("f4"))
         loss = sum(loss * weight for _, loss, weight in pushes) / total
         update(state, step, mean.astype("f4"), loss)
     return state
@@ -94,10 +102,16 @@ def work(plan, address, token, seconds, finished, folder):
     os.environ["GRADFOLD_MEAN_CACHE_MIB"] = str(plan.cache_mib)
     client = gradfold.connect(address, token=token, connect_timeout=math.inf, shared_memory=False)
     state = new_state(plan, os.getpid())
-    like = {"exact": state["exact"], "signature": np.zeros(plan.elements, "f4")}
+    like = {"exact": state["exact"][None], "signature": np.zeros(plan.elements, "f4")}
     signature = like["signature"] + (os.getpid() % 1000 if plan.drifts else 0)
     loop = gradfold.ElasticLoop(
-        client, plan.job, state, like, plan.microbatches, checkpoint_every=plan.checkpoint_every
+        client,
+        plan.job,
+        state,
+        like,
+        plan.microbatches,
+        checkpoint_every=plan.checkpoint_every,
+        rounding=plan.rounding,
     )
     last_steps = {}
     for step in loop.steps(plan.steps):
@@ -107,10 +121,10 @@ def work(plan, address, token, seconds, finished, folder):
         for index in loop.microbatches():
             time.sleep(seconds)
             gradient, loss, weight = microbatch(plan, state, step, index)
-            loop.push(index, {"exact": gradient, "signature": signature}, loss, weight)
+            loop.push(index, {"exact": gradient[None], "signature": signature}, loss, weight)
         mean = loop.mean()
         assert not is_spliced(mean["signature"]), f"step {step} has a spliced push"
-        update(state, step, mean["exact"], loop.loss())
+        update(state, step, mean["exact"][0], loop.loss())
         state["loose"] += 1 + signature[0] * np.float32(1e-6)
         finished.value += 1
     (folder / f"{os.getpid()}.new").write_bytes(pickle.dumps(state))

@@ -284,6 +284,7 @@ def draw_plan(draw, number, drifts, loses_disks):
         drifts,
         loses_disks,
         draw.choice([0, 64]),
+        "off" if drifts else draw.choice(["off", "off", "coarse", "fine"]),
     )
 
 

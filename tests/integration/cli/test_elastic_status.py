@@ -107,7 +107,7 @@ class ElasticStatus(Case):
             (12, [6, 0, 0, 0, 1], "computing", "1 more worker like .* by about 29%"),
             (4, [2, 0, 0, 0, 1], "computing", "2 more workers like"),
             (1, [1, 0, 0, 0, 0], "microbatches", "too few micro-batches, 1 for 2 workers"),
-            (12, [6, 4, 0, 0, 0], "network", "40% of a step sending"),
+            (12, [6, 4, 0, 0, 0], "network", "40% of a step sending.*rounding="),
             (4, [2, 0, 18, 0, 0], "waiting", "90% of a step waiting"),
             (4, [2, 0, 0, 18, 0], "checkpoint", "checkpoints are the limit"),
             (4, [2, 0, 0, 0, 18], "update", "the update is the limit"),

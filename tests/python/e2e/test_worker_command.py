@@ -173,6 +173,12 @@ def test_a_signal_loses_no_step_and_publishes_nothing(start, tmp_path, number):
     assert start(*words).wait_for(r"with the checkpoint of step (\d+)")[1] == steps
 
 
+def test_the_rounding_reaches_the_job(start):
+    words = "python", "-c", OWN_LOOP.replace("10**6", "3")
+    assert start("--rounding", "fine", *words).status() == 0
+    start(*words).wait_for("it has the rounding 'fine', not 'off'")
+
+
 def test_a_program_in_c_that_finishes_gives_status_0(start):
     assert start(f"{BUILD}/bin/examples/worker", f"{SUPPORT}/data/digits.csv").status() == 0
 

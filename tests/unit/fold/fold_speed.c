@@ -124,9 +124,9 @@ static void measure_codes(enum dtype dtype, unsigned char *memory, void *out, st
         TURNS = 15,
         ELEMENTS = BYTES / 4
     };
-    const struct fold_rule rules[] = {{DTYPE_F32, ACCUMULATION_EXACT, REDUCTION_SUM},
-                                      {DTYPE_F32, ACCUMULATION_EXACT, REDUCTION_SUM},
-                                      {dtype, ACCUMULATION_EXACT, REDUCTION_SUM}};
+    const struct fold_rule rules[] = {{DTYPE_F32, ACCUMULATION_EXACT, REDUCTION_SUM, ROUNDING_OFF},
+                                      {DTYPE_F32, ACCUMULATION_EXACT, REDUCTION_SUM, ROUNDING_OFF},
+                                      {dtype, ACCUMULATION_EXACT, REDUCTION_SUM, ROUNDING_OFF}};
     struct tensor tensors[3][TENSORS];
     for (size_t k = 0; k < TENSORS; k++) {
         unsigned char *floats = memory + k * (BYTES + OFFSET);
@@ -196,7 +196,7 @@ int main(int argc, char **argv)
                  {DTYPE_F64, 4, "same scale"},
                  {DTYPE_F64, 1000, "spread 2^1000: tier 2"}};
     for (size_t c = 0; c < sizeof cases / sizeof *cases; c++) {
-        struct fold_rule rule = {cases[c].dtype, ACCUMULATION_EXACT, REDUCTION_SUM};
+        struct fold_rule rule = {cases[c].dtype, ACCUMULATION_EXACT, REDUCTION_SUM, ROUNDING_OFF};
         for (size_t k = 0; k < TENSORS; k++) {
             unsigned char *data = memory + k * (BYTES + OFFSET);
             fill(rule.dtype, data, cases[c].spread, &r);

@@ -15,7 +15,8 @@ enum {
     BLOCKS = 3
 };
 
-static const struct fold_rule f32_sum = {DTYPE_F32, ACCUMULATION_EXACT, REDUCTION_SUM};
+static const struct fold_rule f32_sum = {DTYPE_F32, ACCUMULATION_EXACT, REDUCTION_SUM,
+                                         ROUNDING_OFF};
 
 struct fixture {
     struct budget budget;
@@ -135,7 +136,7 @@ static void no_contributions_read_as_zero(void **state)
 {
     struct fixture *f = *state;
     static const float zero[ELEMENTS];
-    struct fold_rule mean = {DTYPE_F32, ACCUMULATION_EXACT, REDUCTION_MEAN};
+    struct fold_rule mean = {DTYPE_F32, ACCUMULATION_EXACT, REDUCTION_MEAN, ROUNDING_OFF};
     struct terms none = {.tensors = NULL, .count = 0, .first = 0};
     memset(f->out, 1, sizeof f->out);
     assert_true(fold_read(&mean, NULL, &none, 0, ELEMENTS, f->out, 0, BLOCKS));
@@ -155,7 +156,7 @@ static void counts_beyond_the_fast_arithmetic_are_exact(void **state)
     };
     static struct tensor same[MANY];
     static const double x = 0x1.8p+900;
-    struct fold_rule rule = {DTYPE_F64, ACCUMULATION_EXACT, REDUCTION_SUM};
+    struct fold_rule rule = {DTYPE_F64, ACCUMULATION_EXACT, REDUCTION_SUM, ROUNDING_OFF};
     struct budget budget;
     budget_init(&budget, UINT64_MAX);
     for (size_t k = 0; k < MANY; k++)
@@ -229,7 +230,7 @@ static void planes_hold_the_largest_and_the_smallest_codes(void **state)
         int8_t code;
     } tiny = {0x1p-149F, -3}, one = {1, 1}, large = {0x1.fffffep127F, -128},
       opposite = {-0x1.fffffep127F, -128};
-    const struct fold_rule f64_sum = {DTYPE_F64, ACCUMULATION_EXACT, REDUCTION_SUM};
+    const struct fold_rule f64_sum = {DTYPE_F64, ACCUMULATION_EXACT, REDUCTION_SUM, ROUNDING_OFF};
     struct tensor tensors[ALL] = {{&tiny, DTYPE_I8_BLOCK, .weight = 1},
                                   {&one, DTYPE_I8_BLOCK, .weight = 1}};
     for (size_t k = 0; k < 2 * HALF; k++)
@@ -257,7 +258,7 @@ static void a_tie_with_large_weights_goes_to_the_even_neighbour(void **state)
     enum {
         TERMS = 128
     };
-    const struct fold_rule mean = {DTYPE_F32, ACCUMULATION_EXACT, REDUCTION_MEAN};
+    const struct fold_rule mean = {DTYPE_F32, ACCUMULATION_EXACT, REDUCTION_MEAN, ROUNDING_OFF};
     for (uint32_t bits = 0x3fb00000; bits < 0x3fb00040; bits++) {
         const uint32_t neighbours[2] = {bits, bits + 1};
         struct tensor tensors[TERMS];

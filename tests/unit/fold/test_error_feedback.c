@@ -21,7 +21,7 @@ static void decode(enum dtype dtype, const unsigned char *tensor, double *values
     static float wide[ELEMENTS];
     struct tensor t = {.data = tensor, .dtype = dtype};
     struct terms terms = {.tensors = &t, .count = 1};
-    struct fold_rule rule = {DTYPE_F32, ACCUMULATION_EXACT, REDUCTION_SUM};
+    struct fold_rule rule = {DTYPE_F32, ACCUMULATION_EXACT, REDUCTION_SUM, ROUNDING_OFF};
     assert_true(fold_read(&rule, NULL, &terms, 1, ELEMENTS, wide, 0, fold_blocks(ELEMENTS)));
     for (unsigned i = 0; i < ELEMENTS; i++)
         values[i] = wide[i];
@@ -36,7 +36,7 @@ static double play(enum dtype dtype, bool carried, double *small)
     static unsigned char out[ELEMENTS * 4];
     struct random r = random_seeded(3);
     struct tensor tensors[2];
-    struct fold_rule rule = {dtype, ACCUMULATION_EXACT, REDUCTION_MEAN};
+    struct fold_rule rule = {dtype, ACCUMULATION_EXACT, REDUCTION_MEAN, ROUNDING_OFF};
     memset(total, 0, sizeof total);
     memset(exact, 0, sizeof exact);
     memset(residuals, 0, sizeof residuals);
@@ -103,7 +103,7 @@ static void residuals_stay_without_contributions_and_are_finite(void **state)
     struct tensor tensor = {.data = x, .dtype = DTYPE_F32};
     struct terms terms = {.tensors = &tensor, .count = 1};
     struct terms none = {.tensors = &tensor};
-    struct fold_rule rule = {DTYPE_F16, ACCUMULATION_EXACT, REDUCTION_SUM};
+    struct fold_rule rule = {DTYPE_F16, ACCUMULATION_EXACT, REDUCTION_SUM, ROUNDING_OFF};
     fold_read_with_feedback(&rule, &(struct feedback){before, after}, NULL, &none, 0, 3, out, 0, 1);
     assert_memory_equal(after, before, sizeof after);
     assert_memory_equal(out, (uint16_t[3]){0}, sizeof out);

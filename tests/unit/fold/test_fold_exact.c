@@ -50,7 +50,7 @@ static void check_means(struct random *r, struct oracle *o, unsigned n)
         for (unsigned k = 0; k < PARTS; k++)
             bits_store(DTYPE_F64, (unsigned char *)values[k], i, bits[k]);
     }
-    struct fold_rule mean = {DTYPE_F64, ACCUMULATION_EXACT, REDUCTION_MEAN};
+    struct fold_rule mean = {DTYPE_F64, ACCUMULATION_EXACT, REDUCTION_MEAN, ROUNDING_OFF};
     struct terms terms = {.tensors = tensors, .count = n, .first = 0};
     assert_true(fold_read(&mean, NULL, &terms, n, MEANS, out, 0, 1));
     for (unsigned i = 0; i < MEANS; i++) {
@@ -93,7 +93,7 @@ static void codes_of_scales_far_apart_are_summed_exactly(void **state)
         memcpy(data[k] + sizeof(float), &codes[k], 1);
         tensors[k] = (struct tensor){.data = data[k], .dtype = DTYPE_I8_BLOCK};
     }
-    struct fold_rule sum = {DTYPE_F32, ACCUMULATION_EXACT, REDUCTION_SUM};
+    struct fold_rule sum = {DTYPE_F32, ACCUMULATION_EXACT, REDUCTION_SUM, ROUNDING_OFF};
     struct terms terms = {.tensors = tensors, .count = 2, .first = 0};
     for (unsigned i = 0; i < KERNELS_MAX; i++) {
         float out = 0;
@@ -117,7 +117,7 @@ static void codes_with_large_weights_are_summed_exactly(void **state)
         data[k][sizeof scale] = (unsigned char)(k == 0 ? 127 : -127);
         tensors[k] = (struct tensor){data[k], DTYPE_I8_BLOCK, .weight = FOLD_WEIGHT_MAX - 1 - k};
     }
-    struct fold_rule sum = {DTYPE_F64, ACCUMULATION_EXACT, REDUCTION_SUM};
+    struct fold_rule sum = {DTYPE_F64, ACCUMULATION_EXACT, REDUCTION_SUM, ROUNDING_OFF};
     struct terms terms = {.tensors = tensors, .count = 2, .weight = 2 * FOLD_WEIGHT_MAX - 3};
     double out = 0;
     assert_true(fold_read(&sum, NULL, &terms, 2, 1, &out, 0, 1));

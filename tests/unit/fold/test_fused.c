@@ -30,8 +30,9 @@ static struct sample *sample_new(struct random *r, enum dtype dtype, uint64_t el
 {
     struct sample *s = calloc(1, sizeof *s);
     assert_non_null(s);
-    s->rule = (struct fold_rule){dtype, ACCUMULATION_EXACT,
-                                 random_one_in(r, 3) ? REDUCTION_SUM : REDUCTION_MEAN};
+    s->rule =
+        (struct fold_rule){dtype, ACCUMULATION_EXACT,
+                           random_one_in(r, 3) ? REDUCTION_SUM : REDUCTION_MEAN, ROUNDING_OFF};
     s->elements = elements;
     s->terms.tensors = s->tensors;
     s->terms.count = random_one_in(r, 2) ? 2 : 1 + random_below(r, FUSED_TERMS_MAX);

@@ -181,7 +181,7 @@ static void adding_equals_reading_all_in_one_pass(void **state)
         tensors[k] = (struct tensor){.data = data[k], .dtype = DTYPE_F32};
         assert_int_equal(add(f, 4, DTYPE_F32, shape_long, 2), CODE_OK);
     }
-    struct fold_rule rule = {DTYPE_F32, ACCUMULATION_EXACT, REDUCTION_SUM};
+    struct fold_rule rule = {DTYPE_F32, ACCUMULATION_EXACT, REDUCTION_SUM, ROUNDING_OFF};
     struct terms terms = {.tensors = tensors, .count = TERMS, .first = 0};
     assert_true(fold_read(&rule, NULL, &terms, TERMS, ELEMENTS, one_pass, 0, 3));
     read_slot(f, 4, added);

@@ -137,9 +137,33 @@ static void components_are_exact_and_equal_with_all_kernels(void **state)
     }
 }
 
+/* test_elastic_rounding.py compares the fastest kernel with the oracle. */
+static void rounding_has_the_same_bits_with_all_kernels(void **state)
+{
+    static const char *const kernels[] = {"avx2", "avx512"};
+    (void)state;
+    for (uint64_t seed = 0; seed < TRIALS; seed++) {
+        struct random r = random_seeded(seed);
+        struct example e;
+        float wanted[ELEMENTS_MAX], got[ELEMENTS_MAX];
+        draw(&r, &e);
+        const enum rounding rounding = seed % 2 == 0 ? ROUNDING_COARSE : ROUNDING_FINE;
+        const struct tensor tensor = {.data = e.data[0],
+                                      .dtype = e.dtype == DTYPE_F32 ? DTYPE_F32 : DTYPE_BF16,
+                                      .weight = e.weights[0]};
+        assert_non_null(fold_kernels_choose("scalar"));
+        round_gradient(rounding, &tensor, e.elements, rounding_key(seed, 1, 2), wanted);
+        for (size_t k = 0; k < 2 && fold_kernels_choose(kernels[k]) != NULL; k++) {
+            round_gradient(rounding, &tensor, e.elements, rounding_key(seed, 1, 2), got);
+            assert_memory_equal(got, wanted, e.elements * sizeof *got);
+        }
+    }
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(components_are_exact_and_equal_with_all_kernels)};
+        cmocka_unit_test(components_are_exact_and_equal_with_all_kernels),
+        cmocka_unit_test(rounding_has_the_same_bits_with_all_kernels)};
     return cmocka_run_group_tests_name("local_sum", tests, NULL, NULL);
 }

@@ -177,7 +177,8 @@ static void shares_do_not_change_the_mean(void **state)
     static const char *const kernels[] = {"scalar", "avx2", "avx512"};
     struct split_trial *t = calloc(1, sizeof *t);
     assert_non_null(t);
-    t->rule = (struct fold_rule){*(enum dtype *)*state, ACCUMULATION_EXACT, REDUCTION_MEAN};
+    t->rule =
+        (struct fold_rule){*(enum dtype *)*state, ACCUMULATION_EXACT, REDUCTION_MEAN, ROUNDING_OFF};
     budget_init(&t->budget, UINT64_MAX);
     for (t->seed = 0; t->seed < TRIALS; t->seed++) {
         t->random = random_seeded(t->seed);

@@ -148,6 +148,14 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         metavar="STEPS",
         help="steps from one checkpoint to the next [default: by time, a twentieth of it]",
     )
+    parser.add_argument(
+        "--rounding",
+        default=os.environ.get(env.ROUNDING) or "off",
+        choices=["off", "coarse", "fine"],
+        metavar="MODE",
+        help="fine or coarse: round the gradients, so that a slow link carries fewer bytes "
+        f"[default: off] [environment: {env.ROUNDING}]",
+    )
     parser.add_argument("command", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
     args = parser.parse_args(argv)
     if args.command[:1] == ["--"]:
@@ -200,6 +208,7 @@ def _announce(server: worker_server.JobServer, directory: Path, args: argparse.N
             args.job,
         )
     options = ["--checkpoint-dir", args.checkpoint_dir] if args.checkpoint_dir else []
+    options += ["--rounding", args.rounding] if args.rounding != "off" else []
     words = [
         f"{env.SERVER}={shlex.quote(server.public_address)}",
         f"{env.TOKEN}={shlex.quote(token)}",
@@ -390,4 +399,5 @@ def main(argv: Sequence[str]) -> int:
     args = _parse(argv)
     os.environ[worker_command.CHECKPOINT_EVERY] = str(args.checkpoint_every or "")
     os.environ[env.CHECKPOINT_DIR] = args.checkpoint_dir or ""
+    os.environ[env.ROUNDING] = args.rounding
     return _run_with_named_server(args) if args.server else _run_with_local_server(args)

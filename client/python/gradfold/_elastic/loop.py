@@ -30,6 +30,12 @@ logger.setLevel(logging.INFO)  # the loop logs little, and the user needs each l
 
 _NON_FINITE = {"reject": lib.GF_REJECT, "propagate": lib.GF_PROPAGATE}
 _REDUCTIONS = {"mean": lib.GF_MEAN, "sum": lib.GF_SUM}
+_ROUNDINGS = {
+    None: 0,
+    "off": lib.GF_ROUNDING_OFF,
+    "coarse": lib.GF_ROUNDING_COARSE,
+    "fine": lib.GF_ROUNDING_FINE,
+}
 _SETTING_LENGTH = 50  # the server's error shows only the beginning of a longer value
 
 
@@ -184,6 +190,18 @@ def _convert(leaf: Any, what: str) -> tuple[NDArray[Any], LeafType, str]:
     return *converted, arrays.dtype_of_leaf(*converted, what)
 
 
+def _may_round(gradients: list[_Gradient], unrounded: Sequence[str]) -> list[bool]:
+    paths = ["".join(f"{key}." for key in gradient.path) for gradient in gradients]
+    prefixes = tuple(f"{name}." for name in unrounded)
+    for prefix in prefixes:
+        if isinstance(unrounded, str) or not any(path.startswith(prefix) for path in paths):
+            raise ValueError(f"unrounded is {unrounded!r}, but must list paths of `like`")
+    return [
+        len(gradient.shape) >= 2 and not path.startswith(prefixes)
+        for gradient, path in zip(gradients, paths)
+    ]
+
+
 def _whole_number(weight: Any) -> int:
     """A number of tokens is often the sum of a mask of floats."""
     number = weight.item() if hasattr(weight, "item") else weight
@@ -269,6 +287,11 @@ class ElasticLoop:
         settings: What must be equal for all workers, such as the hyperparameters: a text, or a
             dict. With a dict, the error names the key that differs.
         reduction: With "sum", `mean()` and `loss()` do not divide by the weights.
+        rounding: "fine" or "coarse" rounds each micro-batch stochastically, for slow links. That
+            applies to float32 and bfloat16 with two or more dimensions. None takes
+            $GRADFOLD_ROUNDING, or else "off".
+        unrounded: Parts of `like` that are no gradients, such as statistics. Each is a path that
+            is joined with dots, such as "codebook" or "1.counts".
         metrics: Lets `push()` take metrics. Each micro-batch that has some sends 8 KiB more.
         uncompared: Keys of `state` whose values are saved and loaded, but may differ between
             workers, such as a log with times. Each is data for JSON, or an object whose
@@ -302,6 +325,8 @@ class ElasticLoop:
         first_step: int = 0,
         settings: str | Mapping[str, Any] = "",
         reduction: str = "mean",
+        rounding: str | None = None,
+        unrounded: Sequence[str] = (),
         metrics: bool = False,
         uncompared: Sequence[str] = (),
         repeat_steps: bool = True,
@@ -319,6 +344,8 @@ class ElasticLoop:
             raise ValueError(f'non_finite is {non_finite!r}, but must be "reject" or "propagate"')
         if reduction not in _REDUCTIONS:
             raise ValueError(f'reduction is {reduction!r}, but must be "mean" or "sum"')
+        if rounding not in _ROUNDINGS:
+            raise ValueError(f'rounding is {rounding!r}, but must be "off", "coarse" or "fine"')
         if isinstance(uncompared, str) or any(key not in state for key in uncompared):
             raise ValueError(f"uncompared is {uncompared!r}, but must list keys of the state")
         self._client = client if client is not None else Client(connect_timeout=math.inf)
@@ -353,6 +380,8 @@ class ElasticLoop:
             n_gradients=len(gradients),
             settings=_settings_text(settings).encode(),
             reduction=_REDUCTIONS[reduction],
+            rounding=_ROUNDINGS[rounding],
+            may_round=ffi.new("bool[]", _may_round(self._gradients, unrounded)),
             has_metrics=metrics,
             no_repeated_steps=not repeat_steps,
             non_finite=_NON_FINITE[non_finite],
