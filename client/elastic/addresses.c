@@ -33,7 +33,7 @@ static struct server_view *add_server(struct loop_job *job, size_t name)
         return NULL;
     }
     server.control->lossless = LINK_LOSSLESS_OFF;
-    if (job->spec.rounding != GRADFOLD__V1__ROUNDING__ROUNDING_OFF)
+    if (job->spec.has_rounding)
         server.data->lossless = LINK_LOSSLESS_ALWAYS;
     servers->all[servers->n] = server;
     return &servers->all[servers->n++];

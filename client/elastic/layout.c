@@ -146,7 +146,7 @@ static bool choose_rounding(struct loop_job *job, gf_rounding given, enum roundi
 
 bool layout_set_rounding(struct loop_job *job, struct layout *layout, const gf_loop_args *args)
 {
-    uint64_t rounded_bytes = 0;
+    uint64_t rounded_bytes = 0, all_bytes = 0;
     _Static_assert(FOLD_BLOCK % ROUNDING_BLOCK == 0, "no block of the rounding is cut");
     if (!choose_rounding(job, args->rounding, &layout->rounding))
         return false;
@@ -154,6 +154,7 @@ bool layout_set_rounding(struct loop_job *job, struct layout *layout, const gf_l
         return true;
     for (struct slice *slice = layout->slices; slice->array < layout->n_gradients; slice++) {
         const gf_array *array = &layout->arrays[slice->array];
+        all_bytes += slice->bytes;
         if ((array->dtype == GF_F32 || array->dtype == GF_BF16) &&
             (args->may_round != NULL ? args->may_round[slice->array] : array->ndim >= 2)) {
             slice->rounding = layout->rounding;
@@ -161,7 +162,7 @@ bool layout_set_rounding(struct loop_job *job, struct layout *layout, const gf_l
             rounded_bytes += slice->bytes;
         }
     }
-    if (2 * rounded_bytes < layout->offsets[layout->n_gradients])
+    if (2 * rounded_bytes < all_bytes)
         loop_log(job, true,
                  "rounding applies to less than half of the gradients' bytes. It needs float32 or "
                  "bfloat16, and by default two or more dimensions");

@@ -400,6 +400,30 @@ static bool check_finite(gf_loop *loop)
         loop->index, loop->job.position.step, what);
 }
 
+/* The rounding multiplies by the weight in f32, which can overflow. */
+static bool check_products(gf_loop *loop, uint32_t weight)
+{
+    const struct layout *layout = &loop->work.layout;
+    if (layout->rounding == ROUNDING_OFF || weight <= 1 || loop->args.non_finite == GF_PROPAGATE)
+        return true;
+    for (const struct slice *s = layout->slices; s < layout->slices + layout->n_slices; s++) {
+        const gf_array *array = &layout->arrays[s->array];
+        const uint8_t *data = loop->pushed[s->array];
+        if (s->rounding != ROUNDING_OFF && data != NULL &&
+            !products_are_finite(&(struct tensor){.data = data + s->offset,
+                                                  .dtype = (enum dtype)array->dtype,
+                                                  .weight = weight},
+                                 s->elements))
+            return check_finite(loop) &&
+                   loop_fail(&loop->job, GF_NON_FINITE,
+                             "cannot push micro-batch %" PRIu32 " of step %" PRIu64
+                             ": with rounding, '%.100s' times its weight must fit float32. The job "
+                             "is unharmed",
+                             loop->index, loop->job.position.step, array->name);
+    }
+    return true;
+}
+
 /* The addition finds a NaN without a pass of its own. That is too late for the last micro-batch of
  * an assignment, whose chunks leave while it is added, and for the determinism check. */
 static bool add_pushed(gf_loop *loop, uint32_t weight)
@@ -408,15 +432,15 @@ static bool add_pushed(gf_loop *loop, uint32_t weight)
     const bool scans_first =
         work->n_added + 1 >= work->assignment.microbatches || loop->check.microbatch != CHECK_OVER;
     bool counts = false;
-    if ((scans_first && !check_finite(loop)) || !determinism_check_push(loop, &counts))
+    if ((scans_first && !check_finite(loop)) || !check_products(loop, weight) ||
+        !determinism_check_push(loop, &counts))
         return false;
     if (!counts)
         return true;
     comparison_record(&loop->comparison, work, loop->index, loop->pushed, weight);
     if (!step_add(&loop->job, work, loop->pushed, weight))
         return resume_step(loop);
-    return !work->sum.has_non_finite ||
-           (check_finite(loop) && step_check_products(&loop->job, work));
+    return !work->sum.has_non_finite || check_finite(loop);
 }
 
 bool gf_loop_add_metric(gf_loop *loop, const char *name, double value)

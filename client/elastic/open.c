@@ -63,7 +63,8 @@ static void describe_job(const gf_loop *loop, Gradfold__V1__ElasticSpec *spec)
     gradfold__v1__elastic_spec__init(spec);
     spec->settings = (char *)(uintptr_t)loop->args.settings;
     SET(spec, microbatches, loop->args.microbatches);
-    SET(spec, rounding, (Gradfold__V1__Rounding)loop->work.layout.rounding);
+    if (loop->work.layout.rounding != ROUNDING_OFF)
+        SET(spec, rounding, (Gradfold__V1__Rounding)loop->work.layout.rounding);
     SET(spec, gradients_hash, loop->work.layout.hash);
     SET(spec, reduction, (Gradfold__V1__Reduction)loop->args.reduction);
     SET(spec, non_finite, (Gradfold__V1__NonFinite)loop->args.non_finite);

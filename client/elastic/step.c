@@ -465,16 +465,6 @@ bool step_repeat(struct loop_job *job, struct step *step)
 
 /* -- Assignments ------------------------------------------------------------------------------------ */
 
-bool step_check_products(struct loop_job *job, const struct step *step)
-{
-    return !step->sum.has_non_finite || (int)job->spec.non_finite == GF_PROPAGATE ||
-           loop_fail(
-               job, GF_NON_FINITE,
-               "cannot push micro-batch %" PRIu32 " of step %" PRIu64
-               ": with rounding, a gradient times its weight must fit float32. The job is unharmed",
-               step->sum.microbatch, step->number);
-}
-
 static bool claim_before_push(struct loop_job *job, struct step *step)
 {
     step->unsubmitted_chunks = step->layout.n_chunks - 1;
@@ -505,8 +495,7 @@ static bool push_assignment(struct loop_job *job, struct step *step, const void 
                 ? !local_sum_copy(sum, chunk, arrays, memory)
                 : !local_sum_add(sum, chunk, arrays, weight) || !local_sum_take(sum, chunk, memory))
             return loop_fail_for_memory(job);
-        if (!step_check_products(job, step) ||
-            !upload_push_chunk(job, &step->uploads, upload, chunk, sum, is_alone ? weight : 1) ||
+        if (!upload_push_chunk(job, &step->uploads, upload, chunk, sum, is_alone ? weight : 1) ||
             (chunk == 0 && !claim_before_push(job, step)))
             return false;
         call_send_now(job->client);

@@ -91,9 +91,6 @@ bool step_repeat(struct loop_job *job, struct step *step);
 /* Adds the micro-batch of the last index. arrays: see elastic/local_sum.h; all NULL for the weight 0. */
 bool step_add(struct loop_job *job, struct step *step, const void *const *arrays, uint32_t weight);
 
-/* For finite gradients. Fails if the sum has an infinity that the job rejects. */
-bool step_check_products(struct loop_job *job, const struct step *step);
-
 /* Ends all requests, and drops the assignment. The step can then begin again. */
 void step_cancel(struct loop_job *job, struct step *step);
 

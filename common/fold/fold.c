@@ -373,11 +373,7 @@ static void read_rounded(const struct readout *r, enum dtype dtype, uint64_t blo
     float sums[FOLD_BLOCK];
     const unsigned n = block_elements(elements, block);
     must(read_block(r, block, elements, (unsigned char *)sums));
-    round_mean(r->rule->rounding, sums, n);
-    if (dtype == DTYPE_F32)
-        memcpy(out, sums, n * sizeof *sums);
-    else
-        encode(dtype, sums, out, n);
+    round_mean(r->rule->rounding, sums, n, dtype, out);
 }
 
 /* feedback: NULL is allowed. */

@@ -1,5 +1,7 @@
 #include "fold/rounding.h"
 
+#include <math.h>
+
 #include "fold/kernels.h"
 
 enum {
@@ -37,15 +39,42 @@ void round_gradient(enum rounding rounding, const struct tensor *tensor, size_t 
     }
 }
 
-void round_mean(enum rounding rounding, void *mean, size_t n)
+bool products_are_finite(const struct tensor *tensor, size_t n)
+{
+    const char *data = tensor->data;
+    int32_t largest = 0; /* the bits of a magnitude, which are ordered like its value */
+    float magnitude;
+    for (size_t i = 0; i < n; i++) {
+        uint16_t half = 0;
+        int32_t bits = 0;
+        if (tensor->dtype == DTYPE_F32)
+            memcpy(&bits, data + i * sizeof bits, sizeof bits);
+        else
+            memcpy(&half, data + i * sizeof half, sizeof half);
+        bits = (bits & INT32_MAX) | (half & INT16_MAX) << 16;
+        largest = bits > largest ? bits : largest;
+    }
+    memcpy(&magnitude, &largest, sizeof magnitude);
+    return isfinite(magnitude * (float)tensor->weight);
+}
+
+static uint32_t to_nearest_even(uint32_t bits, int dropped)
+{
+    const uint32_t unit = UINT32_C(1) << dropped;
+    return (bits + unit / 2 - 1 + (bits >> dropped & 1)) & -unit;
+}
+
+void round_mean(enum rounding rounding, const float *mean, size_t n, enum dtype dtype, void *out)
 {
     const int dropped = 24 - MEAN_BITS - rounding_extra_bits(rounding);
-    const uint32_t unit = UINT32_C(1) << dropped;
     for (size_t i = 0; i < n; i++) {
         uint32_t bits;
-        memcpy(&bits, (char *)mean + i * sizeof bits, sizeof bits);
-        const uint32_t to_even = (bits + unit / 2 - 1 + (bits >> dropped & 1)) & -unit;
-        bits = (bits >> 23 & 255) > ROUNDING_EXPONENT_MAX ? bits : to_even;
-        memcpy((char *)mean + i * sizeof bits, &bits, sizeof bits);
+        memcpy(&bits, mean + i, sizeof bits);
+        bits = (bits >> 23 & 255) > ROUNDING_EXPONENT_MAX ? bits : to_nearest_even(bits, dropped);
+        const uint16_t half = (uint16_t)((isnan(mean[i]) ? bits : to_nearest_even(bits, 16)) >> 16);
+        if (dtype == DTYPE_F32)
+            memcpy((char *)out + i * sizeof bits, &bits, sizeof bits);
+        else
+            memcpy((char *)out + i * sizeof half, &half, sizeof half);
     }
 }

@@ -34,5 +34,8 @@ uint32_t rounding_key(uint64_t step, uint32_t microbatch, uint32_t array);
 void round_gradient(enum rounding rounding, const struct tensor *tensor, size_t n, uint32_t counter,
                     float *out);
 
-/* Rounds n unaligned f32 in place, to nearest. */
-void round_mean(enum rounding rounding, void *mean, size_t n);
+/* Will round_gradient() write only finite values? */
+bool products_are_finite(const struct tensor *tensor, size_t n);
+
+/* Rounds n means to nearest, and writes them as f32 or bf16. out: may be unaligned */
+void round_mean(enum rounding rounding, const float *mean, size_t n, enum dtype dtype, void *out);

@@ -175,7 +175,8 @@ static bool encode_elastic(struct arena *arena, const struct part *part, Gradfol
     const struct elastic_spec *from = &part->elastic->spec;
     gradfold__v1__elastic_spec__init(to->elastic_spec);
     SET(to->elastic_spec, microbatches, from->microbatches);
-    SET(to->elastic_spec, rounding, (Gradfold__V1__Rounding)from->rounding);
+    if (from->rounding != ROUNDING_OFF)
+        SET(to->elastic_spec, rounding, (Gradfold__V1__Rounding)from->rounding);
     SET(to->elastic_spec, gradients_hash, from->gradients_hash);
     SET(to->elastic_spec, reduction, (Gradfold__V1__Reduction)from->reduction);
     SET(to->elastic_spec, non_finite, (Gradfold__V1__NonFinite)from->non_finite);

@@ -88,15 +88,17 @@ def test_the_server_and_the_folder_refuse_another_setting(client, servers, name,
 
 
 @pytest.mark.parametrize("bad_index", [2, 4])
-@pytest.mark.parametrize("value, text", [(np.nan, "element 5 of"), (3e38, "times its weight")])
+@pytest.mark.parametrize("value, text", [(np.nan, "element 89969 of"), (3e38, "times its weight")])
 def test_a_nan_or_an_overflow_is_refused(client, name, bad_index, value, text):
     def gradient(step, index):
-        array = usual(step, index)
-        array[0, 5] = value if (step, index) == (2, bad_index) else 0
+        array = np.tile(usual(step, index), 10)  # several chunks
+        array[-1, -1] = value if (step, index) == (2, bad_index) else 0
         return array
 
     with pytest.raises(gradfold.NonFinite, match=f"micro-batch {bad_index} of step 2.*{text}"):
         means_of(client, name, gradient, rounding="fine")
+    repaired = means_of(client, name, lambda *_: 0 * gradient(0, 0), rounding="fine")
+    assert not repaired[2].any()
 
 
 def test_a_step_sends_one_compressed_sum_even_on_a_fast_link(far, name):
