@@ -207,6 +207,16 @@ def finish_training(host):
     return host.sh("docker logs training")
 
 
+def test_the_server_of_the_readme_accepts_its_token(new_host):
+    host = new_host()
+    [line] = re.findall(
+        r"^export GRADFOLD_TOKEN=.*", host.sh(pasted("README.md", "docker run")), re.M
+    )
+    program = shlex.quote(pasted("README.md", "ten-lines", "python"))
+    run_python = "docker run --rm --network host -e GRADFOLD_TOKEN --entrypoint python"
+    assert host.sh(f"{line}\n{run_python} gradfold-worker -c {program}") == "[1. 1. 1.]"
+
+
 def test_the_server_keeps_a_push_through_a_restart_of_its_host_and_a_new_container(new_host):
     server, client = new_host(), new_host()
     recipe = pasted("docs/operations.md", "--name gradfoldd")
