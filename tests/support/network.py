@@ -213,8 +213,8 @@ class Network:
 
 def joining_words(machine):
     """Follows what `gradfold worker --listen` has told a log about adding a machine."""
+    command = machine.wait_for(r"`(gradfoldctl token new .*)`")[1].split()
     line = machine.wait_for(r"GRADFOLD_SERVER=.*\n")[0]
     assert "gf1," not in machine.output()
-    command = machine.wait_for(r"`(gradfoldctl token new .*)`")[1].split()
     token = subprocess.check_output(command, env=environment(machine.folder), text=True).strip()
     return shlex.split(line.replace("=TOKEN", f"={token}"))

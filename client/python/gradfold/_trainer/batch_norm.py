@@ -9,10 +9,10 @@ often a batch has called a layer in training mode, which may differ from batch t
 from collections.abc import Callable, Iterable
 
 import torch
-from torch.nn.modules.batchnorm import _BatchNorm
 
 from gradfold._trainer import checks
 
+_LAYERS = (torch.nn.BatchNorm1d, torch.nn.BatchNorm2d, torch.nn.BatchNorm3d, torch.nn.SyncBatchNorm)
 _BUFFERS = ("running_mean", "running_var", "num_batches_tracked")
 
 
@@ -27,7 +27,7 @@ class Statistics:
         self._layers = {
             name: layer
             for name, layer in model.named_modules()
-            if isinstance(layer, _BatchNorm)
+            if isinstance(layer, _LAYERS)
             and all(getattr(layer, buffer, None) is not None for buffer in _BUFFERS)
         }
         self.buffers: dict[str, torch.Tensor] = {
