@@ -184,7 +184,7 @@ static bool claim_submit_with(struct loop_job *job, struct step *step, want_kind
     gf_op_free(step->claim);
     step->claim = NULL;
     step->has_claimed_work = false;
-    if (!uploads_collect(job, &step->uploads, false))
+    if (!uploads_collect(job, &step->uploads))
         return false;
     claim.job = job->name;
     claim.name = step->name;
@@ -312,8 +312,7 @@ static bool claim_is_answered(struct loop_job *job, struct step *step)
             if (ops[1 + i] != NULL && gf_op_test(ops[1 + i])) /* an earlier push is still missing */
                 ops[1 + i] = upload->pushes[upload->n_ended].op;
         }
-        if (!loop_wait_any(job, ops, 1 + UPLOADS, NEVER) ||
-            !uploads_collect(job, &step->uploads, false))
+        if (!loop_wait_any(job, ops, 1 + UPLOADS, NEVER) || !uploads_collect(job, &step->uploads))
             return false;
     }
     return true;

@@ -277,11 +277,11 @@ static struct upload *oldest_upload(struct uploads *uploads)
 }
 
 /* Older uploads come first, because the time of one begins with the end of the one before. */
-bool uploads_collect(struct loop_job *job, struct uploads *uploads, bool waits)
+bool uploads_collect(struct loop_job *job, struct uploads *uploads)
 {
     struct upload *oldest;
     while ((oldest = oldest_upload(uploads)) != NULL) {
-        if (!upload_collect(job, uploads, oldest, waits))
+        if (!upload_collect(job, uploads, oldest, false))
             return false;
         if (upload_is_running(oldest))
             break;
@@ -311,7 +311,7 @@ static struct upload *upload_begin(struct uploads *uploads, struct upload *uploa
 struct upload *uploads_begin_assignment(struct loop_job *job, struct uploads *uploads,
                                         uint64_t step, struct assignment assignment)
 {
-    if (!uploads_collect(job, uploads, false))
+    if (!uploads_collect(job, uploads))
         return NULL;
     struct upload *upload = uploads->all;
     while (upload < uploads->all + UPLOADS && upload_is_running(upload))

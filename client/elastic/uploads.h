@@ -86,8 +86,8 @@ bool upload_push_chunk(struct loop_job *job, struct uploads *uploads, struct upl
 bool uploads_push_begin_marker(struct loop_job *job, const struct uploads *uploads, uint64_t step,
                                struct assignment assignment, gf_op **op);
 
-/* Processes the answers that have arrived. With `waits`, also waits for the missing ones. */
-bool uploads_collect(struct loop_job *job, struct uploads *uploads, bool waits);
+/* Processes the answers that have arrived. */
+bool uploads_collect(struct loop_job *job, struct uploads *uploads);
 
 void uploads_cancel(struct uploads *uploads);
 

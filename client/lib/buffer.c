@@ -228,17 +228,6 @@ bool buffer_known(const struct link *link, const gf_buffer *buffer)
     return buffer->shared && buffer->epoch == link->epoch;
 }
 
-bool gf_buffer_is_stale(const gf_buffer *buffer)
-{
-    gf_client *client = buffer->client;
-    if (client == NULL)
-        return false;
-    pthread_mutex_lock(&client->lock);
-    bool stale = buffer_can_be_shared(client) && buffer->epoch != client->links->epoch;
-    pthread_mutex_unlock(&client->lock);
-    return stale;
-}
-
 /* Tells the server that the buffer ends. Returns false if buffer_dropped() will free the buffer. */
 static bool buffer_withdraw(gf_client *client, gf_buffer *buffer)
 {

@@ -15,10 +15,7 @@ enum {
 
 struct gf_job_names {
     size_t n;
-    struct job_entry {
-        char *name;
-        uint32_t number; /* the part's number; for a job, that of its main part */
-    } list[];
+    char *list[];
 };
 
 /* A request about a job, and its result. */
@@ -41,10 +38,8 @@ static gf_job_names *job_names_new(const Gradfold__V1__ListJobsResult *result)
     if (names == NULL)
         return NULL;
     for (; names->n < result->n_jobs; names->n++) {
-        struct job_entry *entry = &names->list[names->n];
-        entry->number = names->n < result->n_numbers ? result->numbers[names->n] : 0;
-        entry->name = strdup(result->jobs[names->n]);
-        if (entry->name == NULL) {
+        names->list[names->n] = strdup(result->jobs[names->n]);
+        if (names->list[names->n] == NULL) {
             gf_job_names_free(names);
             return NULL;
         }
@@ -416,10 +411,10 @@ static gf_code job_names_join(gf_job_names **names, gf_job_names *more, gf_error
     all->n = before;
     for (size_t i = 0; i < more->n; i++) {
         size_t known = 0;
-        while (known < before && strcmp(all->list[known].name, more->list[i].name) != 0)
+        while (known < before && strcmp(all->list[known], more->list[i]) != 0)
             known++;
         if (known < before)
-            free(more->list[i].name);
+            free(more->list[i]);
         else
             all->list[all->n++] = more->list[i];
     }
@@ -428,25 +423,9 @@ static gf_code job_names_join(gf_job_names **names, gf_job_names *more, gf_error
     return GF_OK;
 }
 
-/* Removes the names of jobs that are on the right server. */
-static void job_names_keep_misplaced(gf_job_names *names, const struct link *link,
-                                     gf_client *client)
-{
-    size_t kept = 0;
-    for (size_t i = 0; i < names->n; i++) {
-        const gf_part part = {.number = names->list[i].number};
-        if (client_link(client, names->list[i].name, &part) != link)
-            names->list[kept++] = names->list[i];
-        else
-            free(names->list[i].name);
-    }
-    names->n = kept;
-}
-
 /* job: lists the parts of this job; NULL: lists jobs. */
 static gf_code job_list_of(gf_client *client, struct link *links, size_t n, const char *job,
-                           bool misplaced, uint32_t timeout_ms, gf_job_names **names,
-                           gf_error *error)
+                           uint32_t timeout_ms, gf_job_names **names, gf_error *error)
 {
     Gradfold__V1__Request message = GRADFOLD__V1__REQUEST__INIT;
     Gradfold__V1__ListJobs list = GRADFOLD__V1__LIST_JOBS__INIT;
@@ -463,8 +442,6 @@ static gf_code job_list_of(gf_client *client, struct link *links, size_t n, cons
         if (code != GF_OK)
             break;
         gf_job_names *some = job_call_of(ops[i]->other)->names;
-        if (misplaced)
-            job_names_keep_misplaced(some, &links[i], client);
         code = job_names_join(&all, some, error);
     }
     job_calls_free(ops);
@@ -477,22 +454,13 @@ static gf_code job_list_of(gf_client *client, struct link *links, size_t n, cons
 
 gf_code gf_job_list(gf_client *client, uint32_t timeout_ms, gf_job_names **names, gf_error *error)
 {
-    return job_list_of(client, client->links, client->n_links, NULL, false, timeout_ms, names,
-                       error);
+    return job_list_of(client, client->links, client->n_links, NULL, timeout_ms, names, error);
 }
 
 gf_code gf_job_list_parts(gf_client *client, const char *job, const gf_part *part,
                           uint32_t timeout_ms, gf_job_names **names, gf_error *error)
 {
-    return job_list_of(client, client_link(client, job, part), 1, job, false, timeout_ms, names,
-                       error);
-}
-
-gf_code gf_job_list_misplaced(gf_client *client, uint32_t timeout_ms, gf_job_names **names,
-                              gf_error *error)
-{
-    return job_list_of(client, client->links, client->n_links, NULL, true, timeout_ms, names,
-                       error);
+    return job_list_of(client, client_link(client, job, part), 1, job, timeout_ms, names, error);
 }
 
 size_t gf_job_names_count(const gf_job_names *names)
@@ -502,7 +470,7 @@ size_t gf_job_names_count(const gf_job_names *names)
 
 const char *gf_job_names_get(const gf_job_names *names, size_t index)
 {
-    return index < names->n ? names->list[index].name : NULL;
+    return index < names->n ? names->list[index] : NULL;
 }
 
 void gf_job_names_free(gf_job_names *names)
@@ -510,6 +478,6 @@ void gf_job_names_free(gf_job_names *names)
     if (names == NULL)
         return;
     for (size_t i = 0; i < names->n; i++)
-        free(names->list[i].name);
+        free(names->list[i]);
     free(names);
 }

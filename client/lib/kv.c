@@ -110,44 +110,26 @@ static gf_code put_pack(struct request *request, const gf_put_args *args, gf_err
     return request_pack(request, &message, error);
 }
 
-static gf_code put_start(gf_client *client, const gf_put_args *given, bool background, gf_op **op,
-                         gf_error *error)
+gf_code gf_put(gf_client *client, const gf_put_args *given, uint64_t *version, gf_error *error)
 {
     gf_put_args args;
-    const gf_code code = args_read(&args, sizeof args, given, "gf_put_args", error);
+    gf_code code = args_read(&args, sizeof args, given, "gf_put_args", error);
     if (code != GF_OK)
         return code;
     if (args.key == NULL || (args.value == NULL && args.bytes > 0))
         return report(error, GF_INVALID_ARGUMENT, "put: the key or the value is NULL");
     if (args.if_version != 0 && !args.conditional)
         return report(error, GF_INVALID_ARGUMENT, "put: if_version needs `conditional`");
-    struct gf_op *made = key_op_new(client, &put_kind, args.job, args.part, args.timeout_ms);
-    if (made == NULL)
+    struct gf_op *op = key_op_new(client, &put_kind, args.job, args.part, args.timeout_ms);
+    if (op == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for a put");
-    return key_op_submit(made, put_pack(made->other, &args, error), background, op, error);
-}
-
-gf_code gf_put_submit(gf_client *client, const gf_put_args *args, gf_op **op, gf_error *error)
-{
-    return put_start(client, args, true, op, error);
-}
-
-bool gf_op_put_result(gf_op *op, uint64_t *version)
-{
-    const struct key_call *call = key_op_result(op, &put_kind);
-    if (call != NULL)
-        *version = call->version;
-    return call != NULL;
-}
-
-gf_code gf_put(gf_client *client, const gf_put_args *args, uint64_t *version, gf_error *error)
-{
-    gf_op *op = NULL;
-    gf_code code = put_start(client, args, false, &op, error);
+    code = put_pack(op->other, &args, error);
+    if (code == GF_OK)
+        code = op_submit(op, false, error);
     if (code == GF_OK)
         code = gf_op_wait(op, error);
     if (code == GF_OK && version != NULL)
-        gf_op_put_result(op, version);
+        *version = key_call_of(op->other)->version;
     gf_op_free(op);
     return code;
 }

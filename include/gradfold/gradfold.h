@@ -174,13 +174,10 @@ GF_API gf_code gf_ping(gf_client *client, uint32_t timeout_ms, gf_server_info *i
 typedef struct gf_buffer gf_buffer;
 
 /* Makes a buffer of bytes (at least 1) that are 0, aligned to a page. buffer: the caller's until
- * gf_buffer_free(). A server on the same host makes the memory. */
+ * gf_buffer_free(). A server on the same host makes the memory. After a lost connection, the server
+ * cannot read this buffer any more: pushes from it send their tensors, which is slower. */
 GF_API gf_code gf_buffer_new(gf_client *client, uint64_t bytes, gf_buffer **buffer,
                              gf_error *error);
-
-/* True if the server could read a new buffer, but cannot read this one, because the connection was
- * lost since gf_buffer_new(). Pushes from a stale buffer send their tensors, which is slower. */
-GF_API bool gf_buffer_is_stale(const gf_buffer *buffer);
 
 /* No push from the buffer may be in flight. The handle may have been closed. NULL is allowed. */
 GF_API void gf_buffer_free(gf_buffer *buffer);
@@ -398,8 +395,6 @@ GF_API gf_code gf_pull_submit(gf_client *client, const gf_pull_args *args, gf_op
                               gf_error *error);
 GF_API gf_code gf_push_pull_submit(gf_client *client, const gf_push_args *push,
                                    const gf_pull_args *pull, gf_op **op, gf_error *error);
-GF_API gf_code gf_put_submit(gf_client *client, const gf_put_args *args, gf_op **op,
-                             gf_error *error);
 GF_API gf_code gf_read_submit(gf_client *client, const gf_read_args *args, gf_op **op,
                               gf_error *error);
 
@@ -425,7 +420,6 @@ GF_API bool gf_op_test(gf_op *op);
  * of gf_op_read_result() the keys. */
 GF_API bool gf_op_push_result(gf_op *op, gf_push_result *result);
 GF_API bool gf_op_pull_result(gf_op *op, gf_pull_result *result);
-GF_API bool gf_op_put_result(gf_op *op, uint64_t *version);
 GF_API bool gf_op_read_result(gf_op *op, gf_keys **keys);
 
 /* Frees an operation, and its view if nobody took it. An operation in flight is cancelled: the

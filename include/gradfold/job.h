@@ -202,10 +202,6 @@ GF_API gf_code gf_job_list(gf_client *client, uint32_t timeout_ms, gf_job_names 
 GF_API gf_code gf_job_list_parts(gf_client *client, const char *job, const gf_part *part,
                                  uint32_t timeout_ms, gf_job_names **names, gf_error *error);
 
-/* Lists the jobs that are not on the server where this client looks for them. Their clients have
- * a different list of servers, or the same one in a different order. */
-GF_API gf_code gf_job_list_misplaced(gf_client *client, uint32_t timeout_ms, gf_job_names **names,
-                                     gf_error *error);
 GF_API size_t gf_job_names_count(const gf_job_names *names);
 /* Valid as long as names. NULL: index is not below the count. */
 GF_API const char *gf_job_names_get(const gf_job_names *names, size_t index);

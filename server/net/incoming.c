@@ -108,7 +108,6 @@ static enum code answer_hello(struct connection *c, uint64_t id, const Gradfold_
         parts.hello.dead_ranks = config->dead_ranks->ranks;
     }
     SET(&parts.hello, server_id, *config->server_id);
-    SET(&parts.hello, supports_elastic, true);
     SET(&parts.hello, survives,
         config->handshakes->forgets ? GRADFOLD__V1__SURVIVES__SURVIVES_NOTHING : config->survives);
     if (c->takes_heartbeats)

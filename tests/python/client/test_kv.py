@@ -56,14 +56,16 @@ def test_a_put_whose_answer_is_lost_happens_once_and_a_read_waits_on(running, cl
         ThreadPoolExecutor() as pool,
         gradfold.connect(proxy.address, shared_memory=False) as far,
     ):
-        read = far.read_async(name, "later", after_version=client.put(name, "a", b""), wait=LONG)
+        version, sent = client.put(name, "a", b""), proxy.bytes
+        read = pool.submit(far.read, name, "later", after_version=version, wait=LONG)
+        wait_until(lambda: proxy.bytes > sent, "the read")
         with running.paused():  # the server gets the put on both connections
             put = pool.submit(far.put, name, "lock", bytes(10_000), if_version=0)
             wait_until(lambda: proxy.bytes > 10_000, "the put")
             proxy.cut_all()
         assert put.result(LONG) == client.read(name)[1]["lock"][0]
         later = client.put(name, "later", b"")
-        assert read.wait(LONG)[1] == {"later": (later, b"")}
+        assert read.result(LONG)[1] == {"later": (later, b"")}
 
 
 def test_threads_that_share_a_client_count_exactly(client, name):

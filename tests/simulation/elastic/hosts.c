@@ -178,7 +178,6 @@ static void greet(struct session *session, const Gradfold__V1__Request *message)
     SET(&parts.hello, memory_left, core_memory_left(host->rig->core));
     SET(&parts.hello, started_us, host->started);
     SET(&parts.hello, server_id, host->disk.server_id);
-    SET(&parts.hello, supports_elastic, true);
     SET(&parts.hello, survives, GRADFOLD__V1__SURVIVES__SURVIVES_MACHINE);
     SET(&parts.hello, heartbeat_ms, HEARTBEAT / MS);
     send_header(session, &parts, 0);

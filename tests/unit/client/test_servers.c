@@ -237,7 +237,6 @@ static void buffers_are_ordinary_memory(void **state)
         fake_share(f->servers[i]);
     servers_connect(f);
     assert_ok(&f->one, gf_buffer_new(f->one.client, 400, &buffer, &f->one.error));
-    assert_false(gf_buffer_is_stale(buffer));
     float *data = f->one.data;
     f->one.data = gf_buffer_data(buffer);
     for (int i = 0; i < 100; i++)

@@ -160,16 +160,13 @@ static void a_stale_buffer_still_has_its_tensors(void **state)
     gf_buffer *buffer = buffer_with_data(f, N, 0);
     gf_push_args push = push_from(f, buffer, N, 0, 1);
     assert_ok(f, gf_push(f->client, &push, NULL, &f->error));
-    assert_false(gf_buffer_is_stale(buffer));
     fake_pause(f->server);
     fake_restart(f->server);
     assert_true(shares(f));
-    assert_true(gf_buffer_is_stale(buffer));
     push.sequence = 2;
     assert_ok(f, gf_push(f->client, &push, NULL, &f->error));
     assert_int_equal(fake_counters(f->server).placed, 1);
     gf_buffer *fresh = buffer_with_data(f, N, 0);
-    assert_false(gf_buffer_is_stale(fresh));
     push = push_from(f, fresh, N, 0, 3);
     assert_ok(f, gf_push(f->client, &push, NULL, &f->error));
     assert_int_equal(fake_counters(f->server).placed, 2);

@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-import numpy as np
 from numpy.typing import DTypeLike
 
 from gradfold import errors
@@ -25,7 +24,7 @@ from gradfold._client.async_pushes import AsyncPushes
 from gradfold._client.ffi import ROUND_STATES, CData, Struct, address_of, ffi, lib, to_c, to_str
 from gradfold._client.guard import Guard, Owned
 from gradfold._client.job import Job, Node, Part
-from gradfold._client.kv import KEYS_PART, Values, key_bytes, put_result, read_result
+from gradfold._client.kv import KEYS_PART, Values, key_bytes, values_of
 from gradfold._client.operation import Operation, Result, Submission
 from gradfold._client.sum_types import SumTypes
 from gradfold._client.transfer import NO_SCALARS, Pull, PullResult, Push, PushResult, Scalars
@@ -485,18 +484,14 @@ class Client:
         """
         self._call(lib.gf_job_end, name.encode(), timeout=timeout)
 
-    def jobs(self, timeout: float | None = None, misplaced: bool = False) -> list[str]:
+    def jobs(self, timeout: float | None = None) -> list[str]:
         """Returns the names of all jobs.
 
         Args:
             timeout: Seconds until DeadlineExceeded is raised. By default, the client's
                 `call_timeout`.
-            misplaced: Only jobs that are not on the server where this client looks for them,
-                because their clients have a different list of servers.
         """
-        return self._names(
-            lib.gf_job_list_misplaced if misplaced else lib.gf_job_list, timeout=timeout
-        )
+        return self._names(lib.gf_job_list, timeout=timeout)
 
     def parts(self, job: AnyJob, timeout: float | None = None) -> list[str]:
         """Returns the names of the parts of a job.
@@ -823,7 +818,8 @@ class Client:
         """Returns an array of zeros that a server on the same machine can read directly.
 
         A push is not copied if all its arrays are such arrays or parts of them. A forked child that
-        uses memory of the server ends with a segmentation fault, so give it a copy.
+        uses memory of the server ends with a segmentation fault, so give it a copy. After a lost
+        connection, pushes from this array are copied.
 
         Args:
             shape: The shape of the array.
@@ -849,15 +845,6 @@ class Client:
         if leaves.library_of_bfloat16(given_dtype) == "numpy":  # other libraries might copy
             return arrays_module.memory_of(array).view(given_dtype)
         return array
-
-    def is_stale(self, array: Any) -> bool:
-        """Returns True if a new array of `buffer()` would be faster than this one: the connection
-        was lost since, and the server cannot read this array directly any more.
-        """
-        while isinstance(array, np.ndarray):
-            array = array.base
-        with self._guard:
-            return array is not None and lib.gf_buffer_is_stale(array.owner.handle)
 
     # -- Key-value store --------------------------------------------------------------------------
 
@@ -917,41 +904,6 @@ class Client:
         if not hasattr(writer, "number"):
             writer.number, writer.sequence = int.from_bytes(os.urandom(8), "little"), 0
         writer.sequence += 1
-        return self._wait(
-            self.put_async(
-                job,
-                key,
-                value,
-                if_version=if_version,
-                exact=exact,
-                timeout=timeout,
-                writer=writer.number,
-                sequence=writer.sequence,
-            )
-        )
-
-    def put_async(
-        self,
-        job: AnyJob,
-        key: str,
-        value: bytes | None,
-        *,
-        if_version: int | None = None,
-        exact: bool = False,
-        timeout: float | None = None,
-        writer: int = 0,
-        sequence: int = 0,
-    ) -> Operation[int]:
-        """Starts a put and returns at once. Takes the arguments of the blocking call.
-
-        Args:
-            writer: A random id to reuse for frequent puts, because the server remembers each
-                writer. 0 makes a new one.
-            sequence: Must rise with each put of the writer, which makes one put at a time.
-
-        Returns:
-            An operation, whose `wait()` returns the result.
-        """
         data = None if value is None else memoryview(value).tobytes()
         arguments = Struct(
             "gf_put_args",
@@ -964,11 +916,13 @@ class Client:
             exact=bool(exact),
             conditional=if_version is not None,
             if_version=unsigned("if_version", if_version or 0, 64),
-            writer=unsigned("writer", writer, 64),
-            sequence=unsigned("sequence", sequence, 64),
+            writer=writer.number,
+            sequence=writer.sequence,
             timeout_ms=milliseconds(timeout),
         )
-        return self._submit(lib.gf_put_submit, [arguments], put_result)
+        version = ffi.new("uint64_t *")
+        self._run(lib.gf_put, arguments, version)
+        return int(version[0])
 
     def read(
         self,
@@ -1001,34 +955,6 @@ class Client:
             NotFound: The job has no key-value store, or was deleted.
             ResourceExhausted: The result has more than 16 MiB.
         """
-        return self._wait(
-            self.read_async(
-                job,
-                prefix,
-                exact=exact,
-                after_version=after_version,
-                wait=wait,
-                values=values,
-                timeout=timeout,
-            )
-        )
-
-    def read_async(
-        self,
-        job: AnyJob,
-        prefix: str = "",
-        *,
-        exact: bool = False,
-        after_version: int | None = None,
-        wait: float = 0.0,
-        values: bool = True,
-        timeout: float | None = None,
-    ) -> Operation[tuple[int, Values]]:
-        """Starts a read and returns at once. Takes the arguments of the blocking call.
-
-        Returns:
-            An operation, whose `wait()` returns the result.
-        """
         arguments = Struct(
             "gf_read_args",
             size=ffi.sizeof("gf_read_args"),
@@ -1041,7 +967,12 @@ class Client:
             after_version=unsigned("after_version", after_version or 0, 64),
             wait_ms=milliseconds(wait) if wait > 0 and after_version is not None else 0,
         )
-        return self._submit(lib.gf_read_submit, [arguments], read_result)
+        slot = ffi.new("gf_keys **")
+        try:
+            self._run(lib.gf_read, arguments, slot)
+            return slot[0].version, values_of(slot[0])
+        finally:
+            lib.gf_keys_free(slot[0])
 
     # -- Nodes ------------------------------------------------------------------------------------
 
@@ -1120,11 +1051,3 @@ class Client:
             job_id, layout = known.job_id, self._layouts.get(known, structure)
         libraries = self._sum_types[known.part].libraries
         return Pull(place, job_id, layout, targets, libraries, round, wait, view, timeout)
-
-    @staticmethod
-    def _wait(operation: Operation[Result]) -> Result:
-        """Waits for the operation. If anything interrupts the wait, the operation is cancelled."""
-        try:
-            return operation.wait()
-        finally:
-            operation.cancel()

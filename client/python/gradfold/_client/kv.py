@@ -1,6 +1,6 @@
 """Arguments and results of the key-value store."""
 
-from gradfold._client.ffi import CData, ffi, lib, to_str
+from gradfold._client.ffi import CData, ffi, to_str
 
 KEYS_PART = "keys"  # the internal part that has the keys of a whole job
 
@@ -14,21 +14,9 @@ def key_bytes(key: str) -> bytes:
     return key.encode()
 
 
-def put_result(handle: CData) -> int:
-    version = ffi.new("uint64_t *")
-    lib.gf_op_put_result(handle, version)
-    return int(version[0])
-
-
-def read_result(handle: CData) -> tuple[int, Values]:
-    slot = ffi.new("gf_keys **")
-    lib.gf_op_read_result(handle, slot)
-    keys = slot[0]
-    try:
-        values: Values = {}
-        for entry in keys.list[0 : keys.n]:
-            value = bytes(ffi.buffer(entry.value, entry.bytes)) if entry.value else None
-            values[to_str(entry.key)] = (entry.version, value)
-        return keys.version, values
-    finally:
-        lib.gf_keys_free(keys)
+def values_of(keys: CData) -> Values:
+    values: Values = {}
+    for entry in keys.list[0 : keys.n]:
+        value = bytes(ffi.buffer(entry.value, entry.bytes)) if entry.value else None
+        values[to_str(entry.key)] = (entry.version, value)
+    return values
