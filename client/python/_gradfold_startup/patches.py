@@ -251,7 +251,6 @@ ELASTIC_TRAINER = Feature(
     may_read=(
         *_in("trl:SFTTrainer()", "_metrics", TRL_TOKENS),
         *_in("trl:GRPOTrainer()", TRL_BATCH_COUNT, TRL_GENERATED, *TRL_METHODS),
-        *_in("torch.nn.modules.batchnorm", "_BatchNorm"),
         *_in("trl.experimental.orpo:ORPOTrainer()", "_stored_metrics"),
         *_in("torch.nn:Module()", "_buffers", "_parameters", "_modules"),
     ),
