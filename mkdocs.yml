@@ -40,38 +40,30 @@ plugins:
             show_source: false
 
 nav:
-  - index.md
-  - quickstart.md
-  - The service:
+  - Start:
+      - index.md
+      - quickstart.md
+      - concepts.md
+  - Guides:
+      - push-pull.md
       - elastic.md
-      - elastic-trainer.md
-      - parameter-server.md
-      - c-client.md
-      - collectives.md
-      - operations.md
+      - recipes.md
+      - trainer.md
+      - torch-distributed.md
+  - Operate:
+      - deploy.md
+      - fault-tolerance.md
+      - monitoring.md
       - security.md
-      - dashboard.md
-  - The backend for PyTorch:
-      - backend.md
-      - compression.md
-      - clusters.md
-  - troubleshooting.md
-  - benchmarks.md
+      - troubleshooting.md
   - Reference:
-      - reference/cli.md
+      - reference/api.md
       - reference/commands.md
-      - reference/compression.md
-      - reference/backend.md
-      - reference/patches.md
-      - reference/server.md
-      - reference/python.md
-      - reference/c.md
       - reference/protocol.md
-      - reference/glossary.md
+      - benchmarks.md
+      - changelog.md
   - Design:
-      - design/python.md
       - design/server.md
-      - design/fold.md
-      - design/client.md
+      - design/exact-summation.md
       - design/elastic.md
-  - changelog.md
+      - design/clients.md

@@ -41,7 +41,7 @@ USER 1000:1000
 WORKDIR /var/lib/worker
 ENTRYPOINT ["torchrun"]
 
-# The worker in C of docs/elastic.md, for deploy/compose.c.yaml and deploy/kubernetes/elastic.yaml.
+# The worker in C of docs/recipes.md, for deploy/compose.c.yaml and deploy/kubernetes/elastic.yaml.
 FROM debian:trixie-slim AS c-worker
 COPY --from=build /source/build/deb/packages/libgradfold0_*.deb /packages/
 RUN apt-get update && \

@@ -5,7 +5,7 @@
 #
 # `docker compose up` succeeds even if its workers fail. The second command starts one more worker,
 # which loads the result, and fails if the training has failed. The model stays in the volume
-# "checkpoints" until `docker compose down --volumes`. "Compose" in docs/clusters.md is the guide.
+# "checkpoints" until `docker compose down --volumes`. "Compose" in docs/deploy.md is the guide.
 #
 # All servers read one key from the volume "identity". A server's own volume has only its jobs. So
 # the workers' token is also valid for a server that starts again with an empty volume.

@@ -4,7 +4,7 @@
 #   docker compose -f deploy/compose.yaml up --build
 #
 # Then open http://127.0.0.1:3000 (Grafana) for the dashboard "gradfold" and the alerts. Other
-# machines cannot reach these ports. "torchrun with Docker" in docs/clusters.md tells more.
+# machines cannot reach these ports. "torchrun with Compose" in docs/deploy.md tells more.
 # compose.gpu.yaml adds GPUs.
 #
 # 1. gradfoldd makes its secrets in the volume "secrets". Its jobs are there, too, so they survive

@@ -5,7 +5,7 @@
 #
 # Two minutes before the time limit, and at a preemption, the workers get SIGTERM. They save to the
 # checkpoint folder, and the job requeues itself. If GRADFOLD_SERVER is set, no server is started.
-# "Slurm" in docs/clusters.md is the guide.
+# "Slurm" in docs/deploy.md is the guide.
 #SBATCH --nodes=1-4
 #SBATCH --ntasks-per-node=1
 #SBATCH --no-kill

@@ -4,7 +4,7 @@
         gradfold worker --job chat python train.py
 
 Run it on the head node. Ray restarts the worker of a lost node elsewhere. At SIGTERM or Ctrl-C, the
-workers save and leave, and the same command resumes. "Ray" in docs/clusters.md is the guide.
+workers save and leave, and the same command resumes. "Ray" in docs/deploy.md is the guide.
 """
 
 import argparse

@@ -19,8 +19,8 @@ install(FILES deploy/gradfoldd@.service DESTINATION /lib/systemd/system COMPONEN
 install(FILES deploy/sysusers.conf DESTINATION /usr/lib/sysusers.d RENAME gradfoldd.conf
     COMPONENT gradfoldd)
 install(FILES deploy/gradfoldd.conf DESTINATION /etc/gradfold COMPONENT gradfoldd)
-install(FILES docs/operations.md docs/security.md docs/dashboard.md docs/reference/server.md
-    DESTINATION share/doc/gradfoldd COMPONENT gradfoldd)
+install(FILES docs/deploy.md docs/security.md docs/monitoring.md docs/reference/commands.md
+    docs/fault-tolerance.md DESTINATION share/doc/gradfoldd COMPONENT gradfoldd)
 install(FILES docs/reference/commands.md DESTINATION share/doc/gradfoldctl COMPONENT gradfoldctl)
 install(FILES deploy/prometheus.yml deploy/alerts.yml deploy/grafana/dashboard.json
     DESTINATION share/doc/gradfoldd/examples COMPONENT gradfoldd)

@@ -1,5 +1,5 @@
 # An example: five elastic workers in C. Delete any pod, or scale the Deployment while they train.
-# "Kubernetes" in docs/clusters.md tells why there are a Deployment and a Job.
+# "Kubernetes" in docs/deploy.md tells why there are a Deployment and a Job.
 #
 # First start the server, as kustomization.yaml tells. Build the workers' image with
 # `docker build -f deploy/Dockerfile --target c-worker -t c-worker:1 .`, push it to your registry,

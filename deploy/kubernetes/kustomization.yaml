@@ -1,4 +1,4 @@
-# Servers in Kubernetes. docs/operations.md tells when you need more than one.
+# Servers in Kubernetes. docs/deploy.md tells when you need more than one.
 #
 # 1. Make the secrets, and a token for the workers of a training:
 #

@@ -58,7 +58,7 @@ typedef struct gf_state {
     const char *tree_definition;
 } gf_state;
 
-/* Stochastic rounding of the gradients, for slow links: see docs/elastic.md. */
+/* Stochastic rounding of the gradients, for slow links: see docs/recipes.md. */
 typedef enum gf_rounding {
     GF_ROUNDING_COARSE = 1, /* sends about 7 bits for an element; enough for Adam */
     GF_ROUNDING_FINE = 2,   /* two more bits, which Muon needs */

@@ -7,7 +7,7 @@
  *     gf_push_pull(client, &push, &pull, NULL, NULL, &error);
  *     gf_close(client);
  *
- * docs/c-client.md has a complete program. elastic.h has a training loop on top of these calls.
+ * docs/push-pull.md has a complete program. elastic.h has a training loop on top of these calls.
  *
  * ARGUMENTS. A structure of arguments begins with its size: `{.size = sizeof args, …}`. A field
  * that is 0 has its default. A program can use a library of a different version: fields that the

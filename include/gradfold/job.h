@@ -98,7 +98,7 @@ GF_API void gf_spec_set_retain_rounds(gf_spec *spec, uint32_t rounds);
 
 /* The size of all pushes of one round, for which the server reserves memory. Larger rounds work if
  * the server has free memory. 0, the default: each node gets its expected contributions, or else
- * one from each worker. docs/reference/server.md has the formula for memory. */
+ * one from each worker. docs/reference/commands.md has the formula for memory. */
 GF_API void gf_spec_set_round_bytes(gf_spec *spec, uint64_t bytes);
 
 /* -- A snapshot of a job --------------------------------------------------------------------------

@@ -163,7 +163,7 @@ void workers_write(struct text *out, const struct round *round, uint32_t most,
                    bool is(const struct round *, uint32_t));
 
 struct activity {
-    const char *state;  /* a word of the table of states in docs/reference/server.md */
+    const char *state;  /* a word of the table of states in docs/reference/commands.md */
     const char *reason; /* a sentence that explains the state; NULL: none */
     uint64_t since_ms;  /* when the state began, on the core's clock */
     /* How long an unfinished job has made no progress, if that is much longer than a round takes.

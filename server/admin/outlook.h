@@ -1,5 +1,5 @@
 /* Where the time of an elastic job goes, when the job will end, and whether more workers would help.
- * docs/dashboard.md states the rule. */
+ * docs/monitoring.md states the rule. */
 #pragma once
 
 #include "core/elastic/elastic_job.h"

@@ -191,7 +191,7 @@ def dashboard_jobs(host, log, address):
 
 
 def start_training(hosts, node):
-    recipe = pasted("docs/clusters.md", "--name training").replace("10000", str(STEPS))
+    recipe = pasted("docs/deploy.md", "--name training").replace("10000", str(STEPS))
     hosts[node].sh(f"NODE={node} FIRST={hosts[0].address}\n{recipe}")
 
 
@@ -219,7 +219,7 @@ def test_the_server_of_the_readme_accepts_its_token(new_host):
 
 def test_the_server_keeps_a_push_through_a_restart_of_its_host_and_a_new_container(new_host):
     server, client = new_host(), new_host()
-    recipe = pasted("docs/operations.md", "--name gradfoldd")
+    recipe = pasted("docs/deploy.md", "--name gradfoldd")
     logged = server.sh(recipe)
     [token] = re.findall(r"^export GRADFOLD_TOKEN=(\S+)", logged, re.M)
 
@@ -247,10 +247,10 @@ def test_the_server_keeps_a_push_through_a_restart_of_its_host_and_a_new_contain
 
 def test_compose_with_workers_in_c_fails_for_an_error_but_not_for_a_killed_worker(new_host):
     host = new_host()
-    up = pasted("docs/clusters.md", "--scale worker=5")
+    up = pasted("docs/deploy.md", "--scale worker=5")
     host.sh(f"(set +e; {up} echo $? >/tmp/status) >/tmp/log 2>&1 &")
     host.wait_for("grep 'step 20:' /tmp/log || test -e /tmp/status")
-    host.sh(pasted("docs/clusters.md", "docker kill"))
+    host.sh(pasted("docs/deploy.md", "docker kill"))
     host.wait_for("test -s /tmp/status")
     log = host.sh("cat /tmp/log")
     assert host.sh("cat /tmp/status") == "0", log
@@ -271,10 +271,10 @@ def test_compose_with_workers_in_c_keeps_the_training_when_servers_lose_their_vo
 
     # Slower micro-batches leave time for three losses.
     host.sh("""sed -i 's/"100"]/"500"]/' deploy/compose.c.yaml""")
-    up = pasted("docs/clusters.md", "--scale worker=5").replace("--build", "")
+    up = pasted("docs/deploy.md", "--scale worker=5").replace("--build", "")
     host.sh(f"(set +e; {up} echo $? >/tmp/status) >/tmp/log 2>&1 &")
     host.wait_for("grep 'step 20:' /tmp/log || test -e /tmp/status")
-    lose_server = pasted("docs/clusters.md", "gradfold-c-server-1")
+    lose_server = pasted("docs/deploy.md", "gradfold-c-server-1")
     for server in host.sh(f"{compose} ps --quiet server").split():  # any may be the coordinator
         host.sh(lose_server.replace("gradfold-c-server-1", server))
     assert weights_in(host.sh("cat /tmp/log")) == [], "the training has ended before the last loss"
@@ -294,26 +294,26 @@ def test_compose_with_workers_in_c_resumes_after_the_loss_of_all_containers(new_
 
     host.sh(f"{compose} up --detach --scale worker=3 worker")
     host.wait_for(f"{compose} logs worker | grep 'step 0:'")
-    host.sh(pasted("docs/clusters.md", "docker kill"))
+    host.sh(pasted("docs/deploy.md", "docker kill"))
     host.wait_for(f"{compose} logs worker | grep 'step 20:'")
-    host.sh(pasted("docs/clusters.md", "docker compose stop"))
+    host.sh(pasted("docs/deploy.md", "docker compose stop"))
     volumes = host.sh("docker volume ls --quiet").split()
     assert volumes == [f"gradfold-c_{name}" for name in ("checkpoints", "identity", "token")]
 
-    log = host.sh(pasted("docs/clusters.md", "--scale worker=5").replace("--build", ""))
+    log = host.sh(pasted("docs/deploy.md", "--scale worker=5").replace("--build", ""))
     assert weights_in(log) == 6 * weights_in(undisturbed) != [], log
     assert "of 3 servers" in log and "step 40:" in log and "step 20:" not in log, log
 
 
 def test_a_program_of_the_user_trains_in_containers_and_its_model_is_exported(new_host):
     host = new_host()
-    compose = shlex.quote(pasted("docs/clusters.md", "dockerfile_inline", "yaml"))
+    compose = shlex.quote(pasted("docs/deploy.md", "dockerfile_inline", "yaml"))
     edits = """s/c-digits/net/; s/argc < 2 || //; s,argv\\[1\\],"/src/digits.csv","""
     log = host.sh(
         f"""mkdir -p /mine/src && cd /mine && cp -a /gradfold . && echo {compose} >compose.yaml
         cp gradfold/client/examples/digits.h gradfold/tests/support/data/digits.csv src
         sed '{edits}' gradfold/client/examples/worker.c >src/net.c
-        {pasted("docs/clusters.md", "--scale net=3")}
+        {pasted("docs/deploy.md", "--scale net=3")}
         grep -q '"weights":' net.safetensors"""
     )
     assert weights_in(log) == 3 * weights_in(log)[:1] != [], log
@@ -343,11 +343,11 @@ def test_a_training_on_two_hosts_survives_a_killed_container_and_a_restarted_hos
 
 def test_compose_resumes_after_a_killed_worker_with_the_undisturbed_weights(new_host):
     host = new_host()
-    up = pasted("docs/clusters.md", "up --build worker0")
+    up = pasted("docs/deploy.md", "up --build worker0")
     host.sh(f"export STEPS={STEPS}; (set +e; {up} touch /tmp/done) >/tmp/log 2>&1 &")
     host.wait_for("grep 'step 100:' /tmp/log || test -e /tmp/done")
     host.sh("cat /tmp/log; test ! -e /tmp/done")
-    host.sh(f"{{ {pasted('docs/clusters.md', 'kill -9 -1')} }} || true")
+    host.sh(f"{{ {pasted('docs/deploy.md', 'kill -9 -1')} }} || true")
     host.wait_for("test -e /tmp/done")
     log = host.sh(f"{COMPOSE} logs")
     assert "rank 0 resumes" in log and log.count("step 0:") == 1

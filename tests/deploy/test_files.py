@@ -165,12 +165,12 @@ class Documentation(unittest.TestCase):
     def test_every_metric_in_the_guide_exists(self):
         with Server() as running:
             served = set(re.findall(r"^# TYPE (\w+) ", running.http("/metrics"), re.M))
-        told = metric_names(text_of("../docs/dashboard.md"))
+        told = metric_names(text_of("../docs/monitoring.md"))
         self.assertGreater(len(told), 4)
         self.assertEqual(sorted(told - served), [])
 
     def test_the_guides_tell_of_every_package_and_option(self):
-        readme = text_of("../docs/operations.md") + text_of("../docs/security.md")
+        readme = text_of("../docs/deploy.md") + text_of("../docs/security.md")
         packages = re.findall(r"^ *gradfold_package\(\w+ ([\w-]+)", text_of("package.cmake"), re.M)
         self.assertGreater(len(packages), 4)
         for package in packages:
@@ -178,7 +178,8 @@ class Documentation(unittest.TestCase):
         tool = os.path.join(server.BIN[0], "gradfoldctl")
         helps = run(server.binary(), "--help").stdout + run(tool, "help", "token").stdout
         known = re.findall(r"^ +(?:-\w, )?(--[\w-]+)", helps, re.M)
-        for option in set(re.findall(r"`(--[a-z-]+)`", readme)) - {"--help", "--shm-size", "--ipc"}:
+        of_other_programs = {"--shm-size", "--nodes", "--gpus-per-node", "--checkpoint-dir"}
+        for option in set(re.findall(r"`(--[a-z-]+)`", readme)) - of_other_programs:
             self.assertIn(option, known)
 
 

@@ -1,4 +1,4 @@
-"""Compares the formula for memory in docs/reference/server.md with what a server asks for."""
+"""Compares the formula for memory in docs/reference/commands.md with what a server asks for."""
 
 import re
 

@@ -15,11 +15,11 @@ from rules import source
 def test_mkdocs_builds_without_warnings(tmp_path):
     command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", tmp_path]
     subprocess.run(command, cwd=TOP, check=True)
-    for page, expected in {
-        "reference/cli": "gradfoldctl export",
-        "reference/python": 'id="gradfold.Client.push"',
-        "reference/c": "gf_push_args",
-    }.items():
+    for page, expected in [
+        ("reference/commands", 'id="gradfoldctl-export"'),
+        ("reference/api", 'id="gradfold.Client.push"'),
+        ("reference/api", "gf_push_args"),
+    ]:
         assert expected in (tmp_path / page / "index.html").read_text("utf-8"), page
 
 

@@ -5,6 +5,7 @@ from pathlib import Path
 
 TOP = Path(__file__).resolve().parents[2]
 PAGES = ["README.md", *sorted(f"docs/{path.name}" for path in TOP.glob("docs/*.md"))]
+GUIDES = sorted(set(PAGES) - {"README.md", "docs/benchmarks.md", "docs/changelog.md"})
 
 
 def blocks(page, language="sh"):

@@ -13,7 +13,7 @@ def make_elastic(trainer: Any, job: str) -> None:
 
     Start the script once for each GPU of each machine, at any time, and kill any. The workers share
     the `gradient_accumulation_steps` batches of each step, and all end with the model that one GPU
-    would have trained. The server is that of `gradfold.connect()`. See docs/elastic-trainer.md.
+    would have trained. The server is that of `gradfold.connect()`. See docs/trainer.md.
 
     `train()` raises TypeError for a training that workers cannot share, and
     `gradfold.AlreadyExists` if the job has other arguments, other data or another base model.

@@ -1,4 +1,4 @@
-"""Keeps the table of patches complete, and makes its page.
+"""Keeps the table of patches complete, and makes the last section of its page.
 
 `PYTHONPATH=client/python python tests/lint/rules/patches.py` writes the page.
 """
@@ -7,11 +7,10 @@ import ast
 import textwrap
 from pathlib import Path
 
-PAGE = Path(__file__).parents[3] / "docs/reference/patches.md"
+PAGE = Path(__file__).parents[3] / "docs/design/clients.md"
 
+_TITLE = "## Patches of other libraries\n"
 _HEAD = """\
-# Patches of other libraries
-
 <!-- Made from client/python/_gradfold_startup/patches.py by tests/lint/rules/patches.py. -->
 
 gradfold changes other libraries only under `gradfold worker`, after `make_elastic()`, and for the
@@ -28,7 +27,8 @@ in some versions or objects, or each class has them.
 def page():
     from _gradfold_startup import patches
 
-    return "\n".join([_HEAD, *map(_section, patches.FEATURES)])
+    by_hand = PAGE.read_text("utf-8").partition(_TITLE)[0]
+    return "\n".join([by_hand + _TITLE, _HEAD, *map(_section, patches.FEATURES)])
 
 
 def _section(feature):
@@ -39,7 +39,7 @@ def _section(feature):
         text += " **A missing name is an error.**"
     title = feature.title[0].upper() + feature.title[1:]
     lines = [
-        f"## {title}",
+        f"### {title}",
         "",
         textwrap.fill(text, 100),
         "",

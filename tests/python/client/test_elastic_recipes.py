@@ -11,12 +11,12 @@ import gradfold
 torch = pytest.importorskip("torch", minversion="2.9")
 nn = torch.nn
 
-FIRST_LOOP = pasted("docs/elastic.md", "scheduler.step()", "python").replace("scheduler.step()", "")
+FIRST_LOOP = pasted("docs/recipes.md", "scheduler.step()", "python").replace("scheduler.step()", "")
 RECIPES = {
-    "half": pasted("docs/elastic.md", "GradScaler(device)", "python"),
-    "gan": pasted("docs/elastic.md", "discriminator", "python"),
-    "epochs": pasted("docs/elastic.md", "steps_in_epoch", "python"),
-    "lora": pasted("docs/elastic.md", "named_parameters", "python")
+    "half": pasted("docs/recipes.md", "GradScaler(device)", "python"),
+    "gan": pasted("docs/recipes.md", "discriminator", "python"),
+    "epochs": pasted("docs/recipes.md", "steps_in_epoch", "python"),
+    "lora": pasted("docs/recipes.md", "named_parameters", "python")
     + FIRST_LOOP[FIRST_LOOP.index("for step") :],
 }
 

@@ -50,7 +50,7 @@ def rounded(exact, dtype):
 
 
 def expected(rows, workers, operation):
-    """What docs/reference/backend.md promises. rows: the input of each rank"""
+    """What docs/reference/api.md promises. rows: the input of each rank"""
     dtype = rows[0].dtype
     if operation in ("MAX", "MIN"):
         return functools.reduce(torch.maximum if operation == "MAX" else torch.minimum, rows)

@@ -5,27 +5,45 @@ import os
 import re
 import shutil
 import subprocess
+import textwrap
 from pathlib import Path
 
 import pytest
 from cluster import run_script
-from pages import PAGES, TOP, blocks, pasted
+from pages import GUIDES, PAGES, TOP, blocks, pasted
 
 # A block with one of these programs needs a cluster, or installs something on the machine.
 CANNOT_RUN = re.compile(
     r"(?m)^[^#\n]*?(?<![\w/.-])(docker|kubectl|srun|sbatch|systemctl|"
-    r"apt|apt-get|pip|deploy/install-deps|deploy/wheels)\s"
+    r"apt|apt-get|pip|deploy/install-deps|deploy/wheels|deploy/elastic_ray.py)\s"
 )
 
 
 def blocks_that_tests_run():
-    calls = re.compile(r'\bpasted\(\s*"([^"]+)",\s*"([^"]+)"\)')
+    calls = re.compile(r'\bpasted\(\s*"([^"]+)",\s*"([^"]+)"(?:,\s*"(\w+)")?,?\s*\)')
     return {
-        (page, pasted(page, words))
+        (page, pasted(page, words, language or "sh"))
         for path in TOP.glob("tests/**/*")
         if path.is_file() and path.suffix != ".pyc"
-        for page, words in calls.findall(path.read_text("utf-8", errors="replace"))
+        for page, words, language in calls.findall(path.read_text("utf-8", errors="replace"))
     }
+
+
+def test_each_program_of_a_guide_is_used_by_a_test():
+    programs = {
+        (page, text)
+        for page in GUIDES
+        for language in ("python", "c", "yaml", "diff")
+        for text in blocks(page, language)
+    }
+    assert not programs - blocks_that_tests_run()
+
+
+@pytest.mark.parametrize("page", GUIDES)
+def test_no_command_of_a_guide_is_outside_of_a_marked_block(page):
+    prose = re.sub(r"(?ms)^ *```.*?^ *```$", "", (TOP / page).read_text("utf-8"))
+    assert not re.findall(r"\n\n {4,}\S.*", prose), "use ```sh in place of an indented block"
+    assert not re.findall(r"(?m)^\$ .*", "".join(blocks(page, "text")))
 
 
 def test_each_block_is_run_or_checked():
@@ -41,7 +59,7 @@ def test_each_block_is_run_or_checked():
 
 
 def test_the_operator_makes_tokens_that_the_server_accepts(tmp_path):
-    several = pasted("docs/operations.md", "gradfoldctl token init")
+    several = pasted("docs/deploy.md", "gradfoldctl token init")
     token = pasted("docs/security.md", "--note alice")
     said = run_script(
         tmp_path,
@@ -64,9 +82,9 @@ def test_the_operator_makes_tokens_that_the_server_accepts(tmp_path):
 def test_the_pages_quote_the_elastic_examples():
     for example, quote in [
         ("worker.c", pasted("README.md", "gf_loop_push", "c")),
-        ("worker.c", pasted("docs/elastic.md", "gf_loop_push", "c")),
-        ("worker.c", pasted("docs/elastic.md", "gf_loop_open", "c")),
-        ("flax_worker.py", pasted("docs/elastic.md", "nnx.reseed", "python")),
+        ("worker.c", pasted("docs/recipes.md", "gf_loop_push", "c")),
+        ("worker.c", pasted("docs/recipes.md", "gf_loop_open", "c")),
+        ("flax_worker.py", pasted("docs/recipes.md", "nnx.reseed", "python")),
     ]:
         lines = iter(map(str.strip, (TOP / "client/examples" / example).read_text().splitlines()))
         for line in filter(None, map(str.strip, quote.splitlines())):
@@ -77,19 +95,19 @@ def test_the_pages_quote_the_elastic_examples():
     not (shutil.which("cc") and shutil.which("pkg-config")), reason="needs cc and pkg-config"
 )
 @pytest.mark.parametrize(
-    "page, name, commands, result",
+    "name, commands, result",
     [
-        ("docs/elastic.md", "worker", pasted("docs/elastic.md", "cc -o worker"), "test accuracy"),
-        ("docs/c-client.md", "mean", pasted("docs/c-client.md", "cc -o mean"), "mean: 1.5 15"),
-        ("docs/collectives.md", "sum", pasted("docs/collectives.md", "cc -o sum"), "sum: 2 4 6"),
+        ("worker", pasted("docs/recipes.md", "cc -o worker"), "test accuracy"),
+        ("mean", pasted("docs/push-pull.md", "cc -o mean"), "mean: 1.5 15"),
+        ("sum", pasted("docs/push-pull.md", "cc -o sum"), "sum: 2 4 6"),
     ],
     ids=["worker", "mean", "sum"],
 )
-def test_the_c_program_is_built_and_adds(tmp_path, page, name, commands, result):
+def test_the_c_program_is_built_and_adds(tmp_path, name, commands, result):
     library = Path(os.environ["GRADFOLD_LIBRARY"])
     job = "c-digits" if name == "worker" else "example"
-    if name != "worker":
-        (tmp_path / f"{name}.c").write_text(pasted(page, "int main", "c"))
+    (tmp_path / "mean.c").write_text(pasted("docs/push-pull.md", "gf_pull(", "c"))
+    (tmp_path / "sum.c").write_text(pasted("docs/push-pull.md", "gf_all_reduce(", "c"))
     for folder in ("client", "tests"):
         (tmp_path / folder).symlink_to(TOP / folder)
     (tmp_path / "gradfold.pc").write_text(
@@ -130,7 +148,7 @@ def test_an_elastic_worker_joins_over_the_network_with_the_token_of_the_guide(tm
 
 @pytest.mark.skipif(not importlib.util.find_spec("optax"), reason="needs jax and optax")
 def test_the_elastic_loop_for_jax_fits_a_line_and_is_exported(tmp_path):
-    (tmp_path / "fit.py").write_text(pasted("docs/elastic.md", "# fit.py", "python"))
+    (tmp_path / "fit.py").write_text(pasted("docs/recipes.md", "# fit.py", "python"))
     script = """serve fit
         python3 fit.py & python3 fit.py
         wait $!
@@ -153,15 +171,15 @@ batch = lambda step, index: [torch.randn(8, 3)]
 loss_of = lambda model, x: model(x).square().mean()
 """
     (tmp_path / "train.py").write_text(
-        setup + pasted("docs/elastic.md", "scheduler.step()", "python")
+        setup + pasted("docs/recipes.md", "scheduler.step()", "python")
     )
     said = run_script(tmp_path, "serve job\npython3 train.py\npython3 train.py")
     assert "resumes from step 40" in said and "computed twice" not in said, said
 
 
 def test_the_numpy_program_takes_a_mean(tmp_path):
-    (tmp_path / "mean.py").write_text(pasted("docs/collectives.md", "Communicator(", "python"))
-    commands = pasted("docs/collectives.md", "python3 mean.py")
+    (tmp_path / "mean.py").write_text(pasted("docs/push-pull.md", "Communicator(", "python"))
+    commands = pasted("docs/push-pull.md", "python3 mean.py")
     said = run_script(tmp_path, f"serve example\n{commands}\nwait $!")
     assert said.count("mean: 0.5") == 2, said
 
@@ -169,6 +187,86 @@ def test_the_numpy_program_takes_a_mean(tmp_path):
 @pytest.mark.slow
 def test_the_backend_adds_exactly_under_torchrun(tmp_path):
     pytest.importorskip("torch", minversion="2.9")
-    (tmp_path / "sum.py").write_text(pasted("docs/backend.md", "all_reduce", "python"))
-    said = run_script(tmp_path, pasted("docs/backend.md", "sum.py"))
-    assert pasted("docs/backend.md", "tensor(", "text") in said
+    (tmp_path / "sum.py").write_text(pasted("docs/torch-distributed.md", "all_reduce", "python"))
+    said = run_script(tmp_path, pasted("docs/torch-distributed.md", "sum.py"))
+    assert pasted("docs/torch-distributed.md", "tensor(", "text") in said
+
+
+def test_the_quickstart_survives_its_killed_worker(tmp_path):
+    (tmp_path / "first.py").write_text(pasted("docs/quickstart.md", "# first.py", "python"))
+    commands = pasted("docs/quickstart.md", "python3 first.py")
+    said = run_script(tmp_path, f"unset GRADFOLDD_LOCAL\n{commands}\nwait $! || echo status $?")
+    assert said.count(pasted("docs/quickstart.md", "weights", "text")) == 1, said
+    assert "status 137" in said, said
+
+
+def test_the_loop_logs_leaves_and_stops_early(tmp_path):
+    handler = pasted("docs/elastic.md", "loop.leave()", "python")
+    after_update = (
+        pasted("docs/elastic.md", "loop.is_replay", "python")
+        + "if step == 5: signal.raise_signal(signal.SIGTERM)\n"
+        + pasted("docs/elastic.md", "loop.finish()", "python")
+    )
+    program = pasted("docs/elastic.md", "# line.py", "python")
+    program = program.replace("    for step", textwrap.indent(handler, " " * 4) + "    for step")
+    program = program.replace(
+        "loop.mean()\n", "loop.mean()\n" + textwrap.indent(after_update, " " * 8)
+    )
+    (tmp_path / "line.py").write_text(program)
+    said = run_script(tmp_path, "serve line\npython3 line.py\npython3 line.py")
+    assert "resumes from step 6, with the checkpoint of step 6" in said, said
+    log = re.findall(r"(?m)^(\d+) ([\d.]+)$", said)
+    assert [int(step) for step, _ in log] == list(range(len(log))), said
+    assert float(log[-1][1]) < 0.01 <= float(log[-2][1]), said
+
+
+def test_a_backup_is_exported_and_imported(tmp_path):
+    (tmp_path / "fit.py").write_text("""import sys, gradfold, numpy as np
+state = {"model": {"bias": np.zeros(1)}}
+loop = gradfold.ElasticLoop(None, sys.argv[1], state, np.zeros(1), 1)
+for step in loop.steps(4):
+    for index in loop.microbatches():
+        loop.push(index, np.ones(1))
+    state["model"]["bias"] += loop.mean()
+print("bias", state["model"]["bias"])
+""")
+    script = f"""serve 'fit*'
+        python3 fit.py fit
+        {pasted("docs/fault-tolerance.md", "export --force")}
+        {pasted("docs/fault-tolerance.md", "import fit2")}
+        {pasted("docs/fault-tolerance.md", "export --subtree")}
+        python3 fit.py fit2"""
+    said = run_script(tmp_path, script)
+    assert "'fit2' resumes from step 4" in said and said.count("bias [4.]") == 2, said
+    assert b'"bias"' in (tmp_path / "out/model.safetensors").read_bytes()
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not importlib.util.find_spec("transformers"), reason="needs transformers")
+@pytest.mark.parametrize(
+    "ending, commands",
+    [
+        (
+            "trainer.train()\n",
+            "unset GRADFOLDD_LOCAL\n" + pasted("docs/trainer.md", "gradfold worker"),
+        ),
+        (pasted("docs/trainer.md", "make_elastic", "python"), "serve chat\npython train.py"),
+    ],
+    ids=["command", "script"],
+)
+def test_a_trainer_becomes_elastic(tmp_path, ending, commands):
+    setup = """import torch, transformers
+class Model(torch.nn.Linear):
+    def forward(self, x):
+        return {"loss": super().forward(x).square().mean()}
+transformers.set_seed(0)
+arguments = transformers.TrainingArguments(
+    "out", max_steps=3, gradient_accumulation_steps=2, use_cpu=True, report_to=[])
+rows = [{"x": x} for x in torch.randn(64, 3)]
+trainer = transformers.Trainer(Model(3, 1), arguments, train_dataset=rows)
+"""
+    (tmp_path / "train.py").write_text(
+        setup + ending + "print('steps:', trainer.state.global_step)"
+    )
+    said = run_script(tmp_path, commands)
+    assert "job 'chat' is new" in said and "steps: 3" in said, said

@@ -1,14 +1,14 @@
-"""Runs the NumPy programs of the README and of docs/parameter-server.md."""
+"""Runs the NumPy programs of the README and of docs/push-pull.md."""
 
 from pages import pasted
 from test_examples import run_all
 
 
 def test_the_numpy_program(address):
-    program = pasted("docs/parameter-server.md", "# push_pull.py", "python")
+    program = pasted("docs/push-pull.md", "# push_pull.py", "python")
     for _ in range(2):
         [said] = run_all([["-c", program.replace("127.0.0.1:7433", address)]])
-        assert said == pasted("docs/parameter-server.md", "[[2.", "text")
+        assert said == pasted("docs/push-pull.md", "[[2.", "text")
 
 
 def test_the_parameter_server_in_ten_lines(address):
@@ -17,6 +17,6 @@ def test_the_parameter_server_in_ten_lines(address):
 
 
 def test_the_program_with_a_tree(address):
-    program = pasted("docs/parameter-server.md", "# tree.py", "python")
+    program = pasted("docs/push-pull.md", "# tree.py", "python")
     [said] = run_all([["-c", program.replace("127.0.0.1:7433", address)]])
-    assert said == pasted("docs/parameter-server.md", "['layers.0", "text")
+    assert said == pasted("docs/push-pull.md", "['layers.0", "text")

@@ -40,7 +40,7 @@ def undisturbed(tmp_path_factory):
     """The hashes that two machines print without a failure."""
     folder = tmp_path_factory.mktemp("calm")
     (folder / "client").symlink_to(TOP / "client")
-    command = pasted("docs/backend.md", "--node-rank").strip()
+    command = pasted("docs/torch-distributed.md", "--node-rank").strip()
     output = run_script(folder, f"FIRST=localhost NODE=0\n{command} &\nNODE=1\n{command}\nwait $!")
     zero, one = weights_in(output)
     assert zero == one
@@ -61,7 +61,7 @@ def test_the_ranks_of_diloco_end_with_one_trained_model(tmp_path):
 @pytest.mark.slow
 def test_ddp_resumes_after_a_restart_by_torchrun(tmp_path, undisturbed):
     write_interrupted_example(tmp_path / "train.py", "os.kill(os.getpid(), signal.SIGKILL)")
-    command = pasted("docs/backend.md", "--max-restarts")
+    command = pasted("docs/torch-distributed.md", "--max-restarts")
     command = command.replace("client/examples/ddp.py 2000", "train.py")
     assert_resumed(run_script(tmp_path, command), undisturbed)
 
@@ -69,13 +69,15 @@ def test_ddp_resumes_after_a_restart_by_torchrun(tmp_path, undisturbed):
 @pytest.mark.exhaustive
 def test_compression_changes_the_weights_of_all_ranks_alike(tmp_path, undisturbed):
     (tmp_path / "client").symlink_to(TOP / "client")
-    zero, one = weights_in(run_script(tmp_path, pasted("docs/compression.md", "torchrun")))
+    zero, one = weights_in(
+        run_script(tmp_path, pasted("docs/torch-distributed.md", "GRADFOLD_COMPRESSION"))
+    )
     assert zero == one != undisturbed[0]
 
 
 def docker_recipe():
     """Each recipe returns a script that prepares the machines, and the command of each."""
-    arguments = pasted("docs/clusters.md", "--name training").rpartition("gradfold-worker")[2]
+    arguments = pasted("docs/deploy.md", "--name training").rpartition("gradfold-worker")[2]
     command = "torchrun " + arguments.strip().replace("10000", STEPS)
     return "FIRST=localhost", [command.replace("$NODE", node) for node in "01"]
 

@@ -4,5 +4,5 @@ foreach(noun http jobs metrics patience)
 endforeach()
 gradfold_test(test_admin_history SOURCES test_history.c LINKS admin core_rig PkgConfig::JANSSON)
 target_compile_definitions(test_admin_metrics PRIVATE
-    REFERENCE="${PROJECT_SOURCE_DIR}/docs/reference/server.md")
+    REFERENCE="${PROJECT_SOURCE_DIR}/docs/reference/commands.md")
 set_tests_properties(test_admin_patience PROPERTIES LABELS slow)

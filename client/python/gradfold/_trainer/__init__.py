@@ -1,4 +1,4 @@
-"""The Trainer of transformers as an elastic worker. docs/elastic-trainer.md is the guide.
+"""The Trainer of transformers as an elastic worker. docs/trainer.md is the guide.
 
 worker.py hooks into the Trainer. checks.py rejects unsupported scripts, and settings.py and
 base_model.py compare the workers. data.py reads the batches, state.py has the replicated state,
