@@ -5,6 +5,15 @@ set(absent ${CMAKE_BINARY_DIR}/absent.c)
 execute_process(COMMAND ${CMAKE_CURRENT_LIST_DIR}/absent ${absent} ${pkgcfg_lib_CURL_curl}
     ${MICROHTTPD_LINK_LIBRARIES} ${OPENSSL_LINK_LIBRARIES} ${ZSTD_LINK_LIBRARIES}
     COMMAND_ERROR_IS_FATAL ANY)
+
+# Debian compiles the static Jansson for programs, so a shared library cannot link its reference to
+# `stdin`. Only json_loadf() reads that variable, and gradfold does not call it.
+set(jansson ${CMAKE_BINARY_DIR}/libjansson.a)
+execute_process(COMMAND ${CMAKE_OBJCOPY} --redefine-sym stdin=absent_stdin
+    ${pkgcfg_lib_JANSSON_jansson} ${jansson} COMMAND_ERROR_IS_FATAL ANY)
+set_target_properties(PkgConfig::JANSSON PROPERTIES INTERFACE_LINK_LIBRARIES ${jansson})
+file(APPEND ${absent} "__attribute__((visibility(\"hidden\"))) void *absent_stdin;\n")
+
 add_library(absent OBJECT ${absent} ${CMAKE_CURRENT_LIST_DIR}/old_glibc.c)
 if(CMAKE_CROSSCOMPILING AND CMAKE_SYSTEM_PROCESSOR STREQUAL "aarch64")
     target_sources(absent PRIVATE ${CMAKE_CURRENT_LIST_DIR}/atomics.c)
