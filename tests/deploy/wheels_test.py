@@ -127,6 +127,8 @@ def linked(build):
         for word in commands.split()
         if word.startswith("/") and word.endswith(".a") and not word.startswith(f"{build}/")
     }
+    # wheel.cmake puts a changed copy at the top of the build. Our libraries are in folders.
+    names |= {copy.name for copy in build.glob("*.a")} & set(commands.split())
     return names - {"libdl.a", "libpthread.a", "librt.a"}  # empty since glibc 2.34
 
 
