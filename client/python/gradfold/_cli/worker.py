@@ -174,7 +174,8 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
     if args.checkpoint_dir and not os.path.isdir(args.checkpoint_dir):
         parser.error(
             f"cannot read the checkpoint folder '{args.checkpoint_dir}'. Mount it, or create it "
-            "for a new training"
+            "for a new training. A bucket keeps a folder only with a file in it, and a mount can "
+            "show a new one minutes later"
         )
     program = args.command[0]
     if not shutil.which(program):

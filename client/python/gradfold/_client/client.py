@@ -223,7 +223,8 @@ class Client:
                 raise errors.Unreachable(reason) from None
             logger.warning(
                 "gradfold waits for its server: %s. If `gradfold worker` had started that server, "
-                "run the same command there again instead, also if the job has finished",
+                "run the same command there again instead, also if the job has finished. If that "
+                "machine was replaced, use the line that the new one prints",
                 printable(reason),
             )
             status = connect_within(math.inf)
