@@ -1,4 +1,4 @@
-/* Step 1 of elastic/folder.h. */
+/* Resumes a job from its checkpoint folder. See elastic/folder.h. */
 #include <errno.h>
 #include <stdlib.h>
 #include <string.h>
@@ -108,7 +108,7 @@ static uint64_t hex_metadata(const struct checkpoint_file *content, const char *
     return text != NULL ? strtoull(text, NULL, 16) : 0;
 }
 
-/* False: the file is skipped, or the loop has failed. `content` is then empty. */
+/* Returns false, with empty `content`, if the file is skipped or the loop has failed. */
 static bool read_whole_file(gf_loop *loop, const struct folder_file *file,
                             struct checkpoint_file *content)
 {
@@ -136,7 +136,7 @@ static bool read_whole_file(gf_loop *loop, const struct folder_file *file,
     return false;
 }
 
-/* Names the first line of a value that differs. */
+/* Fails if the file's settings differ from the job's. The error names the first difference. */
 static bool check_file_spec(gf_loop *loop, const struct checkpoint_file *content)
 {
     struct spec_metadata own;

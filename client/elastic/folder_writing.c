@@ -1,4 +1,4 @@
-/* Step 2 of elastic/folder.h.
+/* Writes a checkpoint to the checkpoint folder. See elastic/folder.h.
  *
  * A system call on a mount can hang forever, and the state is only borrowed. So the program's thread
  * streams the file through a socket to a thread that does nothing but the system calls. That needs

@@ -185,7 +185,7 @@ static void check_state_is_as_finished(gf_loop *loop)
                   loop->job.position.step);
 }
 
-/* No server has taken the state. If the state is that of a whole step, the folder still can. */
+/* No server has stored the state. Writes it to the checkpoint folder, if its step is complete. */
 static void leave_without_server(gf_loop *loop)
 {
     struct loop_job *job = &loop->job;
