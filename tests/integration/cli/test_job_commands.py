@@ -2,6 +2,7 @@
 """Commands for jobs and the server, and options of all commands."""
 
 import os
+import shutil
 import subprocess
 import unittest
 
@@ -96,6 +97,7 @@ class Jobs(Case):
     def test_ping_names_the_group_that_may_share_memory(self):
         with Server(unix=True) as server:
             os.chmod(server.folder.name, 0o755)
+            program = shutil.copy(binary(), server.folder.name)  # the build may be in /root
             advice = (
                 f"only the group 'root' may use '{server.unix}': run 'sudo usermod --append "
                 "--groups root nobody', and log in again"
@@ -105,7 +107,7 @@ class Jobs(Case):
                 (f"unix:{server.unix}", UNREACHABLE),
             ):
                 done = subprocess.run(
-                    [binary(), "ping", "--server", address],
+                    [program, "ping", "--server", address],
                     user="nobody",
                     group="nogroup",
                     extra_groups=[],

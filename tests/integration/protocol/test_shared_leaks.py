@@ -3,6 +3,7 @@
 import os
 import resource
 import select
+import shutil
 import signal
 import socket
 import unittest
@@ -214,10 +215,16 @@ def poor(limit=256):
         os.setuid(65534)
 
 
+def allow_any_user(server):
+    """Runs a copy of the program, because the build may be in a private directory such as /root."""
+    os.chmod(server.folder.name, 0o777)
+    server.command[0] = shutil.copy(server.command[0], server.folder.name)
+
+
 class Unreceived(unittest.TestCase):
     def test_clients_that_receive_no_descriptors_keep_none_from_others(self):
         server = Server(unix=True, preexec=poor)
-        os.chmod(server.folder.name, 0o777)
+        allow_any_user(server)
         with server:
 
             def connect():
@@ -238,7 +245,7 @@ class Unreceived(unittest.TestCase):
 
     def test_descriptors_in_the_sockets_of_ended_connections_stop_no_client(self):
         server = Server("--io-threads", "1", unix=True, preexec=lambda: poor(64))
-        os.chmod(server.folder.name, 0o777)
+        allow_any_user(server)
         with server:
 
             def connect():
