@@ -22,7 +22,7 @@ def train(row, directory, killed_step=0, **variables):
     words = [sys.executable, "-m", "torch.distributed.run", f"--nnodes={machines}"]
     words += [f"--nproc-per-node={ranks}", f"--max-restarts={2 if killed_step else 0}"]
     words += ["--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{reserve_port()}"]
-    words += ["--local-addr=127.0.0.1", SCRIPT, kind, device, str(killed_step)]
+    rest = ["--local-addr=127.0.0.1", SCRIPT, kind, device, str(killed_step)]
     commands = [Command(directory / f"machine{machine}.log") for machine in range(machines)]
     with contextlib.ExitStack() as stack:
         # Lightning builds DDP in a side stream, and never waits for that stream.
@@ -33,7 +33,13 @@ def train(row, directory, killed_step=0, **variables):
                 if device == "cpu"
                 else gpus.variables(directory, ranks, machine)
             )
-            command.execute(words, directory, inherited | variables | {"GLOO_SOCKET_IFNAME": "lo"})
+            # Otherwise all agents try to listen on the one address, and all of them can fail.
+            is_host = f"--rdzv-conf=is_host={machine == 0}"
+            command.execute(
+                [*words, is_host, *rest],
+                directory,
+                inherited | variables | {"GLOO_SOCKET_IFNAME": "lo"},
+            )
             stack.callback(command.process.terminate)  # torchrun then ends its ranks
         for command in commands:
             assert command.process.wait(3 * SECONDS) == 0, command.output()
