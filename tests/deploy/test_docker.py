@@ -1,4 +1,4 @@
-"""Runs the Docker recipes of the documentation, as pasted, on real engines.
+"""Runs the Docker recipes and the installations of the documentation, as pasted, on real engines.
 
 1. The outer engine is that of the machine. If none answers, tests/deploy/engine starts one.
 2. Each host of a recipe is a privileged container of the outer engine, with an engine of its own.
@@ -45,6 +45,16 @@ with gradfold.connect() as client:
     client.push(job, round=0, worker=worker, sequence=0, tensors=ones, final=True)
     if worker == 1:
         print(client.pull(job, round=0, timeout=60)["weight"])"""
+
+# The user answers apt's questions with yes. The clone comes on standard input.
+NEW_MACHINE = """mkdir /clone && tar -C /clone -x
+echo 'APT::Get::Assume-Yes "true";' >/etc/apt/apt.conf.d/yes
+apt-get -qq update && apt-get -qq install --no-install-recommends $1
+useradd --create-home ann && chown -R ann /clone && cd /clone
+test ! -d /etc/sudoers.d || echo 'ann ALL=NOPASSWD: ALL' >/etc/sudoers.d/ann
+runuser -u ann -- env PATH=/usr/local/bin:/usr/bin bash -ec "$2"
+"""
+AWAIT_SERVER = "for try in {1..60}; do gradfoldctl ping && break; done"
 
 
 def run(*command):
@@ -255,6 +265,10 @@ def test_compose_with_workers_in_c_fails_for_an_error_but_not_for_a_killed_worke
     log = host.sh("cat /tmp/log")
     assert host.sh("cat /tmp/status") == "0", log
 
+    export = pasted("docs/deploy.md", "export --force c-digits")
+    host.sh(f"export COMPOSE_FILE=deploy/compose.c.yaml\n{export}")
+    host.sh("grep -q '\"weights\":' c-digits.safetensors")
+
     compose = "docker compose -f deploy/compose.c.yaml"
     alone = host.sh(f"{compose} down --volumes && {compose} run --rm worker /digits.csv")
     assert weights_in(log) == 5 * weights_in(alone) != []
@@ -347,7 +361,8 @@ def test_compose_resumes_after_a_killed_worker_with_the_undisturbed_weights(new_
     host.sh(f"export STEPS={STEPS}; (set +e; {up} touch /tmp/done) >/tmp/log 2>&1 &")
     host.wait_for("grep 'step 100:' /tmp/log || test -e /tmp/done")
     host.sh("cat /tmp/log; test ! -e /tmp/done")
-    host.sh(f"{{ {pasted('docs/deploy.md', 'kill -9 -1')} }} || true")
+    kill = pasted("docs/deploy.md", "kill -9 -1")
+    host.sh(f"{{ {kill} }} || true")
     host.wait_for("test -e /tmp/done")
     log = host.sh(f"{COMPOSE} logs")
     assert "rank 0 resumes" in log and log.count("step 0:") == 1
@@ -366,3 +381,41 @@ def test_compose_resumes_after_a_killed_worker_with_the_undisturbed_weights(new_
 def test_the_variant_for_gpus_asks_the_engine_for_one(new_host):
     logged = new_host().sh(f"! {COMPOSE} -f deploy/compose.gpu.yaml up --no-deps worker0")
     assert 'could not select device driver "nvidia"' in logged
+
+
+# -- Installations, by an ordinary user of a new Debian system -------------------------------------
+
+
+def on_new_machine(engine, script, packages="sudo"):
+    container = [*engine.client, "run", "--rm", "--init", "--interactive", BASE_IMAGE]
+    command = shlex.join([*container, "bash", "-ec", NEW_MACHINE, "bash", packages, script])
+    return run("bash", "-c", f"git ls-files -z | tar --null -T - -c | {command}")
+
+
+def push_and_pull():
+    program = shlex.quote(pasted("README.md", "ten-lines", "python"))
+    return f"gradfold --version\ngradfoldd &\n{AWAIT_SERVER}\npython3 -c {program}"
+
+
+def test_the_installation_with_pip(engine):
+    install = pasted("README.md", "pip install .")
+    assert install == pasted("docs/quickstart.md", "pip install .")
+    assert "[1. 1. 1.]" in on_new_machine(engine, install + push_and_pull())
+
+
+def test_the_installation_without_root(engine):
+    install = pasted("docs/quickstart.md", "deploy/wheels --install")
+    script = f"python3 -m venv ~/env\n. ~/env/bin/activate\n{install}{push_and_pull()}"
+    assert "[1. 1. 1.]" in on_new_machine(engine, script, packages="python3-venv")
+
+
+def test_the_installation_from_source_builds_a_worker_in_c(engine):
+    install = pasted("docs/deploy.md", "cmake --install").rstrip()  # ends with the server
+    train = pasted("docs/recipes.md", "cc -o worker")
+    assert "test accuracy" in on_new_machine(engine, f"{install} &\n{AWAIT_SERVER}\n{train}")
+
+
+def test_the_installation_of_debian_packages(engine):
+    """The container has no systemd. tests/deploy/packages tests the service."""
+    install = pasted("docs/deploy.md", "cmake --preset deb")
+    on_new_machine(engine, f"{install}/usr/bin/gradfoldd &\n{AWAIT_SERVER}\ngradfoldctl status")

@@ -26,6 +26,7 @@ MACHINES = ("x86_64", "aarch64")
 TARGETS = ("gradfold_shared", "gradfoldd", "gradfoldctl")
 sys.path.insert(0, str(TOP / "tests/support"))
 
+from pages import pasted  # noqa: E402  (after the path is set)
 from server import Server  # noqa: E402  (after the path is set)
 
 FOLDER = tempfile.TemporaryDirectory(prefix="gradfold-wheels-")
@@ -112,10 +113,10 @@ def sums(python, server):
     return lines
 
 
-def installed(name, what):
+def installed(name, command, cwd):
     """The folder of the programs of a new virtual environment."""
     run(sys.executable, "-m", "venv", "--system-site-packages", SCRATCH / name)
-    run(SCRATCH / name / "bin/pip", "install", what)
+    run("bash", "-ec", f". {SCRATCH / name}/bin/activate\n{command}", cwd=cwd)
     return SCRATCH / name / "bin"
 
 
@@ -193,7 +194,8 @@ class Files(unittest.TestCase):
 
 class Machines(unittest.TestCase):
     def test_the_server_for_aarch64_has_the_sums_of_x86_64(self):
-        programs, files = installed("wheel", wheel("x86_64")), unpacked("aarch64")
+        command = pasted("docs/deploy.md", "pip install gradfold-")
+        programs, files = installed("wheel", command, wheel("x86_64").parent), unpacked("aarch64")
         qemu = ("qemu-aarch64", "-L", WORK / "root-aarch64")
         with start(programs / "gradfoldd") as server:
             expected = sums(programs / "python", server)
@@ -262,7 +264,7 @@ class Conda(unittest.TestCase):
 
 class Clone(unittest.TestCase):
     def test_pip_installs_the_source_tree_with_the_programs(self):
-        programs = installed("clone", TOP)
+        programs = installed("clone", "pip install .", TOP)
         with start(programs / "gradfoldd") as server:
             sums(programs / "python", server)
         run(programs / "gradfold", "--version")

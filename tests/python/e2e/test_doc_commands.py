@@ -1,4 +1,4 @@
-"""Each block of commands on the user's pages is run by a test, or checked here."""
+"""Each block of commands on the user's pages is run by a test."""
 
 import importlib.util
 import os
@@ -11,12 +11,6 @@ from pathlib import Path
 import pytest
 from cluster import run_script
 from pages import GUIDES, PAGES, TOP, blocks, pasted
-
-# A block with one of these programs needs a cluster, or installs something on the machine.
-CANNOT_RUN = re.compile(
-    r"(?m)^[^#\n]*?(?<![\w/.-])(docker|kubectl|srun|sbatch|systemctl|"
-    r"apt|apt-get|pip|deploy/install-deps|deploy/wheels|deploy/elastic_ray.py)\s"
-)
 
 
 def blocks_that_tests_run():
@@ -46,14 +40,19 @@ def test_no_command_of_a_guide_is_outside_of_a_marked_block(page):
     assert not re.findall(r"(?m)^\$ .*", "".join(blocks(page, "text")))
 
 
-def test_each_block_is_run_or_checked():
+def test_each_block_of_commands_is_run_by_a_test():
     others = {(page, text) for page in PAGES for text in blocks(page)} - blocks_that_tests_run()
+    assert not others, "run these blocks in a test, with pasted()"
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_the_commands_name_files_and_presets_that_exist(page):
+    """Only `tests/run all` runs the blocks that install something or need a cluster."""
     presets = (TOP / "CMakePresets.json").read_text("utf-8")
-    for page, text in sorted(others):
-        assert CANNOT_RUN.search(text), f"{page}: run this block in a test, with pasted():\n{text}"
+    for text in blocks(page):
         subprocess.run(["bash", "-n"], input=text, text=True, check=True)
         for path in re.findall(r"(?<![\w/])(?:\./)?((?:deploy|client|tests)/[\w./-]*\w)", text):
-            assert (TOP / path).exists(), f"{page} names the missing file {path}"
+            assert (TOP / path).exists() or "/secrets" in path, f"{page} names the missing {path}"
         for preset in re.findall(r"--preset (\S+)", text):
             assert f'"{preset}"' in presets, f"{page} names the missing preset {preset}"
 

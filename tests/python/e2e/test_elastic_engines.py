@@ -5,10 +5,12 @@ Each training loses a node, and then all nodes with their disks."""
 import importlib.util
 import os
 import re
+import shlex
 import shutil
 
 import pytest
 from cluster import run_script
+from pages import pasted
 
 pytestmark = pytest.mark.exhaustive
 needs_slurm = pytest.mark.skipif(
@@ -18,28 +20,31 @@ needs_slurm = pytest.mark.skipif(
 
 # A worker stays slow until the file "fast" exists, so that each fault meets a running training.
 TRAIN = """
-import hashlib, os, socket, sys, time
+import hashlib, os, socket, time
 import numpy as np
 import gradfold
 
+folder = os.environ["TEST_FOLDER"]
 state = {"weights": np.zeros(30_000)}  # large enough for several servers
-loop = gradfold.ElasticLoop(None, "fit", state, state["weights"], microbatches=6)
+loop = gradfold.ElasticLoop(None, "chat", state, state["weights"], microbatches=6)
 for step in loop.steps(300):
     for index in loop.microbatches():
-        if not os.path.exists(f"{sys.argv[1]}/fast"):
+        if not os.path.exists(f"{folder}/fast"):
             time.sleep(0.3)
         loop.push(index, state["weights"] - np.random.default_rng([step, index]).random(30_000))
     state["weights"] -= 0.001 * loop.mean()
-    with open(f"{sys.argv[1]}/steps", "a") as file:
+    with open(f"{folder}/steps", "a") as file:
         print(socket.gethostname(), step, file=file)
-with open(f"{sys.argv[1]}/hashes", "a") as file:
+with open(f"{folder}/hashes", "a") as file:
     print(hashlib.sha256(state["weights"]).hexdigest(), file=file)
 """
 
 # `boot NUMBER SCRIPT` starts a node with its own address, processes and disk. `lose` kills nodes.
 NODES = """
 export CUDA_VISIBLE_DEVICES=
-train="gradfold worker --job fit python3 train.py $PWD"
+export TEST_FOLDER=$PWD
+train="gradfold worker --job chat python train.py"
+ln -s "$TOP/deploy" .
 unset GRADFOLDD_LOCAL
 touch fast; $train; mv hashes undisturbed; rm fast; : >steps
 
@@ -127,7 +132,7 @@ def test_a_cancelled_slurm_job_saves_and_an_array_resumes_it(tmp_path_factory):
         tmp_path_factory,
         f"""{SLURM}
         add 1 2
-        sbatch "$TOP/deploy/elastic.sbatch" $train
+        {pasted("docs/deploy.md", "sbatch --time 60")}
         trains 1; trains 2
         scancel 1
         await is CANCELLED
@@ -135,7 +140,7 @@ def test_a_cancelled_slurm_job_saves_and_an_array_resumes_it(tmp_path_factory):
         array() {{ sbatch --wait --array 1-2 --nodes 1 "$TOP/deploy/elastic.sbatch" $train; }}
         array || grep 'each task would train alone' slurm-*_1.out
         test ! -e steps
-        TMPDIR=$PWD GRADFOLDD_LISTEN=0.0.0.0:7433 serve fit
+        TMPDIR=$PWD GRADFOLDD_LISTEN=0.0.0.0:7433 serve chat
         GRADFOLD_SERVER=10.9.0.100:7433 array
         """,
     )
@@ -143,16 +148,19 @@ def test_a_cancelled_slurm_job_saves_and_an_array_resumes_it(tmp_path_factory):
 
 @pytest.mark.skipif(not importlib.util.find_spec("ray"), reason="needs Ray")
 def test_ray_replaces_a_lost_worker_and_a_new_cluster_resumes(tmp_path_factory):
+    command = pasted("docs/deploy.md", "deploy/elastic_ray.py").replace("/shared", "..")
     check_training(
         tmp_path_factory,
-        """
+        f"command={shlex.quote(command)}"
+        + """
         export RAY_USAGE_STATS_ENABLED=0 RAY_worker_niceness=0
         ray get-auth-token --generate >/dev/null
         mkdir checkpoints project && cp train.py project
+        mkdir project/deploy && cp deploy/elastic_ray.py project/deploy
         start="ray start --num-cpus 1 --object-store-memory 100000000"
         boot_head() {
             boot $1 "$start --head --include-dashboard false; touch n$1.ready; cd project; {
-                set +e; python3 $TOP/deploy/elastic_ray.py --checkpoint-dir ../checkpoints $train
+                set +e; $command
                 echo \\$? >../n$1.status; } &>../n$1.out"
             await test -e n$1.ready
         }
@@ -162,11 +170,11 @@ def test_ray_replaces_a_lost_worker_and_a_new_cluster_resumes(tmp_path_factory):
         trains 2; lose 2
         boot 3 "$start --block --address 10.9.0.1:6379"
         trains 3
-        kill $(pgrep -f '^python3 .*elastic_ray.py')
+        kill $(pgrep -f '^[^ ]*python[^ ]* deploy/elastic_ray.py')
         ends_with 1 143
         lose 3  # the head has ended with its script
         mv steps before; touch fast
-        boot_head 4  # the second worker never gets a node
+        boot_head 4  # the other workers never get a node
         ends_with 4 0
         """,
     )
