@@ -28,3 +28,6 @@ uint64_t header_request_id(const uint8_t *bytes, size_t n);
 /* Are all strings of the request UTF-8, without a NUL? The unpacked message cannot tell, because
  * its strings end at the first NUL. */
 MUST_USE bool header_request_strings_ok(const uint8_t *bytes, size_t n);
+
+/* Sets an optional field of a message. */
+#define SET(message, name, value) ((message)->has_##name = true, (message)->name = (value))

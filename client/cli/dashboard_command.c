@@ -97,8 +97,7 @@ static json_t *explain_no_response(const struct dashboard *dashboard)
     return refuse(MHD_HTTP_NOT_FOUND, "no such job");
 }
 
-/* parts: all parts of the jobs, not only the main ones. */
-static json_t *get_all_jobs(struct dashboard *dashboard, bool parts)
+static json_t *get_all_jobs(struct dashboard *dashboard)
 {
     json_auto_t *found = json_object();
     json_auto_t *jobs = json_array();
@@ -106,10 +105,10 @@ static json_t *get_all_jobs(struct dashboard *dashboard, bool parts)
     const char *key;
     json_t *job;
     for (size_t i = 0; i < dashboard->http.n; i++) {
-        json_auto_t *answer = ask_server(dashboard, i, parts ? "/v1/jobs?parts=1" : "/v1/jobs");
+        json_auto_t *answer = ask_server(dashboard, i, "/v1/jobs");
         const json_t *listed = json_object_get(answer, "jobs");
         for (size_t at = 0; at < json_array_size(listed); at++)
-            job_add(found, json_array_get(listed, at), parts);
+            job_add(found, json_array_get(listed, at), false);
         if (answer == NULL)
             json_array_append_new(errors, json_string(dashboard->http.one[i].error));
     }
@@ -192,8 +191,7 @@ static json_t *answer_json(struct dashboard *dashboard, struct MHD_Connection *b
     const char *nodes = MHD_lookup_connection_value(browser, MHD_GET_ARGUMENT_KIND, "nodes");
     bool rounds;
     if (strcmp(url, "/v1/jobs") == 0)
-        return get_all_jobs(dashboard, MHD_lookup_connection_value(browser, MHD_GET_ARGUMENT_KIND,
-                                                                   "parts") != NULL);
+        return get_all_jobs(dashboard);
     if (!is_job_path(url, &rounds))
         return refuse(MHD_HTTP_NOT_FOUND, "no such page");
     return rounds ? get_history(dashboard, url, after) : get_one_job(dashboard, url, nodes);

@@ -1,9 +1,7 @@
 /* The named collectives, as lists of segments. */
 #include <stdio.h>
-#include <string.h>
 
 #include "collectives/engine.h"
-#include "lib/client.h"
 #include "link/report.h"
 
 /* Owns the collective, which is NULL if there was no memory. */

@@ -12,6 +12,7 @@
 
 enum {
     KEY_BYTES = COMM_NAME_MAX + 32,
+    CALLS_POLL_MS = 50,
     NAMED_RANKS_MAX = 8
 };
 
@@ -42,15 +43,12 @@ gf_code membership_init(struct membership *membership, const struct shards *shar
 static gf_code membership_put(const struct membership *membership, const char *key,
                               const char *value)
 {
-    const gf_put_args put = {.size = sizeof put,
+    const gf_key_args put = {.size = sizeof put,
                              .job = membership->shards->group->job,
                              .part = &(gf_part){.name = membership->part},
                              .key = key,
-                             .value = value,
-                             .bytes = strlen(value),
-                             .conditional = true, /* the first value stays */
                              .timeout_ms = CONTROL_MS};
-    return gf_put(main_client(membership), &put, NULL, NULL);
+    return gf_put(main_client(membership), &put, value, true, NULL); /* the first value stays */
 }
 
 /* kind: "left" or "call" */
@@ -63,19 +61,17 @@ static gf_code put_of_rank(const struct membership *membership, const char *kind
     return membership_put(membership, key, value);
 }
 
-/* Reads the keys of one kind, after a change since *keys. Replaces *keys on success. */
+/* Reads the keys of one kind. Replaces *keys on success. */
 static gf_code read_of_ranks(const struct membership *membership, const char *kind, gf_keys **keys)
 {
     char prefix[KEY_BYTES];
     gf_keys *newer = NULL;
     snprintf(prefix, sizeof prefix, "%s/%s/", membership->shards->group->name, kind);
-    const gf_read_args read = {.size = sizeof read,
-                               .job = membership->shards->group->job,
-                               .part = &(gf_part){.name = membership->part},
-                               .prefix = prefix,
-                               .after_version = *keys != NULL ? (*keys)->version : 0,
-                               .wait_ms = *keys != NULL ? TICK_MS : 0,
-                               .timeout_ms = CONTROL_MS};
+    const gf_key_args read = {.size = sizeof read,
+                              .job = membership->shards->group->job,
+                              .part = &(gf_part){.name = membership->part},
+                              .key = prefix,
+                              .timeout_ms = CONTROL_MS};
     const gf_code code = gf_read(main_client(membership), &read, &newer, NULL);
     if (code == GF_OK) {
         gf_keys_free(*keys);
@@ -87,7 +83,7 @@ static gf_code read_of_ranks(const struct membership *membership, const char *ki
 static const gf_key *find_key(const gf_keys *keys, const char *key)
 {
     for (size_t i = 0; i < keys->n; i++)
-        if (strcmp(keys->list[i].key, key) == 0 && keys->list[i].value != NULL)
+        if (strcmp(keys->list[i].key, key) == 0)
             return &keys->list[i];
     return NULL;
 }
@@ -107,7 +103,7 @@ static uint32_t first_to_leave(const struct membership *membership, const gf_key
 {
     const struct comm_group *group = membership->shards->group;
     uint32_t first = GF_ALL_RANKS;
-    uint64_t first_version = UINT64_MAX;
+    const gf_key *first_key = keys->list + keys->n; /* the list is in the order of the puts */
     for (uint32_t rank = 0; rank < group->size && keys->n > 0; rank++) {
         const struct group_member *member = &group->members[rank];
         const bool is_needed = group->rank == group->leader
@@ -118,9 +114,9 @@ static uint32_t first_to_leave(const struct membership *membership, const gf_key
             continue;
         if (key == NULL)
             key = find_of_rank(keys, membership->owner, "left", member->id);
-        if (key != NULL && key->version < first_version) {
+        if (key != NULL && key < first_key) {
             first = rank;
-            first_version = key->version;
+            first_key = key;
         }
     }
     return first;
@@ -129,26 +125,27 @@ static uint32_t first_to_leave(const struct membership *membership, const gf_key
 void membership_check(struct membership *membership, uint64_t completed,
                       struct membership_status *status)
 {
-    const gf_read_args read = {.size = sizeof read,
-                               .job = membership->shards->group->job,
-                               .part = &(gf_part){.name = membership->part},
-                               .timeout_ms = GF_NO_TIMEOUT};
+    const gf_key_args read = {.size = sizeof read,
+                              .job = membership->shards->group->job,
+                              .part = &(gf_part){.name = membership->part},
+                              .timeout_ms = GF_NO_TIMEOUT};
     gf_keys *keys = NULL;
     *status = (struct membership_status){.left_rank = GF_ALL_RANKS};
     if (membership->read != NULL && !gf_op_test(membership->read))
         return;
-    if (membership->read != NULL && gf_op_wait(membership->read, NULL) == GF_NOT_FOUND)
+    if (membership->read != NULL && keys_read_wait(membership->read, &keys, NULL) == GF_NOT_FOUND)
         memcpy(status->lost, membership->shards->list[MAIN_SHARD].address, sizeof status->lost);
-    if (membership->read != NULL && gf_op_read_result(membership->read, &keys)) {
+    if (keys != NULL) {
         const gf_key *lost = find_key(keys, LOST_KEY);
         if (lost != NULL)
-            snprintf(status->lost, sizeof status->lost, "%s", (const char *)lost->value);
+            snprintf(status->lost, sizeof status->lost, "%s", lost->value);
         status->left_rank = first_to_leave(membership, keys, completed);
         gf_keys_free(keys);
     }
     gf_op_free(membership->read);
     membership->read = NULL;
-    gf_read_submit(main_client(membership), &read, &membership->read, NULL); /* retried later */
+    /* If the read cannot begin, the next check tries again. */
+    keys_read_start(main_client(membership), &read, true, &membership->read, NULL);
 }
 
 const char *membership_report_loss(struct membership *membership, const char *address)
@@ -176,7 +173,7 @@ void membership_name_calls(struct membership *membership, struct words *words)
     gf_keys *keys = NULL;
     while (read_of_ranks(membership, "call", &keys) == GF_OK && keys->n < group->size &&
            clock_now_ms() < until_ms)
-        ;
+        op_pause(main_client(membership), CALLS_POLL_MS);
     for (uint32_t first = 0; first < group->size; first++) {
         const char *call = call_of_rank(group, keys, first);
         size_t callers = 0;

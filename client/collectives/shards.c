@@ -369,7 +369,6 @@ gf_code shard_request_through_slot(struct shard_request *request, const struct s
     }
     if (pull == NULL)
         request->gradients[0] = (gf_gradient){.data = &request->ignored, .bytes = width};
-    request->copy_of_view = shard_request_reads_in_place(request, shards, chunk) ? pull : NULL;
     const gf_push_args args = {
         .tensors = tensors,
         .n_tensors = push != NULL ? n : 0,
@@ -449,33 +448,15 @@ gf_code shard_request_start(struct shard_request *request, const struct shards *
                                .round = request->round,
                                .gradients = request->gradients,
                                .n_gradients = n_gradients,
-                               .view = request->copy_of_view != NULL,
                                .timeout_ms = GF_NO_TIMEOUT};
     return code == GF_OK ? transfer_start(client, &push, &pull, &request->op, error) : code;
-}
-
-static void copy_view(struct shard_request *request)
-{
-    gf_pull_result result;
-    if (gf_op_pull_result(request->op, &result)) {
-        for (size_t i = 0; i < request->n_gradients; i++) {
-            memcpy(request->copy_of_view, request->gradients[i].data, request->gradients[i].bytes);
-            request->copy_of_view += request->gradients[i].bytes;
-        }
-        gf_view_free(result.view);
-    }
-    request->copy_of_view = NULL;
 }
 
 bool shard_request_has_ended(struct shard_request *request)
 {
     if (request->op == NULL)
         return true;
-    if (!gf_op_test(request->op) || (request->creation != NULL && !gf_op_test(request->creation)))
-        return false;
-    if (request->copy_of_view != NULL)
-        copy_view(request);
-    return true;
+    return gf_op_test(request->op) && (request->creation == NULL || gf_op_test(request->creation));
 }
 
 gf_code shard_request_outcome(const struct shard_request *request, gf_error *error)
@@ -489,7 +470,6 @@ void shard_request_clear(struct shard_request *request)
     gf_op_free(request->op);
     gf_op_free(request->creation);
     request->op = request->creation = NULL;
-    request->copy_of_view = NULL;
 }
 
 /* -- Who is missing ---------------------------------------------------------------------------- */

@@ -96,8 +96,7 @@ struct shard_request {
     gf_op *op;
     gf_gradient gradients[SHARD_REQUEST_NODES_MAX];
     size_t n_gradients;
-    uint8_t *copy_of_view; /* where the sums go at the request's end; NULL: the pull is no view */
-    uint64_t ignored;      /* the element that a worker pulls only to see the end of a round */
+    uint64_t ignored; /* the element that a worker pulls only to see the end of a round */
 };
 
 /* Opens the connections, which blocks. Call shards_free() in any case. */

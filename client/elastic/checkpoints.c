@@ -1,6 +1,5 @@
 #include "elastic/checkpoints.h"
 
-#include <inttypes.h>
 #include <stdlib.h>
 #include <string.h>
 

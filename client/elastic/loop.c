@@ -9,7 +9,6 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/checked.h"
 #include "elastic/determinism.h"
 #include "elastic/diagnostics.h"
 #include "elastic/folder.h"

@@ -155,12 +155,3 @@ gf_code loop_call(struct loop_job *job, struct link *link, Gradfold__V1__Request
 
 #define WANT(name)  GRADFOLD__V1__WANT__WANT_##name
 #define ORDER(name) GRADFOLD__V1__ORDER__ORDER_##name
-
-/* Sets an optional field of a message. */
-#define SET(message, name, value) ((message)->has_##name = true, (message)->name = (value))
-
-/* Makes a message the operation of a request. */
-#define REQUEST(member, MEMBER, message)                                                           \
-    (&(Gradfold__V1__Request){.base = PROTOBUF_C_MESSAGE_INIT(&gradfold__v1__request__descriptor), \
-                              .op_case = GRADFOLD__V1__REQUEST__OP_##MEMBER,                       \
-                              .member = (message)})

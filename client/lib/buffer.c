@@ -92,17 +92,13 @@ static void buffer_dropped(struct request *request)
 
 static gf_code buffer_make_drop(gf_client *client, gf_buffer *buffer, gf_error *error)
 {
-    Gradfold__V1__Request message = GRADFOLD__V1__REQUEST__INIT;
     Gradfold__V1__DropBuffer drop = GRADFOLD__V1__DROP_BUFFER__INIT;
-    drop.has_buffer = true;
-    drop.buffer = buffer->id;
-    message.op_case = GRADFOLD__V1__REQUEST__OP_DROP_BUFFER;
-    message.drop_buffer = &drop;
+    SET(&drop, buffer, buffer->id);
     buffer->drop.kind = &drop_buffer_kind;
     buffer->drop.ended = buffer_dropped;
     buffer->drop.owner = buffer;
     request_begin(client->links, &buffer->drop, GF_NO_TIMEOUT);
-    return request_pack(&buffer->drop, &message, error);
+    return request_pack(&buffer->drop, REQUEST(drop_buffer, DROP_BUFFER, &drop), error);
 }
 
 /* -- Memory ------------------------------------------------------------------------------------ */
@@ -129,21 +125,17 @@ static bool buffer_can_ask(gf_client *client, gf_buffer *buffer)
 /* Asks the server for the memory. If that fails, buffer->data stays NULL. */
 static void buffer_ask(gf_client *client, gf_buffer *buffer, uint32_t timeout_ms)
 {
-    Gradfold__V1__Request message = GRADFOLD__V1__REQUEST__INIT;
     Gradfold__V1__AddBuffer add = GRADFOLD__V1__ADD_BUFFER__INIT;
     struct gf_op *op = NULL;
     struct buffer_add *made = buffer_can_ask(client, buffer) ? calloc(1, sizeof *made) : NULL;
     if (made == NULL)
         return;
-    add.has_buffer = add.has_bytes = true;
-    add.buffer = buffer->id;
-    add.bytes = buffer->bytes;
-    message.op_case = GRADFOLD__V1__REQUEST__OP_ADD_BUFFER;
-    message.add_buffer = &add;
+    SET(&add, buffer, buffer->id);
+    SET(&add, bytes, buffer->bytes);
     made->request.kind = &add_buffer_kind;
     made->buffer = buffer;
     request_begin(client->links, &made->request, timeout_ms);
-    if (request_pack(&made->request, &message, NULL) != GF_OK) {
+    if (request_pack(&made->request, REQUEST(add_buffer, ADD_BUFFER, &add), NULL) != GF_OK) {
         request_free(&made->request);
         return;
     }

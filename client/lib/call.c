@@ -45,38 +45,37 @@ static void call_free(struct request *request)
 static const struct request_kind call_kinds[] = {CALL(CREATE_JOB, "create job"),
                                                  CALL(DESCRIBE_JOB, "describe job"),
                                                  CALL(DELETE_JOB, "delete job"),
+                                                 CALL(LIST_JOBS, "list jobs"),
+                                                 CALL(CLOSE_ROUND, "close round"),
+                                                 CALL(PUT, "put"),
+                                                 CALL(READ, "read"),
                                                  CALL(CLAIM, "claim"),
                                                  CALL(SAVE, "save"),
                                                  CALL(LOAD, "load")};
-
-/* Submits the operation if `code` is GF_OK. Frees it after a failure. */
-static gf_code submit_made(gf_op *made, gf_code code, gf_op **op, gf_error *error)
-{
-    if (code == GF_OK)
-        code = op_submit(made, false, error);
-    if (code == GF_OK)
-        *op = made;
-    else
-        gf_op_free(made);
-    return code;
-}
 
 static gf_code refuse_for_memory(gf_error *error)
 {
     return report(error, GF_CLIENT_NO_MEMORY, "no memory for an operation");
 }
 
-gf_code call_submit(gf_client *client, struct link *link, Gradfold__V1__Request *message,
-                    uint32_t timeout_ms, gf_op **op, gf_error *error)
+gf_code call_start(gf_client *client, struct link *link, Gradfold__V1__Request *message,
+                   uint32_t timeout_ms, bool background, gf_op **op, gf_error *error)
 {
     gf_op *made = op_new(client);
     struct call *call = made != NULL ? calloc(1, sizeof *call) : NULL;
     if (call == NULL)
-        return submit_made(made, refuse_for_memory(error), op, error);
+        return op_submit_or_free(made, refuse_for_memory(error), false, op, error);
     call->request.kind = &call_kinds[message->op_case];
     made->other = &call->request;
     request_begin(link, made->other, client_timeout_ms(client, timeout_ms));
-    return submit_made(made, request_pack(made->other, message, error), op, error);
+    return op_submit_or_free(made, request_pack(made->other, message, error), background, op,
+                             error);
+}
+
+gf_code call_submit(gf_client *client, struct link *link, Gradfold__V1__Request *message,
+                    uint32_t timeout_ms, gf_op **op, gf_error *error)
+{
+    return call_start(client, link, message, timeout_ms, false, op, error);
 }
 
 const Gradfold__V1__Response *call_response(const gf_op *op)
@@ -90,7 +89,7 @@ gf_code call_push(gf_client *client, const gf_push_args *args, struct push_optio
     gf_op *made = op_new(client);
     const gf_code code = made == NULL ? refuse_for_memory(error)
                                       : push_request_new(client, args, options, &made->push, error);
-    return submit_made(made, code, op, error);
+    return op_submit_or_free(made, code, false, op, error);
 }
 
 gf_code call_pull(gf_client *client, const gf_pull_args *args, struct pull_options options,
@@ -99,7 +98,7 @@ gf_code call_pull(gf_client *client, const gf_pull_args *args, struct pull_optio
     gf_op *made = op_new(client);
     const gf_code code = made == NULL ? refuse_for_memory(error)
                                       : pull_request_new(client, args, options, &made->pull, error);
-    return submit_made(made, code, op, error);
+    return op_submit_or_free(made, code, false, op, error);
 }
 
 void call_send_now(gf_client *client)

@@ -1,5 +1,5 @@
-/* Requests to a link that the caller chooses, for the elastic loop. They make progress while a
- * thread waits, and afterwards in the background thread, if that was started.
+/* Requests to a link that the caller chooses. They make progress while a thread waits, and
+ * afterwards in the background thread, if that was started.
  *
  * All functions set *op only on success. */
 #pragma once
@@ -8,10 +8,13 @@
 #include "lib/pull.h"
 #include "lib/push.h"
 
-/* Sends a message without a body, which is packed at once: CreateJob, DescribeJob, DeleteJob,
- * Claim, Save or Load. */
+/* Sends a message without a body, which is packed at once. */
 gf_code call_submit(gf_client *client, struct link *link, Gradfold__V1__Request *message,
                     uint32_t timeout_ms, gf_op **op, gf_error *error);
+
+/* Like call_submit(). background: starts the background thread, which sends the message. */
+gf_code call_start(gf_client *client, struct link *link, Gradfold__V1__Request *message,
+                   uint32_t timeout_ms, bool background, gf_op **op, gf_error *error);
 
 /* The answer to a successful call, until the operation is freed. It has the result that belongs to
  * the request, but the values in that are not checked. */

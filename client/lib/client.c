@@ -10,7 +10,6 @@
 #include "lib/buffer.h"
 #include "lib/op.h"
 #include "lib/view.h"
-#include "link/clock.h"
 #include "link/report.h"
 #include "link/request_queue.h"
 #include "link/secure.h"

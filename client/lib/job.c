@@ -1,4 +1,4 @@
-/* A snapshot of a job: a copy of the server's answer. */
+/* A snapshot of a job: the status in the server's answer. */
 #include <stdlib.h>
 
 #include "lib/spec.h"
@@ -7,18 +7,6 @@
 struct gf_job {
     Gradfold__V1__JobStatus *status;
 };
-
-/* Copies a message and everything that it points to. Returns NULL without memory. */
-static Gradfold__V1__JobStatus *job_copy(const Gradfold__V1__JobStatus *status)
-{
-    Gradfold__V1__JobStatus *copy = NULL;
-    uint8_t *bytes = malloc(gradfold__v1__job_status__get_packed_size(status) + 1);
-    if (bytes != NULL)
-        copy = gradfold__v1__job_status__unpack(NULL, gradfold__v1__job_status__pack(status, bytes),
-                                                bytes);
-    free(bytes);
-    return copy;
-}
 
 gf_code constant_check(const ProtobufCEnumDescriptor *type, int value, const char *what,
                        gf_error *error)
@@ -52,20 +40,19 @@ static gf_code job_check_constants(const Gradfold__V1__JobStatus *status, gf_err
     return code;
 }
 
-gf_code job_from_status(const Gradfold__V1__JobStatus *status, gf_job **job, gf_error *error)
+gf_code job_take_status(Gradfold__V1__JobStatus **from, gf_job **job, gf_error *error)
 {
+    Gradfold__V1__JobStatus *status = *from;
     if (status == NULL || status->spec == NULL || status->n_rounds == 0)
         return report(error, GF_CLIENT_PROTOCOL, "the answer describes no job");
     gf_code code = job_check_constants(status, error);
     if (code != GF_OK)
         return code;
     gf_job *made = malloc(sizeof *made);
-    if (made != NULL)
-        made->status = job_copy(status);
-    if (made == NULL || made->status == NULL) {
-        free(made);
+    if (made == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for a job");
-    }
+    made->status = status;
+    *from = NULL;
     *job = made;
     return GF_OK;
 }

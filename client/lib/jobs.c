@@ -6,7 +6,6 @@
 #include "lib/call.h"
 #include "lib/spec.h"
 #include "link/report.h"
-#include "link/request_queue.h"
 
 enum {
     NAMED_RUNS_MAX = 8,
@@ -18,158 +17,17 @@ struct gf_job_names {
     char *list[];
 };
 
-/* A request about a job, and its result. */
-struct job_call {
-    struct request request;
-    gf_job *job;         /* owned until the caller takes it */
-    gf_job_names *names; /* owned until the caller takes it */
-    bool created;
-    gf_round_state state;
-};
-
-static struct job_call *job_call_of(struct request *request)
-{
-    return (struct job_call *)request;
-}
-
-static gf_job_names *job_names_new(const Gradfold__V1__ListJobsResult *result)
-{
-    gf_job_names *names = calloc(1, sizeof *names + result->n_jobs * sizeof *names->list);
-    if (names == NULL)
-        return NULL;
-    for (; names->n < result->n_jobs; names->n++) {
-        names->list[names->n] = strdup(result->jobs[names->n]);
-        if (names->list[names->n] == NULL) {
-            gf_job_names_free(names);
-            return NULL;
-        }
-    }
-    return names;
-}
-
-static gf_code job_call_accept(struct link *link, struct request *request,
-                               const Gradfold__V1__Response *response, gf_error *error)
-{
-    struct job_call *call = job_call_of(request);
-    const Gradfold__V1__RoundStatus *round;
-    (void)link;
-    switch (response->result_case) {
-    case GRADFOLD__V1__RESPONSE__RESULT_CREATE_JOB:
-        call->created = response->create_job->created;
-        return job_from_status(response->create_job->job, &call->job, error);
-    case GRADFOLD__V1__RESPONSE__RESULT_DESCRIBE_JOB:
-        return job_from_status(response->describe_job->job, &call->job, error);
-    case GRADFOLD__V1__RESPONSE__RESULT_LIST_JOBS:
-        if (response->list_jobs->n_jobs > NAMES_MAX)
-            return report(error, GF_CLIENT_PROTOCOL, "the server listed %zu jobs; at most %d",
-                          response->list_jobs->n_jobs, NAMES_MAX);
-        call->names = job_names_new(response->list_jobs);
-        return call->names != NULL ? GF_OK
-                                   : report(error, GF_CLIENT_NO_MEMORY, "no memory for %zu names",
-                                            response->list_jobs->n_jobs);
-    case GRADFOLD__V1__RESPONSE__RESULT_CLOSE_ROUND:
-        round = response->close_round->round;
-        if (round == NULL)
-            return report(error, GF_CLIENT_PROTOCOL, "close round: the answer describes no round");
-        call->state = (gf_round_state)round->state;
-        return constant_check(&gradfold__v1__round_state__descriptor, (int)round->state,
-                              "round state", error);
-    default: /* the job was deleted, or has ended */
-        return GF_OK;
-    }
-}
-
-/* The server may have deleted the job after an earlier attempt whose answer was lost. */
-static bool job_deleted_before(const struct request *request, gf_code code)
-{
-    return code == GF_NOT_FOUND && request->sendings > 1;
-}
-
-static void job_call_free(struct request *request)
-{
-    gf_job_free(job_call_of(request)->job);
-    gf_job_names_free(job_call_of(request)->names);
-}
-
-#define JOB_CALL(words, answer)                                                                    \
-    .what = (words), .result = GRADFOLD__V1__RESPONSE__RESULT_##answer, .accept = job_call_accept, \
-    .free = job_call_free
-
-static const struct request_kind create_kind = {JOB_CALL("create job", CREATE_JOB)};
-static const struct request_kind describe_kind = {JOB_CALL("describe job", DESCRIBE_JOB)};
-static const struct request_kind list_kind = {JOB_CALL("list jobs", LIST_JOBS)};
-static const struct request_kind close_kind = {JOB_CALL("close round", CLOSE_ROUND)};
-static const struct request_kind delete_kind = {JOB_CALL("delete job", DELETE_JOB),
-                                                .excuse = job_deleted_before};
-
-/* Pointers for the results. NULL: the caller does not want this result. */
-struct job_results {
-    gf_job **job;
-    bool *created;
-    gf_round_state *state;
-};
-
-/* Sends a request to a server. Call gf_op_free(*op) after every code. */
-static gf_code job_call_start(gf_client *client, struct link *link, const struct request_kind *kind,
-                              Gradfold__V1__Request *message, uint32_t timeout_ms,
-                              struct gf_op **op, gf_error *error)
-{
-    struct job_call *call = calloc(1, sizeof *call);
-    if (call == NULL)
-        return report(error, GF_CLIENT_NO_MEMORY, "no memory for a request");
-    call->request.kind = kind;
-    request_begin(link, &call->request, client_timeout_ms(client, timeout_ms));
-    gf_code code = request_pack(&call->request, message, error);
-    if (code == GF_OK)
-        return op_start(client, &call->request, op, error);
-    request_free(&call->request);
-    return code;
-}
-
-/* Waits for the results of a request, and frees its operation. code: that of its start */
-static gf_code job_call_finish(gf_code code, struct gf_op *op, const struct job_results *results,
-                               gf_error *error)
-{
-    if (code == GF_OK)
-        code = gf_op_wait(op, error);
-    struct job_call *call = op != NULL ? job_call_of(op->other) : NULL;
-    if (code == GF_OK && results->created != NULL)
-        *results->created = call->created;
-    if (code == GF_OK && results->state != NULL)
-        *results->state = call->state;
-    if (code == GF_OK && results->job != NULL) {
-        *results->job = call->job;
-        call->job = NULL;
-    }
-    gf_op_free(op);
-    return code;
-}
-
-/* Sends a request to one server, and waits for the results. */
-static gf_code job_call_run(gf_client *client, struct link *link, const struct request_kind *kind,
-                            Gradfold__V1__Request *message, uint32_t timeout_ms,
-                            const struct job_results *results, gf_error *error)
-{
-    struct gf_op *op = NULL;
-    const gf_code code = job_call_start(client, link, kind, message, timeout_ms, &op, error);
-    return job_call_finish(code, op, results, error);
-}
-
-/* -- The calls --------------------------------------------------------------------------------- */
-
 gf_code job_create_start(gf_client *client, const gf_spec *spec, uint32_t timeout_ms, gf_op **op,
                          gf_error *error)
 {
     if (spec->first_error.code != GF_OK)
         return report_copy(error, &spec->first_error);
-    Gradfold__V1__Request message = GRADFOLD__V1__REQUEST__INIT;
     Gradfold__V1__CreateJob create = GRADFOLD__V1__CREATE_JOB__INIT;
     create.spec = (Gradfold__V1__JobSpec *)(uintptr_t)&spec->message;
-    message.op_case = GRADFOLD__V1__REQUEST__OP_CREATE_JOB;
-    message.create_job = &create;
+    Gradfold__V1__Request *message = REQUEST(create_job, CREATE_JOB, &create);
     const gf_part part = {.number = spec->message.number};
-    return job_call_start(client, client_link(client, spec->message.name, &part), &create_kind,
-                          &message, timeout_ms, op, error);
+    return call_submit(client, client_link(client, spec->message.name, &part), message, timeout_ms,
+                       op, error);
 }
 
 /* From now on, the name stands for this job. */
@@ -196,7 +54,6 @@ gf_code gf_job_create(gf_client *client, const gf_spec *spec, uint32_t timeout_m
 {
     struct gf_op *op = NULL;
     gf_job *made = NULL;
-    bool is_new = false;
     const gf_part part = {spec->message.part, spec->message.number};
     const struct job_address address = client_job_address(client, spec->message.name, &part);
     /* Checks the other servers for the job twice. The check before the creation keeps a worker with
@@ -205,14 +62,17 @@ gf_code gf_job_create(gf_client *client, const gf_spec *spec, uint32_t timeout_m
     gf_code code = known_jobs_ask_others(client, address, part.number, error);
     if (code == GF_OK)
         code = job_create_start(client, spec, timeout_ms, &op, error);
-    code =
-        job_call_finish(code, op, &(struct job_results){.created = &is_new, .job = &made}, error);
+    if (code == GF_OK)
+        code = gf_op_wait(op, error);
+    if (code == GF_OK)
+        code = job_take_status(&call_response(op)->create_job->job, &made, error);
     if (code == GF_OK)
         code = known_jobs_ask_others(client, address, part.number, error);
     if (code == GF_OK)
         job_learn(client, address, made);
     if (code == GF_OK && created != NULL)
-        *created = is_new;
+        *created = call_response(op)->create_job->created;
+    gf_op_free(op);
     if (code == GF_OK && job != NULL)
         *job = made;
     else
@@ -223,29 +83,29 @@ gf_code gf_job_create(gf_client *client, const gf_spec *spec, uint32_t timeout_m
 gf_code job_delete_start(gf_client *client, const char *name, const gf_part *part,
                          uint32_t timeout_ms, gf_op **op, gf_error *error)
 {
-    Gradfold__V1__Request message = GRADFOLD__V1__REQUEST__INIT;
     Gradfold__V1__DeleteJob delete = GRADFOLD__V1__DELETE_JOB__INIT;
     delete.job = (char *)(uintptr_t)name;
     delete.part = part_text(part);
-    message.op_case = GRADFOLD__V1__REQUEST__OP_DELETE_JOB;
-    message.delete_job = &delete;
-    return job_call_start(client, client_link(client, name, part), &delete_kind, &message,
-                          timeout_ms, op, error);
+    Gradfold__V1__Request *message = REQUEST(delete_job, DELETE_JOB, &delete);
+    return call_submit(client, client_link(client, name, part), message, timeout_ms, op, error);
 }
 
 gf_code gf_job_describe(gf_client *client, const char *name, const gf_part *part,
                         uint32_t timeout_ms, gf_job **job, gf_error *error)
 {
-    Gradfold__V1__Request message = GRADFOLD__V1__REQUEST__INIT;
     Gradfold__V1__DescribeJob describe = GRADFOLD__V1__DESCRIBE_JOB__INIT;
     describe.job = (char *)(uintptr_t)name;
     describe.part = part_text(part);
-    message.op_case = GRADFOLD__V1__REQUEST__OP_DESCRIBE_JOB;
-    message.describe_job = &describe;
+    Gradfold__V1__Request *message = REQUEST(describe_job, DESCRIBE_JOB, &describe);
     gf_job *found = NULL;
     const struct job_address address = client_job_address(client, name, part);
-    const gf_code code = job_call_run(client, address.link, &describe_kind, &message, timeout_ms,
-                                      &(struct job_results){.job = &found}, error);
+    gf_op *op = NULL;
+    gf_code code = call_submit(client, address.link, message, timeout_ms, &op, error);
+    if (code == GF_OK)
+        code = gf_op_wait(op, error);
+    if (code == GF_OK)
+        code = job_take_status(&call_response(op)->describe_job->job, &found, error);
+    gf_op_free(op);
     if (code == GF_OK && name != NULL)
         job_learn(client, address, found);
     if (code == GF_OK && job != NULL)
@@ -255,23 +115,35 @@ gf_code gf_job_describe(gf_client *client, const char *name, const gf_part *part
     return code;
 }
 
+static gf_code check_round(const Gradfold__V1__RoundStatus *round, gf_error *error)
+{
+    if (round == NULL)
+        return report(error, GF_CLIENT_PROTOCOL, "close round: the answer describes no round");
+    return constant_check(&gradfold__v1__round_state__descriptor, (int)round->state, "round state",
+                          error);
+}
+
 gf_code gf_round_close(gf_client *client, const char *job, const gf_part *part, uint64_t round,
                        uint32_t timeout_ms, gf_round_state *state, gf_error *error)
 {
-    Gradfold__V1__Request message = GRADFOLD__V1__REQUEST__INIT;
     Gradfold__V1__CloseRound close = GRADFOLD__V1__CLOSE_ROUND__INIT;
     close.job = (char *)(uintptr_t)job;
     close.part = part_text(part);
-    close.has_round = true;
-    close.round = round;
-    message.op_case = GRADFOLD__V1__REQUEST__OP_CLOSE_ROUND;
-    message.close_round = &close;
-    const struct job_results results = {.state = state};
+    SET(&close, round, round);
+    Gradfold__V1__Request *message = REQUEST(close_round, CLOSE_ROUND, &close);
     const struct job_address address = client_job_address(client, job, part);
-    const gf_code code = job_identify(client, address, &message, error);
-    return code != GF_OK ? code
-                         : job_call_run(client, address.link, &close_kind, &message, timeout_ms,
-                                        &results, error);
+    gf_op *op = NULL;
+    gf_code code = job_identify(client, address, message, error);
+    if (code == GF_OK)
+        code = call_submit(client, address.link, message, timeout_ms, &op, error);
+    if (code == GF_OK)
+        code = gf_op_wait(op, error);
+    if (code == GF_OK)
+        code = check_round(call_response(op)->close_round->round, error);
+    if (code == GF_OK && state != NULL)
+        *state = (gf_round_state)call_response(op)->close_round->round->state;
+    gf_op_free(op);
+    return code;
 }
 
 /* -- Calls to several servers at the same time ------------------------------------------------- */
@@ -301,20 +173,18 @@ static struct run_list exchange_tombstones(gf_client *client, const char *name,
                                            const bool chosen[static SERVERS_MAX],
                                            struct run_list told, uint32_t timeout_ms)
 {
-    Gradfold__V1__Request message = GRADFOLD__V1__REQUEST__INIT;
     Gradfold__V1__Load load = GRADFOLD__V1__LOAD__INIT;
-    Gradfold__V1__HealthCheck visit = GRADFOLD__V1__HEALTH_CHECK__INIT;
+    Gradfold__V1__HealthCheck check = GRADFOLD__V1__HEALTH_CHECK__INIT;
     struct gf_op *ops[SERVERS_MAX] = {NULL};
     struct run_list heard = {.n = 0};
-    visit.tombstones = told.runs;
-    visit.n_tombstones = told.n;
+    check.tombstones = told.runs;
+    check.n_tombstones = told.n;
     load.job = (char *)(uintptr_t)name;
-    load.health_check = &visit;
-    message.op_case = GRADFOLD__V1__REQUEST__OP_LOAD;
-    message.load = &load;
+    load.health_check = &check;
+    Gradfold__V1__Request *message = REQUEST(load, LOAD, &load);
     for (size_t i = 0; i < client->n_links; i++)
         if (chosen[i])
-            call_submit(client, &client->links[i], &message, timeout_ms, &ops[i], NULL);
+            call_submit(client, &client->links[i], message, timeout_ms, &ops[i], NULL);
     for (size_t age = 0; age < NAMED_RUNS_MAX; age++)
         for (size_t i = 0; i < client->n_links; i++)
             if (ops[i] != NULL && gf_op_wait(ops[i], NULL) == GF_OK &&
@@ -337,7 +207,6 @@ static void spread_deletion(gf_client *client, const char *name,
 static gf_code job_remove(gf_client *client, const char *name, const gf_part *part,
                           bool when_needed, uint32_t timeout_ms, gf_error *error)
 {
-    Gradfold__V1__Request message = GRADFOLD__V1__REQUEST__INIT;
     Gradfold__V1__DeleteJob delete = GRADFOLD__V1__DELETE_JOB__INIT;
     struct gf_op *ops[SERVERS_MAX] = {NULL};
     struct link *links = part == NULL ? client->links : client_link(client, name, part);
@@ -346,21 +215,22 @@ static gf_code job_remove(gf_client *client, const char *name, const gf_part *pa
     delete.part = part_text(part);
     delete.has_when_needed = when_needed;
     delete.when_needed = when_needed;
-    message.op_case = GRADFOLD__V1__REQUEST__OP_DELETE_JOB;
-    message.delete_job = &delete;
+    Gradfold__V1__Request *message = REQUEST(delete_job, DELETE_JOB, &delete);
     gf_code code = GF_OK;
     for (size_t i = 0; i < n && code == GF_OK; i++) {
         if (when_needed) /* the worker of an old job must not end a new one */
             code =
-                job_identify(client, (struct job_address){&links[i], name, NULL}, &message, error);
+                job_identify(client, (struct job_address){&links[i], name, NULL}, message, error);
         if (code == GF_OK)
-            code = job_call_start(client, &links[i], &delete_kind, &message, timeout_ms, &ops[i],
-                                  error);
+            code = call_submit(client, &links[i], message, timeout_ms, &ops[i], error);
     }
     bool found = false, answers[SERVERS_MAX] = {false};
     for (size_t i = 0; i < n && ops[i] != NULL; i++) { /* a failure does not stop the others */
         gf_error reason;
         gf_code end = gf_op_wait(ops[i], &reason);
+        /* An earlier attempt may have deleted the job, and lost its answer. */
+        if (end == GF_NOT_FOUND && ops[i]->other->sendings > 1)
+            end = GF_OK;
         found = found || end == GF_OK;
         answers[i] = end == GF_OK || end == GF_NOT_FOUND;
         if (end != GF_OK && (code == GF_OK || code == GF_NOT_FOUND))
@@ -401,25 +271,26 @@ gf_code gf_job_end(gf_client *client, const char *name, uint32_t timeout_ms, gf_
     return job_remove(client, name, NULL, true, timeout_ms, error);
 }
 
-/* Moves the names of `more` to the end of *names. A job can be on several servers. */
-static gf_code job_names_join(gf_job_names **names, gf_job_names *more, gf_error *error)
+/* Copies the names that are new to the end of *names. A job can be on several servers. */
+static gf_code job_names_join(gf_job_names **names, const Gradfold__V1__ListJobsResult *more,
+                              gf_error *error)
 {
+    if (more->n_jobs > NAMES_MAX)
+        return report(error, GF_CLIENT_PROTOCOL, "the server listed %zu jobs; at most %d",
+                      more->n_jobs, NAMES_MAX);
     const size_t before = *names != NULL ? (*names)->n : 0;
-    gf_job_names *all = realloc(*names, sizeof *all + (before + more->n) * sizeof *all->list);
+    gf_job_names *all = realloc(*names, sizeof *all + (before + more->n_jobs) * sizeof *all->list);
     if (all == NULL)
-        return report(error, GF_CLIENT_NO_MEMORY, "no memory for %zu names", before + more->n);
-    all->n = before;
-    for (size_t i = 0; i < more->n; i++) {
-        size_t known = 0;
-        while (known < before && strcmp(all->list[known], more->list[i]) != 0)
-            known++;
-        if (known < before)
-            free(more->list[i]);
-        else
-            all->list[all->n++] = more->list[i];
-    }
-    more->n = 0;
+        return report(error, GF_CLIENT_NO_MEMORY, "no memory for %zu names", before + more->n_jobs);
     *names = all;
+    all->n = before;
+    for (size_t i = 0; i < more->n_jobs; i++) {
+        size_t known = 0;
+        while (known < before && strcmp(all->list[known], more->jobs[i]) != 0)
+            known++;
+        if (known == before && (all->list[all->n++] = strdup(more->jobs[i])) == NULL)
+            return report(error, GF_CLIENT_NO_MEMORY, "no memory for a name");
+    }
     return GF_OK;
 }
 
@@ -427,22 +298,18 @@ static gf_code job_names_join(gf_job_names **names, gf_job_names *more, gf_error
 static gf_code job_list_of(gf_client *client, struct link *links, size_t n, const char *job,
                            uint32_t timeout_ms, gf_job_names **names, gf_error *error)
 {
-    Gradfold__V1__Request message = GRADFOLD__V1__REQUEST__INIT;
     Gradfold__V1__ListJobs list = GRADFOLD__V1__LIST_JOBS__INIT;
     struct gf_op *ops[SERVERS_MAX] = {NULL};
     gf_job_names *all = NULL;
     list.job = (char *)(uintptr_t)job;
-    message.op_case = GRADFOLD__V1__REQUEST__OP_LIST_JOBS;
-    message.list_jobs = &list;
+    Gradfold__V1__Request *message = REQUEST(list_jobs, LIST_JOBS, &list);
     gf_code code = GF_OK;
     for (size_t i = 0; i < n && code == GF_OK; i++)
-        code = job_call_start(client, &links[i], &list_kind, &message, timeout_ms, &ops[i], error);
+        code = call_submit(client, &links[i], message, timeout_ms, &ops[i], error);
     for (size_t i = 0; i < n && code == GF_OK; i++) {
         code = gf_op_wait(ops[i], error);
-        if (code != GF_OK)
-            break;
-        gf_job_names *some = job_call_of(ops[i]->other)->names;
-        code = job_names_join(&all, some, error);
+        if (code == GF_OK)
+            code = job_names_join(&all, call_response(ops[i])->list_jobs, error);
     }
     job_calls_free(ops);
     if (code == GF_OK)

@@ -157,7 +157,6 @@ static void question_ended(struct request *request)
 static gf_code question_submit(gf_client *client, struct link *link, struct job_address address,
                                uint32_t number, gf_error *error)
 {
-    Gradfold__V1__Request message = GRADFOLD__V1__REQUEST__INIT;
     Gradfold__V1__ListJobs list = GRADFOLD__V1__LIST_JOBS__INIT;
     struct question *question = calloc(1, sizeof *question + address_text_bytes(address));
     if (question == NULL)
@@ -168,10 +167,9 @@ static gf_code question_submit(gf_client *client, struct link *link, struct job_
     question->address = address_copy(address, (char *)(question + 1));
     question->number = number;
     list.job = (char *)(uintptr_t)address.job;
-    message.op_case = GRADFOLD__V1__REQUEST__OP_LIST_JOBS;
-    message.list_jobs = &list;
     request_begin(link, &question->request, QUESTION_MS);
-    const gf_code code = request_pack(&question->request, &message, error);
+    const gf_code code =
+        request_pack(&question->request, REQUEST(list_jobs, LIST_JOBS, &list), error);
     if (code != GF_OK) {
         request_free(&question->request);
         return code;

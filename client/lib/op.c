@@ -62,7 +62,7 @@ static void op_submit_part(struct gf_op *op, struct request *request)
     request_submit(request);
 }
 
-gf_code op_submit(struct gf_op *op, bool background, gf_error *error)
+static gf_code op_submit(struct gf_op *op, bool background, gf_error *error)
 {
     gf_client *client = op->client;
     pthread_mutex_lock(&client->lock);
@@ -82,6 +82,18 @@ gf_code op_submit(struct gf_op *op, bool background, gf_error *error)
         event_loop_attend(client);
     pthread_mutex_unlock(&client->lock);
     return code;
+}
+
+gf_code op_submit_or_free(gf_op *made, gf_code code, bool background, gf_op **op, gf_error *error)
+{
+    if (code == GF_OK)
+        code = op_submit(made, background, error);
+    if (code != GF_OK) {
+        gf_op_free(made);
+        return code;
+    }
+    *op = made;
+    return report_ok(error);
 }
 
 gf_code op_start(gf_client *client, struct request *request, struct gf_op **op, gf_error *error)

@@ -1,7 +1,7 @@
 /* An operation stands for the requests of one call.
  *
  *   1. op_new(), and its requests are made.
- *   2. op_submit() queues them. From now on, a thread needs the lock to use the operation.
+ *   2. op_submit_or_free() queues them. From now on, a thread needs the lock to use the operation.
  *   3. Each request ends once (op_part_ended()). If a push fails, its pull fails too.
  *   4. After the last request, the operation is complete. Only its owner uses it: no lock is
  *      needed. */
@@ -22,8 +22,9 @@ struct gf_op {
 /* Returns an operation without requests, or NULL without memory. */
 struct gf_op *op_new(gf_client *client);
 
-/* background: the caller does not wait at once, so the background thread may have to drive. */
-gf_code op_submit(struct gf_op *op, bool background, gf_error *error);
+/* Submits `made` if `code` is GF_OK, and sets *op to it. Frees it after a failure.
+ * background: the caller does not wait at once, so the background thread may have to drive. */
+gf_code op_submit_or_free(gf_op *made, gf_code code, bool background, gf_op **op, gf_error *error);
 
 /* Sends the one request of a blocking call. The caller waits with gf_op_wait(*op), which owns the
  * request. Call gf_op_free(*op) after every code; *op may be NULL if the code is not GF_OK. */
@@ -44,3 +45,8 @@ gf_code job_create_start(gf_client *client, const gf_spec *spec, uint32_t timeou
                          gf_error *error);
 gf_code job_delete_start(gf_client *client, const char *name, const gf_part *part,
                          uint32_t timeout_ms, gf_op **op, gf_error *error);
+
+/* The two halves of gf_read(). The first sets *op on success, and the second *keys. */
+gf_code keys_read_start(gf_client *client, const gf_key_args *args, bool background, gf_op **op,
+                        gf_error *error);
+gf_code keys_read_wait(gf_op *op, gf_keys **keys, gf_error *error);

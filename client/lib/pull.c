@@ -73,17 +73,15 @@ static gf_code pull_prepare(struct link *link, struct request *request, gf_error
     op.nodes = nodes;
     op.n_nodes = pull->n;
     op.blob = pull->blob.has_bytes ? &pull->blob : NULL;
-    op.has_wait_ms = true;
-    op.wait_ms = pull_wait_ms(pull, clock_now_ms());
+    SET(&op, wait_ms, pull_wait_ms(pull, clock_now_ms()));
     if (link->traced && op.wait_ms > TRACED_WAIT_MS)
         op.wait_ms = TRACED_WAIT_MS;
     if (pull->origin == 0)
         request->skip = 0;
     if (request->skip > 0) { /* only the rest of these sums */
-        op.has_round = op.has_origin = message.has_skip = true;
-        op.round = pull->result.round;
-        op.origin = pull->origin;
-        message.skip = request->skip;
+        SET(&op, round, pull->result.round);
+        SET(&op, origin, pull->origin);
+        SET(&message, skip, request->skip);
     }
     pull->copies_view &= !link->cannot_map;
     op.has_view = op.view = (pull->view != NULL || pull->copies_view) && link->shared;
@@ -230,7 +228,7 @@ static gf_code pull_check_places(const struct pull_request *pull, const struct m
         const size_t alignment = dtype_alignment((enum dtype)TENSOR_LIST_AT(sums, dtypes, i));
         const bool has_place =
             mapping_holds(segment, offset, pull->gradients[i].bytes) && offset % alignment == 0;
-        /* The caller may write to a sum that has a weight, but the zeros are read-only. */
+        /* Only a sum without contributions has no place, and such a sum has no weight. */
         const bool is_zero =
             TENSOR_LIST_AT(sums, contributions, i) == 0 && TENSOR_LIST_AT(sums, weights, i) == 0;
         if (!is_zero && (!has_place || TENSOR_LIST_AT(sums, contributions, i) == 0))
@@ -285,13 +283,7 @@ static gf_code pull_take_view(struct pull_request *pull, struct link *link,
         return code;
     if (pull->view != NULL)
         return pull_show(pull, link, sums, error);
-    if (segment
-            ->may_be_written) { /* the program has a view of these sums, and may have changed it */
-        pull->copies_view = false;
-        request_again(&pull->request);
-    } else {
-        pull_copy(pull, segment, sums);
-    }
+    pull_copy(pull, segment, sums);
     return GF_OK;
 }
 

@@ -60,24 +60,22 @@ static struct push_request *push_of(struct request *request)
 /* skip: bytes at the beginning of the body that are not sent */
 static gf_code push_pack(struct push_request *push, bool in_buffers, uint64_t skip, gf_error *error)
 {
-    Gradfold__V1__Request request = GRADFOLD__V1__REQUEST__INIT;
     Gradfold__V1__Push message = push->message;
     Gradfold__V1__TensorList tensors = push->tensors;
     tensors.n_buffers = tensors.n_offsets = in_buffers ? tensors.n_nodes : 0;
     tensor_list_shorten(&tensors);
     message.tensors = &tensors;
-    request.op_case = GRADFOLD__V1__REQUEST__OP_PUSH;
-    request.push = &message;
-    request.has_job_id = push->job_id != 0;
-    request.job_id = push->job_id;
-    request.has_defer = request.defer = push->options.is_paired;
-    request.has_skip = skip > 0;
-    request.skip = skip;
-    request.has_skip_hash = skip > 0 && !message.has_body_checksum; /* which covers all bytes */
-    if (request.has_skip_hash)
-        request.skip_hash = body_hash_scattered(push->body, 0, 0, skip);
+    Gradfold__V1__Request *request = REQUEST(push, PUSH, &message);
+    request->has_job_id = push->job_id != 0;
+    request->job_id = push->job_id;
+    request->has_defer = request->defer = push->options.is_paired;
+    request->has_skip = skip > 0;
+    request->skip = skip;
+    request->has_skip_hash = skip > 0 && !message.has_body_checksum; /* which covers all bytes */
+    if (request->has_skip_hash)
+        request->skip_hash = body_hash_scattered(push->body, 0, 0, skip);
     push->request.body_bytes = in_buffers ? 0 : push->body_bytes - skip;
-    return request_pack(&push->request, &request, error);
+    return request_pack(&push->request, request, error);
 }
 
 static void push_move_body(struct push_request *push, uint8_t *to)
@@ -240,8 +238,7 @@ static void push_set_message(struct push_request *push, const gf_push_args *args
         Gradfold__V1__Scalar *scalar = push->scalar_list[i] = &push->scalars[i];
         gradfold__v1__scalar__init(scalar);
         scalar->name = keep_text(&room, args->scalars[i].name);
-        scalar->has_value = true;
-        scalar->value = args->scalars[i].value;
+        SET(scalar, value, args->scalars[i].value);
     }
 }
 

@@ -28,8 +28,7 @@ gf_spec *gf_spec_new(const char *name, uint32_t world_size)
         return NULL;
     gradfold__v1__job_spec__init(&spec->message);
     spec->message.name = strdup(name != NULL ? name : "");
-    spec->message.has_world_size = true;
-    spec->message.world_size = world_size;
+    SET(&spec->message, world_size, world_size);
     if (spec->message.name != NULL)
         return spec;
     free(spec);
@@ -71,9 +70,8 @@ static Gradfold__V1__Node *spec_new_node(const char *name, gf_dtype dtype, const
     node->name = name != NULL ? strdup(name) : NULL;
     node->shape = calloc(ndim + 1, sizeof *shape);
     node->n_shape = ndim;
-    node->has_dtype = node->has_requires_grad = true;
-    node->dtype = (Gradfold__V1__DType)dtype;
-    node->requires_grad = true;
+    SET(node, dtype, (Gradfold__V1__DType)dtype);
+    SET(node, requires_grad, true);
     if (node->shape == NULL || (name != NULL && node->name == NULL)) {
         spec_free_node(node);
         return NULL;
@@ -131,10 +129,8 @@ void gf_spec_freeze_node(gf_spec *spec, uint64_t node)
 void gf_spec_expect(gf_spec *spec, uint64_t node, uint32_t k)
 {
     Gradfold__V1__Node *found = spec_find(spec, node);
-    if (found != NULL) {
-        found->has_expected = true;
-        found->expected = k;
-    }
+    if (found != NULL)
+        SET(found, expected, k);
 }
 
 void gf_spec_mark_auxiliary(gf_spec *spec, uint64_t node)
@@ -150,16 +146,14 @@ void gf_spec_set_part(gf_spec *spec, const gf_part *part, bool internal)
     spec->message.part = strdup(part->name != NULL ? part->name : "");
     if (spec->message.part == NULL)
         report(&spec->first_error, GF_CLIENT_NO_MEMORY, "no memory for a spec");
-    spec->message.has_number = spec->message.has_internal = true;
-    spec->message.number = part->number;
-    spec->message.internal = internal;
+    SET(&spec->message, number, part->number);
+    SET(&spec->message, internal, internal);
 }
 
 void gf_spec_set_quorum(gf_spec *spec, uint32_t quorum, uint64_t grace_ms)
 {
-    spec->message.has_quorum = spec->message.has_grace_ms = true;
-    spec->message.quorum = quorum;
-    spec->message.grace_ms = grace_ms;
+    SET(&spec->message, quorum, quorum);
+    SET(&spec->message, grace_ms, grace_ms);
 }
 
 void gf_spec_set_reduction(gf_spec *spec, gf_reduction reduction)
@@ -188,8 +182,7 @@ void gf_spec_set_durability(gf_spec *spec, gf_durability durability)
 
 void gf_spec_set_retain_rounds(gf_spec *spec, uint32_t rounds)
 {
-    spec->message.has_retain_rounds = true;
-    spec->message.retain_rounds = rounds;
+    SET(&spec->message, retain_rounds, rounds);
 }
 
 void gf_spec_set_round_bytes(gf_spec *spec, uint64_t bytes)
@@ -200,6 +193,5 @@ void gf_spec_set_round_bytes(gf_spec *spec, uint64_t bytes)
 
 void gf_spec_set_error_feedback(gf_spec *spec, bool error_feedback)
 {
-    spec->message.has_error_feedback = true;
-    spec->message.error_feedback = error_feedback;
+    SET(&spec->message, error_feedback, error_feedback);
 }

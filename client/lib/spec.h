@@ -15,6 +15,6 @@ struct gf_spec {
 gf_code constant_check(const ProtobufCEnumDescriptor *type, int value, const char *what,
                        gf_error *error);
 
-/* Copies the description of a job. *job is set on success only. Returns GF_CLIENT_PROTOCOL if the
- * description is incomplete, or has constants that this version does not know. */
-gf_code job_from_status(const Gradfold__V1__JobStatus *status, gf_job **job, gf_error *error);
+/* Moves a status out of an unpacked answer. *job is set on success only. Returns GF_CLIENT_PROTOCOL
+ * if the status is incomplete, or has constants that this version does not know. */
+gf_code job_take_status(Gradfold__V1__JobStatus **from, gf_job **job, gf_error *error);

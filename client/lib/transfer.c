@@ -115,14 +115,7 @@ static gf_code transfer_submit(gf_client *client, const gf_push_args *push,
         code = transfer_add_push(made, &push_args, mode, error);
     if (pull != NULL && code == GF_OK)
         code = transfer_add_pull(made, &pull_args, mode, error);
-    if (code == GF_OK)
-        code = op_submit(made, mode.background, error);
-    if (code != GF_OK) {
-        gf_op_free(made);
-        return code;
-    }
-    *op = made;
-    return report_ok(error);
+    return op_submit_or_free(made, code, mode.background, op, error);
 }
 
 gf_code transfer_start(gf_client *client, const gf_push_args *push, const gf_pull_args *pull,

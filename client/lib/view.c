@@ -73,7 +73,6 @@ void view_hold(gf_client *client, gf_view *view, struct view_pin *pin)
 {
     view->client = client;
     view->pin = pin;
-    pin->segment->may_be_written = true;
     list_append(&client->views, &view->entry);
 }
 

@@ -6,18 +6,16 @@
 
 #define NEVER UINT64_MAX
 
-static inline uint64_t clock_now_ms(void)
-{
-    struct timespec t;
-    clock_gettime(CLOCK_MONOTONIC, &t);
-    return (uint64_t)t.tv_sec * 1000 + (uint64_t)t.tv_nsec / 1000000;
-}
-
 static inline uint64_t clock_now_us(void)
 {
     struct timespec t;
     clock_gettime(CLOCK_MONOTONIC, &t);
     return (uint64_t)t.tv_sec * 1000000 + (uint64_t)t.tv_nsec / 1000;
+}
+
+static inline uint64_t clock_now_ms(void)
+{
+    return clock_now_us() / 1000;
 }
 
 /* The deadline of a timeout that begins now. GF_NO_TIMEOUT becomes NEVER. */

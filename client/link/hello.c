@@ -84,20 +84,17 @@ static bool wants_lossless(const struct link *link)
 static gf_code hello_make(struct link *link, uint32_t timeout_ms, bool offers_lossless,
                           struct request **request, gf_error *error)
 {
-    Gradfold__V1__Request message = GRADFOLD__V1__REQUEST__INIT;
     Gradfold__V1__Hello op = GRADFOLD__V1__HELLO__INIT;
     struct hello *made = calloc(1, sizeof *made);
     if (made == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for a request");
-    op.has_protocol = true;
-    op.protocol = PROTOCOL_VERSION;
+    SET(&op, protocol, PROTOCOL_VERSION);
     op.client = link->name;
     if (link->tcp.fd >= 0) /* the Unix socket may belong to another program */
         op.ticket = link->server.ticket;
     else if (!link->insecure)
         op.token = link->token;
-    op.has_client_id = true;
-    op.client_id = link->client_id;
+    SET(&op, client_id, link->client_id);
     op.has_heartbeats = op.heartbeats = true;
     op.has_lossless = op.lossless = made->offers_lossless = offers_lossless;
     op.has_always_compress = op.always_compress = link->lossless == LINK_LOSSLESS_ALWAYS;
@@ -105,11 +102,9 @@ static gf_code hello_make(struct link *link, uint32_t timeout_ms, bool offers_lo
     if (gethostname(host, sizeof host - 1) == 0)
         op.host = host;
     op.http_end = "\r\n\r\n"; /* so that an HTTP server at a wrong port answers at once */
-    message.op_case = GRADFOLD__V1__REQUEST__OP_HELLO;
-    message.hello = &op;
     made->request.kind = &hello_kind;
     request_begin(link, &made->request, timeout_ms);
-    gf_code code = request_pack(&made->request, &message, error);
+    gf_code code = request_pack(&made->request, REQUEST(hello, HELLO, &op), error);
     if (code == GF_OK)
         *request = &made->request;
     else

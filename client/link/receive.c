@@ -12,7 +12,6 @@
 #include <errno.h>
 #include <string.h>
 
-#include "link/clock.h"
 #include "link/reply.h"
 #include "link/report.h"
 #include "link/request_queue.h"

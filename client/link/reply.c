@@ -115,7 +115,6 @@ static void reply_name_stall_reason(const struct link *link, gf_error *reason)
 static void reply_refuses(struct link *link, struct request *request, gf_error *reason)
 {
     const struct request_kind *kind = request->kind;
-    gf_error ok = {.code = GF_OK};
     trace_request(request, "the server answers %s: %s", gf_code_name(reason->code),
                   reason->message);
     if (reason->code == GF_UNAVAILABLE) {
@@ -132,8 +131,6 @@ static void reply_refuses(struct link *link, struct request *request, gf_error *
     if (kind->again != NULL && request->state == REQUEST_AWAITING &&
         kind->again(request, reason->code, clock_now_ms()))
         request_again(request);
-    else if (kind->excuse != NULL && kind->excuse(request, reason->code))
-        reply_ends(link, request, &ok);
     else
         reply_ends(link, request, reason);
 }

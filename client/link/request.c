@@ -18,8 +18,7 @@ gf_code request_reserve(struct request *request, size_t n, gf_error *error)
 
 gf_code request_pack(struct request *request, Gradfold__V1__Request *message, gf_error *error)
 {
-    message->has_id = true;
-    message->id = request->id;
+    SET(message, id, request->id);
     size_t n = gradfold__v1__request__get_packed_size(message);
     if (n > UINT32_MAX)
         return report(error, GF_TOO_LARGE, "the header of the request has %zu bytes", n);

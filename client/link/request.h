@@ -18,6 +18,12 @@
 #include "gradfold/types.h"
 #include "proto/header.h"
 
+/* Makes a message the operation of a request. */
+#define REQUEST(member, MEMBER, message)                                                           \
+    (&(Gradfold__V1__Request){.base = PROTOBUF_C_MESSAGE_INIT(&gradfold__v1__request__descriptor), \
+                              .op_case = GRADFOLD__V1__REQUEST__OP_##MEMBER,                       \
+                              .member = (message)})
+
 enum request_state {
     REQUEST_QUEUED,
     REQUEST_SENDING,
@@ -61,9 +67,6 @@ struct request_kind {
 
     /* Must the request be sent again after this error of the server? NULL: never. */
     bool (*again)(struct request *request, gf_code code, uint64_t now_ms);
-
-    /* Does this error of the server mean success? NULL: never. */
-    bool (*excuse)(const struct request *request, gf_code code);
 
     void (*free)(struct request *request); /* frees what the kind has allocated; NULL: nothing */
 };

@@ -101,20 +101,17 @@ static void view_pin_ended(struct request *end)
 
 static struct view_pin *view_pin_new(struct link *link, uint64_t pull, struct mapping *segment)
 {
-    Gradfold__V1__Request message = GRADFOLD__V1__REQUEST__INIT;
     Gradfold__V1__EndView end = GRADFOLD__V1__END_VIEW__INIT;
     struct view_pin *pin = calloc(1, sizeof *pin);
     if (pin == NULL)
         return NULL;
-    end.has_pull = true;
-    end.pull = pull;
-    message.op_case = GRADFOLD__V1__REQUEST__OP_END_VIEW;
-    message.end_view = &end;
-    message.has_defer = message.defer = true;
+    SET(&end, pull, pull);
+    Gradfold__V1__Request *message = REQUEST(end_view, END_VIEW, &end);
+    message->has_defer = message->defer = true;
     pin->end.kind = &end_view_kind;
     pin->end.ended = view_pin_ended;
     request_begin(link, &pin->end, GF_NO_TIMEOUT);
-    if (request_pack(&pin->end, &message, NULL) != GF_OK) {
+    if (request_pack(&pin->end, message, NULL) != GF_OK) {
         request_free(&pin->end);
         return NULL;
     }
@@ -168,9 +165,6 @@ bool view_pin_end(struct link *link, struct view_pin *pin)
 {
     struct mapping *segment = pin->segment;
     const bool is_known = link != NULL && pin->epoch == link->epoch;
-    if (is_known && atomic_load(&segment->refs) == 2 && /* this and link->segments */
-        segment->may_be_written)
-        mapping_forget_writes(segment);
     no_inherit_remove(&pin->region);
     const bool is_large = segment->bytes > DELAYED_END_BYTES_MAX;
     mapping_unref(segment);

@@ -10,10 +10,6 @@
 #include <sys/vfs.h>
 #include <unistd.h>
 
-enum {
-    PAGEMAP_ENTRIES = 512
-};
-
 /* Seals cannot be removed. So once the seal is seen, the memory cannot become smaller than the
  * size that is read after it. */
 enum code mapping_check(int fd, uint64_t bytes, struct error *error)
@@ -38,9 +34,9 @@ enum code mapping_check(int fd, uint64_t bytes, struct error *error)
 
 /* Without MAP_POPULATE, which takes seconds for gigabytes and blocks all other mmap() calls. NULL:
  * see errno. */
-static struct mapping *mapping_of(int fd, uint64_t bytes, int protection, int flags)
+static struct mapping *mapping_of(int fd, uint64_t bytes, int flags)
 {
-    void *data = mmap(NULL, bytes, protection, flags, fd, 0);
+    void *data = mmap(NULL, bytes, PROT_READ, flags, fd, 0);
     if (data == MAP_FAILED)
         return NULL;
     struct mapping *m = malloc(sizeof *m);
@@ -50,7 +46,6 @@ static struct mapping *mapping_of(int fd, uint64_t bytes, int protection, int fl
     }
     m->data = data;
     m->bytes = bytes;
-    m->may_be_written = false;
     atomic_init(&m->refs, 1);
     return m;
 }
@@ -63,7 +58,7 @@ struct mapping *mapping_make(uint64_t bytes, int *fd)
         return NULL;
     if (ftruncate(made, (off_t)bytes) == 0 &&
         fcntl(made, F_ADD_SEALS, F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL) == 0)
-        mapping = mapping_of(made, bytes, PROT_READ, MAP_SHARED);
+        mapping = mapping_of(made, bytes, MAP_SHARED);
     if (mapping != NULL)
         *fd = made;
     else
@@ -76,7 +71,7 @@ enum code mapping_of_file(int fd, uint64_t bytes, struct mapping **mapping, stru
     enum code code = mapping_check(fd, bytes, error);
     if (code != CODE_OK)
         return code;
-    *mapping = mapping_of(fd, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_NORESERVE);
+    *mapping = mapping_of(fd, bytes, MAP_PRIVATE);
     if (*mapping != NULL)
         return CODE_OK;
     bool forbidden = errno == EACCES || errno == EPERM;
@@ -84,41 +79,6 @@ enum code mapping_of_file(int fd, uint64_t bytes, struct mapping **mapping, stru
                      forbidden ? "the memfd cannot be read"
                                : "there is no memory to map %" PRIu64 " bytes",
                      bytes);
-}
-
-/* Asks the kernel whether all pages are still those of the file. The format is that of
- * Documentation/admin-guide/mm/pagemap.rst. False also if the answer is unclear. */
-static bool is_unwritten(const struct mapping *mapping, int pagemap)
-{
-    const uint64_t present = 1ULL << 63, swapped = 1ULL << 62, of_file = 1ULL << 61;
-    const uint64_t page_bytes = (uint64_t)sysconf(_SC_PAGESIZE);
-    const uint64_t first = (uintptr_t)mapping->data / page_bytes;
-    const uint64_t n_pages = (mapping->bytes + page_bytes - 1) / page_bytes;
-    uint64_t entries[PAGEMAP_ENTRIES];
-    bool has_pages = false;
-    for (uint64_t at = 0, n; at < n_pages; at += n) {
-        n = n_pages - at < PAGEMAP_ENTRIES ? n_pages - at : PAGEMAP_ENTRIES;
-        if (pread(pagemap, entries, n * sizeof *entries, (off_t)((first + at) * sizeof *entries)) !=
-            (ssize_t)(n * sizeof *entries))
-            return false;
-        for (size_t i = 0; i < n; i++) {
-            if ((entries[i] & (present | swapped)) != 0 && (entries[i] & of_file) == 0)
-                return false;
-            has_pages |= (entries[i] & present) != 0;
-        }
-    }
-    return has_pages;
-}
-
-/* Dropping all pages always works, but each then costs a fault when it is read again. */
-void mapping_forget_writes(struct mapping *mapping)
-{
-    const int pagemap = open("/proc/self/pagemap", O_RDONLY | O_CLOEXEC);
-    if (pagemap < 0 || !is_unwritten(mapping, pagemap))
-        madvise((void *)(uintptr_t)mapping->data, mapping->bytes, MADV_DONTNEED);
-    if (pagemap >= 0)
-        close(pagemap);
-    mapping->may_be_written = false;
 }
 
 void mapping_ref(struct mapping *mapping)

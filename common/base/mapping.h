@@ -15,8 +15,7 @@
 struct mapping {
     const unsigned char *data;
     uint64_t bytes;
-    bool may_be_written; /* this process has had access since mapping_forget_writes() */
-    atomic_uint refs;    /* number of references; any thread can change it */
+    atomic_uint refs; /* number of references; any thread can change it */
 };
 
 /* Checks that fd is a memfd of at least `bytes` that cannot shrink. A file that was opened only for
@@ -28,14 +27,11 @@ MUST_USE enum code mapping_check(int fd, uint64_t bytes, struct error *error);
 struct mapping *mapping_make(uint64_t bytes, int *fd);
 
 /* Maps `bytes` of the memfd and sets *mapping, with one reference. The caller may close fd at once.
- * Writes to this memory stay in this process.
+ * The memory is read-only.
  * CODE_INVALID_ARGUMENT: see mapping_check(). CODE_RESOURCE_EXHAUSTED: memory or address space is
  * lacking. */
 MUST_USE enum code mapping_of_file(int fd, uint64_t bytes, struct mapping **mapping,
                                    struct error *error);
-
-/* Shows the memfd again where this process has written to a mapping of mapping_of_file(). */
-void mapping_forget_writes(struct mapping *mapping);
 
 void mapping_ref(struct mapping *mapping);
 

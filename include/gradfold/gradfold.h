@@ -248,8 +248,8 @@ GF_API gf_code gf_push(gf_client *client, const gf_push_args *args, gf_push_resu
 
 /* A view contains the sums of a pull. They can be read until the view is freed, even after the
  * connection, the handle or the server has ended. A server on this host keeps the memory of a view,
- * so free views soon. A connection can have 64 views. The program may change the sums that have
- * contributions: no other process sees that. */
+ * so free views soon. A connection can have 64 views. The sums are read-only: a write raises SIGSEGV
+ * if the memory is the server's. */
 typedef struct gf_view gf_view;
 
 /* The sums must not be read any more. Does not wait for the server. The handle may have been
@@ -302,70 +302,41 @@ GF_API gf_code gf_push_pull(gf_client *client, const gf_push_args *push, const g
 
 /* -- The key-value store of a job ---------------------------------------------------------------
  *
- * Every part of a job can have keys. They are deleted with the part, and are as durable as it is.
- * The Python package keeps the keys of a whole job in the part "keys": an internal part with one
- * worker and no nodes. Each change gets a version. Versions rise, and no version is used twice.
+ * A part with GF_IN_MEMORY can have keys, which end with the part. They are for short messages: the
+ * ranks of a communicator tell each other who has left, and why.
  *
  * GF_NOT_FOUND: there is no such job or part. Neither call creates one. */
 
-typedef struct gf_put_args {
-    size_t size;         /* sizeof(gf_put_args) */
+typedef struct gf_key_args {
+    size_t size;         /* sizeof(gf_key_args) */
     const char *job;     /* copied */
     const gf_part *part; /* copied; NULL: the job's only part */
-    const char *key;     /* copied; 1 to 1,024 bytes of UTF-8 */
-    const void *value;   /* copied; NULL: deletes all keys that begin with `key` */
-    uint64_t bytes;      /* size of the value: at most 4,000,000 */
-    bool exact;          /* without a value: deletes only `key` itself */
-    bool conditional;    /* the put happens only if `key` has if_version */
-    uint64_t if_version; /* 0: the key must be absent */
-    /* A random number. The server remembers the last put of each of 16,384 writers, and gives a
-     * repeated put its first answer. A writer makes one put at a time, each with a higher
-     * sequence. 0: the library draws a writer for this put. */
-    uint64_t writer;
-    uint64_t sequence;
+    const char *key;     /* copied; up to 1,024 bytes of UTF-8 */
     uint32_t timeout_ms;
     uint64_t job_id; /* gf_job_id() of the part; 0: whichever job has the name */
-} gf_put_args;
+} gf_key_args;
 
-/* Sets a key, or deletes keys. version: that of the key or of the deletion, or 0 if the condition
- * was not met; NULL is allowed. GF_TOO_LARGE: the value is too long. GF_RESOURCE_EXHAUSTED: the
- * part has 65,536 keys or 64 MiB, or the server lacks memory. */
-GF_API gf_code gf_put(gf_client *client, const gf_put_args *args, uint64_t *version,
+/* Sets a key. value: copied; NULL: deletes the key. if_absent: an existing value stays. Otherwise
+ * the last put wins, which can be one that the library repeats after a lost connection.
+ * GF_TOO_LARGE: the value has more than 1,024 bytes. GF_RESOURCE_EXHAUSTED: the keys of the part
+ * have 8 MiB, or the server lacks memory. */
+GF_API gf_code gf_put(gf_client *client, const gf_key_args *args, const char *value, bool if_absent,
                       gf_error *error);
-
-typedef struct gf_read_args {
-    size_t size;         /* sizeof(gf_read_args) */
-    const char *job;     /* copied */
-    const gf_part *part; /* copied; NULL: the job's only part */
-    const char *prefix;  /* copied; chooses all keys that begin with it; NULL: all keys */
-    bool exact;          /* chooses only the key that is equal to `prefix` */
-    bool without_values;
-    /* The read waits up to wait_ms until a chosen key was put or deleted after this version.
-     * The read may end earlier. The end of the wait is no error. */
-    uint64_t after_version;
-    uint32_t wait_ms;
-    uint32_t timeout_ms; /* the timeout begins when wait_ms has passed */
-    uint64_t job_id;     /* gf_job_id() of the part; 0: whichever job has the name */
-} gf_read_args;
 
 typedef struct gf_key {
     const char *key;
-    uint64_t version;
-    const void *value; /* followed by a 0; NULL: the read was without_values */
-    uint64_t bytes;    /* size of the value */
+    const char *value;
 } gf_key;
 
 /* Everything that this structure points to is valid until gf_keys_free(). */
 typedef struct gf_keys {
-    uint64_t version;   /* after_version for the next read */
-    const gf_key *list; /* ascending by the bytes of the keys */
+    const gf_key *list; /* in the order of their puts */
     size_t n;
 } gf_keys;
 
-/* Reads the chosen keys. keys: the caller's until gf_keys_free(). GF_RESOURCE_EXHAUSTED: the keys
- * and values have more than 16 MiB, or 64 reads of this client wait already. */
-GF_API gf_code gf_read(gf_client *client, const gf_read_args *args, gf_keys **keys,
-                       gf_error *error);
+/* Reads the keys that begin with args->key, or all for NULL. keys: the caller's until
+ * gf_keys_free(). */
+GF_API gf_code gf_read(gf_client *client, const gf_key_args *args, gf_keys **keys, gf_error *error);
 GF_API void gf_keys_free(gf_keys *keys); /* NULL is allowed */
 
 /* -- Quantization ---------------------------------------------------------------------------------
@@ -395,8 +366,6 @@ GF_API gf_code gf_pull_submit(gf_client *client, const gf_pull_args *args, gf_op
                               gf_error *error);
 GF_API gf_code gf_push_pull_submit(gf_client *client, const gf_push_args *push,
                                    const gf_pull_args *pull, gf_op **op, gf_error *error);
-GF_API gf_code gf_read_submit(gf_client *client, const gf_read_args *args, gf_op **op,
-                              gf_error *error);
 
 /* Waits until the operation is complete, at most until its deadline, and returns its code. Can be
  * called again. */
@@ -416,11 +385,9 @@ GF_API gf_code gf_op_wait_any_for(gf_op *const *ops, size_t n, uint32_t timeout_
 GF_API bool gf_op_test(gf_op *op);
 
 /* The results of a complete operation. false: the operation is not complete, has failed, or has no
- * such part. The first call of gf_op_pull_result() gives the view to the caller, and the first call
- * of gf_op_read_result() the keys. */
+ * such part. The first call of gf_op_pull_result() gives the view to the caller. */
 GF_API bool gf_op_push_result(gf_op *op, gf_push_result *result);
 GF_API bool gf_op_pull_result(gf_op *op, gf_pull_result *result);
-GF_API bool gf_op_read_result(gf_op *op, gf_keys **keys);
 
 /* Frees an operation, and its view if nobody took it. An operation in flight is cancelled: the
  * server may still handle it, but the caller's memory is not used any more. NULL is allowed. */

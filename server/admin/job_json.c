@@ -17,42 +17,21 @@
 #include <string.h>
 
 #include "admin/http.h"
-
-enum {
-    NOTICE_BYTES = 1000 /* a longer notice is cut */
-};
-
-static uint64_t sums_bytes(const struct round *round)
-{
-    return round->results == NULL ? 0 : round->results->bytes;
-}
+#include "core/requests/kv.h"
 
 /* Clients publish warnings for the operator under the key "notice" of the part "keys". */
 static void write_notice(struct text *out, const struct job *job)
 {
     const struct part *part = job_find_part(job, "keys");
-    if (part == NULL)
-        return;
-    const struct key_range found =
-        key_table_find(&part->key_table, (struct key_choice){"notice", true});
-    if (found.begin == found.end)
-        return;
-    const struct key_value *value = part->key_table.values[found.begin];
-    char notice[NOTICE_BYTES + 1] = "";
-    if (value->bytes > 0)
-        memcpy(notice, value->data, value->bytes < NOTICE_BYTES ? value->bytes : NOTICE_BYTES);
-    text_string(out, "notice", notice);
+    const struct key_value *notice = part != NULL ? kv_find(part, "notice") : NULL;
+    if (notice != NULL)
+        text_string(out, "notice", notice->data);
 }
 
 /* Writes the members that the list of jobs and the description of one job share. */
 static void write_part(struct text *out, const struct core *core, const struct part *part,
                        const struct activity *activity, uint64_t now_ms)
 {
-    uint64_t staged_bytes = 0, result_bytes = 0;
-    list_each (link, &part->rounds) {
-        staged_bytes += list_entry(link, struct round, link)->staged_bytes;
-        result_bytes += sums_bytes(list_entry(link, struct round, link));
-    }
     text_add(out, "{\"name\":");
     text_json(out, part->job->name);
     text_string(out, "part", part->name);
@@ -62,8 +41,6 @@ static void write_part(struct text *out, const struct core *core, const struct p
     text_number(out, "state_ms", age_at(now_ms, activity->since_ms));
     text_number(out, "age_ms", age_at(now_ms, part->created_ms));
     text_number(out, "job_memory_bytes", core_memory_held(core, part->job));
-    text_number(out, "staged_bytes", staged_bytes);
-    text_number(out, "result_bytes", result_bytes);
     if (!part->deleted)
         write_notice(out, part->job);
     if (activity->reason != NULL)
@@ -113,14 +90,10 @@ static void write_round(struct text *out, const struct round *round, uint64_t no
     text_number(out, "pushes", round->pushes);
     text_number(out, "bytes", round->bytes);
     text_number(out, "age_ms", age_at(now_ms, round->opened_ms));
-    if (round->state != ROUND_OPEN)
-        text_number(out, "closing_age_ms", age_at(now_ms, round->closing_ms));
     if (round->state == ROUND_CLOSED)
         text_number(out, "closed_age_ms", age_at(now_ms, round->closed_ms));
     if (heap_contains(&round->grace))
         text_number(out, "grace_left_ms", age_at(round->grace.key, now_ms));
-    text_number(out, "staged_bytes", round->staged_bytes);
-    text_number(out, "result_bytes", sums_bytes(round));
     text_number(out, "final", round->n_final);
     write_workers(out, "final_workers", round, UINT32_MAX, round_worker_final);
     write_workers(out, "missing_workers", round, UINT32_MAX, round_worker_missing);

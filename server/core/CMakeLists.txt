@@ -35,7 +35,6 @@ gradfold_layer(core
         rounds/body.c
         rounds/idempotency_keys.c
         rounds/jobs.c
-        rounds/key_table.c
         rounds/memory.c
         rounds/part.c
         rounds/part_check.c

@@ -62,8 +62,6 @@ struct core *core_new(const struct core_config *config)
     list_init(&core->deleted_parts);
     list_init(&core->waiting_jobs);
     list_init(&core->changed_jobs);
-    list_init(&core->kv_state.answered);
-    core->kv_state.version = config->key_version;
     return core;
 }
 
@@ -76,7 +74,6 @@ static bool has_leftovers(const struct core *core)
 /* Frees the objects that were kept because actions of the previous step referred to them. */
 static void free_leftovers(struct core *core)
 {
-    kv_free_answered(core);
     list_each (link, &core->refused_pulls)
         pull_end(core, list_entry(link, struct pull, link), false);
     list_each (link, &core->retired_rounds) {
@@ -110,7 +107,6 @@ void peer_init(struct peer *peer)
     *peer = (struct peer){0};
     list_init(&peer->pulls);
     list_init(&peer->blob_pulls);
-    list_init(&peer->reads);
     list_init(&peer->intake.link);
     list_init(&peer->intake.wait);
 }
@@ -132,7 +128,9 @@ static void answer_request(struct core *core, const struct event *event, struct 
     else if (event->kind == EVENT_CLOSE_ROUND)
         reply->closed = jobs_close_round(core, event, reply);
     else if (event->kind == EVENT_PUT)
-        kv_put(core, event, update, reply);
+        kv_put(core, event, reply);
+    else if (event->kind == EVENT_READ)
+        kv_read(core, event, reply);
     else if (event->kind == EVENT_SAVE)
         claim_save(core, event, reply);
     else if (event->kind == EVENT_LOAD && event->health_check != NULL)
@@ -171,7 +169,6 @@ static void handle_event(struct core *core, const struct event *event, struct up
         break;
     case EVENT_TICK:
         pull_answer_more(core, update);
-        kv_tick(core, update, event->now_ms);
         break;
     case EVENT_STOP:
         remove_all_requests(core, update);
@@ -181,8 +178,6 @@ static void handle_event(struct core *core, const struct event *event, struct up
             push_offer(core, event, update);
         else if (event->kind == EVENT_PULL && !core->stopping)
             pull_ask(core, event, update);
-        else if (event->kind == EVENT_READ && !core->stopping)
-            kv_read(core, event, update);
         else if (event->kind == EVENT_CLAIM && !core->stopping)
             claim_take(core, event, update);
         else
@@ -212,8 +207,6 @@ static uint64_t next_wake(const struct core *core, uint64_t now_ms)
     const struct heap *const heaps[] = {&core->pull_deadlines, &core->graces, &core->in_place_waits,
                                         &core->elastic_wakes};
     uint64_t wake = interrupted_wake_ms(core);
-    if (kv_wake_ms(core) < wake)
-        wake = kv_wake_ms(core);
     if (reclaim_is_due(core) || !list_empty(&core->changed_jobs) ||
         (!list_empty(&core->due_rounds) && has_leftovers(core)))
         return now_ms;
@@ -273,8 +266,6 @@ uint64_t core_room_needed(const struct core *core, const struct event *event)
     } else if (event->kind == EVENT_DELETE_JOB && event->when_needed &&
                (part = parts_find(core, event->job, event->part)) != NULL) {
         part = record_part_of(core, part->job);
-    } else if (event->kind == EVENT_PUT) {
-        part = kv_room_needed(core, event, &bytes);
     } else if (event->kind == EVENT_LOAD && event->health_check != NULL && core->config.records &&
                health_check_record_room(core, event) > 0) {
         return core->kept_record_bytes + health_check_record_room(core, event);

@@ -28,10 +28,8 @@ struct core_config {
         memory_bytes; /* bytes that all jobs can reserve: see core/rounds/memory.h; 0: no limit */
     /* Time after which a job without workers is gone; 0: DEFAULT_JOB_TIMEOUT_MS. */
     uint64_t job_timeout_ms;
-    uint64_t hash_seed; /* random seed of hash tables, which is secret from clients */
-    uint64_t uid_seed;  /* random: the uids of new parts begin above it */
-    /* Versions of keys begin above this number, which no earlier core has reached. */
-    uint64_t key_version;
+    uint64_t hash_seed;  /* random seed of hash tables, which is secret from clients */
+    uint64_t uid_seed;   /* random: the uids of new parts begin above it */
     unsigned fold_tasks; /* one fold is cut into at most this many tasks (1 …) */
     /* Smaller sums are not put in shared memory; 0: DEFAULT_SHARE_BYTES_MIN. */
     uint64_t share_bytes_min;
@@ -107,9 +105,8 @@ struct reply {
     uint64_t round;             /* PUSH: the round to which the push was added */
     uint32_t ignored;           /* PUSH: contributions to frozen nodes */
     struct pull *pull;          /* PULL: read it through core/requests/pull.h */
-    uint64_t version;           /* PUT: the new version of the key; 0: the condition was not met */
-    struct key_choice chosen;   /* READ: the answer has these keys of part.key_table */
-    bool without_values;        /* READ, LOAD: the answer has no values, or no blobs */
+    const char *prefix;         /* READ: the answer has the keys that begin with this text */
+    bool without_blobs;         /* LOAD: the answer lists no blobs */
     bool is_health_check;       /* LOAD: `part` is NULL */
     struct claim_answer claim;  /* CLAIM. The answers to SAVE and LOAD are in part.elastic */
     char job_name[LIMIT_NAME + 1]; /* a copy, because the job can be gone; "": all jobs */
@@ -268,21 +265,13 @@ struct peer {
     struct list pulls;       /* struct pull.peer_link: the pulls that wait */
     unsigned n_pulls;
     struct list
-        blob_pulls;    /* struct pull.link: pulls of blobs from the store, until they are sent */
-    struct list reads; /* struct waiting_read.peer_link */
-    unsigned n_reads;
+        blob_pulls; /* struct pull.link: pulls of blobs from the store, until they are sent */
     uint64_t n_pull_nodes;     /* number of nodes in all waiting pulls */
     uint64_t client_id;        /* id that all connections of a client share; 0: unknown */
     char host[LIMIT_HOST + 1]; /* the name that the client gives for its host */
 };
 
 void peer_init(struct peer *peer);
-
-/* Does a pull or a read of the peer wait? */
-static inline bool peer_waits(const struct peer *peer)
-{
-    return peer->n_pulls > 0 || peer->n_reads > 0;
-}
 
 /* -- Events -- */
 
@@ -301,8 +290,9 @@ struct event {
         struct {
             const char *job;  /* DESCRIBE_JOB, DELETE_JOB, LOAD; LIST_JOBS: "" asks for all jobs */
             const char *part; /* NULL: DESCRIBE_JOB the main part, DELETE_JOB all parts */
-            bool when_needed; /* DELETE_JOB: delete only when other jobs need the job's memory */
-            bool abandons;    /* DELETE_JOB: only an elastic job in its first steps */
+            const char *prefix; /* READ: the beginning of the keys */
+            bool when_needed;   /* DELETE_JOB: delete only when other jobs need the job's memory */
+            bool abandons;      /* DELETE_JOB: only an elastic job in its first steps */
             bool without_blobs; /* LOAD */
             /* LOAD; NULL: the request is not a health check. */
             const struct health_check *health_check;
@@ -311,7 +301,6 @@ struct event {
         const struct pull_offer *ask;
         const struct close_offer *close;
         const struct put_offer *put;
-        const struct read_offer *read;
         const struct claim_offer *claim;
         const struct save_offer *save;
         struct fold_task *task;

@@ -125,14 +125,11 @@ enum {
 
 /* -- The key-value store of a part -- */
 
-#define LIMIT_KEY_TABLE_BYTES \
-    (UINT64_C(64) << 20) /* all keys and values, with KEY_OWN_BYTES each */
 enum {
-    LIMIT_KEY = 1024,            /* bytes in a key */
-    LIMIT_VALUE_BYTES = 4000000, /* a value is part of a header */
-    LIMIT_KEYS = 1 << 16,
-    LIMIT_WRITERS = 1 << 14, /* writers whose last put is remembered */
-    KEY_OWN_BYTES = 128      /* what a key needs besides its bytes and those of its value */
+    LIMIT_KEY = 1024, /* bytes in a key */
+    LIMIT_VALUE_BYTES = 1024,
+    LIMIT_ALL_KEYS_BYTES = 8 << 20, /* with KEY_OWN_BYTES each; one answer can have them all */
+    KEY_OWN_BYTES = 128             /* what a key needs besides its bytes and those of its value */
 };
 
 /* -- One connection -- */
@@ -140,8 +137,7 @@ enum {
 #define LIMIT_OUTGOING_BYTES (UINT64_C(64) << 10) /* unsent replies; above it no request is read */
 enum {
     LIMIT_WAITING_PULLS = 1024,
-    LIMIT_FETCHED_BLOBS = 4, /* blobs from the store that are being read or sent */
-    LIMIT_WAITING_READS = 64,
+    LIMIT_FETCHED_BLOBS = 4,            /* blobs from the store that are being read or sent */
     LIMIT_WAITING_PULL_NODES = 1 << 20, /* most nodes in all waiting pulls together */
     /* A connection is a worker of at most this many jobs, the last ones that it used. */
     LIMIT_USED_JOBS = 8,

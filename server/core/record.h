@@ -16,7 +16,6 @@
  *     retain_rounds newer ones are closed. But the last final push of each worker is kept, in
  *     whichever round it was;
  *   - only the newest closed round of a part has its residuals;
- *   - of the records of a part's keys, only those with the highest `round` are kept;
  *   - only the newest RESERVATION of a part is needed, and the newest of its ENDED and RESUMED;
  *   - only the newest ELASTIC_JOB of a part is needed, with the blobs that it keeps and later ones;
  *   - only the newest TOMBSTONE of each slot is needed;
@@ -30,7 +29,6 @@
 #include "base/list.h"
 #include "core/requests.h"
 #include "core/rounds/idempotency_keys.h"
-#include "core/rounds/key_table.h"
 
 struct term;
 
@@ -81,17 +79,6 @@ struct reservation {
     uint64_t values;       /* bytes reserved for the keys that clients put, with their values */
 };
 
-/* How the keys of a part have changed. Their records come in generations, whose number is
- * record.round. The first record of a generation has all values and all answers. */
-struct key_change {
-    uint64_t version;          /* the version that this change has got */
-    struct key_choice deleted; /* prefix NULL: no key was deleted */
-    struct key_value *const *values;
-    size_t n_values;
-    const struct put_answer *answers;
-    size_t n_answers;
-};
-
 /* What an elastic job keeps beside its mean gradients. Blobs are named by their serials. */
 struct elastic_change {
     bool is_replica;
@@ -119,7 +106,7 @@ enum tombstone_kind {
     TOMBSTONE_SUPERSEDED /* a different run has taken the name of the job */
 };
 
-enum record_kind {
+enum record_kind {      /* the numbers are part of the format of the log */
     RECORD_PART,        /* a part was created */
     RECORD_GONE,        /* the part was deleted; never restored */
     RECORD_PUSH,        /* a push was accepted */
@@ -129,8 +116,7 @@ enum record_kind {
     RECORD_RESIDUALS,   /* the quantization error of the sums; follows RECORD_SUMS */
     RECORD_RESERVATION, /* the reservation of the part has changed; only the newest one is needed */
     RECORD_RESUMED,     /* the job of the part has resumed after RECORD_ENDED */
-    RECORD_KEYS,        /* keys of the part were put or deleted */
-    RECORD_BLOB,        /* a blob of a checkpoint has come, with the fields of a push */
+    RECORD_BLOB = 10,   /* a blob of a checkpoint has come, with the fields of a push */
     RECORD_ELASTIC_JOB, /* the plan or the checkpoint of an elastic job has changed */
     RECORD_TOMBSTONE,   /* a run has ended; `round` is the slot of the tombstone, and `part` is 0 */
     RECORD_RENAMED,     /* the job, which has only this part, has a new name */
@@ -153,7 +139,6 @@ struct record {
             uint64_t uid;
         };
         struct reservation reservation; /* the field of RECORD_RESERVATION */
-        struct key_change keys;         /* the field of RECORD_KEYS */
         struct elastic_change elastic;  /* the field of RECORD_ELASTIC_JOB */
         const char *new_name;           /* the field of RECORD_RENAMED */
         struct {

@@ -7,7 +7,6 @@
 
 #include "base/mapping.h"
 #include "base/step_phases.h"
-#include "core/rounds/key_table.h"
 #include "fold/fold.h"
 #include "fold/tape.h"
 
@@ -182,23 +181,10 @@ struct put_offer {
     const char *job;
     const char *part;
     const char *key;
-    bool has_value; /* false: deletes all keys that begin with `key` */
+    bool has_value; /* false: deletes the key */
     const unsigned char *data;
     uint64_t bytes; /* size of `data` */
-    bool exact;     /* without a value: deletes only `key` itself */
-    bool has_if_version;
-    uint64_t if_version; /* the version that `key` must have; 0: it must be absent */
-    uint64_t writer;
-    uint64_t sequence;
-};
-
-struct read_offer {
-    const char *job;
-    const char *part;
-    struct key_choice chosen;
-    uint64_t after_version;
-    uint64_t wait_ms; /* how long to wait until a chosen key has changed after `after_version` */
-    bool without_values;
+    bool if_absent; /* an existing value stays */
 };
 
 enum want { /* numbered as on the wire */

@@ -16,7 +16,6 @@
 #include "core/elastic/elastic_job.h"
 #include "core/elastic/tombstones.h"
 #include "core/requests/close_round.h"
-#include "core/requests/kv.h"
 #include "core/requests/push_check.h"
 #include "core/requests/staging.h"
 #include "core/rounds/admission.h"
@@ -280,8 +279,6 @@ static enum code restore(struct core *core, const struct record *record, uint64_
         return contradiction(error, "there is no such job");
     if (record->kind == RECORD_RENAMED)
         return restore_name(core, part, record->new_name, error);
-    if (record->kind == RECORD_KEYS)
-        return key_restore(core, part, record) ? CODE_OK : no_memory(error);
     if (record->kind == RECORD_RESERVATION)
         return restore_reservation(core, part, record->reservation, error);
     if ((record->kind == RECORD_BLOB || record->kind == RECORD_ELASTIC_JOB) &&

@@ -4,7 +4,6 @@
 #include "base/heap.h"
 #include "core/core.h"
 #include "core/elastic/tombstones.h"
-#include "core/requests/kv.h"
 #include "core/rounds/memory.h"
 #include "core/rounds/part.h"
 #include "core/rounds/pushes.h"
@@ -66,7 +65,6 @@ struct core {
     struct heap in_place_waits; /* struct in_place.deadline */
     struct heap elastic_wakes;  /* struct elastic_job.wake */
 
-    struct kv_state kv_state;
     struct tombstones tombstones;
 
     /* Named by actions of the last step; the next step frees them. */

@@ -95,7 +95,7 @@ static struct access access_of(const struct event *event)
     case EVENT_PUT:
         return (struct access){VERB_KEYS, event->put->job, 0};
     case EVENT_READ:
-        return (struct access){VERB_KEYS, event->read->job, 0};
+        return (struct access){VERB_KEYS, event->job, 0};
     case EVENT_CLAIM:
         return (struct access){VERB_KEYS, event->claim->job, 0};
     case EVENT_SAVE:

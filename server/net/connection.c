@@ -347,7 +347,7 @@ static void flush(struct connection *c)
 static bool will_answer(struct connection *c)
 {
     uv_mutex_lock(c->net->config.mutex);
-    bool will = !list_empty(&c->mailed) || peer_waits(&c->peer);
+    bool will = !list_empty(&c->mailed) || c->peer.n_pulls > 0;
     uv_mutex_unlock(c->net->config.mutex);
     return will;
 }

@@ -27,7 +27,6 @@
 #include <netinet/in.h>
 #include <string.h>
 
-#include "core/limits.h"
 #include "net/connection.h"
 #include "tls/channel.h"
 #include "tls/credentials.h"

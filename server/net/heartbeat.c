@@ -26,7 +26,7 @@ static bool client_waits(struct connection *c)
         frame_reader_in_frame(&c->reader))
         return true;
     uv_mutex_lock(c->net->config.mutex);
-    bool waits = peer_waits(&c->peer) || c->peer.worker.status.is_waiting || !list_empty(&c->held);
+    bool waits = c->peer.n_pulls > 0 || c->peer.worker.status.is_waiting || !list_empty(&c->held);
     uv_mutex_unlock(c->net->config.mutex);
     return waits || sender_held(&c->sender);
 }

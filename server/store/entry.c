@@ -2,7 +2,6 @@
 
 #include <string.h>
 
-#include "core/limits.h"
 #include "core/requests.h"
 #include "core/rounds/slots.h"
 #include "memory/pool.h"
@@ -108,23 +107,6 @@ struct entry_reservation {
     uint64_t keys;
     uint64_t unused;
     uint64_t values;
-};
-
-struct entry_keys { /* followed by the deleted prefix, the answers and the values */
-    struct entry head;
-    uint64_t version;
-    uint32_t deletes; /* 0: the prefix is empty and has no meaning */
-    uint32_t exact;
-    uint64_t n_answers;
-    uint64_t n_values;
-};
-
-_Static_assert(sizeof(struct put_answer) == 24, "entries contain answers as they are");
-
-struct entry_value { /* followed by the key and the data */
-    uint64_t version;
-    uint64_t unused;
-    uint64_t bytes;
 };
 
 /* Followed by the serials of the checkpoint, the kept ones, and with `has_spec` the spec. */
@@ -306,25 +288,6 @@ static void put_reservation(struct entry_room *room, const struct reservation *r
     put_bytes(room, &entry, sizeof entry);
 }
 
-static void put_keys(struct entry_room *room, const struct key_change *change)
-{
-    const struct entry_keys keys = {.version = change->version,
-                                    .deletes = change->deleted.prefix != NULL,
-                                    .exact = change->deleted.exact,
-                                    .n_answers = change->n_answers,
-                                    .n_values = change->n_values};
-    put_bytes(room, &keys, sizeof keys);
-    put_name(room, keys.deletes ? change->deleted.prefix : "");
-    put_bytes(room, change->answers, change->n_answers * sizeof *change->answers);
-    for (size_t i = 0; i < change->n_values; i++) {
-        const struct key_value *from = change->values[i];
-        const struct entry_value value = {.version = from->version, .bytes = from->bytes};
-        put_bytes(room, &value, sizeof value);
-        put_name(room, from->key);
-        put_bytes(room, from->data, from->bytes);
-    }
-}
-
 static void put_tombstone(struct entry_room *room, const struct record *record)
 {
     const struct entry_tombstone entry = {.run = record->tombstone.run,
@@ -372,9 +335,6 @@ void entry_write(struct entry_room *room, const struct record *record)
         break;
     case RECORD_RESERVATION:
         put_reservation(room, &record->reservation);
-        break;
-    case RECORD_KEYS:
-        put_keys(room, &record->keys);
         break;
     case RECORD_TOMBSTONE:
         put_tombstone(room, record);
@@ -675,38 +635,6 @@ static const char *read_reservation(struct entry_rest *rest, struct record *reco
     return NULL;
 }
 
-static const char *read_keys(struct entry_rest *rest, struct arena *scratch, struct record *record)
-{
-    const struct entry_keys *keys = get_bytes(rest, sizeof *keys);
-    const char *prefix = keys == NULL ? NULL : get_name(rest);
-    const struct put_answer *answers =
-        prefix == NULL ? NULL : get_array(rest, keys->n_answers, sizeof *answers);
-    if (answers == NULL || keys->n_values > rest->bytes / sizeof(struct entry_value))
-        return too_short;
-    struct key_value *values = arena_alloc(scratch, keys->n_values * sizeof *values);
-    struct key_value **pointers = arena_alloc(scratch, keys->n_values * sizeof values);
-    if (values == NULL || pointers == NULL)
-        return no_scratch;
-    for (size_t i = 0; i < keys->n_values; i++) {
-        const struct entry_value *value = get_bytes(rest, sizeof *value);
-        const char *key = value == NULL ? NULL : get_name(rest);
-        const unsigned char *data = key == NULL ? NULL : get_bytes(rest, value->bytes);
-        if (data == NULL)
-            return too_short;
-        if (strlen(key) > LIMIT_KEY)
-            return "a key is too long";
-        values[i] = (struct key_value){key, data, value->bytes, value->version};
-        pointers[i] = &values[i];
-    }
-    record->keys = (struct key_change){.version = keys->version,
-                                       .deleted = {keys->deletes ? prefix : NULL, keys->exact != 0},
-                                       .values = pointers,
-                                       .n_values = keys->n_values,
-                                       .answers = answers,
-                                       .n_answers = keys->n_answers};
-    return NULL;
-}
-
 static const char *read_tombstone(struct entry_rest *rest, struct record *record)
 {
     const struct entry_tombstone *entry = get_bytes(rest, sizeof *entry);
@@ -738,8 +666,6 @@ const char *entry_read(const struct entry *entry, struct arena *scratch, struct 
         return read_sums(&rest, scratch, record);
     case RECORD_RESERVATION:
         return read_reservation(&rest, record);
-    case RECORD_KEYS:
-        return read_keys(&rest, scratch, record);
     case RECORD_TOMBSTONE:
         return read_tombstone(&rest, record);
     case RECORD_RENAMED:

@@ -266,26 +266,9 @@ static void decode_put(const Gradfold__V1__Put *from, struct decoded *to)
         .has_value = from->has_value,
         .data = from->value.data,
         .bytes = from->value.len,
-        .exact = from->exact,
-        .has_if_version = from->has_if_version,
-        .if_version = from->if_version,
-        .writer = from->writer,
-        .sequence = from->sequence,
+        .if_absent = from->if_absent,
     };
     to->event.put = &to->put;
-}
-
-static void decode_read(const Gradfold__V1__Read *from, struct decoded *to)
-{
-    to->read = (struct read_offer){
-        .job = text_or_empty(from->job),
-        .part = text_or_empty(from->part),
-        .chosen = {text_or_empty(from->prefix), from->exact},
-        .after_version = from->after_version,
-        .wait_ms = from->wait_ms,
-        .without_values = from->without_values,
-    };
-    to->event.read = &to->read;
 }
 
 static enum code decode_claim(struct arena *arena, const Gradfold__V1__Claim *from,
@@ -424,7 +407,9 @@ enum code decode_request(struct arena *arena, const Gradfold__V1__Request *messa
         return CODE_OK;
     case GRADFOLD__V1__REQUEST__OP_READ:
         event->kind = EVENT_READ;
-        decode_read(message->read, to);
+        event->job = text_or_empty(message->read->job);
+        event->part = text_or_empty(message->read->part);
+        event->prefix = text_or_empty(message->read->prefix);
         return CODE_OK;
     case GRADFOLD__V1__REQUEST__OP_CLAIM:
         event->kind = EVENT_CLAIM;

@@ -14,7 +14,6 @@ struct decoded {
         struct pull_offer pull;
         struct close_offer close;
         struct put_offer put;
-        struct read_offer read;
         struct claim_offer claim;
         struct save_offer save;
         struct health_check health_check;

@@ -349,22 +349,20 @@ static bool encode_pull(struct arena *arena, const struct pull *pull, const stru
 static bool encode_keys(struct arena *arena, const struct reply *reply,
                         Gradfold__V1__ReadResult *to)
 {
-    const struct key_table *table = &reply->part->key_table;
-    const struct key_range range = key_table_find(table, reply->chosen);
-    SET(to, version, table->version);
-    to->n_keys = range.end - range.begin;
-    to->keys = arena_alloc(arena, to->n_keys * sizeof *to->keys);
-    Gradfold__V1__KeyValue *keys = arena_alloc(arena, to->n_keys * sizeof *keys);
-    if (!to->keys || !keys)
+    const size_t prefix_bytes = strlen(reply->prefix);
+    const size_t keys_max = reply->part->value_bytes / KEY_OWN_BYTES;
+    if (!(to->keys = arena_alloc(arena, keys_max * sizeof *to->keys)))
         return false;
-    for (size_t i = 0; i < to->n_keys; i++) {
-        const struct key_value *from = table->values[range.begin + i];
-        to->keys[i] = &keys[i];
-        gradfold__v1__key_value__init(&keys[i]);
-        keys[i].key = (char *)from->key;
-        SET(&keys[i], version, from->version);
-        if (!reply->without_values)
-            SET(&keys[i], value, ((ProtobufCBinaryData){from->bytes, (uint8_t *)from->data}));
+    list_each (link, &reply->part->values) {
+        struct key_value *from = list_entry(link, struct key_value, link);
+        if (strncmp(from->key, reply->prefix, prefix_bytes) != 0)
+            continue;
+        Gradfold__V1__KeyValue *entry = to->keys[to->n_keys++] = arena_alloc(arena, sizeof *entry);
+        if (!entry)
+            return false;
+        gradfold__v1__key_value__init(entry);
+        entry->key = from->key;
+        SET(entry, value, ((ProtobufCBinaryData){from->bytes, (uint8_t *)from->data}));
     }
     return true;
 }
@@ -442,7 +440,7 @@ static bool encode_load(struct arena *arena, const struct reply *reply, const st
                         Gradfold__V1__LoadResult *to)
 {
     const struct checkpoint *current = &part->elastic->checkpoints.current;
-    to->n_blobs = reply->without_values ? 0 : current->n_blobs;
+    to->n_blobs = reply->without_blobs ? 0 : current->n_blobs;
     to->blobs = arena_alloc(arena, to->n_blobs * sizeof *to->blobs);
     Gradfold__V1__Blob *blobs = arena_alloc(arena, to->n_blobs * sizeof *blobs);
     if (!blobs || !to->blobs)
@@ -529,7 +527,6 @@ static bool encode_result(struct arena *arena, const struct core *core, const st
         return to->close_round.round;
     case EVENT_PUT:
         RESULT(to, put, PUT, gradfold__v1__put_result__init);
-        SET(&to->put, version, reply->version);
         return true;
     case EVENT_READ:
         RESULT(to, read, READ, gradfold__v1__read_result__init);

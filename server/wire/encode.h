@@ -3,10 +3,7 @@
 
 #include "base/arena.h"
 #include "core/core.h"
-#include "gradfold.pb-c.h"
-
-/* Sets an optional field. */
-#define SET(message, name, value) ((message)->has_##name = true, (message)->name = (value))
+#include "proto/header.h"
 
 /* A response, packed with gradfold__v1__response__pack(). Lists are in an arena. */
 struct encoded {

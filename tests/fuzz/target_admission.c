@@ -22,7 +22,6 @@
 #include <string.h>
 
 #include "core/rounds/body.h"
-#include "core/rounds/key_table.h"
 #include "core/rounds/memory.h"
 #include "core/state.h"
 #include "core_rig.h"
@@ -66,7 +65,7 @@ static void check_accounts(const struct rig *rig)
         reserved += job->reserved_bytes;
         for (const struct part *p = NULL; (p = job_next_part(job, p)) != NULL;) {
             must(p->reserved_bytes == reservation_bytes(p, &p->reservation));
-            must(key_table_bytes(&p->key_table) <= p->reservation.values);
+            must(p->value_bytes <= p->reservation.values);
             must(atomic_load(&p->accumulators.bytes_used) <= p->reservation.accumulators);
             borrowed += left_of(p->sums_bytes, p->reservation.sums) +
                         left_of(p->staged_bytes, p->reservation.staging);

@@ -263,21 +263,19 @@ static gf_code call_delete(gf_client *client, gf_error *error)
 
 static gf_code call_put(gf_client *client, gf_error *error)
 {
-    const gf_put_args args = {
+    const gf_key_args args = {
         .size = sizeof args, .job = "digits", .key = "a", .timeout_ms = CALL_MS};
-    uint64_t version;
-    return gf_put(client, &args, &version, error);
+    return gf_put(client, &args, "1", false, error);
 }
 
 static gf_code call_read(gf_client *client, gf_error *error)
 {
-    const gf_read_args args = {.size = sizeof args, .job = "digits", .timeout_ms = CALL_MS};
+    const gf_key_args args = {.size = sizeof args, .job = "digits", .timeout_ms = CALL_MS};
     gf_keys *keys = NULL;
     gf_code code = gf_read(client, &args, &keys, error);
     for (size_t i = 0; code == GF_OK && i < keys->n; i++) {
         const gf_key *key = &keys->list[i];
-        must(strlen(key->key) < UINT32_MAX);
-        must(key->value == NULL ? key->bytes == 0 : ((const char *)key->value)[key->bytes] == '\0');
+        must(strlen(key->key) + strlen(key->value) < UINT32_MAX); /* reads each byte */
     }
     gf_keys_free(keys);
     return code;

@@ -303,7 +303,7 @@ static void send_in_pieces(struct scene *s, struct span in, uint8_t seed)
 static bool request_waits(const struct scene *s)
 {
     list_each (link, &s->net->connections) {
-        if (peer_waits(&list_entry(link, struct connection, link)->peer))
+        if (list_entry(link, struct connection, link)->peer.n_pulls > 0)
             return true;
     }
     return false;

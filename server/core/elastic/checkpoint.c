@@ -2,7 +2,6 @@
 
 #include <inttypes.h>
 #include <stdlib.h>
-#include <string.h>
 
 #include "core/elastic/elastic_job.h"
 #include "core/rounds/admission.h"

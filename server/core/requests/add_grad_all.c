@@ -34,7 +34,6 @@
 #include <inttypes.h>
 
 #include "core/requests/checkpoint_push.h"
-#include "core/requests/in_place.h"
 #include "core/requests/intake.h"
 #include "core/requests/push_check.h"
 #include "core/requests/reply.h"

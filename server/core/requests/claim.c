@@ -17,7 +17,6 @@
 
 #include <inttypes.h>
 #include <stdio.h>
-#include <string.h>
 
 #include "base/utf8.h"
 #include "core/elastic/checkpoint.h"
@@ -450,7 +449,7 @@ void claim_load(struct core *core, const struct event *event, struct reply *repl
 {
     struct elastic_job *elastic = elastic_job_need(core, event->job, reply);
     blob_pin_end(core, &event->peer->blob_pin);
-    reply->without_values = event->without_blobs;
+    reply->without_blobs = event->without_blobs;
     if (elastic != NULL && !event->without_blobs &&
         !blob_pin_begin(&elastic->checkpoints, &event->peer->blob_pin))
         error_set(&reply->error, CODE_RESOURCE_EXHAUSTED, "cannot load: memory is exhausted");

@@ -6,7 +6,6 @@
 #include "core/elastic/tombstones.h"
 #include "core/requests/intake.h"
 #include "core/requests/interrupted.h"
-#include "core/requests/kv.h"
 #include "core/requests/pull.h"
 #include "core/requests/workers.h"
 #include "core/rounds/jobs.h"
@@ -25,7 +24,6 @@ void part_refuse_waiting(struct core *core, struct update *update, struct part *
     }
     list_each (link, &part->rounds)
         pull_refuse_all(core, update, list_entry(link, struct round, link), code, why);
-    kv_refuse_reads(core, update, part, code, why);
     if (part->kind == PART_CHECKPOINT)
         claims_refuse(core, update, part->elastic, code, why);
 }
@@ -144,7 +142,6 @@ void remove_peer(struct core *core, struct peer *peer, uint64_t now_ms)
     interrupted_keep(core, peer, now_ms);
     while (peer->jobs[0] != NULL)
         job_leave(core, peer, peer->jobs[0]);
-    kv_forget_reads(core, peer);
     worker_disconnect(core, &peer->worker);
     blob_pin_end(core, &peer->blob_pin);
     pull_forget_peer(core, peer);

@@ -67,7 +67,7 @@ void health_check_answer(struct core *core, const struct event *event, struct up
 {
     const struct health_check *check = event->health_check;
     struct elastic_job *elastic;
-    reply->is_health_check = reply->without_values = reply->unrecorded = true;
+    reply->is_health_check = reply->without_blobs = reply->unrecorded = true;
     if (check->wanted_step != 0)
         request_checkpoint(core, event);
     if (runs_learn_tombstones(core, update, event, &reply->error) != CODE_OK ||

@@ -17,6 +17,7 @@ static const char *requested_job(const struct event *event)
     case EVENT_DESCRIBE_JOB:
     case EVENT_LIST_JOBS:
     case EVENT_DELETE_JOB:
+    case EVENT_READ:
     case EVENT_LOAD:
         return event->job;
     case EVENT_PUSH:
@@ -27,8 +28,6 @@ static const char *requested_job(const struct event *event)
         return event->close->job;
     case EVENT_PUT:
         return event->put->job;
-    case EVENT_READ:
-        return event->read->job;
     case EVENT_CLAIM:
         return event->claim->job;
     case EVENT_SAVE:

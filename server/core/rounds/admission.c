@@ -40,8 +40,6 @@ enum {
     PLANNED_TERMS = 16,        /* for each node of a step; more are growth */
     SPARE_CHUNKS = 16,         /* the two components of one chunk, for each of eight workers */
     KEYS_RESERVATION_MIN = 64 << 10, /* most users of keys never need a second admission */
-    /* A store has the records of keys in memory: up to twice the keys, and a new generation. */
-    STORED_KEYS_FACTOR = 5,
 };
 
 /* -- The formula -- */
@@ -164,8 +162,6 @@ struct reservation admission_reservation_for_pushes(const struct part *part, uin
 struct reservation admission_reservation_for_keys(const struct part *part, uint64_t bytes)
 {
     struct reservation reservation = part->reservation;
-    if (part->rules.durability == DURABILITY_SERVER)
-        bytes *= STORED_KEYS_FACTOR;
     /* Grows in large increments. */
     if (bytes > reservation.values)
         reservation.values = most(bytes + bytes / 8, KEYS_RESERVATION_MIN);

@@ -5,7 +5,6 @@
 #include <string.h>
 
 #include "base/shape.h"
-#include "core/rounds/key_table.h"
 #include "core/rounds/part_check.h"
 #include "core/state.h"
 
@@ -126,7 +125,7 @@ enum code part_create(const struct part_spec *spec, struct part **part, struct e
     list_init(&p->waiting);
     list_init(&p->queued);
     list_init(&p->spare);
-    list_init(&p->key_table.reads);
+    list_init(&p->values);
     p->name = strdup(spec->name);
     p->retired_pushes = calloc(p->rules.world_size, sizeof *p->retired_pushes);
     p->members = calloc(part_traced_workers(p), sizeof *p->members);
@@ -245,7 +244,8 @@ void part_unref(struct part *part)
     list_remove(&part->queued);
     free((void *)(uintptr_t)part->tape.nodes);
     free(part->retired_pushes);
-    key_table_free(&part->key_table);
+    list_each (link, &part->values)
+        free(list_entry(link, struct key_value, link));
     if (part->elastic != NULL)
         part->free_elastic_job(part->elastic);
     free(part->chunk_begins);

@@ -60,6 +60,14 @@ enum part_kind {
     PART_GRADIENT_SHARD /* some chunks of the gradients, on a shard server */
 };
 
+/* An entry of a part's key-value store, in one allocation. */
+struct key_value {
+    struct list link;
+    char *data;   /* the value, followed by a NUL */
+    size_t bytes; /* size of the value */
+    char key[];
+};
+
 /* Nodes and rules, with rounds of their own. Most jobs have one part. */
 struct part {
     struct list link;   /* entry in core.parts or core.deleted_parts */
@@ -94,7 +102,8 @@ struct part {
     struct action taken;   /* ACTION_PART_TAKEN */
     const char *taken_for; /* why the server has deleted the part; static storage */
 
-    struct key_table key_table;
+    struct list values;   /* struct key_value.link, in the order of their puts */
+    uint64_t value_bytes; /* size of all keys and values, with KEY_OWN_BYTES each */
 
     /* PART_CHECKPOINT has `elastic`. PART_GRADIENTS and PART_GRADIENT_SHARD have chunks. */
     struct elastic_job *elastic;                           /* owned */

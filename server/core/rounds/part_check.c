@@ -8,7 +8,6 @@
 
 #include "base/checked.h"
 #include "base/shape.h"
-#include "core/state.h"
 
 size_t name_span(const char *name)
 {

@@ -277,7 +277,6 @@ bool round_start_closing(struct core *core, struct round *round, uint64_t now_ms
         return false;
     }
     round->state = ROUND_CLOSING;
-    round->closing_ms = now_ms;
     core->closing++;
     round->part->n_closing++;
     core->kept_record_bytes += record_room_of_end(round->part);

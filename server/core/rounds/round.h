@@ -21,7 +21,6 @@ struct round {
     uint64_t number;
     enum round_state state;
     uint64_t opened_ms;
-    uint64_t closing_ms;
     uint64_t closed_ms;
     uint64_t pushes; /* number of accepted pushes */
     uint64_t terms;  /* number of contributions in these pushes */

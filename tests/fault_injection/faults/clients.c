@@ -66,6 +66,8 @@ static gf_spec *make_spec(const struct model *model)
         gf_spec_set_reduction(spec, GF_MEAN);
     if (model->in_order)
         gf_spec_set_accumulation(spec, GF_IN_ORDER);
+    if (model->in_memory)
+        gf_spec_set_durability(spec, GF_IN_MEMORY);
     if (model->retain > 0)
         gf_spec_set_retain_rounds(spec, model->retain);
     return spec;

@@ -34,6 +34,7 @@ struct model {
     uint64_t grace_ms;
     bool mean;
     bool in_order;
+    bool in_memory;
     bool first_frozen; /* node 0 is frozen */
     bool named;        /* nodes have names */
 };

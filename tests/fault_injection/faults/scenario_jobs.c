@@ -1,5 +1,6 @@
 /* Scenarios: starting the server, connecting, and requests about jobs. */
 #include <stdio.h>
+#include <string.h>
 
 #include "plan.h"
 #include "scenario.h"
@@ -151,35 +152,26 @@ static void delete (struct rig *rig)
 
 /* -- Keys -- */
 
-/* A read waits for a lock. The put of the lock must succeed, however often it is repeated. */
+static void created_in_memory(struct rig *rig)
+{
+    struct model model = small;
+    model.in_memory = true;
+    rig_connect(rig, 0, NULL);
+    rig_create(rig, 0, &model);
+}
+
 static void put_and_read(struct rig *rig)
 {
-    const gf_read_args read = {.size = sizeof read,
-                               .job = "job",
-                               .wait_ms = rig->timeout_ms,
-                               .timeout_ms = rig->timeout_ms};
-    const gf_put_args put = {.size = sizeof put,
-                             .job = "job",
-                             .key = "lock",
-                             .value = "mine",
-                             .bytes = 4,
-                             .conditional = true,
-                             .timeout_ms = rig->timeout_ms};
-    gf_op *op = NULL;
+    const gf_key_args args = {
+        .size = sizeof args, .job = "job", .key = "left", .timeout_ms = rig->timeout_ms};
     gf_keys *keys = NULL;
-    uint64_t version = 0;
-    rig_check(rig, "submit", gf_read_submit(rig->client[0], &read, &op, &rig->error), GF_OK);
-    const gf_code code = gf_put(rig->client[0], &put, &version, &rig->error);
+    const gf_code code = gf_put(rig->client[0], &args, "7", true, &rig->error);
     rig_check(rig, "put", code, GF_OK);
-    if (code == GF_OK && version == 0)
-        rig_fail(rig, "the put has happened twice");
-    if (code == GF_OK && op != NULL)
-        rig_check(rig, "read", gf_op_wait(op, &rig->error), GF_OK);
-    if (code == GF_OK && op != NULL && gf_op_read_result(op, &keys) &&
-        (keys->n == 0 ? rig->strict : keys->list[0].version != version))
+    if (code == GF_OK)
+        rig_check(rig, "read", gf_read(rig->client[0], &args, &keys, &rig->error), GF_OK);
+    if (keys != NULL && (keys->n != 1 || strcmp(keys->list[0].value, "7") != 0))
         rig_fail(rig, "the read has not seen the put");
     gf_keys_free(keys);
-    gf_op_free(op);
 }
 
 const struct scenario job_scenarios[] = {
@@ -197,6 +189,6 @@ const struct scenario job_scenarios[] = {
     {"describe-many-nodes", NULL, many_created, describe, false},
     {"list", NULL, twenty_created, list, false},
     {"delete", NULL, created, delete, false},
-    {"put-and-read", NULL, created, put_and_read, false},
+    {"put-and-read", NULL, created_in_memory, put_and_read, false},
 };
 const size_t n_job_scenarios = sizeof job_scenarios / sizeof *job_scenarios;

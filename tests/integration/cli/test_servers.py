@@ -146,15 +146,6 @@ class Several(Case):
         names = [job["name"] for job in found["jobs"]]
         self.assertEqual([names.count(job) for job in self.jobs], [1] * 3)
         self.assertEqual(found["errors"], [])
-        found = get("/v1/jobs?parts=1")["jobs"]
-        self.assertEqual(
-            {
-                (one["number"], one["part"])
-                for one in found
-                if one["name"] == self.wide and not one["internal"]
-            },
-            parts,
-        )
         for job in self.jobs:
             self.assertEqual([get(f"/v1/jobs/{job}")[key] for key in ("name", "part")], [job, ""])
         wait_until(lambda: len(get(f"/v1/jobs/{self.wide}/rounds")["rounds"]) == 3, "closed rounds")

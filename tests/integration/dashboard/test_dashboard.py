@@ -167,10 +167,11 @@ class Dashboard(unittest.TestCase):
             self.until_text(text, ".jobs")
 
     def test_a_notice_is_shown_as_text(self):
-        self.client.create_keys("noticed")
-        self.client.put("noticed", "notice", b"rank 2 on <b>beta</b> is missing" + b"." * 2000)
+        part = gradfold.Part("noticed", "keys")
+        self.client.create_job(part, [], 1, durability="memory", internal=True)
+        self.client.put(part, "notice", "rank 2 on <b>beta</b> is missing".ljust(1024, "."))
         self.open("noticed", text="rank 2 on <b>beta</b> is missing")
-        self.assertEqual(len(self.browser.text("[data-is=notice]")), 1000)
+        self.assertEqual(len(self.browser.text("[data-is=notice]")), 1024)
         self.client.delete_job("noticed")
         self.leave()
 

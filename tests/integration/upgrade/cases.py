@@ -232,23 +232,33 @@ class Parts:
         expect(client.pull(Part("parts", "main", 1))["w"], ramp(SMALL, 3))
 
 
-class Keys:
-    """Versions depend on the clock, so this case names none."""
+class KeysInMemory:
+    """Keys end with the server, so both halves find none."""
 
     def before(self, client):
-        client.create_keys("keys")
+        assert client.create_job("keys", [], 1, durability="memory").created
         for key in ("kept", "deleted"):
-            client.put("keys", key, key.encode(), if_version=0)
-        client.put("keys", "del", None)
+            client.put("keys", key, key)
+        client.put("keys", "deleted", None)
+        client.put("keys", "kept", "", if_absent=True)
+        assert client.read("keys") == {"kept": "kept"}
 
-    def after(self, client):
-        assert [value for _, value in client.read("keys")[1].values()] == [b"kept"]
-        assert not client.put("keys", "kept", b"", if_version=0)
+    after = before
 
 
 CASES = {
     case.__name__: case
-    for case in (Rounds, LargeRounds, SharedRounds, Rules, Weights, Carry, Compact, Parts, Keys)
+    for case in (
+        Rounds,
+        LargeRounds,
+        SharedRounds,
+        Rules,
+        Weights,
+        Carry,
+        Compact,
+        Parts,
+        KeysInMemory,
+    )
 }
 
 

@@ -49,10 +49,6 @@ VARIABLE = {
     "RoundStatus": {"age_ms", "state"},
     "Pull": {"wait_ms", "as_list"},
     "PullResult": {"origin", "job_id"},
-    "Put": {"writer"},
-    "PutResult": {"version"},
-    "ReadResult": {"version"},
-    "KeyValue": {"version"},
 }
 
 Frame = collections.namedtuple("Frame", "message body")

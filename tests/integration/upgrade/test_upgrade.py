@@ -13,6 +13,7 @@ from recording import HERE, Build, Recording, connect, job_ids, listen, state_fo
 
 OTHER_TREE = os.environ.get("GRADFOLD_TEST_OTHER_TREE")
 FORMAT_AT = 8  # the byte of the file `log` at which the number of its format begins
+REMOVED_CASE = "Keys"  # the durable keys of 0.13.0
 OLDEST_FORMAT = 10  # the server must read each format from this one on
 
 
@@ -32,6 +33,8 @@ def replay(old, half, server):
     for case, pairs in old.halves[half].items():
         with connect(server.address) as ask:
             for request, recorded in pairs:
+                if case == REMOVED_CASE and any(map(request.message.has, ("put", "read"))):
+                    continue
                 if job_id := request.message.job_id:
                     request = request._replace(message=request.message.copy(job_id=ids[job_id]))
                 reply = ask(request)
@@ -64,6 +67,7 @@ def test_the_server_answers_an_old_client_as_before(build, old):
 @pytest.mark.parametrize("half", ["before", "after"])
 def test_the_client_works_with_an_old_server(build, old, half):
     """The old server has a reply only for what it has read in a request of its own client."""
+    old.halves[half].pop(REMOVED_CASE, None)
     pairs = [pair for case in old.halves[half].values() for pair in case]
     left = [(old.meaning(request), reply) for request, reply in pairs]
     used = []

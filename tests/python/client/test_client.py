@@ -77,7 +77,7 @@ def test_a_job_that_was_created_anew_is_not_taken_for_the_old_one(client, addres
             lambda: client.pull(old_job, into=["head"]),
             lambda: client.push(old_job, 1, 0, 0, old),
             lambda: client.push(old_job, 1, 0, 0, final=True),
-            lambda: client.put(old_job, "key", b"value"),
+            lambda: client.put(old_job, "key", "value"),
             lambda: client.read(old_job),
             lambda: client.close_round(old_job, 1),
             lambda: client.delete_job(old_job),
@@ -244,6 +244,18 @@ def test_each_dtype_and_those_that_widen(client, name):
         client.push(job, 1, 0, 0, {"f32": values["f64"]})
 
 
+def scales_of(array):
+    block = {"i8_block": 2048, "i4_block": 128}[array.dtype]
+    return array.memory[: 4 * -(-array.size // block)].view(np.float32)
+
+
+def codes_of(array):
+    packed = array.memory[scales_of(array).nbytes :].view(np.int8)
+    if array.dtype == "i8_block":
+        return packed
+    return np.stack([packed << 4 >> 4, packed >> 4], axis=1).ravel()[: array.size]
+
+
 @pytest.mark.parametrize(
     "dtype, block, nbytes, steps",
     [("i8_block", 2048, 4503 + 4 * 3, 253), ("i4_block", 128, 2252 + 4 * 36, 13.9)],
@@ -268,13 +280,16 @@ def test_blocks_take_fewer_bytes(client, name, dtype, block, nbytes, steps):
     sums = client.pull(job, 0)
     client.pull(job, 1, into)
     exact = sum(
-        np.repeat(np.float64(small.scales), block)[:4503] * small.codes for small in quantized
+        np.repeat(np.float64(scales_of(small)), block)[:4503] * codes_of(small)
+        for small in quantized
     )
     assert np.array_equal(sums["b"].reshape(-1), exact.astype(np.float32))
     assert bytes(sums["a"].memory) == bytes(gradfold.quantize(sums["b"], dtype=dtype).memory)
     assert bytes(into["a"].memory) == bytes(sums["a"].memory)
     with client.pull_view(job, 0) as view:
-        assert np.array_equal(view["a"], gradfold.dequantize(sums["a"])) and view["c"].codes == [0]
+        assert np.array_equal(view["a"], gradfold.dequantize(sums["a"])) and codes_of(
+            view["c"]
+        ) == [0]
     with pytest.raises(gradfold.DtypeMismatch):
         client.push(job, 2, 0, 0, {"a": arrays[0]})
     with pytest.raises(gradfold.NonFinite):
@@ -283,13 +298,15 @@ def test_blocks_take_fewer_bytes(client, name, dtype, block, nbytes, steps):
 
 def test_quantize_rounds_to_nearest_even_and_keeps_zeros():
     small = gradfold.quantize(np.float32([127, 0.5, 1.5, -2.5, 0, -127]))
-    assert small.codes.tolist() == [127, 0, 2, -2, 0, -127] and small.scales == [1]
+    assert codes_of(small).tolist() == [127, 0, 2, -2, 0, -127] and scales_of(small) == [1]
     assert not np.any(gradfold.quantize(np.zeros((2, 2)))) and gradfold.quantize([]).nbytes == 0
     assert gradfold.quantize(np.float32(3)).shape == ()
     tiny = gradfold.quantize(np.float32([190, -190, 1]) * np.float32(2**-149))
-    assert tiny.codes.tolist() == [127, -127, 1]
+    assert codes_of(tiny).tolist() == [127, -127, 1]
     half = gradfold.quantize(np.float32([7, 0.5, 1.5, -2.5, -7]), dtype="i4_block")
-    assert half.codes.tolist() == [7, 0, 2, -2, -7] and bytes(half.memory[4:]) == b"\x07\xe2\x09"
+    assert (
+        codes_of(half).tolist() == [7, 0, 2, -2, -7] and bytes(half.memory[4:]) == b"\x07\xe2\x09"
+    )
     assert gradfold.dequantize(gradfold.quantize([], dtype="i4_block")).size == 0
     with pytest.raises(ValueError, match="dtype"):
         gradfold.quantize(np.zeros(5), half, "i8_block")

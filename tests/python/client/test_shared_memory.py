@@ -122,16 +122,6 @@ def test_on_one_host_it_is_the_very_memory_of_the_server(running, name):
         assert "memfd:" not in mapping_of(client.pull(job, 0)["a"])
 
 
-def test_a_pull_does_not_see_what_the_program_wrote_to_its_view(sharing, job):
-    ones = {"a": np.ones(BIG, np.float32)}
-    _, view = sharing.push_pull_async(job, 0, 0, 0, ones, view=True).wait()
-    view["a"][BIG // 2] = 7
-    assert (sharing.push_pull(job, 0, 0, 0, ones)[1]["a"] == 1).all()
-    del view
-    assert (sharing.push_pull(job, 0, 0, 0, ones)[1]["a"] == 1).all()
-    assert (sharing.pull_async(job, 0, view=True).wait()["a"] == 1).all()
-
-
 def test_a_push_whose_pull_has_timed_out_keeps_its_bytes_when_the_next_one_is_made(sharing, name):
     """A blocking push_pull() copies its arrays to a buffer, which it uses again."""
     ones, twos = {"a": np.ones(BIG, np.float32)}, {"a": np.full(BIG, 2, np.float32)}

@@ -75,7 +75,7 @@ CALLS = {
     "push": lambda client, job: client.push(job, 0, 0, 0, W),
     "pull": lambda client, job: client.pull(job, 0),
     "push_pull": lambda client, job: client.push_pull(job, 0, 0, 0, W),
-    "put": lambda client, job: client.put(job, "key", b""),
+    "put": lambda client, job: client.put(job, "key", ""),
 }
 
 

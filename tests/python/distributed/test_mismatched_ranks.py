@@ -16,7 +16,7 @@ from ranks import dist, torch
 from server import wait_until
 
 import gradfold
-from gradfold._client import deadline
+from gradfold.distributed import _watchdog
 
 
 def error_of(call, *arguments, **keywords):
@@ -159,7 +159,7 @@ def test_a_leader_that_hangs_within_a_collective_is_named(far, name):
 
 
 def come_late(folder, rank):
-    deadline.FIRST_REPORT = 0.1 if rank == 0 else 1e6
+    _watchdog.FIRST_REPORT = 0.1 if rank == 0 else 1e6
     dist.barrier()
     if rank == 1:
         ranks.await_file(folder / "seen")
@@ -210,7 +210,7 @@ def test_a_restarted_server_is_named_on_all_ranks(tmp_path, lost, is_first):
     with ranks.Restartable() as main, ranks.Restartable() as shard:
         both = f"{main.where},{shard.where}"
         with gradfold.connect(both) as client, gradfold.connect(shard.where) as second:
-            client.create_keys("job")
+            client.create_job(gradfold.Part("job", "probe"), [], 1, internal=True)
             if "job" in second.jobs():
                 main, shard = shard, main  # the name of the job decides
             client.delete_job("job")

@@ -72,7 +72,7 @@ def inspect_server(folder, _):
             gradfold.connect(address)
     assert own_folder().stat().st_mode & 0o77 == 0
     with pytest.raises(gradfold.PermissionDenied):
-        own_server().client.create_keys("another-job")
+        own_server().client.create_job("another-job", [], 1)
     check_sum()
     return len(listening)
 

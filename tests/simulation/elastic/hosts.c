@@ -290,7 +290,7 @@ static void session_sweep(struct session *session)
         session_close(session);
     } else if (now >= session->spoken + HEARTBEAT / 2 &&
                (is_in_frame || session->awaits_disk || peer->intake.state != INTAKE_NONE ||
-                peer_waits(peer) || peer->worker.status.is_waiting)) {
+                peer->n_pulls > 0 || peer->worker.status.is_waiting)) {
         encode_heartbeat(&parts, NULL);
         send_header(session, &parts, 0);
     }

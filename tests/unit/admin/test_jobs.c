@@ -266,7 +266,6 @@ static void closed_rounds_stay_until_they_are_retired(void **state)
     }
     json_t *round = json_array_get(rounds, 0);
     assert_int_equal(number(round, "closed_age_ms"), 20);
-    assert_true(number(round, "result_bytes") >= 24);
     assert_int_equal(json_array_size(json_object_get(round, "missing_workers")), 0);
     json_decref(json);
 }

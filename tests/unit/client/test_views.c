@@ -29,23 +29,6 @@ static void a_view_shows_the_servers_memory(void **state)
     gf_view_free(NULL);
 }
 
-/* A training scales the means in place. */
-static void what_a_caller_writes_to_a_view_hides_no_later_sums(void **state)
-{
-    struct fixture *f = *state;
-    gf_pull_args pull = view_of(f, N);
-    gf_pull_result result;
-    push_once(f);
-    assert_ok(f, gf_pull(f->client, &pull, &result, &f->error));
-    void *written = f->buffer.data;
-    memset(written, 0, BYTES);
-    gf_view_free(result.view);
-    assert_ok(f, gf_pull(f->client, &pull, &result, &f->error));
-    assert_ptr_equal(f->buffer.data, written);
-    assert_shows(f, N, 1);
-    gf_view_free(result.view);
-}
-
 static void several_views_can_be_read_at_the_same_time(void **state)
 {
     struct fixture *f = *state;
@@ -290,7 +273,6 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         SHARED(a_view_shows_the_servers_memory),
-        SHARED(what_a_caller_writes_to_a_view_hides_no_later_sums),
         SHARED(several_views_can_be_read_at_the_same_time),
         SHARED(a_view_survives_its_connection_and_its_handle),
         SHARED(an_answer_with_a_body_is_a_view_as_well),

@@ -7,7 +7,6 @@ import functools
 import logging
 import math
 import os
-import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -24,7 +23,6 @@ from gradfold._client.async_pushes import AsyncPushes
 from gradfold._client.ffi import ROUND_STATES, CData, Struct, address_of, ffi, lib, to_c, to_str
 from gradfold._client.guard import Guard, Owned
 from gradfold._client.job import Job, Node, Part
-from gradfold._client.kv import KEYS_PART, Values, key_bytes, values_of
 from gradfold._client.operation import Operation, Result, Submission
 from gradfold._client.sum_types import SumTypes
 from gradfold._client.transfer import NO_SCALARS, Pull, PullResult, Push, PushResult, Scalars
@@ -44,7 +42,7 @@ class ServerInfo:
     """The result of `Client.ping()`.
 
     Attributes:
-        version: The release of the server, such as "0.13.0".
+        version: The release of the server, such as "0.14.0".
         max_header_bytes: Limit for the header of a request.
         max_body_bytes: Limit for the tensors of a request.
         servers: The number of servers that this client uses.
@@ -75,8 +73,22 @@ def _place_of_part(part: Part) -> JobAndPart:
     return JobAndPart(part.job.encode(), Struct("gf_part", name=part.name.encode(), number=number))
 
 
-def _place_of_keys(job: AnyJob) -> JobAndPart:
-    return _place(Part(job, KEYS_PART) if isinstance(job, str) else job)
+def _key_arguments(job: AnyJob, key: str, timeout: float | None) -> Struct:
+    return Struct(
+        "gf_key_args",
+        size=ffi.sizeof("gf_key_args"),
+        **_place(job)._asdict(),
+        job_id=job.job_id if isinstance(job, Job) else 0,
+        key=_without_nul(key),
+        timeout_ms=milliseconds(timeout),
+    )
+
+
+def _without_nul(text: str) -> bytes:
+    """The library would silently cut a text at a NUL."""
+    if "\0" in text:
+        raise ValueError(f"cannot use {text!r}: it contains a NUL")
+    return text.encode()
 
 
 def connect(address: str | None = None, **options: Any) -> "Client":
@@ -192,7 +204,6 @@ class Client:
         self._jobs: dict[Part, Job] = {}
         self._layouts = transfer.Layouts()
         self._sum_types = collections.defaultdict[Part, SumTypes](SumTypes)
-        self._writer = threading.local()  # each thread has a writer id for its puts
         strings = {"name": name, "token": token, "ca_file": ca, "cert_file": cert, "key_file": key}
         slot = ffi.new("gf_client **")
 
@@ -637,7 +648,7 @@ class Client:
     def _run_pull(self, pull: Pull) -> PullResult:
         pulled = ffi.new("gf_pull_result *")
         self._run(lib.gf_pull, pull.arguments, pulled)
-        result = pull.result(pulled, self._guard, readonly=True)
+        result = pull.result(pulled, self._guard)
         self._pushes.raise_failure()  # the sums may lack a push that was in flight until now
         return result
 
@@ -685,7 +696,7 @@ class Client:
         pushed, pulled = ffi.new("gf_push_result *"), ffi.new("gf_pull_result *")
         self._run(lib.gf_push_pull, push.arguments, pull.arguments, pushed, pulled)
         self._pushes.raise_failure()  # the sums may lack a push that was in flight until now
-        return transfer.push_result(pushed), pull.result(pulled, self._guard, readonly=False)
+        return transfer.push_result(pushed), pull.result(pulled, self._guard)
 
     def push_async(
         self,
@@ -724,21 +735,17 @@ class Client:
         into: Tree = None,
         *,
         wait: bool = True,
-        view: bool = False,
         timeout: float | None = None,
     ) -> Operation[PullResult]:
         """Starts a pull and returns at once. Takes the arguments of the blocking call.
 
-        Args:
-            view: True returns the sums as pull_view() does, for the nodes in `into`.
-
         Returns:
             An operation, whose `wait()` returns the result.
         """
-        pull, guard = self._pull(job, round, into, wait, view, timeout), self._guard
+        pull, guard = self._pull(job, round, into, wait, False, timeout), self._guard
 
         def result(handle: CData) -> PullResult:
-            return pull.result_of(handle, guard, readonly=True)
+            return pull.result_of(handle, guard)
 
         return self._submit(lib.gf_pull_submit, [pull.arguments], result)
 
@@ -755,16 +762,11 @@ class Client:
         checksum: bool = False,
         scalars: Scalars = NO_SCALARS,
         weight: int = 1,
-        view: bool = False,
         timeout: float | None = None,
     ) -> Operation[tuple[PushResult, PullResult]]:
         """Starts push_pull() and returns at once. Takes the arguments of the blocking call.
 
         If the program drops the operation, the push continues, as with `push_async()`.
-
-        Args:
-            view: True returns the sums as pull_view() does, for the nodes in `into`. The program
-                may change them: other processes do not see that.
 
         Returns:
             An operation, whose `wait()` returns the result.
@@ -772,10 +774,10 @@ class Client:
         push = self._push(
             job, round, worker, sequence, tensors, final, checksum, scalars, weight, timeout
         )
-        pull, guard = self._pull(job, round, into, True, view, timeout, push), self._guard
+        pull, guard = self._pull(job, round, into, True, False, timeout, push), self._guard
 
         def results(handle: CData) -> tuple[PushResult, PullResult]:
-            return transfer.push_result_of(handle), pull.result_of(handle, guard, readonly=False)
+            return transfer.push_result_of(handle), pull.result_of(handle, guard)
 
         arguments = [push.arguments, pull.arguments]
         return self._submit(lib.gf_push_pull_submit, arguments, results, push)
@@ -849,129 +851,47 @@ class Client:
 
     # -- Key-value store --------------------------------------------------------------------------
 
-    def create_keys(self, job: str, *, timeout: float | None = None) -> bool:
-        """Creates the key-value store of a job, and creates the job if there is none.
-
-        All workers make the same call.
-
-        The keys are in the internal part "keys". They survive a restart of the server, and end with
-        the job. Any other part can have keys, too: give its `Part` to put() and read().
-
-        Args:
-            job: The name of the job, a `Job`, or a `Part`.
-            timeout: Seconds until DeadlineExceeded is raised. By default, the client's
-                `call_timeout`.
-
-        Returns:
-            True if the job had no key-value store.
-        """
-        return self.create_job(
-            Part(job, KEYS_PART), [], 1, retain_rounds=1, internal=True, timeout=timeout
-        ).created
-
     def put(
         self,
         job: AnyJob,
         key: str,
-        value: bytes | None,
+        value: str | None,
         *,
-        if_version: int | None = None,
-        exact: bool = False,
+        if_absent: bool = False,
         timeout: float | None = None,
-    ) -> int:
-        """Sets a key, or deletes keys.
-
-        A put happens once, even if the connection is lost or the server restarts. Versions rise,
-        and no version is used twice.
+    ) -> None:
+        """Sets a key of a job or a part with `durability="memory"`. Keys end with their part.
 
         Args:
             job: The name of the job, a `Job`, or a `Part`.
-            key: 1 to 1,024 bytes in UTF-8, without NUL.
-            value: Up to 4,000,000 bytes. None deletes all keys that begin with `key`.
-            if_version: Put only if `key` has this version; 0: only if it is absent.
-            exact: True: a value of None deletes only `key` itself.
-            timeout: Seconds until DeadlineExceeded is raised. By default, the client's
-                `call_timeout`.
-
-        Returns:
-            The version of the key or of the deletion, or 0 if `if_version` was not met.
+            key: 1 to 1,024 bytes in UTF-8.
+            value: Up to 1,024 bytes in UTF-8. None deletes the key.
+            if_absent: An existing value stays. Otherwise the last put wins, which can be one that
+                the client repeats after a lost connection.
+            timeout: Seconds until DeadlineExceeded is raised. The put may still happen.
 
         Raises:
-            NotFound: The job has no key-value store, or was deleted.
-            ResourceExhausted: The store would exceed 65,536 keys or 64 MiB.
-            DeadlineExceeded: The timeout has expired. The put may still happen.
+            NotFound: There is no such job.
+            ResourceExhausted: The keys would exceed 8 MiB.
         """
-        writer = self._writer
-        if not hasattr(writer, "number"):
-            writer.number, writer.sequence = int.from_bytes(os.urandom(8), "little"), 0
-        writer.sequence += 1
-        data = None if value is None else memoryview(value).tobytes()
-        arguments = Struct(
-            "gf_put_args",
-            size=ffi.sizeof("gf_put_args"),
-            **_place_of_keys(job)._asdict(),
-            job_id=job.job_id if isinstance(job, Job) else 0,
-            key=key_bytes(key),
-            value=data,
-            bytes=len(data or b""),
-            exact=bool(exact),
-            conditional=if_version is not None,
-            if_version=unsigned("if_version", if_version or 0, 64),
-            writer=writer.number,
-            sequence=writer.sequence,
-            timeout_ms=milliseconds(timeout),
-        )
-        version = ffi.new("uint64_t *")
-        self._run(lib.gf_put, arguments, version)
-        return int(version[0])
+        text = ffi.NULL if value is None else _without_nul(value)
+        self._run(lib.gf_put, _key_arguments(job, key, timeout), text, bool(if_absent))
 
-    def read(
-        self,
-        job: AnyJob,
-        prefix: str = "",
-        *,
-        exact: bool = False,
-        after_version: int | None = None,
-        wait: float = 0.0,
-        values: bool = True,
-        timeout: float | None = None,
-    ) -> tuple[int, Values]:
-        """Reads all keys that begin with `prefix`, in ascending order.
+    def read(self, job: AnyJob, prefix: str = "", timeout: float | None = None) -> dict[str, str]:
+        """Returns the keys that begin with `prefix` and their values, in the order of their puts.
 
         Args:
             job: The name of the job, a `Job`, or a `Part`.
             prefix: The beginning of the keys.
-            exact: True reads only the key that is equal to `prefix`.
-            after_version: The first number that an earlier read has returned. This read then waits
-                up to `wait` seconds until one of its keys was put or deleted since.
-                It may return earlier. The end of the wait is not an error.
-            wait: Seconds to wait for a change.
-            values: False returns None in place of each value.
-            timeout: Seconds after the end of `wait` until DeadlineExceeded is raised.
-
-        Returns:
-            The newest version, and `{key: (version, value)}`.
+            timeout: Seconds until DeadlineExceeded is raised.
 
         Raises:
-            NotFound: The job has no key-value store, or was deleted.
-            ResourceExhausted: The result has more than 16 MiB.
+            NotFound: There is no such job.
         """
-        arguments = Struct(
-            "gf_read_args",
-            size=ffi.sizeof("gf_read_args"),
-            **_place_of_keys(job)._asdict(),
-            job_id=job.job_id if isinstance(job, Job) else 0,
-            prefix=key_bytes(prefix),
-            exact=bool(exact),
-            without_values=not values,
-            timeout_ms=milliseconds(timeout),
-            after_version=unsigned("after_version", after_version or 0, 64),
-            wait_ms=milliseconds(wait) if wait > 0 and after_version is not None else 0,
-        )
         slot = ffi.new("gf_keys **")
         try:
-            self._run(lib.gf_read, arguments, slot)
-            return slot[0].version, values_of(slot[0])
+            self._run(lib.gf_read, _key_arguments(job, prefix, timeout), slot)
+            return {to_str(entry.key): to_str(entry.value) for entry in slot[0].list[0 : slot[0].n]}
         finally:
             lib.gf_keys_free(slot[0])
 
@@ -989,13 +909,13 @@ class Client:
         if not isinstance(job, Job):
             return
         try:
-            self.read(job, exact=True, values=False, timeout=timeout)
-        except errors.NotFound as error:
+            self.read(job, timeout=timeout)
+        except errors.NotFound:
             try:  # the same read without the id of the job
-                self.read(job.part, exact=True, values=False, timeout=timeout)
+                self.read(job.part, timeout=timeout)
             except errors.NotFound:
                 return  # no job has this part now, so the call itself decides
-            raise errors.NotFound(str(error).removeprefix("cannot read keys: ")) from None
+            raise
 
     def _push(
         self,

@@ -31,11 +31,9 @@ class Quantized:
         memory: NDArray[np.uint8] | None = None,
         dtype: str = "i8_block",
     ):
-
         if dtype not in QUANTIZED:
             raise ValueError(f"dtype must be one of {', '.join(QUANTIZED)}, not {dtype!r}")
         self.dtype = dtype
-        self._block, self._bits = DTYPES[dtype].block, DTYPES[dtype].bits
         self.shape = tuple(shape)
         self.size = math.prod(self.shape)
         self.ndim = len(self.shape)
@@ -49,32 +47,6 @@ class Quantized:
         size = math.prod(shape)
         block, bits = DTYPES[dtype].block, DTYPES[dtype].bits
         return 4 * -(-size // block) + -(-size * bits // 8)
-
-    @property
-    def scales(self) -> NDArray[np.float32]:
-        """A view of the scale of each block."""
-        return self.memory[: 4 * -(-self.size // self._block)].view(np.float32)
-
-    @property
-    def codes(self) -> NDArray[np.int8]:
-        """An int8 for each element. For "i4_block" a read-only copy, so assign all at once."""
-        packed = self.memory[self.scales.nbytes :]
-        if self._bits == 8:
-            return packed.view(np.int8)
-        pairs = packed.astype("<u2")
-        codes: NDArray[np.int8] = (pairs << 8 | (pairs & 15) << 4).view(np.int8)[: self.size] >> 4
-        codes.flags.writeable = False
-        return codes
-
-    @codes.setter
-    def codes(self, codes: NDArray[np.int8]) -> None:
-        packed = self.memory[self.scales.nbytes :]
-        bits = np.asarray(codes, np.int8).view(np.uint8)
-        if self._bits == 8:
-            packed[...] = bits
-        else:
-            packed[...] = bits[::2] & 15
-            packed[: self.size // 2] |= bits[1::2] << 4
 
     @property
     def flags(self) -> Any:

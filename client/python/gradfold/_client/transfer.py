@@ -415,24 +415,15 @@ class Pull:
             keep_alive=self._sums,
         )
 
-    def result(self, result: CData, guard: Guard, readonly: bool) -> PullResult:
-        """Makes trees from a gf_pull_result, and takes its view.
-
-        Args:
-            readonly: The arrays of a view are read-only. Sums without contributions always are,
-                because they share their zeros.
-        """
+    def result(self, result: CData, guard: Guard) -> PullResult:
+        """Makes trees from a gf_pull_result, and takes its view."""
         nodes, structure = self._layout.nodes, self._layout.structure
         entries, sums = list(self._entries), self._sums
         if self.arguments.pointer.view:
             owner = Owned(guard, ffi.new("gf_view **", result.view), lib.gf_view_free)
             sums = [
                 arrays.lent_array(
-                    owner,
-                    address_of(entry.data),
-                    node.shape,
-                    node.dtype,
-                    readonly or entry.contributions == 0,
+                    owner, address_of(entry.data), node.shape, node.dtype, readonly=True
                 )
                 for node, entry in zip(nodes, entries)
             ]
@@ -447,8 +438,8 @@ class Pull:
             weights=trees.unflatten(structure, [entry.weight for entry in entries]),
         )
 
-    def result_of(self, handle: CData, guard: Guard, readonly: bool) -> PullResult:
+    def result_of(self, handle: CData, guard: Guard) -> PullResult:
         """Like `result()`, for a complete gf_op."""
         result = ffi.new("gf_pull_result *")
         lib.gf_op_pull_result(handle, result)
-        return self.result(result, guard, readonly)
+        return self.result(result, guard)

@@ -31,7 +31,6 @@ from typing import Any, NamedTuple
 
 from gradfold import errors
 from gradfold._client.client import Client
-from gradfold._client.deadline import POLL
 from gradfold._client.job import Part
 from gradfold._torch_utils.internals import Store
 from gradfold._util import env
@@ -41,7 +40,9 @@ from gradfold.distributed._watchdog import CALL_SECONDS, TICK, Failure, Wait
 PREFIX = "c10d."  # prefix of the names of all parts
 _CONNECT_SECONDS = 30.0
 _START_SECONDS = 120.0  # while the private servers start, nothing detects a dead rank
-_NOTICE = "notice"  # the key that the dashboard shows
+_NOTICE_PART, _NOTICE = "keys", "notice"  # the part and the key that the dashboard shows
+_NOTICE_BYTES = 1024
+_FIRST_PAUSE = 0.005  # seconds between the first two requests to the store
 _LATEST_PREFIX = "gradfold/prefix"  # a key of the store
 
 
@@ -94,18 +95,13 @@ class Members(NamedTuple):
         """Names ranks of one machine."""
         return f"rank {' or '.join(str(self.ranks[r]) for r in ranks)} on {self.hosts[ranks[0]]}"
 
-    def show(self, text: str | None, if_version: int | None = None) -> None:
+    def show(self, text: str | None, if_absent: bool = False) -> None:
         """Sets or removes the text that the dashboard shows for the job."""
-        if text:
-            self.client().create_keys(self.job, timeout=CALL_SECONDS)
-        self.client().put(
-            self.job,
-            _NOTICE,
-            text.encode() if text else None,
-            exact=not text,
-            if_version=if_version,
-            timeout=CALL_SECONDS,
-        )
+        client, part = self.client(), Part(self.job, _NOTICE_PART)
+        if text is not None:
+            client.create_job(part, [], 1, durability="memory", internal=True, timeout=CALL_SECONDS)
+            text = text.encode()[:_NOTICE_BYTES].decode(errors="ignore")
+        client.put(part, _NOTICE, text, if_absent=if_absent, timeout=CALL_SECONDS)
 
     def client(self) -> Client:
         return self.main.client if self.main else _named_client()
@@ -195,7 +191,7 @@ class _Exchange:
                 absent = [self._ranks[awaited]]
             return "rank " + ", ".join(map(str, absent))
 
-        pause = POLL / 4
+        pause = _FIRST_PAUSE
         while not condition():
             if pause == TICK and (death := self.find_death()):
                 raise self.fail(death)
@@ -326,7 +322,7 @@ def _delete_earlier_parts(client: Client, job: str) -> None:
                 ]
                 list(pool.map(delete, parts))
     with contextlib.suppress(errors.NotFound):
-        client.put(job, _NOTICE, None, exact=True)
+        client.put(Part(job, _NOTICE_PART), _NOTICE, None)
 
 
 @functools.cache

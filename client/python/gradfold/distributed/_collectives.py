@@ -16,7 +16,7 @@ import xxhash
 
 from gradfold._client.communicator import ALL_RANKS, Reduction
 from gradfold._torch_utils import streams
-from gradfold._torch_utils.memory import memory_of, read_in_pieces
+from gradfold._torch_utils.memory import memory_of
 from gradfold.distributed import _arithmetic
 from gradfold.distributed._compression import Bucket
 from gradfold.distributed._group import Group
@@ -297,8 +297,9 @@ def broadcast(group: Group, tensor: torch.Tensor, root: int) -> Finish:
     differs = [[rank != root for rank in group.all]] * len(chunks)
     if len(chunks) > 1:
         digests = bytearray()
-        for memory in read_in_pieces(chunks):
-            digests += xxhash.xxh3_128_digest(memory.data)
+        for piece in torch.split(data, streams.BUFFER_BYTES):  # limits the memory of the host
+            for chunk in torch.split(streams.on_host([piece])[0], COMPARED_BYTES):
+                digests += xxhash.xxh3_128_digest(memory_of(chunk).data)
         own = torch.frombuffer(digests, dtype=torch.uint8)
         rows = host_empty(len(group.all) * len(own)).view(len(group.all), -1)
         _gather_rows(group, call, rows.unbind(), own)()

@@ -145,7 +145,7 @@ class Group:
                 self._check_alive(call)
             if not (self.stop.is_set() or is_quiet):
                 with _best_effort():
-                    self.members.show(str(error), if_version=0)
+                    self.members.show(str(error), if_absent=True)
             raise Failure(str(error)) from None
 
     def _watch(self, collective: Collective, call: str, is_quiet: bool) -> None:

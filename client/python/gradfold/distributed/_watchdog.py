@@ -2,16 +2,17 @@
 
 import logging
 import threading
+import time
 from collections.abc import Callable
 
 import torch.distributed as dist
 
-from gradfold._client.deadline import Deadline
 from gradfold._torch_utils.interrupt import interrupt
 from gradfold._util.log import printable
 
 logger = logging.getLogger(__name__)
 
+FIRST_REPORT = 10.0  # seconds until a rank logs what it waits for; the intervals then double
 TICK = 0.2  # seconds after which a waiting thread checks its timeout
 CALL_SECONDS = 5.0  # the timeout of a call to the server that is repeated
 
@@ -41,7 +42,7 @@ class Wait:
         self.who, self.call, self.seconds = who, call, seconds
         self.is_quiet = False  # True: no warnings
         self._stop, self._show, self._is_shown = stop, show, False
-        self._deadline = Deadline(seconds)
+        self._began, self._next_report = time.monotonic(), FIRST_REPORT
 
     def tick(self, missing: Callable[[], str]) -> None:
         """Warns from time to time.
@@ -52,12 +53,11 @@ class Wait:
             raise Failure(f"{self.who} has stopped {self.call}: its process group was destroyed")
         if interrupt.is_stuck:
             raise Failure(f"{self.who} has stopped {self.call} because of Ctrl-C")
-        is_over = self._deadline.is_over
-        if is_over or not self.is_quiet and self._deadline.start_report():
-            text = (
-                f"{self.who} has waited {self._deadline.waited:.0f} s for {missing()} in "
-                f"{self.call}"
-            )
+        waited = time.monotonic() - self._began
+        is_over = waited > self.seconds
+        if is_over or (not self.is_quiet and waited >= self._next_report):
+            self._next_report = 2 * waited
+            text = f"{self.who} has waited {waited:.0f} s for {missing()} in {self.call}"
             if is_over:
                 raise Failure(f"timed out: {text}")
             logger.warning("%s", printable(text))
@@ -66,7 +66,7 @@ class Wait:
 
     def progress(self) -> None:
         """Something has arrived: the timeout restarts."""
-        self._deadline = Deadline(self.seconds)
+        self._began, self._next_report = time.monotonic(), FIRST_REPORT
         if self._is_shown:
             self._show(None)
             self._is_shown = False
