@@ -373,12 +373,12 @@ static gf_code pull_check(const gf_pull_args *args, gf_error *error)
     return GF_OK;
 }
 
-static bool is_worth_a_view(const gf_pull_args *args)
+static bool is_worth_a_view(const gf_pull_args *args, bool is_chunk)
 {
     uint64_t bytes = 0;
     for (size_t i = 0; i < args->n_gradients && bytes < SHARED_BYTES_MIN; i++)
         bytes += args->gradients[i].bytes;
-    return bytes >= SHARED_BYTES_MIN;
+    return bytes >= (is_chunk ? SHARED_BYTES_MIN / 4 : SHARED_BYTES_MIN);
 }
 
 gf_code pull_request_new(gf_client *client, const gf_pull_args *args, struct pull_options options,
@@ -402,7 +402,7 @@ gf_code pull_request_new(gf_client *client, const gf_pull_args *args, struct pul
     pull->n = args->n_gradients;
     pull->no_wait = args->no_wait;
     pull->view = args->view ? view_new() : NULL;
-    pull->copies_view = options.is_paired && !args->view && is_worth_a_view(args);
+    pull->copies_view = options.is_paired && !args->view && is_worth_a_view(args, options.is_chunk);
     if (options.blob != NULL)
         pull->blob = *options.blob;
     request_begin(options.link != NULL ? options.link : client_link(client, args->job, args->part),

@@ -16,6 +16,7 @@ struct transfer_mode {
     bool viewable;     /* the caller can take a view */
     bool background;   /* the caller does not wait at once */
     bool by_name;      /* the handle neither uses nor learns the id of the job */
+    bool is_chunk;     /* see pull_options */
     bool is_paired;    /* see transfer_is_paired() */
     gf_buffer **spare; /* is set if the push was copied to the handle's buffer; NULL: never copy */
 };
@@ -88,7 +89,8 @@ static gf_code transfer_add_pull(struct gf_op *op, gf_pull_args *args, struct tr
     if (code != GF_OK)
         return code;
     const struct pull_options options = {.learns_id = !mode.by_name && args->job_id == 0,
-                                         .is_paired = mode.is_paired};
+                                         .is_paired = mode.is_paired,
+                                         .is_chunk = mode.is_chunk};
     return pull_request_new(op->client, args, options, &op->pull, error);
 }
 
@@ -121,7 +123,7 @@ static gf_code transfer_submit(gf_client *client, const gf_push_args *push,
 gf_code transfer_start(gf_client *client, const gf_push_args *push, const gf_pull_args *pull,
                        gf_op **op, gf_error *error)
 {
-    const struct transfer_mode mode = {.viewable = true, .by_name = true};
+    const struct transfer_mode mode = {.by_name = true, .is_chunk = true};
     return transfer_submit(client, push, pull, mode, op, error);
 }
 
