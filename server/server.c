@@ -74,8 +74,6 @@ static bool make_core(struct server *s)
         .job_timeout_ms = o->job_timeout_ms,
         .hash_seed = hash_seed,
         .uid_seed = uid_seed,
-        /* Versions grow more slowly than the clock in microseconds, so a restart never reuses
-         * one. */
         .fold_tasks = (unsigned)o->threads,
         .segments_max = descriptors.rlim_cur / DESCRIPTORS_PER_SEGMENT,
         .uses_segments = o->unix_path[0] != '\0',

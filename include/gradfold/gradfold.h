@@ -248,8 +248,8 @@ GF_API gf_code gf_push(gf_client *client, const gf_push_args *args, gf_push_resu
 
 /* A view contains the sums of a pull. They can be read until the view is freed, even after the
  * connection, the handle or the server has ended. A server on this host keeps the memory of a view,
- * so free views soon. A connection can have 64 views. The sums are read-only: a write raises SIGSEGV
- * if the memory is the server's. */
+ * so free views soon. A connection can have 64 views. The sums are read-only: a write raises
+ * SIGSEGV if the memory is the server's. */
 typedef struct gf_view gf_view;
 
 /* The sums must not be read any more. Does not wait for the server. The handle may have been
@@ -319,7 +319,7 @@ typedef struct gf_key_args {
 /* Sets a key. value: copied; NULL: deletes the key. if_absent: an existing value stays. Otherwise
  * the last put wins, which can be one that the library repeats after a lost connection.
  * GF_TOO_LARGE: the value has more than 1,024 bytes. GF_RESOURCE_EXHAUSTED: the keys of the part
- * have 8 MiB, or the server lacks memory. */
+ * have 12 MiB, or the server lacks memory. */
 GF_API gf_code gf_put(gf_client *client, const gf_key_args *args, const char *value, bool if_absent,
                       gf_error *error);
 

@@ -309,7 +309,7 @@ static bool request_waits(const struct scene *s)
     return false;
 }
 
-/* Shuts the client's side. The server sends its answers and closes, too, unless a pull or a read
+/* Shuts the client's side. The server sends its answers and closes, too, unless a pull
  * waits. */
 static void wait_for_end(struct scene *s)
 {

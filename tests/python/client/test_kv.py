@@ -60,7 +60,7 @@ def test_a_missing_job_is_not_an_empty_one(client, name):
 def test_a_full_store_can_be_read_and_a_deletion_makes_room(client, name):
     client.create_job(name, [], 1, durability="memory")
     value = "v" * 1024
-    keys = [str(i).ljust(1024 - 128) for i in range(4096)]  # each key needs 128 further bytes
+    keys = [str(i).ljust(1024 - 128) for i in range(6144)]  # each key needs 128 further bytes
     for key in keys:
         client.put(name, key, value)
     with pytest.raises(gradfold.ResourceExhausted):

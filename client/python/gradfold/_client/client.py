@@ -796,6 +796,7 @@ class Client:
 
         The arrays are read-only and show memory of the server. If the client and the server do not
         share memory, the arrays are copies. Sums of PyTorch, JAX and MLX may be copies, too.
+        `torch.as_tensor()` ignores the flag, and a write then ends with a segmentation fault.
 
         The server keeps the memory until the end of the `with` block, or longer if an array is
         still in use. A client can have 64 views at a time. A forked child that reads memory of the
@@ -872,7 +873,7 @@ class Client:
 
         Raises:
             NotFound: There is no such job.
-            ResourceExhausted: The keys would exceed 8 MiB.
+            ResourceExhausted: The keys would exceed 12 MiB.
         """
         text = ffi.NULL if value is None else _without_nul(value)
         self._run(lib.gf_put, _key_arguments(job, key, timeout), text, bool(if_absent))

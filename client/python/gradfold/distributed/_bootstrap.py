@@ -321,7 +321,7 @@ def _delete_earlier_parts(client: Client, job: str) -> None:
                     if name.startswith(PREFIX) and not name.startswith(own_prefix)
                 ]
                 list(pool.map(delete, parts))
-    with contextlib.suppress(errors.NotFound):
+    with contextlib.suppress(errors.NotFound, errors.InvalidArgument):  # a durable part has none
         client.put(Part(job, _NOTICE_PART), _NOTICE, None)
 
 
