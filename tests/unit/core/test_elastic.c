@@ -152,6 +152,33 @@ static void a_saver_computes_its_part_of_the_step(void **state)
     finish(sim);
 }
 
+static bool is_saving(const struct elastic_worker *worker)
+{
+    return worker->n_sends > 0 && worker->sends[0].assignment.microbatches == 0;
+}
+
+static void no_worker_leaves_a_slow_saver_behind(void **state)
+{
+    (void)state;
+    struct elastic_sim *sim = &simulation;
+    sim_begin(sim, 0, 4, 1);
+    for (int i = 0; i < 2; i++)
+        sim_join(sim, i, 50, 2);
+    run_steps(sim, 1);
+    while (!is_saving(&sim->workers[0]) && !is_saving(&sim->workers[1]))
+        sim_tick(sim);
+    const int saver = is_saving(&sim->workers[1]);
+    const uint64_t step = sim->workers[saver].step;
+    assert_in_range(step, 1, SIM_STEPS - 1);
+    sim->workers[saver].frozen_until_ms = UINT64_MAX;
+    run_steps(sim, step + 1); /* the other worker computes the whole step */
+    for (int ms = 0; ms < 50; ms++)
+        sim_tick(sim);
+    assert_int_equal(sim->workers[1 - saver].step, step);
+    sim->workers[saver].frozen_until_ms = 0;
+    finish(sim);
+}
+
 static void shares_follow_the_speed(void **state)
 {
     (void)state;
@@ -211,6 +238,7 @@ int main(void)
         cmocka_unit_test(healthy_workers_compute_nothing_twice),
         cmocka_unit_test(a_large_gradient_is_pushed_once_even_on_a_fast_link),
         cmocka_unit_test(a_saver_computes_its_part_of_the_step),
+        cmocka_unit_test(no_worker_leaves_a_slow_saver_behind),
         cmocka_unit_test(shares_follow_the_speed),
         cmocka_unit_test(the_work_of_a_dead_worker_is_reassigned_at_once),
         cmocka_unit_test(the_share_of_a_frozen_worker_is_taken_over),

@@ -12,6 +12,7 @@
 #include <cmocka.h>
 
 #include "base/code.h"
+#include "net/connection.h"
 #include "root.h"
 #include "served.h"
 #include "wire.h"
@@ -27,7 +28,8 @@ struct fixture {
     struct served served;
     struct wire clients[CLIENTS]; /* loop i % LOOPS serves client i */
     unsigned n_clients;
-    struct wire idlers[FEW * LOOPS]; /* they come first */
+    bool has_mail_before, has_mail_after; /* of the first loop, around one step */
+    struct wire idlers[FEW * LOOPS];      /* they come first */
 };
 
 static unsigned open_on(const struct fixture *f, unsigned loop)
@@ -264,6 +266,36 @@ static void a_client_that_leaves_before_its_answer_leaks_nothing(void **state)
     assert_int_equal(f->served.stats.staging_used, 0);
 }
 
+static bool first_loop_has_mail(struct server *server)
+{
+    uv_mutex_lock(&server->mutex);
+    const bool has_mail = !list_empty(&server->loops[0].net->mailed);
+    uv_mutex_unlock(&server->mutex);
+    return has_mail;
+}
+
+/* Runs on the first loop, which therefore cannot wake for its mail. */
+static void step_after_a_deletion_on_another_loop(struct served *served)
+{
+    struct fixture *f = (struct fixture *)served;
+    delete_j(&f->clients[1]);
+    f->has_mail_before = first_loop_has_mail(served->server[0]);
+    server_submit(&served->server[0]->loops[0], &(struct event){.kind = EVENT_TICK});
+    f->has_mail_after = first_loop_has_mail(served->server[0]);
+}
+
+static void a_loop_reads_its_mail_when_it_steps_the_core(void **state)
+{
+    struct fixture *f = *state;
+    wire_create(&f->clients[0], "j", 1, 1);
+    wire_pull(&f->clients[0], "j", 10, 20000);
+    served_wait(&f->served, 0, 0, 1);
+    served_call(&f->served, 0, step_after_a_deletion_on_another_loop);
+    assert_true(f->has_mail_before);
+    assert_false(f->has_mail_after);
+    assert_int_equal(wire_receive(&f->clients[0]), CODE_NOT_FOUND);
+}
+
 static void a_stop_closes_the_connections_of_all_loops(void **state)
 {
     struct fixture *f = *state;
@@ -291,6 +323,7 @@ int main(void)
         TEST(staging_that_one_loop_frees_is_granted_to_another),
         TEST(a_body_that_another_loop_refuses_is_dropped),
         TEST(a_client_that_leaves_before_its_answer_leaks_nothing),
+        TEST(a_loop_reads_its_mail_when_it_steps_the_core),
         TEST(a_stop_closes_the_connections_of_all_loops),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
