@@ -265,8 +265,7 @@ def test_compose_with_workers_in_c_fails_for_an_error_but_not_for_a_killed_worke
     log = host.sh("cat /tmp/log")
     assert host.sh("cat /tmp/status") == "0", log
 
-    export = pasted("docs/deploy.md", "export --force c-digits")
-    host.sh(f"export COMPOSE_FILE=deploy/compose.c.yaml\n{export}")
+    host.sh(pasted("docs/deploy.md", "export --force c-digits"))
     host.sh("grep -q '\"weights\":' c-digits.safetensors")
 
     compose = "docker compose -f deploy/compose.c.yaml"
