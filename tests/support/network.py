@@ -61,6 +61,10 @@ class Command:
                 preexec_fn=die_with_the_tests,
             )
 
+    def clear(self):
+        self.log.write_bytes(b"")
+        self._seen = 0
+
     def output(self):
         return self.log.read_text("utf-8", errors="replace")
 
