@@ -225,6 +225,9 @@ def test_the_server_of_the_readme_accepts_its_token(new_host):
     program = shlex.quote(pasted("README.md", "ten-lines", "python"))
     run_python = "docker run --rm --network host -e GRADFOLD_TOKEN --entrypoint python"
     assert host.sh(f"{line}\n{run_python} gradfold-worker -c {program}") == "[1. 1. 1.]"
+    in_c = pasted("docs/deploy.md", "gradfold-c-dev sh -c")
+    assert weights_in(host.sh(f"{line} GRADFOLD_SERVER={host.address}:7433\n{in_c}"))
+    assert "c-digits" in host.sh("docker exec gradfoldd gradfoldctl status")
 
 
 def test_the_server_keeps_a_push_through_a_restart_of_its_host_and_a_new_container(new_host):
