@@ -287,9 +287,8 @@ def test_blocks_take_fewer_bytes(client, name, dtype, block, nbytes, steps):
     assert bytes(sums["a"].memory) == bytes(gradfold.quantize(sums["b"], dtype=dtype).memory)
     assert bytes(into["a"].memory) == bytes(sums["a"].memory)
     with client.pull_view(job, 0) as view:
-        assert np.array_equal(view["a"], gradfold.dequantize(sums["a"])) and codes_of(
-            view["c"]
-        ) == [0]
+        assert np.array_equal(view["a"], gradfold.dequantize(sums["a"]))
+        assert codes_of(view["c"]) == [0]
     with pytest.raises(gradfold.DtypeMismatch):
         client.push(job, 2, 0, 0, {"a": arrays[0]})
     with pytest.raises(gradfold.NonFinite):

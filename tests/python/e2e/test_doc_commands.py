@@ -52,7 +52,7 @@ def test_the_commands_name_files_and_presets_that_exist(page):
     for text in blocks(page):
         subprocess.run(["bash", "-n"], input=text, text=True, check=True)
         for path in re.findall(r"(?<![\w/])(?:\./)?((?:deploy|client|tests)/[\w./-]*\w)", text):
-            assert (TOP / path).exists() or "/secrets" in path, f"{page} names the missing {path}"
+            assert (TOP / path).exists(), f"{page} names the missing {path}"
         for preset in re.findall(r"--preset (\S+)", text):
             assert f'"{preset}"' in presets, f"{page} names the missing preset {preset}"
 
