@@ -8,7 +8,7 @@ struct pull_options {
     /* The caller pushes to the round, so further rounds will follow. Only then is it worth mapping
      * memory of the server for sums that are copied. */
     bool is_paired;
-    bool is_chunk; /* of a collective, for which shared memory pays from a quarter of the size */
+    bool is_chunk; /* the sums are a chunk of a collective: they use shared memory from 32 KiB */
     /* For the elastic loop. The message is copied. NULL: none. */
     struct link *link; /* in place of the link that the name of the job gives */
     const Gradfold__V1__Blob *blob;

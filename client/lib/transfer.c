@@ -16,7 +16,7 @@ struct transfer_mode {
     bool viewable;     /* the caller can take a view */
     bool background;   /* the caller does not wait at once */
     bool by_name;      /* the handle neither uses nor learns the id of the job */
-    bool is_chunk;     /* see pull_options */
+    bool is_chunk;     /* the tensors are a chunk of a collective */
     bool is_paired;    /* see transfer_is_paired() */
     gf_buffer **spare; /* is set if the push was copied to the handle's buffer; NULL: never copy */
 };

@@ -128,7 +128,7 @@ enum {
 enum {
     LIMIT_KEY = 1024, /* bytes in a key */
     LIMIT_VALUE_BYTES = 1024,
-    LIMIT_ALL_KEYS_BYTES = 12 << 20, /* with KEY_OWN_BYTES each; one answer can have them all */
+    LIMIT_ALL_KEYS_BYTES = 12 << 20, /* all keys and values of a part; they fit into one reply */
     KEY_OWN_BYTES = 128              /* what a key needs besides its bytes and those of its value */
 };
 

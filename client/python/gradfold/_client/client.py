@@ -796,7 +796,7 @@ class Client:
 
         The arrays are read-only and show memory of the server. If the client and the server do not
         share memory, the arrays are copies. Sums of PyTorch, JAX and MLX may be copies, too.
-        `torch.as_tensor()` ignores the flag, and a write then ends with a segmentation fault.
+        A write to such an array through `torch.as_tensor()` causes a segmentation fault.
 
         The server keeps the memory until the end of the `with` block, or longer if an array is
         still in use. A client can have 64 views at a time. A forked child that reads memory of the

@@ -321,7 +321,8 @@ def _delete_earlier_parts(client: Client, job: str) -> None:
                     if name.startswith(PREFIX) and not name.startswith(own_prefix)
                 ]
                 list(pool.map(delete, parts))
-    with contextlib.suppress(errors.NotFound, errors.InvalidArgument):  # a durable part has none
+    # InvalidArgument means that the part is durable. Such a part cannot have a notice.
+    with contextlib.suppress(errors.NotFound, errors.InvalidArgument):
         client.put(Part(job, _NOTICE_PART), _NOTICE, None)
 
 
