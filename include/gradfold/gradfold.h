@@ -198,8 +198,9 @@ typedef struct gf_tensor {
     const void *data; /* row-major without padding; borrowed until the push is complete */
 } gf_tensor;
 
-/* The round that is open when the push is complete. The result names the round. The sequence must
- * be new in the whole job: a random number is best. */
+/* The round that is open when the push is complete. The result names the round. Such a push must be
+ * final, and have all tensors of the worker. The sequence must be new in the whole job: a random
+ * number is best. */
 #define GF_OPEN_ROUND UINT64_MAX
 
 /* A number that people can watch on the server's dashboard, such as the loss. */

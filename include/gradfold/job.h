@@ -80,7 +80,7 @@ GF_API void gf_spec_freeze_node(gf_spec *spec, uint64_t node);
 GF_API void gf_spec_expect(gf_spec *spec, uint64_t node, uint32_t k);
 
 /* A round closes grace_ms after `quorum` workers have sent their final push, or at once when all
- * workers have. The grace ends early when the workers of the round before have sent theirs.
+ * workers have. So a dead worker costs the grace in each round.
  * quorum 0: all workers are needed. */
 GF_API void gf_spec_set_quorum(gf_spec *spec, uint32_t quorum, uint64_t grace_ms);
 

@@ -77,8 +77,7 @@ bool round_worker_final(const struct round *round, uint32_t worker);
 /* The worker has pushed, but not its final push. */
 bool round_worker_unfinished(const struct round *round, uint32_t worker);
 
-/* The round needs the worker's final push. With a quorum, later rounds need only the workers that
- * were final in the round before. An elastic part needs no particular worker. */
+/* The round waits for the worker's final push. An elastic part needs no particular worker. */
 bool round_worker_missing(const struct round *round, uint32_t worker);
 
 /* A referenced part stays readable after its deletion. Both need the core's mutex. */

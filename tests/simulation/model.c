@@ -185,6 +185,8 @@ struct verdict_model model_offer(struct model_job *job, const struct message *m,
         return says(CODE_NOT_FOUND);
     if (m->offer.worker >= job->plan->spec.rules.world_size || m->offer.weight == 0)
         return says(CODE_INVALID_ARGUMENT);
+    if (m->offer.any_round && !m->offer.final)
+        return says(CODE_INVALID_ARGUMENT);
     struct model_round *round = model_round(job, number);
     const struct counted *c = NULL;
     if (round != NULL || m->offer.any_round)
@@ -214,14 +216,10 @@ struct verdict_model model_commit(struct model_job *job, const struct message *m
     return v;
 }
 
-/* The quorum is reached. The round waits only for workers of the round before. */
+/* The quorum is reached. */
 static void start_grace(const struct model_job *job, struct model_round *round, uint64_t now_ms)
 {
-    bool complete =
-        round->number > 0 && (job->rounds[round->number - 1].finals & ~round->finals) == 0;
-    if (complete)
-        round->grace_at_ms = now_ms;
-    else if (round->grace_at_ms == NO_WAKE)
+    if (round->grace_at_ms == NO_WAKE)
         round->grace_at_ms = now_ms + job->plan->spec.rules.grace_ms;
 }
 

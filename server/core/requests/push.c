@@ -302,6 +302,12 @@ static enum code make_probe(struct core *core, const struct event *event, struct
                          part->rules.world_size - 1);
     if (offer->any_round && offer->has_round)
         return error_set(error, CODE_INVALID_ARGUMENT, "the push has both a round and any_round");
+    /* A round that closes drops the pushes of workers that are not final. A worker that names no
+     * round would never hear of that, because its next push is accepted in the next round. */
+    if (offer->any_round && !offer->final)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "a push to the open round (`any_round`) must be final. Send all tensors "
+                         "in one push, or name the round");
     if (offer->n_contributions > LIMIT_NODES)
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "the push has %zu tensors; the limit is %d", offer->n_contributions,

@@ -72,8 +72,9 @@ enum code push_check_round(const struct part *part, const struct push *push, str
         return check_used_key(push, key, repeated, error);
     if (push->round_number < open->number)
         return error_set(error, CODE_STALE_ROUND,
-                         "round %" PRIu64 " is over. Continue with round %" PRIu64
-                         ", or for a new run, delete the job or use a different name",
+                         "round %" PRIu64 " is over, and round %" PRIu64
+                         " is open. Pull the sum of each round that is over before you push "
+                         "again. For a new run, delete the job or use a different name",
                          push->round_number, open->number);
     if (push->round_number > open->number)
         return error_set(error, CODE_FUTURE_ROUND,

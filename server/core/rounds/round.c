@@ -234,36 +234,21 @@ bool round_worker_unfinished(const struct round *round, uint32_t worker)
 
 bool round_worker_missing(const struct round *round, uint32_t worker)
 {
-    const struct round *before = round_before(round);
-    if (round->part->is_elastic || round_worker_final(round, worker))
-        return false;
-    if (!has_quorum_rule(round->part) || round->number == 0)
-        return true;
-    return before != NULL && round_worker_final(before, worker);
+    return !round->part->is_elastic && !round_worker_final(round, worker);
 }
 
-/* True if all workers that were final in the round before are final in this one. */
-static bool members_are_back(const struct round *round)
-{
-    const struct round *before = round_before(round);
-    for (size_t i = 0; before != NULL && i < final_words(round->part); i++)
-        if ((before->final[i] & ~round->final[i]) != 0)
-            return false;
-    return before != NULL;
-}
-
-/* Marks the worker as final. Returns true if all workers are. */
+/* Marks the worker as final. Returns true if all workers are.
+ *
+ * The grace also runs for a worker that was absent in the round before. Otherwise the slowest
+ * worker, once it has missed one round, would be too late for all further rounds. */
 static bool set_final(struct core *core, struct round *round, uint32_t worker, uint64_t now_ms)
 {
     const struct part *part = round->part;
     round->final[worker / 64] |= UINT64_C(1) << (worker % 64);
     round->n_final++;
     bool quorum = has_quorum_rule(part) && round->n_final >= part->rules.quorum;
-    bool over = quorum && members_are_back(round);
-    if (over) /* the next step closes the round */
-        heap_remove(&core->graces, &round->grace);
     if (quorum && !heap_contains(&round->grace)) /* a request to close it may wait for memory */
-        heap_insert(&core->graces, &round->grace, over ? now_ms : now_ms + part->rules.grace_ms);
+        heap_insert(&core->graces, &round->grace, now_ms + part->rules.grace_ms);
     return round->n_final == part->rules.world_size;
 }
 

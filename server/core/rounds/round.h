@@ -4,8 +4,7 @@
  *       accepts pushes       the last fold runs      pulls get sums      sums and keys are freed
  *
  * A round starts to close when all workers are final, when the grace after the quorum is over, or
- * on request. The grace ends early when all workers are final that were final in the round before.
- * The next round opens in the same step. Rounds of a part are closed in their order. */
+ * on request. The next round opens in the same step. Rounds of a part are closed in their order. */
 #pragma once
 
 #include "base/heap.h"

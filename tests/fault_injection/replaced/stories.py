@@ -100,7 +100,8 @@ class JobStory:
                     for _ in range(2 if self._happens(0.25) else 1)
                 ]
             )
-        return Key(worker, self._draw.getrandbits(63), final, self._happens(0.2), shifts)
+        any_round = final and self._happens(0.3)
+        return Key(worker, self._draw.getrandbits(63), final, any_round, shifts)
 
     def _next_push(self, pushes):
         """Returns an earlier push of the key, or appends a new one."""

@@ -71,7 +71,7 @@ class Job:
         body_size = len(body)
         if message.worker >= self.spec.world_size:
             return INVALID_ARGUMENT, 0, 0, 0
-        if message.any_round and message.has("round"):
+        if message.any_round and (message.has("round") or not message.final):
             return INVALID_ARGUMENT, 0, 0, 0
         key = message.worker, message.sequence
         number = message.round if message.has("round") else self.open

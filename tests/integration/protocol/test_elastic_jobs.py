@@ -389,7 +389,7 @@ class BadInput(ElasticCase):
             ([tensor(0, dtype=F32, data=data)], {}),
             ([tensor(0, dtype=I32, data=2 * data)], {}),
             ([right], {"final": True}),
-            ([right], {"any_round": True, "round": None}),
+            ([right], {"any_round": True, "round": None, "final": True}),
             ([right], {"scalars": [new("Scalar", name="loss", value=1.0)]}),
         ):
             fields = {"part": "checkpoint", "blob": blob_of(data), **changes}

@@ -151,11 +151,11 @@ def test_what_rounding_takes_away_is_carried_on(client, name):
 
 def test_a_push_without_a_round_is_never_late(client, job):
     client.close_round(job, 0)
-    assert client.push(job, None, 0, 7, {"weight": W}).round == 1
+    assert client.push(job, None, 0, 7, {"weight": W}, final=True).round == 1
     client.close_round(job, 1)
-    again = client.push(job, None, 0, 7, {"weight": W})
+    again = client.push(job, None, 0, 7, {"weight": W}, final=True)
     assert (again.round, again.duplicate) == (1, True)
-    assert client.push(job, None, 0, 8, {"weight": W}).round == 2
+    assert client.push(job, None, 0, 8, {"weight": W}, final=True).round == 2
 
 
 @pytest.mark.parametrize("size", [1, 10**6])

@@ -180,7 +180,7 @@ static void rounds_show_who_is_final_and_who_is_missing(void **state)
     json_decref(json);
 }
 
-static void with_a_quorum_only_workers_of_the_round_before_can_be_missing(void **state)
+static void a_worker_that_has_missed_the_round_before_is_missing_too(void **state)
 {
     struct fixture *f = *state;
     create_digits(f);
@@ -192,7 +192,7 @@ static void with_a_quorum_only_workers_of_the_round_before_can_be_missing(void *
     json_t *rounds = json_object_get(json, "rounds");
     assert_int_equal(json_array_size(rounds), 2);
     json_t *missing = json_object_get(json_array_get(rounds, 1), "missing_workers");
-    expect_numbers(missing, 1, (const json_int_t[]){2});
+    expect_numbers(missing, 2, (const json_int_t[]){1, 2});
     json_decref(json);
 }
 
@@ -215,7 +215,7 @@ static void lists_of_workers_are_right_around_multiples_of_64(void **state)
     json_t *open = json_array_get(json_object_get(json, "rounds"), 1);
     expect_numbers(json_object_get(closed, "final_workers"), 4, workers);
     assert_int_equal(json_array_size(json_object_get(closed, "missing_workers")), 259 - 4);
-    expect_numbers(json_object_get(open, "missing_workers"), 3, workers + 1);
+    assert_int_equal(json_array_size(json_object_get(open, "missing_workers")), 259 - 1);
     expect_numbers(json_object_get(open, "unfinished_workers"), 1, workers + 2);
     json_decref(json);
 }
@@ -391,7 +391,7 @@ int main(void)
         JOBS_TEST(the_list_holds_each_job_in_order_of_creation),
         JOBS_TEST(a_job_shows_its_spec),
         JOBS_TEST(rounds_show_who_is_final_and_who_is_missing),
-        JOBS_TEST(with_a_quorum_only_workers_of_the_round_before_can_be_missing),
+        JOBS_TEST(a_worker_that_has_missed_the_round_before_is_missing_too),
         JOBS_TEST(lists_of_workers_are_right_around_multiples_of_64),
         JOBS_TEST(a_silent_job_has_no_workers),
         JOBS_TEST(closed_rounds_stay_until_they_are_retired),

@@ -33,8 +33,7 @@ static uint64_t create(gf_client *client)
 
 static gf_code push(gf_client *client, uint64_t job_id, gf_error *error)
 {
-    const gf_push_args args = {
-        .size = sizeof args, .job = "model", .round = GF_OPEN_ROUND, .job_id = job_id};
+    const gf_push_args args = {.size = sizeof args, .job = "model", .job_id = job_id};
     return gf_push(client, &args, NULL, error);
 }
 
@@ -54,6 +53,7 @@ static void a_job_that_was_created_anew_is_not_taken_for_the_old_one(void **stat
     gf_error error;
     (void)state;
     const uint64_t old_id = create(owner);
+    assert_int_equal(push(owner, 0, NULL), GF_OK);
     assert_int_equal(gf_round_close(owner, "model", NULL, 0, 0, NULL, NULL), GF_OK);
     assert_int_equal(create(workers[0]), old_id); /* each worker meets the job in another way */
     assert_int_equal(gf_job_describe(workers[1], "model", NULL, 0, NULL, NULL), GF_OK);

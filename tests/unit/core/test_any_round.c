@@ -36,13 +36,13 @@ static void a_push_counts_in_the_round_that_opened_under_its_body(void **state)
 static void a_retry_after_the_close_counts_once(void **state)
 {
     struct fixture *f = *state;
-    struct push_offer offer = offer_any(0, 7, false);
+    struct push_offer offer = offer_any(0, 7, true);
     assert_int_equal(push_any(f, 0, &offer)->verdict, VERDICT_ACCEPTED);
     rig_close(&f->rig, 1, "job", 0);
     rig_close(&f->rig, 1, "job", 1);
     assert_int_equal(push_any(f, 2, &offer)->verdict, VERDICT_DUPLICATE);
     assert_int_equal(rig_last(&f->rig)->round, 0);
-    offer.final = true;
+    offer.weight = 2;
     assert_code(push_any(f, 2, &offer), CODE_CONFLICT);
 }
 
@@ -69,7 +69,7 @@ static void two_half_sent_pushes_count_once_across_a_close(void **state)
 {
     struct fixture *f = *state;
     const float body[4] = {1, 1, 1, 1};
-    struct push_offer offer = offer_any(0, 7, false);
+    struct push_offer offer = offer_any(0, 7, true);
     rig_offer(&f->rig, 0, &offer);
     rig_offer(&f->rig, 1, &offer);
     rig_body(&f->rig, 1, body);
@@ -98,6 +98,14 @@ static void a_push_cannot_have_a_round_as_well(void **state)
     assert_code(push_any(f, 0, &offer), CODE_INVALID_ARGUMENT);
 }
 
+/* Its round could drop it, and the worker would get no error. */
+static void a_push_that_is_not_final_is_refused(void **state)
+{
+    struct fixture *f = *state;
+    struct push_offer offer = offer_any(0, 7, false);
+    assert_code(push_any(f, 0, &offer), CODE_INVALID_ARGUMENT);
+}
+
 #define TEST(f) cmocka_unit_test_setup_teardown(f, setup_job, teardown)
 
 int main(void)
@@ -109,6 +117,7 @@ int main(void)
         TEST(two_half_sent_pushes_count_once_across_a_close),
         TEST(two_processes_with_one_number_are_told_apart),
         TEST(a_push_cannot_have_a_round_as_well),
+        TEST(a_push_that_is_not_final_is_refused),
     };
     return cmocka_run_group_tests_name("core: any_round", tests, NULL, NULL);
 }

@@ -150,76 +150,18 @@ static void a_close_that_waits_for_memory_ends_with_its_job(void **state)
     assert_true(core_idle(f->rig.core));
 }
 
-/* Workers 0 and 1 are final in round 0, which is closed. */
-static void play_round_0(struct fixture *f)
+static void a_worker_that_has_missed_a_round_is_waited_for_again(void **state)
 {
+    struct fixture *f = *state;
     push_w(f, 0, 0, 1, true);
     push_w(f, 1, 0, 2, true);
-    assert_int_equal(f->rig.wake_at_ms, f->rig.now_ms + 100);
     rig_advance(&f->rig, 100);
-    assert_int_equal(f->rig.rounds_closed, 1);
-}
-
-static void the_grace_ends_when_the_members_of_the_last_round_are_back(void **state)
-{
-    struct fixture *f = *state;
-    play_round_0(f);
+    assert_exactly(sum_w(pull_round(f, 0)), 3);
+    push_w(f, 0, 1, 1, true);
     push_w(f, 1, 1, 2, true);
-    push_w(f, 0, 1, 1, true);
-    rig_advance(&f->rig, 0);
-    assert_int_equal(f->rig.rounds_closed, 2);
-    assert_exactly(sum_w(pull_round(f, 1)), 3);
-}
-
-static void a_missing_member_costs_one_grace_once(void **state)
-{
-    struct fixture *f = *state;
-    play_round_0(f);
-    push_w(f, 0, 1, 1, true);
-    push_w(f, 2, 1, 4, true); /* a new worker does not replace worker 1 */
     rig_advance(&f->rig, 99);
-    assert_int_equal(f->rig.rounds_closed, 1);
-    rig_advance(&f->rig, 1);
-    assert_int_equal(f->rig.rounds_closed, 2);
-    push_w(f, 2, 2, 4, true);
-    push_w(f, 0, 2, 1, true);
-    rig_advance(&f->rig, 0);
-    assert_int_equal(f->rig.rounds_closed, 3);
-}
-
-static void a_new_worker_is_expected_in_the_next_round(void **state)
-{
-    struct fixture *f = *state;
-    play_round_0(f);
-    push_w(f, 0, 1, 1, true);
     push_w(f, 2, 1, 4, true);
-    push_w(f, 1, 1, 2, true);
-    assert_int_equal(f->rig.rounds_closed, 2);
-    push_w(f, 0, 2, 1, true);
-    push_w(f, 1, 2, 2, true);
-    rig_advance(&f->rig, 99);
-    assert_int_equal(f->rig.rounds_closed, 2);
-    push_w(f, 2, 2, 4, true);
-    assert_int_equal(f->rig.rounds_closed, 3);
-}
-
-static void a_round_closed_by_request_expects_its_final_workers(void **state)
-{
-    struct fixture *f = *state;
-    push_w(f, 2, 0, 4, true);
-    rig_close(&f->rig, 0, "job", 0);
-    push_w(f, 0, 1, 1, true);
-    push_w(f, 1, 1, 2, true);
-    rig_advance(&f->rig, 99);
-    assert_int_equal(f->rig.rounds_closed, 1);
-    rig_close(&f->rig, 0, "job", 1);
-    rig_close(&f->rig, 0, "job", 2); /* nobody was there */
-    push_w(f, 0, 2, 1, true);
-    rig_advance(&f->rig, 0);
-    assert_int_equal(f->rig.rounds_closed, 3); /* one worker is not the quorum */
-    push_w(f, 1, 2, 2, true);
-    rig_advance(&f->rig, 0);
-    assert_int_equal(f->rig.rounds_closed, 4);
+    assert_exactly(sum_w(pull_round(f, 1)), 7);
 }
 
 int main(void)
@@ -232,10 +174,7 @@ int main(void)
         TEST(without_a_grace_the_quorum_closes_at_once),
         TEST(a_grace_that_ran_out_beats_the_push_that_comes_with_it),
         TEST(a_close_that_waits_for_memory_ends_with_its_job),
-        TEST(the_grace_ends_when_the_members_of_the_last_round_are_back),
-        TEST(a_missing_member_costs_one_grace_once),
-        TEST(a_new_worker_is_expected_in_the_next_round),
-        TEST(a_round_closed_by_request_expects_its_final_workers),
+        TEST(a_worker_that_has_missed_a_round_is_waited_for_again),
         TEST(the_quorum_may_come_while_a_close_waits_for_memory),
     };
     return cmocka_run_group_tests_name("core: quorum", tests, NULL, NULL);

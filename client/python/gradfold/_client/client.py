@@ -363,8 +363,7 @@ class Client:
             world_size: Number of workers; they are numbered from 0.
             quorum: A round closes when all workers are final, or `grace` seconds after this many
                 are. 0 means all workers.
-            grace: Seconds to wait for stragglers. It ends early when all workers are final that
-                were final in the round before.
+            grace: Seconds to wait for stragglers. A dead worker costs that time in each round.
             reduction: "sum" or "mean" of the contributions, with the weights of their pushes.
             accumulation: "exact": the order of the pushes does not change the result, not even its
                 last bit; "in_order": ordinary additions in the order of the pushes.
@@ -577,7 +576,8 @@ class Client:
         Args:
             job: The name of the job, a `Job`, or a `Part`.
             round: None selects the round that is open when the push is complete. The result names
-                the round. The sequence must then be new in the whole job: draw a random number.
+                the round. Such a push must be final, and have all tensors of the worker. Its
+                sequence must be new in the whole job: draw a random number.
             worker: Number of this worker, from 0 to world_size - 1.
             sequence: Number of this push. Each push of a worker in a round needs its own number. If
                 a push is repeated with the same number, the server adds it only once.
