@@ -8,7 +8,10 @@
 #include "safetensors/checkpoint_file.h"
 
 const struct command_option export_options[] = {
-    {.name = "force", .letter = 'f', .kind = OPTION_SWITCH, .help = "replace an existing file"},
+    {.name = "force",
+     .letter = 'f',
+     .kind = OPTION_SWITCH,
+     .help = "replace an existing file, unless that has a later step"},
     {.name = "subtree",
      .value = "KEY",
      .kind = OPTION_TEXT,
@@ -25,6 +28,24 @@ const struct command_option export_options[] = {
 static bool export_is_interrupted(void)
 {
     return interrupt_wait(-1, 0) < 0;
+}
+
+/* After a total loss, an engine starts the workers again, and they begin at step 0. The next regular
+ * export would then replace the only copy of the model. */
+static enum exit_status check_file_is_not_later(const char *path, uint64_t step)
+{
+    uint64_t file_step;
+    struct error error;
+    if (!checkpoint_file_read_step(path, &file_step, &error))
+        return print_failure(STATUS_FILE, "cannot replace '%s': its step cannot be read: %s", path,
+                             error.message);
+    if (file_step > step)
+        return print_failure(STATUS_FILE,
+                             "cannot replace '%s': it has step %" PRIu64
+                             ", and the job has only step %" PRIu64
+                             ". Import the file, or remove it if you do not need it",
+                             path, file_step, step);
+    return STATUS_DONE;
 }
 
 static enum exit_status export_file(const gf_checkpoint *checkpoint, const char *path,
@@ -59,6 +80,8 @@ enum exit_status export_command(const struct command_line *line)
                                                &checkpoint, &error),
                             &error, NULL, "export job", job);
     gf_close(client);
+    if (status == STATUS_DONE && replaces)
+        status = check_file_is_not_later(path, checkpoint->step);
     if (status == STATUS_DONE)
         status = export_file(checkpoint, path, line);
     if (status == STATUS_DONE && !command_line_on(line, "quiet"))

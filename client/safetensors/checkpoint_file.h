@@ -53,6 +53,10 @@ bool checkpoint_file_read(struct checkpoint_file *file, const char *path, struct
 bool checkpoint_file_parse(struct checkpoint_file *file, uint8_t *content, uint64_t bytes,
                            struct error *error);
 
+/* Reads only the header, also of a file with a subtree. *step is 0 if the file does not exist, or is
+ * no checkpoint. Returns false if the file cannot be read. */
+bool checkpoint_file_read_step(const char *path, uint64_t *step, struct error *error);
+
 /* NULL: the metadata lacks this key. */
 const char *checkpoint_file_metadata(const struct checkpoint_file *file, const char *key);
 

@@ -41,6 +41,13 @@ static uint64_t unsigned_value(const json_t *value)
     return is_valid ? (uint64_t)json_integer_value(value) : UINT64_MAX;
 }
 
+/* UINT64_MAX: the text is missing, or is no step. */
+static uint64_t step_of_text(const char *text)
+{
+    json_auto_t *number = json_loads(text, JSON_DECODE_ANY, NULL);
+    return unsigned_value(number);
+}
+
 static struct tensor_range range_of_tensor(const json_t *tensor)
 {
     const json_t *offsets = json_object_get(tensor, "data_offsets");
@@ -126,9 +133,7 @@ static bool parse_metadata(struct file_reader *reader)
         return file_fail(
             reader->error,
             "the metadata 'step' is missing. If you edit an exported file, keep all its metadata");
-    json_t *number = json_loads(step, JSON_DECODE_ANY, NULL);
-    file->checkpoint.step = unsigned_value(number);
-    json_decref(number);
+    file->checkpoint.step = step_of_text(step);
     if (file->checkpoint.step == UINT64_MAX)
         return file_fail(reader->error, "the metadata 'step' must be an integer of at least 0");
     file->checkpoint.state.tree_definition = checkpoint_file_metadata(file, "tree");
@@ -268,6 +273,29 @@ bool checkpoint_file_read(struct checkpoint_file *file, const char *path, struct
     const bool is_ok = read_open_file(file, stream, error);
     fclose(stream);
     return is_ok;
+}
+
+bool checkpoint_file_read_step(const char *path, uint64_t *step, struct error *error)
+{
+    struct checkpoint_file file = {.header = NULL};
+    uint64_t header_bytes;
+    json_error_t reason = {.line = 0};
+    *step = 0;
+    FILE *stream = fopen(path, "re");
+    if (stream == NULL && errno == ENOENT)
+        return true;
+    if (stream == NULL)
+        return fail_to_read(&file, error);
+    if (fread(&header_bytes, sizeof header_bytes, 1, stream) == 1)
+        file.header = json_loadf(stream, JSON_DISABLE_EOF_CHECK, &reason);
+    if (ferror(stream))
+        fail_to_read(&file, error);
+    fclose(stream);
+    const uint64_t stored = step_of_text(checkpoint_file_metadata(&file, "step"));
+    if (stored != UINT64_MAX)
+        *step = stored;
+    json_decref(file.header);
+    return file.read_errno == 0;
 }
 
 void checkpoint_file_free(struct checkpoint_file *file)

@@ -32,6 +32,22 @@ class ElasticJobs(Case):
                 loop.push(index, LIKE, loss=step + index)
             loop.mean()
 
+    def test_no_option_replaces_a_backup_by_an_earlier_state(self):
+        state = {"model": {"w": np.zeros(2, np.float32)}}
+        self.train(state, 5)
+        self.output("export", self.job, "whole")
+        self.output("export", "--subtree=model", self.job, "part")
+        self.output("delete", self.job)
+        self.train(state, 4)
+        for file in "whole", "part":
+            before = Path(self.path(file)).read_bytes()
+            words = "export", "--force", "--allow-older", self.job, file
+            message = self.error(*words, status=FILE)
+            self.assertIn("it has step 5, and the job has only step 4", message)
+            self.assertEqual(Path(self.path(file)).read_bytes(), before)
+        self.train(state, 5)
+        self.output("export", "--force", self.job, "whole")
+
     def test_export_has_the_bits_of_each_type(self):
         safetensors = pytest.importorskip("safetensors")
         state = {
