@@ -5,6 +5,7 @@
  * reference and the completion of bash are made from the help. */
 #pragma once
 
+#include "access/token.h"
 #include "base/command_line.h"
 #include "output.h"
 
@@ -60,3 +61,8 @@ enum exit_status command_connect(const char *address, const struct command_line 
     {                                                                                          \
         .name = NULL                                                                           \
     }
+
+/* Reads the root token of the servers that this user starts, such as that of `gradfold worker`.
+ * Returns false if there is none, or if the environment names a token. Use it after a server has
+ * refused a request. The token pins the user's key, so it is never sent to any other server. */
+bool own_token_read(char text[static TOKEN_TEXT_MAX]);

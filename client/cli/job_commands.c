@@ -13,14 +13,20 @@ enum exit_status command_connect(const char *address, const struct command_line 
                                  gf_client **client)
 {
     const uint32_t timeout_ms = (uint32_t)command_line_number(line, "timeout");
-    const gf_options options = {
+    gf_options options = {
         .size = sizeof options,
         .connect_timeout_ms = timeout_ms < 5000 ? timeout_ms : 0,
         .call_timeout_ms = timeout_ms,
         .name = "gradfoldctl",
     };
     gf_error error;
+    char token[TOKEN_TEXT_MAX];
     gf_code code = gf_connect(address, &options, client, &error);
+    if (code == GF_UNAUTHENTICATED && own_token_read(token)) {
+        options.token = token;
+        if (gf_connect(address, &options, client, NULL) == GF_OK)
+            return STATUS_DONE;
+    }
     if (code == GF_INVALID_ARGUMENT)
         return print_failure(STATUS_USAGE, "%s", error.message);
     return print_call(code, &error, NULL, "connect to", address);

@@ -166,6 +166,22 @@ static enum exit_status read_token(const struct command_line *line,
     return status == STATUS_DONE ? read_file(path_in(folder, ROOT_TOKEN_FILE), text) : status;
 }
 
+bool own_token_read(char text[static TOKEN_TEXT_MAX])
+{
+    const char *given = getenv("GRADFOLDD_IDENTITY");
+    char folder[IDENTITY_PATH_MAX];
+    struct token token;
+    if (token_of_environment(text, NULL) != CODE_OK || text[0] != '\0')
+        return false;
+    if (given != NULL && given[0] != '\0')
+        snprintf(folder, sizeof folder, "%s", given);
+    else if (!identity_default(folder))
+        return false;
+    if (token_read(path_in(folder, ROOT_TOKEN_FILE), text, NULL) != CODE_OK)
+        return false;
+    return token_parse(text, &token, NULL) == CODE_OK && token.has_pin;
+}
+
 /* -- new -- */
 
 /* Appends ",NAME=VALUE", or nothing without a value. */

@@ -64,7 +64,7 @@ bool determinism_begin_step(gf_loop *loop)
         return true;
     loop->check.update = CHECK_FIRST_TIME;
     const bool copies_now =
-        loop->is_replay || loop->updates == 0 || loop->check.changes_state_early;
+        loop->work.outcome != STEP_OPEN || loop->updates == 0 || loop->check.changes_state_early;
     return user_state_hash_arrays(loop, &loop->check.before_hashes) &&
            (!copies_now || copy_before(loop));
 }

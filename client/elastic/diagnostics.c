@@ -11,12 +11,11 @@ enum {
 /* A difference of two states up to this one is taken for rounding. */
 #define STATE_ROUNDING 1e-6
 
-/* Returns true if the states differ by more than rounding. */
-static bool log_divergence(struct loop_job *job, const gf_state *own, const gf_state *saved)
+static void log_divergence(struct loop_job *job, const gf_state *own, const gf_state *saved)
 {
     char text[DIFFERENCE_TEXT_MAX];
     if (!state_difference(saved, own, text))
-        return false;
+        return;
     const bool is_rounding = state_distance(saved, own) <= STATE_ROUNDING;
     if ((job->logged & TOPIC_OTHER_STATE) == 0 &&
         loop_log_once(job, is_rounding ? TOPIC_DIVERGENCE : TOPIC_OTHER_STATE))
@@ -29,7 +28,6 @@ static bool log_divergence(struct loop_job *job, const gf_state *own, const gf_s
                      : "That is more than the rounding of 32 bits. Usual causes: the update uses "
                        "something that is not in the state, or a device is faulty. A small "
                        "checkpoint_every repairs it sooner");
-    return !is_rounding;
 }
 
 void diagnose_replacement(gf_loop *loop, const struct packed_state *own, bool is_between_steps)
@@ -49,7 +47,7 @@ void diagnose_replacement(gf_loop *loop, const struct packed_state *own, bool is
                  position.step, array);
     if (is_between_steps && position.step == job->position.step &&
         position.lineage == job->position.lineage)
-        loop->work.has_diverged = log_divergence(job, &own->state, &saved->state);
+        log_divergence(job, &own->state, &saved->state);
 }
 
 void diagnose_kept_state(gf_loop *loop, struct state_digest own)
@@ -73,6 +71,18 @@ void diagnose_last_state(gf_loop *loop, const struct packed_state *own)
                  loop->work.is_leaving
                      ? "So it does not replace the job's checkpoint"
                      : "It becomes the result, unless another worker has one with fewer");
+}
+
+void diagnose_missing_file(gf_loop *loop, const struct packed_state *own)
+{
+    const uint64_t saved = loop->work.newest.non_finite;
+    if (loop->folder != NULL && own->non_finite > saved && loop_log_once(&loop->job, TOPIC_NO_FILE))
+        loop_log(&loop->job, true,
+                 "step %" PRIu64 " gets no file in the checkpoint folder: the state has %" PRIu64
+                 " NaNs or infinities, and the last checkpoint has %" PRIu64
+                 ". No state with new ones is written there, or saved by leave(). If an array gets "
+                 "them on purpose, store a finite value instead",
+                 loop->job.position.step, own->non_finite, saved);
 }
 
 void diagnose_lag(gf_loop *loop)
@@ -119,6 +129,13 @@ void diagnose_wait(gf_loop *loop)
 void diagnose_unsaved_steps(gf_loop *loop)
 {
     struct loop_job *job = &loop->job;
+    const bool has_wrong_state = loop->phase == PHASE_UPDATING && loop->has_taken_zeros;
+    if (has_wrong_state && !loop_has_failed(loop))
+        loop_log(job, true,
+                 "this worker has left its loop in step %" PRIu64
+                 ", whose mean it has missed. It has got zeros instead, so its state is no model "
+                 "of job '%s'. Do not decide from a step whose loss() is missing",
+                 job->position.step, job->name);
     if (loop->is_joined && !loop_has_failed(loop) && loop->work.n_workers == 1 &&
         loop->work.steps_done > job->saved_step)
         loop_log(job, true,

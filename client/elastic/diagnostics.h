@@ -13,11 +13,15 @@ void diagnose_kept_state(gf_loop *loop, struct state_digest own);
 /* Warns if the last state has new NaNs. No push follows that would be refused for them. */
 void diagnose_last_state(gf_loop *loop, const struct packed_state *own);
 
+/* Warns if the state of a checkpoint has new NaNs, so that the folder gets no file of it. */
+void diagnose_missing_file(gf_loop *loop, const struct packed_state *own);
+
 /* Warns if the worker replays more slowly than the job advances. */
 void diagnose_lag(gf_loop *loop);
 
 /* Tells why the coordinator makes the worker wait for a state. */
 void diagnose_wait(gf_loop *loop);
 
-/* Warns if the last worker leaves without a checkpoint of the finished steps. */
+/* Warns if the last worker leaves without a checkpoint of the finished steps, or if the program
+ * leaves its loop after an update with the zeros of a lost step. */
 void diagnose_unsaved_steps(gf_loop *loop);

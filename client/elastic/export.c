@@ -126,10 +126,20 @@ static bool await_current_step(struct loop_job *job)
     }
 }
 
+static bool ask_servers(struct loop_job *job)
+{
+    if (!addresses_open(job))
+        return false;
+    if (!health_checks_run_all(job))
+        return false;
+    return job_find_run(job);
+}
+
 static bool read_newest(struct loop_job *job, bool allow_older, struct loaded_checkpoint *to)
 {
-    if (!addresses_open(job) || !health_checks_run_all(job) || !job_find_run(job) ||
-        (!allow_older && !await_current_step(job)))
+    if (!ask_servers(job))
+        return false;
+    if (!allow_older && !await_current_step(job))
         return false;
     struct server_view *source = server_with_newest(job);
     if (source == NULL)
@@ -164,6 +174,23 @@ gf_code gf_checkpoint_read(gf_client *client, const char *name, bool allow_older
         *checkpoint = &made->checkpoint;
     } else {
         gf_checkpoint_free(&made->checkpoint);
+    }
+    addresses_close(&job);
+    return report_copy(error, &job.failure);
+}
+
+gf_code gf_checkpoint_is_result(gf_client *client, const char *name, bool *is_result,
+                                gf_error *error)
+{
+    struct loop_job job = {.name = (char *)(uintptr_t)name, .given = client};
+    if (name == NULL)
+        return report(error, GF_INVALID_ARGUMENT, "cannot find a checkpoint: job is NULL");
+    if (ask_servers(&job)) {
+        const struct server_view *source = server_with_newest(&job);
+        if (source != NULL)
+            *is_result = source->report.checkpoint.is_result;
+        else
+            fail_without_checkpoint(&job);
     }
     addresses_close(&job);
     return report_copy(error, &job.failure);

@@ -8,6 +8,9 @@
  * What can go wrong:
  *   1  a file is incomplete or damaged     it is skipped, with a warning
  *   1  the folder or a file is unreadable  the worker ends, because it may have the only model
+ *   1  the job's directory is empty        the worker ends, because a mount may hide the files
+ *   2  the job's first file fails          the worker ends, while that loses nothing
+ *   2  the folder is full                  older files are deleted, and the write is repeated
  *   2  a write fails or hangs              the worker warns, and takes no such order for a while */
 #pragma once
 
@@ -33,11 +36,13 @@ bool folder_resume(gf_loop *loop, bool *rejoins);
 /* Copies the tombstone of the worker's run to the folder, if the run has one. */
 void folder_store_own_tombstone(gf_loop *loop);
 
+/* Before the last turn, a worker that leaves waits only briefly, so that a server gets its state. */
 enum write_turn {
-    WRITE_BEFORE_UPLOAD, /* a worker that leaves waits only briefly, so that a server gets its state */
+    WRITE_ORDERED,       /* after ORDER_WRITE */
+    WRITE_BEFORE_UPLOAD, /* of the worker's last state */
     WRITE_LAST
 };
 
-/* Step 2: writes the state of the worker's position, unless the folder has it. Returns false,
- * without a failure of the loop, if the folder still lacks it. */
+/* Step 2: writes the state of the worker's position, unless the folder has it. Returns false if the
+ * folder still lacks it. That is a failure of the loop only for the job's first file. */
 bool folder_write(gf_loop *loop, const gf_state *state, bool is_finish, enum write_turn turn);

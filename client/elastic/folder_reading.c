@@ -9,16 +9,21 @@
 #include "elastic/user_state.h"
 #include "safetensors/checkpoint_file.h"
 
+enum {
+    /* A worker that starts at the same moment needs this time to put the marker into the directory
+     * that it has just made, or to begin the run. */
+    EMPTY_LISTINGS_MAX = 10,
+    EMPTY_LISTING_PAUSE_MS = 500
+};
+
 void folder_describe_spec(const struct loop_job *job, struct spec_metadata *to)
 {
     const Gradfold__V1__ElasticSpec *spec = &job->spec;
-    const char *const pairs[][2] = {
-        {"microbatches", to->microbatches},
-        {"reduction", (int)spec->reduction == GF_SUM ? "sum" : "mean"},
-        {"non_finite", (int)spec->non_finite == GF_PROPAGATE ? "propagate" : "reject"},
-        {"rounding", rounding_name((enum rounding)spec->rounding)},
-        {"settings", spec->settings},
-        {"gradients_hash", to->gradients}};
+    const char *const pairs[][2] = {{"microbatches", to->microbatches},
+                                    {"reduction", (int)spec->reduction == GF_SUM ? "sum" : "mean"},
+                                    {"rounding", rounding_name((enum rounding)spec->rounding)},
+                                    {"settings", spec->settings},
+                                    {"gradients_hash", to->gradients}};
     *to = (struct spec_metadata){.n = sizeof pairs / sizeof **pairs};
     memcpy(to->pairs, pairs, sizeof pairs);
     snprintf(to->microbatches, sizeof to->microbatches, "%" PRIu32, spec->microbatches);
@@ -242,8 +247,65 @@ static void check_nothing_is_lost(gf_loop *loop)
             files->files[i].step > loop->args.first_step + 1)
             loop_fail(&loop->job, GF_INVALID_ARGUMENT,
                       "cannot resume job '%s': no checkpoint in '%.300s' is whole. Wait for their "
-                      "upload, or remove them to begin a new training",
+                      "upload, or remove that directory to begin a new training",
                       loop->job.name, files->path);
+}
+
+/* -- A folder without checkpoints -- */
+
+static bool has_live_file(const gf_loop *loop)
+{
+    const struct job_folder *files = &loop->folder->files;
+    for (size_t i = 0; i < files->n_files; i++)
+        if (is_of_live_run(loop, &files->files[i]))
+            return true;
+    return false;
+}
+
+static bool fail_to_write(gf_loop *loop, int failure)
+{
+    return loop_fail(&loop->job, GF_INVALID_ARGUMENT,
+                     "cannot write to the checkpoint folder '%.300s': %s. Check its rights and its "
+                     "free space",
+                     loop->folder->files.path, strerror(failure));
+}
+
+/* gradfold never leaves the directory of a job empty. So the mount may hide the checkpoints, and a
+ * new training would be a second run, for which each later worker is refused. */
+static bool doubt_empty_listing(gf_loop *loop)
+{
+    if (++loop->folder->empty_listings < EMPTY_LISTINGS_MAX)
+        return loop_pause(&loop->job, EMPTY_LISTING_PAUSE_MS);
+    return loop_fail(&loop->job, GF_INVALID_ARGUMENT,
+                     "cannot begin job '%s': its checkpoint folder '%.200s' exists, but shows no "
+                     "file. A mount may hide the checkpoints, so mount it again. If the directory "
+                     "is really empty, remove it",
+                     loop->job.name, loop->folder->files.path);
+}
+
+/* Checks a listing that has no checkpoint, and marks the folder as one that awaits its first file.
+ * Sets *rejoins if the listing is still in doubt. */
+static bool prepare_first_file(gf_loop *loop, bool *rejoins)
+{
+    struct loop_folder *folder = loop->folder;
+    struct job_folder *files = &folder->files;
+    int failure = 0;
+    if (folder->empty_listings == 0)
+        failure = job_folder_refresh(files);
+    if (failure != 0)
+        return fail_to_write(loop, failure);
+    if (files->is_empty && loop->job.run == 0) {
+        *rejoins = true;
+        return doubt_empty_listing(loop);
+    }
+    folder->is_prepared = true;
+    /* In a listing that may be wrong, the marker would let the next worker begin a second run. */
+    if (files->is_empty || files->has_marker || has_live_file(loop))
+        return true;
+    failure = job_folder_add_marker(files);
+    if (failure != 0)
+        return fail_to_write(loop, failure);
+    return true;
 }
 
 bool folder_resume(gf_loop *loop, bool *rejoins)
@@ -254,6 +316,12 @@ bool folder_resume(gf_loop *loop, bool *rejoins)
         return true;
     if (!list_folder(loop))
         return false;
+    if (!loop->folder->is_prepared && !has_live_file(loop)) {
+        if (!prepare_first_file(loop, rejoins))
+            return false;
+        if (*rejoins)
+            return true;
+    }
     store_tombstones(loop);
     const struct folder_file *tombstone = job_folder_tombstone(&loop->folder->files, job->run);
     if (tombstone != NULL) {

@@ -22,7 +22,8 @@ enum {
     BUFFER_BYTES = 1 << 20,
     POLL_MS = 100,
     STALL_MS = 10000,
-    LEAVING_STALL_MS = 3000,
+    LEAVING_WRITE_MS =
+        3000, /* so long may a whole write delay the upload of a worker that leaves */
     STREAMING_STALL_MS_MAX = 60000,
     UPLOAD_BYTES_PER_MS = 1000, /* some mounts upload the whole file within one call */
     PAUSE_MS_MIN = 2000,        /* after a failed write; doubles with each */
@@ -32,15 +33,19 @@ enum {
 /* -- The writing thread -- */
 
 struct write_result {
-    int failure;        /* 0 or an errno */
-    bool has_other_run; /* the folder has a complete file of a different live run */
+    int failure;           /* 0 or an errno */
+    int deletion_failure;  /* 0 or an errno */
+    size_t n_made_room;    /* files that were deleted because the folder was full */
+    bool has_other_run;    /* the folder has a complete file of a different live run */
+    bool lacks_first_file; /* the folder has the marker, and no complete file of the run */
 };
 
 struct write_task {
     int channel; /* brings the content, and takes the struct write_result */
     struct job_folder folder;
     struct folder_file file;
-    uint64_t kept_step;
+    uint64_t kept_step;  /* of a file that is not deleted as old */
+    uint64_t whole_step; /* of a file that is not deleted even for room; 0: none */
     bool trusts_listing; /* a complete file of the same position makes the write needless */
     char *buffer;
 };
@@ -64,28 +69,43 @@ static bool file_covers(const struct folder_file *file, const struct folder_file
            (file->kind == wanted->kind || file->kind == FILE_LAST);
 }
 
-static int write_and_prune(struct write_task *task)
+static void write_and_prune(struct write_task *task, struct write_result *result)
 {
-    int failure = job_folder_list(&task->folder);
-    for (size_t i = 0; task->trusts_listing && i < task->folder.n_files; i++)
-        if (file_covers(&task->folder.files[i], &task->file))
-            return 0;
-    if (failure == 0)
-        failure = job_folder_add(&task->folder, &task->file, fill_from_channel, task);
-    if (failure == 0)
-        job_folder_prune(&task->folder, &task->file, task->kept_step);
-    return failure;
+    struct job_folder *folder = &task->folder;
+    for (size_t i = 0; task->trusts_listing && i < folder->n_files; i++)
+        if (file_covers(&folder->files[i], &task->file))
+            return;
+    result->failure = job_folder_add(folder, &task->file, fill_from_channel, task);
+    if (result->failure == 0)
+        result->deletion_failure = job_folder_prune(folder, &task->file, task->kept_step);
+    /* Old files are otherwise deleted only after a write, so a full folder would stay full. */
+    if (result->failure == ENOSPC || result->failure == EDQUOT)
+        result->deletion_failure =
+            job_folder_make_room(folder, &task->file, task->whole_step, &result->n_made_room);
+}
+
+static void describe_listing(const struct write_task *task, struct write_result *result)
+{
+    result->lacks_first_file = task->folder.has_marker;
+    for (size_t i = 0; i < task->folder.n_files; i++) {
+        const struct folder_file *file = &task->folder.files[i];
+        if (!file->is_complete)
+            continue;
+        if (file->run == task->file.run)
+            result->lacks_first_file = false;
+        else if (job_folder_tombstone(&task->folder, file->run) == NULL)
+            result->has_other_run = true;
+    }
 }
 
 static void *write_task_run(void *context)
 {
     struct write_task *task = context;
     const int channel = task->channel;
-    struct write_result result = {.failure = write_and_prune(task)};
-    for (size_t i = 0; i < task->folder.n_files; i++) {
-        const struct folder_file *file = &task->folder.files[i];
-        result.has_other_run |= file->is_complete && file->run != task->file.run &&
-                                job_folder_tombstone(&task->folder, file->run) == NULL;
+    struct write_result result = {.failure = job_folder_list(&task->folder)};
+    if (result.failure == 0) {
+        describe_listing(task, &result);
+        write_and_prune(task, &result);
     }
     job_folder_free(&task->folder);
     free(task);
@@ -100,8 +120,17 @@ struct file_stream {
     gf_loop *loop;
     struct folder_file file;
     enum write_turn turn;
+    uint64_t begun_ms;
     bool has_given_up;
+    struct write_result result; /* of the last task that has ended */
 };
+
+/* A slow folder must not keep the state from a healthy server until the machine is taken away. */
+static bool must_upload_now(const struct file_stream *stream)
+{
+    return stream->turn != WRITE_LAST && stream->loop->job.wants_to_leave &&
+           clock_now_ms() >= stream->begun_ms + LEAVING_WRITE_MS;
+}
 
 static bool start_write_task(void *context, uint64_t file_bytes)
 {
@@ -120,7 +149,10 @@ static bool start_write_task(void *context, uint64_t file_bytes)
     *task = (struct write_task){.channel = ends[1],
                                 .file = stream->file,
                                 .kept_step = folder->first_step,
-                                .trusts_listing = !folder->has_skipped,
+                                /* The newest complete file may be the damaged one. */
+                                .whole_step = folder->has_skipped ? folder->own.step : 0,
+                                /* After a failed upload, a mount may list the file as complete. */
+                                .trusts_listing = !folder->has_skipped && folder->pause_ms == 0,
                                 .buffer = (char *)(task + 1)};
     memcpy(task->folder.path, folder->files.path, sizeof task->folder.path);
     sigfillset(&all);
@@ -150,6 +182,8 @@ static int await_write_task(struct file_stream *stream, short events)
         MIN(STALL_MS + MAX(stream->file.bytes, stream->loop->state_bytes) / UPLOAD_BYTES_PER_MS,
             events == POLLOUT ? STREAMING_STALL_MS_MAX : NEVER);
     for (uint64_t waited_ms = 0; !stream->has_given_up; waited_ms += POLL_MS) {
+        if (must_upload_now(stream))
+            break;
         if (job->client != NULL && job->failure.code == GF_OK && health_checks_turn(job) &&
             waited_ms > 0 && waited_ms % 1000 == 0)
             loop_pause(job, 2 * POLL_MS); /* fails if the program is interrupted */
@@ -159,11 +193,8 @@ static int await_write_task(struct file_stream *stream, short events)
             loop_log(job, true,
                      "a write to '%s' shows no progress. This worker waits for up to %" PRIu64 " s",
                      folder->files.path, limit_ms / 1000);
-        const bool must_upload = stream->turn == WRITE_BEFORE_UPLOAD && job->wants_to_leave &&
-                                 waited_ms >= LEAVING_STALL_MS;
         folder->has_hung = waited_ms >= limit_ms;
-        stream->has_given_up =
-            folder->has_hung || must_upload || job->failure.code == GF_CLIENT_CANCELLED;
+        stream->has_given_up = folder->has_hung || job->failure.code == GF_CLIENT_CANCELLED;
     }
     return 0;
 }
@@ -183,22 +214,41 @@ static bool send_to_write_task(void *context, const void *data, size_t bytes)
     return true;
 }
 
-/* Returns the task's errno, 0, or EINPROGRESS. */
-static int take_task_result(gf_loop *loop)
+static void log_task_result(gf_loop *loop, const struct write_result *result)
 {
-    struct loop_folder *folder = loop->folder;
-    struct write_result result = {.failure = EIO};
-    if (recv(folder->channel, &result, sizeof result, MSG_DONTWAIT) < 0 && errno == EAGAIN)
-        return EINPROGRESS;
-    close(folder->channel);
-    folder->channel = -1;
-    if (result.has_other_run && loop_log_once(&loop->job, TOPIC_OTHER_RUN))
-        loop_log(&loop->job, true,
+    struct loop_job *job = &loop->job;
+    const char *path = loop->folder->files.path;
+    if (result->has_other_run && loop_log_once(job, TOPIC_OTHER_RUN))
+        loop_log(job, true,
                  "a second training writes to '%s'. Workers train together only if GRADFOLD_SERVER "
                  "gives them a common server. To resume later, keep the files of one run; this one "
                  "is %016" PRIx64,
-                 folder->files.path, loop->job.run);
-    return result.failure;
+                 path, job->run);
+    if (result->n_made_room > 0 && loop_log_once(job, TOPIC_FULL_FOLDER))
+        loop_log(job, true,
+                 "the checkpoint folder '%s' is full. Whenever that happens, all files but the "
+                 "newest are deleted. Give the folder room for seven files",
+                 path);
+    if (result->deletion_failure != 0 && loop_log_once(job, TOPIC_DELETION))
+        loop_log(job, true,
+                 "cannot delete old files in '%s': %s. The folder grows with each checkpoint, so "
+                 "allow the mount to delete",
+                 path, strerror(result->deletion_failure));
+}
+
+/* Returns false if the task still runs. */
+static bool take_task_result(struct file_stream *stream)
+{
+    struct loop_folder *folder = stream->loop->folder;
+    struct write_result result = {.failure = EIO};
+    const ssize_t n = recv(folder->channel, &result, sizeof result, MSG_DONTWAIT);
+    if (n < 0 && errno == EAGAIN)
+        return false;
+    close(folder->channel);
+    folder->channel = -1;
+    log_task_result(stream->loop, &result);
+    stream->result = result;
+    return true;
 }
 
 /* Returns NULL, or why the file was not written. */
@@ -215,8 +265,9 @@ static const char *stream_file(struct file_stream *stream, const gf_state *state
                                     "finished", stream->file.kind == FILE_LAST ? "true" : "false"};
     if (folder->channel >= 0 && !folder->has_hung && stream->turn == WRITE_LAST)
         await_write_task(stream, 0);
-    if (folder->channel >= 0 && take_task_result(stream->loop) == EINPROGRESS)
-        return "an earlier write still hangs";
+    if (folder->channel >= 0 && !take_task_result(stream))
+        return "an earlier write has not ended";
+    stream->result = (struct write_result){.failure = 0};
     folder_describe_spec(job, &metadata);
     memcpy(metadata.pairs + metadata.n, position, sizeof position);
     snprintf(run, sizeof run, "%016" PRIx64, job->run);
@@ -227,8 +278,23 @@ static const char *stream_file(struct file_stream *stream, const gf_state *state
         return error->message;
     shutdown(folder->channel, SHUT_WR);
     await_write_task(stream, 0);
-    const int failure = take_task_result(stream->loop);
-    return failure == 0 ? NULL : failure == EINPROGRESS ? "the write hangs" : strerror(failure);
+    const bool has_ended = take_task_result(stream);
+    if (has_ended && stream->result.failure == 0)
+        return NULL;
+    if (must_upload_now(stream))
+        return "the write is slow, and this worker leaves, so its server gets the state first";
+    return has_ended ? strerror(stream->result.failure) : "the write hangs";
+}
+
+/* A job whose folder takes no file would train for hours, and lose them with its machines. But a
+ * worker ends only while that costs nothing: at its first write, and before the job's first file. */
+static bool is_failure_fatal(const struct file_stream *stream)
+{
+    const gf_loop *loop = stream->loop;
+    const bool is_first_write = loop->job.folder.step == 0 && loop->folder->pause_ms == 0;
+    if (stream->turn != WRITE_ORDERED || loop->job.wants_to_leave || !is_first_write)
+        return false;
+    return stream->result.lacks_first_file || stream->file.step <= loop->args.first_step + 1;
 }
 
 bool folder_write(gf_loop *loop, const gf_state *state, bool is_finish, enum write_turn turn)
@@ -237,15 +303,23 @@ bool folder_write(gf_loop *loop, const gf_state *state, bool is_finish, enum wri
     struct loop_folder *folder = loop->folder;
     struct file_stream stream = {.loop = loop,
                                  .turn = turn,
+                                 .begun_ms = clock_now_ms(),
                                  .file = {.kind = is_finish ? FILE_LAST : FILE_STEP,
                                           .run = job->run,
                                           .step = job->position.step,
                                           .is_complete = true}};
-    const uint64_t begun_ms = clock_now_ms();
     struct error error;
     if (folder == NULL || file_covers(&folder->own, &stream.file))
         return folder != NULL;
     const char *why = stream_file(&stream, state, &error);
+    if (why != NULL && stream.result.n_made_room > 0)
+        why = stream_file(&stream, state, &error);
+    if (why != NULL && is_failure_fatal(&stream))
+        return loop_fail(job, GF_INVALID_ARGUMENT,
+                         "cannot write the first checkpoint to the folder '%.200s': %.100s. The "
+                         "job would be lost with its machines. Repair the folder, and run the same "
+                         "command again",
+                         folder->files.path, why);
     if (why != NULL) {
         loop_log(job, true,
                  "cannot write the checkpoint of step %" PRIu64
@@ -259,6 +333,6 @@ bool folder_write(gf_loop *loop, const gf_state *state, bool is_finish, enum wri
     folder->pause_ms = 0;
     job->folder.step = job->position.step;
     job->folder.written = time(NULL);
-    job->folder.write_ms = whole_ms((clock_now_ms() - begun_ms + 1) * 1000);
+    job->folder.write_ms = whole_ms((clock_now_ms() - stream.begun_ms + 1) * 1000);
     return true;
 }

@@ -50,24 +50,9 @@ static bool may_enter(const gf_loop *loop, enum phase next)
     return (transitions[loop->phase] >> next & 1) != 0;
 }
 
-/* Tells `gradfold worker` whether the program has its job's result: the file then exists. */
-static void report_result(bool has_result)
-{
-    const char *path = getenv("GRADFOLD_WORKER_RESULT_FILE");
-    FILE *file = path != NULL && has_result ? fopen(path, "ae") : NULL;
-    if (file != NULL)
-        fclose(file);
-    if (path != NULL && !has_result)
-        remove(path);
-}
-
 static void enter_phase(gf_loop *loop, enum phase next)
 {
     must(may_enter(loop, next));
-    if (loop->phase == PHASE_OPENED || loop->phase == PHASE_PLAN_DONE)
-        report_result(false);
-    if (next == PHASE_PLAN_DONE || next == PHASE_FINISHED)
-        report_result(true);
     loop->phase = next;
     const bool computes = next == PHASE_COMPUTING || next == PHASE_PUSHED;
     stopwatch_switch(&loop->work.stopwatch, computes ? TIME_COMPUTING : TIME_UPDATE);
@@ -105,7 +90,10 @@ static bool begin_step(gf_loop *loop)
     diagnose_lag(loop);
     if (recovery_has_fetched(loop))
         return user_state_take_fetched(loop);
-    loop->is_replay = loop->work.outcome != STEP_OPEN;
+    /* A mean is not enough: each worker may have died in the evaluation or the save after its
+     * update. Only a worker that has asked for a later step has run those lines. */
+    loop->is_replay = loop->work.reached_step > loop->job.position.step;
+    loop->work.stopwatch.is_undisturbed &= loop->work.outcome == STEP_OPEN;
     enter_phase(loop, PHASE_STEP_BEGUN);
     return determinism_begin_step(loop);
 }
@@ -258,6 +246,20 @@ static bool check_has_run(gf_loop *loop, uint64_t run)
                      loop->job.name, loop->job.position.step);
 }
 
+/* A program that stops at a small gradient takes the zeros of a lost step for its goal, and would
+ * end the job for good. It may call finish() only in the next step, or after a `break`. To ignore
+ * the call would let it publish its state as the result. */
+static bool check_may_decide(gf_loop *loop)
+{
+    const bool has_job_ended =
+        loop->loaded.is_finish || (recovery_has_fetched(loop) && loop->fetched.head.is_finish);
+    if (!loop->has_taken_zeros || has_job_ended)
+        return true;
+    return loop_fail_in_step(loop, "cannot finish(): this worker has missed its last mean, as in a "
+                                   "failover, and has got zeros instead. The job is unharmed. Do "
+                                   "not decide from a step whose loss() is missing");
+}
+
 static bool finish_training(gf_loop *loop)
 {
     const uint64_t run = loop->job.has_state ? loop->job.run : 0;
@@ -267,6 +269,8 @@ static bool finish_training(gf_loop *loop)
         return true;
     if (loop->phase == PHASE_LEFT)
         return loop_fail_in_step(loop, "cannot finish() a job that this worker has left");
+    if (!check_may_decide(loop))
+        return false;
     if (!is_in_step(loop) || is_step_unused) {
         step_cancel(&loop->job, &loop->work);
         enter_phase(loop, PHASE_BETWEEN_STEPS);
@@ -394,8 +398,9 @@ static bool check_finite(gf_loop *loop)
     return loop_fail(
         &loop->job, GF_NON_FINITE,
         "cannot push micro-batch %" PRIu32 " of step %" PRIu64
-        ": %s is NaN or infinite. The job is unharmed. If the program scales its loss, as with "
-        "GradScaler, set non_finite to \"propagate\" (GF_PROPAGATE in C)",
+        ": %s is NaN or infinite. The job is unharmed. If the program drops such a step itself, as "
+        "GradScaler does, continue the job with non_finite=\"propagate\", `gradfold worker "
+        "--non-finite propagate` or GRADFOLD_NON_FINITE=propagate",
         loop->index, loop->job.position.step, what);
 }
 
@@ -501,6 +506,7 @@ bool gf_loop_mean(gf_loop *loop, void *const *means)
         if (array_bytes(&layout->arrays[i], &bytes) && bytes > 0)
             memcpy(means[i], means_array(&loop->work.means, i), bytes);
     }
+    loop->has_taken_zeros = loop->work.outcome == STEP_LOST;
     enter_phase(loop, PHASE_UPDATING);
     return true;
 }

@@ -54,13 +54,15 @@ struct determinism_check {
 /* See elastic/folder.h. */
 struct loop_folder {
     struct job_folder files;
-    struct folder_file own; /* the last file that this worker has written or loaded */
-    uint64_t first_step;    /* of the newest file at the worker's start, which it never deletes */
-    bool has_skipped;       /* a file was damaged, so a file's name proves nothing */
-    bool has_warned;        /* of the skipped files */
-    int channel;            /* to the thread of a write that has not ended; -1: there is none */
-    bool has_hung;          /* that write has had its whole time */
-    uint32_t pause_ms;      /* after the last failed write */
+    struct folder_file own;  /* the last file that this worker has written or loaded */
+    uint64_t first_step;     /* of the newest file at the worker's start, which it never deletes */
+    bool has_skipped;        /* a file was damaged, so a file's name proves nothing */
+    bool has_warned;         /* of the skipped files */
+    bool is_prepared;        /* a listing without checkpoints was checked, and is believed */
+    unsigned empty_listings; /* in a row, of a job directory that exists */
+    int channel;             /* to the thread of a write that has not ended; -1: there is none */
+    bool has_hung;           /* that write has had its whole time */
+    uint32_t pause_ms;       /* after the last failed write */
 };
 
 struct gf_loop {
@@ -72,7 +74,8 @@ struct gf_loop {
 
     /* The current step. */
     struct step work;
-    bool is_replay;
+    bool is_replay;             /* see gf_loop_is_replay() */
+    bool has_taken_zeros;       /* the last mean that the program has taken was of a lost step */
     uint32_t index;             /* of the last micro-batch that the program has got */
     uint64_t computing_from_us; /* when the program got that micro-batch */
     const void **pushed;        /* room for the arrays of a micro-batch */

@@ -29,6 +29,9 @@ enum log_topic {
     TOPIC_NO_STATE = 1 << 12,
     TOPIC_LOST_JOB = 1 << 13,
     TOPIC_OTHER_RUN = 1 << 14,
+    TOPIC_FULL_FOLDER = 1 << 15,
+    TOPIC_DELETION = 1 << 16,
+    TOPIC_NO_FILE = 1 << 17,
     /* These topics are logged again in the next outage. */
     TOPICS_OF_OUTAGE =
         TOPIC_NO_SERVER | TOPIC_REFUSED | TOPIC_NO_RUN | TOPIC_NO_STATE | TOPIC_LOST_JOB

@@ -21,7 +21,7 @@ static bool check_arguments(struct loop_job *job, const gf_loop_args *args)
     if (args->microbatches < 1 || args->microbatches > MICROBATCHES_MAX)
         wrong = "microbatches must be 1 to 65,536";
     else if (args->non_finite != GF_REJECT && args->non_finite != GF_PROPAGATE)
-        wrong = "non_finite must be GF_REJECT or GF_PROPAGATE";
+        wrong = "non_finite and GRADFOLD_NON_FINITE must be \"reject\" or \"propagate\"";
     else if (args->reduction != GF_SUM && args->reduction != GF_MEAN)
         wrong = "reduction must be GF_SUM or GF_MEAN";
     else if (args->has_metrics && args->microbatches > METRICS_MICROBATCHES_MAX)
@@ -67,7 +67,6 @@ static void describe_job(const gf_loop *loop, Gradfold__V1__ElasticSpec *spec)
         SET(spec, rounding, (Gradfold__V1__Rounding)loop->work.layout.rounding);
     SET(spec, gradients_hash, loop->work.layout.hash);
     SET(spec, reduction, (Gradfold__V1__Reduction)loop->args.reduction);
-    SET(spec, non_finite, (Gradfold__V1__NonFinite)loop->args.non_finite);
 }
 
 static bool loop_init(gf_loop *loop, gf_client *client, const gf_loop_args *args)
@@ -125,6 +124,15 @@ static bool begin_or_resume(gf_loop *loop)
     return reserve_means(loop);
 }
 
+/* 0: the variable has a wrong value. */
+static gf_non_finite non_finite_of_environment(void)
+{
+    const char *text = getenv("GRADFOLD_NON_FINITE");
+    if (text == NULL || text[0] == '\0' || strcmp(text, "reject") == 0)
+        return GF_REJECT;
+    return strcmp(text, "propagate") == 0 ? GF_PROPAGATE : 0;
+}
+
 gf_code gf_loop_open(gf_client *client, const gf_loop_args *given, gf_loop **loop, gf_error *error)
 {
     gf_loop_args args;
@@ -132,7 +140,7 @@ gf_code gf_loop_open(gf_client *client, const gf_loop_args *given, gf_loop **loo
     if (code != GF_OK)
         return code;
     if (args.non_finite == 0)
-        args.non_finite = GF_REJECT;
+        args.non_finite = non_finite_of_environment();
     if (args.reduction == 0)
         args.reduction = GF_MEAN;
     gf_loop *made = calloc(1, sizeof *made);

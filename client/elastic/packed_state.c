@@ -328,8 +328,11 @@ static void summarize_state(struct packed_state *packed, uint64_t index_bytes)
                        ? hash_without_later_lines(packed, index_bytes)
                        : xxh3(packed->blobs, packed->n_blobs * sizeof *packed->blobs, 0);
     packed->non_finite = 0;
+    /* A new NaN counts as a sign of a faulty device. But in a single number it is mostly meant, as
+     * in a list of losses, and would keep each checkpoint from the folder. */
     for (size_t i = 0; i < packed->state.n_arrays; i++)
-        packed->non_finite += count_non_finite(&packed->state.arrays[i]);
+        if (packed->state.arrays[i].ndim > 0)
+            packed->non_finite += count_non_finite(&packed->state.arrays[i]);
 }
 
 gf_code packed_state_parse(struct packed_state *packed, gf_error *error)

@@ -30,7 +30,7 @@ struct packed_state {
     const uint8_t **places;  /* where each blob lies */
     size_t n_blobs;
     uint64_t hash;       /* of the names of the blobs */
-    uint64_t non_finite; /* elements that are NaN or infinite */
+    uint64_t non_finite; /* elements that are NaN or infinite, in arrays that are no scalars */
     gf_state state;      /* points into `data`, and owns its list of arrays */
 };
 

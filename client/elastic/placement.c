@@ -171,7 +171,8 @@ static void describe_rules(const struct loop_job *job, size_t shard, Gradfold__V
     SET(spec, number, is_shard);
     SET(spec, world_size, job->spec.microbatches);
     SET(spec, reduction, job->spec.reduction);
-    SET(spec, non_finite, job->spec.non_finite);
+    /* Each worker checks its own gradients, so a job can continue with the other setting. */
+    SET(spec, non_finite, GRADFOLD__V1__NON_FINITE__NON_FINITE_PROPAGATE);
     SET(spec, durability, GRADFOLD__V1__DURABILITY__DURABILITY_MEMORY);
     /* A shard closes each step before the coordinator does, so it keeps one more. */
     SET(spec, retain_rounds, spec->placement->kept_means + is_shard);

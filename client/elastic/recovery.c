@@ -170,6 +170,8 @@ static bool hash_state(gf_loop *loop, Gradfold__V1__Want want, struct packed_sta
     }
     if (want == WANT(RESULT))
         diagnose_last_state(loop, view);
+    else
+        diagnose_missing_file(loop, view);
     *digest = (struct state_digest){true, view->hash, view->non_finite};
     loop->non_finite = view->non_finite;
     loop->state_bytes = view->bytes;
@@ -238,7 +240,8 @@ static bool follow_orders(gf_loop *loop, Gradfold__V1__Want want, struct packed_
             !hash_state(loop, want, view, &digest))
             return false;
         if (writes_file_now(loop, want, order, view))
-            folder_write(loop, &view->state, loop->work.is_finish, WRITE_BEFORE_UPLOAD);
+            folder_write(loop, &view->state, loop->work.is_finish,
+                         order == ORDER(WRITE) ? WRITE_ORDERED : WRITE_BEFORE_UPLOAD);
         if (loop_has_failed(loop))
             return false;
         if (order == ORDER(SAVE) && !save_state(loop, view))

@@ -86,8 +86,8 @@ bool result_finalize(gf_loop *loop, bool *is_final)
     if (job->client == NULL)
         return copy_checkpoint_to_folder(loop);
     step_cancel(job, &loop->work);
-    const bool is_last_to_leave =
+    const bool has_saved_to_leave =
         loop->work.is_leaving && loop->loaded.exists && loop->own_saved_step == job->position.step;
-    return (!(loop->loaded.is_result || is_last_to_leave) || replicate_result(loop)) &&
+    return (!(loop->loaded.is_result || has_saved_to_leave) || replicate_result(loop)) &&
            leave_servers(loop) && copy_checkpoint_to_folder(loop);
 }

@@ -155,9 +155,7 @@ static void report_checkpoint_facts(struct step *step, Gradfold__V1__Claim *clai
     SET(claim, cache_bytes, step->cache_bytes);
     SET(claim, is_leaving, step->is_leaving);
     SET(claim, save_ms, step->save_ms);
-    SET(claim, has_diverged, step->has_diverged);
     step->save_ms = 0;
-    step->has_diverged = false;
 }
 
 static void report_folder(struct loop_job *job, Gradfold__V1__Claim *claim)
@@ -280,6 +278,7 @@ static gf_op *claim_wait(struct loop_job *job, struct step *step)
     struct server_report *report = &job->servers->coordinator->report;
     step->steps_done = report->steps_done = result->means;
     step->newest = report->checkpoint = checkpoint_head_of(result->checkpoint);
+    step->reached_step = result->reached_step;
     step->n_workers = result->workers;
     if (result->order == ORDER(COMPUTE))
         job->placement->first_mean = result->first_mean;

@@ -53,7 +53,6 @@ struct step {
 
     /* Claims. */
     uint32_t save_ms;      /* for the next claim: the duration of a save; 0: there was none */
-    bool has_diverged;     /* for the next claim */
     bool is_leaving;       /* the worker ends here because of gf_loop_leave() */
     gf_op *claim;          /* NULL: all answers are taken */
     bool has_claimed_work; /* `claim` was sent with the last assignment, and asks for work */
@@ -61,6 +60,7 @@ struct step {
     uint32_t unsubmitted_chunks;   /* of the last assignment, while that claim is made */
     bool is_done;                  /* ORDER_DONE has come */
     uint64_t steps_done;           /* of the job, at the last answer */
+    uint64_t reached_step;         /* the highest that a worker has asked for, at the last answer */
     struct checkpoint_head newest; /* at the last answer */
     uint32_t n_workers;            /* at the last answer */
     bool is_reporter;              /* at the last answer */

@@ -6,6 +6,7 @@
 #include <libgen.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/random.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
@@ -14,6 +15,9 @@ enum {
     KEPT_HOURS = 2,
     HOUR_SECONDS = 3600
 };
+
+#define MARKER_NAME  "no-checkpoint-yet"
+#define PROBE_PREFIX "probe-"
 
 static const char *const kind_names[FILE_KINDS] = {"step", "last", "deleted", "superseded"};
 
@@ -35,6 +39,8 @@ void job_folder_free(struct job_folder *folder)
     free(folder->files);
     folder->files = NULL;
     folder->n_files = 0;
+    folder->has_marker = false;
+    folder->is_empty = true;
 }
 
 /* -- Names -- */
@@ -83,6 +89,12 @@ char *job_folder_path(const struct job_folder *folder, const struct folder_file 
     return path;
 }
 
+static char *marker_path(const struct job_folder *folder, char path[static PATH_MAX])
+{
+    snprintf(path, PATH_MAX, "%s/" MARKER_NAME, folder->path);
+    return path;
+}
+
 /* -- Listing -- */
 
 static int compare_most_recent_first(const void *left, const void *right)
@@ -102,6 +114,12 @@ static int list_file(struct job_folder *folder, const char *name)
     char path[PATH_MAX];
     struct folder_file file;
     struct stat status;
+    const bool is_dots = strcmp(name, ".") == 0 || strcmp(name, "..") == 0;
+    const bool is_probe = strncmp(name, PROBE_PREFIX, strlen(PROBE_PREFIX)) == 0;
+    if (is_dots || is_probe)
+        return 0;
+    folder->is_empty = false;
+    folder->has_marker |= strcmp(name, MARKER_NAME) == 0;
     if (!parse_file_name(name, &file))
         return 0;
     if (stat(job_folder_path(folder, &file, path), &status) != 0)
@@ -158,16 +176,24 @@ const struct folder_file *job_folder_tombstone(const struct job_folder *folder, 
 
 /* -- Adding and deleting -- */
 
+/* EEXIST: the job's directory has existed before. */
+static int make_job_directory(const struct job_folder *folder)
+{
+    char path[sizeof folder->path];
+    if (mkdir(folder->path, 0777) != 0)
+        return errno;
+    whole_file_sync_name(memcpy(path, folder->path, sizeof path));
+    return 0;
+}
+
 int job_folder_add(const struct job_folder *folder, const struct folder_file *file,
                    whole_file_fill *fill, const void *context)
 {
     char path[PATH_MAX];
-    if (mkdir(folder->path, 0777) == 0)
-        whole_file_sync_name(memcpy(path, folder->path, sizeof folder->path));
-    else if (errno != EEXIST)
-        return errno;
-    const int failure =
-        whole_file_write_directly(job_folder_path(folder, file, path), false, fill, context);
+    int failure = make_job_directory(folder);
+    if (failure != 0 && failure != EEXIST)
+        return failure;
+    failure = whole_file_write_directly(job_folder_path(folder, file, path), false, fill, context);
     if (failure == 0)
         whole_file_sync_name(path);
     return failure;
@@ -186,6 +212,58 @@ int job_folder_add_tombstone(const struct job_folder *folder, uint64_t run,
     return failure == EEXIST ? 0 : failure;
 }
 
+int job_folder_add_marker(const struct job_folder *folder)
+{
+    char path[PATH_MAX];
+    const int failure = whole_file_write_directly(marker_path(folder, path), false, fill_with_text,
+                                                  "This job has not saved a step here yet.\n");
+    return failure == EEXIST ? 0 : failure;
+}
+
+static int list_with_probe(struct job_folder *folder)
+{
+    char path[PATH_MAX];
+    uint32_t nonce;
+    if (getrandom(&nonce, sizeof nonce, 0) < 0)
+        return errno;
+    snprintf(path, sizeof path, "%s/" PROBE_PREFIX "%08" PRIx32, folder->path, nonce);
+    int failure = whole_file_write_directly(path, false, fill_with_text, "You may remove this.\n");
+    if (failure != 0)
+        return failure;
+    failure = job_folder_list(folder);
+    unlink(path);
+    return failure;
+}
+
+int job_folder_refresh(struct job_folder *folder)
+{
+    int failure = make_job_directory(folder);
+    if (failure == EEXIST)
+        return list_with_probe(folder);
+    if (failure != 0)
+        return failure;
+    failure = job_folder_add_marker(folder);
+    if (failure != 0) {
+        rmdir(folder->path); /* the next worker would take an empty directory for a wrong listing */
+        return failure;
+    }
+    return job_folder_list(folder);
+}
+
+/* Sets *failure if the file stays. A different worker may have deleted it already. */
+static bool delete_path(const char *path, int *failure)
+{
+    if (unlink(path) == 0 || errno == ENOENT)
+        return true;
+    *failure = errno;
+    return false;
+}
+
+static bool is_earlier_in_run(const struct folder_file *file, const struct folder_file *later)
+{
+    return file->kind == FILE_STEP && file->run == later->run && file->step < later->step;
+}
+
 static bool is_first_of_its_hour(const struct job_folder *folder, const struct folder_file *file)
 {
     for (const struct folder_file *older = file + 1; older < folder->files + folder->n_files;
@@ -197,21 +275,43 @@ static bool is_first_of_its_hour(const struct job_folder *folder, const struct f
 
 /* A mount with a cache deletes at once, and uploads later. So besides the newest files, some stay
  * that are old enough to have arrived. */
-void job_folder_prune(const struct job_folder *folder, const struct folder_file *added,
-                      uint64_t kept_step)
+int job_folder_prune(const struct job_folder *folder, const struct folder_file *added,
+                     uint64_t kept_step)
 {
+    char path[PATH_MAX];
     unsigned n_newer = 1, n_hours = 0;
+    int failure = 0;
+    if (folder->has_marker)
+        delete_path(marker_path(folder, path), &failure);
     for (size_t i = 0; i < folder->n_files; i++) {
         const struct folder_file *file = &folder->files[i];
-        char path[PATH_MAX];
-        if (file->kind != FILE_STEP || file->run != added->run || file->step >= added->step)
+        if (!is_earlier_in_run(file, added))
             continue;
         const bool stands_for_hour =
             file->is_complete && is_first_of_its_hour(folder, file) && n_hours++ < KEPT_HOURS;
         if (n_newer >= KEPT_NEWEST && !stands_for_hour && file->step != kept_step)
-            unlink(job_folder_path(folder, file, path));
+            delete_path(job_folder_path(folder, file, path), &failure);
         n_newer += file->is_complete;
     }
+    return failure;
+}
+
+int job_folder_make_room(const struct job_folder *folder, const struct folder_file *wanted,
+                         uint64_t kept_step, size_t *n_deleted)
+{
+    char path[PATH_MAX];
+    bool has_kept_newest = false;
+    int failure = 0;
+    for (size_t i = 0; i < folder->n_files; i++) {
+        const struct folder_file *file = &folder->files[i];
+        if (!is_earlier_in_run(file, wanted))
+            continue;
+        if (file->is_complete && !has_kept_newest)
+            has_kept_newest = true;
+        else if (file->step != kept_step)
+            *n_deleted += delete_path(job_folder_path(folder, file, path), &failure);
+    }
+    return failure;
 }
 
 /* The tombstone comes first, so that an interrupted deletion leaves no older state to resume. */

@@ -3,6 +3,8 @@
  *     FOLDER/JOB/step-STEP-RUN-NONCE-BYTES.safetensors    a checkpoint
  *     FOLDER/JOB/last-STEP-RUN-NONCE-BYTES.safetensors    one with which a program has ended the job
  *     FOLDER/JOB/deleted-RUN, superseded-RUN              tombstones
+ *     FOLDER/JOB/no-checkpoint-yet                        the marker of a job before its first file
+ *     FOLDER/JOB/probe-NONCE                              exists only for a moment
  *
  * The folder may be a mounted bucket. So each file is written once, from front to back, under a new
  * name, and nothing is renamed, linked or locked. A listing tells all but the checksums: a file is
@@ -47,6 +49,8 @@ struct job_folder {
     char path[PATH_MAX - NAME_MAX]; /* FOLDER/JOB */
     struct folder_file *files;      /* of the last listing; of checkpoints, the most recent first */
     size_t n_files;
+    bool has_marker;
+    bool is_empty; /* the last listing had no name of any kind, except probes */
 };
 
 /* Touches no file. Call job_folder_free() after each result. */
@@ -68,9 +72,22 @@ int job_folder_add(const struct job_folder *folder, const struct folder_file *fi
 int job_folder_add_tombstone(const struct job_folder *folder, uint64_t run,
                              enum folder_file_kind kind);
 
-/* Deletes the listed checkpoints that `added` has made useless. One of `kept_step` stays. */
-void job_folder_prune(const struct job_folder *folder, const struct folder_file *added,
-                      uint64_t kept_step);
+int job_folder_add_marker(const struct job_folder *folder);
+
+/* Creates a file in the job's directory, and lists it again. That tests the right to write, and ends
+ * an old listing: s3fs keeps one until a file is created, and gcsfuse hides a directory until
+ * mkdir(). A directory that did not exist gets the marker. */
+int job_folder_refresh(struct job_folder *folder);
+
+/* Deletes the marker, and the listed checkpoints that `added` has made useless. One of `kept_step`
+ * stays. Returns the errno of the last deletion that has failed. */
+int job_folder_prune(const struct job_folder *folder, const struct folder_file *added,
+                     uint64_t kept_step);
+
+/* For a full folder: deletes the listed checkpoints before `wanted`, except the newest complete one
+ * and those of `kept_step`. Counts them, and returns like job_folder_prune(). */
+int job_folder_make_room(const struct job_folder *folder, const struct folder_file *wanted,
+                         uint64_t kept_step, size_t *n_deleted);
 
 /* Replaces all listed checkpoints by tombstones, and counts them. */
 int job_folder_delete(const struct job_folder *folder, size_t *n_deleted);

@@ -9,9 +9,22 @@
 #include <sys/random.h>
 #include <unistd.h>
 
-static bool is_unsupported(int failure)
+static bool lacks_rename(int failure)
 {
     return failure == ENOSYS || failure == EOPNOTSUPP || failure == EINVAL || failure == EXDEV;
+}
+
+/* Returns 0 or an errno. EINVAL is a failure: GeeseFS 0.43 reports a refused upload in that way, as
+ * after the end of a token, and its close() then succeeds. */
+static int fill_and_sync(FILE *file, whole_file_fill *fill, const void *context)
+{
+    if (!fill(file, context))
+        return errno;
+    if (fflush(file) != 0)
+        return errno;
+    if (fsync(fileno(file)) == 0)
+        return 0;
+    return errno == ENOSYS || errno == EOPNOTSUPP ? 0 : errno;
 }
 
 int whole_file_write_directly(const char *path, bool replaces, whole_file_fill *fill,
@@ -20,10 +33,7 @@ int whole_file_write_directly(const char *path, bool replaces, whole_file_fill *
     FILE *file = fopen(path, replaces ? "we" : "wxe");
     if (file == NULL)
         return errno;
-    int failure = 0;
-    if (!fill(file, context) || fflush(file) != 0 ||
-        (fsync(fileno(file)) != 0 && !is_unsupported(errno)))
-        failure = errno;
+    int failure = fill_and_sync(file, fill, context);
     if (fclose(file) != 0 && failure == 0)
         failure = errno;
     if (failure != 0)
@@ -66,7 +76,7 @@ bool whole_file_write(const char *path, bool replaces, whole_file_fill *fill, co
     int failure = whole_file_write_directly(temporary, false, fill, context);
     if (failure == 0) {
         failure = give_final_name(temporary, path, replaces);
-        if (is_unsupported(failure))
+        if (lacks_rename(failure))
             failure = whole_file_write_directly(path, replaces, fill, context);
         /* A bucket's rename is not atomic either: it may have deleted the old file. */
         keeps_temporary = failure != 0 && failure != EEXIST && failure != EISDIR;

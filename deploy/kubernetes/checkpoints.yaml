@@ -6,4 +6,5 @@ metadata: {name: gradfold-checkpoints}
 spec:
   accessModes: [ReadWriteMany]
   resources:
+    # Seven times the state. With float32 and Adam, 10Gi serve 125 million trained parameters.
     requests: {storage: 10Gi}

@@ -90,7 +90,8 @@ typedef struct gf_loop_args {
     void (*log)(void *context, bool is_warning, const char *line);
     void *context;
 
-    /* GF_PROPAGATE: NaN and infinities reach the mean, as loss scaling needs. 0: GF_REJECT. */
+    /* GF_PROPAGATE: this worker's NaNs and infinities reach the mean, as loss scaling needs. A job
+     * may continue with the other value. 0: $GRADFOLD_NON_FINITE, or else GF_REJECT. */
     gf_non_finite non_finite;
 
     /* GF_SUM: gf_loop_mean() and gf_loop_loss() do not divide by the weights. 0: GF_MEAN. */
@@ -179,19 +180,20 @@ GF_API bool gf_loop_metrics(gf_loop *loop, const gf_metric **metrics, size_t *n)
 
 GF_API gf_loop_info gf_loop_get_info(const gf_loop *loop);
 
-/* Was the mean of this step complete before this worker began the step? Do not log such a step. */
+/* Has a worker gone beyond this step already, or is the step's mean lost? Do not log or save in such
+ * a step. For each step, at least one worker gets false, and completes the lines after its update. */
 GF_API bool gf_loop_is_replay(const gf_loop *loop);
 
 /* Ends the job permanently, for all workers. Call it after gf_loop_mean() and the update, or before
  * the first gf_loop_next_microbatch() of a step. This state becomes the result, unless the job has
  * a later checkpoint: then that one replaces the state. A worker that only wants to leave calls
- * gf_loop_leave(). */
+ * gf_loop_leave(). Fails if the last gf_loop_mean() has given the zeros of a lost step. */
 GF_API bool gf_loop_finish(gf_loop *loop);
 
 /* Ends this worker without the loss of a step. The call only sets a flag, so a signal handler or
- * another thread may make it. gf_loop_next_step() returns false after the current step, and first
- * saves a checkpoint if no other worker stays. If no server answers for a timeout, the worker leaves
- * without that, and logs a warning. */
+ * another thread may make it. The program needs the time for the rest of its step, with its
+ * evaluation. gf_loop_next_step() then waits for a checkpoint, and returns false. If no server
+ * answers for a timeout, the worker leaves without the checkpoint, and logs a warning. */
 GF_API void gf_loop_leave(gf_loop *loop);
 
 /* Has the loop ended because of gf_loop_leave()? Then the state is not the job's result. */
@@ -225,6 +227,12 @@ typedef struct gf_checkpoint {
 GF_API gf_code gf_checkpoint_read(gf_client *client, const char *job, bool allow_older,
                                   gf_checkpoint **checkpoint, gf_error *error);
 GF_API void gf_checkpoint_free(gf_checkpoint *checkpoint); /* NULL is allowed */
+
+/* Sets *is_result if the job's newest checkpoint is its result: the planned steps are done, or a
+ * program has called gf_loop_finish(). Reads no state, and waits for no worker. Uses the timeout of
+ * the client. Has the errors of gf_checkpoint_read() with allow_older. */
+GF_API gf_code gf_checkpoint_is_result(gf_client *client, const char *job, bool *is_result,
+                                       gf_error *error);
 
 /* Begins a new elastic job with this checkpoint, at its step. The first worker decides on the
  * gradients, micro-batches and settings. Uses the timeout of the client. checkpoint: borrowed for

@@ -218,7 +218,6 @@ struct worker {
     bool is_in_step;           /* the state may have changed, so it cannot be hashed or saved */
     bool can_write_file;
     bool is_leaving;
-    uint64_t leaving_since_ms;
     uint32_t checkpoint_every;
     unsigned loads;   /* checkpoints that the worker has loaded without catching up */
     uint32_t save_ms; /* duration of this worker's last save; 0: unknown */

@@ -42,8 +42,7 @@ struct elastic_spec {
     uint32_t microbatches; /* 0: the job is imported, and its first worker sets all of this */
     const char *settings;
     uint64_t gradients_hash;
-    uint32_t reduction;  /* only compared; the gradient parts have their own rules */
-    uint32_t non_finite; /* only compared */
+    uint32_t reduction; /* only compared; the gradient parts have their own rules */
     uint32_t rounding;
 };
 
@@ -262,7 +261,6 @@ struct claim_offer {
     uint64_t file_step;
     uint32_t file_age_s;
     uint32_t write_ms;
-    bool has_diverged;
     bool is_leaving;
     uint64_t mean_bytes;
     uint64_t cache_bytes;

@@ -37,7 +37,7 @@ struct entry_elastic_spec { /* followed by the settings */
     uint32_t rounding;
     uint64_t gradients_hash;
     uint32_t reduction;
-    uint32_t non_finite;
+    uint32_t padding;
 };
 
 enum {
@@ -201,8 +201,7 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
 static void put_elastic_spec(struct entry_room *room, const struct elastic_spec *from)
 {
     const struct entry_elastic_spec spec = {from->microbatches, from->rounding,
-                                            from->gradients_hash, from->reduction,
-                                            from->non_finite};
+                                            from->gradients_hash, from->reduction, 0};
     put_bytes(room, &spec, sizeof spec);
     put_name(room, from->settings);
 }
@@ -448,8 +447,8 @@ static bool get_elastic_spec(struct entry_rest *rest, struct elastic_spec *spec)
     const struct entry_elastic_spec *from = get_bytes(rest, sizeof *from);
     const char *settings = from == NULL ? NULL : get_name(rest);
     if (settings != NULL)
-        *spec = (struct elastic_spec){from->microbatches, settings,         from->gradients_hash,
-                                      from->reduction,    from->non_finite, from->rounding};
+        *spec = (struct elastic_spec){from->microbatches, settings, from->gradients_hash,
+                                      from->reduction, from->rounding};
     return settings != NULL;
 }
 

@@ -70,7 +70,6 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
             .rounding = (uint32_t)from->elastic_spec->rounding,
             .gradients_hash = from->elastic_spec->gradients_hash,
             .reduction = (uint32_t)from->elastic_spec->reduction,
-            .non_finite = (uint32_t)from->elastic_spec->non_finite,
         };
     if (from->placement && from->n_chunks > 0)
         to->spec.placement = (struct placement){.id = from->placement->id,
@@ -311,7 +310,6 @@ static enum code decode_claim(struct arena *arena, const Gradfold__V1__Claim *fr
         .file_step = from->file_step,
         .file_age_s = from->file_age_s,
         .write_ms = from->write_ms,
-        .has_diverged = from->has_diverged,
         .is_leaving = from->is_leaving,
         .mean_bytes = from->mean_bytes,
         .cache_bytes = from->cache_bytes,

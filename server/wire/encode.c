@@ -179,7 +179,6 @@ static bool encode_elastic(struct arena *arena, const struct part *part, Gradfol
         SET(to->elastic_spec, rounding, (Gradfold__V1__Rounding)from->rounding);
     SET(to->elastic_spec, gradients_hash, from->gradients_hash);
     SET(to->elastic_spec, reduction, (Gradfold__V1__Reduction)from->reduction);
-    SET(to->elastic_spec, non_finite, (Gradfold__V1__NonFinite)from->non_finite);
     to->elastic_spec->settings = (char *)from->settings;
     return true;
 }
@@ -418,6 +417,7 @@ static bool encode_claim(struct arena *arena, const struct reply *reply,
     SET(to, means, elastic_job_steps_done(reply->part->elastic));
     SET(to, workers, (uint32_t)reply->part->elastic->n_workers);
     SET(to, first_mean, reply->part->elastic->placement.first_mean);
+    SET(to, reached_step, reply->part->elastic->placement.reached_step);
     SET(to, is_reporter, answer->is_reporter);
     if (answer->deaths > 0) {
         SET(to, deaths, answer->deaths);

@@ -16,6 +16,7 @@ import functools
 import importlib
 import inspect
 import logging
+import re
 import sys
 from collections.abc import Iterator
 from types import FunctionType
@@ -69,6 +70,7 @@ class Feature(NamedTuple):
         title: Completes the sentence "cannot use ...".
         why: The reason why the public interface of the library is not enough.
         loss: What the user loses if the feature turns itself off. Empty if it never does.
+        oldest: The library's oldest version that has the names, such as "5.6".
         replaces: The names that the feature patches.
         reads: The other private names that the feature needs.
         may_replace: Like `replaces`, but not checked. Only some versions or objects have these
@@ -79,6 +81,7 @@ class Feature(NamedTuple):
     title: str
     why: str
     loss: str = ""
+    oldest: str = "0"
     replaces: tuple[Name, ...] = ()
     reads: tuple[Name, ...] = ()
     may_replace: tuple[Name, ...] = ()
@@ -88,12 +91,14 @@ class Feature(NamedTuple):
     def needs(self) -> tuple[Name, ...]:
         return self.replaces + self.reads
 
+    def _is_library_too_old(self) -> bool:
+        return _numbers_of(_version_of(self.needs[0].package)) < _numbers_of(self.oldest)
+
     def unsupported_reason(self) -> str | None:
         """Returns a text such as "torch 3.0 has no Tensor._version" if a name is missing."""
         for name in self.needs:
             if not name.exists():
-                version = getattr(sys.modules.get(name.package), "__version__", "")
-                library = f"{name.package} {version}".strip()
+                library = f"{name.package} {_version_of(name.package)}".strip()
                 return f"{library} has no {name}"
         return None
 
@@ -105,15 +110,26 @@ class Feature(NamedTuple):
 
     def require(self) -> None:
         """Checks a feature that the user has enabled. Raises MissingName if a name is missing."""
-        if reason := self.unsupported_reason():
-            raise MissingName(
-                f"cannot use {self.title}: {reason}. Upgrade gradfold, or install an earlier "
-                "version of that library"
-            )
+        reason = self.unsupported_reason()
+        if reason is None:
+            return
+        if self._is_library_too_old():
+            advice = f"Install {self.needs[0].package} {self.oldest} or newer"
+        else:
+            advice = "Upgrade gradfold, or install an earlier version of that library"
+        raise MissingName(f"cannot use {self.title}: {reason}. {advice}")
 
 
 class MissingName(RuntimeError):
     """The installed version of a library lacks a name that gradfold needs."""
+
+
+def _version_of(package: str) -> str:
+    return str(getattr(sys.modules.get(package), "__version__", ""))
+
+
+def _numbers_of(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)[:2]]
 
 
 @functools.cache
@@ -141,6 +157,7 @@ def _in(place: str, *attributes: str) -> tuple[Name, ...]:
     return tuple(Name(module, owner, attribute) for attribute in attributes)
 
 
+_OLDEST_TORCH = "2.9"
 _C10D = "torch._C:_distributed_c10d"
 _GROUPS = "torch.distributed.distributed_c10d"
 _DDP = "torch.nn.parallel.distributed:DistributedDataParallel"
@@ -163,6 +180,7 @@ BACKEND = Feature(
     "another one. `split_group()` refuses backends in Python. Before PyTorch 2.16, such a backend "
     "cannot report that a call is complete. Before 2.14, PyTorch neither finds it by its name nor "
     "compiles its collectives, so there `Backend.__new__` is wrapped at `import torch`.",
+    oldest=_OLDEST_TORCH,
     replaces=_in(_GROUPS, "_new_process_group_helper", "split_group"),
     reads=(
         *_in(_GROUPS, "_world", "_get_default_group", "_process_group_name"),
@@ -214,6 +232,7 @@ COMPRESSION = Feature(
     why="Applies only if the variable is set. A backend cannot tell gradients from other tensors, "
     "so each DDP model gets a communication hook. The public method would make the hook a part of "
     "each copy and pickle of the model.",
+    oldest=_OLDEST_TORCH,
     replaces=_in(_DDP, "register_comm_hook"),
     reads=(
         *_in(f"{_DDP}()", "_join_config", "_use_python_reducer", "_delay_all_reduce_params"),
@@ -239,6 +258,7 @@ ELASTIC_TRAINER = Feature(
     "share a directory saves, and all need the best model. TRL keeps the numbers of its log in "
     "private attributes. For GRPO and RLOO, gradfold resets TRL's count of batches and its "
     "completions, so that a worker generates only for its own prompts.",
+    oldest="5.6",
     replaces=(
         *_in(_TRAINER, "train", "get_batch_samples", "training_step", "log"),
         *_in(_TRAINER, "_save_checkpoint", "_load_best_model"),
@@ -257,7 +277,20 @@ ELASTIC_TRAINER = Feature(
 )
 
 
-FEATURES = (IMPORT_HOOKS, BACKEND, FSDP2_PREFETCH, COMPRESSION, ELASTIC_TRAINER)
+DATA_LOADERS = Feature(
+    title="the protection of data loaders from SIGTERM",
+    why="Applies only under `gradfold worker`. PyTorch's loader processes end at each SIGTERM, but "
+    "a worker that leaves needs them for the rest of its step.",
+    loss="A SIGTERM that also reaches the loader processes loses the steps since the last "
+    "checkpoint",
+    replaces=(
+        *_in("torch.utils.data._utils.signal_handling", "_set_worker_signal_handlers"),
+        *_in("torch.utils.data.dataloader:_MultiProcessingDataLoaderIter", "__init__"),
+    ),
+)
+
+
+FEATURES = (IMPORT_HOOKS, BACKEND, FSDP2_PREFETCH, COMPRESSION, ELASTIC_TRAINER, DATA_LOADERS)
 
 
 # -- The two ways to patch ------------------------------------------------------------------------

@@ -19,13 +19,12 @@ from collections.abc import Callable, Iterator
 from types import ModuleType
 from typing import Any
 
-from _gradfold_startup import patches, seeds
+from _gradfold_startup import loaders, patches, seeds
 from _gradfold_startup.imports import after_import
 
 DIRECTORY = "GRADFOLD_WORKER_REPORTS"  # the variable with the directory of the reports
 NUMBER = "GRADFOLD_WORKER_NUMBER"  # the variable that tells the workers of one command apart
 CHECKPOINT_EVERY = "GRADFOLD_WORKER_CHECKPOINT_EVERY"
-RESULT_FILE = "GRADFOLD_WORKER_RESULT_FILE"  # tells the C library the path of LOOP_FINISHED
 _JOB = "GRADFOLD_JOB"
 # The first words of the programs with which pools of processes start their children
 _POOL_PROGRAMS = ("from multiprocess", "joblib.externals.loky")
@@ -38,7 +37,8 @@ class Report(enum.Enum):
     FINISHED = "finished"  # the job has finished, and this worker has the result
     REPEATED = "repeated"  # the script has called train() a second time
     GPU_TAKEN = "gpu-taken"  # the script has chosen a GPU that another worker uses
-    LOOP_FINISHED = "loop-finished"  # a loop in C or Python has its job's result
+    PYTHON = "python"  # the worker has a Python, which would report a Trainer or a loop
+    LOOP_OPENED = "loop-opened"  # the script has made an ElasticLoop
 
 
 def report_path(directory: str, number: int, report: Report) -> str:
@@ -54,14 +54,12 @@ def _create(name: str) -> bool:
         return False
 
 
-def claim_gpu() -> None:
-    """Keeps one worker on a GPU that the script chooses. Does nothing without `gradfold worker`.
+def _claim_gpu() -> None:
+    """Keeps one worker on a GPU that the script chooses.
 
     Raises:
         SystemExit: Another worker of the command has claimed the GPU. The command tells the user.
     """
-    if DIRECTORY not in os.environ:
-        return
     visible = os.environ.get("HIP_VISIBLE_DEVICES", os.environ.get("CUDA_VISIBLE_DEVICES", "0"))
     gpu = os.fsencode(visible.partition(",")[0].strip())
     claim = os.path.join(os.environ[DIRECTORY], f"gpu.{gpu.hex()}")
@@ -80,7 +78,7 @@ def report_begin(job: str) -> None:
     """
     if DIRECTORY not in os.environ:
         return
-    claim_gpu()
+    _claim_gpu()
     _create(Report.BEGUN.value)
     if os.path.exists(report_path(os.environ[DIRECTORY], int(os.environ[NUMBER]), Report.FINISHED)):
         _create(Report.REPEATED.value)
@@ -89,6 +87,13 @@ def report_begin(job: str) -> None:
             "call would get the model of the first one. Give each training its own "
             "`gradfold worker --job NAME`"
         )
+
+
+def report_loop() -> None:
+    """Is called when an ElasticLoop is made. Does nothing without `gradfold worker`."""
+    if DIRECTORY in os.environ:
+        _claim_gpu()
+        _create(Report.LOOP_OPENED.value)
 
 
 def report_finish() -> None:
@@ -169,7 +174,9 @@ def set_initial_seeds() -> None:
 
 @functools.cache  # once in a process
 def install() -> None:
+    _create(Report.PYTHON.value)
     after_import("transformers.trainer", _wrap_train)
+    after_import("torch.utils.data.dataloader", loaders.install)
 
 
 def _wrap_train(library: ModuleType) -> None:

@@ -8,7 +8,7 @@ from _gradfold_startup import patches
 __all__ = ["make_elastic"]
 
 
-def make_elastic(trainer: Any, job: str) -> None:
+def make_elastic(trainer: Any, job: str, *, non_finite: str | None = None) -> None:
     """Makes `trainer.train()` a worker of an elastic job. `gradfold worker` does that by itself.
 
     Start the script once for each GPU of each machine, at any time, and kill any. The workers share
@@ -27,9 +27,13 @@ def make_elastic(trainer: Any, job: str) -> None:
     Args:
         trainer: A `transformers.Trainer` of one process, before `train()`.
         job: The name of the training. A job that has finished gives its result, and trains no more.
+        non_finite: With "reject", a gradient with a NaN or an infinity ends its worker. With
+            "propagate", it reaches the sum, for a script that drops such a step itself. None takes
+            $GRADFOLD_NON_FINITE, or else "reject". Loss scaling always propagates.
     """
     from gradfold import _trainer
 
+    _trainer.options[trainer] = _trainer.Options(non_finite=non_finite)
     original = trainer.train
     train = functools.partial(
         _trainer.train, lambda _, *args, **kwargs: original(*args, **kwargs), trainer, job

@@ -111,8 +111,6 @@ enum code elastic_job_compare(const struct elastic_spec *is, const struct elasti
                          asked->microbatches);
     if (is->reduction != asked->reduction)
         return error_set(error, CODE_ALREADY_EXISTS, "it has the other reduction");
-    if (is->non_finite != asked->non_finite)
-        return error_set(error, CODE_ALREADY_EXISTS, "it has the other value of non_finite");
     if (is->rounding != asked->rounding)
         return error_set(error, CODE_ALREADY_EXISTS, "it has the rounding '%s', not '%s'",
                          rounding_name((enum rounding)is->rounding),

@@ -34,6 +34,7 @@ struct coordination {
     uint32_t kept_means;    /* means for which the servers reserve memory */
     uint32_t cached_means;  /* so many of the newest stay although no worker needs them */
     uint64_t first_mean;    /* the means of earlier steps may be retired */
+    uint64_t reached_step;  /* the highest step that a worker on the placement has asked for */
 };
 
 /* When the next checkpoint is due: see core/elastic/saves.h. */
@@ -43,6 +44,7 @@ struct save_timer {
     bool has_saved;       /* a checkpoint was committed since started_ms */
     uint32_t last_ms;     /* duration of the last save; 0: unknown */
     uint64_t cost_ms;     /* that duration, without the effect of a freeze */
+    uint64_t stall_ms;    /* how long the losers of the last vote have waited; 0: there were none */
     uint64_t wanted_step; /* an export waits for a checkpoint of this step */
 };
 

@@ -63,6 +63,13 @@ bool placement_has_worker(const struct elastic_job *elastic, uint64_t now_ms)
     return false;
 }
 
+void placement_note_position(const struct worker *worker)
+{
+    struct coordination *placement = &worker->elastic->placement;
+    if (worker_has_position(worker) && placement_continues(worker->elastic, worker->position))
+        placement->reached_step = most(placement->reached_step, worker->position.step);
+}
+
 /* Of equal steps, one on the old placement is preferred, which most workers share. */
 static struct state_position most_recent_position(const struct worker *asker, uint64_t now_ms)
 {

@@ -23,6 +23,9 @@ bool placement_offers_checkpoint(const struct elastic_job *elastic, const struct
 /* Is a responsive worker on the placement? */
 bool placement_has_worker(const struct elastic_job *elastic, uint64_t now_ms);
 
+/* Advances placement.reached_step after a claim. */
+void placement_note_position(const struct worker *worker);
+
 /* Decides after a claim whether a new placement is needed. If so, returns true and sets *next. */
 bool placement_plan(const struct core *core, const struct worker *asker,
                     const struct claim_offer *claim, struct coordination *next);

@@ -8,7 +8,6 @@
 enum {
     VOTERS_MIN = 3, /* of two workers that differ, neither is known to be right */
     VOTE_MS = 5000,
-    SUCCESSOR_WAIT_MS = 2000, /* then a worker that leaves saves its state */
     /* For a result, which no later checkpoint repairs, and for a state with new NaNs. */
     LONG_VOTE_MS = 60000,
     /* The time between checkpoints, in saves: normally, and if somebody waits for one. */
@@ -149,6 +148,16 @@ static bool is_commit_due(const struct elastic_job *elastic)
            (is_urgent && save->winner.non_finite <= elastic->checkpoints.current.non_finite);
 }
 
+static bool vote_has_losers(const struct elastic_job *elastic)
+{
+    for (size_t i = 0; i < elastic->n_workers; i++) {
+        const struct worker *worker = worker_at(elastic, i);
+        if (has_voted(worker) && worker->state.hash != elastic->save.winner.hash)
+            return true;
+    }
+    return false;
+}
+
 static void end_order(struct core *core, struct elastic_job *elastic)
 {
     elastic->save = (struct save_order){.stage = SAVE_NONE};
@@ -175,6 +184,7 @@ void saves_review(struct core *core, struct elastic_job *elastic)
     if (!is_commit_due(elastic))
         return;
     checkpoints_commit(core, &elastic->checkpoints);
+    elastic->timer.stall_ms = vote_has_losers(elastic) ? core->now_ms - save->ordered_ms : 0;
     elastic->timer.has_saved = true;
     elastic->timer.saved_ms = core->now_ms;
     elastic_job_record(core, elastic);
@@ -254,8 +264,6 @@ void saves_note_claim(struct worker *worker, const struct claim_offer *claim, ui
         timer->cost_ms = before_ms == 0 ? claim->save_ms : least(before_ms, claim->save_ms);
         timer->last_ms = worker->save_ms = claim->save_ms;
     }
-    if (claim->has_diverged && claim->checkpoint_every == 0)
-        saves_restart_timer(worker->elastic, now_ms);
 }
 
 static bool worker_wants_checkpoint(const struct worker *worker, uint64_t now_ms)
@@ -270,7 +278,8 @@ static bool worker_wants_checkpoint(const struct worker *worker, uint64_t now_ms
     if (every != 0)
         return elastic_job_steps_done(elastic) / every > elastic->checkpoints.current.step / every;
     const uint64_t doubled_ms = left_of(timer->saved_ms, timer->started_ms);
-    return age_ms >= most(least(timer->cost_ms * INTERVAL_SAVES, doubled_ms), INTERVAL_MS_MIN);
+    const uint64_t usual_ms = most(timer->cost_ms, timer->stall_ms) * INTERVAL_SAVES;
+    return age_ms >= most(least(usual_ms, doubled_ms), INTERVAL_MS_MIN);
 }
 
 /* For the open step. Once a worker has begun the step, it is too late for a vote. */
@@ -389,32 +398,6 @@ static enum order direct_to_step(struct core *core, struct worker *worker)
     return ORDER_START;
 }
 
-enum successor {
-    SUCCESSOR_NONE,
-    SUCCESSOR_EXPECTED, /* a worker has not reported the end of its step, so it may be frozen */
-    SUCCESSOR_CONFIRMED
-};
-
-/* Will a different worker carry this worker's steps on? Of several that leave, the most recent ones
- * save. */
-static enum successor find_successor(const struct core *core, const struct worker *worker)
-{
-    const struct elastic_job *elastic = worker->elastic;
-    enum successor best = SUCCESSOR_NONE;
-    for (size_t i = 0; i < elastic->n_workers; i++) {
-        const struct worker *other = worker_at(elastic, i);
-        if (!worker_has_position(other) || !worker_is_responsive(other, core->now_ms) ||
-            !placement_continues(elastic, other->position))
-            continue;
-        if (other->position.step >= worker->position.step + other->is_leaving)
-            return SUCCESSOR_CONFIRMED;
-        if (other->is_in_step && other->position.step + 1 == worker->position.step &&
-            core->now_ms < worker->leaving_since_ms + SUCCESSOR_WAIT_MS)
-            best = SUCCESSOR_EXPECTED;
-    }
-    return best;
-}
-
 static enum order direct_to_result(struct core *core, struct worker *worker)
 {
     const struct elastic_job *elastic = worker->elastic;
@@ -425,13 +408,11 @@ static enum order direct_to_result(struct core *core, struct worker *worker)
         return ORDER_DONE;
     if (is_at_order(worker))
         return take_part_in_order(worker);
-    if (worker->is_leaving) {
-        const enum successor successor = find_successor(core, worker);
-        if (current->step >= worker->position.step || successor == SUCCESSOR_CONFIRMED)
-            return ORDER_DONE;
-        if (successor == SUCCESSOR_EXPECTED)
-            return ORDER_CONTINUE;
-    }
+    /* A state that is not on the placement is behind that of the workers who are. */
+    const bool is_needless =
+        current->step >= worker->position.step || !placement_continues(elastic, worker->position);
+    if (worker->is_leaving && is_needless)
+        return ORDER_DONE;
     if (current->blobs != NULL && current->step == worker->position.step)
         return compare_with_checkpoint(core, worker, ORDER_DONE);
     if (elastic_job_has_ended(elastic))

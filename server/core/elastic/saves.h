@@ -16,6 +16,12 @@
  * checkpoint is due at once, and the interval then doubles up to that limit. An export, or a worker
  * that needs a checkpoint, waits for 4 saves. That doubles each time the worker fails to catch up.
  *
+ * Workers with unequal arithmetic lose each vote, and so miss the step of each checkpoint. Their wait
+ * counts like the duration of a save. Otherwise the winner would compute each second step alone.
+ *
+ * A worker that leaves waits for a checkpoint of its step, also if others stay. They may be about to
+ * leave, too, and one that has begun the next step could not finish it alone in time.
+ *
  * The order lapses if its saver leaves, is unresponsive or keeps retrying, or if no worker has the
  * state any more. */
 #pragma once

@@ -315,8 +315,6 @@ static void update_position(struct core *core, struct worker *worker,
     worker->want = (enum want)claim->want;
     worker->position = (struct state_position){claim->step, claim->lineage};
     worker->placement = claim->placement;
-    if (!worker->is_leaving)
-        worker->leaving_since_ms = core->now_ms;
     worker->is_leaving = claim->is_leaving;
     worker->checkpoint_every = claim->checkpoint_every;
     worker->is_in_step = is_for_scheduler(claim->want) || claim->want == WANT_RESUME;
@@ -428,6 +426,7 @@ void claim_take(struct core *core, const struct event *event, struct update *upd
     update_position(core, worker, claim);
     const bool is_of_use = update_status(core, worker, claim);
     update_placement(core, update, worker, claim);
+    placement_note_position(worker);
     statistics_note_claim(worker, claim, core->now_ms);
     saves_note_claim(worker, claim, core->now_ms);
     saves_review(core, elastic);

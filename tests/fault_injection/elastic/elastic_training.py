@@ -8,6 +8,7 @@ import dataclasses
 import math
 import os
 import pickle
+import signal
 import sys
 import time
 
@@ -113,6 +114,7 @@ def work(plan, address, token, seconds, finished, folder):
         checkpoint_every=plan.checkpoint_every,
         rounding=plan.rounding,
     )
+    signal.signal(signal.SIGTERM, lambda *_: loop.leave())
     last_steps = {}
     for step in loop.steps(plan.steps):
         assert step >= last_steps.get(state["origin"], 0), f"sent back to step {step}"
@@ -127,5 +129,9 @@ def work(plan, address, token, seconds, finished, folder):
         update(state, step, mean["exact"][0], loop.loss())
         state["loose"] += 1 + signature[0] * np.float32(1e-6)
         finished.value += 1
+        if not mean["exact"].any():  # only the zeros of a lost step look like that
+            loop.finish()
+    if loop.has_left:
+        os.kill(os.getpid(), signal.SIGKILL)
     (folder / f"{os.getpid()}.new").write_bytes(pickle.dumps(state))
     os.rename(folder / f"{os.getpid()}.new", folder / f"{os.getpid()}.state")

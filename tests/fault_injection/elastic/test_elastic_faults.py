@@ -1,9 +1,12 @@
 """Whatever happens to the workers and the server, all workers end with the oracle's bits.
 
 Real processes train over TLS, each through a proxy. Workers are killed, also between two chunks of
-a share. They are frozen and added, connections are cut at random bytes, and the server is killed,
-alone or with all workers. No worker may fail, be sent back to an earlier step, or see a slice that
-is spliced from two pushes. One series also loses the server's disk, or gets an old backup.
+a share. They are frozen, added and preempted with a short grace. Connections are cut at random
+bytes, and the server is killed, alone or with all workers. No worker may be sent back to an earlier
+step, or see a slice that is spliced from two pushes. The program ends the job at a mean of zeros,
+and the refusal of that is the only way in which a worker may fail.
+
+One series also loses the server's disk, or gets an old backup.
 Another one does that to a list of servers, which also stop, freeze, and are cut off from a worker.
 Their disks also hang, and one such fault lasts until a worker has the result.
 
@@ -37,7 +40,7 @@ FAULTS = int(os.environ.get("GRADFOLD_TEST_FAULTS") or 60)
 WORKERS_MAX = 6
 FAULTS_IN_JOB = 25
 KINDS = ["kill"] * 3 + ["join"] * 4 + ["freeze"] * 2 + ["cut"] * 3 + ["server", "all"]
-KINDS += ["kill in a push"] * 3 + ["join"] * 2
+KINDS += ["kill in a push"] * 3 + ["join"] * 3 + ["preempt"] * 2
 DISK_KINDS = ["empty disk", "old backup", "backup"] * 2
 LIST_KINDS = ["stop server", "freeze server", "cut link", "hang disk", "all disks"] + ["heal"] * 3
 SERIES = {
@@ -48,7 +51,7 @@ SERIES = {
 }
 ROUTINE = re.compile(
     "waiting for|has lost job|had lost job|cannot catch up|a server is excluded"
-    "|It resumes from step|gets no copy|slows each step"
+    "|It resumes from step|gets no copy|slows each step|without a checkpoint"
 )
 # After lost disks, these lines tell that only a user can help.
 NEEDS_USER = re.compile("waiting for the state|has a different training|two trainings have")
@@ -87,10 +90,20 @@ class Training:
             proxy.close()
         self._thaw_at.pop(worker, None)
         is_refused = worker.exitcode == 1 and "two trainings have" in self._last_line(worker)
-        assert worker.exitcode in (0, -signal.SIGKILL) or (is_refused and self._plan.loses_disks), (
-            self._log_of(worker)
-        )
+        may_fail = (is_refused and self._plan.loses_disks) or self._has_lost_step(worker)
+        is_ended = worker.exitcode in (0, -signal.SIGKILL, -signal.SIGTERM)
+        assert is_ended or may_fail, self._log_of(worker)
         self._check_warnings(worker)
+
+    def _has_lost_step(self, worker):
+        return worker.exitcode == 1 and "has missed its last mean" in self._last_line(worker)
+
+    def _preempt(self, workers):
+        for worker in workers:
+            self._signal(worker, signal.SIGTERM)
+        time.sleep(self._draw.uniform(0, 0.3))
+        for worker in workers:
+            self._kill(worker)
 
     def _check_warnings(self, worker):
         log = self._folder / f"{worker.pid}.log"
@@ -182,6 +195,9 @@ class Training:
         server.restart(lambda: kind in DISK_KINDS and self._change_disk(server, kind))
 
     def disturb(self, kind):
+        for worker in list(filter(self._has_lost_step, self._workers)):
+            self._kill(worker)
+            self.join()
         victim, server = self._draw.choice(self._workers), self._draw.choice(self._servers)
         self._thaw(time.monotonic())
         if kind in ("kill in a push", "stop server", "freeze server", "hang disk"):
@@ -196,6 +212,8 @@ class Training:
             self._kill_in_push(server)
         elif kind == "kill" or (kind == "join" and len(self._workers) == WORKERS_MAX):
             self._kill(victim)
+        elif kind == "preempt":
+            self._preempt(self._draw.choice([[victim], list(self._workers)]))
         elif kind == "all":
             self.kill_all()
         elif kind == "heal":
@@ -220,7 +238,8 @@ class Training:
         time.sleep(self._draw.uniform(0, 0.1))
 
     def has_ended(self):
-        return any(worker.exitcode is not None for worker in self._workers)
+        workers = [worker for worker in self._workers if worker.exitcode is not None]
+        return not all(map(self._has_lost_step, workers))
 
     def _wait_until(self, condition, excuse):
         """Also returns if no step is made for a while, and all workers have logged the excuse."""
@@ -241,7 +260,10 @@ class Training:
         for where in list(self._outages)[1:]:
             self.heal(where)
         if self._outages:
-            self._wait_until(self.has_ended, re.compile("waiting for"))
+            self._wait_until(
+                lambda: self.has_ended() or not any(w.is_alive() for w in self._workers),
+                re.compile("waiting for"),
+            )
         self.heal()
         self.join()
         self._wait_until(lambda: not any(worker.is_alive() for worker in self._workers), NEEDS_USER)

@@ -34,7 +34,7 @@ def train_until(steps, job="job", **options):
 
 
 def files(folder):
-    return {int(path.name.split("-")[1]): path for path in sorted(folder.glob("*-*-*"))}
+    return {int(path.name.split("-")[1]): path for path in sorted(folder.glob("*.safetensors"))}
 
 
 def first_step():
@@ -134,11 +134,35 @@ def test_workers_without_a_common_server_are_warned(folder, caplog):
 
 def test_a_failed_write_warns_and_the_training_continues(folder, caplog):
     with machine() as client:
-        worker = Worker(client, "job")
-        folder.parent.rmdir()
+        worker = Worker(client, "job").run(2)
+        shutil.rmtree(folder.parent)
         assert bits(worker.run(9).state) == expected(9)
-    assert f"cannot write the checkpoint of step 1 to '{folder}'" in caplog.text
+    assert f"cannot write the checkpoint of step 9 to '{folder}'" in caplog.text
     assert "only the servers may have step 9" in caplog.text
+
+
+@pytest.mark.slow
+def test_an_empty_listing_of_the_jobs_directory_begins_no_training(folder):
+    folder.mkdir()
+    with pytest.raises(gradfold.InvalidArgument, match="exists, but shows no file"):
+        first_step()
+    assert not list(folder.iterdir())
+
+
+def test_a_job_that_was_killed_before_its_first_file_begins_again(folder):
+    assert first_step() == 0
+    train_until(3)
+    assert [path.name[:5] for path in folder.iterdir()] == ["step-"] * 2
+
+
+def test_a_list_of_losses_may_gain_nans(folder):
+    with machine() as client:
+        worker = Worker(client, "job", checkpoint_every=1, check_determinism=False)
+        for step in worker.each_step(NEVER):
+            worker.state["losses"] = [float("nan")] * (step + 1)
+            if step == 4:
+                worker.loop.leave()
+    assert first_step() == 5 and 1 in files(folder)
 
 
 def test_other_settings_are_refused(folder):
@@ -158,13 +182,13 @@ def test_two_trainings_of_one_name_are_refused(folder, tmp_path):
         first_step()
 
 
-def test_a_state_with_a_new_nan_gets_no_file(folder):
+def test_a_state_with_a_new_nan_gets_a_warning_and_no_file(folder, caplog):
     with machine() as client:
         worker = Worker(client, "job", checkpoint_every=1, check_determinism=False)
         with pytest.raises(gradfold.NonFinite):
             for _ in worker.each_step(9):
                 worker.state["w"][0] = float("nan")
-    assert not files(folder)
+    assert not files(folder) and "step 1 gets no file" in caplog.text
 
 
 def test_only_old_files_of_the_own_run_are_deleted(folder):

@@ -38,17 +38,15 @@ def test_the_last_worker_that_leaves_loses_no_step(tmp_path, caplog):
     assert "WARNING" not in caplog.text
 
 
-@pytest.mark.parametrize("steps_of_other, saved", [(8, 1), (7, 7)])
-def test_a_worker_that_leaves_saves_unless_another_has_begun_the_next_step(
-    client, name, steps_of_other, saved
-):
+@pytest.mark.parametrize("steps_of_other", [7, 8])
+def test_a_worker_that_leaves_saves_although_another_stays(client, name, steps_of_other):
     first, other = (
         Worker(client, name, checkpoint_every=NEVER, check_determinism=False) for _ in range(2)
     )
     rest = other.each_step(NEVER)
     list(itertools.islice(rest, steps_of_other))
     leave_after(first, 7)
-    assert saved_step(client, name) == saved
+    assert saved_step(client, name) == 7
 
 
 def test_a_sigterm_in_the_last_step_of_an_epoch_ends_the_next(client, name, monkeypatch, tmp_path):
@@ -85,6 +83,34 @@ def test_a_worker_that_leaves_with_a_new_nan_keeps_the_checkpoint(client, name, 
             faulty.loop.leave()
     assert "does not replace the job's checkpoint" in caplog.text
     assert bits(Worker(client, name).run(9).state) == expected(9)
+
+
+@pytest.mark.parametrize("when", ["at once", "in the next step", "after a break"])
+def test_the_zeros_of_a_lost_step_cannot_end_the_job(when, caplog, monkeypatch):
+    monkeypatch.setenv("GRADFOLD_MEAN_CACHE_MIB", "0")
+    with Restartable() as server, gradfold.connect(server.where) as client:
+        frozen, other = (Worker(client, "job", check_determinism=False) for _ in range(2))
+        other.run(2)
+        loop, has_converged = frozen.loop, False
+        with pytest.raises(gradfold.InvalidArgument, match="has missed its last mean"):
+            for step in loop.steps(20):
+                if has_converged:
+                    loop.finish()
+                for index in loop.microbatches():
+                    if step == 2:
+                        server.restart()
+                        other.run(9)
+                    loop.push(index, gradient(frozen.state, step, index))
+                mean = loop.mean()
+                update(frozen.state, mean)
+                has_converged = not mean["w"].any()
+                if has_converged and when == "at once":
+                    loop.finish()
+                if has_converged and when == "after a break":
+                    break
+            assert "its state is no model" in caplog.text
+            loop.finish()
+        assert bits(other.run(20).state) == expected(20)
 
 
 def test_a_loop_that_has_not_begun_leaves_at_once(client, name):

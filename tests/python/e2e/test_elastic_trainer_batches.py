@@ -109,12 +109,12 @@ def test_groups_that_span_batches_have_the_update_of_the_plain_script(training, 
     "script, options, text",
     [
         ("text_model", {}, "kept the gradient"),
-        ("text_model", {"is_classifier": True}, "changes the training: in a trial"),
+        ("text_model", {"is_classifier": True}, "smaller batches changed the loss"),
         exhaustive("groups", {}, "keeps the prompts"),
-        exhaustive("text_model", {"per_device_train_batch_size": 1}, "more data"),
-        exhaustive("norms", {"per_device_train_batch_size": 32}, "changes the training"),
-        exhaustive("groups", {"per_device_train_batch_size": 4}, "more data"),
-        exhaustive("groups", {"scale_rewards": "batch"}, "can change the gradient"),
+        exhaustive("text_model", {"per_device_train_batch_size": 1}, "fewer rows"),
+        exhaustive("norms", {"per_device_train_batch_size": 32}, "smaller batches changed"),
+        exhaustive("groups", {"per_device_train_batch_size": 4}, "fewer prompts"),
+        exhaustive("groups", {"scale_rewards": "batch"}, "depends on the other prompts"),
     ],
 )
 def test_the_advice_for_one_batch_in_a_step_is_true(training, name, script, options, text):
@@ -123,7 +123,11 @@ def test_the_advice_for_one_batch_in_a_step_is_true(training, name, script, opti
     before = training(name, **options).start("A")
     update, line = before.result("A")["update"], line_about_workers(before)
     assert text in line
-    after = training(f"{name}-advised", **options | advised(line)).start("A")
+    assert bool(advised(line)) == ("changes the training" not in line)
+    larger_step = {"gradient_accumulation_steps": 2}
+    if "steps_per_generation" in line:
+        larger_step["steps_per_generation"] = 1
+    after = training(f"{name}-advised", **options | (advised(line) or larger_step)).start("A")
     is_same = distance(after.result("A")["update"], update) < 1e-3
     assert is_same == ("change" not in line)
     assert "workers busy" not in after.log("A")

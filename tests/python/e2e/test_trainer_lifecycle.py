@@ -53,6 +53,20 @@ def test_a_stop_in_any_hook_ends_only_its_worker_and_loses_no_step(run, name):
     assert last.weights == run(f"{name}-calm").weights == close_to(run(None))
 
 
+def test_a_job_that_has_met_a_nan_continues_with_the_option_that_its_error_names(run, name):
+    data = "a row with a NaN"
+    run(name, data=data, refused="--non-finite propagate")
+    continued = run(name, data=data, non_finite="propagate")
+    assert "resumes from step" in continued.log
+    assert continued.weights == close_to(run(None, data=data))
+
+
+def test_a_replaced_call_event_is_called_once_for_each_event(run, name):
+    stop = scripts.SharedStop, "on_evaluate", 6
+    elastic, plain = (run(job, wraps_events=True, stop=stop) for job in (name, None))
+    assert (elastic.weights, elastic.events) == (close_to(plain), plain.events)
+
+
 def test_a_callback_with_a_state_ends_the_job(run, name):
     stop = scripts.SharedStop, "on_evaluate", 6
     first, late = run(name, stop=stop), run(name, stop=stop)

@@ -5,6 +5,7 @@ Trainer, and one test has a real one.
 """
 
 import contextlib
+import errno
 import os
 import re
 import signal
@@ -21,6 +22,7 @@ from harness import BUILD, SUPPORT
 from server import wait_until
 
 import gradfold
+from gradfold._cli import worker
 
 # Trains until the file of its first argument exists.
 PRETENDS = """
@@ -173,6 +175,75 @@ def test_a_signal_loses_no_step_and_publishes_nothing(start, tmp_path, number):
     assert start(*words).wait_for(r"with the checkpoint of step (\d+)")[1] == steps
 
 
+def test_the_server_refuses_a_local_client_without_a_token(start, tmp_path):
+    command = start("python", "-c", OWN_LOOP, GRADFOLDD_INSECURE="1")
+    address = command.wait_for(r"started a server at (\S+),")[1]
+    admin = command.wait_for(r"status --admin (\S+)")[1]
+    command.wait_for("done 2")
+    with pytest.raises(gradfold.Unauthenticated, match="token"):
+        gradfold.connect(address)
+    (tmp_path / "stranger").mkdir()
+    for words in ["status", f"--admin={admin}"], ["export", f"--server={address}", "chat", "file"]:
+        for home in "stranger", "home":
+            variables = network.environment(tmp_path / home)
+            result = subprocess.run(["gradfoldctl", *words], cwd=tmp_path, env=variables)
+            assert (result.returncode == 0) == (home == "home")
+
+
+def test_a_job_continues_after_a_nan_with_the_option_of_the_command(start):
+    script = OWN_LOOP.replace("10**6", "6").replace("+= loop.mean()", "+= loop.mean() > 0")
+    script = script.replace("numpy.ones(1)", "numpy.full(1, numpy.nan if step == 4 else 1.0)")
+    refused = start("python", "-c", script)
+    assert refused.status() == 1 and "--non-finite propagate" in refused.output()
+    continued = start("--non-finite", "propagate", "python", "-c", script)
+    assert continued.status() == 0 and "resumes from step" in continued.output()
+
+
+def test_a_script_that_joins_no_job_is_named(monkeypatch, running, caplog):
+    monkeypatch.setattr(worker, "_JOINING_SECONDS", 0)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    monkeypatch.setenv("GRADFOLD_SERVER", running.unix)
+    assert worker._run_workers("none", [sys.executable, "-c", "pass"], lambda _: None) == 1
+    assert "has not joined the job yet" in caplog.text
+
+
+READS_WITH_LOADERS = """
+import os, sys, time
+import numpy, torch, gradfold
+
+state = {"w": numpy.zeros(1)}
+loop = gradfold.ElasticLoop(None, "chat", state, state["w"], 1, check_determinism=False)
+options = {"num_workers": 2, "multiprocessing_context": sys.argv[1]}
+loader = torch.utils.data.DataLoader(range(10**6), **options)
+batches = iter(loader)
+for step in loop.steps(10**6):
+    for index in loop.microbatches():
+        loop.push(index, numpy.ones(1))
+    state["w"] += loop.mean()
+    print("done", step + 1, int(next(batches)), int(next(batches)), flush=True)
+    while step == 4 and not os.path.exists("go"):
+        next(batches)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["fork", pytest.param("spawn", marks=pytest.mark.exhaustive)])
+def test_a_sigterm_that_also_reaches_the_loaders_loses_no_step(start, tmp_path, method):
+    words = "--checkpoint-every", "1000", "python", "-c", READS_WITH_LOADERS, method
+    command = start(*words)
+    command.wait_for("done 5")
+    processes = [command.process.pid]
+    for parent in processes:
+        children = Path(f"/proc/{parent}/task/{parent}/children").read_text("utf-8")
+        processes += map(int, children.split())
+    for process_id in reversed(processes):
+        os.kill(process_id, signal.SIGTERM)
+    command.wait_for("the workers leave")
+    (tmp_path / "go").touch()
+    assert command.status() == 143 and "Traceback" not in command.output()
+    assert start("python", "-c", OWN_LOOP).wait_for(r"checkpoint of step (\d+)")[1] == "5"
+
+
 def test_the_rounding_reaches_the_job(start):
     words = "python", "-c", OWN_LOOP.replace("10**6", "3")
     assert start("--rounding", "fine", *words).status() == 0
@@ -180,7 +251,8 @@ def test_the_rounding_reaches_the_job(start):
 
 
 def test_a_program_in_c_that_finishes_gives_status_0(start):
-    assert start(f"{BUILD}/bin/examples/worker", f"{SUPPORT}/data/digits.csv").status() == 0
+    words = f"{BUILD}/bin/examples/worker", f"{SUPPORT}/data/digits.csv"
+    assert start("--job", "c-digits", *words).status() == 0
 
 
 @pytest.mark.parametrize("kind", [mounts.NFS, mounts.FUSE])
@@ -196,28 +268,48 @@ def test_a_remote_home_becomes_the_checkpoint_folder(start, tmp_path, kind):
 
 
 @pytest.mark.slow
-def test_a_hanging_folder_warns_and_the_job_finishes(start, tmp_path):
+def test_a_folder_that_hangs_in_its_first_file_is_an_error(start, tmp_path):
     mount = mounts.imitate(tmp_path / "bucket", mounts.FUSE, hangs=True)
-    script = OWN_LOOP.replace("10**6", "9")
-    command = start("--checkpoint-dir", "bucket", "python", "-c", script, **mount)
-    assert command.status() == 0 and "the write hangs" in command.output()
+    command = start("--checkpoint-dir", "bucket", "python", "-c", OWN_LOOP, **mount)
+    assert command.status() == 1
+    assert re.search("cannot write the first checkpoint.*the write hangs", command.output())
 
 
 @pytest.mark.slow
-def test_a_hanging_folder_does_not_hold_back_the_upload_of_leave(
-    start, tmp_path, running, client, name
+@pytest.mark.parametrize("fault", [{"hangs": True}, {"bytes_per_second": 10**6}], ids=str)
+def test_a_slow_folder_does_not_hold_back_the_upload_of_leave(
+    start, tmp_path, running, client, name, fault
 ):
-    mount = mounts.imitate(tmp_path / "bucket", mounts.FUSE, hangs=True)
+    mount = mounts.imitate(tmp_path / "bucket", mounts.FUSE, **fault)
     script = OWN_LOOP.replace("zeros(1)}", 'zeros(1), "large": numpy.zeros(10**7)}').replace(
         "chat", name
     )
     script = script.replace('print("done", step + 1, flush=True)', "loop.leave()")
-    command = start(
-        "--server", running.unix, "--checkpoint-dir", "bucket", "python", "-c", script, **mount
-    )
-    command.wait_for("the write hangs")
-    assert "shows no progress" not in command.output().partition("the write hangs")[0]
+    words = "--job", name, "--server", running.unix, "--checkpoint-dir", "bucket"
+    command = start(*words, "python", "-c", script, **mount)
+    command.wait_for("its server gets the state first")
+    assert "shows no progress" not in command.output().partition("gets the state first")[0]
     wait_until(lambda: gradfold.read_checkpoint(client, name, allow_older=True).step == 1, "a save")
+
+
+@pytest.mark.parametrize(
+    "fault, status, message",
+    [
+        ({"room": 0}, 1, "cannot write the first checkpoint.*No space left"),
+        ({"room": 250_000}, 0, "warning: the checkpoint folder .* is full"),
+        ({"sync_error": errno.EINVAL}, 1, "cannot write to the checkpoint folder.*Invalid argum"),
+        ({"deletion_error": errno.EPERM}, 0, "warning: cannot delete old files"),
+    ],
+    ids=["no room", "room for two files", "refused upload", "no deletion"],
+)
+def test_a_folder_keeps_the_job_or_says_that_it_cannot(start, tmp_path, fault, status, message):
+    mount = mounts.imitate(tmp_path / "bucket", mounts.FUSE, **fault)
+    script = OWN_LOOP.replace("zeros(1)}", 'zeros(1), "large": numpy.zeros(12_000)}')
+    words = "--checkpoint-every", "1", "--checkpoint-dir", "bucket"
+    command = start(*words, "python", "-c", script.replace("10**6", "20"), **mount)
+    assert command.status() == status
+    assert re.search(message, command.output())
+    assert status == 1 or list(tmp_path.glob("bucket/chat/step-00000020-*"))
 
 
 @pytest.mark.slow

@@ -100,7 +100,41 @@ class _Watch(transformers.TrainerCallback):
         model.head.bias.data *= 0.5
 
 
+def _row_with_nan():
+    rows = [_row(index) for index in range(len(ROWS))]
+    rows[13]["x"][0] = float("nan")
+    return rows
+
+
+DATA["a row with a NaN"] = _row_with_nan
+
+
+class _DropNan(transformers.TrainerCallback):
+    def on_pre_optimizer_step(self, args, state, control, model, **_):
+        if model.head.bias.grad.isnan().any():
+            model.zero_grad()
+
+
+class _Card(transformers.TrainerCallback):
+    def on_log(self, args, state, control, card, **_):
+        card.append(state.global_step)
+
+
+def _wrap_events(trainer):
+    """Gives the callbacks a further argument, as SetFit does. Returns the events of the wrapper."""
+    handler, events = trainer.callback_handler, []
+
+    def call_event(event, *args, **kwargs):
+        events.append(event)
+        return type(handler).call_event(handler, event, *args, card=[], **kwargs)
+
+    trainer.add_callback(_Card())
+    vars(handler).update(call_event=call_event)
+    return events
+
+
 def _train(job, data="plain", model=None, stop=None, resume=None, interrupts_at=None, **changes):
+    non_finite, wraps_events = changes.pop("non_finite", None), changes.pop("wraps_events", False)
     global NOISE
     NOISE = np.random.default_rng()  # a fork would inherit its parent's
     usual = {"max_steps": STEPS, "per_device_train_batch_size": 2, "gradient_accumulation_steps": 3}
@@ -112,16 +146,17 @@ def _train(job, data="plain", model=None, stop=None, resume=None, interrupts_at=
         transformers.TrainingArguments(disable_tqdm=True, **usual | changes),
         train_dataset=rows,
         eval_dataset=Rows(rows.noise) if isinstance(rows, Rows) else Rows(),
-        callbacks=[watch, *([stop[0](*stop[1:])] if stop else [])],
+        callbacks=[watch, _DropNan(), *([stop[0](*stop[1:])] if stop else [])],
     )
+    events = _wrap_events(trainer) if wraps_events else []
     if job:
-        gradfold.transformers.make_elastic(trainer, job)
+        gradfold.transformers.make_elastic(trainer, job, non_finite=non_finite)
     try:
         trainer.train(resume)
     except KeyboardInterrupt:
         trainer.train()
     weights = torch.nn.utils.parameters_to_vector(trainer.model.parameters()).tolist()
-    return {"weights": weights, "reads": getattr(rows, "reads", 0), **vars(watch)}
+    return {"weights": weights, "reads": getattr(rows, "reads", 0), "events": events, **vars(watch)}
 
 
 def run(folder, variables, job, options):

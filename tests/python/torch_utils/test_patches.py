@@ -16,7 +16,7 @@ torch = pytest.importorskip("torch")
 
 from forkserver import fork  # noqa: E402
 
-from _gradfold_startup import patches  # noqa: E402
+from _gradfold_startup import loaders, patches  # noqa: E402
 
 SECONDS = 200
 
@@ -168,3 +168,16 @@ assert not hasattr(dist.distributed_c10d._new_process_group_helper, "__wrapped__
 def test_a_script_that_does_not_name_the_backend_is_not_patched():
     variables = {**os.environ, "GRADFOLD_COMPRESSION": "int8", "GLOO_SOCKET_IFNAME": "lo"}
     subprocess.run([sys.executable, "-c", UNTOUCHED], env=variables, check=True)
+
+
+def test_the_protection_of_data_loaders_turns_off():
+    for name in patches.DATA_LOADERS.needs[:1]:  # each class has the other one, __init__
+        with removed(name), turns_off(name):
+            loaders.install(torch.utils.data.dataloader)
+
+
+@pytest.mark.parametrize("version, advice", [("2.8.1", "torch 2.9 or newer"), ("2.10", "earlier")])
+def test_the_advice_fits_the_version(monkeypatch, version, advice):
+    monkeypatch.setattr(torch, "__version__", version)
+    with removed(patches.BACKEND.needs[0]), pytest.raises(patches.MissingName, match=advice):
+        patches.BACKEND.require()

@@ -606,6 +606,72 @@ static void play_faulty_worker(void)
     check_all_have_result();
 }
 
+/* Equal workers on fast links, without faults, so that the time of a step is known. */
+static void make_machines_equal(void)
+{
+    world.checks_determinism = world.calls_finish = false;
+    world.steps = STEPS_MAX;
+    world.microbatches = 4 * world.n_trainers;
+    for (unsigned machine = 0; machine < world.n_trainers; machine++) {
+        world.microbatch_time[machine] = 300 * MS;
+        world.latency[machine] = 50 + any_below(MS);
+        world.bytes_per_second[machine] = 100000000;
+    }
+}
+
+/* Each update gives each worker a different state. They must still share most steps. */
+static void play_unequal_arithmetic(void)
+{
+    enum {
+        FIRST_STEPS = 4 /* in which the workers join, and learn their speeds */
+    };
+    uint32_t busiest_sum = 0;
+    make_machines_equal();
+    world.checkpoint_every = 0;
+    world.evaluation_time = 0;
+    world.has_unequal_arithmetic = true;
+    await_results();
+    for (uint64_t step = FIRST_STEPS; step < world.steps; step++) {
+        uint32_t busiest = 0;
+        for (unsigned machine = 0; machine < world.n_trainers; machine++)
+            busiest = MAX(busiest, world.computed[step][machine]);
+        busiest_sum += busiest;
+    }
+    const double share = busiest_sum / (4.0 * (double)(world.steps - FIRST_STEPS));
+    tell("the busiest worker has %.2f times its share", share);
+    if (share > 1.5)
+        broken("unshared work: the busiest worker has %.2f times its share", share);
+}
+
+/* All workers get SIGTERM, and SIGKILL after the time for a step, an evaluation and a save. That is
+ * too short for a worker that must compute a step alone. */
+static void play_short_grace(void)
+{
+    make_machines_equal();
+    world.checkpoint_every = STEPS_MAX;
+    world.evaluation_time = 200 * MS;
+    for (uint64_t done = 0; done + 8 < world.steps;) {
+        uint64_t saved = 0;
+        await_step(done + 3);
+        await_end_of_step(coordinator_or(world.hosts));
+        pass_time(any_below(any_below(2) == 0 ? world.evaluation_time : 2 * SECOND));
+        for (unsigned machine = 0; machine < world.n_trainers; machine++)
+            trainer_ask_to_leave(world.trainers[machine]);
+        pass_time(2800 * MS);
+        for (unsigned machine = 0; machine < world.n_trainers; machine++)
+            if (is_running(world.trainers[machine]))
+                trainer_kill(world.trainers[machine], true);
+        for (const struct host *host = world.hosts; host < world.hosts + world.n_hosts; host++) {
+            done = MAX(done, steps_done_on(host));
+            saved = MAX(saved, host->held_step);
+        }
+        if (saved < done)
+            broken("lost steps: the grace has ended after %" PRIu64 " steps, but %" PRIu64
+                   " are saved",
+                   done, saved);
+    }
+}
+
 /* All workers leave while the servers are well. Returns the steps that the job has done. */
 static uint64_t dismiss_all(void)
 {
@@ -671,7 +737,7 @@ static void play_calm(void)
 
 static void *chronicle_main(void *data)
 {
-    const uint64_t plot = any_below(16);
+    const uint64_t plot = any_below(18);
     (void)data;
     if (plot == 0 && world.n_hosts > 1) {
         play_old_trial();
@@ -681,6 +747,10 @@ static void *chronicle_main(void *data)
         play_faulty_worker();
     } else if (plot == 4 || plot == 5) {
         play_preemptions();
+    } else if (plot == 16 && world.n_trainers > 1) {
+        play_unequal_arithmetic();
+    } else if (plot == 17 && world.n_trainers > 1) {
+        play_short_grace();
     } else if (plot >= 13 && world.n_hosts > 1) {
         if (any_below(4) != 0)
             await_step(1 + any_below(5));
@@ -712,6 +782,8 @@ static void world_plan(void)
     world.elements = 17000 + any_below(17000); /* 3 to 5 chunks */
     const uint64_t time = (300 + any_below(1500)) * MS * MIN(world.n_trainers, world.microbatches) /
                           world.microbatches;
+    world.stops_at_zeros = any_below(2) == 0;
+    world.evaluation_time = any_below(3) == 0 ? time / 2 : 0;
     for (unsigned machine = 0; machine <= USER; machine++) {
         world.latency[machine] = 50 + any_below(any_below(3) == 0 ? 40 * MS : MS);
         world.bytes_per_second[machine] = any_below(4) == 0 ? 1000000 : 100000000;

@@ -8,8 +8,9 @@
  * 3. No run returns whose deletion is known: a server that knows of it never has the run. After
  *    news_time(), neither do the workers that reach this server, nor the servers that they reach.
  * 4. No stale part stays on a server that answers.
- * 5. A worker fails only after a deletion, or if it has nothing to lose. excuse_of() has the only
- *    reasons for which it may wait. */
+ * 5. A worker fails only after a deletion, if it has nothing to lose, or if it calls finish() after
+ *    a lost step. excuse_of() has the only reasons for which it may wait.
+ * 6. Before a worker has a step, the lines after each earlier update have run outside of a replay. */
 #include <inttypes.h>
 #include <stdio.h>
 #include <string.h>
@@ -28,6 +29,7 @@ static struct run_facts {
     uint64_t id;
     uint64_t origin; /* 0: the run has no checkpoint yet */
     bool is_deleted, is_superseded;
+    uint64_t evaluated; /* a bit for each step */
 } runs[RUNS_MAX];
 
 static struct run_facts *facts_of(uint64_t run)
@@ -98,9 +100,15 @@ void promise_state(struct trainer *trainer, uint64_t step)
     const uint64_t run = run_of(trainer);
     struct run_facts *facts = facts_of(run);
     tell("worker %u has step %" PRIu64 " of run %d", who, step, number_of(run));
+    const uint64_t residue = trainer->state->residue;
+    trainer->state->residue = 0;
     if ((!trainer->is_faulty || trainer->has_result) &&
         model_state_hash(trainer->state) != plain_loop_hash(facts->origin, step))
         broken("wrong model: worker %u has a wrong state at step %" PRIu64, who, step);
+    trainer->state->residue = residue;
+    if ((~facts->evaluated & ((UINT64_C(1) << step) - 1)) != 0)
+        broken("lost lines: worker %u has step %" PRIu64 ", but an earlier one was only replayed",
+               who, step);
     if (run == trainer->run ? step < trainer->step
                             : trainer->step > 0 && !facts_of(trainer->run)->is_superseded)
         broken("lost steps: worker %u went from step %" PRIu64 " of run %d to step %" PRIu64
@@ -110,6 +118,11 @@ void promise_state(struct trainer *trainer, uint64_t step)
         check_new_run(trainer);
     trainer->run = run;
     trainer->step = step;
+}
+
+void promise_evaluation(const struct trainer *trainer, uint64_t step)
+{
+    facts_of(run_of(trainer))->evaluated |= UINT64_C(1) << step;
 }
 
 void promise_departure(struct trainer *trainer)
@@ -136,6 +149,8 @@ void promise_failure(const struct trainer *trainer, const gf_error *error)
     tell("worker %u ends: %s", trainer->process->number, error->message);
     if (error->code == GF_NOT_FOUND && world.n_deletions > 0 &&
         strstr(error->message, "deleted") != NULL)
+        return;
+    if (trainer->has_taken_zeros && strstr(error->message, "has missed its last mean") != NULL)
         return;
     if (error->code == GF_CONFLICT && has_nothing && runs[1].id != 0)
         return;
@@ -213,7 +228,9 @@ static void check_checkpoint(const struct host *host, const struct checkpoint *c
     if (facts->origin == 0)
         while (plain_loop_hash(++facts->origin, 0) != checkpoint->hash)
             ;
-    if (checkpoint->hash != plain_loop_hash(facts->origin, checkpoint->step))
+    /* With unequal arithmetic, the hash depends on the winners. The workers check what they load. */
+    if (!world.has_unequal_arithmetic &&
+        checkpoint->hash != plain_loop_hash(facts->origin, checkpoint->step))
         broken("wrong model: server %u has saved a wrong state of step %" PRIu64, host->number,
                checkpoint->step);
 }

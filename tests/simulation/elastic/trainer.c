@@ -14,7 +14,7 @@
 
 enum {
     ORIGINS_MAX = 1024,
-    STATE_ARRAYS = 4
+    STATE_ARRAYS = 5
 };
 
 /* -- The model -- */
@@ -54,6 +54,7 @@ static gf_state model_describe(struct model_state *state, gf_array arrays[static
     arrays[1] = (gf_array){"origin", GF_I64, NULL, 0, &state->origin, NULL, 0};
     arrays[2] = (gf_array){"steps", GF_I64, NULL, 0, &state->steps, NULL, 0};
     arrays[3] = (gf_array){"flaw", GF_I64, NULL, 0, &state->flaw, NULL, 0};
+    arrays[4] = (gf_array){"residue", GF_I64, NULL, 0, &state->residue, NULL, 0};
     return (gf_state){arrays, STATE_ARRAYS, NULL};
 }
 
@@ -121,6 +122,14 @@ static void trainer_log(void *context, bool is_warning, const char *line)
     tell("worker %u %s: %s", trainer->process->number, is_warning ? "warns" : "says", line);
 }
 
+static bool are_zeros(const float *means)
+{
+    for (uint64_t i = 0, n = world.elements; i < n; i++)
+        if (means[i] < 0 || means[i] > 0)
+            return false;
+    return true;
+}
+
 static void train(struct trainer *trainer, float *numbers)
 {
     const uint64_t time = world.microbatch_time[trainer->process->machine];
@@ -128,7 +137,7 @@ static void train(struct trainer *trainer, float *numbers)
     uint32_t index;
     while (gf_loop_next_step(trainer->loop, world.steps + world.calls_finish, &step)) {
         promise_state(trainer, step);
-        if (step == world.steps) {
+        if (step == world.steps || trainer->has_converged) {
             gf_loop_finish(trainer->loop);
             continue;
         }
@@ -138,14 +147,25 @@ static void train(struct trainer *trainer, float *numbers)
                 numbers[i] = (float)gradient_of(trainer->state->weights[i], index);
             task_sleep(time + any_below(time / 4));
             trainer->microbatches += !gf_loop_is_replay(trainer->loop);
+            world.computed[step][trainer->process->machine]++;
             gf_loop_push(trainer->loop, index, (const void *[]){numbers}, NULL,
                          samples_in(step, index));
         }
-        if (gf_loop_mean(trainer->loop, (void *[]){numbers}))
-            model_update(trainer->state, numbers);
+        if (!gf_loop_mean(trainer->loop, (void *[]){numbers}))
+            continue;
+        model_update(trainer->state, numbers);
         trainer->state->flaw += trainer->is_faulty;
+        if (world.has_unequal_arithmetic)
+            trainer->state->residue += 1 + trainer->process->machine;
         task_sleep(trainer->is_faulty ? 0 : time / 10); /* a faulty worker votes first */
-        if (world.calls_finish && step + 1 == world.steps && any_below(2) == 0)
+        if (!gf_loop_is_replay(trainer->loop)) {
+            task_sleep(trainer->is_faulty ? 0 : any_below(world.evaluation_time + 1));
+            promise_evaluation(trainer, step);
+        }
+        trainer->has_taken_zeros = are_zeros(numbers);
+        trainer->has_converged = world.stops_at_zeros && trainer->has_taken_zeros;
+        const bool is_last = world.calls_finish && step + 1 == world.steps;
+        if ((is_last || trainer->has_converged) && any_below(2) == 0) /* else in the next step */
             gf_loop_finish(trainer->loop);
     }
 }

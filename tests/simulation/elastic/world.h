@@ -143,9 +143,10 @@ void session_close(struct session *session);
 /* -- trainer.c: workers -- */
 
 struct model_state {
-    uint64_t origin; /* the number of the process whose initial weights the training began with */
-    uint64_t steps;  /* the program counts each step at its beginning */
-    uint64_t flaw;   /* what a faulty device has added */
+    uint64_t origin;  /* the number of the process whose initial weights the training began with */
+    uint64_t steps;   /* the program counts each step at its beginning */
+    uint64_t flaw;    /* what a faulty device has added */
+    uint64_t residue; /* in which workers with unequal arithmetic differ; no gradient uses it */
     uint32_t weights[];
 };
 
@@ -158,8 +159,10 @@ struct trainer {
     uint64_t started;
     uint64_t microbatches;
     bool has_result;
-    bool is_leaving; /* gf_loop_leave() was called */
-    bool is_faulty;  /* each update adds to model_state.flaw */
+    bool is_leaving;      /* gf_loop_leave() was called */
+    bool is_faulty;       /* each update adds to model_state.flaw */
+    bool has_taken_zeros; /* its last mean was that of a lost step */
+    bool has_converged;   /* the program has decided from those zeros to call finish() */
     struct model_state *state;
 };
 
@@ -191,6 +194,9 @@ const char *excuse_of(const struct trainer *trainer);
 /* A worker begins a step, or has the result. */
 void promise_state(struct trainer *trainer, uint64_t step);
 
+/* A worker has run the lines after an update, in a step that is no replay. */
+void promise_evaluation(const struct trainer *trainer, uint64_t step);
+
 /* A worker's loop has ended because of gf_loop_leave(). */
 void promise_departure(struct trainer *trainer);
 
@@ -219,6 +225,10 @@ struct world {
     uint64_t steps, elements;
     bool calls_finish;       /* the programs plan more than `steps`, and end with finish() */
     bool checks_determinism; /* half of the workers do */
+    bool stops_at_zeros;     /* the programs call finish() at a mean of zeros, which no step has */
+    bool has_unequal_arithmetic;
+    uint64_t evaluation_time;                   /* after each update, at most */
+    uint32_t computed[STEPS_MAX][TRAINERS_MAX]; /* micro-batches, by step and machine */
     uint64_t microbatch_time[TRAINERS_MAX];
     uint64_t latency[USER + 1], bytes_per_second[USER + 1];
 

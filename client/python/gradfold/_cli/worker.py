@@ -40,6 +40,7 @@ logger = logging.getLogger(__name__)
 _POLL_SECONDS = 0.5
 _STOP_SECONDS = 5.0  # time from SIGTERM to SIGKILL
 _LAST_STEP_SECONDS = 20.0  # most engines kill a task 30 s after SIGTERM
+_JOINING_SECONDS = 50.0  # a worker that has joined no job by then is named in a warning
 _COUNT_GPUS = "import torch; print(torch.cuda.device_count() if torch.cuda.is_available() else 0)"
 
 
@@ -55,7 +56,13 @@ class Worker:
     def has_reported(self, report: Report) -> bool:
         return os.path.exists(worker_command.report_path(self.reports, self.number, report))
 
-    def failure(self) -> str | None:
+    def may_have_joined(self, job: str) -> bool:
+        """Only Python reports. Of a program in C, the command sees just that the job exists."""
+        if self.has_reported(Report.BEGUN) or self.has_reported(Report.LOOP_OPENED):
+            return True
+        return not self.has_reported(Report.PYTHON) and worker_server.has_result(job) is not None
+
+    def failure(self, job: str) -> str | None:
         """Returns what has gone wrong in a worker that has ended, or None."""
         status = self.process.returncode
         if self.has_reported(Report.REPEATED):
@@ -72,15 +79,17 @@ class Worker:
             )
         if status > 0:
             return f"has ended with status {status}"
-        if not self.has_reported(Report.BEGUN):
-            if self.has_reported(Report.LOOP_FINISHED):
-                return None
+        if not self.may_have_joined(job):
             return (
                 "has ended, and gradfold has seen no call of train() of transformers' Trainer, "
-                "and no ElasticLoop that has finished. The command needs one of them, in a Python "
-                "that has gradfold installed. For any other training, use torchrun"
+                "and no elastic loop of this job. The command needs one of them, in a Python that "
+                "has gradfold installed. For any other training, use torchrun"
             )
-        if not self.has_reported(Report.FINISHED):
+        if self.has_reported(Report.BEGUN):
+            has_result = self.has_reported(Report.FINISHED)
+        else:
+            has_result = bool(worker_server.has_result(job))
+        if not has_result:
             return "has left before the end of the job. The same command joins the job again"
         return None
 
@@ -104,7 +113,8 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         description="Runs a command that trains with transformers' Trainer or TRL on one GPU, once "
         "for each GPU of this machine. All workers of a job, on any machines, share the batches of "
         "each step. Kill any of them, or add others. The exit status is 0 only if the job has "
-        "finished, and 143 after SIGTERM. The command may also have an elastic loop of its own.",
+        "finished, and 143 after SIGTERM. The command may also have an elastic loop of its own, "
+        "with the same name of the job.",
     )
     parser.add_argument(
         "-j",
@@ -156,6 +166,15 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         help="fine or coarse: round the gradients, so that a slow link carries fewer bytes "
         f"[default: off] [environment: {env.ROUNDING}]",
     )
+    parser.add_argument(
+        "--non-finite",
+        default=os.environ.get(env.NON_FINITE) or "reject",
+        choices=["reject", "propagate"],
+        metavar="RULE",
+        help="reject: a gradient with a NaN or an infinity ends its worker. propagate: it reaches "
+        "the sum, for a script that drops such a step itself [default: reject] "
+        f"[environment: {env.NON_FINITE}]",
+    )
     parser.add_argument("command", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
     args = parser.parse_args(argv)
     if args.command[:1] == ["--"]:
@@ -189,13 +208,9 @@ def _announce(server: worker_server.JobServer, directory: Path, args: argparse.N
     logger.info("%s at %s, which keeps the job in %s", action, server.local_address, directory)
     logger.info("to see the progress: gradfoldctl status --admin %s", server.admin_address)
     if not server.public_address and args.listen:
-        logger.info(
-            "only this machine or a tunnel reaches %s. Workers there need %s, and no token",
-            args.listen,
-            env.SERVER,
-        )
-        return
-    if not server.public_address:
+        logger.info("only this machine or a tunnel reaches %s", args.listen)
+    address = server.public_address or args.listen
+    if not address:
         logger.info("no other machine can join. To allow that, add --listen 0.0.0.0:7433")
         return
     if sys.stderr.isatty():
@@ -210,8 +225,9 @@ def _announce(server: worker_server.JobServer, directory: Path, args: argparse.N
         )
     options = ["--checkpoint-dir", args.checkpoint_dir] if args.checkpoint_dir else []
     options += ["--rounding", args.rounding] if args.rounding != "off" else []
+    options += ["--non-finite", args.non_finite] if args.non_finite != "reject" else []
     words = [
-        f"{env.SERVER}={shlex.quote(server.public_address)}",
+        f"{env.SERVER}={shlex.quote(address)}",
         f"{env.TOKEN}={shlex.quote(token)}",
         shlex.join(["gradfold", "worker", "--job", args.job, *options, *args.command]),
     ]
@@ -297,9 +313,6 @@ def _started(job: str, command: list[str]) -> Iterator[list[Worker]]:
                         **variables,
                         **gpu,
                         worker_command.NUMBER: str(number),
-                        worker_command.RESULT_FILE: worker_command.report_path(
-                            reports, number, Report.LOOP_FINISHED
-                        ),
                     },
                     start_new_session=True,
                 )
@@ -319,6 +332,18 @@ def _started(job: str, command: list[str]) -> Iterator[list[Worker]]:
                 worker.process.wait()
 
 
+def _warn_of_workers_without_job(job: str, workers: list[Worker]) -> None:
+    """A script without a Trainer or a loop would train by itself for hours, on each machine."""
+    for worker in workers:
+        if not worker.may_have_joined(job):
+            logger.warning(
+                "%s has not joined the job yet. That is fine if it still loads its model or data. "
+                "But a script that calls no train() of transformers' Trainer, and has no "
+                "ElasticLoop, trains alone",
+                worker.name,
+            )
+
+
 def _run_workers(job: str, command: list[str], tend_server: Callable[[list[Worker]], None]) -> int:
     """Returns the exit status.
 
@@ -328,7 +353,11 @@ def _run_workers(job: str, command: list[str], tend_server: Callable[[list[Worke
     has_result = False
     with _started(job, command) as workers:
         running = list(workers)
+        warning_time = time.monotonic() + _JOINING_SECONDS
         while running:
+            if time.monotonic() > warning_time:
+                _warn_of_workers_without_job(job, running)
+                warning_time = math.inf
             try:
                 tend_server(running)
             except CommandError:
@@ -338,7 +367,7 @@ def _run_workers(job: str, command: list[str], tend_server: Callable[[list[Worke
             time.sleep(_POLL_SECONDS)
             for worker in [worker for worker in running if worker.process.poll() is not None]:
                 running.remove(worker)
-                if failure := worker.failure():
+                if failure := worker.failure(job):
                     logger.error("%s %s", worker.name, failure)
                 else:
                     has_result = True
@@ -370,7 +399,7 @@ def _run_with_local_server(args: argparse.Namespace) -> int:
     for name in env.CREDENTIALS:  # they are meant for a different server
         os.environ.pop(name, None)
     directory = (args.state_dir or _default_state_directory(args.job)).absolute()
-    server = worker_server.JobServer(directory, args.listen)
+    server = worker_server.JobServer(args.job, directory, args.listen)
 
     def check_server(running: list[Worker]) -> None:
         is_saving = any(worker.has_reported(Report.FINISHED) for worker in running)
@@ -383,7 +412,11 @@ def _run_with_local_server(args: argparse.Namespace) -> int:
     try:
         _announce(server, directory, args)
         os.environ[env.SERVER] = server.local_address
-        status = _run_workers(args.job, args.command, check_server)
+        # A file keeps the token out of the environment, which programs like to log.
+        with tempfile.NamedTemporaryFile("w", prefix="gradfold-token-") as token_file:
+            print(server.own_token, file=token_file, flush=True)
+            os.environ[env.TOKEN_FILE] = token_file.name
+            status = _run_workers(args.job, args.command, check_server)
     except Terminated:
         if server.public_address:  # workers elsewhere may be leaving, too, and need the server
             server.disconnect()
@@ -401,4 +434,5 @@ def main(argv: Sequence[str]) -> int:
     os.environ[worker_command.CHECKPOINT_EVERY] = str(args.checkpoint_every or "")
     os.environ[env.CHECKPOINT_DIR] = args.checkpoint_dir or ""
     os.environ[env.ROUNDING] = args.rounding
+    os.environ[env.NON_FINITE] = args.non_finite
     return _run_with_named_server(args) if args.server else _run_with_local_server(args)

@@ -8,7 +8,9 @@
 4. The server stops by itself when nobody is connected. It does not end with the command, because
    workers on other machines may need it.
 
-The server's key is in gradfoldd's default directory, so a lost state directory keeps tokens valid.
+The server always wants a token. Other users of the machine, and tunnels that end at 127.0.0.1,
+could otherwise read the weights. Its key is in gradfoldd's default directory. So a lost state
+directory keeps tokens valid, and gradfoldctl of the same user finds the root token.
 """
 
 import contextlib
@@ -29,6 +31,7 @@ from pathlib import Path
 from gradfold import errors
 from gradfold._cli.errors import CommandError
 from gradfold._client.client import Client
+from gradfold._elastic.loop import job_has_result
 from gradfold._util import addresses, programs
 
 logger = logging.getLogger(__name__)
@@ -39,6 +42,8 @@ _IDLE_SECONDS_WITH_LISTEN = 10  # a worker on another machine needs time to conn
 _POLL_SECONDS = 0.05
 _FIND_SECONDS = 60.0  # time for the server of another command to restore its state, and answer
 _PING_SECONDS = 2.0
+_ASK_SECONDS = 5.0
+_OWN_TOKEN_TIME = "36500d"  # the token of the command's own workers must outlast any training
 # The types of file systems that gradfoldd refuses: NFS, three of SMB, 9P, and FUSE
 _REMOTE_TYPES = (0x6969, 0x517B, 0xFF534D42, 0xFE534D42, 0x01021997, 0x65735546)
 
@@ -93,6 +98,15 @@ class Presence:
             self._client.close()
 
 
+def has_result(job: str) -> bool | None:
+    """Asks the servers of $GRADFOLD_SERVER. Returns None if none that answers has the job."""
+    try:
+        with Client(call_timeout=_ASK_SECONDS, shared_memory=False) as client:
+            return job_has_result(client, job)
+    except errors.Error:
+        return None
+
+
 class JobServer:
     """Starts the server of a state directory, or finds it running. Raises CommandError or OSError.
 
@@ -100,16 +114,19 @@ class JobServer:
         listen: The address for other machines, as for gradfoldd.
 
     Attributes:
-        local_address: HOST:PORT for the workers of this machine, which need no token.
+        local_address: HOST:PORT for the workers of this machine.
+        own_token: The token for the workers of this machine.
         public_address: HOST:PORT for other machines, or None if the server accepts none.
         admin_address: HOST:PORT for `gradfoldctl status`.
     """
 
-    def __init__(self, directory: Path, listen: str | None) -> None:
+    def __init__(self, job: str, directory: Path, listen: str | None) -> None:
+        self._job = job
         self.log = directory / "server.log"
         self._directory = directory
         self._port_file = directory / "server.ports"
         self._process: subprocess.Popen[bytes] | None = None
+        self.own_token = ""
         directory.mkdir(0o700, parents=True, exist_ok=True)
         self._lock_path = directory / "server.lock"
         self._lock = open(self._lock_path, "a+b")  # stays open: the directory may be deleted
@@ -175,12 +192,14 @@ class JobServer:
                 f"--admin={_ANY_LOCAL_PORT}",
                 f"--state-dir={self._directory / 'state'}",
                 f"--port-file={self._port_file}",
+                "--local=token",
                 "--log-level=warn",
                 f"--idle-exit={_IDLE_SECONDS_WITH_LISTEN if listen else _IDLE_SECONDS}s",
             ]
             with open(self.log, "wb") as log:
                 self._process = subprocess.Popen(
                     command,
+                    env=os.environ | {"GRADFOLDD_INSECURE": "0"},
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
@@ -195,9 +214,15 @@ class JobServer:
         try:
             lines = [line.split(" ", 1) for line in self._port_file.read_text("utf-8").splitlines()]
             self.local_address, *others = (value for kind, value in lines if kind == "listen")
-            self._client = Client(self.local_address, shared_memory=False)
+            self.own_token = self.own_token or new_token(self._job, f"--for={_OWN_TOKEN_TIME}")
+            self._client = Client(self.local_address, token=self.own_token, shared_memory=False)
         except (FileNotFoundError, errors.Unreachable):
             return False
+        except errors.Unauthenticated as error:
+            raise CommandError(
+                f"cannot use '{self._directory}': its server has a different key than this user: "
+                f"{error}"
+            ) from error
         self.admin_address = dict(lines)["admin"]
         self.public_address = next(filter(None, map(_for_other_machines, others)), None)
         return True
@@ -218,15 +243,15 @@ def _for_other_machines(address: str) -> str | None:
     return addresses.joined(host, port)
 
 
-def new_token(job: str) -> str:
-    """Returns a token for the workers of one job. Raises CommandError."""
+def new_token(job: str, *options: str) -> str:
+    """Returns a token for the workers of a job. Raises CommandError."""
     result = subprocess.run(
-        [programs.find("gradfoldctl"), "token", "new", "--quiet", f"--job={job}"],
+        [programs.find("gradfoldctl"), "token", "new", "--quiet", f"--job={job}", *options],
         capture_output=True,
         encoding="utf-8",
         errors="replace",
     )
     if result.returncode:
         reason = " ".join(result.stderr.split())
-        raise CommandError(f"cannot make a token for the other machines: {reason}")
+        raise CommandError(f"cannot make a token for the workers: {reason}")
     return result.stdout.strip()

@@ -28,7 +28,7 @@ from gradfold._elastic import state_trees, torch_gradients
 logger = logging.getLogger("gradfold.elastic")
 logger.setLevel(logging.INFO)  # the loop logs little, and the user needs each line
 
-_NON_FINITE = {"reject": lib.GF_REJECT, "propagate": lib.GF_PROPAGATE}
+_NON_FINITE = {None: 0, "reject": lib.GF_REJECT, "propagate": lib.GF_PROPAGATE}
 _REDUCTIONS = {"mean": lib.GF_MEAN, "sum": lib.GF_SUM}
 _ROUNDINGS = {
     None: 0,
@@ -251,6 +251,13 @@ def read_checkpoint(client: Client, job: str, *, allow_older: bool = False) -> E
         lib.gf_checkpoint_free(slot[0])
 
 
+def job_has_result(client: Client, job: str) -> bool:
+    """Asks the servers whether an elastic job has finished. Raises as `read_checkpoint()` does."""
+    is_result = ffi.new("bool *")
+    client._run(lib.gf_checkpoint_is_result, job.encode(), is_result)
+    return bool(is_result[0])
+
+
 class ElasticLoop:
     """A training loop whose workers can be started and killed at any time, all with one command.
 
@@ -299,7 +306,8 @@ class ElasticLoop:
         repeat_steps: With False, `steps()` never yields a number twice, for a program that cannot
             go back. The determinism check then skips the update.
         non_finite: "reject" makes a NaN or an infinity an error of `push()`. With "propagate", it
-            reaches the mean, as GradScaler needs.
+            reaches the mean, for a program that drops such a step itself, as GradScaler does. None
+            takes $GRADFOLD_NON_FINITE, or else "reject". A job may continue with the other value.
         check_determinism: Compute this worker's first micro-batch and an early update twice, and
             compare up to three finished micro-batches with the job. That finds programs whose
             result would depend on faults.
@@ -308,7 +316,7 @@ class ElasticLoop:
         AlreadyExists: The job has different gradients, micro-batches or settings.
         ShapeMismatch: The job's checkpoint does not fit the state.
         ResourceExhausted: The job is too large for the server.
-        InvalidArgument: The checkpoint folder cannot be read.
+        InvalidArgument: The checkpoint folder cannot be read or written.
         TypeError: The state has something that cannot be saved, or `like` cannot be added.
     """
 
@@ -330,10 +338,10 @@ class ElasticLoop:
         metrics: bool = False,
         uncompared: Sequence[str] = (),
         repeat_steps: bool = True,
-        non_finite: str = "reject",
+        non_finite: str | None = None,
         check_determinism: bool = True,
     ):
-        worker_command.claim_gpu()
+        worker_command.report_loop()
         if not isinstance(state, dict):
             raise TypeError(f"state must be a dict, not {type(state).__name__}")
         if checkpoint_every is None:
@@ -617,14 +625,19 @@ class ElasticLoop:
 
     @property
     def is_replay(self) -> bool:
-        """True if the step had its mean before this worker began it. Do not log such a step."""
+        """True if a worker has gone beyond this step already, or if the step's mean is lost.
+
+        Do not log or save in such a step. For each step, at least one worker gets False, and
+        completes the lines after its update.
+        """
         return bool(lib.gf_loop_is_replay(self._handle()))
 
     def leave(self) -> None:
         """Ends this worker without the loss of a step. A signal handler may call it.
 
-        `steps()` ends after the current step, and first saves a checkpoint if no other worker
-        stays. If no server answers for a timeout, the worker leaves without that, and warns.
+        The program needs the time for the rest of its step, with its evaluation. `steps()` then
+        waits for a checkpoint, and ends. If no server answers for a timeout, the worker leaves
+        without the checkpoint, and warns.
         """
         if self._is_open():
             lib.gf_loop_leave(self._slot[0])
@@ -641,7 +654,8 @@ class ElasticLoop:
         the job has a later checkpoint: then that one replaces the state.
 
         Raises:
-            InvalidArgument: The step has begun, but `mean()` and so its update are missing.
+            InvalidArgument: The step has begun, but `mean()` and so its update are missing. Or the
+                last `mean()` has given the zeros of a lost step.
         """
         self._call(lib.gf_loop_finish)
         self._is_in_step = False

@@ -22,9 +22,13 @@ from gradfold import errors
 from gradfold._client.client import Client
 from gradfold._elastic.loop import log_line, read_checkpoint
 from gradfold._trainer import checks
-from gradfold._trainer.worker import Worker
+from gradfold._trainer.worker import Options, Worker
 from gradfold._util import env
 
+__all__ = ["Options", "options", "train"]
+
+# Those of make_elastic() also apply if the train() of `gradfold worker` is called first.
+options: "weakref.WeakKeyDictionary[Any, Options]" = weakref.WeakKeyDictionary()
 _jobs: "weakref.WeakKeyDictionary[Any, str]" = weakref.WeakKeyDictionary()  # of running Trainers
 
 
@@ -84,7 +88,8 @@ def train(
         trainer_logger = logging.getLogger("transformers.trainer")
         trainer_logger.addFilter(_is_no_warning_of_skipped_epoch)
         stack.callback(trainer_logger.removeFilter, _is_no_warning_of_skipped_epoch)
-        worker = stack.enter_context(Worker(trainer, client, job).installed())
+        worker = Worker(trainer, client, job, options.get(trainer, Options()))
+        stack.enter_context(worker.installed())
         if args:
             output = original(trainer, checkpoint, None, *args, **kwargs)
         elif checkpoint:

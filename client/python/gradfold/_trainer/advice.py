@@ -14,8 +14,11 @@ from gradfold._trainer import checks, microbatches
 Trial = Callable[[list[Any], int], list[Any]]
 
 _BATCHES_PER_WORKER = 4  # so that unequal workers can get unequal shares
-_LARGER_STEP = "That changes the training, because each step has more data"
-_UNKNOWN = "Smaller batches may change the gradient of this model, so compare the losses"
+_ONLY_LARGER_STEP = (
+    "So this script gains from more workers only with a larger step, which changes the training: "
+    "raise gradient_accumulation_steps in a new job"
+)
+_UNKNOWN = "No trial could show that smaller batches keep the gradient"
 
 
 @contextlib.contextmanager
@@ -37,7 +40,9 @@ def _without_dropout(model: torch.nn.Module) -> Iterator[None]:
             attributes[name] = value
 
 
-def _effect_of_smaller_batches(trainer: Any, batch: Any, size: int, trial: Trial) -> str:
+def _objection_to_smaller_batches(trainer: Any, batch: Any, size: int, trial: Trial) -> str | None:
+    """Returns None only if a trial has kept the gradient. Smaller batches can be a different
+    training with a lower loss, as when a contrastive loss has fewer negatives."""
     rows = trainer.args.per_device_train_batch_size
     if not isinstance(batch, Mapping) or not all(
         isinstance(value, torch.Tensor) and value.shape[:1] == (rows,) for value in batch.values()
@@ -55,14 +60,14 @@ def _effect_of_smaller_batches(trainer: Any, batch: Any, size: int, trial: Trial
                 return _UNKNOWN
             distance = checks.distance_of(whole, trial(parts, 0))
             if distance <= rounding:
-                return "In a trial with one batch, that kept the gradient the same"
+                return None
             if checks.distance_of(whole, trial([batch], 1)) > rounding:  # random numbers
                 return _UNKNOWN
     except Exception as error:  # advice must not end the training
-        return f"But a trial with such batches has raised {type(error).__name__}"
+        return f"A trial with smaller batches has raised {type(error).__name__}"
     return (
-        "That changes the training: in a trial, the smaller batches changed the loss or the "
-        f"gradient by {distance:.2g} times its size"
+        f"In a trial, smaller batches changed the loss or the gradient by {distance:.2g} times its "
+        "size"
     )
 
 
@@ -72,12 +77,13 @@ def _for_batches(trainer: Any, workers: int, batch: Any, trial: Trial) -> str:
     largest = step_rows // (_BATCHES_PER_WORKER * workers)
     size = max((size for size in range(1, largest + 1) if rows % size == 0), default=1)
     if step_rows < workers:
-        size, count, effect = rows, workers, _LARGER_STEP
-    else:
-        count, effect = step_rows // size, _effect_of_smaller_batches(trainer, batch, size, trial)
+        return f"A step has fewer rows than workers. {_ONLY_LARGER_STEP}"
+    if objection := _objection_to_smaller_batches(trainer, batch, size, trial):
+        return f"{objection}. {_ONLY_LARGER_STEP}"
     return (
-        f"Set per_device_train_batch_size={size} and gradient_accumulation_steps={count} in a new "
-        f"job. {effect}"
+        f"Set per_device_train_batch_size={size} and gradient_accumulation_steps="
+        f"{step_rows // size} in a new job. In a trial with one batch, that kept the gradient the "
+        "same"
     )
 
 
@@ -85,16 +91,18 @@ def _for_groups(trainer: Any, workers: int) -> str:
     args = trainer.args
     size = math.gcd(args.per_device_train_batch_size, args.num_generations)
     step_rows = args.per_device_train_batch_size * args.gradient_accumulation_steps
-    count = max(step_rows, workers * args.num_generations) // size
-    generation = args.num_generations // size
-    effect = "That can change the gradient, because each prompt is then normalized by itself"
-    if step_rows == args.generation_batch_size and microbatches.has_independent_groups(trainer):
-        generation, effect = count, "That keeps the prompts and the loss function of each step"
-    if count * size > step_rows:
-        effect = _LARGER_STEP
+    count = step_rows // size
+    if step_rows < workers * args.num_generations:
+        return f"A step has fewer prompts than workers. {_ONLY_LARGER_STEP}"
+    if step_rows != args.generation_batch_size or not microbatches.has_independent_groups(trainer):
+        return (
+            "The loss of a prompt depends on the other prompts of its generation. "
+            f"{_ONLY_LARGER_STEP}, and keep steps_per_generation as it is now"
+        )
     return (
         f"Set per_device_train_batch_size={size}, gradient_accumulation_steps={count}, "
-        f"steps_per_generation={generation} and generation_batch_size=None in a new job. {effect}"
+        f"steps_per_generation={count} and generation_batch_size=None in a new job. That keeps the "
+        "prompts and the loss function of each step"
     )
 
 

@@ -6,7 +6,7 @@ That also holds if all workers make it in one step, because a zone takes its mac
 The stop of an epoch changes the data of all workers, so it follows the same rule.
 """
 
-import copy
+from collections.abc import Iterator
 from typing import Any
 
 from transformers.trainer_callback import DefaultFlowCallback, ExportableState
@@ -18,8 +18,19 @@ _WITHIN_STEP = (
 )
 
 
+class _CallbackList(list[Any]):
+    """Stands for the handler's list in one call of `call_event`, and controls the loop over it."""
+
+    def __init__(self, callbacks: list[Any], iterator: Iterator[Any]) -> None:
+        super().__init__(callbacks)
+        self._iterator = iterator
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._iterator
+
+
 class Stops:
-    """Calls the callbacks one by one, to see which of them stops the training.
+    """Looks at the flags after each callback, to see which of them stops the training.
 
     Attributes:
         shared: Who has ended the job, or None.
@@ -28,25 +39,34 @@ class Stops:
 
     def __init__(self, handler: Any) -> None:
         self._handler = handler
+        self._call_original = handler.call_event  # a library may have replaced it, as SetFit does
         self.shared: str | None = None
         self.private: str | None = None
         self._is_planned_end = self._ends_epoch = self._is_in_epoch = False
         self._caller: tuple[Any, str] = None, "the script"  # a callback may cause further events
 
     def call_event(self, event: str, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
-        single, outer = copy.copy(self._handler), self._caller
+        handler, outer = self._handler, self._caller
         if event in ("on_epoch_begin", "on_epoch_end"):
             self._is_in_epoch, self._ends_epoch = event == "on_epoch_begin", False
         self._take_flags(control)
-        for callback in self._handler.callbacks:
-            single.callbacks = [callback]
-            self._caller = callback, f"{type(callback).__name__}.{event}()"
-            control = type(single).call_event(single, event, args, state, control, **kwargs)
-            self._take_flags(control)
-        self._caller = outer
+        callbacks = handler.callbacks
+        handler.callbacks = _CallbackList(callbacks, self._each(callbacks, event, control))
+        try:
+            control = self._call_original(event, args, state, control, **kwargs)
+        finally:
+            handler.callbacks, self._caller = callbacks, outer
+        self._take_flags(control)
         if event in _WITHIN_STEP:
             control.should_training_stop = control.should_epoch_stop = False
         return control
+
+    def _each(self, callbacks: list[Any], event: str, control: Any) -> Iterator[Any]:
+        self._handler.callbacks = callbacks  # a callback may add another one, or cause an event
+        for callback in callbacks:
+            self._caller = callback, f"{type(callback).__name__}.{event}()"
+            yield callback
+            self._take_flags(control)
 
     def _take_flags(self, control: Any) -> None:
         """Notes new stops as those of the caller, and leaves only the shared ones set."""

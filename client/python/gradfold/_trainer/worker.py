@@ -20,6 +20,7 @@ What can go wrong:
 
 import contextlib
 import copy
+import dataclasses
 import functools
 import math
 import os
@@ -61,6 +62,13 @@ def _is_last_line(logs: dict[str, Any]) -> bool:
     return "train_loss" in logs and "total_flos" in logs
 
 
+@dataclasses.dataclass(frozen=True)
+class Options:
+    """The options of make_elastic(). None takes the environment's value."""
+
+    non_finite: str | None = None
+
+
 class Worker:
     """One call of train().
 
@@ -68,8 +76,9 @@ class Worker:
         has_finished: The job has ended, and the model is its result.
     """
 
-    def __init__(self, trainer: Any, client: Client, job: str) -> None:
+    def __init__(self, trainer: Any, client: Client, job: str, options: Options) -> None:
         self._trainer, self._client, self._job = trainer, client, job
+        self._options = options
         self._original = {name: getattr(trainer, name) for name in _HOOKS}
         self._progress, self._log = state.Progress(trainer), state.Log(trainer)
         self._base_model = base_model.BaseModel(trainer, job)
@@ -224,7 +233,7 @@ class Worker:
             metrics=True,
             uncompared=["base model", "log"],
             repeat_steps=False,
-            non_finite="propagate" if trainer.accelerator.scaler else "reject",
+            non_finite="propagate" if trainer.accelerator.scaler else self._options.non_finite,
         )
         self._first_step = trainer.state.global_step
         self._steps = self._loop.steps(trainer.state.max_steps)
