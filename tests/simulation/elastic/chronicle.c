@@ -644,28 +644,33 @@ static void play_unequal_arithmetic(void)
 }
 
 /* All workers get SIGTERM, and SIGKILL after the time for a step, an evaluation and a save. That is
- * too short for a worker that must compute a step alone. */
+ * too short for a worker that has just begun a step, and must compute it alone. Only that step may
+ * be lost. */
 static void play_short_grace(void)
 {
     make_machines_equal();
     world.checkpoint_every = STEPS_MAX;
     world.evaluation_time = 200 * MS;
     for (uint64_t done = 0; done + 8 < world.steps;) {
-        uint64_t saved = 0;
+        uint64_t saved = 0, done_at_signal = 0;
+        bool has_killed = false;
         await_step(done + 3);
         await_end_of_step(coordinator_or(world.hosts));
         pass_time(any_below(any_below(2) == 0 ? world.evaluation_time : 2 * SECOND));
         for (unsigned machine = 0; machine < world.n_trainers; machine++)
             trainer_ask_to_leave(world.trainers[machine]);
+        for (const struct host *host = world.hosts; host < world.hosts + world.n_hosts; host++)
+            done_at_signal = MAX(done_at_signal, steps_done_on(host));
         pass_time(2800 * MS);
-        for (unsigned machine = 0; machine < world.n_trainers; machine++)
-            if (is_running(world.trainers[machine]))
-                trainer_kill(world.trainers[machine], true);
+        for (unsigned machine = 0; machine < world.n_trainers; machine++) {
+            has_killed |= is_running(world.trainers[machine]);
+            trainer_kill(world.trainers[machine], true);
+        }
         for (const struct host *host = world.hosts; host < world.hosts + world.n_hosts; host++) {
             done = MAX(done, steps_done_on(host));
             saved = MAX(saved, host->held_step);
         }
-        if (saved < done)
+        if (saved < (has_killed ? done_at_signal : done))
             broken("lost steps: the grace has ended after %" PRIu64 " steps, but %" PRIu64
                    " are saved",
                    done, saved);
