@@ -37,7 +37,7 @@ struct write_result {
     int deletion_failure;  /* 0 or an errno */
     size_t n_made_room;    /* files that were deleted because the folder was full */
     bool has_other_run;    /* the folder has a complete file of a different live run */
-    bool lacks_first_file; /* the folder has the marker, and no complete file of the run */
+    bool lacks_first_file; /* the listing shows that no file has come since the worker's start */
 };
 
 struct write_task {
@@ -86,16 +86,19 @@ static void write_and_prune(struct write_task *task, struct write_result *result
 
 static void describe_listing(const struct write_task *task, struct write_result *result)
 {
-    result->lacks_first_file = task->folder.has_marker;
+    uint64_t newest_step = 0;
     for (size_t i = 0; i < task->folder.n_files; i++) {
         const struct folder_file *file = &task->folder.files[i];
         if (!file->is_complete)
             continue;
         if (file->run == task->file.run)
-            result->lacks_first_file = false;
+            newest_step = MAX(newest_step, file->step);
         else if (job_folder_tombstone(&task->folder, file->run) == NULL)
             result->has_other_run = true;
     }
+    /* A listing without files and without the marker may be wrong, and shows nothing. */
+    result->lacks_first_file =
+        newest_step == 0 ? task->folder.has_marker : newest_step == task->kept_step;
 }
 
 static void *write_task_run(void *context)
@@ -152,7 +155,7 @@ static bool start_write_task(void *context, uint64_t file_bytes)
                                 /* The newest complete file may be the damaged one. */
                                 .whole_step = folder->has_skipped ? folder->own.step : 0,
                                 /* After a failed upload, a mount may list the file as complete. */
-                                .trusts_listing = !folder->has_skipped && folder->pause_ms == 0,
+                                .trusts_listing = !folder->has_skipped && !folder->has_failed,
                                 .buffer = (char *)(task + 1)};
     memcpy(task->folder.path, folder->files.path, sizeof task->folder.path);
     sigfillset(&all);
@@ -287,14 +290,15 @@ static const char *stream_file(struct file_stream *stream, const gf_state *state
 }
 
 /* A job whose folder takes no file would train for hours, and lose them with its machines. But a
- * worker ends only while that costs nothing: at its first write, and before the job's first file. */
+ * worker ends only while that costs nothing: at its first write, if no other worker has succeeded
+ * since its start. */
 static bool is_failure_fatal(const struct file_stream *stream)
 {
     const gf_loop *loop = stream->loop;
-    const bool is_first_write = loop->job.folder.step == 0 && loop->folder->pause_ms == 0;
-    if (stream->turn != WRITE_ORDERED || loop->job.wants_to_leave || !is_first_write)
+    if (stream->turn != WRITE_ORDERED || loop->job.wants_to_leave || loop->folder->has_tried)
         return false;
-    return stream->result.lacks_first_file || stream->file.step <= loop->args.first_step + 1;
+    const bool is_first_step = stream->file.step <= loop->args.first_step + 1;
+    return stream->result.lacks_first_file || (is_first_step && loop->job.folder.step == 0);
 }
 
 bool folder_write(gf_loop *loop, const gf_state *state, bool is_finish, enum write_turn turn)
@@ -320,11 +324,15 @@ bool folder_write(gf_loop *loop, const gf_state *state, bool is_finish, enum wri
                          "job would be lost with its machines. Repair the folder, and run the same "
                          "command again",
                          folder->files.path, why);
+    folder->has_tried = true;
+    folder->has_failed = why != NULL;
     if (why != NULL) {
         loop_log(job, true,
                  "cannot write the checkpoint of step %" PRIu64
                  " to '%s': %s. The folder keeps its older files",
                  job->position.step, folder->files.path, why);
+        if (turn == WRITE_BEFORE_UPLOAD) /* the worker tries again after the upload */
+            return false;
         folder->pause_ms = MIN(MAX(2 * folder->pause_ms, PAUSE_MS_MIN), PAUSE_MS_MAX);
         job->folder.paused_until_ms = clock_now_ms() + folder->pause_ms;
         return false;

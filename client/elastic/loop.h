@@ -61,6 +61,8 @@ struct loop_folder {
     bool is_prepared;        /* a listing without checkpoints was checked, and is believed */
     unsigned empty_listings; /* in a row, of a job directory that exists */
     int channel;             /* to the thread of a write that has not ended; -1: there is none */
+    bool has_tried;          /* the worker has begun a write before */
+    bool has_failed;         /* in its last write */
     bool has_hung;           /* that write has had its whole time */
     uint32_t pause_ms;       /* after the last failed write */
 };

@@ -241,7 +241,9 @@ static bool follow_orders(gf_loop *loop, Gradfold__V1__Want want, struct packed_
             return false;
         if (writes_file_now(loop, want, order, view))
             folder_write(loop, &view->state, loop->work.is_finish,
-                         order == ORDER(WRITE) ? WRITE_ORDERED : WRITE_BEFORE_UPLOAD);
+                         order == ORDER(SAVE)   ? WRITE_BEFORE_UPLOAD
+                         : want == WANT(RESULT) ? WRITE_LAST
+                                                : WRITE_ORDERED);
         if (loop_has_failed(loop))
             return false;
         if (order == ORDER(SAVE) && !save_state(loop, view))

@@ -56,6 +56,8 @@ static bool leave_servers(gf_loop *loop)
 static bool copy_checkpoint_to_folder(gf_loop *loop)
 {
     struct packed_state view = {0};
+    if (loop->work.is_leaving) /* the coordinator has ordered a file from one worker */
+        return true;
     if (loop->folder != NULL && loop->loaded.exists && user_state_view(loop, &view) &&
         view.hash == loop->loaded.hash &&
         !folder_write(loop, &view.state, loop->loaded.is_finish, WRITE_LAST))

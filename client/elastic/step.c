@@ -153,7 +153,6 @@ static void report_checkpoint_facts(struct step *step, Gradfold__V1__Claim *clai
     SET(claim, checkpoint_every, step->checkpoint_every);
     SET(claim, mean_bytes, layout->offsets[layout->n_arrays] + entries * BOOKKEEPING_BYTES);
     SET(claim, cache_bytes, step->cache_bytes);
-    SET(claim, is_leaving, step->is_leaving);
     SET(claim, save_ms, step->save_ms);
     step->save_ms = 0;
 }
@@ -190,6 +189,7 @@ static bool claim_submit_with(struct loop_job *job, struct step *step, want_kind
     SET(&claim, want, want);
     SET(&claim, planned_steps, step->planned_steps);
     SET(&claim, finish, step->is_finish);
+    SET(&claim, is_leaving, want == WANT(STEP) ? job->wants_to_leave : step->is_leaving);
     SET(&claim, lineage, job->position.lineage);
     SET(&claim, placement, job->placement->id);
     SET(&claim, is_placement_invalid, job->placement->is_invalid);

@@ -1,4 +1,4 @@
-"""Lets the processes of PyTorch's DataLoader outlive a SIGTERM that is not their parent's.
+"""Lets the processes of PyTorch's DataLoader outlive SIGTERM while their parent is in its loop.
 
 Slurm and systemd signal each process of a job. The worker needs its loaders for the rest of its
 step. If they ended first, the step would raise an error, and the worker would save nothing.
@@ -7,35 +7,33 @@ step. If they ended first, the step would raise an error, and the worker would s
 import multiprocessing
 import os
 import signal
-import threading
+from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
 from _gradfold_startup import patches
 
-_SIGNALS = {signal.SIGTERM}
 
+def install(is_in_loop: Callable[[int], bool], dataloader: ModuleType) -> None:
+    """Patches the module torch.utils.data.dataloader, in the worker and in its loaders.
 
-def _exit_at_signal_of_parent() -> None:
-    """The parent ends its loaders with SIGTERM, and Python then waits for them at its exit."""
-    parent = multiprocessing.parent_process()
-    while True:
-        sender = signal.sigwaitinfo(_SIGNALS).si_pid
-        if parent is None or sender == parent.pid or not parent.is_alive():
-            os._exit(0)
-
-
-def install(dataloader: ModuleType) -> None:
-    """Patches the module torch.utils.data.dataloader, in the worker and in its loaders."""
+    Args:
+        is_in_loop: Tells for the id of a process whether it leaves at SIGTERM.
+    """
     if not patches.DATA_LOADERS.is_available():
         return
 
+    def exit_unless_needed(*_: object) -> None:
+        """At its own exit, the parent ends its loaders with SIGTERM, and waits for them."""
+        parent = multiprocessing.parent_process()
+        if parent is None or parent.pid is None or not is_in_loop(parent.pid):
+            os._exit(0)
+
     def set_signal_handlers() -> None:
         set_original_handlers()
-        signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
-        # A thread that is older than this call can still get the signal.
-        signal.signal(signal.SIGTERM, lambda *_: None)
-        threading.Thread(target=_exit_at_signal_of_parent, daemon=True).start()
+        signal.signal(signal.SIGTERM, exit_unless_needed)
+        # The programs that a dataset starts would inherit a blocked signal.
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
 
     def start_loaders(iterator: Any, loader: Any) -> None:
         """A new process inherits the blocked signal, so it is safe before it sets its handlers."""
@@ -43,7 +41,7 @@ def install(dataloader: ModuleType) -> None:
         if context.get_start_method() != "fork":  # a fork server would pass the mask on to others
             start_original_loaders(iterator, loader)
             return
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
         try:
             start_original_loaders(iterator, loader)
         finally:

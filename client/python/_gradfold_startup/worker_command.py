@@ -4,6 +4,7 @@ The Trainer may be in any descendant of the command's child: `trl sft` starts an
 so does a shell script. So each report is an empty file, in a private directory of the command.
 """
 
+import atexit
 import contextlib
 import enum
 import fcntl
@@ -39,19 +40,33 @@ class Report(enum.Enum):
     GPU_TAKEN = "gpu-taken"  # the script has chosen a GPU that another worker uses
     PYTHON = "python"  # the worker has a Python, which would report a Trainer or a loop
     LOOP_OPENED = "loop-opened"  # the script has made an ElasticLoop
+    LOOP_FINISHED = "loop-finished"  # that loop has its job's result
 
 
 def report_path(directory: str, number: int, report: Report) -> str:
     return os.path.join(directory, f"{number}.{report.value}")
 
 
+def _path_of(name: str) -> str:
+    return os.path.join(os.environ[DIRECTORY], f"{os.environ[NUMBER]}.{name}")
+
+
 def _create(name: str) -> bool:
     """Creates a file of this worker. Returns False if the file exists."""
     try:
-        with open(os.path.join(os.environ[DIRECTORY], f"{os.environ[NUMBER]}.{name}"), "xb"):
+        with open(_path_of(name), "xb"):
             return True
     except FileExistsError:
         return False
+
+
+def _remove(name: str) -> None:
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(_path_of(name))
+
+
+def _is_in_loop(pid: int) -> bool:
+    return os.path.exists(_path_of(f"loop.{pid}"))
 
 
 def _claim_gpu() -> None:
@@ -96,6 +111,16 @@ def report_loop() -> None:
         _create(Report.LOOP_OPENED.value)
 
 
+def report_loop_result(has_result: bool) -> None:
+    """Tells whether an ElasticLoop has its job's result. Does nothing without `gradfold worker`."""
+    if DIRECTORY not in os.environ:
+        return
+    if has_result:
+        _create(Report.LOOP_FINISHED.value)
+    else:
+        _remove(Report.LOOP_FINISHED.value)
+
+
 def report_finish() -> None:
     """Is called when this worker has the job's result. Does nothing without `gradfold worker`."""
     if DIRECTORY in os.environ:
@@ -135,13 +160,14 @@ def leaving_at_sigterm(leave: Callable[[], None], has_left: Callable[[], bool]) 
 
     before = signal.signal(signal.SIGTERM, handle)
     _create(f"loop.{pid}")
+    atexit.register(_remove, f"loop.{pid}")  # the block may still be open at the exit
     if pid in _signalled:
         leave()
     try:
         yield
     finally:
-        with contextlib.suppress(FileNotFoundError):
-            os.unlink(os.path.join(os.environ[DIRECTORY], f"{os.environ[NUMBER]}.loop.{pid}"))
+        atexit.unregister(_remove)
+        _remove(f"loop.{pid}")
         with contextlib.suppress(ValueError):  # the garbage collector may run on any thread
             signal.signal(signal.SIGTERM, before or signal.SIG_DFL)
     if pid in _signalled and has_left():
@@ -176,7 +202,7 @@ def set_initial_seeds() -> None:
 def install() -> None:
     _create(Report.PYTHON.value)
     after_import("transformers.trainer", _wrap_train)
-    after_import("torch.utils.data.dataloader", loaders.install)
+    after_import("torch.utils.data.dataloader", functools.partial(loaders.install, _is_in_loop))
 
 
 def _wrap_train(library: ModuleType) -> None:

@@ -139,11 +139,16 @@ static bool carries_order(const struct core *core, const struct worker *worker)
 static bool is_commit_due(const struct elastic_job *elastic)
 {
     const struct save_order *save = &elastic->save;
-    for (size_t i = 0; i < elastic->n_workers; i++)
-        if (is_at_order(worker_at(elastic, i)) && wants_commit(worker_at(elastic, i)))
+    bool is_urgent = !elastic->timer.has_saved || elastic->has_finish ||
+                     elastic->timer.wanted_step > elastic->checkpoints.current.step;
+    for (size_t i = 0; i < elastic->n_workers; i++) {
+        const struct worker *worker = worker_at(elastic, i);
+        if (is_at_order(worker) && wants_commit(worker))
             return true;
-    const bool is_urgent = !elastic->timer.has_saved || elastic->has_finish ||
-                           elastic->timer.wanted_step > elastic->checkpoints.current.step;
+        /* The losers of the vote wait for the commit, so the winner computes the step alone. If all
+         * have got SIGTERM, it is killed before the mean, and the upload would be in vain. */
+        is_urgent |= worker->is_leaving;
+    }
     return save->position.step < elastic_job_steps_done(elastic) ||
            (is_urgent && save->winner.non_finite <= elastic->checkpoints.current.non_finite);
 }
@@ -306,14 +311,18 @@ static bool is_checkpoint_due(const struct core *core, const struct elastic_job 
     return is_due;
 }
 
+static bool has_file_writer(const struct core *core, const struct folder_report *files)
+{
+    return files->writer != NULL && worker_is_responsive(files->writer, core->now_ms);
+}
+
 /* Files follow the checkpoints' timer, with a longer limit. */
 static bool is_file_due(const struct core *core, const struct elastic_job *elastic)
 {
     const struct folder_report *files = &elastic->files;
     const uint64_t limit_ms = most((uint64_t)files->cost_ms * INTERVAL_SAVES, FILE_INTERVAL_MS_MIN);
     const uint64_t young_ms = left_of(files->written_ms, elastic->timer.started_ms) / 2;
-    return files->step < elastic_job_steps_done(elastic) &&
-           (files->writer == NULL || !worker_is_responsive(files->writer, core->now_ms)) &&
+    return files->step < elastic_job_steps_done(elastic) && !has_file_writer(core, files) &&
            core->now_ms - files->written_ms >= least(limit_ms, young_ms);
 }
 
@@ -398,6 +407,17 @@ static enum order direct_to_step(struct core *core, struct worker *worker)
     return ORDER_START;
 }
 
+/* The job has a checkpoint of the step at which the worker leaves. The servers may go, too, so the
+ * folder needs that step. Only one worker writes it, because all share the folder's bandwidth. */
+static enum order direct_to_last_file(struct core *core, struct worker *worker)
+{
+    const struct folder_report *files = &worker->elastic->files;
+    if (!worker->can_write_file || files->step >= worker->position.step ||
+        has_file_writer(core, files))
+        return ORDER_DONE;
+    return compare_with_checkpoint(core, worker, ORDER_WRITE);
+}
+
 static enum order direct_to_result(struct core *core, struct worker *worker)
 {
     const struct elastic_job *elastic = worker->elastic;
@@ -408,9 +428,11 @@ static enum order direct_to_result(struct core *core, struct worker *worker)
         return ORDER_DONE;
     if (is_at_order(worker))
         return take_part_in_order(worker);
+    if (worker->is_leaving && current->step == worker->position.step)
+        return direct_to_last_file(core, worker);
     /* A state that is not on the placement is behind that of the workers who are. */
     const bool is_needless =
-        current->step >= worker->position.step || !placement_continues(elastic, worker->position);
+        current->step > worker->position.step || !placement_continues(elastic, worker->position);
     if (worker->is_leaving && is_needless)
         return ORDER_DONE;
     if (current->blobs != NULL && current->step == worker->position.step)

@@ -1,6 +1,7 @@
 """The checkpoint folder. Each `with machine()` is a new server, so all but the folder is lost."""
 
 import contextlib
+import itertools
 import os
 import shutil
 import subprocess
@@ -153,6 +154,19 @@ def test_a_job_that_was_killed_before_its_first_file_begins_again(folder):
     assert first_step() == 0
     train_until(3)
     assert [path.name[:5] for path in folder.iterdir()] == ["step-"] * 2
+
+
+def test_a_worker_that_leaves_writes_the_checkpoint_that_it_has_lost_against(folder):
+    with machine() as client:
+        options = {"checkpoint_every": 3, "check_determinism": False}
+        loser = Worker(client, "job", **options)
+        steps = loser.each_step(NEVER)
+        list(itertools.islice(steps, 3))
+        Worker(client, "job", checkpoint_dir="", **options).run(9, leave_after=3)
+        loser.state["count"] += 100
+        loser.loop.leave()
+        assert not list(steps)
+    assert first_step() == 3
 
 
 def test_a_list_of_losses_may_gain_nans(folder):

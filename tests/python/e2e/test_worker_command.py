@@ -312,6 +312,14 @@ def test_a_folder_keeps_the_job_or_says_that_it_cannot(start, tmp_path, fault, s
     assert status == 1 or list(tmp_path.glob("bucket/chat/step-00000020-*"))
 
 
+def test_a_resumed_worker_whose_folder_takes_no_file_is_an_error(start, tmp_path):
+    mount = mounts.imitate(tmp_path / "bucket", mounts.FUSE, room=0)
+    words = "--checkpoint-dir", "bucket", "python", "-c"
+    assert start(*words, OWN_LOOP.replace("10**6", "3")).status() == 0
+    resumed = start(*words, OWN_LOOP, home="second", **mount)
+    assert resumed.status() == 1 and "cannot write the first checkpoint" in resumed.output()
+
+
 @pytest.mark.slow
 def test_a_trainer_saves_its_step_at_sigterm(start, tmp_path):
     words = "--checkpoint-every", "1000", "python", "trains.py", "out", "go"

@@ -173,7 +173,7 @@ def test_a_script_that_does_not_name_the_backend_is_not_patched():
 def test_the_protection_of_data_loaders_turns_off():
     for name in patches.DATA_LOADERS.needs[:1]:  # each class has the other one, __init__
         with removed(name), turns_off(name):
-            loaders.install(torch.utils.data.dataloader)
+            loaders.install(bool, torch.utils.data.dataloader)
 
 
 @pytest.mark.parametrize("version, advice", [("2.8.1", "torch 2.9 or newer"), ("2.10", "earlier")])

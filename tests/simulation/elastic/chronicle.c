@@ -649,7 +649,8 @@ static void play_unequal_arithmetic(void)
 static void play_short_grace(void)
 {
     make_machines_equal();
-    world.checkpoint_every = STEPS_MAX;
+    world.has_unequal_arithmetic = any_below(2) == 0;
+    world.checkpoint_every = world.has_unequal_arithmetic ? 3 : STEPS_MAX;
     world.evaluation_time = 200 * MS;
     for (uint64_t done = 0; done + 8 < world.steps;) {
         uint64_t saved = 0, done_at_signal = 0;

@@ -79,16 +79,19 @@ class Worker:
             )
         if status > 0:
             return f"has ended with status {status}"
-        if not self.may_have_joined(job):
-            return (
-                "has ended, and gradfold has seen no call of train() of transformers' Trainer, "
-                "and no elastic loop of this job. The command needs one of them, in a Python that "
-                "has gradfold installed. For any other training, use torchrun"
-            )
+        has_result: bool | None
         if self.has_reported(Report.BEGUN):
             has_result = self.has_reported(Report.FINISHED)
-        else:
-            has_result = bool(worker_server.has_result(job))
+        elif self.has_reported(Report.LOOP_OPENED):
+            has_result = self.has_reported(Report.LOOP_FINISHED)
+        else:  # a program in C reports nothing
+            has_result = worker_server.has_result(job)
+        if has_result is None:
+            return (
+                "has ended, and gradfold has seen no call of train() of transformers' Trainer, "
+                f"and no elastic loop of job '{job}'. The command needs one of them, in C or in a "
+                "Python that has gradfold installed. For any other training, use torchrun"
+            )
         if not has_result:
             return "has left before the end of the job. The same command joins the job again"
         return None
@@ -113,8 +116,7 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         description="Runs a command that trains with transformers' Trainer or TRL on one GPU, once "
         "for each GPU of this machine. All workers of a job, on any machines, share the batches of "
         "each step. Kill any of them, or add others. The exit status is 0 only if the job has "
-        "finished, and 143 after SIGTERM. The command may also have an elastic loop of its own, "
-        "with the same name of the job.",
+        "finished, and 143 after SIGTERM. The command may also have an elastic loop of its own.",
     )
     parser.add_argument(
         "-j",
@@ -399,7 +401,7 @@ def _run_with_local_server(args: argparse.Namespace) -> int:
     for name in env.CREDENTIALS:  # they are meant for a different server
         os.environ.pop(name, None)
     directory = (args.state_dir or _default_state_directory(args.job)).absolute()
-    server = worker_server.JobServer(args.job, directory, args.listen)
+    server = worker_server.JobServer(directory, args.listen)
 
     def check_server(running: list[Worker]) -> None:
         is_saving = any(worker.has_reported(Report.FINISHED) for worker in running)

@@ -120,8 +120,7 @@ class JobServer:
         admin_address: HOST:PORT for `gradfoldctl status`.
     """
 
-    def __init__(self, job: str, directory: Path, listen: str | None) -> None:
-        self._job = job
+    def __init__(self, directory: Path, listen: str | None) -> None:
         self.log = directory / "server.log"
         self._directory = directory
         self._port_file = directory / "server.ports"
@@ -139,6 +138,7 @@ class JobServer:
                 break
             if self._process and self._process.poll() is not None:
                 reason = " ".join(self.log.read_text("utf-8", "replace").split())
+                reason = reason.replace("--identity", "GRADFOLDD_IDENTITY")
                 raise CommandError(f"cannot start the server: {reason}")
             if not self._process and time.monotonic() > deadline:
                 raise CommandError(
@@ -214,7 +214,8 @@ class JobServer:
         try:
             lines = [line.split(" ", 1) for line in self._port_file.read_text("utf-8").splitlines()]
             self.local_address, *others = (value for kind, value in lines if kind == "listen")
-            self.own_token = self.own_token or new_token(self._job, f"--for={_OWN_TOKEN_TIME}")
+            if not self.own_token:  # a script's own loop may name any job, and delete it
+                self.own_token = new_token("*", "--role=admin", f"--for={_OWN_TOKEN_TIME}")
             self._client = Client(self.local_address, token=self.own_token, shared_memory=False)
         except (FileNotFoundError, errors.Unreachable):
             return False

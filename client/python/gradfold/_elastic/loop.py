@@ -472,6 +472,7 @@ class ElasticLoop:
                 "Make a new ElasticLoop"
             )
         step = ffi.new("uint64_t *")
+        worker_command.report_loop_result(False)
         try:
             with worker_command.leaving_at_sigterm(self.leave, lambda: self.has_left):
                 while self._call(lib.gf_loop_next_step, unsigned("count", count, 64), step):
@@ -479,6 +480,7 @@ class ElasticLoop:
                     yield int(step[0])
                     self._is_in_step = False
                 self._has_left = bool(lib.gf_loop_has_left(self._handle()))
+                worker_command.report_loop_result(not self._has_left)
         except BaseException:  # a `for` that ends early closes this generator with GeneratorExit
             if self._is_open() and not self._is_in_call:
                 lib.gf_loop_release(self._slot[0])
@@ -658,4 +660,5 @@ class ElasticLoop:
                 last `mean()` has given the zeros of a lost step.
         """
         self._call(lib.gf_loop_finish)
+        worker_command.report_loop_result(True)
         self._is_in_step = False
