@@ -27,13 +27,15 @@ static struct server_view *add_server(struct loop_job *job, size_t name)
     gf_error error;
     if (servers->n == SERVERS_MAX)
         return NULL;
-    if (client_copy_link(job->client, job->given, name, &server.control, &error) != GF_OK ||
-        client_copy_link(job->client, job->given, name, &server.data, &error) != GF_OK) {
+    gf_code code = client_copy_link(job->client, job->given, name, &server.control, &error);
+    if (code == GF_OK)
+        code = client_copy_link(job->client, job->given, name, &server.data, &error);
+    if (code != GF_OK) {
         loop_fail_with(job, &error);
         return NULL;
     }
     server.control->lossless = LINK_LOSSLESS_OFF;
-    if (job->spec.has_rounding)
+    if (job->spec.has_rounding) /* rounding saves bytes only because the result compresses well */
         server.data->lossless = LINK_LOSSLESS_ALWAYS;
     servers->all[servers->n] = server;
     return &servers->all[servers->n++];
@@ -58,15 +60,22 @@ static struct server_view *server_at(struct server_list *servers, size_t name, c
     return NULL;
 }
 
-/* Reuses the entry of an address that has left the name, unless a server still answers there. */
+static bool is_abandoned(const struct server_view *server)
+{
+    return !server->is_listed && server->state == SERVER_UNRESPONSIVE;
+}
+
+/* Reuses the entry of an address that has left the name, or the list would fill up with replaced
+ * pods. An address at which a server still answers stays, because that server may be in use. */
 static void add_address(struct loop_job *job, size_t name, const char *ip)
 {
     struct server_view *entry = server_at(job->servers, name, "");
     server_each (server, job->servers)
-        if (entry == NULL && server->name == name && !server->is_listed &&
-            server->state == SERVER_UNRESPONSIVE)
+        if (entry == NULL && server->name == name && is_abandoned(server))
             entry = server;
-    if (entry == NULL && (entry = add_server(job, name)) == NULL)
+    if (entry == NULL)
+        entry = add_server(job, name);
+    if (entry == NULL)
         return;
     gf_op_free(entry->check.op);
     *entry = (struct server_view){.control = entry->control,
@@ -103,9 +112,12 @@ static bool lookup_ends_within(const struct lookup *lookup, int timeout_ms)
 static void begin_lookup(struct lookup *lookup, const struct address *address)
 {
     const bool is_socket = address->path[0] != '\0';
-    lookup->resolve = is_socket ? NULL : resolve_start(address);
+    lookup->resolve = NULL;
+    if (!is_socket)
+        lookup->resolve = resolve_start(address);
     lookup->due_ms = clock_now_ms() + LOOKUP_INTERVAL_MS;
-    if (is_socket || (lookup->resolve != NULL && resolve_fd(lookup->resolve) < 0)) {
+    const bool is_numeric = lookup->resolve != NULL && resolve_fd(lookup->resolve) < 0;
+    if (is_socket || is_numeric) { /* such an address never changes */
         resolve_abandon(lookup->resolve);
         *lookup = (struct lookup){.due_ms = NEVER};
     }
@@ -119,7 +131,8 @@ static void end_lookup(struct loop_job *job, size_t name, struct lookup *lookup)
     if (list == NULL)
         return;
     server_each (server, job->servers)
-        server->is_listed &= server->name != name;
+        if (server->name == name)
+            server->is_listed = false;
     list_addresses(job, name, list, false);
     list_addresses(job, name, list, true);
     freeaddrinfo(list);
@@ -129,19 +142,24 @@ bool addresses_refresh(struct loop_job *job)
 {
     for (size_t name = 0; name < job->given->n_links; name++) {
         struct lookup *lookup = &job->servers->lookups->of_name[name];
-        if (lookup->resolve != NULL && lookup_ends_within(lookup, 0))
-            end_lookup(job, name, lookup);
-        else if (lookup->resolve == NULL && clock_now_ms() >= lookup->due_ms)
+        if (lookup->resolve != NULL) {
+            if (lookup_ends_within(lookup, 0))
+                end_lookup(job, name, lookup);
+        } else if (clock_now_ms() >= lookup->due_ms) {
             begin_lookup(lookup, &job->given->links[name].address);
+        }
     }
     return job->failure.code == GF_OK;
 }
 
+/* Before that, the worker knows one server of each name, and could miss the one with the run. */
 static bool await_first_lookups(struct loop_job *job)
 {
     for (size_t name = 0; name < job->given->n_links; name++) {
         const struct lookup *lookup = &job->servers->lookups->of_name[name];
-        while (lookup->resolve != NULL && !lookup_ends_within(lookup, FIRST_LOOKUP_POLL_MS))
+        if (lookup->resolve == NULL)
+            continue;
+        while (!lookup_ends_within(lookup, FIRST_LOOKUP_POLL_MS))
             if (!loop_pause(job, FIRST_LOOKUP_POLL_MS))
                 return false;
     }
@@ -154,14 +172,21 @@ bool addresses_open(struct loop_job *job)
     if (client_open_empty(job->given, &job->client, &error) != GF_OK)
         return loop_fail_with(job, &error);
     struct server_list *servers = job->servers = calloc(1, sizeof *servers);
-    if (servers == NULL || (servers->lookups = calloc(1, sizeof *servers->lookups)) == NULL)
+    if (servers == NULL)
+        return loop_fail_for_memory(job);
+    servers->lookups = calloc(1, sizeof *servers->lookups);
+    if (servers->lookups == NULL)
         return loop_fail_for_memory(job);
     servers->timeout_ms = TIMEOUT_MS_MIN;
     for (size_t name = 0; name < job->given->n_links; name++)
         if (add_server(job, name) == NULL)
             return false;
     servers_set_target(job, servers->all);
-    return addresses_refresh(job) && await_first_lookups(job) && addresses_refresh(job);
+    if (!addresses_refresh(job))
+        return false;
+    if (!await_first_lookups(job))
+        return false;
+    return addresses_refresh(job);
 }
 
 void addresses_close(struct loop_job *job)

@@ -87,8 +87,10 @@ static gf_code list_blobs(struct loop_job *job, uint64_t step, const struct pack
     save.blobs = malloc(state->n_blobs * sizeof *save.blobs);
     if (blobs == NULL || save.blobs == NULL)
         code = report(error, GF_CLIENT_NO_MEMORY, "no memory for the list of a checkpoint");
-    for (size_t i = 0; code == GF_OK && i < state->n_blobs; i++)
-        *(save.blobs[i] = &blobs[i]) = blob_message(&state->blobs[i]);
+    for (size_t i = 0; code == GF_OK && i < state->n_blobs; i++) {
+        blobs[i] = blob_message(&state->blobs[i]);
+        save.blobs[i] = &blobs[i];
+    }
     if (code == GF_OK)
         code = loop_call(job, job->control, REQUEST(save, SAVE, &save), op, error);
     free(save.blobs);
@@ -139,7 +141,10 @@ bool checkpoint_save(struct loop_job *job, uint64_t step, const struct packed_st
     if (code == GF_OK)
         code = push_missing(job, state, call_response(op)->save, &error);
     gf_op_free(op);
-    return code == GF_OK || code == GF_STALE_ROUND || loop_fail_in_job(job, &error);
+    const bool has_order_lapsed = code == GF_STALE_ROUND; /* no fault, so it needs no failover */
+    if (code != GF_OK && !has_order_lapsed)
+        return loop_fail_in_job(job, &error);
+    return true;
 }
 
 bool checkpoint_put(struct loop_job *job, Gradfold__V1__Want want, const struct packed_state *state,
@@ -171,8 +176,10 @@ bool checkpoint_put(struct loop_job *job, Gradfold__V1__Want want, const struct 
          * cost one timeout after the other, for each worker. */
         if (order == ORDER(DONE) || (want == WANT(COPY) && waited_ms >= job->servers->timeout_ms))
             return true;
-        if (order == ORDER(SAVE) && !checkpoint_save(job, claim.step, state))
-            return false;
+        if (order == ORDER(SAVE)) {
+            if (!checkpoint_save(job, claim.step, state))
+                return false;
+        }
     }
 }
 
@@ -203,8 +210,11 @@ static gf_code blob_pull_submit(struct loop_job *job, struct blob_pull *pull,
 static gf_code blob_pull_end(struct loop_job *job, struct blob_pull *pull, gf_code code,
                              gf_error *error)
 {
-    if (pull->op != NULL && code == GF_OK &&
-        (code = loop_wait(job, GF_OK, pull->op, error)) == GF_OK) {
+    if (pull->op == NULL)
+        return code;
+    if (code == GF_OK)
+        code = loop_wait(job, GF_OK, pull->op, error);
+    if (code == GF_OK) {
         const struct blob_name name = blob_name_of(pull->memory.data, pull->memory.bytes);
         if (memcmp(&name, pull->name, sizeof name) != 0)
             code = report(error, GF_CHECKSUM_MISMATCH, "the checkpoint of job '%s' is damaged",
@@ -226,14 +236,15 @@ static gf_code fetch_blobs(struct loop_job *job, const struct packed_state *to,
     for (size_t i = 0; i < to->n_blobs && code == GF_OK; at += to->blobs[i++].bytes) {
         const struct blob_name *name = &to->blobs[i];
         const struct place *known = places_find(own, name);
-        if (places_find(wanted, name)->data != at)
+        if (places_find(wanted, name)->data != at) /* fill_blobs() copies a repeated blob */
             continue;
         if (known != NULL) {
             memcpy(at, known->data, name->bytes);
             continue;
         }
         struct blob_pull *pull = &pulls[n_pulls++ % BLOBS_IN_FLIGHT];
-        if ((code = blob_pull_end(job, pull, code, error)) == GF_OK)
+        code = blob_pull_end(job, pull, code, error);
+        if (code == GF_OK)
             code = blob_pull_submit(job, pull, name, at, error);
     }
     for (size_t i = 0; i < BLOBS_IN_FLIGHT; i++)
@@ -245,9 +256,13 @@ static gf_code fill_blobs(struct loop_job *job, const struct packed_state *own,
                           struct packed_state *to, gf_error *error)
 {
     struct places wanted = {0}, known = {0};
-    gf_code code = places_init(&wanted, to) && places_init(&known, own)
-                       ? fetch_blobs(job, to, &wanted, &known, error)
-                       : report(error, GF_CLIENT_NO_MEMORY, "no memory for a checkpoint");
+    const bool has_wanted = places_init(&wanted, to);
+    const bool has_known = places_init(&known, own);
+    gf_code code;
+    if (has_wanted && has_known)
+        code = fetch_blobs(job, to, &wanted, &known, error);
+    else
+        code = report(error, GF_CLIENT_NO_MEMORY, "no memory for a checkpoint");
     for (size_t i = 1; code == GF_OK && i < wanted.n; i++) {
         const struct place *place = &wanted.list[i];
         if (memcmp(&place->name, &place[-1].name, sizeof place->name) == 0)
@@ -301,7 +316,8 @@ static gf_code load_once(struct loop_job *job, const struct packed_state *own,
     gf_op_free(op);
     if (code != GF_OK || !to->head.exists)
         return code;
-    if ((code = fill_blobs(job, own, &to->packed, error)) == GF_OK)
+    code = fill_blobs(job, own, &to->packed, error);
+    if (code == GF_OK)
         code = packed_state_parse(&to->packed, error);
     if (code == GF_OK && to->packed.hash != to->head.hash)
         code =
@@ -313,13 +329,15 @@ static gf_code load_newest(struct loop_job *job, const struct packed_state *own,
                            struct loaded_checkpoint *to, gf_error *error)
 {
     gf_op *op = NULL;
-    gf_code code;
-    for (unsigned tries = 1; (code = load_once(job, own, to, error)) == GF_STALE_ROUND; tries++)
+    gf_code code = load_once(job, own, to, error);
+    for (unsigned tries = 1; code == GF_STALE_ROUND; tries++) {
         if (tries == LOAD_TRIES && job->waits_forever && loop_log_once(job, TOPIC_BEHIND))
             loop_log(job, true,
                      "this worker cannot catch up: the checkpoint was replaced %u times while it "
                      "loaded it. Give the server more memory",
                      tries);
+        code = load_once(job, own, to, error);
+    }
     if (code == GF_OK && to->head.exists) /* lets the server drop the blobs */
         code = ask_for_newest(job, true, &op, error);
     gf_op_free(op);
@@ -333,5 +351,7 @@ bool checkpoint_load(struct loop_job *job, const struct packed_state *own,
     job->servers->awaits_pulls = true;
     const gf_code code = load_newest(job, own, to, &error);
     job->servers->awaits_pulls = false;
-    return code == GF_OK || loop_fail_in_job(job, &error);
+    if (code != GF_OK)
+        return loop_fail_in_job(job, &error);
+    return true;
 }

@@ -21,7 +21,9 @@ void comparison_begin_step(struct comparison *c, const struct step *step)
 {
     const bool is_replay = step->outcome != STEP_OPEN;
     const bool is_first = c->left == JOINING_MICROBATCHES && (is_replay || c->steps < FIRST_STEPS);
-    c->wanted = is_replay && step->steps_done == step->number + 1 ? c->left : is_first;
+    /* An update that differs from the job's shows best after all replayed steps. */
+    const bool is_last_replay = is_replay && step->steps_done == step->number + 1;
+    c->wanted = is_last_replay ? c->left : is_first;
     c->steps++;
     memset(c->is_used, 0, sizeof c->is_used);
 }
@@ -44,13 +46,14 @@ bool comparison_next(struct comparison *c, const struct step *step)
     unsigned number = 0;
     if (step->outcome != STEP_HAS_MEAN || (c->wanted == 0 && !keeps_skipping))
         return false;
+    /* A micro-batch that the worker has computed itself would be compared with itself. */
     while (number < FINGERPRINTS &&
            (c->is_used[number] ||
             !fingerprint_of_job(&step->means, number, &c->of_job, &c->weight_of_job)))
         number++;
     if (number == FINGERPRINTS)
         return false;
-    if (keeps_skipping) {
+    if (keeps_skipping) { /* data with many bad micro-batches must not cost a check in each step */
         c->skips_checked_until = step->number + c->skips_pause;
         c->skips_pause *= 2;
     }
@@ -58,7 +61,8 @@ bool comparison_next(struct comparison *c, const struct step *step)
     c->wanted -= c->wanted > 0;
     c->is_used[number] = true;
     c->index = fingerprint_microbatch(step->number, step->microbatches, number);
-    return c->is_active = true;
+    c->is_active = true;
+    return true;
 }
 
 void log_rounding(struct loop_job *job, uint64_t step, uint32_t index, double distance)

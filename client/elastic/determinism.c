@@ -34,12 +34,13 @@ void determinism_free(struct determinism_check *check)
 static bool fail_determinism_check(gf_loop *loop)
 {
     const gf_error plain = loop->job.failure;
+    /* A worker that has added nothing has not spoilt the job, and an older job is worth too much. */
     if (plain.code != GF_INVALID_ARGUMENT || !loop->check.has_contributed ||
         loop->job.position.step > EARLY_STEP_MAX)
         return false;
-    const char *outcome = job_abandon(&loop->job)
-                              ? "The job is deleted, so a corrected program begins anew"
-                              : "The job stays. Delete it if all its workers run this program";
+    const char *outcome = "The job stays. Delete it if all its workers run this program";
+    if (job_abandon(&loop->job))
+        outcome = "The job is deleted, so a corrected program begins anew";
     report(&loop->job.failure, plain.code, "%.440s. %s", plain.message, outcome);
     return false;
 }
@@ -60,21 +61,26 @@ bool determinism_begin_step(gf_loop *loop)
     const uint64_t step = loop->job.position.step;
     const bool computes_next = step > 0 && loop->fetched.steps_done <= step + 1;
     comparison_begin_step(&loop->comparison, &loop->work);
+    /* Optimizers create their arrays in the first update, so that one is hard to undo. It is checked
+     * only if the worker would otherwise compute for the job with an unchecked state. */
     if (loop->check.update != CHECK_DUE || (loop->updates == 0 && !computes_next))
         return true;
     loop->check.update = CHECK_FIRST_TIME;
     const bool copies_now =
         loop->work.outcome != STEP_OPEN || loop->updates == 0 || loop->check.changes_state_early;
-    return user_state_hash_arrays(loop, &loop->check.before_hashes) &&
-           (!copies_now || copy_before(loop));
+    if (!user_state_hash_arrays(loop, &loop->check.before_hashes))
+        return false;
+    if (copies_now)
+        return copy_before(loop);
+    return true;
 }
 
 bool determinism_begin_update(gf_loop *loop)
 {
     struct determinism_check *check = &loop->check;
     char text[DIFFERENCE_TEXT_MAX];
-    if (check->update != CHECK_FIRST_TIME || check->before.data != NULL ||
-        loop->work.outcome == STEP_LOST)
+    const bool needs_copy = check->update == CHECK_FIRST_TIME && check->before.data == NULL;
+    if (!needs_copy || loop->work.outcome == STEP_LOST) /* a lost step is not repeated */
         return true;
     if (!user_state_compare(loop, &check->before_hashes, &check->changes_state_early, text))
         return false;
@@ -146,7 +152,9 @@ static bool check_update_has_effect(gf_loop *loop)
 
 static bool undo_update(gf_loop *loop)
 {
-    if (!user_state_hash_arrays(loop, &loop->check.reference) || !check_update_has_effect(loop))
+    if (!user_state_hash_arrays(loop, &loop->check.reference))
+        return false;
+    if (!check_update_has_effect(loop))
         return false;
     loop->comparison.wanted = 0;
     loop->check.update = CHECK_SECOND_TIME;
@@ -160,15 +168,17 @@ static bool check_repeated_update(gf_loop *loop)
     if (!user_state_compare(loop, &loop->check.reference, &differs, text))
         return false;
     packed_state_free(&loop->check.reference);
+    /* A worker's first update does not use what an optimizer outside of the state has kept. */
     loop->check.update = loop->updates > 0 ? CHECK_OVER : CHECK_DUE;
-    return !differs ||
-           loop_fail(
-               &loop->job, GF_INVALID_ARGUMENT,
-               "step %" PRIu64 ": the update was undone and repeated, and gave another "
-               "result: %s. So a worker that joins would train another model. Usual causes: "
-               "the state lacks the optimizer, a scheduler or a counter, or the program reads "
-               "its weights from an old variable, and not from the state",
-               loop->job.position.step, text);
+    if (!differs)
+        return true;
+    return loop_fail(
+        &loop->job, GF_INVALID_ARGUMENT,
+        "step %" PRIu64 ": the update was undone and repeated, and gave another "
+        "result: %s. So a worker that joins would train another model. Usual causes: "
+        "the state lacks the optimizer, a scheduler or a counter, or the program reads "
+        "its weights from an old variable, and not from the state",
+        loop->job.position.step, text);
 }
 
 bool determinism_end_step(gf_loop *loop, bool may_repeat, bool *repeats)
@@ -184,7 +194,9 @@ bool determinism_end_step(gf_loop *loop, bool may_repeat, bool *repeats)
         check->update = CHECK_DUE;
     packed_state_free(&check->before);
     packed_state_free(&check->before_hashes);
-    return is_ok || fail_determinism_check(loop);
+    if (!is_ok)
+        return fail_determinism_check(loop);
+    return true;
 }
 
 /* -- The repeated micro-batch ------------------------------------------------------------------ */
@@ -197,8 +209,9 @@ static bool check_state_is_unchanged(gf_loop *loop)
     if (!user_state_compare(loop, &loop->check.reference, &differs, text))
         return false;
     packed_state_free(&loop->check.reference);
-    return !differs ||
-           loop_fail(&loop->job, GF_INVALID_ARGUMENT,
+    if (!differs)
+        return true;
+    return loop_fail(&loop->job, GF_INVALID_ARGUMENT,
                      "step %" PRIu64 ": a micro-batch has changed the state: %s. Only the update "
                      "may, because each worker computes other micro-batches. Usual causes: "
                      "BatchNorm's statistics, which must be pushed like gradients, or a generator "
@@ -212,7 +225,9 @@ bool determinism_repeat_microbatch(gf_loop *loop, bool *repeats)
     if (!*repeats)
         return true;
     loop->check.microbatch = CHECK_SECOND_TIME;
-    return check_state_is_unchanged(loop) || fail_determinism_check(loop);
+    if (!check_state_is_unchanged(loop))
+        return fail_determinism_check(loop);
+    return true;
 }
 
 bool determinism_begin_microbatch(gf_loop *loop)
@@ -231,10 +246,12 @@ void determinism_drop_microbatch(struct determinism_check *check)
 
 static bool has_equal_losses(const gf_state *a, const gf_state *b, const char *name)
 {
-    const gf_array *x = a->n_arrays > 0 ? &a->arrays[a->n_arrays - 1] : NULL;
-    const gf_array *y = b->n_arrays > 0 ? &b->arrays[b->n_arrays - 1] : NULL;
-    return x != NULL && y != NULL && y->name == name && strcmp(x->name, name) == 0 &&
-           x->dtype == GF_F64 && x->ndim == 0 && memcmp(x->data, y->data, sizeof(double)) == 0;
+    if (a->n_arrays == 0 || b->n_arrays == 0)
+        return false;
+    const gf_array *x = &a->arrays[a->n_arrays - 1], *y = &b->arrays[b->n_arrays - 1];
+    const bool are_losses = y->name == name && strcmp(x->name, name) == 0;
+    const bool is_number = x->dtype == GF_F64 && x->ndim == 0;
+    return are_losses && is_number && memcmp(x->data, y->data, sizeof(double)) == 0;
 }
 
 /* The gradients are also measured without the loss, which can be much larger. */
@@ -267,9 +284,11 @@ static bool compare_gradients(gf_loop *loop, const gf_state *pushed)
 {
     char text[DIFFERENCE_TEXT_MAX];
     gf_error error;
-    if (loop->check.microbatch == CHECK_FIRST_TIME)
-        return packed_state_copy(&loop->check.first_gradient, pushed, &error) == GF_OK ||
-               loop_fail_with(&loop->job, &error);
+    if (loop->check.microbatch == CHECK_FIRST_TIME) {
+        if (packed_state_copy(&loop->check.first_gradient, pushed, &error) != GF_OK)
+            return loop_fail_with(&loop->job, &error);
+        return true;
+    }
     if (state_difference(&loop->check.first_gradient.state, pushed, text))
         log_unequal_repeat(loop, pushed, text);
     packed_state_free(&loop->check.first_gradient);
@@ -282,13 +301,14 @@ static bool check_gradient_repeats(gf_loop *loop)
     const struct layout *layout = &loop->work.layout;
     gf_array *arrays = calloc(layout->n_arrays, sizeof *arrays);
     size_t n = 0;
-    for (size_t i = 0; arrays != NULL && i <= layout_loss(layout); i++) {
+    if (arrays == NULL)
+        return loop_fail_for_memory(&loop->job);
+    for (size_t i = 0; i <= layout_loss(layout); i++) {
         arrays[n] = layout->arrays[i];
         arrays[n].data = (void *)(uintptr_t)loop->pushed[i];
         n += loop->pushed[i] != NULL;
     }
-    const bool is_ok = arrays != NULL ? compare_gradients(loop, &(gf_state){arrays, n, NULL})
-                                      : loop_fail_for_memory(&loop->job);
+    const bool is_ok = compare_gradients(loop, &(gf_state){arrays, n, NULL});
     free(arrays);
     return is_ok;
 }
@@ -297,5 +317,7 @@ bool determinism_check_push(gf_loop *loop, bool *counts)
 {
     *counts = loop->check.microbatch != CHECK_FIRST_TIME;
     loop->check.has_contributed |= *counts;
-    return loop->check.microbatch == CHECK_OVER || check_gradient_repeats(loop);
+    if (loop->check.microbatch == CHECK_OVER)
+        return true;
+    return check_gradient_repeats(loop);
 }

@@ -17,6 +17,7 @@ static void log_divergence(struct loop_job *job, const gf_state *own, const gf_s
     if (!state_difference(saved, own, text))
         return;
     const bool is_rounding = state_distance(saved, own) <= STATE_ROUNDING;
+    /* After the warning of a large difference, a line that calls one harmless would mislead. */
     if ((job->logged & TOPIC_OTHER_STATE) == 0 &&
         loop_log_once(job, is_rounding ? TOPIC_DIVERGENCE : TOPIC_OTHER_STATE))
         loop_log(job, !is_rounding,
@@ -35,7 +36,7 @@ void diagnose_replacement(gf_loop *loop, const struct packed_state *own, bool is
     struct loop_job *job = &loop->job;
     const struct packed_state *saved = &loop->fetched.packed;
     const struct position position = loop->fetched.head.position;
-    if (!job->has_state || loop->updates == 0)
+    if (!job->has_state || loop->updates == 0) /* a state without an update cannot have diverged */
         return;
     const char *array = saved->non_finite > own->non_finite
                             ? state_non_finite_array(&saved->state, &own->state)
@@ -53,8 +54,10 @@ void diagnose_replacement(gf_loop *loop, const struct packed_state *own, bool is
 void diagnose_kept_state(gf_loop *loop, struct state_digest own)
 {
     const struct checkpoint_head *saved = &loop->work.newest;
-    if (own.is_known && saved->exists && saved->position.step == loop->job.position.step &&
-        saved->non_finite > own.non_finite && loop_log_once(&loop->job, TOPIC_NON_FINITE))
+    const bool is_comparable =
+        own.is_known && saved->exists && saved->position.step == loop->job.position.step;
+    if (is_comparable && saved->non_finite > own.non_finite &&
+        loop_log_once(&loop->job, TOPIC_NON_FINITE))
         loop_log(&loop->job, true,
                  "the checkpoint of step %" PRIu64 " has more NaNs or infinities than this "
                  "worker's state. So the worker keeps its own state",
@@ -136,8 +139,8 @@ void diagnose_unsaved_steps(gf_loop *loop)
                  ", whose mean it has missed. It has got zeros instead, so its state is no model "
                  "of job '%s'. Do not decide from a step whose loss() is missing",
                  job->position.step, job->name);
-    if (loop->is_joined && !loop_has_failed(loop) && loop->work.n_workers == 1 &&
-        loop->work.steps_done > job->saved_step)
+    const bool is_last_worker = loop->is_joined && loop->work.n_workers == 1;
+    if (is_last_worker && !loop_has_failed(loop) && loop->work.steps_done > job->saved_step)
         loop_log(job, true,
                  "the last worker of job '%s' has left its loop with unsaved steps: %" PRIu64
                  ". The next worker may compute them again. To save them, end the loop with "

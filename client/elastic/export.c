@@ -24,6 +24,7 @@ struct owned_checkpoint {
     struct loaded_checkpoint loaded;
 };
 
+/* finish() has ended the job for good, also if a group that was cut off has come further. */
 static bool is_newer(const struct checkpoint_head *a, const struct checkpoint_head *b)
 {
     if (a->is_finish != b->is_finish)
@@ -36,10 +37,12 @@ static bool is_newer(const struct checkpoint_head *a, const struct checkpoint_he
 static struct server_view *server_with_newest(const struct loop_job *job)
 {
     struct server_view *best = NULL;
-    server_each (server, job->servers)
-        if (server_live_run(job, server) != 0 && server->report.checkpoint.exists &&
-            (best == NULL || is_newer(&server->report.checkpoint, &best->report.checkpoint)))
+    server_each (server, job->servers) {
+        if (server_live_run(job, server) == 0 || !server->report.checkpoint.exists)
+            continue;
+        if (best == NULL || is_newer(&server->report.checkpoint, &best->report.checkpoint))
             best = server;
+    }
     return best;
 }
 
@@ -71,7 +74,7 @@ static bool check_is_newest(struct loop_job *job, const struct checkpoint_head *
                              ", but the newest checkpoint on the "
                              "servers that answer is of step %" PRIu64 ". " OLDER_ADVICE,
                              job->name, server->report.saved_step, head->position.step);
-    if (absent == NULL || head->is_result)
+    if (absent == NULL || head->is_result) /* no server can have a checkpoint after the result */
         return true;
     server_fault(job, absent, &fault);
     return loop_fail(job, GF_UNAVAILABLE,
@@ -85,8 +88,8 @@ static void log_if_copies_differ(struct loop_job *job, const struct checkpoint_h
 {
     server_each (server, job->servers) {
         const struct checkpoint_head *other = &server->report.checkpoint;
-        if (server_live_run(job, server) != 0 && other->exists &&
-            other->position.step == head->position.step && other->hash != head->hash)
+        const bool has_same_step = other->exists && other->position.step == head->position.step;
+        if (server_live_run(job, server) != 0 && has_same_step && other->hash != head->hash)
             loop_log(job, true,
                      "%s and %s have different checkpoints of step %" PRIu64
                      ". That of the first is read",
@@ -111,9 +114,10 @@ static bool await_current_step(struct loop_job *job)
     const uint64_t begun_ms = clock_now_ms();
     for (;;) {
         const struct server_view *source = server_with_newest(job);
-        if (wanted == 0 || live_step(job) < wanted ||
-            (source != NULL && (source->report.checkpoint.position.step >= wanted ||
-                                source->report.checkpoint.is_finish)))
+        const struct checkpoint_head *head = source != NULL ? &source->report.checkpoint : NULL;
+        const bool is_saved = head != NULL && (head->position.step >= wanted || head->is_finish);
+        const bool can_be_saved = wanted > 0 && live_step(job) >= wanted;
+        if (is_saved || !can_be_saved)
             return true;
         if (clock_now_ms() - begun_ms > job->given->call_timeout_ms)
             return loop_fail(job, GF_DEADLINE_EXCEEDED,
@@ -121,7 +125,9 @@ static bool await_current_step(struct loop_job *job)
                              " in time. Raise "
                              "the timeout, or take the last checkpoint with --allow-older",
                              job->name, wanted);
-        if (!loop_pause(job, POLL_MS) || !health_checks_run_all(job))
+        if (!loop_pause(job, POLL_MS))
+            return false;
+        if (!health_checks_run_all(job))
             return false;
     }
 }
@@ -139,8 +145,10 @@ static bool read_newest(struct loop_job *job, bool allow_older, struct loaded_ch
 {
     if (!ask_servers(job))
         return false;
-    if (!allow_older && !await_current_step(job))
-        return false;
+    if (!allow_older) {
+        if (!await_current_step(job))
+            return false;
+    }
     struct server_view *source = server_with_newest(job);
     if (source == NULL)
         return fail_without_checkpoint(job);
@@ -150,13 +158,15 @@ static bool read_newest(struct loop_job *job, bool allow_older, struct loaded_ch
     if (!to->head.exists)
         return fail_without_checkpoint(job);
     log_if_copies_differ(job, &to->head);
-    if (!allow_older && !to->head.is_finish && source->report.steps_done > to->head.position.step &&
-        source->report.workers == 0)
+    if (allow_older)
+        return true;
+    const bool lacks_steps = source->report.steps_done > to->head.position.step;
+    if (lacks_steps && !to->head.is_finish && source->report.workers == 0)
         loop_log(job, true,
                  "job '%s' has done %" PRIu64 " steps, but no worker answers that could save them. "
                  "The checkpoint is of step %" PRIu64,
                  job->name, source->report.steps_done, to->head.position.step);
-    return allow_older || check_is_newest(job, &to->head);
+    return check_is_newest(job, &to->head);
 }
 
 gf_code gf_checkpoint_read(gf_client *client, const char *name, bool allow_older,

@@ -29,7 +29,9 @@ static struct coordinator_rank rank_for_joining(const struct loop_job *job,
     return (struct coordinator_rank){{report->workers, steps, rendezvous_hash(job, server)}};
 }
 
-/* In the long run, the coordinator is the server that most workers can use. */
+/* In the long run, the coordinator is the server that most workers can use. Otherwise two groups
+ * that share a server would train separately. Of equal servers, one with workers wins, so that a
+ * server that comes back causes no failover. */
 static struct coordinator_rank rank_for_staying(const struct loop_job *job,
                                                 const struct server_view *server)
 {
@@ -59,6 +61,8 @@ static struct server_view *best_server(const struct loop_job *job,
     return best;
 }
 
+/* A worker leaves a usable coordinator only if a different server has been better for a whole
+ * timeout. The counts of users change with each short fault, and each move costs a step. */
 static struct server_view *next_coordinator(struct loop_job *job)
 {
     struct server_list *servers = job->servers;
@@ -107,10 +111,13 @@ static void log_exclusions(struct loop_job *job)
 bool failover_choose(struct loop_job *job)
 {
     struct server_list *servers = job->servers;
+    /* A restarted server is excluded until the next step, which cannot come without any server. */
     if (!servers_have_usable(job))
         servers_note_progress(job);
     struct server_view *chosen = next_coordinator(job);
-    if (chosen == NULL && (chosen = end_exclusions(job)) == NULL)
+    if (chosen == NULL)
+        chosen = end_exclusions(job);
+    if (chosen == NULL)
         return false;
     if (chosen != servers->coordinator) {
         if (servers->coordinator != NULL)
@@ -137,12 +144,17 @@ bool failover_watch(struct loop_job *job)
         return loop_fail_as_loss(job, fault.message);
     }
     log_exclusions(job);
+    /* The step can never end without that server's chunks, and only a worker can notice that. */
     if (job->placement != NULL && job->placement->is_in_use && !placement_is_usable(job))
         return loop_fail_as_loss(job, "a shard server is lost");
+    /* A move would break a transfer with a different server, or the beginning of a run. */
     const bool may_move =
         servers->use == USE_TRAINING && job->run != 0 && servers->target == servers->coordinator;
-    return !may_move || next_coordinator(job) == servers->coordinator ||
-           loop_fail_as_loss(job, "more workers can use a different server");
+    if (!may_move)
+        return true;
+    if (next_coordinator(job) != servers->coordinator)
+        return loop_fail_as_loss(job, "more workers can use a different server");
+    return true;
 }
 
 /* A job that lacks memory discards its means. Otherwise two jobs could each hold a part of what

@@ -118,8 +118,10 @@ bool difference_is_rounding(const struct layout *layout, struct gradient_differe
     bool is_coarse = false;
     for (size_t i = 0; i < layout->n_gradients; i++) {
         const gf_dtype dtype = layout->arrays[i].dtype;
-        is_coarse |=
-            dtype == GF_F16 || dtype == GF_BF16 || (dtype == GF_F32 && difference.has_same_loss);
+        const bool has_16_bits = dtype == GF_F16 || dtype == GF_BF16;
+        /* With an equal loss, the data and the seeds were the same. Under autocast, the backward
+         * pass then still has the rounding of 16 bits. */
+        is_coarse |= has_16_bits || (dtype == GF_F32 && difference.has_same_loss);
     }
     return difference.distance <= (is_coarse ? COARSE_ROUNDING : ROUNDING);
 }

@@ -34,8 +34,9 @@ static bool list_folder(gf_loop *loop)
 {
     struct job_folder *files = &loop->folder->files;
     const int failure = job_folder_list(files);
-    return failure == 0 ||
-           loop_fail(&loop->job, GF_INVALID_ARGUMENT,
+    if (failure == 0)
+        return true;
+    return loop_fail(&loop->job, GF_INVALID_ARGUMENT,
                      "cannot read the checkpoint folder '%.*s': %s%s",
                      (int)(strrchr(files->path, '/') - files->path), files->path, strerror(failure),
                      failure == ENOENT ? ". Mount it, or create it for a new training" : "");
@@ -53,7 +54,8 @@ bool folder_open(gf_loop *loop, const char *directory)
     directory = directory != NULL ? directory : getenv(CHECKPOINT_DIR_VARIABLE);
     if (directory == NULL || directory[0] == '\0')
         return true;
-    if ((loop->folder = calloc(1, sizeof *loop->folder)) == NULL)
+    loop->folder = calloc(1, sizeof *loop->folder);
+    if (loop->folder == NULL)
         return loop_fail_for_memory(job);
     loop->folder->channel = -1;
     job->folder.exists = true;
@@ -81,6 +83,7 @@ void folder_close(gf_loop *loop)
 
 /* -- Tombstones -- */
 
+/* Without them, a deleted job would return from the folder when its servers are replaced. */
 static void store_tombstones(gf_loop *loop)
 {
     const struct job_folder *files = &loop->folder->files;
@@ -99,9 +102,12 @@ static void store_tombstones(gf_loop *loop)
 
 void folder_store_own_tombstone(gf_loop *loop)
 {
-    if (loop->folder != NULL && loop->folder->channel < 0 &&
-        tombstone_list_find(&loop->job.tombstones, loop->job.run) != RUN_LIVES &&
-        job_folder_list(&loop->folder->files) == 0)
+    if (loop->folder == NULL ||
+        loop->folder->channel >= 0) /* the mount may hang this thread, too */
+        return;
+    if (tombstone_list_find(&loop->job.tombstones, loop->job.run) == RUN_LIVES)
+        return;
+    if (job_folder_list(&loop->folder->files) == 0)
         store_tombstones(loop);
 }
 
@@ -120,12 +126,16 @@ static bool read_whole_file(gf_loop *loop, const struct folder_file *file,
     char path[PATH_MAX];
     struct error error = {.message = "it is incomplete, or a worker is still writing it"};
     job_folder_path(&loop->folder->files, file, path);
-    if (file->is_complete && checkpoint_file_read(content, path, &error)) {
+    bool is_read = false;
+    if (file->is_complete)
+        is_read = checkpoint_file_read(content, path, &error);
+    if (is_read) { /* an edited or renamed file must not pass for a checkpoint of the run */
         if (content->has_checksum && content->checkpoint.step == file->step &&
             hex_metadata(content, "run") == file->run)
             return true;
         error_set(&error, CODE_MALFORMED, "its content does not fit its name");
     }
+    /* The file may be sound. To skip it would give up its steps because of a fault of the mount. */
     if (content->read_errno != 0)
         loop_fail(&loop->job, GF_INVALID_ARGUMENT,
                   "cannot read the checkpoint '%.300s': %s. Try again, or remove the file to "
@@ -189,12 +199,16 @@ static bool load_file(gf_loop *loop, const struct folder_file *file,
     return user_state_take_fetched(loop);
 }
 
+/* A file that is not ahead is not read, because the servers are the faster source. */
 static bool is_ahead_of_servers(const struct loop_job *job, const struct folder_file *file)
 {
     server_each (server, job->servers) {
         const struct checkpoint_head *head = &server->report.checkpoint;
-        if (server_is_usable(job, server) && server->report.run == file->run && head->exists &&
-            (head->is_finish || (file->kind != FILE_LAST && head->position.step >= file->step)))
+        const bool has_run = server_is_usable(job, server) && server->report.run == file->run;
+        const bool has_step = file->kind != FILE_LAST && head->position.step >= file->step;
+        if (!has_run || !head->exists)
+            continue;
+        if (head->is_finish || has_step)
             return false;
     }
     return true;
@@ -218,7 +232,10 @@ static void load_most_recent(gf_loop *loop)
         if (!is_of_live_run(loop, file) || (has_file_of_run && file->run == job->run))
             continue;
         const bool is_needed = is_ahead_of_servers(job, file);
-        if (is_needed ? !read_whole_file(loop, file, &content) : !file->is_complete)
+        bool is_whole = file->is_complete;
+        if (is_needed)
+            is_whole = read_whole_file(loop, file, &content);
+        if (!is_whole)
             continue;
         if (job->run != 0 && file->run != job->run)
             loop_fail(job, GF_CONFLICT,
@@ -312,7 +329,7 @@ bool folder_resume(gf_loop *loop, bool *rejoins)
 {
     struct loop_job *job = &loop->job;
     *rejoins = false;
-    if (loop->folder == NULL || job->has_state)
+    if (loop->folder == NULL || job->has_state) /* a worker with a state needs no file */
         return true;
     if (!list_folder(loop))
         return false;
@@ -324,7 +341,7 @@ bool folder_resume(gf_loop *loop, bool *rejoins)
     }
     store_tombstones(loop);
     const struct folder_file *tombstone = job_folder_tombstone(&loop->folder->files, job->run);
-    if (tombstone != NULL) {
+    if (tombstone != NULL) { /* the servers have missed the deletion, and must hear of it first */
         tombstone_list_add(&job->tombstones, job->run,
                            tombstone->kind == FILE_DELETED ? RUN_DELETED : RUN_SUPERSEDED);
         *rejoins = true;
@@ -334,6 +351,8 @@ bool folder_resume(gf_loop *loop, bool *rejoins)
     load_most_recent(loop);
     if (job->run == 0 && !job->folder.may_have_run)
         check_nothing_is_lost(loop);
+    /* After a load, the run must be registered. If the files gave no run, the join has not yet
+     * waited for all servers, which a new run needs. */
     *rejoins = job->has_state || (job->run == 0 && job->folder.may_have_run);
     job->folder.may_have_run = false;
     return !loop_has_failed(loop);

@@ -56,7 +56,9 @@ static bool fill_from_channel(FILE *file, const void *context)
     for (uint64_t left = task->file.bytes; left > 0;) {
         errno = ECANCELED;
         const ssize_t n = recv(task->channel, task->buffer, MIN(left, BUFFER_BYTES), MSG_WAITALL);
-        if (n <= 0 || fwrite(task->buffer, 1, (size_t)n, file) != (size_t)n)
+        if (n <= 0) /* the program's thread has given up */
+            return false;
+        if (fwrite(task->buffer, 1, (size_t)n, file) != (size_t)n)
             return false;
         left -= (uint64_t)n;
     }
@@ -65,8 +67,9 @@ static bool fill_from_channel(FILE *file, const void *context)
 
 static bool file_covers(const struct folder_file *file, const struct folder_file *wanted)
 {
-    return file->is_complete && file->run == wanted->run && file->step == wanted->step &&
-           (file->kind == wanted->kind || file->kind == FILE_LAST);
+    const bool has_position = file->run == wanted->run && file->step == wanted->step;
+    const bool has_end = file->kind == wanted->kind || file->kind == FILE_LAST;
+    return file->is_complete && has_position && has_end;
 }
 
 static void write_and_prune(struct write_task *task, struct write_result *result)
@@ -144,8 +147,12 @@ static bool start_write_task(void *context, uint64_t file_bytes)
     pthread_t thread;
     sigset_t all, before;
     stream->file.bytes = file_bytes;
-    if (task == NULL || getrandom(&stream->file.nonce, sizeof stream->file.nonce, 0) < 0 ||
-        socketpair(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0, ends) != 0) {
+    if (task == NULL)
+        return false;
+    int failure = getrandom(&stream->file.nonce, sizeof stream->file.nonce, 0) < 0;
+    if (failure == 0)
+        failure = socketpair(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0, ends);
+    if (failure != 0) {
         free(task);
         return false;
     }
@@ -160,7 +167,7 @@ static bool start_write_task(void *context, uint64_t file_bytes)
     memcpy(task->folder.path, folder->files.path, sizeof task->folder.path);
     sigfillset(&all);
     pthread_sigmask(SIG_SETMASK, &all, &before);
-    const int failure = pthread_create(&thread, NULL, write_task_run, task);
+    failure = pthread_create(&thread, NULL, write_task_run, task);
     pthread_sigmask(SIG_SETMASK, &before, NULL);
     if (failure != 0) {
         close(ends[0]);
@@ -172,6 +179,17 @@ static bool start_write_task(void *context, uint64_t file_bytes)
     pthread_detach(thread);
     folder->channel = ends[0];
     return true;
+}
+
+/* Without health checks, the coordinator would take the worker for dead, and order a second file. */
+static void stay_responsive(struct loop_job *job, uint64_t waited_ms)
+{
+    if (job->client == NULL || job->failure.code != GF_OK)
+        return;
+    if (!health_checks_turn(job))
+        return;
+    if (waited_ms > 0 && waited_ms % 1000 == 0)
+        loop_pause(job, 2 * POLL_MS); /* fails if the program is interrupted */
 }
 
 /* Waits for the events or the task's result, and keeps the worker responsive. Returns the events
@@ -187,9 +205,7 @@ static int await_write_task(struct file_stream *stream, short events)
     for (uint64_t waited_ms = 0; !stream->has_given_up; waited_ms += POLL_MS) {
         if (must_upload_now(stream))
             break;
-        if (job->client != NULL && job->failure.code == GF_OK && health_checks_turn(job) &&
-            waited_ms > 0 && waited_ms % 1000 == 0)
-            loop_pause(job, 2 * POLL_MS); /* fails if the program is interrupted */
+        stay_responsive(job, waited_ms);
         if (poll(&channel, 1, POLL_MS) > 0)
             return channel.revents;
         if (waited_ms == STALL_MS && limit_ms >= 2 * STALL_MS)
@@ -266,10 +282,14 @@ static const char *stream_file(struct file_stream *stream, const gf_state *state
     const char *const position[] = {"run",      run,
                                     "lineage",  lineage,
                                     "finished", stream->file.kind == FILE_LAST ? "true" : "false"};
+    /* Only one write runs at a time, or a hanging mount would collect threads. The last write has no
+     * later chance, so it waits for an earlier one that is only slow. */
     if (folder->channel >= 0 && !folder->has_hung && stream->turn == WRITE_LAST)
         await_write_task(stream, 0);
-    if (folder->channel >= 0 && !take_task_result(stream))
-        return "an earlier write has not ended";
+    if (folder->channel >= 0) {
+        if (!take_task_result(stream))
+            return "an earlier write has not ended";
+    }
     stream->result = (struct write_result){.failure = 0};
     folder_describe_spec(job, &metadata);
     memcpy(metadata.pairs + metadata.n, position, sizeof position);
@@ -313,8 +333,10 @@ bool folder_write(gf_loop *loop, const gf_state *state, bool is_finish, enum wri
                                           .step = job->position.step,
                                           .is_complete = true}};
     struct error error;
-    if (folder == NULL || file_covers(&folder->own, &stream.file))
-        return folder != NULL;
+    if (folder == NULL)
+        return false;
+    if (file_covers(&folder->own, &stream.file))
+        return true;
     const char *why = stream_file(&stream, state, &error);
     if (why != NULL && stream.result.n_made_room > 0)
         why = stream_file(&stream, state, &error);
@@ -333,6 +355,7 @@ bool folder_write(gf_loop *loop, const gf_state *state, bool is_finish, enum wri
                  job->position.step, folder->files.path, why);
         if (turn == WRITE_BEFORE_UPLOAD) /* the worker tries again after the upload */
             return false;
+        /* Meanwhile the coordinator asks other workers, whose mounts may work. */
         folder->pause_ms = MIN(MAX(2 * folder->pause_ms, PAUSE_MS_MIN), PAUSE_MS_MAX);
         job->folder.paused_until_ms = clock_now_ms() + folder->pause_ms;
         return false;

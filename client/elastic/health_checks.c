@@ -41,15 +41,19 @@ static bool send_registration(struct loop_job *job, struct server_view *server)
 {
     gf_error error;
     server->check.is_registration = true;
-    return checkpoint_part_submit(job, server->control, job->run, 0, &server->check.op, &error) ==
-               GF_OK ||
-           loop_fail_with(job, &error);
+    const gf_code code =
+        checkpoint_part_submit(job, server->control, job->run, 0, &server->check.op, &error);
+    if (code != GF_OK)
+        return loop_fail_with(job, &error);
+    return true;
 }
 
+/* Should the server count this worker as one of its users? */
 static bool is_in_use(const struct loop_job *job, const struct server_view *server)
 {
-    const enum server_use use = job->servers->use;
-    return job->id != 0 && use != USE_READING && use != USE_ENDING && server_is_usable(job, server);
+    const bool has_state_to_send =
+        job->servers->use == USE_TRAINING || job->servers->use == USE_COPYING;
+    return job->id != 0 && has_state_to_send && server_is_usable(job, server);
 }
 
 static bool send_health_check(struct loop_job *job, struct server_view *server)
@@ -70,6 +74,7 @@ static bool send_health_check(struct loop_job *job, struct server_view *server)
     /* In an outage, a new connection finds out whether the address has a different server now. */
     if (server->state == SERVER_DUPLICATE && (servers->outage_ms > 0 || !servers_have_usable(job)))
         call_disconnect(job->client, server->control);
+    /* An export changes nothing, and a second address of one server would count the worker twice. */
     if (servers->use != USE_READING && server->state != SERVER_DUPLICATE) {
         SET(&check, run, job->id);
         SET(&check, presence_ms, server->check.was_usable ? servers_presence_ms(servers) : 0);
@@ -134,12 +139,16 @@ static bool is_duplicate(struct server_list *servers, const struct server_view *
 }
 
 /* The server has lost the worker's run, and a new worker has then begun a run there. That run gives
- * the name back. A run that has come from elsewhere is never superseded, nor is a longer one. */
+ * the name back. In any other history, the other run may be the one that the user wants. */
 static void reclaim_name(struct loop_job *job, struct server_view *server)
 {
     const struct server_report *other = &server->report;
     const uint64_t steps = MAX(other->steps_done, other->saved_step);
-    if (server->used_run != job->run || !other->is_origin || steps >= job->position.step)
+    if (server->used_run != job->run) /* this address never had the worker's run */
+        return;
+    if (!other->is_origin) /* that run has come from elsewhere, so it is no accident of this disk */
+        return;
+    if (steps >= job->position.step) /* more work would be set aside than is kept */
         return;
     loop_log(job, true,
              "%s has lost job '%s', and a new training of %" PRIu64 " steps has taken the name. "
@@ -161,11 +170,14 @@ static bool take_report(struct loop_job *job, struct server_view *server,
                                             .saved_step = result->saved_step,
                                             .users = result->users,
                                             .workers = result->workers};
-    server->is_registered &= result->job_id == job->run;
+    if (result->job_id != job->run) /* the server has lost the run, or has deleted it */
+        server->is_registered = false;
     learn_tombstones(job, result->superseded, result->n_superseded, RUN_SUPERSEDED);
     learn_tombstones(job, result->tombstones, result->n_tombstones, RUN_DELETED);
-    if (!job->has_state || server->is_registered || server->state != SERVER_ANSWERS ||
-        tombstone_list_find(&job->tombstones, job->run) != RUN_LIVES)
+    /* A registration would bring a deleted run back, or claim a state that the worker lacks. */
+    const bool has_live_state =
+        job->has_state && tombstone_list_find(&job->tombstones, job->run) == RUN_LIVES;
+    if (!has_live_state || server->is_registered || server->state != SERVER_ANSWERS)
         return true;
     if (result->job_id == 0 && server->used_run == job->run && loop_log_once(job, TOPIC_LOST_JOB))
         loop_log(job, true,
@@ -191,6 +203,7 @@ static bool take_answer(struct loop_job *job, struct server_view *server)
     } else if (code == GF_DEADLINE_EXCEEDED) {
         server->state = SERVER_UNRESPONSIVE;
     } else if (server->check.is_registration && (code == GF_OK || code == GF_NOT_FOUND)) {
+        /* GF_NOT_FOUND: the run has a tombstone there, which the next health check brings. */
         server->is_registered = code == GF_OK && job->has_state;
         server->used_run = code == GF_OK ? job->run : server->used_run;
         server->check.due_ms = 0;
@@ -206,15 +219,25 @@ static bool take_answer(struct loop_job *job, struct server_view *server)
 
 /* -- Timeouts ---------------------------------------------------------------------------------- */
 
-/* A duplicate counts against an address without a connection, whose server may have moved to it. */
+/* Does the other address show that the worker's own link works? A duplicate shows that only against
+ * an address without a connection, whose server may have moved to it. */
+static bool is_witness(const struct loop_job *job, const struct server_view *other,
+                       const struct server_view *stalled)
+{
+    if (other == stalled || other->control_stall_ms >= SUSPECT_MS)
+        return false;
+    if (other->state == SERVER_DUPLICATE)
+        return !call_activity(job->client, stalled->control).is_connected;
+    return other->state == SERVER_ANSWERS;
+}
+
+/* A worker whose own link is down would otherwise exclude all servers, and force a failover when it
+ * is back. A worker that only copies its result or ends must not wait for ever. */
 static bool timeout_runs(const struct loop_job *job, const struct server_view *stalled)
 {
     struct server_list *servers = job->servers;
     server_each (other, servers)
-        if (other != stalled && other->control_stall_ms < SUSPECT_MS &&
-            (other->state == SERVER_ANSWERS ||
-             (other->state == SERVER_DUPLICATE &&
-              !call_activity(job->client, stalled->control).is_connected)))
+        if (is_witness(job, other, stalled))
             return true;
     return servers->use == USE_COPYING || servers->use == USE_ENDING;
 }
@@ -227,10 +250,12 @@ static bool measure_stalls(struct loop_job *job, struct server_view *server, uin
     const bool has_moved = data.progress != 0 && data.progress != server->progress;
     const bool control_waits =
         control.oldest_request != 0 && control.oldest_request == server->oldest_request;
+    /* The pulls of the means wait during the whole step, which is no fault of the server. */
     const bool data_waits =
         data.oldest_request != 0 && (!data.has_only_pulls || job->servers->awaits_pulls);
     server->oldest_request = control.oldest_request;
     server->progress = data.progress;
+    /* On a slow link, a health check can queue behind tensors that do move. */
     server->control_stall_ms =
         control_waits && !has_moved ? server->control_stall_ms + waited_ms : 0;
     server->data_stall_ms = data_waits ? server->data_stall_ms + waited_ms : 0;
@@ -239,12 +264,14 @@ static bool measure_stalls(struct loop_job *job, struct server_view *server, uin
         call_disconnect(job->client, server->control);
         call_disconnect(job->client, server->data);
     }
-    if (control.is_refused)
+    if (control.is_refused) /* no process listens, so a timeout would only delay the failover */
         server->state = SERVER_UNRESPONSIVE;
+    /* The link has reconnected by itself to a restarted server, which has lost its means. */
     if (server->state == SERVER_ANSWERS && control.process_id != server->id) {
         note_process(server, control.process_id);
         server->check.due_ms = 0;
     }
+    /* An idle control link does not notice the server's death before its next health check. */
     if (server->state == SERVER_ANSWERS && data.is_refused && data.oldest_request != 0)
         server->check.due_ms = MIN(server->check.due_ms, clock_now_ms() + TURN_MS_MIN);
     return has_moved;
@@ -258,6 +285,7 @@ static void apply_timeout(struct loop_job *job, struct server_view *server)
     server->data_stall_ms = MIN(server->data_stall_ms, limit_ms);
     if (MAX(server->control_stall_ms, server->data_stall_ms) < servers->timeout_ms)
         return;
+    /* A server with a hanging disk answers health checks, and would be chosen again at once. */
     if (server->state == SERVER_ANSWERS) {
         gf_error fault;
         server_fault(job, server, &fault);
@@ -297,18 +325,24 @@ static bool take_turn(struct loop_job *job, bool is_periodic)
     if (!addresses_refresh(job))
         return false;
     server_each (server, servers) {
-        if (server->check.op != NULL && gf_op_test(server->check.op) && !take_answer(job, server))
-            return false;
+        if (server->check.op != NULL && gf_op_test(server->check.op)) {
+            if (!take_answer(job, server))
+                return false;
+        }
         has_moved |= measure_stalls(job, server, waited_ms);
     }
     server_each (server, servers) {
         if (has_moved) /* on the worker's own slow link, one transfer can starve the others */
             server->data_stall_ms = 0;
         apply_timeout(job, server);
+        /* A server must hear at once that it is excluded or used again, because the workers choose
+         * their coordinator by the counts of users. */
         const bool is_due = server->check.due_ms <= (is_periodic ? now_ms : 0) ||
                             server->check.was_usable != is_in_use(job, server);
-        if (server->check.op == NULL && is_due && !send_health_check(job, server))
-            return false;
+        if (server->check.op == NULL && is_due) {
+            if (!send_health_check(job, server))
+                return false;
+        }
         has_requests |= server->check.op != NULL;
     }
     if (has_requests)
@@ -316,13 +350,17 @@ static bool take_turn(struct loop_job *job, bool is_periodic)
     log_outage(job, waited_ms);
     servers->unusable_ms =
         servers_have_usable(job) ? 0 : MIN(servers->unusable_ms + waited_ms, TIMEOUT_MS_MAX);
-    return MAX(servers->outage_ms, servers->unusable_ms) < servers->timeout_ms ||
-           loop_keep_waiting(job);
+    /* A worker that leaves waits a timeout for a server, and then uses its checkpoint folder. */
+    if (MAX(servers->outage_ms, servers->unusable_ms) >= servers->timeout_ms)
+        return loop_keep_waiting(job);
+    return true;
 }
 
 bool health_checks_turn(struct loop_job *job)
 {
-    return clock_now_ms() < job->servers->turn_ms + TURN_MS_MIN || take_turn(job, true);
+    if (clock_now_ms() < job->servers->turn_ms + TURN_MS_MIN) /* short steps call this very often */
+        return true;
+    return take_turn(job, true);
 }
 
 /* Writes the checks without an answer, and returns their number. */
@@ -340,14 +378,17 @@ static bool await_answers(struct loop_job *job)
 {
     gf_op *ops[SERVERS_MAX];
     /* The first slices are short, because a refused connection completes no operation. */
-    for (uint32_t slice_ms = 1; take_turn(job, slice_ms == WAIT_SLICE_MS && job->waits_forever);) {
+    for (uint32_t slice_ms = 1;;) {
+        /* In a long wait for one server, the others must not forget this worker. */
+        const bool is_periodic = slice_ms == WAIT_SLICE_MS && job->waits_forever;
+        if (!take_turn(job, is_periodic))
+            return false;
         const size_t n = list_open_checks(job->servers, false, ops);
         if (n == 0)
             return true;
         const bool has_answer = loop_wait_unwatched(job, ops, n, slice_ms);
         slice_ms = has_answer ? 1 : MIN(4 * slice_ms, WAIT_SLICE_MS);
     }
-    return false;
 }
 
 bool health_checks_run_all(struct loop_job *job)
@@ -363,5 +404,9 @@ bool health_checks_wait(struct loop_job *job)
     const size_t n = list_open_checks(job->servers, true, ops);
     if (n > 0)
         loop_wait_unwatched(job, ops, n, WAIT_SLICE_MS);
-    return (n > 0 || loop_pause(job, WAIT_SLICE_MS)) && take_turn(job, true) && await_answers(job);
+    else if (!loop_pause(job, WAIT_SLICE_MS))
+        return false;
+    if (!take_turn(job, true))
+        return false;
+    return await_answers(job);
 }

@@ -6,7 +6,8 @@
 static void import_state(struct loop_job *job, uint64_t step, const struct packed_state *state)
 {
     bool is_own = false;
-    if (job_join(job, true) && job->run == 0)
+    const bool is_joined = job_join(job, true);
+    if (is_joined && job->run == 0)
         job_begin_run(job, step, state, &is_own);
     if (!is_own && (job->failure.code == GF_OK || job->failure.code == GF_ALREADY_EXISTS))
         report(&job->failure, GF_ALREADY_EXISTS,

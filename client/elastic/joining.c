@@ -2,6 +2,7 @@
 
 #include <inttypes.h>
 #include <string.h>
+#include <sys/param.h>
 
 #include "base/shape.h"
 #include "elastic/addresses.h"
@@ -10,7 +11,8 @@
 #include "elastic/health_checks.h"
 #include "elastic/placement.h"
 
-/* The state may still grow in the first update. */
+/* The state grows in the first update, as Adam's does. A job that is too large for its server shows
+ * that only in step 1, and must then end with the error instead of waiting for ever. */
 bool job_outwaits(const struct loop_job *job, gf_code code)
 {
     const uint64_t trained_from = code == GF_RESOURCE_EXHAUSTED || code == GF_TOO_LARGE ? 2 : 1;
@@ -26,6 +28,7 @@ bool job_find_run(struct loop_job *job)
         const uint64_t run = server_live_run(job, server);
         if (run != 0 && first == NULL)
             first = server;
+        /* No rule could tell which of two runs the user wants, and a guess would hide the other. */
         if (run != 0 && run != first->report.run)
             return loop_fail(job, GF_CONFLICT,
                              "cannot use job '%s': two trainings have this name, run %016" PRIx64
@@ -62,8 +65,9 @@ static bool check_run_lives(struct loop_job *job)
         return true;
     if (fate == RUN_DELETED && job->has_state) {
         job->servers->use = USE_ENDING;
-        return health_checks_run_all(job) &&
-               loop_fail(job, GF_NOT_FOUND,
+        if (!health_checks_run_all(job))
+            return false;
+        return loop_fail(job, GF_NOT_FOUND,
                          "cannot continue job '%s': it was deleted, by a user or by a worker that "
                          "has failed its determinism check",
                          job->name);
@@ -112,7 +116,7 @@ static bool explain_absent(struct loop_job *job, const struct server_view *absen
     server_fault(job, absent, &fault);
     if (absent->state == SERVER_REFUSES)
         return loop_fail_with(job, &fault);
-    if (!job->waits_forever)
+    if (!job->waits_forever) /* an import, whose user waits for an answer */
         return loop_fail(job, GF_UNAVAILABLE,
                          "no server that answers has job '%s', but an unresponsive one may have it "
                          "(%s). If that server will not return, take it out of the list",
@@ -139,8 +143,8 @@ static void log_if_no_disk(struct loop_job *job)
     pthread_mutex_lock(&job->client->lock);
     const int survives = job->control->server.survives;
     pthread_mutex_unlock(&job->client->lock);
-    if (survives != GF_SURVIVES_MACHINE && job->waits_forever && !job->folder.exists &&
-        loop_log_once(job, TOPIC_NO_DISK))
+    const bool has_safe_copy = survives == GF_SURVIVES_MACHINE || job->folder.exists;
+    if (!has_safe_copy && job->waits_forever && loop_log_once(job, TOPIC_NO_DISK))
         loop_log(job, true,
                  "the server has the only saved copy of the model, and would lose it %s. To keep "
                  "it, start gradfoldd with --state-dir and a directory on a disk",
@@ -161,36 +165,83 @@ static bool confirm_free_name(struct loop_job *job)
         if (server->state == SERVER_ANSWERS || server->state == SERVER_DUPLICATE)
             server->state = SERVER_UNKNOWN;
     }
-    return health_checks_run_all(job) && job_find_run(job);
+    if (!health_checks_run_all(job))
+        return false;
+    return job_find_run(job);
+}
+
+/* Two workers have begun a run at the same moment, and the servers have kept the other one. This
+ * worker would wait for its own run for ever, although it has not trained yet. */
+static bool has_lost_race_to_begin(const struct loop_job *job)
+{
+    if (!job->has_state || job->position.step > 0 || servers_have_usable(job))
+        return false;
+    const struct server_view *obstacle = find_obstacle(job);
+    return obstacle != NULL && has_other_run(job, obstacle);
+}
+
+/* Sets job.run from the last health checks. */
+static bool settle_run(struct loop_job *job, bool may_begin)
+{
+    if (has_lost_race_to_begin(job))
+        forget_state(job);
+    if (!check_run_lives(job))
+        return false;
+    if (!job->has_state) { /* a worker with a state stays with its run, whatever the servers have */
+        if (!job_find_run(job))
+            return false;
+    }
+    if (may_begin)
+        return confirm_free_name(job);
+    return true;
+}
+
+/* A server that does not answer may have the only copy of the job. A new run would then begin at
+ * step 0 beside it. Returns such a server, or NULL. If the checkpoint folder has files, those are
+ * read first, because a job must resume from there although its servers are gone. */
+static const struct server_view *server_that_may_have_run(const struct loop_job *job)
+{
+    if (job->run != 0 || job->folder.may_have_run)
+        return NULL;
+    return servers_find_absent(job);
 }
 
 bool job_join(struct loop_job *job, bool may_begin)
 {
-    if (job->client == NULL && !addresses_open(job))
-        return false;
+    if (job->client == NULL) {
+        if (!addresses_open(job))
+            return false;
+    }
     job->servers->use = USE_TRAINING;
     job->watch = failover_watch;
-    if (!health_checks_run_all(job) || (has_ended_run(job) && !health_checks_run_all(job)))
+    if (!health_checks_run_all(job))
         return false;
-    do {
-        if (job->has_state && job->position.step == 0 && !servers_have_usable(job) &&
-            find_obstacle(job) != NULL && has_other_run(job, find_obstacle(job)))
-            forget_state(job); /* an untrained state is not worth a wait */
-        if (!check_run_lives(job) || (!job->has_state && !job_find_run(job)) ||
-            (may_begin && !confirm_free_name(job)))
+    if (has_ended_run(job)) { /* that server would refuse a new run of the same name */
+        if (!health_checks_run_all(job))
             return false;
-        if (!job->has_state)
+    }
+    for (;;) {
+        if (!settle_run(job, may_begin))
+            return false;
+        if (!job->has_state) /* a new worker goes where the others are now */
             job->servers->coordinator = NULL;
-        const struct server_view *absent =
-            job->run == 0 && !job->folder.may_have_run ? servers_find_absent(job) : NULL;
-        if (absent == NULL && (job->run != 0 || may_begin) && failover_choose(job)) {
-            log_if_no_disk(job);
-            return true;
+        const struct server_view *absent = server_that_may_have_run(job);
+        if (absent == NULL && (job->run != 0 || may_begin)) {
+            if (failover_choose(job))
+                break;
         }
-        if (absent != NULL ? !explain_absent(job, absent) : !explain_no_server(job))
+        bool may_wait;
+        if (absent != NULL)
+            may_wait = explain_absent(job, absent);
+        else
+            may_wait = explain_no_server(job);
+        if (!may_wait)
             return false;
-    } while (health_checks_wait(job));
-    return false;
+        if (!health_checks_wait(job))
+            return false;
+    }
+    log_if_no_disk(job);
+    return true;
 }
 
 /* -- The job's settings ------------------------------------------------------------------------ */
@@ -200,6 +251,12 @@ static const char *reason_in(const gf_error *error)
 {
     const char *end = strstr(error->message, "': ");
     return end != NULL ? end + strlen("': ") : error->message;
+}
+
+static bool nodes_are_equal(const Gradfold__V1__Node *a, const Gradfold__V1__Node *b)
+{
+    return a->dtype == b->dtype && shape_equal(a->shape, a->n_shape, b->shape, b->n_shape) &&
+           strcmp(a->name != NULL ? a->name : "", b->name != NULL ? b->name : "") == 0;
 }
 
 /* Names the first gradient that the job does not have in this form. "": the nodes tell nothing. */
@@ -216,16 +273,13 @@ static const char *first_other_gradient(struct loop_job *job, const struct layou
     const Gradfold__V1__JobSpec *spec = status != NULL ? status->spec : NULL;
     if (spec != NULL && spec->placement != NULL && spec->placement->n_servers > 0)
         spec = NULL; /* the coordinator has only some of the nodes */
-    for (size_t i = 0; spec != NULL && i < spec->n_nodes && i < layout->n_slices && !name[0]; i++) {
-        const Gradfold__V1__Node *is = spec->nodes[i];
+    const size_t n_nodes = spec != NULL ? MIN(spec->n_nodes, layout->n_slices) : 0;
+    for (size_t i = 0; i < n_nodes && name[0] == '\0'; i++) {
+        const size_t array = layout->slices[i].array;
         Gradfold__V1__Node own;
         placement_describe_node(layout, i, &own);
-        if (is->dtype != own.dtype ||
-            !shape_equal(is->shape, is->n_shape, own.shape, own.n_shape) ||
-            strcmp(is->name != NULL ? is->name : "", own.name != NULL ? own.name : "") != 0)
-            name = layout->slices[i].array < layout->n_gradients
-                       ? layout->arrays[layout->slices[i].array].name
-                       : name;
+        if (array < layout->n_gradients && !nodes_are_equal(spec->nodes[i], &own))
+            name = layout->arrays[array].name;
     }
     gf_op_free(op);
     return name;
@@ -239,7 +293,9 @@ static bool fail_to_join(struct loop_job *job, const struct layout *layout, cons
         return loop_fail(job, GF_ALREADY_EXISTS, "cannot join job '%s': %s", job->name, reason);
     if (error->code != GF_ALREADY_EXISTS)
         return loop_fail_in_job(job, error);
-    const char *name = layout != NULL ? first_other_gradient(job, layout) : "";
+    const char *name = "";
+    if (layout != NULL)
+        name = first_other_gradient(job, layout);
     if (name[0] != '\0')
         return loop_fail(job, error->code,
                          "cannot join job '%s': %s; the first gradient that differs is "
@@ -255,7 +311,8 @@ bool job_check_spec(struct loop_job *job, const struct layout *layout)
     gf_op *op = NULL;
     gf_error error;
     gf_code code = checkpoint_part_submit(job, job->control, 0, job->run, &op, &error);
-    if ((code = loop_wait(job, code, op, &error)) != GF_OK)
+    code = loop_wait(job, code, op, &error);
+    if (code != GF_OK)
         fail_to_join(job, layout, &error);
     else if (call_response(op)->create_job->job == NULL)
         loop_fail(job, GF_CLIENT_PROTOCOL, "create job: the answer describes no job");
@@ -277,6 +334,8 @@ bool job_begin_run(struct loop_job *job, uint64_t step, const struct packed_stat
         *is_own = head.position.step == step && head.hash == state->hash;
         return true;
     }
+    /* The server has refused the first state. Its empty part would keep the name, with settings
+     * that the user may have to change. */
     if (job->cause == CAUSE_REFUSAL || job->failure.code == GF_INVALID_ARGUMENT)
         job_abandon(job);
     return false;
@@ -301,7 +360,7 @@ bool job_abandon(struct loop_job *job)
         call_submit(job->client, job->control, request, job->servers->timeout_ms, &op, NULL);
     code = loop_wait(job, code, op, NULL);
     gf_op_free(op);
-    if (code == GF_OK) {
+    if (code == GF_OK) { /* the other servers have registered the run, and would keep it alive */
         tombstone_list_add(&job->tombstones, job->id, RUN_DELETED);
         health_checks_run_all(job);
     }

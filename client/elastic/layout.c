@@ -81,7 +81,8 @@ static bool cut_slices(struct layout *layout)
     size_t n = 0;
     for (size_t i = 0; i < layout->n_arrays; i++)
         n += howmany(elements_of(&layout->arrays[i]), most);
-    if ((layout->slices = calloc(n + 1, sizeof *layout->slices)) == NULL)
+    layout->slices = calloc(n + 1, sizeof *layout->slices);
+    if (layout->slices == NULL)
         return false;
     for (size_t i = 0; i < layout->n_arrays; i++) {
         const uint64_t all = elements_of(&layout->arrays[i]);
@@ -102,7 +103,8 @@ static bool cut_chunks(struct layout *layout)
     const uint64_t full =
         MAX(MAX(MIN(total / USUAL_CHUNKS, CHUNK_BYTES), CHUNK_BYTES_MIN), total / CHUNKS_MAX + 1);
     uint64_t bytes = 0;
-    if ((layout->chunk_begins = calloc(CHUNKS_MAX + 2, sizeof *layout->chunk_begins)) == NULL)
+    layout->chunk_begins = calloc(CHUNKS_MAX + 2, sizeof *layout->chunk_begins);
+    if (layout->chunk_begins == NULL)
         return false;
     for (uint32_t i = 0; i < layout->n_slices; i++) {
         if (bytes >= full && layout->slices[i].array < layout->n_gradients) {
@@ -127,8 +129,13 @@ bool layout_init(struct loop_job *job, struct layout *layout, const gf_array *gr
     layout->offsets = calloc(layout->n_arrays + 1, sizeof *layout->offsets);
     if (layout->arrays == NULL || layout->offsets == NULL)
         return loop_fail_for_memory(job);
-    return keep_arrays(job, layout, gradients) &&
-           ((cut_slices(layout) && cut_chunks(layout)) || loop_fail_for_memory(job));
+    if (!keep_arrays(job, layout, gradients))
+        return false;
+    if (!cut_slices(layout))
+        return loop_fail_for_memory(job);
+    if (!cut_chunks(layout))
+        return loop_fail_for_memory(job);
+    return true;
 }
 
 static bool choose_rounding(struct loop_job *job, gf_rounding given, enum rounding *chosen)
@@ -138,8 +145,9 @@ static bool choose_rounding(struct loop_job *job, gf_rounding given, enum roundi
     if (name != NULL && name[0] != '\0')
         while (*chosen <= ROUNDING_FINE && strcmp(name, rounding_name(*chosen)) != 0)
             ++*chosen;
-    return *chosen <= ROUNDING_FINE ||
-           loop_fail(job, GF_INVALID_ARGUMENT,
+    if (*chosen <= ROUNDING_FINE)
+        return true;
+    return loop_fail(job, GF_INVALID_ARGUMENT,
                      "cannot begin an elastic loop: %s must be off, coarse or fine",
                      name != NULL ? "GRADFOLD_ROUNDING" : "rounding");
 }
@@ -155,8 +163,10 @@ bool layout_set_rounding(struct loop_job *job, struct layout *layout, const gf_l
     for (struct slice *slice = layout->slices; slice->array < layout->n_gradients; slice++) {
         const gf_array *array = &layout->arrays[slice->array];
         all_bytes += slice->bytes;
-        if ((array->dtype == GF_F32 || array->dtype == GF_BF16) &&
-            (args->may_round != NULL ? args->may_round[slice->array] : array->ndim >= 2)) {
+        /* Vectors are a small part of the bytes, and are often statistics that must be exact. */
+        const bool may_round =
+            args->may_round != NULL ? args->may_round[slice->array] : array->ndim >= 2;
+        if (may_round && (array->dtype == GF_F32 || array->dtype == GF_BF16)) {
             slice->rounding = layout->rounding;
             layout->hash = xxh3(&layout->hash, sizeof layout->hash, slice->array);
             rounded_bytes += slice->bytes;

@@ -115,8 +115,9 @@ static bool accumulate(struct local_sum *sum, size_t index, struct tensor tensor
         fold_find_non_finite(tensor.dtype, tensor.data, slice->elements) != FOLD_ALL_FINITE;
     if (own->accumulator == NULL)
         own->accumulator = accumulator_new(&rule, slice->elements, &sum->budget);
-    return own->accumulator != NULL &&
-           accumulator_add(own->accumulator, &terms, 0, fold_blocks(slice->elements));
+    if (own->accumulator == NULL)
+        return false;
+    return accumulator_add(own->accumulator, &terms, 0, fold_blocks(slice->elements));
 }
 
 static bool add_slice(struct local_sum *sum, struct pair_memory *pairs, size_t index,
@@ -142,7 +143,8 @@ static bool add_slice(struct local_sum *sum, struct pair_memory *pairs, size_t i
     void *rejected;
     bool has_memory = pair_sum_add(&own->pair, &tensor, &rejected);
     tensor.data = rejected;
-    has_memory = has_memory && (rejected == NULL || accumulate(sum, index, tensor));
+    if (has_memory && rejected != NULL) /* the elements that two floats cannot add exactly */
+        has_memory = accumulate(sum, index, tensor);
     free(rejected);
     return has_memory;
 }
@@ -189,12 +191,15 @@ static bool reserve_component(struct local_sum *sum)
         return true;
     const size_t capacity = 2 * sum->capacity + 16;
     gf_tensor *components = realloc(sum->components, capacity * sizeof *components);
-    sum->components = components != NULL ? components : sum->components;
+    if (components == NULL)
+        return false;
+    sum->components = components;
     struct component_place *places = realloc(sum->places, capacity * sizeof *places);
-    sum->places = places != NULL ? places : sum->places;
-    if (components != NULL && places != NULL)
-        sum->capacity = capacity;
-    return components != NULL && places != NULL;
+    if (places == NULL)
+        return false;
+    sum->places = places;
+    sum->capacity = capacity;
+    return true;
 }
 
 /* data: NULL if end_components() sets it */
@@ -310,10 +315,14 @@ static bool take_components(struct local_sum *sum, size_t begin, size_t end,
     size_t before = SIZE_MAX;
     for (unsigned rank = 0; before != sum->n_components; rank++) {
         before = sum->n_components;
-        for (size_t i = begin; i < end; i++)
-            if (!take_from_pair(sum, i, rank, memory) ||
-                (sum->slices[i].has_rest && !take_component(sum, i, false, memory)))
+        for (size_t i = begin; i < end; i++) {
+            if (!take_from_pair(sum, i, rank, memory))
                 return false;
+            if (!sum->slices[i].has_rest)
+                continue;
+            if (!take_component(sum, i, false, memory))
+                return false;
+        }
     }
     return true;
 }
@@ -341,7 +350,9 @@ static void *append_copy(struct local_sum *sum, struct pair_memory *pairs, size_
     if (!pairs_allocate(pairs))
         return NULL;
     float *component = pairs->data + sum->slices[index].pair_offset;
-    return list_component(sum, index, dtype, component) ? component : NULL;
+    if (!list_component(sum, index, dtype, component))
+        return NULL;
+    return component;
 }
 
 bool local_sum_copy(struct local_sum *sum, uint32_t chunk, const void *const *arrays,

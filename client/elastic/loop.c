@@ -71,6 +71,7 @@ static bool end_call(gf_loop *loop, bool result)
     return result;
 }
 
+/* A program that leaves the pass over its micro-batches early has no mean for its update. */
 static bool check_has_outcome(gf_loop *loop, const char *function)
 {
     if (!is_in_step(loop))
@@ -93,7 +94,8 @@ static bool begin_step(gf_loop *loop)
     /* A mean is not enough: each worker may have died in the evaluation or the save after its
      * update. Only a worker that has asked for a later step has run those lines. */
     loop->is_replay = loop->work.reached_step > loop->job.position.step;
-    loop->work.stopwatch.is_undisturbed &= loop->work.outcome == STEP_OPEN;
+    if (loop->work.outcome != STEP_OPEN) /* the times of a step without work would mislead */
+        loop->work.stopwatch.is_undisturbed = false;
     enter_phase(loop, PHASE_STEP_BEGUN);
     return determinism_begin_step(loop);
 }
@@ -105,32 +107,51 @@ static bool end_step(gf_loop *loop, bool is_last)
     if (!check_has_outcome(loop, is_last ? "gf_loop_finish" : "gf_loop_next_step"))
         return false;
     enter_phase(loop, PHASE_BETWEEN_STEPS);
-    if (!determinism_end_step(loop, !is_last && !loop->job.wants_to_leave, &repeats))
+    const bool has_time_to_repeat = !is_last && !loop->job.wants_to_leave;
+    if (!determinism_end_step(loop, has_time_to_repeat, &repeats))
         return false;
     if (repeats) {
         loop->is_replay = true;
         enter_phase(loop, PHASE_STEP_BEGUN);
         return true;
     }
-    stopwatch_lap(&loop->work.stopwatch,
-                  !loop->is_replay && loop->work.steps_done <= loop->work.number + 1);
+    const bool has_kept_up = !loop->is_replay && loop->work.steps_done <= loop->work.number + 1;
+    stopwatch_lap(&loop->work.stopwatch, has_kept_up);
     loop->retry_ms = 0;
-    if (loop->work.outcome == STEP_LOST) /* without a checkpoint, the worker has given up */
-        return recovery_has_fetched(loop) ? user_state_take_fetched(loop)
-                                          : loop_keep_waiting(&loop->job);
+    /* After an update with zeros, the state is at no position of the run. Either a checkpoint
+     * replaces it, or the worker has given up its wait in order to leave. */
+    if (loop->work.outcome == STEP_LOST) {
+        if (recovery_has_fetched(loop))
+            return user_state_take_fetched(loop);
+        return loop_keep_waiting(&loop->job);
+    }
     loop->updates++;
     loop->loaded = (struct checkpoint_head){.exists = false};
     loop->job.position = (struct position){loop->job.position.step + 1, loop->work.lineage};
     return true;
 }
 
+/* A worker never goes back, so it could only return a later state than the program has asked for.
+ * The result of finish() is valid for any number of steps. */
 static bool check_plan_covers(gf_loop *loop, uint64_t steps, uint64_t done)
 {
-    return done <= steps || loop->loaded.is_finish ||
-           loop_fail(&loop->job, GF_INVALID_ARGUMENT,
+    if (done <= steps || loop->loaded.is_finish)
+        return true;
+    return loop_fail(&loop->job, GF_INVALID_ARGUMENT,
                      "cannot run %" PRIu64 " steps: job '%s' has done %" PRIu64
                      " already. " EPOCHS_ADVICE ". For a different training, take another name",
                      steps, loop->job.name, done);
+}
+
+/* A program that asks for the steps of one epoch again and again would train only its first epoch,
+ * without an error. A worker that has only loaded the result has not made that mistake yet. */
+static bool check_plan_is_not_repeated(gf_loop *loop, uint64_t steps)
+{
+    if (loop->job.position.step != steps || loop->updates == 0 || loop->loaded.is_finish)
+        return true;
+    return loop_fail(&loop->job, GF_INVALID_ARGUMENT,
+                     "cannot run %" PRIu64 " steps again: this loop has done them. " EPOCHS_ADVICE,
+                     steps);
 }
 
 /* For the first call of a loop over steps. */
@@ -138,11 +159,7 @@ static bool check_new_plan(gf_loop *loop, uint64_t steps)
 {
     const uint64_t done = loop->fetched.steps_done;
     if (loop->phase == PHASE_PLAN_DONE)
-        return loop->job.position.step != steps || loop->updates == 0 || loop->loaded.is_finish ||
-               loop_fail(&loop->job, GF_INVALID_ARGUMENT,
-                         "cannot run %" PRIu64
-                         " steps again: this loop has done them. " EPOCHS_ADVICE,
-                         steps);
+        return check_plan_is_not_repeated(loop, steps);
     if (loop->loaded.is_finish || (done == steps && steps > 0))
         loop_log(&loop->job, false,
                  "job '%s' has %s %" PRIu64 " steps, so this worker only loads the result. For a "
@@ -164,7 +181,9 @@ static bool hash_user_state(gf_loop *loop, uint64_t *hash)
 static void check_state_is_as_finished(gf_loop *loop)
 {
     uint64_t hash;
-    if (hash_user_state(loop, &hash) && hash != loop->finished_hash)
+    if (!hash_user_state(loop, &hash))
+        return;
+    if (hash != loop->finished_hash)
         loop_fail(&loop->job, GF_INVALID_ARGUMENT,
                   "the state has changed after finish(). So the checkpoint of step %" PRIu64
                   " lacks that change, which has corrupted the job. Call finish() as the last "
@@ -172,19 +191,30 @@ static void check_state_is_as_finished(gf_loop *loop)
                   loop->job.position.step);
 }
 
-/* No server has stored the state. Writes it to the checkpoint folder, if its step is complete. */
+/* Returns true if the checkpoint folder has the worker's state afterwards. */
+static bool write_file_without_vote(gf_loop *loop)
+{
+    struct packed_state view = {0};
+    bool is_written = false;
+    const bool has_valid_state = loop->job.has_state && loop->work.outcome != STEP_LOST;
+    if (loop->folder == NULL || !has_valid_state)
+        return false;
+    if (!user_state_view(loop, &view))
+        return false;
+    /* New NaNs may come from a faulty device, and each later worker would resume from them. */
+    if (view.non_finite <= loop->work.newest.non_finite)
+        is_written = folder_write(loop, &view.state, false, WRITE_LAST);
+    packed_state_free(&view);
+    return is_written;
+}
+
+/* The worker has given up its wait for a server, so only the checkpoint folder can keep its step. */
 static void leave_without_server(gf_loop *loop)
 {
     struct loop_job *job = &loop->job;
-    struct packed_state view = {0};
     gf_loop_release(loop);
     loop_forget_failure(job);
-    const bool is_saved = loop->folder != NULL && job->has_state &&
-                          loop->work.outcome != STEP_LOST && user_state_view(loop, &view) &&
-                          view.non_finite <= loop->work.newest.non_finite &&
-                          folder_write(loop, &view.state, false, WRITE_LAST);
-    packed_state_free(&view);
-    if (!is_saved)
+    if (!write_file_without_vote(loop))
         loop_log(job, true,
                  "this worker leaves job '%s' at step %" PRIu64
                  " without a checkpoint, because it has "
@@ -193,10 +223,27 @@ static void leave_without_server(gf_loop *loop)
     enter_phase(loop, PHASE_LEFT);
 }
 
+/* Begins a step, or ends the loop. If a checkpoint is loaded instead, the loop stays between steps,
+ * and the caller must decide again from the new position. */
+static void begin_step_or_end(gf_loop *loop, uint64_t steps)
+{
+    const bool has_steps = loop->job.position.step < steps && !loop->loaded.is_finish;
+    bool is_final = false;
+    /* After the last step, a worker that wants to leave ends with the result like any other. */
+    loop->work.is_leaving = has_steps && loop->job.wants_to_leave;
+    if (has_steps && !loop->work.is_leaving) {
+        begin_step(loop);
+        return;
+    }
+    if (!result_finalize(loop, &is_final))
+        return;
+    if (is_final)
+        enter_phase(loop, loop->work.is_leaving ? PHASE_LEFT : PHASE_PLAN_DONE);
+}
+
 static bool advance_step(gf_loop *loop, uint64_t steps)
 {
-    const struct position *position = &loop->job.position;
-    if (loop->phase == PHASE_OPENED && loop->job.wants_to_leave)
+    if (loop->phase == PHASE_OPENED && loop->job.wants_to_leave) /* it has no step to save */
         enter_phase(loop, PHASE_LEFT);
     if (loop->phase == PHASE_LEFT)
         return false;
@@ -213,15 +260,9 @@ static bool advance_step(gf_loop *loop, uint64_t steps)
     else if (check_new_plan(loop, steps))
         enter_phase(loop, PHASE_BETWEEN_STEPS);
     loop->work.planned_steps = steps;
-    while (!loop_has_failed(loop) && loop->phase == PHASE_BETWEEN_STEPS &&
-           check_plan_covers(loop, steps, position->step)) {
-        bool is_final = false;
-        const bool has_steps = position->step < steps && !loop->loaded.is_finish;
-        loop->work.is_leaving = has_steps && loop->job.wants_to_leave;
-        if (has_steps && !loop->work.is_leaving)
-            begin_step(loop);
-        else if (result_finalize(loop, &is_final) && is_final)
-            enter_phase(loop, loop->work.is_leaving ? PHASE_LEFT : PHASE_PLAN_DONE);
+    while (!loop_has_failed(loop) && loop->phase == PHASE_BETWEEN_STEPS) {
+        if (check_plan_covers(loop, steps, loop->job.position.step))
+            begin_step_or_end(loop, steps);
     }
     if (loop->job.cause == CAUSE_LEAVE)
         leave_without_server(loop);
@@ -230,7 +271,9 @@ static bool advance_step(gf_loop *loop, uint64_t steps)
 
 bool gf_loop_next_step(gf_loop *loop, uint64_t steps, uint64_t *step)
 {
-    const bool has_step = !loop_has_failed(loop) && advance_step(loop, steps);
+    if (loop_has_failed(loop))
+        return end_call(loop, false);
+    const bool has_step = advance_step(loop, steps);
     if (has_step)
         *step = loop->job.position.step;
     return end_call(loop, has_step);
@@ -239,8 +282,9 @@ bool gf_loop_next_step(gf_loop *loop, uint64_t steps, uint64_t *step)
 /* A worker whose run was superseded must not end the other run, which its program has not seen. */
 static bool check_has_run(gf_loop *loop, uint64_t run)
 {
-    return loop->job.run == run || loop->loaded.is_finish ||
-           loop_fail(&loop->job, GF_CONFLICT,
+    if (loop->job.run == run || loop->loaded.is_finish)
+        return true;
+    return loop_fail(&loop->job, GF_CONFLICT,
                      "cannot finish job '%s': it has a different training now, whose checkpoint is "
                      "of step %" PRIu64 ". Start this worker again",
                      loop->job.name, loop->job.position.step);
@@ -263,6 +307,8 @@ static bool check_may_decide(gf_loop *loop)
 static bool finish_training(gf_loop *loop)
 {
     const uint64_t run = loop->job.has_state ? loop->job.run : 0;
+    /* A step that the determinism check repeats has been undone, so its state lacks an update that
+     * the program has seen. */
     const bool is_step_unused =
         loop->phase == PHASE_STEP_BEGUN && loop->check.update != CHECK_SECOND_TIME;
     if (loop->phase == PHASE_FINISHED || loop->phase == PHASE_OVER)
@@ -283,16 +329,22 @@ static bool finish_training(gf_loop *loop)
         return false;
     }
     loop->work.is_finish = true;
-    for (bool is_final = false; !is_final;)
-        if (!check_has_run(loop, run) || !result_finalize(loop, &is_final))
+    for (bool is_final = false; !is_final;) {
+        if (!check_has_run(loop, run))
             return false;
+        if (!result_finalize(loop, &is_final))
+            return false;
+    }
     enter_phase(loop, PHASE_FINISHED);
     return hash_user_state(loop, &loop->finished_hash);
 }
 
 bool gf_loop_finish(gf_loop *loop)
 {
-    return end_call(loop, !loop_has_failed(loop) && finish_training(loop));
+    if (loop_has_failed(loop))
+        return end_call(loop, false);
+    const bool is_finished = finish_training(loop);
+    return end_call(loop, is_finished);
 }
 
 void gf_loop_leave(gf_loop *loop)
@@ -320,20 +372,27 @@ static bool next_of_assignment(gf_loop *loop)
         return false;
     if (repeats)
         return step_repeat(&loop->job, &loop->work);
-    return step_next(&loop->job, &loop->work, &loop->index) &&
-           (loop->work.outcome != STEP_OPEN || determinism_begin_microbatch(loop));
+    if (!step_next(&loop->job, &loop->work, &loop->index))
+        return false;
+    if (loop->work.outcome != STEP_OPEN)
+        return true;
+    return determinism_begin_microbatch(loop);
 }
 
-/* Continues the step after a failure, or after gf_loop_release(). */
+/* Continues the step after a failure, or after gf_loop_release().
+ *
+ * The program cannot be taken out of its step. So the step is lost if the worker needs a checkpoint,
+ * or gives up in order to leave: the program ends it with zeros. */
 static bool resume_step(gf_loop *loop)
 {
     determinism_drop_microbatch(&loop->check);
-    if (!recovery_sync(loop, WANT(RESUME)) && loop->job.cause != CAUSE_LEAVE)
+    const bool is_synced = recovery_sync(loop, WANT(RESUME));
+    const bool has_given_up = !is_synced && loop->job.cause == CAUSE_LEAVE;
+    if (!is_synced && !has_given_up)
         return false;
-    if (loop_has_failed(
-            loop)) /* the program ends the step with zeros, and the worker then leaves */
+    if (has_given_up)
         gf_loop_release(loop);
-    if (recovery_has_fetched(loop) || loop_has_failed(loop)) {
+    if (recovery_has_fetched(loop) || has_given_up) {
         loop_forget_failure(&loop->job);
         step_lose(&loop->work);
         loop->is_replay = true;
@@ -356,9 +415,16 @@ static bool advance_microbatch(gf_loop *loop)
             "a step has one pass over its micro-batches, and this is a second one. Make a step of "
             "each pass in the same job, such as one for even steps and one for odd steps");
     stopwatch_switch(&loop->work.stopwatch, TIME_WAITING);
-    while (loop->work.outcome == STEP_OPEN && !(loop->is_joined && next_of_assignment(loop)))
+    while (loop->work.outcome == STEP_OPEN) {
+        if (loop->is_joined) {
+            if (next_of_assignment(loop))
+                break;
+        }
         if (!resume_step(loop))
             return false;
+    }
+    /* The job needs no more work. But the worker may still compute a finished micro-batch, to
+     * compare itself with the job. */
     if (loop->work.outcome != STEP_OPEN) {
         if (!determinism_begin_update(loop))
             return false;
@@ -375,7 +441,9 @@ static bool advance_microbatch(gf_loop *loop)
 
 bool gf_loop_next_microbatch(gf_loop *loop, uint32_t *index)
 {
-    const bool has_index = !loop_has_failed(loop) && advance_microbatch(loop);
+    if (loop_has_failed(loop))
+        return end_call(loop, false);
+    const bool has_index = advance_microbatch(loop);
     if (has_index)
         *index = loop->index;
     return end_call(loop, has_index);
@@ -413,17 +481,19 @@ static bool check_products(gf_loop *loop, uint32_t weight)
     for (const struct slice *s = layout->slices; s < layout->slices + layout->n_slices; s++) {
         const gf_array *array = &layout->arrays[s->array];
         const uint8_t *data = loop->pushed[s->array];
-        if (s->rounding != ROUNDING_OFF && data != NULL &&
-            !products_are_finite(&(struct tensor){.data = data + s->offset,
-                                                  .dtype = (enum dtype)array->dtype,
-                                                  .weight = weight},
-                                 s->elements))
-            return check_finite(loop) &&
-                   loop_fail(&loop->job, GF_NON_FINITE,
-                             "cannot push micro-batch %" PRIu32 " of step %" PRIu64
-                             ": with rounding, '%.100s' times its weight must fit float32. The job "
-                             "is unharmed",
-                             loop->index, loop->job.position.step, array->name);
+        if (s->rounding == ROUNDING_OFF || data == NULL)
+            continue;
+        const struct tensor tensor = {
+            .data = data + s->offset, .dtype = (enum dtype)array->dtype, .weight = weight};
+        if (products_are_finite(&tensor, s->elements))
+            continue;
+        if (!check_finite(loop)) /* a NaN in the gradient itself has its own message */
+            return false;
+        return loop_fail(&loop->job, GF_NON_FINITE,
+                         "cannot push micro-batch %" PRIu32 " of step %" PRIu64
+                         ": with rounding, '%.100s' times its weight must fit float32. The job "
+                         "is unharmed",
+                         loop->index, loop->job.position.step, array->name);
     }
     return true;
 }
@@ -436,21 +506,28 @@ static bool add_pushed(gf_loop *loop, uint32_t weight)
     const bool scans_first =
         work->n_added + 1 >= work->assignment.microbatches || loop->check.microbatch != CHECK_OVER;
     bool counts = false;
-    if ((scans_first && !check_finite(loop)) || !check_products(loop, weight) ||
-        !determinism_check_push(loop, &counts))
+    if (scans_first) {
+        if (!check_finite(loop))
+            return false;
+    }
+    if (!check_products(loop, weight))
         return false;
-    if (!counts)
+    if (!determinism_check_push(loop, &counts))
+        return false;
+    if (!counts) /* the program computes this micro-batch again, and only that push is added */
         return true;
     comparison_record(&loop->comparison, work, loop->index, loop->pushed, weight);
     if (!step_add(&loop->job, work, loop->pushed, weight))
         return resume_step(loop);
-    return !work->sum.has_non_finite || check_finite(loop);
+    if (work->sum.has_non_finite)
+        return check_finite(loop);
+    return true;
 }
 
 bool gf_loop_add_metric(gf_loop *loop, const char *name, double value)
 {
-    if (!loop->args.has_metrics || loop->phase != PHASE_COMPUTING || name == NULL ||
-        name[0] == '\0')
+    const bool has_name = name != NULL && name[0] != '\0';
+    if (!loop->args.has_metrics || loop->phase != PHASE_COMPUTING || !has_name)
         loop_fail_in_step(loop, "a metric needs a name, a micro-batch that is not pushed yet, and "
                                 "a loop that was opened for metrics");
     else if (!metrics_add(&loop->metrics, name, value))
@@ -479,7 +556,7 @@ static bool push_microbatch(gf_loop *loop, uint32_t index, const void *const *gr
     if (metrics != NULL && weight > 0)
         loop->pushed[layout_metrics(layout, index)] = metrics;
     enter_phase(loop, PHASE_PUSHED);
-    if (weight > 0)
+    if (weight > 0) /* a skipped micro-batch takes no time, so the worker would seem fast */
         recent_times_add(&loop->work.microbatch_times, clock_now_us() - loop->computing_from_us);
     if (!loop->comparison.is_active)
         return add_pushed(loop, weight);
@@ -490,8 +567,10 @@ static bool push_microbatch(gf_loop *loop, uint32_t index, const void *const *gr
 bool gf_loop_push(gf_loop *loop, uint32_t index, const void *const *gradients, const double *loss,
                   uint32_t weight)
 {
-    return end_call(loop, !loop_has_failed(loop) &&
-                              push_microbatch(loop, index, gradients, loss, weight));
+    if (loop_has_failed(loop))
+        return end_call(loop, false);
+    const bool is_pushed = push_microbatch(loop, index, gradients, loss, weight);
+    return end_call(loop, is_pushed);
 }
 
 /* -- The outcome of a step --------------------------------------------------------------------- */
@@ -517,13 +596,16 @@ bool gf_loop_has_gradient(gf_loop *loop, size_t gradient)
     const uint64_t *offsets = work->layout.offsets;
     if (!check_has_outcome(loop, __func__))
         return false;
-    if (gradient >= work->layout.n_gradients)
-        return end_call(
-            loop,
-            loop_fail_in_step(loop, "gf_loop_has_gradient() got a gradient that does not exist"));
-    return work->outcome == STEP_LOST || offsets[gradient] == offsets[gradient + 1] ||
-           !means_has_array(&work->means, layout_presence(&work->layout)) ||
-           means_has_array(&work->means, gradient);
+    if (gradient >= work->layout.n_gradients) {
+        loop_fail_in_step(loop, "gf_loop_has_gradient() got a gradient that does not exist");
+        return end_call(loop, false);
+    }
+    /* In these cases the mean is zeros, and not a gradient that the program has left out. */
+    const bool is_empty = offsets[gradient] == offsets[gradient + 1];
+    const bool are_all_skipped = !means_has_array(&work->means, layout_presence(&work->layout));
+    if (work->outcome == STEP_LOST || is_empty || are_all_skipped)
+        return true;
+    return means_has_array(&work->means, gradient);
 }
 
 bool gf_loop_loss(gf_loop *loop, double *loss)
@@ -531,9 +613,10 @@ bool gf_loop_loss(gf_loop *loop, double *loss)
     const struct step *work = &loop->work;
     if (loop_has_failed(loop))
         return false;
-    if (work->outcome == STEP_OPEN && is_in_step(loop))
-        return end_call(loop,
-                        loop_fail_in_step(loop, "the loop over the micro-batches has not ended"));
+    if (work->outcome == STEP_OPEN && is_in_step(loop)) {
+        loop_fail_in_step(loop, "the loop over the micro-batches has not ended");
+        return end_call(loop, false);
+    }
     if (work->outcome != STEP_HAS_MEAN ||
         !means_has_array(&work->means, layout_loss(&work->layout)))
         return false;
@@ -545,9 +628,11 @@ bool gf_loop_metrics(gf_loop *loop, const gf_metric **metrics, size_t *n)
 {
     if (!check_has_outcome(loop, __func__))
         return false;
-    if (!metrics_read(&loop->metrics,
-                      &loop->work.means)) /* a lost step has zeros, which name none */
-        return end_call(loop, loop_fail_for_memory(&loop->job));
+    /* A lost step has zeros, which name no metric. */
+    if (!metrics_read(&loop->metrics, &loop->work.means)) {
+        loop_fail_for_memory(&loop->job);
+        return end_call(loop, false);
+    }
     *metrics = loop->metrics.means;
     *n = loop->metrics.n;
     return true;

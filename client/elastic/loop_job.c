@@ -31,7 +31,7 @@ bool loop_fail(struct loop_job *job, gf_code code, const char *format, ...)
     va_start(arguments, format);
     vsnprintf(text, sizeof text, format, arguments);
     va_end(arguments);
-    if (job->failure.code == GF_OK)
+    if (job->failure.code == GF_OK) /* later errors are only effects of the first */
         report(&job->failure, code, "%s", text);
     return false;
 }
@@ -41,13 +41,15 @@ bool loop_fail_with(struct loop_job *job, const gf_error *error)
     return loop_fail(job, error->code, "%s", error->message);
 }
 
+/* A server that has restarted knows neither the part nor the step of a request. An error of the
+ * worker itself is final, because each other server would give it, too. */
 enum cause loop_cause_of(gf_code code)
 {
     if (code == GF_NOT_FOUND || code == GF_FUTURE_ROUND)
         return CAUSE_LOSS;
-    const bool is_own = code == GF_CLIENT_CANCELLED || code == GF_CLIENT_NO_MEMORY ||
-                        code == GF_INVALID_ARGUMENT || code == GF_NON_FINITE;
-    return is_own ? CAUSE_FINAL : CAUSE_REFUSAL;
+    const bool is_of_library = code == GF_CLIENT_CANCELLED || code == GF_CLIENT_NO_MEMORY;
+    const bool is_of_program = code == GF_INVALID_ARGUMENT || code == GF_NON_FINITE;
+    return is_of_library || is_of_program ? CAUSE_FINAL : CAUSE_REFUSAL;
 }
 
 bool loop_fail_in_job(struct loop_job *job, const gf_error *error)
@@ -122,14 +124,16 @@ static bool is_shut_down(gf_client *client)
 
 bool loop_pause(struct loop_job *job, uint32_t ms)
 {
-    return (op_pause(job->client, ms) && !is_shut_down(job->given)) ||
-           loop_fail(job, GF_CLIENT_CANCELLED, "the wait for the server was cancelled");
+    const bool has_waited = op_pause(job->client, ms);
+    if (!has_waited || is_shut_down(job->given))
+        return loop_fail(job, GF_CLIENT_CANCELLED, "the wait for the server was cancelled");
+    return true;
 }
 
 bool loop_wait_unwatched(struct loop_job *job, gf_op *const *ops, size_t n, uint32_t ms)
 {
     size_t index;
-    if (is_shut_down(job->given))
+    if (is_shut_down(job->given)) /* the program cannot reach the loop's own handle */
         gf_shutdown(job->client);
     return gf_op_wait_any_for(ops, n, ms, &index, NULL) != GF_DEADLINE_EXCEEDED;
 }
@@ -137,8 +141,10 @@ bool loop_wait_unwatched(struct loop_job *job, gf_op *const *ops, size_t n, uint
 bool loop_wait_any(struct loop_job *job, gf_op *const *ops, size_t n, uint64_t until_ms)
 {
     for (uint64_t now_ms = clock_now_ms(); now_ms < until_ms; now_ms = clock_now_ms()) {
-        if (job->watch != NULL && !job->watch(job))
-            return false;
+        if (job->watch != NULL) {
+            if (!job->watch(job))
+                return false;
+        }
         /* A slice of just SLICE_MS would end before the wait asks for an interrupt. */
         const uint32_t slice_ms = (uint32_t)MIN(until_ms - now_ms, SLICE_MS + SLICE_MS / 4);
         if (loop_wait_unwatched(job, ops, n, slice_ms))
@@ -151,14 +157,17 @@ gf_code loop_wait(struct loop_job *job, gf_code submitted, gf_op *op, gf_error *
 {
     if (submitted != GF_OK)
         return submitted;
-    if (!gf_op_test(op) && !loop_wait_any(job, &op, 1, NEVER))
-        return report_copy(error, &job->failure);
+    if (!gf_op_test(op)) {
+        if (!loop_wait_any(job, &op, 1, NEVER))
+            return report_copy(error, &job->failure);
+    }
     return gf_op_wait(op, error);
 }
 
 gf_code loop_submit(struct loop_job *job, struct link *link, Gradfold__V1__Request *message,
                     gf_op **op, gf_error *error)
 {
+    /* Without the id, the request could reach a new run that has taken the job's name. */
     if (!message->has_job_id && job->id != 0)
         SET(message, job_id, job->id);
     return call_submit(job->client, link, message, loop_timeout_ms(job), op, error);

@@ -56,10 +56,15 @@ static bool add_to_mean(struct metrics *metrics, const char *name, double value,
         i++;
     if (i == metrics->n) {
         gf_metric *means = realloc(metrics->means, (i + 1) * sizeof *means);
-        metrics->means = means != NULL ? means : metrics->means;
+        if (means == NULL)
+            return false;
+        metrics->means = means;
         double *weights = realloc(metrics->weights, (i + 1) * sizeof *weights);
-        metrics->weights = weights != NULL ? weights : metrics->weights;
-        if (means == NULL || weights == NULL || (means[i].name = strdup(name)) == NULL)
+        if (weights == NULL)
+            return false;
+        metrics->weights = weights;
+        means[i].name = strdup(name);
+        if (means[i].name == NULL)
             return false;
         means[i].mean = weights[i] = 0;
         metrics->n++;

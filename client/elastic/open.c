@@ -35,10 +35,12 @@ static bool check_arguments(struct loop_job *job, const gf_loop_args *args)
     for (size_t i = 0; wrong == NULL && i < args->n_gradients; i++)
         if (args->gradients[i].dtype == 0 || !array_bytes(&args->gradients[i], &(uint64_t){0}))
             wrong = "each gradient needs a name, a shape, and a dtype without blocks";
-    return wrong == NULL ||
-           loop_fail(job, GF_INVALID_ARGUMENT, "cannot begin an elastic loop: %s", wrong);
+    if (wrong != NULL)
+        return loop_fail(job, GF_INVALID_ARGUMENT, "cannot begin an elastic loop: %s", wrong);
+    return true;
 }
 
+/* A checkpoint is loaded by the names of its arrays, so two of one name would get the same data. */
 static bool check_array_names(gf_loop *loop, const gf_state *state)
 {
     for (size_t i = 0; i < state->n_arrays; i++)
@@ -52,7 +54,9 @@ static bool check_array_names(gf_loop *loop, const gf_state *state)
 static bool check_initial_state(gf_loop *loop)
 {
     struct packed_state view = {0};
-    const bool is_ok = user_state_view(loop, &view) && check_array_names(loop, &view.state);
+    bool is_ok = user_state_view(loop, &view);
+    if (is_ok)
+        is_ok = check_array_names(loop, &view.state);
     loop->state_bytes = view.bytes;
     packed_state_free(&view);
     return is_ok;
@@ -77,20 +81,28 @@ static bool loop_init(gf_loop *loop, gf_client *client, const gf_loop_args *args
         return loop_fail(job, GF_INVALID_ARGUMENT, "cannot begin an elastic loop: job is NULL");
     loop->args = *args;
     loop->args.settings = strdup(args->settings != NULL ? args->settings : "");
-    if (loop->args.settings == NULL || (job->name = strdup(args->job)) == NULL)
+    job->name = strdup(args->job);
+    if (loop->args.settings == NULL || job->name == NULL)
         return loop_fail_for_memory(job);
-    if (!check_arguments(job, args) || !step_init(job, &loop->work, args) ||
-        !placement_init(job, &loop->work.layout))
+    if (!check_arguments(job, args))
         return false;
-    if ((loop->pushed = calloc(loop->work.layout.n_arrays, sizeof *loop->pushed)) == NULL)
+    if (!step_init(job, &loop->work, args))
+        return false;
+    if (!placement_init(job, &loop->work.layout))
+        return false;
+    loop->pushed = calloc(loop->work.layout.n_arrays, sizeof *loop->pushed);
+    if (loop->pushed == NULL)
         return loop_fail_for_memory(job);
-    if (client == NULL &&
-        client_open(client_address(NULL), NULL, &loop->own_client, &job->failure) != GF_OK)
-        return false;
+    if (client == NULL) {
+        if (client_open(client_address(NULL), NULL, &loop->own_client, &job->failure) != GF_OK)
+            return false;
+    }
     job->given = client != NULL ? client : loop->own_client;
     describe_job(loop, &job->spec);
     determinism_init(loop);
-    return check_initial_state(loop) && folder_open(loop, args->checkpoint_dir);
+    if (!check_initial_state(loop))
+        return false;
+    return folder_open(loop, args->checkpoint_dir);
 }
 
 /* Creates the means of a new job at once, so that a job that is too large is refused here. */
@@ -99,16 +111,21 @@ static bool reserve_means(gf_loop *loop)
     if (!recovery_sync(loop, WANT(RESUME)))
         return false;
     step_cancel(&loop->job, &loop->work);
-    return !recovery_has_fetched(loop) || user_state_take_fetched(loop);
+    if (recovery_has_fetched(loop))
+        return user_state_take_fetched(loop);
+    return true;
 }
 
 /* The first worker loads its own checkpoint, too, so that all workers take one path. */
 static bool begin_or_resume(gf_loop *loop)
 {
     struct loop_job *job = &loop->job;
-    if (!recovery_sync(loop, WANT(STATE)) ||
-        (recovery_has_fetched(loop) && !user_state_take_fetched(loop)))
+    if (!recovery_sync(loop, WANT(STATE)))
         return false;
+    if (recovery_has_fetched(loop)) {
+        if (!user_state_take_fetched(loop))
+            return false;
+    }
     if (!loop->check.has_contributed) {
         if (loop->args.first_step > 0)
             loop_log(job, true,
@@ -122,6 +139,16 @@ static bool begin_or_resume(gf_loop *loop)
     }
     loop_log(job, false, "job '%s' is new, and begins with this worker's state", job->name);
     return reserve_means(loop);
+}
+
+/* A run that this worker has begun, but cannot train, would keep the name. Its settings would then
+ * refuse the corrected program. After an interrupt, the user expects the job to stay. */
+static void join_or_abandon(gf_loop *loop)
+{
+    if (begin_or_resume(loop))
+        return;
+    if (loop->check.has_contributed && loop->job.failure.code != GF_CLIENT_CANCELLED)
+        job_abandon(&loop->job);
 }
 
 /* 0: the variable has a wrong value. */
@@ -146,9 +173,8 @@ gf_code gf_loop_open(gf_client *client, const gf_loop_args *given, gf_loop **loo
     gf_loop *made = calloc(1, sizeof *made);
     if (made == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for the elastic loop");
-    if (loop_init(made, client, &args) && !begin_or_resume(made) && made->check.has_contributed &&
-        made->job.failure.code != GF_CLIENT_CANCELLED)
-        job_abandon(&made->job);
+    if (loop_init(made, client, &args))
+        join_or_abandon(made);
     code = gf_loop_error(made, error);
     if (code == GF_OK)
         *loop = made;

@@ -35,8 +35,10 @@ bool array_bytes(const gf_array *array, uint64_t *bytes)
         dtype_valid((int)array->dtype) && !dtype_has_scales((enum dtype)array->dtype);
     const bool has_typestr =
         array->dtype == 0 && array->typestr != NULL && strlen(array->typestr) <= TYPESTR_MAX;
-    if (array->name == NULL || !(has_dtype || has_typestr) || array->ndim > DIMENSIONS_MAX ||
-        (array->shape == NULL && array->ndim > 0))
+    const bool has_type = has_dtype || has_typestr;
+    const bool has_shape =
+        array->ndim <= DIMENSIONS_MAX && (array->shape != NULL || array->ndim == 0);
+    if (array->name == NULL || !has_type || !has_shape)
         return false;
     *bytes = has_dtype ? dtype_size((enum dtype)array->dtype) : array->item_bytes;
     for (size_t d = 0; d < array->ndim; d++)
@@ -95,9 +97,10 @@ gf_code state_check(const gf_state *state, gf_error *error)
     uint64_t total = 0;
     for (size_t i = 0; i < state->n_arrays; i++) {
         const gf_array *array = &state->arrays[i];
-        uint64_t bytes;
-        if (!array_bytes(array, &bytes) || (array->data == NULL && bytes > 0) ||
-            (total += bytes) > STATE_BYTES_MAX)
+        uint64_t bytes = 0;
+        const bool is_valid = array_bytes(array, &bytes) && (array->data != NULL || bytes == 0);
+        total += bytes;
+        if (!is_valid || total > STATE_BYTES_MAX)
             return report(error, GF_INVALID_ARGUMENT,
                           "cannot use array %zu of the state: it needs a name, a type, a shape and "
                           "data",
@@ -264,9 +267,10 @@ static const char *parse_text(struct parser *parser)
 
 uint64_t array_numbers(const gf_array *array, enum dtype *dtype)
 {
+    const bool has_two_floats =
+        array->item_bytes == 2 * sizeof(float) || array->item_bytes == 2 * sizeof(double);
     const bool is_complex =
-        array->dtype == 0 && strncmp(array->typestr, "<c", 2) == 0 &&
-        (array->item_bytes == 2 * sizeof(float) || array->item_bytes == 2 * sizeof(double));
+        array->dtype == 0 && strncmp(array->typestr, "<c", 2) == 0 && has_two_floats;
     if (array->dtype == 0 && !is_complex)
         return 0;
     *dtype = !is_complex                              ? (enum dtype)array->dtype

@@ -15,9 +15,12 @@ enum {
 bool placement_init(struct loop_job *job, const struct layout *layout)
 {
     job->placement = calloc(1, sizeof *job->placement);
-    return (job->placement != NULL &&
-            (job->placement->first_nodes = calloc(layout->n_chunks, sizeof(uint32_t))) != NULL) ||
-           loop_fail_for_memory(job);
+    if (job->placement == NULL)
+        return loop_fail_for_memory(job);
+    job->placement->first_nodes = calloc(layout->n_chunks, sizeof(uint32_t));
+    if (job->placement->first_nodes == NULL)
+        return loop_fail_for_memory(job);
+    return true;
 }
 
 void placement_free(struct loop_job *job)
@@ -79,6 +82,7 @@ static struct server_view *server_with_id(const struct loop_job *job, uint32_t i
     return NULL;
 }
 
+/* An address whose id has changed leads to a restarted server, which has lost its chunks. */
 bool placement_is_usable(const struct loop_job *job)
 {
     const struct placement *placement = job->placement;
@@ -92,8 +96,10 @@ bool placement_is_usable(const struct loop_job *job)
 bool placement_fail(struct loop_job *job, size_t shard, const gf_error *error)
 {
     const enum cause cause = loop_cause_of(error->code);
+    /* The coordinator cannot see the loss. Unless it is told, it offers the same placement again. */
     if (job->failure.code == GF_OK && cause == CAUSE_LOSS && shard != COORDINATOR)
         job->placement->is_invalid = true;
+    /* The refusing server is excluded, and not the coordinator. */
     if (job->failure.code == GF_OK && cause == CAUSE_REFUSAL)
         job->servers->refuser = job->placement->shards[shard].server;
     return loop_fail_in_job(job, error);
@@ -154,8 +160,10 @@ static void describe_chunks(const struct layout *layout, size_t n_shards, size_t
         if (shard_of_chunk(n_shards, layout, chunk) != shard)
             continue;
         spec->chunks[spec->n_chunks++] = end - begin;
-        for (uint32_t slice = begin; slice < end; slice++)
-            placement_describe_node(layout, slice, spec->nodes[spec->n_nodes++] = &nodes[slice]);
+        for (uint32_t slice = begin; slice < end; slice++) {
+            placement_describe_node(layout, slice, &nodes[slice]);
+            spec->nodes[spec->n_nodes++] = &nodes[slice];
+        }
     }
     if (has_marks)
         spec->chunks[spec->n_chunks++] = 0;
@@ -232,7 +240,8 @@ static bool create_parts(struct loop_job *job, const struct layout *layout,
         if (job->placement->shards[i].part_id == 0)
             is_ok = submit_part(job, layout, message, i, &ops[i]);
     for (size_t i = begin; i < end; i++) {
-        is_ok = is_ok && (ops[i] == NULL || await_part(job, i, ops[i], must_exist));
+        if (is_ok && ops[i] != NULL)
+            is_ok = await_part(job, i, ops[i], must_exist);
         gf_op_free(ops[i]);
     }
     return is_ok;
@@ -304,8 +313,9 @@ bool placement_adopt(struct loop_job *job, const struct layout *layout,
     placement->is_in_use = true;
     /* The coordinator comes first, because only it refuses a placement that was replaced. */
     const bool must_exist = steps_done > message->first_step;
-    if (!create_parts(job, layout, message, COORDINATOR, 1, must_exist) ||
-        !create_parts(job, layout, message, 1, placement->n_shards, must_exist))
+    if (!create_parts(job, layout, message, COORDINATOR, 1, must_exist))
+        return false;
+    if (!create_parts(job, layout, message, 1, placement->n_shards, must_exist))
         return false;
     log_shards(job);
     return true;

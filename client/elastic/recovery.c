@@ -22,11 +22,20 @@ enum {
 static bool begin_run(gf_loop *loop)
 {
     struct packed_state view = {0};
-    const bool is_ok =
-        user_state_view(loop, &view) &&
-        job_begin_run(&loop->job, loop->args.first_step, &view, &loop->check.has_contributed);
+    bool is_ok = user_state_view(loop, &view);
+    if (is_ok)
+        is_ok =
+            job_begin_run(&loop->job, loop->args.first_step, &view, &loop->check.has_contributed);
     packed_state_free(&view);
     return is_ok;
+}
+
+/* For a worker without a state. It must not load the state of a job with other settings. */
+static bool begin_or_check_run(gf_loop *loop)
+{
+    if (loop->job.run == 0)
+        return begin_run(loop);
+    return job_check_spec(&loop->job, &loop->work.layout);
 }
 
 /* The servers are checked again after a run has begun, because two may have begun at once. */
@@ -35,18 +44,25 @@ static bool join_job(gf_loop *loop, bool may_begin)
     struct loop_job *job = &loop->job;
     while (!loop->is_joined) {
         bool rejoins = false;
-        if (!job_join(job, may_begin) || (may_begin && !folder_resume(loop, &rejoins)))
+        if (!job_join(job, may_begin))
             return false;
+        if (may_begin) { /* a job that no server knows may still be in the checkpoint folder */
+            if (!folder_resume(loop, &rejoins))
+                return false;
+        }
         if (rejoins)
             continue;
-        if (!job->has_state &&
-            !(job->run == 0 ? begin_run(loop) : job_check_spec(job, &loop->work.layout)))
-            return false;
+        if (!job->has_state) {
+            if (!begin_or_check_run(loop))
+                return false;
+        }
         loop->is_joined = job->run != 0;
     }
     return true;
 }
 
+/* Returns false if the refusal must end the worker. A worker with a trained state may have the only
+ * copy of the model, so it waits until somebody repairs the server. */
 static bool survive_refusal(struct loop_job *job)
 {
     failover_exclude_refuser(job);
@@ -62,20 +78,35 @@ static bool survive_refusal(struct loop_job *job)
     return true;
 }
 
+/* The first retry comes at once, so that a failover is quick. Later ones back off, or a lasting
+ * fault would make all workers flood their servers. */
+static bool pause_before_retry(gf_loop *loop)
+{
+    const uint32_t pause_ms = loop->retry_ms;
+    loop->retry_ms = MIN(MAX(2 * pause_ms, RETRY_MS_MIN), RETRY_MS_MAX);
+    if (pause_ms == 0)
+        return true;
+    if (pause_ms == RETRY_MS_MAX) { /* a worker that leaves would otherwise retry for ever */
+        if (!loop_keep_waiting(&loop->job))
+            return false;
+    }
+    return loop_pause(&loop->job, pause_ms);
+}
+
 /* Takes back a failure that a server has caused. False: the failure stays. */
 static bool clear_failure(gf_loop *loop)
 {
     struct loop_job *job = &loop->job;
-    const uint32_t pause_ms = loop->retry_ms;
-    if (job->cause == CAUSE_FINAL || job->cause == CAUSE_LEAVE ||
-        (job->cause == CAUSE_REFUSAL && !survive_refusal(job)))
+    if (job->cause == CAUSE_FINAL || job->cause == CAUSE_LEAVE)
         return false;
+    if (job->cause == CAUSE_REFUSAL) {
+        if (!survive_refusal(job))
+            return false;
+    }
     loop_forget_failure(job);
     step_cancel(job, &loop->work);
     loop->is_joined = false;
-    loop->retry_ms = MIN(MAX(2 * pause_ms, RETRY_MS_MIN), RETRY_MS_MAX);
-    return pause_ms == 0 ||
-           ((pause_ms < RETRY_MS_MAX || loop_keep_waiting(job)) && loop_pause(job, pause_ms));
+    return pause_before_retry(loop);
 }
 
 /* A server may show no progress while it syncs a large checkpoint, or behind a proxy's buffer. */
@@ -93,22 +124,35 @@ static void adapt_timeout(gf_loop *loop)
 static bool is_forward(const struct loop_job *job, const struct checkpoint_head *head,
                        Gradfold__V1__Want want)
 {
-    return head->exists && (!job->has_state || head->is_finish ||
-                            head->position.step >= job->position.step + (want == WANT(RESUME)));
+    if (!head->exists)
+        return false;
+    if (!job->has_state || head->is_finish)
+        return true;
+    if (want == WANT(RESUME))
+        return head->position.step > job->position.step;
+    return head->position.step >= job->position.step;
 }
 
-/* Should the worker load this checkpoint of a different server, without asking its coordinator? */
+/* Should the worker load this checkpoint of a different server, without asking its coordinator?
+ *
+ * No server talks to another. So after a failover, only a former coordinator may have the newest
+ * checkpoint, and the new one would let the workers compute those steps again. */
 static bool is_ahead_of_coordinator(const gf_loop *loop, const struct checkpoint_head *head,
                                     Gradfold__V1__Want want)
 {
     const struct loop_job *job = &loop->job;
     const struct checkpoint_head *local = &job->servers->coordinator->report.checkpoint;
-    if (!head->exists || local->is_finish || head->is_finish)
-        return head->is_finish && !local->is_finish;
+    /* finish() has ended the job for good, also if other workers have come further since. */
+    if (!head->exists || local->is_finish)
+        return false;
+    if (head->is_finish)
+        return true;
     if (local->exists && local->position.step >= head->position.step)
         return false;
     if (!job->has_state)
         return true;
+    /* A second vote on the result could give a second model. But a worker that has loaded the
+     * result must not load it again and again. */
     if (want == WANT(RESULT))
         return head->is_result && head->position.step == job->position.step && !loop->loaded.exists;
     return head->position.step > job->position.step;
@@ -120,8 +164,9 @@ static struct server_view *server_ahead(const gf_loop *loop, Gradfold__V1__Want 
     struct server_view *best = NULL;
     server_each (server, loop->job.servers) {
         const struct checkpoint_head *head = &server->report.checkpoint;
-        if (server_is_usable(&loop->job, server) && is_ahead_of_coordinator(loop, head, want) &&
-            (best == NULL || head->position.step > best->report.checkpoint.position.step))
+        if (!server_is_usable(&loop->job, server) || !is_ahead_of_coordinator(loop, head, want))
+            continue;
+        if (best == NULL || head->position.step > best->report.checkpoint.position.step)
             best = server;
     }
     return best;
@@ -133,10 +178,15 @@ static bool fetch_checkpoint(gf_loop *loop, struct server_view *source, Gradfold
                              struct packed_state *own)
 {
     struct loop_job *job = &loop->job;
+    bool is_loaded = true;
     step_free_sums(&loop->work);
     servers_set_target(job, source);
-    if ((own->n_blobs > 0 || user_state_view(loop, own)) &&
-        checkpoint_load(job, own, &loop->fetched) && is_forward(job, &loop->fetched.head, want)) {
+    if (own->n_blobs == 0)
+        is_loaded = user_state_view(loop, own);
+    if (is_loaded)
+        is_loaded = checkpoint_load(job, own, &loop->fetched);
+    /* The server may have restarted with an old disk since it has offered its checkpoint. */
+    if (is_loaded && is_forward(job, &loop->fetched.head, want)) {
         servers_set_target(job, job->servers->coordinator);
         diagnose_replacement(loop, own, want != WANT(RESUME));
         return true;
@@ -159,10 +209,12 @@ static struct state_digest digest_of_loaded(const gf_loop *loop, Gradfold__V1__W
 static bool hash_state(gf_loop *loop, Gradfold__V1__Want want, struct packed_state *view,
                        struct state_digest *digest)
 {
+    /* Within a step, the program may have changed its state, and a worker that loaded such a
+     * checkpoint would make that change twice. */
     if (want != WANT(STEP) && want != WANT(RESULT))
         return loop_fail(&loop->job, GF_CLIENT_PROTOCOL,
                          "the server asks for a checkpoint out of turn");
-    if (view->n_blobs == 0) {
+    if (view->n_blobs == 0) { /* one view serves the hash, the upload and the file */
         const uint64_t begun_us = clock_now_us();
         if (!user_state_view(loop, view))
             return false;
@@ -189,18 +241,23 @@ static bool save_state(gf_loop *loop, const struct packed_state *view)
     return true;
 }
 
-/* What the worker waits for may be on a server that has restarted, or on one whose address is hidden
- * by an old connection to a different server. Then two addresses seem to have the same server. */
+/* The worker has waited for a while. What it needs may be on a server that is excluded because it
+ * has restarted, or in the checkpoint folder by now. */
 static bool reconsider_servers(gf_loop *loop)
 {
     struct loop_job *job = &loop->job;
     bool has_duplicate = false;
     servers_note_progress(job);
+    const bool lacks_any_state = !job->has_state && !loop->work.newest.exists;
+    if (!lacks_any_state)
+        return !loop_has_failed(loop);
+    if (loop->folder != NULL)
+        loop_fail_as_loss(job, "the checkpoint folder may have a file by now");
+    /* If servers have swapped their addresses, an old connection can hide the one with the state.
+     * Two addresses then seem to have the same server, and only new connections show the other. */
     server_each (server, job->servers)
         has_duplicate |= server->state == SERVER_DUPLICATE;
-    if (!job->has_state && loop->folder != NULL && !loop->work.newest.exists)
-        loop_fail_as_loss(job, "the checkpoint folder may have a file by now");
-    if (has_duplicate && !job->has_state && !loop->work.newest.exists)
+    if (has_duplicate)
         server_each (server, job->servers)
             call_disconnect(job->client, server->control);
     return !loop_has_failed(loop);
@@ -208,11 +265,56 @@ static bool reconsider_servers(gf_loop *loop)
 
 /* The last state goes to the folder before its upload. The machines may have only seconds left, and
  * an engine may end them all when the first worker has the result. */
-static bool writes_file_now(const gf_loop *loop, Gradfold__V1__Want want, Gradfold__V1__Order order,
-                            const struct packed_state *view)
+static bool follow_order_to_save(gf_loop *loop, Gradfold__V1__Want want,
+                                 const struct packed_state *view)
 {
-    return order == ORDER(WRITE) || (order == ORDER(SAVE) && want == WANT(RESULT) &&
-                                     view->non_finite <= loop->work.newest.non_finite);
+    const bool has_new_nans = view->non_finite > loop->work.newest.non_finite;
+    if (want == WANT(RESULT) && !has_new_nans)
+        folder_write(loop, &view->state, loop->work.is_finish, WRITE_BEFORE_UPLOAD);
+    if (loop_has_failed(loop))
+        return false;
+    return save_state(loop, view);
+}
+
+/* Follows ORDER_HASH, ORDER_SAVE or ORDER_WRITE. The next claim reports the digest. */
+static bool follow_order_about_state(gf_loop *loop, Gradfold__V1__Want want,
+                                     Gradfold__V1__Order order, struct packed_state *view,
+                                     struct state_digest *digest)
+{
+    if (!hash_state(loop, want, view, digest))
+        return false;
+    if (order == ORDER(SAVE))
+        return follow_order_to_save(loop, want, view);
+    if (order == ORDER(WRITE))
+        folder_write(loop, &view->state, loop->work.is_finish,
+                     want == WANT(RESULT) ? WRITE_LAST : WRITE_ORDERED);
+    return !loop_has_failed(loop);
+}
+
+/* After a claim that has got no order. waits: the number of such claims */
+static bool keep_waiting_for_order(gf_loop *loop, Gradfold__V1__Want want,
+                                   const struct packed_state *view, unsigned waits)
+{
+    if (waits == WAITS_BEFORE_LOG)
+        diagnose_wait(loop);
+    /* A worker that wants to leave gives up a long wait. But one that has voted stays until the vote
+     * ends, because it may have to save. */
+    const bool may_give_up = want != WANT(RESULT) && view->n_blobs == 0;
+    if (waits >= WAITS_BEFORE_LOG && may_give_up) {
+        if (!loop_keep_waiting(&loop->job))
+            return false;
+    }
+    if (waits % WAITS_BEFORE_LOG == 0)
+        return reconsider_servers(loop);
+    return true;
+}
+
+/* A new worker gets what it wants only by ORDER_LOAD. */
+static bool fulfils_want(Gradfold__V1__Order order, Gradfold__V1__Want want)
+{
+    if (want == WANT(STATE))
+        return false;
+    return order == (want == WANT(RESULT) ? ORDER(DONE) : ORDER(START));
 }
 
 /* view: empty, or a view of the state */
@@ -220,10 +322,11 @@ static bool follow_orders(gf_loop *loop, Gradfold__V1__Want want, struct packed_
 {
     struct loop_job *job = &loop->job;
     struct state_digest digest = digest_of_loaded(loop, want);
+    unsigned waits = 0;
     adapt_timeout(loop);
     if (want == WANT(STATE) && job->has_state) /* from the checkpoint folder */
         return true;
-    for (unsigned waits = 0;;) {
+    for (;;) {
         struct server_view *source = server_ahead(loop, want);
         Gradfold__V1__Order order;
         if (source != NULL)
@@ -232,41 +335,35 @@ static bool follow_orders(gf_loop *loop, Gradfold__V1__Want want, struct packed_
             return false;
         if (order == ORDER(LOAD))
             return fetch_checkpoint(loop, job->servers->coordinator, want, view);
-        if (want != WANT(STATE) && order == (want == WANT(RESULT) ? ORDER(DONE) : ORDER(START))) {
+        if (fulfils_want(order, want)) {
             diagnose_kept_state(loop, digest);
             return true;
         }
-        if ((order == ORDER(HASH) || order == ORDER(SAVE) || order == ORDER(WRITE)) &&
-            !hash_state(loop, want, view, &digest))
-            return false;
-        if (writes_file_now(loop, want, order, view))
-            folder_write(loop, &view->state, loop->work.is_finish,
-                         order == ORDER(SAVE)   ? WRITE_BEFORE_UPLOAD
-                         : want == WANT(RESULT) ? WRITE_LAST
-                                                : WRITE_ORDERED);
-        if (loop_has_failed(loop))
-            return false;
-        if (order == ORDER(SAVE) && !save_state(loop, view))
-            return false;
-        if (order == ORDER(CONTINUE) && ++waits == WAITS_BEFORE_LOG)
-            diagnose_wait(loop);
-        /* A worker that has voted stays until the vote ends, because it may have to save. */
-        const bool may_give_up = want != WANT(RESULT) && view->n_blobs == 0;
-        if (waits >= WAITS_BEFORE_LOG && may_give_up && !loop_keep_waiting(job))
-            return false;
-        if (order == ORDER(CONTINUE) && waits % WAITS_BEFORE_LOG == 0 && !reconsider_servers(loop))
-            return false;
+        if (order == ORDER(HASH) || order == ORDER(SAVE) || order == ORDER(WRITE)) {
+            if (!follow_order_about_state(loop, want, order, view, &digest))
+                return false;
+        } else if (order == ORDER(CONTINUE)) {
+            if (!keep_waiting_for_order(loop, want, view, ++waits))
+                return false;
+        }
     }
 }
 
 bool recovery_sync(gf_loop *loop, Gradfold__V1__Want want)
 {
-    bool is_ok = false;
-    while (!is_ok && (!loop_has_failed(loop) || clear_failure(loop))) {
+    for (;;) {
         struct packed_state view = {0};
-        is_ok = join_job(loop, want == WANT(STATE)) &&
-                follow_orders(loop, loop->job.has_state ? want : WANT(STATE), &view);
+        if (loop_has_failed(loop)) {
+            if (!clear_failure(loop))
+                return false;
+        }
+        if (!join_job(loop, want == WANT(STATE)))
+            continue;
+        /* A worker whose run was superseded has dropped its state while it joined. */
+        const Gradfold__V1__Want needed = loop->job.has_state ? want : WANT(STATE);
+        const bool is_synced = follow_orders(loop, needed, &view);
         packed_state_free(&view);
+        if (is_synced)
+            return true;
     }
-    return is_ok;
 }

@@ -5,24 +5,33 @@
 #include "elastic/recovery.h"
 #include "elastic/user_state.h"
 
+/* A checkpoint of the same step is not enough if it lacks the mark of the end. A worker that finds
+ * only that server would then train on. */
 static bool lacks_result(const struct server_view *server, const struct checkpoint_head *result)
 {
     const struct checkpoint_head *its = &server->report.checkpoint;
-    return its->is_result < result->is_result || its->position.step < result->position.step ||
-           its->is_finish < result->is_finish || its->non_finite > result->non_finite;
+    const bool lacks_end = its->is_result < result->is_result || its->is_finish < result->is_finish;
+    return lacks_end || its->position.step < result->position.step ||
+           its->non_finite > result->non_finite;
 }
 
-/* A copy that fails costs only redundancy. */
+/* view: empty, or a view of the state */
 static void copy_result_to(gf_loop *loop, struct server_view *server, struct packed_state *view)
 {
     struct loop_job *job = &loop->job;
     struct checkpoint_head head = loop->loaded;
-    if ((view->n_blobs == 0 && !user_state_view(loop, view)) || view->hash != head.hash)
+    if (view->n_blobs == 0) {
+        if (!user_state_view(loop, view))
+            return;
+    }
+    if (view->hash != head.hash) /* a copy has no vote, so only the winner's bytes may travel */
         return;
     servers_set_target(job, server);
-    if (checkpoint_put(job, WANT(COPY), view, &head) || job->cause == CAUSE_FINAL ||
-        job->cause == CAUSE_LEAVE)
+    if (checkpoint_put(job, WANT(COPY), view, &head))
         return;
+    if (job->cause == CAUSE_FINAL || job->cause == CAUSE_LEAVE)
+        return;
+    /* The server's fault costs only redundancy, and must not fail a training that is over. */
     loop_log(job, true, "%s gets no copy of the result: %s", server->control->text,
              job->failure.message);
     loop_forget_failure(job);
@@ -36,10 +45,12 @@ static bool replicate_result(gf_loop *loop)
     if (!health_checks_run_all(job))
         return false;
     servers_note_progress(job);
-    server_each (server, job->servers)
-        if (!loop_has_failed(loop) && server_is_usable(job, server) &&
-            lacks_result(server, &loop->loaded))
+    server_each (server, job->servers) {
+        if (loop_has_failed(loop))
+            break;
+        if (server_is_usable(job, server) && lacks_result(server, &loop->loaded))
             copy_result_to(loop, server, &view);
+    }
     servers_set_target(job, job->servers->coordinator);
     packed_state_free(&view);
     return !loop_has_failed(loop);
@@ -53,19 +64,28 @@ static bool leave_servers(gf_loop *loop)
     return health_checks_run_all(&loop->job);
 }
 
-static bool copy_checkpoint_to_folder(gf_loop *loop)
+static void write_result_file(gf_loop *loop, const struct packed_state *view)
 {
-    struct packed_state view = {0};
-    if (loop->work.is_leaving) /* the coordinator has ordered a file from one worker */
-        return true;
-    if (loop->folder != NULL && loop->loaded.exists && user_state_view(loop, &view) &&
-        view.hash == loop->loaded.hash &&
-        !folder_write(loop, &view.state, loop->loaded.is_finish, WRITE_LAST))
+    if (view->hash != loop->loaded.hash) /* the file must have the state that has won the vote */
+        return;
+    if (!folder_write(loop, &view->state, loop->loaded.is_finish, WRITE_LAST))
         loop_log(&loop->job, true,
                  "only the servers may have step %" PRIu64
                  " of job '%s'. Keep their state directories. Repair the checkpoint folder and run "
                  "a worker again, or use `gradfoldctl export`",
                  loop->job.position.step, loop->job.name);
+}
+
+/* The saver has tried that before. But its write may have failed, or it has no folder. */
+static bool copy_result_to_folder(gf_loop *loop)
+{
+    struct packed_state view = {0};
+    if (loop->work.is_leaving) /* the coordinator has ordered a file from one worker */
+        return true;
+    if (loop->folder == NULL || !loop->loaded.exists)
+        return !loop_has_failed(loop);
+    if (user_state_view(loop, &view))
+        write_result_file(loop, &view);
     packed_state_free(&view);
     return !loop_has_failed(loop);
 }
@@ -75,7 +95,7 @@ bool result_finalize(gf_loop *loop, bool *is_final)
     struct loop_job *job = &loop->job;
     const struct checkpoint_head *newest = &loop->work.newest;
     *is_final = true;
-    if (!loop->loaded.is_finish) {
+    if (!loop->loaded.is_finish) { /* the result of finish() needs no further vote */
         if (!recovery_sync(loop, WANT(RESULT)))
             return false;
         if (recovery_has_fetched(loop)) {
@@ -85,11 +105,19 @@ bool result_finalize(gf_loop *loop, bool *is_final)
         if (newest->position.step == job->position.step) /* other workers may plan more steps */
             loop->loaded = *newest;
     }
-    if (job->client == NULL)
-        return copy_checkpoint_to_folder(loop);
+    if (job->client == NULL) /* the program has left its loop before, and so its servers */
+        return copy_result_to_folder(loop);
     step_cancel(job, &loop->work);
+
+    /* No worker may be left to recover this state if the coordinator is lost. So each server gets
+     * a copy. Of several workers that leave, the saver makes the copies. */
     const bool has_saved_to_leave =
         loop->work.is_leaving && loop->loaded.exists && loop->own_saved_step == job->position.step;
-    return (!(loop->loaded.is_result || has_saved_to_leave) || replicate_result(loop)) &&
-           leave_servers(loop) && copy_checkpoint_to_folder(loop);
+    if (loop->loaded.is_result || has_saved_to_leave) {
+        if (!replicate_result(loop))
+            return false;
+    }
+    if (!leave_servers(loop))
+        return false;
+    return copy_result_to_folder(loop);
 }

@@ -25,6 +25,8 @@ static bool server_is_excluded(const struct server_view *server)
            (server->has_restarted && server->report.workers == 0);
 }
 
+/* A worker with a state uses a server only after it has registered its run there. Otherwise a new
+ * worker could find the name free on that server. A new worker needs a server that knows the run. */
 bool server_is_usable(const struct loop_job *job, const struct server_view *server)
 {
     const bool has_run =
@@ -67,12 +69,13 @@ const struct server_view *servers_find_absent(const struct loop_job *job)
     return absent;
 }
 
+/* Each return of a faulty server costs a step and a timeout, so its exclusions double. */
 void server_exclude(struct loop_job *job, struct server_view *server, const gf_error *why)
 {
     const uint64_t now_ms = clock_now_ms();
-    if (now_ms < server->excluded_until_ms)
+    if (now_ms < server->excluded_until_ms) /* one fault is seen many times, and doubles once */
         return;
-    if (now_ms > server->excluded_until_ms + EXCLUSION_MS_MAX)
+    if (now_ms > server->excluded_until_ms + EXCLUSION_MS_MAX) /* an old fault is forgiven */
         server->exclusion_ms = 0;
     server->exclusion_ms =
         MIN(2 * MAX(server->exclusion_ms, job->servers->timeout_ms), EXCLUSION_MS_MAX);
@@ -86,15 +89,19 @@ void servers_note_progress(struct loop_job *job)
         server->has_restarted = false;
 }
 
+static bool has_foreign_run(const struct loop_job *job, const struct server_view *server)
+{
+    const uint64_t run = server_live_run(job, server);
+    return run != 0 && job->run != 0 && run != job->run;
+}
+
 /* An address at which no server has ever answered is no fault if its name has a good one. For
  * example, localhost also has an IPv6 address. */
 bool server_has_fault(const struct loop_job *job, const struct server_view *server)
 {
-    const uint64_t run = server_live_run(job, server);
     if (server->state == SERVER_UNRESPONSIVE || server->state == SERVER_REFUSES)
         return server->id != 0 || !server_name_answers(job, server);
-    return clock_now_ms() < server->excluded_until_ms ||
-           (run != 0 && job->run != 0 && run != job->run);
+    return clock_now_ms() < server->excluded_until_ms || has_foreign_run(job, server);
 }
 
 void server_fault(const struct loop_job *job, const struct server_view *server, gf_error *error)
@@ -105,7 +112,7 @@ void server_fault(const struct loop_job *job, const struct server_view *server, 
         *error = server->fault;
         return;
     }
-    if (run != 0 && job->run != 0 && run != job->run) {
+    if (has_foreign_run(job, server)) {
         report(error, GF_CONFLICT,
                "%.100s has a different training named '%.100s' (run %016" PRIx64
                "). `gradfoldctl delete --server ADDRESS JOB` frees the name there",
@@ -126,6 +133,8 @@ void server_fault(const struct loop_job *job, const struct server_view *server, 
         report(error, GF_CLIENT_UNREACHABLE, "%s does not answer", address);
 }
 
+/* A worker sends nothing while its program computes, so a long micro-batch must not look like its
+ * death. */
 uint32_t servers_presence_ms(const struct server_list *servers)
 {
     return (uint32_t)MIN(servers->timeout_ms + UINT64_C(2) * servers->away_ms, UINT32_MAX);

@@ -11,8 +11,9 @@
 
 static bool are_alike(const gf_array *a, const gf_array *b)
 {
-    return b != NULL && a->dtype == b->dtype && shape_equal(a->shape, a->ndim, b->shape, b->ndim) &&
-           (a->dtype != 0 || (a->item_bytes == b->item_bytes && !strcmp(a->typestr, b->typestr)));
+    if (b == NULL || a->dtype != b->dtype || !shape_equal(a->shape, a->ndim, b->shape, b->ndim))
+        return false;
+    return a->dtype != 0 || (a->item_bytes == b->item_bytes && !strcmp(a->typestr, b->typestr));
 }
 
 /* The largest difference of two elements, relative to the largest element. Negative: the arrays
@@ -42,7 +43,9 @@ static double array_distance(const gf_array *a, const gf_array *b)
 /* Prefers a difference that can be measured, because it makes a better message. */
 static bool tells_more(double distance, double before)
 {
-    return before < 0 || (isfinite(distance) && (distance > before || !isfinite(before)));
+    if (before < 0)
+        return true;
+    return isfinite(distance) && (distance > before || !isfinite(before));
 }
 
 static bool has_equal_first_line(const char *a, const char *b)

@@ -34,12 +34,17 @@ bool step_init(struct loop_job *job, struct step *step, const gf_loop_args *args
     step->cache_bytes = (cache_mib != NULL ? strtoull(cache_mib, NULL, 10) : CACHE_MIB) << 20;
     step->idle_steps_max = IDLE_STEPS;
     if (!layout_init(job, &step->layout, args->gradients, args->n_gradients,
-                     args->has_metrics ? args->microbatches : 0) ||
-        !layout_set_rounding(job, &step->layout, args))
+                     args->has_metrics ? args->microbatches : 0))
         return false;
-    return (local_sum_init(&step->sum, &step->layout) && means_init(&step->means, &step->layout) &&
-            uploads_init(&step->uploads, &step->layout)) ||
-           loop_fail_for_memory(job);
+    if (!layout_set_rounding(job, &step->layout, args))
+        return false;
+    if (!local_sum_init(&step->sum, &step->layout))
+        return loop_fail_for_memory(job);
+    if (!means_init(&step->means, &step->layout))
+        return loop_fail_for_memory(job);
+    if (!uploads_init(&step->uploads, &step->layout))
+        return loop_fail_for_memory(job);
+    return true;
 }
 
 void step_free(struct step *step)
@@ -114,7 +119,7 @@ static size_t list_assignments(const struct step *step, struct assignment held[s
         if (upload_is_running(upload) && !upload->is_withdrawn && upload->step == step->number)
             held[n++] = upload->assignment;
     }
-    if (step->assignment.microbatches > 0 && n == UPLOADS)
+    if (step->assignment.microbatches > 0 && n == UPLOADS) /* a claim lists at most UPLOADS */
         held[0] = held[--n];
     if (step->assignment.microbatches > 0)
         held[n++] = step->assignment;
@@ -204,7 +209,8 @@ static bool claim_submit_with(struct loop_job *job, struct step *step, want_kind
     claim.assignments = list;
     claim.n_assignments = step->n_claimed_assignments = list_assignments(step, held);
     for (size_t i = 0; i < claim.n_assignments; i++) {
-        gradfold__v1__assignment__init(list[i] = &assignments[i]);
+        list[i] = &assignments[i];
+        gradfold__v1__assignment__init(list[i]);
         SET(list[i], first, held[i].first);
         SET(list[i], microbatches, held[i].microbatches);
     }
@@ -216,8 +222,9 @@ static bool claim_submit_with(struct loop_job *job, struct step *step, want_kind
     report_folder(job, &claim);
     claim.servers = servers;
     claim.n_servers = placement_usable(job, servers);
-    return loop_submit(job, job->control, request, &step->claim, &error) == GF_OK ||
-           loop_fail_with(job, &error);
+    if (loop_submit(job, job->control, request, &step->claim, &error) != GF_OK)
+        return loop_fail_with(job, &error);
+    return true;
 }
 
 static bool claim_submit(struct loop_job *job, struct step *step, want_kind want)
@@ -225,14 +232,19 @@ static bool claim_submit(struct loop_job *job, struct step *step, want_kind want
     return claim_submit_with(job, step, want, (struct state_digest){.is_known = false});
 }
 
+static bool fits_step(const struct step *step, const Gradfold__V1__Assignment *assignment)
+{
+    if (assignment == NULL || assignment->microbatches == 0)
+        return false;
+    return assignment->first < step->microbatches &&
+           assignment->microbatches <= step->microbatches - assignment->first;
+}
+
 static bool begin_assignment(struct loop_job *job, struct step *step,
                              const Gradfold__V1__ClaimResult *result)
 {
     const Gradfold__V1__Assignment *assignment = result->assignment;
-    if (assignment == NULL || assignment->microbatches == 0 ||
-        assignment->first >= step->microbatches ||
-        assignment->microbatches > step->microbatches - assignment->first ||
-        step->assignment.microbatches > 0)
+    if (!fits_step(step, assignment) || step->assignment.microbatches > 0)
         return loop_fail(job, GF_CLIENT_PROTOCOL, "the server has sent an invalid assignment");
     step->assignment = (struct assignment){assignment->first, assignment->microbatches};
     step->n_added = 0;
@@ -291,7 +303,9 @@ static gf_op *claim_wait(struct loop_job *job, struct step *step)
 static bool claim_end(struct loop_job *job, struct step *step)
 {
     gf_op *op = claim_wait(job, step);
-    const bool is_ok = op != NULL && follow_order(job, step, call_response(op)->claim);
+    if (op == NULL)
+        return false;
+    const bool is_ok = follow_order(job, step, call_response(op)->claim);
     gf_op_free(op);
     return is_ok;
 }
@@ -311,7 +325,9 @@ static bool claim_is_answered(struct loop_job *job, struct step *step)
             if (ops[1 + i] != NULL && gf_op_test(ops[1 + i])) /* an earlier push is still missing */
                 ops[1 + i] = upload->pushes[upload->n_ended].op;
         }
-        if (!loop_wait_any(job, ops, 1 + UPLOADS, NEVER) || !uploads_collect(job, &step->uploads))
+        if (!loop_wait_any(job, ops, 1 + UPLOADS, NEVER))
+            return false;
+        if (!uploads_collect(job, &step->uploads)) /* may push a commit marker */
             return false;
     }
     return true;
@@ -333,8 +349,11 @@ static bool claim_until_order(struct loop_job *job, struct step *step)
     const uint64_t since_ms = clock_now_ms();
     while (!step->is_done && step->assignment.microbatches == 0) {
         log_if_long(job, step, clock_now_ms() - since_ms);
-        if ((step->has_claimed_work || claim_submit(job, step, WANT(WORK))) &&
-            claim_is_answered(job, step))
+        if (!step->has_claimed_work) { /* a second claim would discard the answer to the first */
+            if (!claim_submit(job, step, WANT(WORK)))
+                return false;
+        }
+        if (claim_is_answered(job, step))
             claim_end(job, step);
         step->has_claimed_work = false;
         if (job->failure.code != GF_OK)
@@ -346,17 +365,21 @@ static bool claim_until_order(struct loop_job *job, struct step *step)
     return true;
 }
 
-/* Only where workers have died does the worker wait until the server knows what it computes. */
+/* Tells the server which micro-batch the worker begins, so that it is not taken for a straggler.
+ *
+ * Usually the worker does not wait for the answer. It does where workers have died before: if the
+ * micro-batch kills this one, too, the server must know which one it was. */
 static bool report_progress(struct loop_job *job, struct step *step)
 {
     const bool waits = step->deaths > 0;
-    if (step->claim != NULL && !waits)
+    if (step->claim != NULL && !waits) /* with short micro-batches, reports would pile up */
         return true;
     if (!claim_submit(job, step, WANT(NOTHING)))
         return false;
-    if (!waits)
-        call_send_now(job->client);
-    return !waits || claim_end(job, step);
+    if (waits)
+        return claim_end(job, step);
+    call_send_now(job->client);
+    return true;
 }
 
 /* -- Steps ------------------------------------------------------------------------------------- */
@@ -389,13 +412,19 @@ static bool start_step(struct loop_job *job, struct step *step,
 {
     step->outcome = STEP_OPEN;
     step->is_done = false;
+    /* Pushes to the old placement would be refused, which would look like a further failure. */
     if (placement == NULL || placement->id != job->placement->id)
         uploads_cancel(&step->uploads);
-    if (!placement_adopt(job, &step->layout, placement, step->steps_done) ||
-        !means_pull(job, &step->means, step->number))
+    if (!placement_adopt(job, &step->layout, placement, step->steps_done))
         return false;
-    if (step->steps_done > step->number)
-        return claim_until_order(job, step) && take_means(job, step);
+    if (!means_pull(job, &step->means, step->number))
+        return false;
+    /* The step has its mean. It still ends only with ORDER_DONE, which waits for its checkpoint. */
+    if (step->steps_done > step->number) {
+        if (!claim_until_order(job, step))
+            return false;
+        return take_means(job, step);
+    }
     forget_old_times(step);
     return true;
 }
@@ -404,7 +433,9 @@ bool step_ask(struct loop_job *job, struct step *step, want_kind want, struct st
               Gradfold__V1__Order *order)
 {
     step->number = job->position.step;
-    gf_op *op = claim_submit_with(job, step, want, digest) ? claim_wait(job, step) : NULL;
+    if (!claim_submit_with(job, step, want, digest))
+        return false;
+    gf_op *op = claim_wait(job, step);
     if (op == NULL)
         return false;
     const Gradfold__V1__ClaimResult *result = call_response(op)->claim;
@@ -414,17 +445,22 @@ bool step_ask(struct loop_job *job, struct step *step, want_kind want, struct st
         stopwatch_switch(&step->stopwatch, *order == ORDER(START) ? TIME_WAITING : TIME_CHECKPOINT);
     if (*order != ORDER(START)) /* a checkpoint is not part of the usual pause between steps */
         step->done_us = 0;
-    const bool is_ok = *order != ORDER(START) || start_step(job, step, result->placement);
+    bool is_ok = true;
+    if (*order == ORDER(START))
+        is_ok = start_step(job, step, result->placement);
     gf_op_free(op);
     return is_ok;
 }
 
-/* An earlier begin marker would make the assignment indivisible if the worker dies. */
+/* With several shard servers, each could otherwise accept different bounds for the same
+ * micro-batches, and the step would never be complete on all of them. The marker leaves before the
+ * last micro-batch: an earlier one would make the assignment indivisible if the worker dies. */
 static bool push_begin_marker_if_due(struct loop_job *job, struct step *step)
 {
-    return !placement_is_spread(job->placement) || step->begin_marker != NULL ||
-           step->n_added + 1 < step->assignment.microbatches ||
-           uploads_push_begin_marker(job, &step->uploads, step->number, step->assignment,
+    const bool is_last_microbatch = step->n_added + 1 >= step->assignment.microbatches;
+    if (!placement_is_spread(job->placement) || step->begin_marker != NULL || !is_last_microbatch)
+        return true;
+    return uploads_push_begin_marker(job, &step->uploads, step->number, step->assignment,
                                      &step->begin_marker);
 }
 
@@ -435,11 +471,16 @@ bool step_next(struct loop_job *job, struct step *step, uint32_t *index)
     step->done_us = 0;
     if (!job->watch(job)) /* a worker that never waits must check its servers, too */
         return false;
-    if (step->assignment.microbatches > 0 && step->claim != NULL && gf_op_test(step->claim) &&
-        !claim_end(job, step))
-        return false;
-    if ((step->assignment.microbatches > 0 && !report_progress(job, step)) ||
-        !claim_until_order(job, step))
+    /* The answer to the last report may say that a different worker has finished the assignment. */
+    if (step->assignment.microbatches > 0 && step->claim != NULL && gf_op_test(step->claim)) {
+        if (!claim_end(job, step))
+            return false;
+    }
+    if (step->assignment.microbatches > 0) {
+        if (!report_progress(job, step))
+            return false;
+    }
+    if (!claim_until_order(job, step))
         return false;
     if (step->is_done)
         return take_means(job, step);
@@ -471,12 +512,22 @@ static bool claim_before_push(struct loop_job *job, struct step *step)
     return step->has_claimed_work;
 }
 
+/* Sets the components of the sum to those of one chunk, with the last micro-batch. */
+static bool complete_chunk(struct local_sum *sum, uint32_t chunk, const void *const *arrays,
+                           uint32_t weight, struct component_memory *memory)
+{
+    if (!local_sum_add(sum, chunk, arrays, weight))
+        return false;
+    return local_sum_take(sum, chunk, memory);
+}
+
 /* Adds the last micro-batch of the assignment. Each chunk travels while the next is added. The claim for
  * further work leaves first, because on a full link it would wait for the whole sum. */
 static bool push_assignment(struct loop_job *job, struct step *step, const void *const *arrays,
                             uint32_t weight)
 {
     struct local_sum *sum = &step->sum;
+    /* A single micro-batch needs no sum. It travels in its own dtype, with its weight as a factor. */
     const bool is_alone =
         step->assignment.microbatches == 1 && step->layout.rounding == ROUNDING_OFF;
     stopwatch_switch(&step->stopwatch, TIME_SENDING);
@@ -485,20 +536,27 @@ static bool push_assignment(struct loop_job *job, struct step *step, const void 
     stopwatch_switch(&step->stopwatch, TIME_COMPUTING);
     forget_assignment(step);
     uploads_recycle(&step->uploads, sum);
-    if (upload != NULL)
-        upload->weights = step->weights;
-    for (uint32_t chunk = 0; upload != NULL && chunk < step->layout.n_chunks; chunk++) {
+    if (upload == NULL)
+        return false;
+    upload->weights = step->weights;
+    for (uint32_t chunk = 0; chunk < step->layout.n_chunks; chunk++) {
         struct component_memory *memory = &upload->chunks[chunk];
-        if (is_alone
-                ? !local_sum_copy(sum, chunk, arrays, memory)
-                : !local_sum_add(sum, chunk, arrays, weight) || !local_sum_take(sum, chunk, memory))
+        bool has_memory;
+        if (is_alone)
+            has_memory = local_sum_copy(sum, chunk, arrays, memory);
+        else
+            has_memory = complete_chunk(sum, chunk, arrays, weight, memory);
+        if (!has_memory)
             return loop_fail_for_memory(job);
-        if (!upload_push_chunk(job, &step->uploads, upload, chunk, sum, is_alone ? weight : 1) ||
-            (chunk == 0 && !claim_before_push(job, step)))
+        if (!upload_push_chunk(job, &step->uploads, upload, chunk, sum, is_alone ? weight : 1))
             return false;
+        if (chunk == 0) {
+            if (!claim_before_push(job, step))
+                return false;
+        }
         call_send_now(job->client);
     }
-    return upload != NULL;
+    return true;
 }
 
 /* Drops the assignment if the coordinator has fixed other bounds, or has ended the step. */
@@ -508,9 +566,10 @@ static bool wait_for_begin_marker(struct loop_job *job, struct step *step)
     stopwatch_switch(&step->stopwatch, TIME_SENDING);
     const gf_code code = loop_wait(job, GF_OK, step->begin_marker, &error);
     stopwatch_switch(&step->stopwatch, TIME_COMPUTING);
-    if (code != GF_ALREADY_EXISTS && code != GF_STALE_ROUND)
-        return code == GF_OK || loop_fail_in_job(job, &error);
-    drop_assignment(step);
+    if (code == GF_ALREADY_EXISTS || code == GF_STALE_ROUND)
+        drop_assignment(step);
+    else if (code != GF_OK)
+        return loop_fail_in_job(job, &error);
     return true;
 }
 
@@ -526,9 +585,11 @@ bool step_add(struct loop_job *job, struct step *step, const void *const *arrays
                          ": the weights of its micro-batches may add "
                          "up to %" PRIu32 " at most",
                          step->number, UINT32_MAX);
-    if (step->begin_marker != NULL && !wait_for_begin_marker(job, step))
-        return false;
-    if (step->assignment.microbatches == 0)
+    if (step->begin_marker != NULL) {
+        if (!wait_for_begin_marker(job, step))
+            return false;
+    }
+    if (step->assignment.microbatches == 0) /* it was dropped, so the micro-batch is not needed */
         return true;
     step->sum.step = step->number;
     step->sum.microbatch = step->assignment.first + step->n_added;

@@ -17,10 +17,11 @@ bool uploads_init(struct uploads *uploads, const struct layout *layout)
 {
     const uint32_t n_chunks = layout->n_chunks;
     *uploads = (struct uploads){.layout = layout, .n_chunks = n_chunks};
-    for (size_t i = 0; i < UPLOADS; i++)
-        if ((uploads->all[i].chunks = calloc(n_chunks + 1, sizeof(struct component_memory))) ==
-            NULL)
+    for (size_t i = 0; i < UPLOADS; i++) {
+        uploads->all[i].chunks = calloc(n_chunks + 1, sizeof(struct component_memory));
+        if (uploads->all[i].chunks == NULL)
             return false;
+    }
     return true;
 }
 
@@ -214,11 +215,12 @@ static bool take_refusal(struct loop_job *job, struct upload *upload, size_t sha
                          const gf_error *error)
 {
     const bool is_late = error->code == GF_STALE_ROUND;
-    if (error->code == GF_CONFLICT)
+    const bool is_own_withdrawal = error->code == GF_CLIENT_CANCELLED && upload->is_withdrawn;
+    if (error->code == GF_CONFLICT) /* the server has this chunk, with a different worker's bits */
         log_other_gradient(job, upload);
     else if (shard == COORDINATOR && (is_late || error->code == GF_ALREADY_EXISTS))
         upload_withdraw(upload);
-    else if (!is_late && (error->code != GF_CLIENT_CANCELLED || !upload->is_withdrawn))
+    else if (!is_late && !is_own_withdrawal)
         return fail_upload(job, upload, shard, error);
     return true;
 }
@@ -227,12 +229,13 @@ static void note_end(struct loop_job *job, struct uploads *uploads, const struct
                      uint64_t ended_ms)
 {
     const uint64_t begun_ms = MAX(upload->begun_ms, MIN(uploads->ended_ms, ended_ms));
+    /* An upload that has ended early would make the link seem faster than it is. */
     if (!upload->is_withdrawn)
         recent_times_add(&uploads->assignment_times, (ended_ms - begun_ms) * 1000);
-    if (!upload->is_cut)
+    if (!upload->is_cut) {
         recent_times_add(&uploads->whole_times, (ended_ms - begun_ms) * 1000);
-    if (!upload->is_cut)
         placement_note_times(job, TRANSFER_PUSH, upload->shard_ms);
+    }
     uploads->ended_ms = MAX(uploads->ended_ms, ended_ms);
     if (uploads->unanswered_bytes == 0 && uploads->answered_bytes > 0)
         uploads->ms_per_byte = (double)(uploads->ended_ms - uploads->sending_since_ms) /
@@ -257,11 +260,17 @@ static bool upload_collect(struct loop_job *job, struct uploads *uploads, struct
             gf_op_test(push.op))
             note_end(job, uploads, upload, upload->answered_ms);
         gf_op_free(push.op);
-        if (code != GF_OK && !take_refusal(job, upload, push.shard, &error))
-            return false;
-        if (!upload_is_running(upload) && upload->commit_marker == COMMIT_MARKER_DUE &&
-            !upload->is_withdrawn && !push_commit_marker(job, uploads, upload))
-            return false;
+        if (code != GF_OK) {
+            if (!take_refusal(job, upload, push.shard, &error))
+                return false;
+        }
+        /* An earlier commit marker would let the coordinator end the step while a shard server
+         * still lacks a chunk. If this worker then died, nobody would compute it again. */
+        const bool is_complete = !upload_is_running(upload) && !upload->is_withdrawn;
+        if (is_complete && upload->commit_marker == COMMIT_MARKER_DUE) {
+            if (!push_commit_marker(job, uploads, upload))
+                return false;
+        }
     }
     return true;
 }
@@ -279,8 +288,8 @@ static struct upload *oldest_upload(struct uploads *uploads)
 /* Older uploads come first, because the time of one begins with the end of the one before. */
 bool uploads_collect(struct loop_job *job, struct uploads *uploads)
 {
-    struct upload *oldest;
-    while ((oldest = oldest_upload(uploads)) != NULL) {
+    for (struct upload *oldest = oldest_upload(uploads); oldest != NULL;
+         oldest = oldest_upload(uploads)) {
         if (!upload_collect(job, uploads, oldest, false))
             return false;
         if (upload_is_running(oldest))

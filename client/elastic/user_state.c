@@ -8,24 +8,40 @@
 static bool get_state(gf_loop *loop, gf_state *state)
 {
     *state = loop->args.state;
-    return loop->args.get_state == NULL || loop->args.get_state(loop->args.context, state) ||
-           loop_fail(&loop->job, GF_CLIENT_CANCELLED, "the program cannot give its state");
+    if (loop->args.get_state == NULL)
+        return true;
+    if (!loop->args.get_state(loop->args.context, state))
+        return loop_fail(&loop->job, GF_CLIENT_CANCELLED, "the program cannot give its state");
+    return true;
+}
+
+static bool pack_state(gf_loop *loop, struct packed_state *to,
+                       gf_code (*pack)(struct packed_state *, const gf_state *, gf_error *))
+{
+    gf_state state;
+    gf_error error;
+    if (!get_state(loop, &state))
+        return false;
+    if (pack(to, &state, &error) != GF_OK)
+        return loop_fail_with(&loop->job, &error);
+    return true;
 }
 
 bool user_state_copy(gf_loop *loop, struct packed_state *to)
 {
-    gf_state state;
-    gf_error error;
-    return get_state(loop, &state) &&
-           (packed_state_copy(to, &state, &error) == GF_OK || loop_fail_with(&loop->job, &error));
+    return pack_state(loop, to, packed_state_copy);
 }
 
 bool user_state_view(gf_loop *loop, struct packed_state *view)
 {
-    gf_state state;
-    gf_error error;
-    return get_state(loop, &state) &&
-           (packed_state_view(view, &state, &error) == GF_OK || loop_fail_with(&loop->job, &error));
+    return pack_state(loop, view, packed_state_view);
+}
+
+static bool have_same_type(const gf_array *a, const gf_array *b)
+{
+    uint64_t a_bytes = 0, b_bytes = 0;
+    const bool are_valid = array_bytes(a, &a_bytes) && array_bytes(b, &b_bytes);
+    return are_valid && a->dtype == b->dtype && a_bytes == b_bytes;
 }
 
 /* Checks that a saved state can be loaded. The shapes must match. If the program has no set_state
@@ -36,15 +52,13 @@ static bool check_fit(gf_loop *loop, const gf_state *own, const gf_state *saved)
     char own_shape[SHAPE_TEXT_MAX], saved_shape[SHAPE_TEXT_MAX];
     for (size_t i = 0; i < own->n_arrays; i++) {
         const gf_array *a = &own->arrays[i], *b = state_find(saved, a->name, i);
-        uint64_t a_bytes = 0, b_bytes = 0;
         if (b != NULL && !shape_equal(a->shape, a->ndim, b->shape, b->ndim))
             return loop_fail(&loop->job, GF_SHAPE_MISMATCH,
                              "cannot load the state of job '%s': '%s' has the shape %s, and had %s "
                              "when it was saved. " LOOP_OTHER_JOB_ADVICE,
                              loop->job.name, a->name, shape_text(own_shape, a->shape, a->ndim),
                              shape_text(saved_shape, b->shape, b->ndim));
-        if (is_fixed && (b == NULL || a->dtype != b->dtype || !array_bytes(a, &a_bytes) ||
-                         !array_bytes(b, &b_bytes) || a_bytes != b_bytes))
+        if (is_fixed && (b == NULL || !have_same_type(a, b)))
             return loop_fail(&loop->job, GF_SHAPE_MISMATCH,
                              "cannot load the state of job '%s': it has no array '%s' of this "
                              "type. " LOOP_OTHER_JOB_ADVICE,
@@ -61,11 +75,15 @@ static bool check_fit(gf_loop *loop, const gf_state *own, const gf_state *saved)
 bool user_state_set(gf_loop *loop, const struct packed_state *from)
 {
     gf_state own;
-    if (!get_state(loop, &own) || !check_fit(loop, &own, &from->state))
+    if (!get_state(loop, &own))
         return false;
-    if (loop->args.set_state != NULL)
-        return loop->args.set_state(loop->args.context, &from->state) ||
-               loop_fail(&loop->job, GF_CLIENT_CANCELLED, "the program cannot take a state");
+    if (!check_fit(loop, &own, &from->state))
+        return false;
+    if (loop->args.set_state != NULL) {
+        if (!loop->args.set_state(loop->args.context, &from->state))
+            return loop_fail(&loop->job, GF_CLIENT_CANCELLED, "the program cannot take a state");
+        return true;
+    }
     for (size_t i = 0; i < own.n_arrays; i++) {
         uint64_t bytes = 0;
         if (array_bytes(&own.arrays[i], &bytes) && bytes > 0)
@@ -81,7 +99,8 @@ bool user_state_take_fetched(gf_loop *loop)
     struct loaded_checkpoint *fetched = &loop->fetched;
     if (!user_state_set(loop, &fetched->packed))
         return false;
-    loop->is_joined &= job->has_state; /* a new worker must now register the run */
+    if (!job->has_state) /* a new worker must now register the run on its servers */
+        loop->is_joined = false;
     loop->loaded = fetched->head;
     loop->non_finite = fetched->packed.non_finite;
     job->has_state = true;
@@ -96,10 +115,7 @@ bool user_state_take_fetched(gf_loop *loop)
 
 bool user_state_hash_arrays(gf_loop *loop, struct packed_state *hashes)
 {
-    gf_state state;
-    gf_error error;
-    return get_state(loop, &state) && (state_hash_arrays(hashes, &state, &error) == GF_OK ||
-                                       loop_fail_with(&loop->job, &error));
+    return pack_state(loop, hashes, state_hash_arrays);
 }
 
 bool user_state_compare(gf_loop *loop, const struct packed_state *hashes, bool *differs,

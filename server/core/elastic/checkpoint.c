@@ -63,12 +63,15 @@ static bool table_reserve(struct checkpoints *all, size_t more)
         return true;
     const size_t capacity = most(all->n_table + more, all->capacity + all->capacity / 2);
     struct blob **table = realloc(all->table, capacity * sizeof *table);
-    all->table = table != NULL ? table : all->table;
+    if (table == NULL)
+        return false;
+    all->table = table;
     uint64_t *kept = realloc(all->kept, capacity * sizeof *kept);
-    all->kept = kept != NULL ? kept : all->kept;
-    if (table != NULL && kept != NULL)
-        all->capacity = capacity;
-    return table != NULL && kept != NULL;
+    if (kept == NULL)
+        return false;
+    all->kept = kept;
+    all->capacity = capacity;
+    return true;
 }
 
 /* Appends a missing blob to the table, which must have room. NULL: there is no memory. */
@@ -85,7 +88,8 @@ static struct blob *table_append(struct checkpoints *all, struct blob_name name)
                                .elements = blob->words,
                                .bytes = name.bytes};
     list_init(&blob->link);
-    return all->table[all->n_table++] = blob;
+    all->table[all->n_table++] = blob;
+    return blob;
 }
 
 static void table_sort(struct checkpoints *all)
@@ -106,6 +110,7 @@ void blob_store(struct core *core, struct blob *blob, struct push *push,
     list_remove(&blob->link);
     list_append(&all->stored, &blob->link);
     all->n_missing--;
+    /* The bytes stay in memory if they are nowhere else, or lie within the structure of the push. */
     if (stored == NULL || push->body_bytes <= PUSH_INLINE_BYTES)
         return;
     blob->stored = *stored;
@@ -125,7 +130,9 @@ bool blob_is_dropped(const struct blob *blob)
 
 void blob_unref(struct core *core, struct blob *blob)
 {
-    if (blob == NULL || --blob->refs > 0)
+    if (blob == NULL)
+        return;
+    if (--blob->refs > 0)
         return;
     if (blob->push != NULL)
         push_end(core, blob->push);
@@ -257,7 +264,9 @@ static bool resolve_blobs(struct checkpoints *all, const struct save_offer *offe
 {
     const size_t n = offer->n_blobs, n_known = all->n_table;
     const struct blob_name **sorted = malloc(n * sizeof *sorted);
-    bool has_memory = sorted != NULL && table_reserve(all, n);
+    if (sorted == NULL)
+        return false;
+    bool has_memory = table_reserve(all, n);
     for (size_t i = 0; has_memory && i < n; i++)
         sorted[i] = &offer->blobs[i];
     if (has_memory)
@@ -283,7 +292,9 @@ static struct blob_space list_missing(const struct checkpoint *listed, bool has_
     struct blob_space space = {0};
     for (size_t i = 0; i < listed->n_blobs; i++) {
         struct blob *blob = listed->blobs[i];
-        if ((blob->push != NULL && !blob->is_damaged) || blob->is_marked)
+        /* A damaged blob is asked for again, or each later checkpoint would inherit the damage. */
+        const bool is_stored = blob->push != NULL && !blob->is_damaged;
+        if (is_stored || blob->is_marked)
             continue;
         blob->is_marked = true;
         missing[(*n_missing)++] = (uint32_t)i;
@@ -329,8 +340,10 @@ enum code checkpoints_list(struct core *core, const struct save_offer *offer, st
     size_t n_missing = 0;
     const bool has_store = is_recorded(core, reply->part);
     enum code code;
-    if (checkpoint_allocate(&listed, offer->n_blobs) && missing != NULL &&
-        resolve_blobs(all, offer, &listed)) {
+    bool has_memory = checkpoint_allocate(&listed, offer->n_blobs);
+    if (has_memory && missing != NULL)
+        has_memory = resolve_blobs(all, offer, &listed);
+    if (has_memory && missing != NULL) {
         const struct blob_space space = list_missing(&listed, has_store, missing, &n_missing);
         const struct reservation needed =
             reservation_for_list(reply->part, &listed, has_store, space);
@@ -376,6 +389,7 @@ void checkpoints_commit(struct core *core, struct checkpoints *all)
     all->current = all->pending;
     all->pending = (struct checkpoint){.blobs = NULL};
     drop_unlisted(core, all);
+    /* A reader that never ends would otherwise fill the disk with replaced checkpoints. */
     while (!list_empty(&all->blob_pins) && pins_keep_too_much(all))
         blob_pin_end(core, list_entry(all->blob_pins.next, struct blob_pin, link));
     keep_record_room(core, all, 0);
@@ -406,12 +420,15 @@ bool blob_pin_begin(struct checkpoints *all, struct blob_pin *blob_pin)
     const struct checkpoint *current = &all->current;
     if (current->blobs == NULL)
         return true;
-    if ((blob_pin->blobs = malloc(current->n_blobs * sizeof *blob_pin->blobs)) == NULL)
+    blob_pin->blobs = malloc(current->n_blobs * sizeof *blob_pin->blobs);
+    if (blob_pin->blobs == NULL)
         return false;
     blob_pin->from = all;
     blob_pin->n_blobs = current->n_blobs;
-    for (size_t i = 0; i < blob_pin->n_blobs; i++)
-        (blob_pin->blobs[i] = current->blobs[i])->blob_pins++;
+    for (size_t i = 0; i < blob_pin->n_blobs; i++) {
+        blob_pin->blobs[i] = current->blobs[i];
+        blob_pin->blobs[i]->blob_pins++;
+    }
     list_append(&all->blob_pins, &blob_pin->link);
     return true;
 }
@@ -445,7 +462,9 @@ const char *checkpoints_restore_blob(struct core *core, const struct record *rec
     const uint64_t serial = record->round;
     if (serial <= all->last_serial || serial == UINT64_MAX)
         return "the blobs of a checkpoint are out of order";
-    struct blob *blob = table_reserve(all, 1) ? table_append(all, push_blob_name(push)) : NULL;
+    if (!table_reserve(all, 1))
+        return no_memory;
+    struct blob *blob = table_append(all, push_blob_name(push));
     if (blob == NULL)
         return no_memory;
     all->last_serial = serial - 1;
@@ -471,7 +490,9 @@ const char *checkpoints_restore(struct checkpoints *all, const struct elastic_ch
                                    .lineage = change->lineage,
                                    .hash = change->hash,
                                    .non_finite = change->non_finite};
-    const char *why = checkpoint_allocate(current, change->n_blobs) ? NULL : no_memory;
+    const char *why = NULL;
+    if (!checkpoint_allocate(current, change->n_blobs))
+        why = no_memory;
     for (size_t i = 0; why == NULL && i < change->n_blobs; i++) {
         struct blob **found = all->n_table == 0
                                   ? NULL

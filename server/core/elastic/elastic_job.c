@@ -17,7 +17,9 @@
 struct elastic_job *elastic_job_new(struct part *part, const struct elastic_spec *spec)
 {
     struct elastic_job *elastic = calloc(1, sizeof *elastic);
-    char *settings = elastic != NULL ? strdup(spec->settings) : NULL;
+    if (elastic == NULL)
+        return NULL;
+    char *settings = strdup(spec->settings);
     if (settings == NULL) {
         free(elastic);
         return NULL;
@@ -41,7 +43,7 @@ void elastic_job_record(struct core *core, struct elastic_job *elastic)
                                     .has_finish = elastic->has_finish,
                                     .finish_step = elastic->finish_step};
     checkpoints_describe(&elastic->checkpoints, &change);
-    if (elastic->record_step == core->steps)
+    if (elastic->record_step == core->steps) /* the record is in this step's list already */
         elastic->record.elastic = change;
     else
         record_add(core, elastic->part, &elastic->record,
@@ -134,15 +136,18 @@ enum code elastic_job_admit_part(const struct job *job, const struct part *part,
             "it has gradients, but no checkpoint. `gradfoldctl delete` frees the name");
     if (part->kind == PART_CHECKPOINT && job != NULL)
         return error_set(error, CODE_CONFLICT, "it is not an elastic job. Take another name");
-    if (!part_takes_partial_sums(part))
-        return elastic == NULL || part->name[0] != '\0'
-                   ? CODE_OK
-                   : error_set(error, CODE_ALREADY_EXISTS, "an elastic job has this name");
+    if (!part_takes_partial_sums(part)) {
+        /* The part without a name is missing between two placements, but is not free. */
+        if (elastic != NULL && part->name[0] == '\0')
+            return error_set(error, CODE_ALREADY_EXISTS, "an elastic job has this name");
+        return CODE_OK;
+    }
     if (elastic == NULL)
         return error_set(error, CODE_NOT_FOUND, "the job has no part '" CHECKPOINT_PART "'");
     if (part->rules.world_size != elastic->spec.microbatches)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "the gradient part needs a worker for each micro-batch");
+    /* A delayed request must not bring an old placement back. Only the coordinator can know that. */
     const bool is_current = elastic_job_has_placement(elastic) &&
                             part->placement.id == elastic->placement.id &&
                             part->placement.first_step == elastic->placement.base.step;
@@ -211,18 +216,23 @@ bool elastic_job_is_finished(const struct elastic_job *elastic)
 {
     const uint64_t done = elastic_job_steps_done(elastic);
     const struct checkpoint *current = &elastic->checkpoints.current;
-    return elastic_job_has_ended(elastic) ||
-           (current->blobs != NULL && current->step >= done && elastic->planned_steps > 0 &&
-            current->step >= elastic->planned_steps && current->step >= elastic->saved_step);
+    /* A former coordinator's checkpoint is no result if the job has gone on elsewhere. */
+    const bool is_newest = current->step >= done && current->step >= elastic->saved_step;
+    const bool ends_plan = elastic->planned_steps > 0 && current->step >= elastic->planned_steps;
+    if (elastic_job_has_ended(elastic))
+        return true;
+    return current->blobs != NULL && is_newest && ends_plan;
 }
 
 const struct death *elastic_job_worst_death(const struct elastic_job *elastic)
 {
     const struct death *worst = NULL;
-    for (const struct death *d = elastic->deaths; d < elastic->deaths + REMEMBERED_DEATHS; d++)
-        if (d->count > 0 && d->step >= elastic_job_steps_done(elastic) &&
-            (worst == NULL || d->count > worst->count))
+    for (const struct death *d = elastic->deaths; d < elastic->deaths + REMEMBERED_DEATHS; d++) {
+        if (d->count == 0 || d->step < elastic_job_steps_done(elastic))
+            continue;
+        if (worst == NULL || d->count > worst->count)
             worst = d;
+    }
     return worst;
 }
 
@@ -231,8 +241,9 @@ void elastic_job_note_refusal(struct elastic_job *elastic, const struct reply *r
                               uint64_t now_ms)
 {
     const enum code code = reply->error.code;
-    if (code != CODE_UNAVAILABLE && code != CODE_RESOURCE_EXHAUSTED && code != CODE_NON_FINITE &&
-        code != CODE_CHECKSUM_MISMATCH)
+    const bool is_fault_of_server = code == CODE_UNAVAILABLE || code == CODE_RESOURCE_EXHAUSTED;
+    const bool is_fault_of_data = code == CODE_NON_FINITE || code == CODE_CHECKSUM_MISMATCH;
+    if (!is_fault_of_server && !is_fault_of_data)
         return;
     elastic->refusal = reply->error;
     elastic->refusal_ms = now_ms;

@@ -24,9 +24,12 @@ bool placement_continues(const struct elastic_job *elastic, struct state_positio
     const uint64_t done = elastic_job_steps_done(elastic);
     const uint64_t lineage =
         position.step == placement->base.step ? placement->base.lineage : placement->id;
-    return elastic_job_has_placement(elastic) && position.lineage == lineage &&
-           position.step >= placement->first_mean && position.step <= done &&
-           (means == NULL || done - position.step <= means->rules.retain_rounds);
+    /* With a different lineage, the state has used means that this placement did not make. On GPUs
+     * it then differs from the state of the others, although it has the same step. */
+    if (!elastic_job_has_placement(elastic) || position.lineage != lineage || position.step > done)
+        return false;
+    const bool is_retained = means == NULL || done - position.step <= means->rules.retain_rounds;
+    return position.step >= placement->first_mean && is_retained;
 }
 
 static struct state_position checkpoint_position(const struct elastic_job *elastic)
@@ -41,6 +44,7 @@ bool placement_continues_checkpoint(const struct elastic_job *elastic)
            placement_continues(elastic, checkpoint_position(elastic));
 }
 
+/* A worker within a step needs a later checkpoint, because its program cannot begin that step again. */
 bool placement_offers_checkpoint(const struct elastic_job *elastic, const struct worker *worker)
 {
     return placement_continues_checkpoint(elastic) &&
@@ -77,9 +81,11 @@ static struct state_position most_recent_position(const struct worker *asker, ui
     struct state_position best = asker->position;
     for (size_t i = 0; i < elastic->n_workers; i++) {
         const struct worker *worker = worker_at(elastic, i);
-        if (is_training(worker, now_ms) &&
-            (worker->position.step > best.step || (worker->position.step == best.step &&
-                                                   placement_continues(elastic, worker->position))))
+        if (!is_training(worker, now_ms)) /* a frozen worker may never supply its state */
+            continue;
+        const bool wins_tie =
+            worker->position.step == best.step && placement_continues(elastic, worker->position);
+        if (worker->position.step > best.step || wins_tie)
             best = worker->position;
     }
     return elastic->checkpoints.current.step > best.step ? checkpoint_position(elastic) : best;
@@ -99,6 +105,7 @@ void placement_retire_means(struct elastic_job *elastic, uint64_t now_ms)
             needed = worker->position.step;
         else if (placement_offers_checkpoint(elastic, worker))
             needed = elastic->checkpoints.current.step;
+        /* A short freeze must not cost a checkpoint, and a dead worker must not hold all means. */
         if (needed + KEPT_MEANS_MIN > done || worker_is_responsive(worker, now_ms))
             first = least(first, needed);
     }
@@ -142,6 +149,7 @@ static bool all_workers_list(const struct elastic_job *elastic, uint32_t server,
     return true;
 }
 
+/* Each worker needs each chunk of the mean, so a shard server must be one that all can use. */
 static void choose_servers(const struct worker *asker, uint32_t chunks, uint64_t now_ms,
                            struct coordination *next)
 {
@@ -152,6 +160,8 @@ static void choose_servers(const struct worker *asker, uint32_t chunks, uint64_t
 
 /* -- The decision -- */
 
+/* A report of a lost shard counts only for the current placement. Otherwise each worker that reports
+ * the same loss would cause a further failover. */
 static bool can_use_shards(const struct worker *asker, const struct claim_offer *claim)
 {
     const struct coordination *placement = &asker->elastic->placement;
@@ -161,21 +171,25 @@ static bool can_use_shards(const struct worker *asker, const struct claim_offer 
     return !claim->is_placement_invalid || claim->placement != placement->id;
 }
 
-/* A worker that needs a checkpoint first says nothing about the shards: its means are retired. */
+/* Each new placement drops the open step, so it is opened only if the old one cannot go on. */
 static bool needs_new_placement(const struct worker *asker, const struct claim_offer *claim,
                                 uint64_t now_ms)
 {
     const struct elastic_job *elastic = asker->elastic;
-    if (!elastic_job_has_placement(elastic) ||
-        most(asker->position.step, elastic->checkpoints.current.step) >
-            elastic_job_steps_done(elastic))
+    if (!elastic_job_has_placement(elastic))
         return true;
-    if (placement_continues(elastic, asker->position))
+    /* A state from a different coordinator is ahead, and no worker ever goes back. */
+    if (most(asker->position.step, elastic->checkpoints.current.step) >
+        elastic_job_steps_done(elastic))
+        return true;
+    if (placement_continues(elastic, asker->position)) /* a result needs no shard server */
         return asker->want != WANT_RESULT && !can_use_shards(asker, claim);
+    /* The worker needs a checkpoint. If nobody can provide one, its own state is the best left. */
     return !placement_offers_checkpoint(elastic, asker) && !placement_has_worker(elastic, now_ms);
 }
 
-/* No worker needs an old mean when the last one begins the open step. */
+/* A larger placement begins empty. That costs nothing only when all workers are at the open step,
+ * because then none needs an old mean. */
 static bool may_grow(const struct worker *asker, uint64_t now_ms)
 {
     const struct elastic_job *elastic = asker->elastic;

@@ -27,6 +27,7 @@ void presence_end_all(struct elastic_job *elastic)
         presence_end(list_entry(link, struct presence, link));
 }
 
+/* A worker whose claim waits cannot renew its lease before the answer. */
 bool worker_is_responsive(const struct worker *worker, uint64_t now_ms)
 {
     return worker->status.is_waiting ||

@@ -18,12 +18,14 @@ enum {
     INTERVAL_MS_MIN = 250 /* a save of a tiny state costs more than its upload shows */
 };
 
+/* The lineage matters, because two groups of workers can reach one step with different states. A new
+ * worker has no position, whatever its claim says. */
 static bool is_at_order(const struct worker *worker)
 {
     const struct save_order *save = &worker->elastic->save;
-    return save->stage != SAVE_NONE && worker->want != WANT_STATE &&
-           worker->position.step == save->position.step &&
-           worker->position.lineage == save->position.lineage;
+    const bool has_position = worker->position.step == save->position.step &&
+                              worker->position.lineage == save->position.lineage;
+    return save->stage != SAVE_NONE && worker->want != WANT_STATE && has_position;
 }
 
 static bool has_voted(const struct worker *worker)
@@ -36,7 +38,7 @@ static bool is_uploaded(const struct elastic_job *elastic)
     return elastic->save.stage == SAVE_LISTED && checkpoints_can_commit(&elastic->checkpoints);
 }
 
-/* No step follows this worker's state. */
+/* No step follows this worker's state, so a commit that waited for a mean would never come. */
 static bool wants_commit(const struct worker *worker)
 {
     return worker->want == WANT_RESULT || worker->want == WANT_COPY || worker->want == WANT_BEGIN;
@@ -59,6 +61,7 @@ static struct worker *leading_voter(const struct elastic_job *elastic)
     struct worker *best = NULL;
     for (size_t i = 0; i < elastic->n_workers; i++) {
         struct worker *worker = worker_at(elastic, i);
+        /* A worker that has begun its step may have changed its state, and cannot save it. */
         if (!has_voted(worker) || !worker->status.is_waiting || worker->is_in_step)
             continue;
         if (best == NULL || worker->state.non_finite < best->state.non_finite)
@@ -82,6 +85,23 @@ static bool may_vote_later(const struct worker *worker)
            worker->position.step < elastic->save.position.step;
 }
 
+/* The number of workers whose vote is worth a wait. A worker that is far behind would delay each
+ * checkpoint, so it counts only if no later checkpoint can repair a wrong winner. */
+static unsigned count_missing_votes(const struct core *core, const struct elastic_job *elastic,
+                                    bool has_new_nans, bool is_long)
+{
+    unsigned missing = 0;
+    for (size_t i = 0; i < elastic->n_workers; i++) {
+        const struct worker *worker = worker_at(elastic, i);
+        const bool keeps_up = worker->position.step + 1 >= elastic->save.position.step;
+        const bool is_awaited_for_result = is_long && worker_is_responsive(worker, core->now_ms);
+        if (may_vote_later(worker))
+            missing += has_new_nans || keeps_up || is_awaited_for_result;
+    }
+    return missing;
+}
+
+/* The vote keeps one faulty device from replacing the model of all workers. */
 static bool vote_is_over(const struct core *core, const struct worker *leader)
 {
     const struct elastic_job *elastic = leader->elastic;
@@ -89,30 +109,32 @@ static bool vote_is_over(const struct core *core, const struct worker *leader)
     const bool has_new_nans =
         current->blobs != NULL && leader->state.non_finite > current->non_finite;
     const bool is_long = has_new_nans || (leader->want == WANT_RESULT && !leader->is_leaving);
-    unsigned voted = 0, missing = 0;
-    for (size_t i = 0; i < elastic->n_workers; i++) {
-        const struct worker *worker = worker_at(elastic, i);
-        const bool keeps_up = worker->position.step + 1 >= elastic->save.position.step;
-        voted += has_voted(worker);
-        missing +=
-            may_vote_later(worker) &&
-            (has_new_nans || keeps_up || (is_long && worker_is_responsive(worker, core->now_ms)));
-    }
-    if (!worker_has_position(leader) || missing == 0 ||
-        core->now_ms >= elastic->save.ordered_ms + (is_long ? LONG_VOTE_MS : VOTE_MS))
+    const unsigned missing = count_missing_votes(core, elastic, has_new_nans, is_long);
+    unsigned voted = 0;
+    for (size_t i = 0; i < elastic->n_workers; i++)
+        voted += has_voted(worker_at(elastic, i));
+    /* A first state has no rivals, and a copy has won its vote on a different server. */
+    if (!worker_has_position(leader) || missing == 0)
         return true;
-    return !has_new_nans &&
-           (voted + missing < VOTERS_MIN || count_votes(elastic, leader->state.hash) > 1);
+    /* A frozen worker must not hold the step for ever. */
+    if (core->now_ms >= elastic->save.ordered_ms + (is_long ? LONG_VOTE_MS : VOTE_MS))
+        return true;
+    if (has_new_nans) /* any missing worker may have a sound state, which would win alone */
+        return false;
+    return voted + missing < VOTERS_MIN || count_votes(elastic, leader->state.hash) > 1;
 }
 
-/* A state with fewer NaNs also replaces a winner that is being uploaded. */
 static void choose_saver(struct core *core, struct elastic_job *elastic)
 {
     struct save_order *save = &elastic->save;
     struct worker *leader = leading_voter(elastic);
-    if (leader == NULL ||
-        (save->stage == SAVE_VOTING ? !vote_is_over(core, leader)
-                                    : leader->state.non_finite >= save->winner.non_finite))
+    if (leader == NULL)
+        return;
+    if (save->stage == SAVE_VOTING && !vote_is_over(core, leader))
+        return;
+    /* A late voter replaces the winner only with fewer NaNs. Any other change would restart the
+     * upload again and again. */
+    if (save->stage != SAVE_VOTING && leader->state.non_finite >= save->winner.non_finite)
         return;
     save->stage = SAVE_ASSIGNED;
     save->saver = leader;
@@ -123,19 +145,25 @@ static void choose_saver(struct core *core, struct elastic_job *elastic)
 
 /* -- The order -- */
 
-/* Can this worker still carry the order to its commit? */
+/* Can this worker still carry the order to its commit? An order holds its step, so one that nobody
+ * carries would stop the job. */
 static bool carries_order(const struct core *core, const struct worker *worker)
 {
     const struct elastic_job *elastic = worker->elastic;
     const struct save_order *save = &elastic->save;
-    if (!is_at_order(worker) || !worker_is_responsive(worker, core->now_ms) ||
-        (worker_has_position(worker) && !placement_continues(elastic, save->position)))
+    if (!is_at_order(worker) || !worker_is_responsive(worker, core->now_ms))
         return false;
+    /* After a failover, the ordered step may never get a mean. */
+    if (worker_has_position(worker) && !placement_continues(elastic, save->position))
+        return false;
+    /* If all workers with the uploaded state have ended, that state may be what has ended them. */
     if (is_uploaded(elastic))
         return has_voted(worker) && worker->state.hash == save->winner.hash;
     return !worker->is_in_step && (save->stage == SAVE_VOTING || worker == save->saver);
 }
 
+/* A commit replaces the last good checkpoint. So it usually waits until the state has given finite
+ * gradients. It does not wait if the job may not live that long, or if somebody waits for it. */
 static bool is_commit_due(const struct elastic_job *elastic)
 {
     const struct save_order *save = &elastic->save;
@@ -149,8 +177,9 @@ static bool is_commit_due(const struct elastic_job *elastic)
          * have got SIGTERM, it is killed before the mean, and the upload would be in vain. */
         is_urgent |= worker->is_leaving;
     }
-    return save->position.step < elastic_job_steps_done(elastic) ||
-           (is_urgent && save->winner.non_finite <= elastic->checkpoints.current.non_finite);
+    const bool has_mean = save->position.step < elastic_job_steps_done(elastic);
+    const bool has_new_nans = save->winner.non_finite > elastic->checkpoints.current.non_finite;
+    return has_mean || (is_urgent && !has_new_nans);
 }
 
 static bool vote_has_losers(const struct elastic_job *elastic)
@@ -177,8 +206,10 @@ void saves_review(struct core *core, struct elastic_job *elastic)
         return;
     for (size_t i = 0; i < elastic->n_workers && !is_carried; i++)
         is_carried = carries_order(core, worker_at(elastic, i));
-    if (!is_carried || (elastic_job_has_ended(elastic) &&
-                        save->position.step != elastic->checkpoints.current.step)) {
+    /* The result of finish() is final. Only a state of its step with fewer NaNs may replace it. */
+    const bool would_replace_result =
+        elastic_job_has_ended(elastic) && save->position.step != elastic->checkpoints.current.step;
+    if (!is_carried || would_replace_result) {
         end_order(core, elastic);
         return;
     }
@@ -240,11 +271,12 @@ uint32_t saves_expected_ms(const struct worker *worker)
     return worker->save_ms != 0 ? worker->save_ms : worker->elastic->timer.last_ms;
 }
 
+/* The server never sees the checkpoint folder, so it knows only what claims report. */
 static void note_folder(struct worker *worker, const struct claim_offer *claim, uint64_t now_ms)
 {
     struct folder_report *files = &worker->elastic->files;
     worker->can_write_file = claim->can_write_file;
-    if (files->writer == worker)
+    if (files->writer == worker) /* a worker claims again only after the end of its write */
         files->writer = NULL;
     if (claim->file_step > files->step) {
         files->step = claim->file_step;
@@ -276,12 +308,14 @@ static bool worker_wants_checkpoint(const struct worker *worker, uint64_t now_ms
     const struct elastic_job *elastic = worker->elastic;
     const struct save_timer *timer = &elastic->timer;
     const uint64_t age_ms = now_ms - timer->saved_ms, every = worker->checkpoint_every;
+    /* A worker on a slow link may never catch up, and must not make the others save all the time. */
     if (is_stranded(worker))
         return age_ms >= timer->cost_ms * URGENT_INTERVAL_SAVES << least(worker->loads, 16);
     if (!worker_has_position(worker))
         return false;
     if (every != 0)
         return elastic_job_steps_done(elastic) / every > elastic->checkpoints.current.step / every;
+    /* A job that has just started or failed over may not live for the usual interval. */
     const uint64_t doubled_ms = left_of(timer->saved_ms, timer->started_ms);
     const uint64_t usual_ms = most(timer->cost_ms, timer->stall_ms) * INTERVAL_SAVES;
     return age_ms >= most(least(usual_ms, doubled_ms), INTERVAL_MS_MIN);
@@ -296,9 +330,10 @@ static bool is_checkpoint_due(const struct core *core, const struct elastic_job 
     const bool export_waits =
         timer->wanted_step > current->step &&
         core->now_ms - timer->saved_ms >= timer->cost_ms * URGENT_INTERVAL_SAVES;
-    bool is_due =
-        !timer->has_saved || export_waits || (elastic->has_finish && step >= elastic->finish_step);
-    if (current->blobs != NULL && current->step >= step)
+    /* The worker that has called finish() may have died before its upload. */
+    const bool lacks_result = elastic->has_finish && step >= elastic->finish_step;
+    bool is_due = !timer->has_saved || export_waits || lacks_result;
+    if (current->blobs != NULL && current->step >= step) /* this step is saved already */
         return false;
     for (size_t i = 0; i < elastic->n_workers; i++) {
         const struct worker *worker = worker_at(elastic, i);
@@ -321,21 +356,26 @@ static bool is_file_due(const struct core *core, const struct elastic_job *elast
 {
     const struct folder_report *files = &elastic->files;
     const uint64_t limit_ms = most((uint64_t)files->cost_ms * INTERVAL_SAVES, FILE_INTERVAL_MS_MIN);
+    /* All machines may be lost soon after each start, and the job must still make progress. */
     const uint64_t young_ms = left_of(files->written_ms, elastic->timer.started_ms) / 2;
     return files->step < elastic_job_steps_done(elastic) && !has_file_writer(core, files) &&
            core->now_ms - files->written_ms >= least(limit_ms, young_ms);
 }
 
-/* For a worker that may start its step. Its state must have won a vote. */
+/* For a worker that may start its step. Each later worker resumes from a file without a vote. So its
+ * state must have won one, and must not have new NaNs. */
 static bool should_write_file(const struct core *core, const struct worker *worker)
 {
     const struct elastic_job *elastic = worker->elastic;
     const uint64_t agreed =
         is_at_order(worker) ? elastic->save.winner.hash : elastic->checkpoints.current.hash;
-    return worker->can_write_file && worker->state.hash == agreed && worker->want == WANT_STEP &&
-           worker->state.is_known &&
-           worker->state.non_finite <= elastic->checkpoints.current.non_finite &&
-           worker->position.step == elastic_job_steps_done(elastic) && is_file_due(core, elastic);
+    const bool has_won = worker->state.is_known && worker->state.hash == agreed;
+    const bool has_new_nans = worker->state.non_finite > elastic->checkpoints.current.non_finite;
+    const bool is_before_open_step =
+        worker->want == WANT_STEP && worker->position.step == elastic_job_steps_done(elastic);
+    if (!worker->can_write_file || !has_won || has_new_nans)
+        return false;
+    return is_before_open_step && is_file_due(core, elastic);
 }
 
 /* -- Directions -- */
@@ -343,7 +383,7 @@ static bool should_write_file(const struct core *core, const struct worker *work
 static void order_checkpoint(struct core *core, struct worker *worker)
 {
     struct elastic_job *elastic = worker->elastic;
-    if (elastic->save.stage != SAVE_NONE)
+    if (elastic->save.stage != SAVE_NONE) /* the job has room for one pending checkpoint */
         return;
     elastic->save = (struct save_order){
         .stage = SAVE_VOTING, .position = worker->position, .ordered_ms = core->now_ms};
@@ -358,6 +398,7 @@ static enum order take_part_in_order(const struct worker *worker)
         return ORDER_HASH;
     if (save->saver == worker)
         return ORDER_SAVE;
+    /* A loser must not begin the step: it could then no longer load the winner's state. */
     const bool agrees = save->stage != SAVE_VOTING && worker->state.hash == save->winner.hash;
     return agrees && worker->want == WANT_STEP ? ORDER_START : ORDER_CONTINUE;
 }
@@ -377,11 +418,14 @@ static enum order compare_with_checkpoint(struct core *core, struct worker *work
         return ORDER_HASH;
     if (worker->state.hash == current->hash)
         return next;
-    if (worker->state.non_finite >= current->non_finite)
+    if (worker->state.non_finite >= current->non_finite) /* that repairs replica divergence */
         return ORDER_LOAD;
+    /* The worker was late for the vote, and has fewer NaNs. It may have the only sound state. */
     const bool can_replace = placement_continues(elastic, worker->position) &&
                              (elastic->save.stage == SAVE_NONE || is_at_order(worker));
-    return can_replace ? await_checkpoint(core, worker) : next;
+    if (can_replace)
+        return await_checkpoint(core, worker);
+    return next;
 }
 
 static enum order direct_to_step(struct core *core, struct worker *worker)
@@ -394,14 +438,16 @@ static enum order direct_to_step(struct core *core, struct worker *worker)
         return continues && step < current->step && step < elastic_job_steps_done(elastic)
                    ? ORDER_START
                    : ORDER_LOAD;
+    /* The worker's gradients would belong to a different state than those of the others. */
     if (!continues)
         return placement_offers_checkpoint(elastic, worker) ? ORDER_LOAD : ORDER_CONTINUE;
-    if (worker->want == WANT_RESUME)
+    if (worker->want == WANT_RESUME) /* within a step, the state is neither hashed nor saved */
         return ORDER_START;
     if (step == elastic_job_steps_done(elastic) && is_checkpoint_due(core, elastic))
         order_checkpoint(core, worker);
     if (is_at_order(worker))
         return take_part_in_order(worker);
+    /* A worker that has missed the vote compares its state now, or it would keep a wrong one. */
     if (step == current->step && placement_continues_checkpoint(elastic))
         return compare_with_checkpoint(core, worker, ORDER_START);
     return ORDER_START;
@@ -423,8 +469,9 @@ static enum order direct_to_result(struct core *core, struct worker *worker)
     const struct elastic_job *elastic = worker->elastic;
     const struct checkpoint *current = &elastic->checkpoints.current;
     /* No step would show whether new NaNs are a fault, so the last checkpoint stays. */
-    if (worker->is_leaving && worker->state.is_known && current->blobs != NULL &&
-        worker->state.non_finite > current->non_finite)
+    const bool has_new_nans = worker->state.is_known && current->blobs != NULL &&
+                              worker->state.non_finite > current->non_finite;
+    if (worker->is_leaving && has_new_nans)
         return ORDER_DONE;
     if (is_at_order(worker))
         return take_part_in_order(worker);
@@ -435,16 +482,20 @@ static enum order direct_to_result(struct core *core, struct worker *worker)
         current->step > worker->position.step || !placement_continues(elastic, worker->position);
     if (worker->is_leaving && is_needless)
         return ORDER_DONE;
+    /* All workers must end with the same bits, also one that has missed the vote. */
     if (current->blobs != NULL && current->step == worker->position.step)
         return compare_with_checkpoint(core, worker, ORDER_DONE);
-    if (elastic_job_has_ended(elastic))
+    if (elastic_job_has_ended(elastic)) /* a different worker has called finish() at another step */
         return ORDER_LOAD;
     if (current->step > worker->position.step) /* other workers plan more steps */
         return ORDER_DONE;
-    return placement_continues(elastic, worker->position) ? await_checkpoint(core, worker)
-                                                          : ORDER_CONTINUE;
+    if (!placement_continues(elastic, worker->position)) /* the workers on it provide the result */
+        return ORDER_CONTINUE;
+    return await_checkpoint(core, worker);
 }
 
+/* A first state never replaces a checkpoint: of two workers that begin at once, one loses. A copy
+ * replaces only an earlier checkpoint, or one of its step with more NaNs. */
 static bool needs_copy(const struct elastic_job *elastic, const struct worker *worker)
 {
     const struct checkpoint *current = &elastic->checkpoints.current;
@@ -458,9 +509,10 @@ static bool needs_copy(const struct elastic_job *elastic, const struct worker *w
 /* An old checkpoint is of no use to a new worker while other workers are about to save a newer. */
 static bool has_state_for_newcomer(const struct core *core, const struct elastic_job *elastic)
 {
-    return elastic->checkpoints.current.blobs != NULL &&
-           (placement_continues_checkpoint(elastic) || elastic_job_has_ended(elastic) ||
-            !placement_has_worker(elastic, core->now_ms));
+    if (elastic->checkpoints.current.blobs == NULL)
+        return false;
+    return placement_continues_checkpoint(elastic) || elastic_job_has_ended(elastic) ||
+           !placement_has_worker(elastic, core->now_ms);
 }
 
 enum order saves_direct(struct core *core, struct worker *worker)
@@ -470,7 +522,9 @@ enum order saves_direct(struct core *core, struct worker *worker)
         return has_state_for_newcomer(core, worker->elastic) ? ORDER_LOAD : ORDER_CONTINUE;
     case WANT_BEGIN:
     case WANT_COPY:
-        return needs_copy(worker->elastic, worker) ? await_checkpoint(core, worker) : ORDER_DONE;
+        if (!needs_copy(worker->elastic, worker))
+            return ORDER_DONE;
+        return await_checkpoint(core, worker);
     case WANT_RESULT:
         return direct_to_result(core, worker);
     default: {

@@ -44,9 +44,12 @@ bool scheduler_needs_assignment(const struct scheduler *d, struct assignment ass
 {
     const struct pushed_assignment *pushed =
         pushed_assignment_find(d->pushed, d->n_pushed, assignment);
-    return d->microbatches > 0 &&
-           (pushed == NULL ||
-            (assignments_equal(pushed->assignment, assignment) && pushed->missing_chunks > 0));
+    if (d->microbatches == 0)
+        return false;
+    if (pushed == NULL)
+        return true;
+    /* The first chunk that arrives fixes the bounds. A sum with other bounds would be refused. */
+    return assignments_equal(pushed->assignment, assignment) && pushed->missing_chunks > 0;
 }
 
 static int compare_held(const void *left, const void *right)
@@ -97,6 +100,7 @@ static struct scan scan_step(const struct scheduler *d)
         const struct assignment assignment =
             is_held ? scan.held[h++].assignment : d->pushed[p++].assignment;
         scan_gap(&scan, end, assignment.first);
+        /* A held assignment comes first in this merge, so its pushed twin lies below `end`. */
         if (is_incomplete && assignment.first >= end && scan.orphan.microbatches == 0)
             scan.orphan = assignment;
         end = (uint32_t)most(end, assignment.first + assignment.microbatches);
@@ -130,7 +134,7 @@ static struct forecast forecast_of(const struct scheduler *d, const struct worke
             first_known(worker->microbatch_us, first_known(asker->microbatch_us, UNKNOWN_US)),
         .push_us = UINT64_C(1000) *
                    (has_similar_link || asker->push_ms == 0 ? asker->push_ms : worker->push_ms)};
-    if (worker->is_computing)
+    if (worker->is_computing) /* the push of its current assignment takes the link first */
         forecast.link_free = most(forecast.link_free, forecast.start) + forecast.push_us;
     return forecast;
 }
@@ -151,12 +155,15 @@ static uint64_t forecast_count(const struct forecast *f, uint64_t end)
 static bool is_expected(const struct scheduler *d, const struct worker_status *worker,
                         const struct worker_status *asker)
 {
-    return worker != asker && !worker->is_idle &&
-           (worker->step == d->step || (worker->step + 1 == d->step && !worker->is_computing));
+    const bool ends_step_before = worker->step + 1 == d->step && !worker->is_computing;
+    const bool is_near = worker->step == d->step || ends_step_before;
+    return worker != asker && !worker->is_idle && is_near;
 }
 
 /* -- Orphaned and free micro-batches -- */
 
+/* An orphan cannot be divided, so a slow worker would hold the whole step with it. A worker that
+ * waits is not counted on: it has been asked, and may leave the orphan to the asker in turn. */
 static bool has_better_computer(const struct scheduler *d, const struct worker_status *asker,
                                 uint32_t microbatches)
 {
@@ -210,9 +217,9 @@ static uint32_t assignment_size(const struct scheduler *d, const struct worker_s
     uint64_t n_workers = 1;
     for (size_t w = 0; w < d->n_workers; w++)
         n_workers += is_expected(d, d->workers[w], asker);
-    if (asker->microbatch_us == 0)
+    if (asker->microbatch_us == 0) /* a worker of unknown speed could hold up the step for long */
         return 1;
-    if (d->saves_traffic)
+    if (d->saves_traffic) /* on a slow link, a second push costs more than a wrong estimate */
         return count;
     const uint64_t push_us = UINT64_C(1000) * asker->push_ms;
     uint64_t size = divided_up(d->microbatches, SMALL_ASSIGNMENTS * n_workers);
@@ -227,6 +234,7 @@ static uint32_t free_count(const struct scheduler *d, const struct worker_status
                            const struct scan *scan)
 {
     uint32_t count = fair_count(d, asker, scan->n_free, true);
+    /* A worker without a measured speed would never get one if it got no work. */
     if (count == 0 && (asker->microbatch_us == 0 || fair_count(d, asker, scan->n_free, false) > 0))
         count = 1;
     return count == 0 ? 0
@@ -273,7 +281,7 @@ static uint64_t reassignment_time(const struct scheduler *d, const struct scan *
     const uint64_t timeout_us = quiet_us * 3 / 2 + SLACK_US + left_of(own_us, microbatch_us) / 2;
     const uint64_t unresponsive = left_of(timeout_us << least(backup.doublings, DOUBLINGS_MAX),
                                           us_since(d, assignee->heard_ms));
-    if (!backup.is_computed) {
+    if (!backup.is_computed) { /* a much faster asker need not wait for the timeout */
         const bool is_sooner = asker->microbatch_us != 0 &&
                                with_margin(own_us) < us_until(d, assignee->ready_ms) + push_us;
         return is_sooner ? 0 : unresponsive;
@@ -294,7 +302,7 @@ static uint64_t speculation_time(const struct scheduler *d, const struct scan *s
     uint64_t time = 0;
     for (unsigned i = 0; i < n; i++) {
         const struct worker_status *assignee = held[i].assignee;
-        if (assignee == asker)
+        if (assignee == asker) /* the asker is still sending this assignment itself */
             return NEVER_US;
         const bool is_last =
             assignments_equal(assignee->assignments[assignee->n_assignments - 1], held->assignment);
@@ -331,6 +339,7 @@ static uint64_t first_reassignment(const struct scheduler *d, const struct scan 
 struct decision scheduler_decide(const struct scheduler *d, const struct worker_status *asker)
 {
     struct scan scan = scan_step(d);
+    /* The asker has no memory for a further sum until its link has sent one. */
     if (asker->n_assignments == LIMIT_HELD_ASSIGNMENTS)
         scan = (struct scan){.n_senders = scan.n_senders};
     if (scan.orphan.microbatches > 0 && !has_better_computer(d, asker, scan.orphan.microbatches))
@@ -343,6 +352,7 @@ struct decision scheduler_decide(const struct scheduler *d, const struct worker_
     uint64_t wake = first_reassignment(d, &scan, asker, &reassignment);
     if (wake == 0)
         return reassignment;
+    /* The workers to whom this work is left may be dead, so the decision is made again. */
     if (scan.orphan.microbatches > 0 || scan.n_free > 0)
         wake = least(wake, first_lateness(d, asker));
     return (struct decision){.order = ORDER_CONTINUE,

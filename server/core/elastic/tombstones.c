@@ -73,7 +73,7 @@ static const struct tombstone *choose_slot(const struct core *core, struct name_
                                            const char *job)
 {
     const struct named_tombstones named = find_named(core, job);
-    if (named.n == LIMIT_NAMED_RUNS)
+    if (named.n == LIMIT_NAMED_RUNS) /* a name that is reused often must not evict other names */
         return named.at[named.n - 1];
     const struct tombstone *unused = NULL, *oldest = NULL;
     size_t n_in_scope = 0;
@@ -87,6 +87,7 @@ static const struct tombstone *choose_slot(const struct core *core, struct name_
                 oldest = t;
         }
     }
+    /* One token must not fill the table, and leave the jobs of others without tombstones. */
     return unused != NULL && n_in_scope < LIMIT_TOKEN_TOMBSTONES ? unused : oldest;
 }
 
@@ -116,7 +117,7 @@ void tombstones_note(struct core *core, struct name_scope scope, const char *job
     struct tombstone *t = fill_slot(&core->tombstones, slot, job, run, kind);
     if (!core->config.records)
         return;
-    if (t->record_step == core->steps)
+    if (t->record_step == core->steps) /* the slot's record is in this step's list already */
         list_remove(&t->record.link);
     t->record_step = core->steps;
     t->record =

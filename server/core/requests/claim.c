@@ -62,8 +62,10 @@ static const char *why_step_is_void(const struct elastic_job *elastic, uint64_t 
     const uint64_t done = elastic_job_steps_done(elastic);
     if (placement != elastic->placement.id || elastic_job_gradients(elastic) == NULL)
         return "the placement has been replaced";
-    if (elastic->checkpoints.current.step > done ||
-        (elastic_job_has_ended(elastic) && position.step >= elastic->checkpoints.current.step))
+    const bool has_later_copy = elastic->checkpoints.current.step > done;
+    const bool is_after_end =
+        elastic_job_has_ended(elastic) && position.step >= elastic->checkpoints.current.step;
+    if (has_later_copy || is_after_end)
         return "the job has its result";
     if (position.step >= done && !placement_continues(elastic, position))
         return "the worker's state is not on the placement";
@@ -118,8 +120,8 @@ static struct worker *best_waiting(const struct core *core, const struct elastic
         const uint64_t us =
             most(status->microbatch_us, left_of(status->link_free_ms, core->now_ms) * 1000) +
             UINT64_C(1000) * status->push_ms;
-        if (status->is_waiting && !status->is_idle && worker->looked_step != core->steps &&
-            us < best_us) {
+        const bool wants_work = status->is_waiting && !status->is_idle;
+        if (wants_work && worker->looked_step != core->steps && us < best_us) {
             best = worker;
             best_us = us;
         }
@@ -141,13 +143,15 @@ static void direct_worker(struct core *core, struct update *update, struct worke
 {
     const struct elastic_job *elastic = worker->elastic;
     enum order order = ORDER_CONTINUE;
-    const char *why;
-    if (!is_for_scheduler((int)worker->want))
+    if (!is_for_scheduler((int)worker->want)) {
         order = saves_direct(core, worker);
-    else if ((why = why_step_is_void(elastic, worker->placement, worker->position)) != NULL)
-        refuse_claim(core, update, worker, CODE_NOT_FOUND, why);
-    else if (is_step_done(elastic, worker->position.step))
-        order = ORDER_DONE;
+    } else {
+        const char *why = why_step_is_void(elastic, worker->placement, worker->position);
+        if (why != NULL)
+            refuse_claim(core, update, worker, CODE_NOT_FOUND, why);
+        else if (is_step_done(elastic, worker->position.step))
+            order = ORDER_DONE;
+    }
     if (order != ORDER_CONTINUE)
         answer_claim(core, update, worker, (struct decision){.order = order});
     else if (worker->want == WANT_STEP || worker->want == WANT_RESUME)
@@ -162,10 +166,13 @@ static void serve_elastic_job(struct core *core, struct update *update, struct e
     for (size_t i = 0; i < elastic->n_workers; i++)
         if (elastic->workers[i]->is_waiting)
             direct_worker(core, update, worker_at(elastic, i));
-    for (unsigned n = 0;
-         n < EMPTY_DECISIONS_MAX && (worker = best_waiting(core, elastic)) != NULL;) {
+    for (unsigned n_empty = 0; n_empty < EMPTY_DECISIONS_MAX;) {
+        worker = best_waiting(core, elastic);
+        if (worker == NULL)
+            break;
         worker->looked_step = core->steps;
-        n += !assign_work(core, update, worker);
+        if (!assign_work(core, update, worker))
+            n_empty++;
     }
     for (size_t i = 0; i < elastic->n_workers; i++) {
         worker = worker_at(elastic, i);
@@ -178,9 +185,12 @@ static void serve_elastic_job(struct core *core, struct update *update, struct e
 
 void claims_serve(struct core *core, struct update *update)
 {
-    struct heap_node *first;
-    while ((first = heap_first(&core->elastic_wakes)) != NULL && first->key <= core->now_ms)
+    for (;;) {
+        struct heap_node *first = heap_first(&core->elastic_wakes);
+        if (first == NULL || first->key > core->now_ms)
+            return;
         serve_elastic_job(core, update, list_entry(first, struct elastic_job, wake));
+    }
 }
 
 /* -- Claims -- */
@@ -201,7 +211,18 @@ static enum code check_want(const struct elastic_job *elastic, const struct clai
         why = "no worker has registered the settings of the imported job";
     else if (is_for_scheduler(claim->want))
         why = why_step_is_void(elastic, claim->placement, position);
-    return why == NULL ? CODE_OK : error_set(error, CODE_NOT_FOUND, "%s", why);
+    if (why != NULL)
+        return error_set(error, CODE_NOT_FOUND, "%s", why);
+    return CODE_OK;
+}
+
+static bool is_computing_valid(const struct claim_offer *claim, uint32_t microbatches)
+{
+    if (claim->n_assignments == 0 || claim->want != WANT_NOTHING ||
+        claim->computing >= microbatches)
+        return false;
+    return assignments_overlap(claim->assignments[claim->n_assignments - 1],
+                               (struct assignment){claim->computing, 1});
 }
 
 static enum code check_claim(const struct elastic_job *elastic, const struct claim_offer *claim,
@@ -225,16 +246,14 @@ static enum code check_claim(const struct elastic_job *elastic, const struct cla
                              "an assignment is empty, or ends behind the %" PRIu32
                              " micro-batches of a step",
                              n);
-    if (claim->is_computing &&
-        (claim->n_assignments == 0 || claim->want != WANT_NOTHING || claim->computing >= n ||
-         !assignments_overlap(claim->assignments[claim->n_assignments - 1],
-                              (struct assignment){claim->computing, 1})))
+    if (claim->is_computing && !is_computing_valid(claim, n))
         return error_set(
             error, CODE_INVALID_ARGUMENT,
             "`computing` must be in the last assignment, and the claim must want nothing");
     return CODE_OK;
 }
 
+/* The copy of an earlier result must not end a job that has gone on here. */
 static bool changes_finish(const struct elastic_job *elastic, const struct claim_offer *claim)
 {
     const bool is_end =
@@ -383,9 +402,11 @@ static void update_placement(struct core *core, struct update *update, struct wo
     const struct checkpoint *current = &elastic->checkpoints.current;
     struct coordination next;
     const bool is_saved = current->blobs != NULL && current->step >= claim->step;
-    const bool needs_placement = claim->want == WANT_STEP || claim->want == WANT_RESUME ||
-                                 (claim->want == WANT_RESULT && !is_saved);
-    if (!needs_placement || !placement_plan(core, worker, claim, &next))
+    const bool has_step = claim->want == WANT_STEP || claim->want == WANT_RESUME;
+    const bool has_unsaved_result = claim->want == WANT_RESULT && !is_saved;
+    if (!has_step && !has_unsaved_result)
+        return;
+    if (!placement_plan(core, worker, claim, &next))
         return;
     if (means != NULL)
         remove_part_in_use(core, update, means, "the placement has been replaced");
@@ -400,15 +421,60 @@ static void update_placement(struct core *core, struct update *update, struct wo
     elastic_job_wake(core, elastic);
 }
 
+/* Checks the claim, and does all that can fail. Returns the job. NULL: see reply->error. */
+static struct elastic_job *admit_claim(struct core *core, const struct event *event,
+                                       struct reply *reply)
+{
+    struct elastic_job *elastic = elastic_job_need(core, event->claim->job, reply);
+    if (elastic == NULL)
+        return NULL;
+    if (check_claim(elastic, event->claim, &reply->error) != CODE_OK)
+        return NULL;
+    if (event->peer->worker.elastic != elastic) {
+        if (reserve_worker(elastic, &reply->error) != CODE_OK)
+            return NULL;
+    }
+    if (take_plan(core, elastic, event, &reply->error) != CODE_OK)
+        return NULL;
+    return elastic;
+}
+
+/* Is this the first worker after a time without any? Its life may be shorter than the interval
+ * between two checkpoints, as were those of the workers before it. */
+static bool ends_time_without_workers(const struct core *core, const struct elastic_job *elastic,
+                                      const struct worker *worker, const struct claim_offer *claim)
+{
+    const bool is_new = worker->elastic != elastic || !worker_has_position(worker);
+    return is_new && claim->want == WANT_STEP &&
+           presence_count_workers(elastic, worker, core->now_ms) == 0;
+}
+
+/* Answers the claim now if possible. Otherwise it waits for an order, or for its deadline. */
+static void answer_or_wait(struct core *core, struct update *update, struct worker *worker,
+                           bool is_of_use)
+{
+    direct_worker(core, update, worker);
+    if (!worker->status.is_waiting)
+        return;
+    if (worker->want == WANT_NOTHING) {
+        answer_claim(core, update, worker,
+                     (struct decision){.order = is_of_use ? ORDER_CONTINUE : ORDER_DROP});
+        return;
+    }
+    if (worker->want == WANT_WORK) {
+        if (assign_work(core, update, worker))
+            return;
+    }
+    wake_by(core, worker->elastic, worker->deadline_ms);
+}
+
 void claim_take(struct core *core, const struct event *event, struct update *update)
 {
     const struct claim_offer *claim = event->claim;
     struct worker *worker = &event->peer->worker;
     struct reply *reply = reply_to(update, event);
-    struct elastic_job *elastic = elastic_job_need(core, claim->job, reply);
-    if (elastic == NULL || check_claim(elastic, claim, &reply->error) != CODE_OK ||
-        (worker->elastic != elastic && reserve_worker(elastic, &reply->error) != CODE_OK) ||
-        take_plan(core, elastic, event, &reply->error) != CODE_OK) {
+    struct elastic_job *elastic = admit_claim(core, event, reply);
+    if (elastic == NULL) {
         error_prefix(&reply->error, "cannot claim work: ");
         reply_send(core, update, &update->action, reply);
         return;
@@ -416,9 +482,7 @@ void claim_take(struct core *core, const struct event *event, struct update *upd
     job_use(core, event->peer, elastic->part->job);
     if (worker->status.is_waiting) /* the new claim needs worker->reply */
         reply_send(core, update, &update->action, reply_to_claim(core, worker, &update->reply));
-    const bool is_new = worker->elastic != elastic || !worker_has_position(worker);
-    if (is_new && claim->want == WANT_STEP && claim->checkpoint_every == 0 &&
-        presence_count_workers(elastic, worker, core->now_ms) == 0)
+    if (claim->checkpoint_every == 0 && ends_time_without_workers(core, elastic, worker, claim))
         saves_restart_timer(elastic, core->now_ms);
     if (worker->elastic != elastic)
         worker_join(core, update, elastic, event->peer);
@@ -432,13 +496,8 @@ void claim_take(struct core *core, const struct event *event, struct update *upd
     saves_review(core, elastic);
     if (claim->want == WANT_STEP)
         placement_retire_means(elastic, core->now_ms);
-    direct_worker(core, update, worker);
-    if (worker->status.is_waiting && claim->want == WANT_NOTHING)
-        answer_claim(core, update, worker,
-                     (struct decision){.order = is_of_use ? ORDER_CONTINUE : ORDER_DROP});
-    if (worker->status.is_waiting &&
-        (claim->want != WANT_WORK || !assign_work(core, update, worker)))
-        wake_by(core, elastic, worker->deadline_ms);
+    answer_or_wait(core, update, worker, is_of_use);
+    /* What this worker has reported may change the orders of the others. */
     for (size_t i = 0; i < elastic->n_workers; i++)
         if (elastic->workers[i]->is_waiting && elastic->workers[i] != &worker->status)
             wake_by(core, elastic, core->now_ms + REVIEW_MS);
@@ -449,9 +508,29 @@ void claim_load(struct core *core, const struct event *event, struct reply *repl
     struct elastic_job *elastic = elastic_job_need(core, event->job, reply);
     blob_pin_end(core, &event->peer->blob_pin);
     reply->without_blobs = event->without_blobs;
-    if (elastic != NULL && !event->without_blobs &&
-        !blob_pin_begin(&elastic->checkpoints, &event->peer->blob_pin))
+    if (elastic == NULL || event->without_blobs)
+        return;
+    if (!blob_pin_begin(&elastic->checkpoints, &event->peer->blob_pin))
         error_set(&reply->error, CODE_RESOURCE_EXHAUSTED, "cannot load: memory is exhausted");
+}
+
+static void list_checkpoint(struct core *core, struct elastic_job *elastic,
+                            const struct event *event, struct reply *reply)
+{
+    /* The order may have lapsed or passed on, and a list would replace that of the new saver. */
+    if (elastic->save.saver != &event->peer->worker ||
+        elastic->save.position.step != event->save->step) {
+        error_set(&reply->error, CODE_STALE_ROUND, "this worker was not told to save it");
+        return;
+    }
+    if (record_check_room(core, elastic->part, &reply->error) != CODE_OK)
+        return;
+    if (checkpoints_list(core, event->save, reply) != CODE_OK)
+        return;
+    saves_note_list(elastic);
+    if (elastic->checkpoints.has_dropped_blobs) /* frees their space for the new ones */
+        elastic_job_record(core, elastic);
+    elastic_job_wake(core, elastic);
 }
 
 void claim_save(struct core *core, const struct event *event, struct reply *reply)
@@ -459,16 +538,8 @@ void claim_save(struct core *core, const struct event *event, struct reply *repl
     const struct save_offer *offer = event->save;
     struct elastic_job *elastic = elastic_job_need(core, offer->job, reply);
     const struct worker *worker = &event->peer->worker;
-    if (elastic != NULL &&
-        (elastic->save.saver != worker || elastic->save.position.step != offer->step))
-        error_set(&reply->error, CODE_STALE_ROUND, "this worker was not told to save it");
-    else if (elastic != NULL && record_check_room(core, elastic->part, &reply->error) == CODE_OK &&
-             checkpoints_list(core, offer, reply) == CODE_OK) {
-        saves_note_list(elastic);
-        if (elastic->checkpoints.has_dropped_blobs) /* frees their space for the new ones */
-            elastic_job_record(core, elastic);
-        elastic_job_wake(core, elastic);
-    }
+    if (elastic != NULL)
+        list_checkpoint(core, elastic, event, reply);
     if (elastic != NULL && elastic->save.saver == worker) {
         elastic->save.lacks_room = reply->error.code != CODE_OK && core->store_is_full;
         saves_note_attempt(core, elastic->save.saver);

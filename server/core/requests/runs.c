@@ -54,6 +54,7 @@ static void end_run(struct core *core, struct update *update, struct job *job, u
                     enum tombstone_kind kind)
 {
     const bool has_name = job->elastic != NULL && job->elastic->part->uid == run;
+    /* No user has asked to delete a superseded run, so its model stays. */
     if (has_name && kind == TOMBSTONE_SUPERSEDED &&
         job->elastic->checkpoints.current.blobs != NULL) {
         set_checkpoint_aside(core, update, job);

@@ -94,8 +94,9 @@ static bool is_reporter(struct elastic_job *elastic, struct worker *worker)
 {
     const uint64_t done = elastic_job_steps_done(elastic);
     const struct worker *reporter = elastic->reporter;
-    if (worker_has_position(worker) && worker->status.step + 1 >= done &&
-        (reporter == NULL || reporter->status.step + REPORTER_LAG_STEPS < done))
+    const bool keeps_up = worker_has_position(worker) && worker->status.step + 1 >= done;
+    const bool is_vacant = reporter == NULL || reporter->status.step + REPORTER_LAG_STEPS < done;
+    if (keeps_up && is_vacant)
         elastic->reporter = worker;
     return elastic->reporter == worker;
 }
@@ -207,12 +208,14 @@ enum code reserve_worker(struct elastic_job *elastic, struct error *error)
         return CODE_OK;
     const size_t capacity = 2 * elastic->capacity + 4;
     struct worker_status **workers = realloc(elastic->workers, capacity * sizeof *workers);
-    elastic->workers = workers != NULL ? workers : elastic->workers;
+    if (workers == NULL)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
+    elastic->workers = workers;
     struct held_assignment *scratch =
         realloc(elastic->scratch, capacity * LIMIT_HELD_ASSIGNMENTS * sizeof *scratch);
-    elastic->scratch = scratch != NULL ? scratch : elastic->scratch;
-    if (workers == NULL || scratch == NULL)
+    if (scratch == NULL)
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
+    elastic->scratch = scratch;
     elastic->capacity = capacity;
     return CODE_OK;
 }
