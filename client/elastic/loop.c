@@ -235,6 +235,7 @@ static void begin_step_or_end(gf_loop *loop, uint64_t steps)
         begin_step(loop);
         return;
     }
+    loop->job.folder.paused_until_ms = 0; /* the last state gets a try, also after failed writes */
     if (!result_finalize(loop, &is_final))
         return;
     if (is_final)

@@ -64,26 +64,34 @@ static bool leave_servers(gf_loop *loop)
     return health_checks_run_all(&loop->job);
 }
 
+static void warn_of_missing_file(gf_loop *loop)
+{
+    loop_log(&loop->job, true,
+             "only the servers may have step %" PRIu64
+             " of job '%s'. Keep their state directories. Repair the checkpoint folder and run a "
+             "worker again, or use `gradfoldctl export`",
+             loop->job.position.step, loop->job.name);
+}
+
 static void write_result_file(gf_loop *loop, const struct packed_state *view)
 {
     if (view->hash != loop->loaded.hash) /* the file must have the state that has won the vote */
         return;
     if (!folder_write(loop, &view->state, loop->loaded.is_finish, WRITE_LAST))
-        loop_log(&loop->job, true,
-                 "only the servers may have step %" PRIu64
-                 " of job '%s'. Keep their state directories. Repair the checkpoint folder and run "
-                 "a worker again, or use `gradfoldctl export`",
-                 loop->job.position.step, loop->job.name);
+        warn_of_missing_file(loop);
 }
 
 /* The saver has tried that before. But its write may have failed, or it has no folder. */
 static bool copy_result_to_folder(gf_loop *loop)
 {
     struct packed_state view = {0};
-    if (loop->work.is_leaving) /* the coordinator has ordered a file from one worker */
-        return true;
     if (loop->folder == NULL || !loop->loaded.exists)
         return !loop_has_failed(loop);
+    if (loop->work.is_leaving) { /* the coordinator has ordered a file from one worker */
+        if (loop->folder->has_failed)
+            warn_of_missing_file(loop);
+        return true;
+    }
     if (user_state_view(loop, &view))
         write_result_file(loop, &view);
     packed_state_free(&view);

@@ -7,6 +7,7 @@ step. If they ended first, the step would raise an error, and the worker would s
 import multiprocessing
 import os
 import signal
+import threading
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any
@@ -23,15 +24,23 @@ def install(is_in_loop: Callable[[int], bool], dataloader: ModuleType) -> None:
     if not patches.DATA_LOADERS.is_available():
         return
 
-    def exit_unless_needed(*_: object) -> None:
+    def exit_unless_needed(signals: int) -> None:
         """At its own exit, the parent ends its loaders with SIGTERM, and waits for them."""
         parent = multiprocessing.parent_process()
-        if parent is None or parent.pid is None or not is_in_loop(parent.pid):
-            os._exit(0)
+        while True:
+            if os.read(signals, 1)[0] != signal.SIGTERM:
+                continue
+            if parent is None or parent.pid is None or not is_in_loop(parent.pid):
+                os._exit(0)
 
     def set_signal_handlers() -> None:
         set_original_handlers()
-        signal.signal(signal.SIGTERM, exit_unless_needed)
+        # A thread decides, because a handler would not run while the dataset hangs in native code.
+        reader, writer = os.pipe()
+        os.set_blocking(writer, False)
+        signal.signal(signal.SIGTERM, lambda *_: None)
+        signal.set_wakeup_fd(writer)
+        threading.Thread(target=exit_unless_needed, args=[reader], daemon=True).start()
         # The programs that a dataset starts would inherit a blocked signal.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
 

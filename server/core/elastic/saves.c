@@ -458,8 +458,9 @@ static enum order direct_to_step(struct core *core, struct worker *worker)
 static enum order direct_to_last_file(struct core *core, struct worker *worker)
 {
     const struct folder_report *files = &worker->elastic->files;
-    if (!worker->can_write_file || files->step >= worker->position.step ||
-        has_file_writer(core, files))
+    const bool is_being_written =
+        has_file_writer(core, files) && files->writer->position.step >= worker->position.step;
+    if (!worker->can_write_file || files->step >= worker->position.step || is_being_written)
         return ORDER_DONE;
     return compare_with_checkpoint(core, worker, ORDER_WRITE);
 }
