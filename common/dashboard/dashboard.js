@@ -186,7 +186,11 @@ function show(template) {
  * forbids. */
 Dygraph.PLUGINS = Dygraph.PLUGINS.filter((plugin) => plugin !== Dygraph.Plugins.Legend);
 
-/* A chart of lines over time. Each line has a name, a colour and a width. options: of dygraphs */
+const AXES = {x: {drawGrid: false, pixelsPerLabel: 100},
+              y: {axisLabelWidth: 45, axisLabelFormatter: axisText}};
+
+/* A chart of lines over time or steps. Each line has a name, a colour and a width.
+ * options: of dygraphs */
 class Chart {
   constructor(parent, title, options) {
     this.plot = element("div", {className: "plot", ariaHidden: "true"});
@@ -196,9 +200,11 @@ class Chart {
     this.options = options;
     parent.append(element("section", {className: "chart"}, element("h2", {}, title), this.image,
                           this.legend));
+    // dygraphs follows only the window's size, but a cell also shrinks when it gets a neighbour.
+    new ResizeObserver(() => this.graph?.resize()).observe(this.plot);
   }
 
-  /* rows: [Date, value of each line …]; at least one */
+  /* rows: [Date or step, value of each line …]; at least one */
   update(lines, rows) {
     this.lines = lines;
     const names = lines.map((line) => line.name).join("\n");
@@ -212,8 +218,7 @@ class Chart {
         gridLineColor: theme("--line"),
         axisLineColor: theme("--line"),
         highlightCircleSize: 3,
-        axes: {x: {drawGrid: false, pixelsPerLabel: 100},
-               y: {axisLabelWidth: 45, axisLabelFormatter: axisText}},
+        axes: AXES,
         highlightCallback: (event, x, points) =>
           this.describe(new Map(points.map((point) => [point.name, point.yval]))),
         unhighlightCallback: () => this.describe(),
@@ -252,7 +257,24 @@ class Chart {
 
 const LOGARITHMIC = {logscale: true, drawGrid: false};
 
+const stepLabel = (x) => Number.isInteger(x) ? countText(x) : "";
+const OVER_STEPS = {
+  axes: {...AXES, x: {...AXES.x, pixelsPerLabel: 70, axisLabelFormatter: stepLabel}}};
+
 const dateOf = (round) => new Date(round.time * 1000);
+
+/* Returns [step, loss] for an elastic job. A job that resumes from a checkpoint repeats steps. The
+ * repeated steps replace the lost ones, because the line would otherwise run backwards. */
+function lossRows(rounds) {
+  const rows = [];
+  for (const {round: step, loss} of rounds) {
+    while (rows.length > 0 && rows.at(-1)[0] >= step)
+      rows.pop();
+    if (typeof loss === "number")
+      rows.push([step, loss]);
+  }
+  return rows;
+}
 
 function median(values) {
   const sorted = values.filter((x) => x !== null).sort((a, b) => a - b);
@@ -420,10 +442,11 @@ class JobView {
   }
 
   drawScalars() {
-    const losses = this.rounds.filter((round) => typeof round.loss === "number"); // of elastic jobs
+    const losses = lossRows(this.rounds);
     if (losses.length > 0)
-      this.chart("scalars", "loss").update([{name: "mean", color: theme("--accent"), width: 2}],
-                                           losses.map((round) => [dateOf(round), round.loss]));
+      this.chart("scalars", "Loss at each step", OVER_STEPS).update(
+        [{name: "mean", color: theme("--accent"), width: 2}], losses);
+    // The scalars of a plain job are drawn over time, because each part counts its rounds from 0.
     for (const worker of this.rounds.slice(-LANE_ROUNDS).flatMap((round) => round.workers))
       for (const name of Object.keys(worker.scalars))
         if (this.scalars.size < SCALARS_MAX)

@@ -160,6 +160,33 @@ class Dashboard(unittest.TestCase):
         self.assertNotIn("on time", self.browser.text("body"))
         self.leave()
 
+    def test_a_chart_stays_in_its_cell_when_it_gets_a_neighbour(self):
+        training = RawTraining(self.server, "charted")
+        self.addCleanup(self.client.delete_job, "charted")
+        self.addCleanup(training.close)
+        training.train(3, loss=3.5)
+        self.open("charted", "Time a step")
+        excess_pixels = """
+            return [...document.querySelectorAll(".chart")].map((cell) =>
+              cell.querySelector("canvas").offsetWidth - cell.offsetWidth)"""
+        wait_until(lambda: self.browser.run(excess_pixels) == [0, 0], "charts that fit")
+        self.leave()
+
+    def test_the_loss_is_drawn_over_steps_and_never_backwards(self):
+        training = RawTraining(self.server, "stepped")
+        self.addCleanup(self.client.delete_job, "stepped")
+        self.addCleanup(training.close)
+        training.train(4, loss=3.5)
+        self.open("stepped", "mean 3.5")
+        labels = """
+            const labels = document.querySelectorAll(".chart:first-child .dygraph-axis-label-x");
+            return [...labels].map((label) => label.innerText).filter(Boolean)"""
+        self.assertEqual(self.browser.run(labels)[:3], ["0", "1", "2"])
+        resumed = [{"round": step, "loss": loss} for loss, step in enumerate((0, 1, 2, 3, 1, 2))]
+        rows = self.browser.run("return lossRows(arguments[0])", resumed)
+        self.assertEqual(rows, [[0, 0], [1, 4], [2, 5]])
+        self.leave()
+
     def test_all_jobs_are_listed_with_their_states(self):
         self.client.create_job("idle", {"weight": np.zeros(4)}, 2)
         self.open()
