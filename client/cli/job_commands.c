@@ -86,10 +86,11 @@ static json_t *node_json(const gf_node *node)
     for (size_t i = 0; i < node->ndim; i++)
         json_array_append_new(shape, json_integer((json_int_t)node->shape[i]));
     /* The * leaves out a member that is NULL. */
-    return json_pack("{s:s*, s:s, s:o, s:o*, s:o*}", "name",
+    return json_pack("{s:s*, s:s, s:o, s:o*, s:o*, s:o*}", "name",
                      node->name[0] != '\0' ? node->name : NULL, "dtype", gf_dtype_name(node->dtype),
                      "shape", shape, "requires_grad", node->requires_grad ? NULL : json_false(),
-                     "expected", node->expected > 0 ? json_integer(node->expected) : NULL);
+                     "auxiliary", node->is_auxiliary ? json_true() : NULL, "expected",
+                     node->expected > 0 ? json_integer(node->expected) : NULL);
 }
 
 /* A newer server may have values that have no name in this version. */
@@ -162,26 +163,87 @@ static void print_rules(const gf_job *job)
                gf_job_quorum(job) == 1 ? " is" : "s are");
 }
 
-static void print_nodes(const gf_job *job, bool is_elastic)
+static int name_column_width(const gf_job *job)
 {
     int width = (int)strlen("NAME");
     gf_node node;
     for (uint64_t id = 0; gf_job_node(job, id, &node); id++)
         width = (int)strlen(node.name) > width ? (int)strlen(node.name) : width;
+    return width;
+}
+
+static void print_shape(const gf_node *node)
+{
+    printf("[");
+    for (size_t i = 0; i < node->ndim; i++)
+        printf("%s%" PRIu64, i > 0 ? "," : "", node->shape[i]);
+    puts("]");
+}
+
+static void print_nodes(const gf_job *job)
+{
+    const int width = name_column_width(job);
+    gf_node node;
     printf("\n%6s  %-*s  %-8s  %-22s  %s\n", "NODE", width, "NAME", "DTYPE", "SUM IS READY",
            "SHAPE");
     for (uint64_t id = 0; gf_job_node(job, id, &node); id++) {
-        struct short_text ready = text_printf("at the end of a %s", is_elastic ? "step" : "round");
+        struct short_text ready = text_printf("at the end of a round");
         if (!node.requires_grad)
             ready = text_printf("never (frozen)");
         else if (node.expected > 0)
             ready = text_printf("after %" PRIu32 " contribution%s", node.expected,
                                 text_plural(node.expected));
-        printf("%6" PRIu64 "  %-*s  %-8s  %-22s  [", id, width, node.name,
-               gf_dtype_name(node.dtype), ready.text);
-        for (size_t i = 0; i < node.ndim; i++)
-            printf("%s%" PRIu64, i > 0 ? "," : "", node.shape[i]);
-        puts("]");
+        printf("%6" PRIu64 "  %-*s  %-8s  %-22s  ", id, width, node.name, gf_dtype_name(node.dtype),
+               ready.text);
+        print_shape(&node);
+    }
+}
+
+/* The elastic loop cuts a large gradient into flat slices, and names only the first. */
+static bool is_later_slice(const gf_node *node)
+{
+    return !node->is_auxiliary && node->name[0] == '\0' && node->ndim == 1;
+}
+
+/* Prints the size of the gradient that begins with the node `first`, whose id is `id`. */
+static void print_gradient_size(const gf_job *job, uint64_t id, const gf_node *first)
+{
+    if (first->ndim != 1) {
+        print_shape(first);
+        return;
+    }
+    /* A flat node may be a slice, and the next slice on this server may be of a different array. */
+    if (gf_job_server_count(job) > 1) {
+        puts("unknown to this server");
+        return;
+    }
+    uint64_t elements = first->shape[0], slices = 1;
+    gf_node next;
+    for (; gf_job_node(job, id + slices, &next) && is_later_slice(&next); slices++)
+        elements += next.shape[0];
+    if (slices == 1)
+        print_shape(first);
+    else /* no server knows the shape of a gradient that is cut */
+        printf("%" PRIu64 " elements\n", elements);
+}
+
+/* Prints the arrays of an elastic job's program. The loop adds auxiliary nodes for its own use. */
+static void print_gradients(const gf_job *job)
+{
+    const uint32_t servers = gf_job_server_count(job);
+    const int width = name_column_width(job);
+    gf_node node;
+    if (servers > 1)
+        printf("the gradients are spread over %" PRIu32
+               " servers; the table has those that begin on this server\n",
+               servers);
+    printf("\n%-*s  %-8s  %s\n", width, "NAME", "DTYPE", "SIZE");
+    for (uint64_t id = 0; gf_job_node(job, id, &node); id++) {
+        const bool is_first_array = id == 0 && servers == 1; /* a single array may have no name */
+        if (node.is_auxiliary || (is_later_slice(&node) && !is_first_array))
+            continue;
+        printf("%-*s  %-8s  ", width, node.name, gf_dtype_name(node.dtype));
+        print_gradient_size(job, id, &node);
     }
 }
 
@@ -199,20 +261,22 @@ static void print_rounds(const gf_job *job, bool is_elastic)
 
 static void print_job(const gf_job *job, bool is_elastic)
 {
-    if (is_elastic)
+    if (is_elastic) {
         print_elastic_rules(job);
-    else
+        print_gradients(job);
+    } else {
         print_rules(job);
-    print_nodes(job, is_elastic);
+        print_nodes(job);
+    }
     print_rounds(job, is_elastic);
 }
 
-/* After an import, and on a server with a copy of the result, the server describes the part
- * "checkpoint", whose rules have no meaning. */
+/* After an import, on a shard server, and on a server with a copy of the result, the server
+ * describes the part "checkpoint", whose rules have no meaning. */
 static void print_job_without_means(const gf_job *job)
 {
-    printf("job %s: elastic; this server has a checkpoint, but no gradients\n", gf_job_name(job));
-    printf("`gradfoldctl status %s` shows the step of the checkpoint\n", gf_job_name(job));
+    printf("job %s: elastic; this server coordinates no steps of the job\n", gf_job_name(job));
+    printf("`gradfoldctl status %s` shows the step and the coordinator\n", gf_job_name(job));
 }
 
 /* The protocol gives each elastic job a part of this name: see docs/reference/protocol.md. */

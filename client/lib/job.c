@@ -140,6 +140,12 @@ size_t gf_job_node_count(const gf_job *job)
     return job->status->spec->n_nodes;
 }
 
+uint32_t gf_job_server_count(const gf_job *job)
+{
+    const Gradfold__V1__Placement *placement = job->status->spec->placement;
+    return placement == NULL ? 1 : 1 + (uint32_t)placement->n_servers;
+}
+
 bool gf_job_node(const gf_job *job, uint64_t node, gf_node *out)
 {
     if (node >= gf_job_node_count(job))
@@ -150,6 +156,7 @@ bool gf_job_node(const gf_job *job, uint64_t node, gf_node *out)
                      .ndim = from->n_shape,
                      .dtype = (gf_dtype)from->dtype,
                      .requires_grad = from->requires_grad,
+                     .is_auxiliary = from->auxiliary,
                      .expected = from->expected};
     return true;
 }

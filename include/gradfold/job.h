@@ -114,6 +114,7 @@ typedef struct gf_node {
     size_t ndim;
     gf_dtype dtype;
     bool requires_grad;
+    bool is_auxiliary; /* see gf_spec_mark_auxiliary() */
     uint32_t expected; /* contributions that complete the sum; 0: see gf_spec_expect() */
     uint64_t reserved[4];
 } gf_node;
@@ -142,6 +143,8 @@ GF_API gf_accumulation gf_job_accumulation(const gf_job *job);
 GF_API gf_non_finite gf_job_non_finite(const gf_job *job);
 GF_API gf_durability gf_job_durability(const gf_job *job);
 GF_API uint32_t gf_job_retain_rounds(const gf_job *job);
+/* The servers over which an elastic job spreads its gradients. 1 for any other job. */
+GF_API uint32_t gf_job_server_count(const gf_job *job);
 GF_API bool gf_job_error_feedback(const gf_job *job);
 GF_API uint64_t gf_job_round_bytes(const gf_job *job); /* 0: the spec has none */
 

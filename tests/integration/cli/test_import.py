@@ -149,7 +149,7 @@ class Import(Case):
         self.export()
         self.output("import", self.new, "a.safetensors")
         self.assertRegex(self.output("status", self.new), rf"{self.new} +step 5 +- +5 +0 ")
-        self.assertIn("a checkpoint, but no gradients", self.output("describe", self.new))
+        self.assertIn("coordinates no steps", self.output("describe", self.new))
         job = json.loads(self.server.http(f"/v1/jobs/{self.new}"))
         self.assertEqual((job["step"], job["checkpoint_step"], job["state"]), (5, 5, "no workers"))
         self.assertIn(self.new, self.server.http("/metrics"))
