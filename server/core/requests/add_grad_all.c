@@ -80,17 +80,18 @@ static enum code check_complete_push(const struct core *core, const struct intak
         return code;
     code = push_check_expected(push, *round, error);
     slots_forget_offered((*round)->slots, push->terms, push->n_terms);
-    if (code == CODE_OK)
-        code = check_body(intake, error);
-    if (code == CODE_OK && (*round)->keys.count >= LIMIT_PUSHES_PER_ROUND)
-        code = error_set(error, CODE_RESOURCE_EXHAUSTED,
+    if (code != CODE_OK)
+        return code;
+    if (check_body(intake, error) != CODE_OK)
+        return error->code;
+    if ((*round)->keys.count >= LIMIT_PUSHES_PER_ROUND)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "round %" PRIu64 " has %" PRIu32 " pushes, which is the limit",
                          (*round)->number, LIMIT_PUSHES_PER_ROUND);
-    if (code == CODE_OK && !round_reserve_push(*round))
-        code = error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
-    if (code == CODE_OK)
-        code = record_check_room(core, push->part, error);
-    return code;
+    /* add_grad_all() cannot fail halfway, so the room for its key and its record is checked here. */
+    if (!round_reserve_push(*round))
+        return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
+    return record_check_room(core, push->part, error);
 }
 
 /* Adds the push to its round. Its key is new, and the caller has reserved room for it. The caller

@@ -25,9 +25,10 @@ enum code blob_push_check(const struct push_offer *offer, struct push *probe, bo
                           struct error *error)
 {
     const struct contribution *tensor = offer->contributions;
-    if (offer->n_contributions != 1 || tensor->dtype != DTYPE_I32 ||
-        contribution_bytes(tensor) != offer->blob.bytes || offer->final || offer->any_round ||
-        offer->n_scalars > 0)
+    const bool is_one_tensor = offer->n_contributions == 1 && tensor->dtype == DTYPE_I32 &&
+                               contribution_bytes(tensor) == offer->blob.bytes;
+    const bool has_fields_of_round = offer->final || offer->any_round || offer->n_scalars > 0;
+    if (!is_one_tensor || has_fields_of_round)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "a blob is one tensor of i32 with %" PRIu32
                          " bytes, without `final`, `any_round` and scalars",
@@ -80,9 +81,11 @@ void blob_push_complete(struct core *core, struct update *update, struct peer *p
     struct push *push = peer->intake.push;
     struct blob *blob = blob_find(&push->part->elastic->checkpoints, push_blob_name(push));
     struct reply *reply = reply_to_push(peer, push);
+    /* While the body arrived, another worker may have uploaded the same blob. */
     const bool is_stored = blob != NULL && !blob->is_missing;
-    const bool counts =
-        !is_stored && check_blob_body(core, &peer->intake, blob, &reply->error) == CODE_OK;
+    bool counts = false;
+    if (!is_stored)
+        counts = check_blob_body(core, &peer->intake, blob, &reply->error) == CODE_OK;
     intake_take(core, peer);
     if (counts) {
         commit_blob(core, peer, blob, push);

@@ -109,7 +109,8 @@ static void replace_residuals(struct core *core, struct round *round)
     before->residuals = NULL;
 }
 
-/* True if replaying the stored pushes would not reproduce the sums. */
+/* True if replaying the stored pushes would not reproduce the sums. The store has no tensors of an
+ * in-place fold. With error feedback, the sums also depend on the rounds before. */
 static bool store_needs_sums(const struct round *round, bool in_place)
 {
     return in_place || (round->part->rules.error_feedback && round->results != NULL);
@@ -155,8 +156,9 @@ static void close_round(struct core *core, struct update *update, struct round *
 static bool store_sums(struct core *core, struct update *update, struct round *round, bool in_place)
 {
     const struct results *sums = round->results;
-    if (!is_recorded(core, round->part) || sums == NULL ||
-        !(store_needs_sums(round, in_place) || store_prefers_sums(round)))
+    if (!is_recorded(core, round->part) || sums == NULL)
+        return false;
+    if (!store_needs_sums(round, in_place) && !store_prefers_sums(round))
         return false;
     if (update == &core->restoring) /* a restart only reads the store, and copies no sums to it */
         return false;
@@ -193,7 +195,9 @@ static bool serve_round(struct core *core, struct update *update, struct round *
     if (may_close(round)) {
         if (!batch_start(core, update, round, BATCH_CLOSE, &started))
             return false;
-        if (started == NULL && !store_sums(core, update, round, false))
+        if (started != NULL) /* the end of the fold closes the round */
+            return true;
+        if (!store_sums(core, update, round, false))
             close_round(core, update, round, false, now_ms);
     } else if (may_read_out_complete(round)) {
         return batch_start(core, update, round, BATCH_COMPLETE, &started);
@@ -206,9 +210,9 @@ static bool serve_round(struct core *core, struct update *update, struct round *
 void folds_start_due(struct core *core, struct update *update, uint64_t now_ms)
 {
     struct list without_memory;
-    struct list *link;
     list_init(&without_memory);
-    while ((link = list_first(&core->due_rounds)) != NULL) {
+    while (!list_empty(&core->due_rounds)) {
+        struct list *link = list_first(&core->due_rounds);
         list_remove(link);
         if (!serve_round(core, update, list_entry(link, struct round, due), now_ms))
             list_append(&without_memory, link);
@@ -224,7 +228,8 @@ bool folds_start_early(struct core *core, struct update *update, struct part *pa
     if (part->reservation.accumulators > 0 && round->staged_bytes > 0 && !round->stuck) {
         struct batch *started = NULL;
         part->accumulators.bytes_max = part->reservation.accumulators;
-        if (batch_start(core, update, round, BATCH_EARLY, &started) && started != NULL)
+        const bool has_memory = batch_start(core, update, round, BATCH_EARLY, &started);
+        if (has_memory && started != NULL)
             return true;
         round->stuck = true;
     }
@@ -257,7 +262,9 @@ static void end_fold(struct core *core, struct update *update, struct batch *bat
     struct round *round = batch->round;
     struct part *part = round->part;
     const bool in_place = batch->purpose == BATCH_IN_PLACE;
-    const bool counts = in_place ? in_place_end(core, batch, now_ms) : !atomic_load(&batch->failed);
+    bool counts = !atomic_load(&batch->failed);
+    if (in_place)
+        counts = in_place_end(core, batch, now_ms);
     const bool closes = counts && (in_place || closes_round(batch));
     if (counts && in_place) /* the pushes must count before their sums do */
         push_commit_in_place(core, update, round, now_ms);
@@ -280,9 +287,11 @@ void folds_on_folded(struct core *core, const struct event *event, struct update
     core->stats.folds_running--;
     if (--batch->running > 0)
         return;
-    if (!closes_round(batch) ||
-        !store_sums(core, update, batch->round, batch->purpose == BATCH_IN_PLACE))
-        end_fold(core, update, batch, event->now_ms);
+    if (closes_round(batch)) {
+        if (store_sums(core, update, batch->round, batch->purpose == BATCH_IN_PLACE))
+            return; /* folds_on_stored() ends the fold */
+    }
+    end_fold(core, update, batch, event->now_ms);
 }
 
 void folds_on_stored(struct core *core, const struct event *event, struct update *update)
@@ -314,8 +323,8 @@ void folds_on_stored(struct core *core, const struct event *event, struct update
 /* Runs the folds of the update, and those that follow from them. */
 static void run_folds(struct core *core, struct update *update, uint64_t now_ms)
 {
-    struct list *link;
-    while ((link = list_first(&update->actions)) != NULL) {
+    while (!list_empty(&update->actions)) {
+        struct list *link = list_first(&update->actions);
         struct action *action = list_entry(link, struct action, link);
         list_remove(link);
         if (action->kind != ACTION_FOLD)
@@ -367,8 +376,10 @@ struct round *jobs_close_round(struct core *core, const struct event *event, str
     if (round != round_open(part))
         return round;
     job_use(core, event->peer, part->job);
-    if (record_check_room(core, part, error) != CODE_OK ||
-        admission_continue(core, part, reply) != CODE_OK) {
+    enum code code = record_check_room(core, part, error);
+    if (code == CODE_OK)
+        code = admission_continue(core, part, reply);
+    if (code != CODE_OK) {
         error_prefix(error, "cannot close round %" PRIu64 ": ", round->number);
         return NULL;
     }

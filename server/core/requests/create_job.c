@@ -72,11 +72,15 @@ static enum code create_part(struct core *core, const struct event *event, const
 {
     struct error *error = &reply->error;
     struct part *part = event->draft->part;
-    if (elastic_job_admit_part(job, part, error) != CODE_OK ||
-        check_counts(core, job, reply) != CODE_OK ||
-        admission_check(core, job, part, &part->needs, reply) != CODE_OK ||
-        record_check_room(core, part, error) != CODE_OK ||
-        parts_add(core, event->spec->job, part, core->parts_made + 1, part->placement.first_step,
+    if (elastic_job_admit_part(job, part, error) != CODE_OK)
+        return error->code;
+    if (check_counts(core, job, reply) != CODE_OK)
+        return error->code;
+    if (admission_check(core, job, part, &part->needs, reply) != CODE_OK)
+        return error->code;
+    if (record_check_room(core, part, error) != CODE_OK)
+        return error->code;
+    if (parts_add(core, event->spec->job, part, core->parts_made + 1, part->placement.first_step,
                   event->now_ms, error) != CODE_OK)
         return error->code;
     event->draft->part = NULL;
@@ -116,7 +120,9 @@ static enum code confirm_run(struct core *core, struct elastic_job *elastic,
         return elastic_job_compare(&elastic->spec, &spec->elastic_spec, error);
     if (!elastic_job_has_begun(elastic))
         return error_set(error, CODE_CONFLICT, "its import has not ended. Wait for that");
-    return spec->run == 0 ? CODE_OK : elastic_job_adopt(core, elastic, &spec->elastic_spec, error);
+    if (spec->run == 0) /* the worker has not loaded the state yet */
+        return CODE_OK;
+    return elastic_job_adopt(core, elastic, &spec->elastic_spec, error);
 }
 
 /* Handles CreateJob for an existing part. If its unused memory was reclaimed, reserves it again. */
@@ -124,9 +130,10 @@ static enum code confirm_part(struct core *core, const struct event *event, stru
                               struct reply *reply)
 {
     struct reservation reservation = part->reservation;
-    if (part->kind == PART_CHECKPOINT && event->spec->has_elastic_spec &&
-        confirm_run(core, part->elastic, event->spec, &reply->error) != CODE_OK)
-        return reply->error.code;
+    if (part->kind == PART_CHECKPOINT && event->spec->has_elastic_spec) {
+        if (confirm_run(core, part->elastic, event->spec, &reply->error) != CODE_OK)
+            return reply->error.code;
+    }
     if (part->kind == PART_GRADIENTS && event->spec->n_chunks > 0 &&
         event->spec->placement.id != part->placement.id)
         return error_set(&reply->error, CODE_NOT_FOUND, "the placement has been replaced");
@@ -144,8 +151,11 @@ static enum code confirm_part(struct core *core, const struct event *event, stru
 static bool yields_name(const struct elastic_job *elastic, const struct event *event)
 {
     const struct job *job = elastic->part->job;
-    return !elastic_job_has_begun(elastic) && event->uid == 0 &&
-           (event->spec->run != 0 || job->n_workers == 0);
+    if (elastic_job_has_begun(elastic))
+        return false;
+    if (event->uid != 0) /* the request is for a job that exists, and must not delete it */
+        return false;
+    return event->spec->run != 0 || job->n_workers == 0;
 }
 
 /* Deletes what the new part of an elastic job replaces. A server keeps the means of one placement,
@@ -159,25 +169,32 @@ static void make_way(struct core *core, const struct event *event, struct update
         return;
     if (draft->kind == PART_CHECKPOINT && yields_name(job->elastic, event)) {
         remove_part_in_use(core, update, job->elastic->part, "a different run has the name");
-    } else if (part_takes_partial_sums(draft) &&
-               elastic_job_admit_part(job, draft, &refusal) == CODE_OK) {
-        list_each (link, &job->parts) {
-            struct part *part = list_entry(link, struct part, of_job);
-            if (part_takes_partial_sums(part) && part->placement.id != draft->placement.id)
-                remove_part_in_use(core, update, part, "the placement has been replaced");
-        }
-        event->peer->worker.presence.placement = draft->placement.id;
+        return;
     }
+    if (!part_takes_partial_sums(draft))
+        return;
+    /* A part that is refused, such as one of a different run, must not delete the means. */
+    if (elastic_job_admit_part(job, draft, &refusal) != CODE_OK)
+        return;
+    list_each (link, &job->parts) {
+        struct part *part = list_entry(link, struct part, of_job);
+        if (part_takes_partial_sums(part) && part->placement.id != draft->placement.id)
+            remove_part_in_use(core, update, part, "the placement has been replaced");
+    }
+    event->peer->worker.presence.placement = draft->placement.id;
 }
 
 void jobs_create(struct core *core, const struct event *event, struct update *update,
                  struct reply *reply)
 {
     const struct part_spec *spec = event->spec;
-    if (event->draft->part != NULL &&
-        (spec->has_elastic_spec || event->draft->part->kind == PART_GRADIENT_SHARD) &&
-        runs_admit_part(core, spec, &reply->error) != CODE_OK)
-        return;
+    const struct part *draft = event->draft->part;
+    const bool names_run =
+        draft != NULL && (spec->has_elastic_spec || draft->kind == PART_GRADIENT_SHARD);
+    if (names_run) {
+        if (runs_admit_part(core, spec, &reply->error) != CODE_OK)
+            return;
+    }
     make_way(core, event, update);
     struct job *job = core_find_job(core, spec->job);
     struct part *known = job == NULL ? NULL : job_find_part(job, spec->name);

@@ -80,17 +80,12 @@ static void note_deleted_runs(struct core *core, const struct event *event,
         tombstones_note(core, scope, job->name, job->elastic->part->uid, TOMBSTONE_DELETED);
 }
 
-/* One worker's failure does not end the job of others. The worker leaves in any case, so that the
- * last of several failing workers is alone. */
-static bool may_abandon(struct core *core, struct update *update, const struct elastic_job *elastic,
-                        struct worker *worker)
+/* One worker's failure does not end the job of others, and does not delete a trained model. */
+static bool may_abandon(const struct elastic_job *elastic)
 {
-    if (elastic == NULL)
+    if (elastic->n_workers > 0 || elastic_job_is_finished(elastic))
         return false;
-    if (worker->elastic == elastic)
-        worker_dismiss(core, update, worker);
-    return elastic->n_workers == 0 && !elastic_job_is_finished(elastic) &&
-           elastic->checkpoints.current.step <= LIMIT_ABANDONED_STEPS &&
+    return elastic->checkpoints.current.step <= LIMIT_ABANDONED_STEPS &&
            most(elastic_job_steps_done(elastic), elastic->saved_step) <= LIMIT_ABANDONED_STEPS;
 }
 
@@ -101,7 +96,11 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
     if (named == NULL)
         return;
     const struct elastic_job *elastic = named->job->elastic;
-    if (event->abandons && !may_abandon(core, update, elastic, &event->peer->worker)) {
+    /* The worker leaves even if it is refused, so that the last of several failing workers is
+     * alone. Otherwise each of them would keep the others from abandoning the job. */
+    if (event->abandons && elastic != NULL && event->peer->worker.elastic == elastic)
+        worker_dismiss(core, update, &event->peer->worker);
+    if (event->abandons && (elastic == NULL || !may_abandon(elastic))) {
         error_set(&reply->error, CODE_CONFLICT,
                   "cannot abandon job '%.200s': it is not an elastic job in its first steps, "
                   "or it has other workers",

@@ -27,15 +27,18 @@ static bool is_obsolete(const struct core *core, const struct part *part,
 {
     const struct elastic_job *elastic = part->job->elastic;
     const uint64_t id = part->placement.id;
-    if (id == 0 || id == check->discarded)
-        return id != 0;
+    if (id == 0) /* the part has no means */
+        return false;
+    if (id == check->discarded)
+        return true;
     if (part->kind == PART_GRADIENTS &&
         elastic->checkpoints.current.step > elastic_job_steps_done(elastic))
         return true; /* the result was copied here from a later placement */
     if (part->kind == PART_GRADIENTS && (check->is_coordinator || id == check->placement))
         return false;
-    return (check->has_ended || (check->placement != 0 && check->placement != id)) &&
-           !presence_names_placement(elastic, id, core->now_ms);
+    const bool has_moved_on = check->has_ended || (check->placement != 0 && check->placement != id);
+    /* A slower worker that names the placement may still have to pull its means. */
+    return has_moved_on && !presence_names_placement(elastic, id, core->now_ms);
 }
 
 static void update_presence(struct core *core, struct update *update, struct elastic_job *elastic,
@@ -66,15 +69,18 @@ void health_check_answer(struct core *core, const struct event *event, struct up
                          struct reply *reply)
 {
     const struct health_check *check = event->health_check;
-    struct elastic_job *elastic;
     reply->is_health_check = reply->without_blobs = reply->unrecorded = true;
     if (check->wanted_step != 0)
         request_checkpoint(core, event);
-    if (runs_learn_tombstones(core, update, event, &reply->error) != CODE_OK ||
-        (elastic = checked_job(core, event)) == NULL)
+    if (runs_learn_tombstones(core, update, event, &reply->error) != CODE_OK)
+        return;
+    /* The job is looked up only now, because a tombstone may have deleted it. */
+    struct elastic_job *elastic = checked_job(core, event);
+    if (elastic == NULL)
         return;
     update_presence(core, update, elastic, &event->peer->worker, check);
     statistics_note_servers(&elastic->statistics, event, core->now_ms);
+    /* A full store does not fail the health check: the next one brings the step again. */
     if (has_newer_save(elastic, check) && !core->store_is_full) {
         elastic->saved_step = check->saved_step;
         elastic_job_record(core, elastic);

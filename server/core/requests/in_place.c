@@ -59,19 +59,42 @@ static struct in_place *in_place_new(struct round *round)
     return p;
 }
 
-/* Two pushes of one worker cannot both be accepted as final. The fold hashes what it reads, and it
- * does not read tensors of frozen nodes. */
+/* True if the fold can do all that a copy into staging would do for this push. */
+static bool needs_no_copy(const struct push *push)
+{
+    if (push->sources == NULL || push->n_terms == 0)
+        return false;
+    /* The fold computes the hash by which a retry is recognized, but reads no frozen nodes. */
+    if (push->ignored > 0)
+        return false;
+    /* Only a copy compares the tensors with a checksum, or with those of an earlier push. */
+    if (push->digest.has_checksum)
+        return false;
+    return !push->repeats;
+}
+
+/* True if the round closes as soon as all workers have sent such a push. */
+static bool is_last_for_round(const struct round *round, const struct push *push)
+{
+    const struct part_rules *rules = &push->part->rules;
+    const bool names_round = !push->any_round && push->round_number == round->number;
+    return push->final && names_round && rules->quorum == rules->world_size;
+}
+
 static bool may_join(const struct core *core, const struct round *round, const struct push *push)
 {
-    const struct part *part = push->part;
     const struct in_place *p = round->in_place;
-    return push->sources != NULL && push->final && push->n_terms > 0 && push->ignored == 0 &&
-           !push->digest.has_checksum && !push->repeats && !push->any_round &&
-           list_empty(&part->job->waiting_for_memory) &&
-           push->body_bytes >= core->config.share_bytes_min &&
-           push->round_number == round->number && part->rules.quorum == part->rules.world_size &&
-           (p == NULL || (p->state == IN_PLACE_WAITING &&
-                          (p->workers[push->worker / 64] & worker_bit(push->worker)) == 0));
+    if (!needs_no_copy(push) || !is_last_for_round(round, push))
+        return false;
+    if (push->body_bytes < core->config.share_bytes_min) /* a small copy is cheaper than a wait */
+        return false;
+    if (!list_empty(&push->part->job->waiting_for_memory)) /* the job's memory is still borrowed */
+        return false;
+    if (p == NULL)
+        return true;
+    /* Two pushes of one worker cannot both be accepted as final. */
+    const bool worker_waits = (p->workers[push->worker / 64] & worker_bit(push->worker)) != 0;
+    return p->state == IN_PLACE_WAITING && !worker_waits;
 }
 
 bool in_place_join(struct core *core, struct intake *intake, uint64_t now_ms)
@@ -123,16 +146,19 @@ void in_place_release(struct core *core, struct round *round)
 
 void in_place_expire(struct core *core, uint64_t now_ms)
 {
-    struct heap_node *first;
-    while ((first = heap_first(&core->in_place_waits)) != NULL && first->key <= now_ms)
+    for (;;) {
+        struct heap_node *first = heap_first(&core->in_place_waits);
+        if (first == NULL || first->key > now_ms)
+            return;
         in_place_release(core, list_entry(first, struct in_place, deadline)->round);
+    }
 }
 
 bool in_place_ready(const struct round *round)
 {
     const struct in_place *p = round->in_place;
-    return p != NULL && p->state == IN_PLACE_WAITING && p->n_waiting > 0 &&
-           round->state == ROUND_OPEN &&
+    const bool has_waiting_pushes = p != NULL && p->state == IN_PLACE_WAITING && p->n_waiting > 0;
+    return has_waiting_pushes && round->state == ROUND_OPEN &&
            round->n_final + p->n_waiting == round->part->rules.world_size;
 }
 
@@ -143,20 +169,35 @@ static bool would_be_accepted(struct round *round, const struct push *push)
 {
     const struct idempotency_key *repeated = NULL;
     struct round *same;
-    return push_check_round(round->part, push, &same, &repeated, NULL) == CODE_OK &&
-           repeated == NULL && push_check_expected(push, round, NULL) == CODE_OK;
+    if (push_check_round(round->part, push, &same, &repeated, NULL) != CODE_OK)
+        return false;
+    if (repeated != NULL)
+        return false;
+    return push_check_expected(push, round, NULL) == CODE_OK;
+}
+
+/* Returns false if the pushes must be copied. Leaves them counted in slot.offered. */
+static bool check_and_start_fold(struct core *core, struct update *update, struct round *round)
+{
+    struct in_place *p = round->in_place;
+    struct batch *started = NULL;
+    if (round->keys.count + p->n_waiting > LIMIT_PUSHES_PER_ROUND)
+        return false;
+    /* The sums will contain all of the pushes, so none of them may fail at its commit. */
+    if (!idempotency_keys_reserve(&round->keys, p->n_waiting))
+        return false;
+    list_each (wait, &p->pushes)
+        if (!would_be_accepted(round, waiting_push(wait)))
+            return false;
+    if (!batch_start(core, update, round, BATCH_IN_PLACE, &started))
+        return false;
+    return started != NULL;
 }
 
 void in_place_start(struct core *core, struct update *update, struct round *round)
 {
     struct in_place *p = round->in_place;
-    struct batch *started = NULL;
-    bool accepted = round->keys.count + p->n_waiting <= LIMIT_PUSHES_PER_ROUND &&
-                    idempotency_keys_reserve(&round->keys, p->n_waiting);
-    list_each (wait, &p->pushes)
-        accepted = accepted && would_be_accepted(round, waiting_push(wait));
-    if (accepted)
-        accepted = batch_start(core, update, round, BATCH_IN_PLACE, &started) && started != NULL;
+    const bool accepted = check_and_start_fold(core, update, round);
     list_each (wait, &p->pushes) {
         const struct push *push = waiting_push(wait);
         slots_forget_offered(round->slots, push->terms, push->n_terms);
@@ -175,8 +216,10 @@ bool in_place_is_good(const struct batch *batch)
 {
     const struct round *round = batch->round;
     const struct in_place *p = round->in_place;
-    return !atomic_load(&batch->failed) && list_empty(&p->lost) && !round->part->deleted &&
-           round->state == ROUND_OPEN && round->pushes == p->pushes_before;
+    /* The sums would lack a push that was accepted during the fold, and contain a lost one. */
+    const bool has_same_pushes = round->pushes == p->pushes_before && list_empty(&p->lost);
+    const bool is_open = !round->part->deleted && round->state == ROUND_OPEN;
+    return !atomic_load(&batch->failed) && has_same_pushes && is_open;
 }
 
 bool in_place_end(struct core *core, struct batch *batch, uint64_t now_ms)
@@ -189,8 +232,11 @@ bool in_place_end(struct core *core, struct batch *batch, uint64_t now_ms)
         list_remove(link);
         push_end(core, list_entry(link, struct push, link));
     }
-    if (good && record_check_room(core, round->part, NULL) == CODE_OK &&
-        round_new(core, round->part, round->number + 1, now_ms) != NULL)
+    if (good)
+        good = record_check_room(core, round->part, NULL) == CODE_OK;
+    if (good)
+        good = round_new(core, round->part, round->number + 1, now_ms) != NULL;
+    if (good)
         return true;
     list_each (wait, &p->pushes)
         waiting_push(wait)->in_place = NULL;

@@ -32,14 +32,21 @@ static void interrupted_end(struct core *core, struct interrupted *i)
 static bool can_continue(const struct core *core, const struct intake *intake)
 {
     const struct push *push = intake->push;
-    return intake->state == INTAKE_GRANTED && push->sources == NULL && !push->repeats &&
-           push->part->elastic == NULL && push->body_bytes >= core->config.continue_bytes_min;
+    if (intake->state != INTAKE_GRANTED)
+        return false;
+    /* A body in shared memory is not sent, and the body of a repeat is not kept. */
+    const bool stages_sent_bytes = push->sources == NULL && !push->repeats;
+    const bool is_blob = push->part->elastic != NULL;
+    return stages_sent_bytes && !is_blob && push->body_bytes >= core->config.continue_bytes_min;
 }
 
 static bool has_same_key(const struct push *a, const struct push *b)
 {
-    return a->part == b->part && a->worker == b->worker && a->sequence == b->sequence &&
-           a->any_round == b->any_round && (a->any_round || a->round_number == b->round_number);
+    const bool same_sender = a->part == b->part && a->worker == b->worker;
+    /* The round of an any_round push may have closed between its two offers. */
+    const bool same_round =
+        a->any_round == b->any_round && (a->any_round || a->round_number == b->round_number);
+    return same_sender && same_round && a->sequence == b->sequence;
 }
 
 static bool has_same_header(const struct push *a, const struct push *b)
@@ -118,7 +125,8 @@ void interrupted_continue(struct core *core, struct update *update, const struct
         *received = found->check.received;
         return;
     }
-    /* A checksum is compared when the body is complete. */
+    /* A restarted worker can send different tensors under the same key. Without this comparison,
+     * halves of two bodies would be joined. A checksum is compared when the body is complete. */
     if (!offer->has_checksum && body_digest(&found->check, found->push) != offer->skip_hash)
         return;
     core->stats.pushes_continued++;

@@ -54,7 +54,9 @@ static enum code take_put(struct core *core, const struct event *event, struct r
 {
     const struct put_offer *offer = event->put;
     struct part *part = parts_need(core, offer->job, offer->part, reply);
-    if (part == NULL || check_put(part, offer, &reply->error) != CODE_OK)
+    if (part == NULL)
+        return reply->error.code;
+    if (check_put(part, offer, &reply->error) != CODE_OK)
         return reply->error.code;
     job_use(core, event->peer, part->job);
     struct key_value *old = kv_find(part, offer->key);
@@ -63,8 +65,10 @@ static enum code take_put(struct core *core, const struct event *event, struct r
     const uint64_t key_bytes = KEY_OWN_BYTES + strlen(offer->key);
     const uint64_t total_bytes = part->value_bytes - (old != NULL ? key_bytes + old->bytes : 0) +
                                  (offer->has_value ? key_bytes + offer->bytes : 0);
-    if (offer->has_value && append_value(core, offer, total_bytes, reply) != CODE_OK)
-        return reply->error.code;
+    if (offer->has_value) {
+        if (append_value(core, offer, total_bytes, reply) != CODE_OK)
+            return reply->error.code;
+    }
     part->value_bytes = total_bytes;
     if (old != NULL)
         list_remove(&old->link);

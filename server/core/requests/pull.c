@@ -154,7 +154,8 @@ static void take_sums(struct core *core, struct pull *pull, const struct round *
     pull->round = NULL;
     pull->results = round->results;
     results_ref(pull->results);
-    pull->view = pull->view && results_begin_view(core, pull->results);
+    if (pull->view)
+        pull->view = results_begin_view(core, pull->results);
     pull->number = round->number;
     pull->state = round->state == ROUND_CLOSED ? ROUND_CLOSED : ROUND_OPEN;
 }
@@ -229,8 +230,10 @@ static void explain_timeout(const struct round *round, struct error *error)
 
 void pull_expire(struct core *core, struct update *update, uint64_t now_ms)
 {
-    struct heap_node *first;
-    while ((first = heap_first(&core->pull_deadlines)) != NULL && first->key <= now_ms) {
+    for (;;) {
+        struct heap_node *first = heap_first(&core->pull_deadlines);
+        if (first == NULL || first->key > now_ms)
+            return;
         struct pull *pull = list_entry(first, struct pull, deadline);
         explain_timeout(pull->round, &pull->reply.error);
         refuse_pull(core, update, pull);
@@ -342,7 +345,8 @@ static enum code begin_fetch(struct core *core, struct update *update, struct pu
     reservation.staging = most(reservation.staging, part->staged_bytes + bytes);
     if (admission_grow(core, part, &reservation, &pull->reply) != CODE_OK) {
         error_prefix(error, "cannot pull a blob: ");
-        return error->code = CODE_UNAVAILABLE; /* other transfers will free the memory */
+        error->code = CODE_UNAVAILABLE; /* the client retries: other transfers free the memory */
+        return error->code;
     }
     memory_use(&core->memory, part, USE_STAGING, bytes);
     pull->fetch = (struct blob_fetch){.action = {.kind = ACTION_FETCH, .fetch = &pull->fetch},
@@ -427,18 +431,33 @@ void pull_forget_peer(struct core *core, struct peer *peer)
         pull_end(core, list_entry(link, struct pull, peer_link), false);
 }
 
+/* Returns the blob that the pull asks for. NULL: see reply->error. */
+static struct blob *asked_blob(const struct core *core, const struct pull_offer *ask,
+                               struct reply *reply)
+{
+    const struct elastic_job *elastic = elastic_job_need(core, ask->job, reply);
+    if (elastic == NULL)
+        return NULL;
+    struct blob *blob = blob_find(&elastic->checkpoints, ask->blob);
+    if (blob == NULL || blob->push == NULL) {
+        refuse_dropped_blob(&reply->error);
+        return NULL;
+    }
+    return blob;
+}
+
 /* A blob is small, so it is always sent whole. */
 static void pull_blob(struct core *core, const struct event *event, struct update *update)
 {
     struct reply *reply = reply_to(update, event);
-    const struct elastic_job *elastic = elastic_job_need(core, event->ask->job, reply);
-    struct blob *blob = elastic ? blob_find(&elastic->checkpoints, event->ask->blob) : NULL;
-    struct pull *pull = NULL;
-    if (elastic != NULL && (blob == NULL || blob->push == NULL))
-        refuse_dropped_blob(&reply->error);
-    else if (elastic != NULL && (pull = pull_create(reply->part, &(struct pull_offer){0})) == NULL)
-        error_set(&reply->error, CODE_RESOURCE_EXHAUSTED, "cannot pull: memory is exhausted");
+    struct blob *blob = asked_blob(core, event->ask, reply);
+    if (blob == NULL) {
+        reply_send(core, update, &update->action, reply);
+        return;
+    }
+    struct pull *pull = pull_create(reply->part, &(struct pull_offer){0});
     if (pull == NULL) {
+        error_set(&reply->error, CODE_RESOURCE_EXHAUSTED, "cannot pull: memory is exhausted");
         reply_send(core, update, &update->action, reply);
         return;
     }
@@ -467,8 +486,16 @@ void pull_ask(struct core *core, const struct event *event, struct update *updat
     }
     struct reply *reply = reply_to(update, event);
     struct part *part = parts_need(core, event->ask->job, event->ask->part, reply);
-    struct round *round = part == NULL ? NULL : asked_round(part, event->ask, &reply->error);
-    if (round == NULL || check_asked_nodes(part, event->ask, &reply->error) != CODE_OK) {
+    if (part == NULL) {
+        reply_send(core, update, &update->action, reply);
+        return;
+    }
+    struct round *round = asked_round(part, event->ask, &reply->error);
+    if (round == NULL) {
+        reply_send(core, update, &update->action, reply);
+        return;
+    }
+    if (check_asked_nodes(part, event->ask, &reply->error) != CODE_OK) {
         reply_send(core, update, &update->action, reply);
         return;
     }

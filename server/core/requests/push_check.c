@@ -68,6 +68,8 @@ enum code push_check_round(const struct part *part, const struct push *push, str
     const struct idempotency_key *key = retired == NULL ? NULL : &retired->key;
     if (*round != NULL)
         key = idempotency_keys_find(&(*round)->keys, push->worker, push->sequence);
+    /* The key comes before the round. A worker whose final push has closed the round can lose the
+     * reply. Its retry must be a DUPLICATE, because STALE_ROUND says that the push was not added. */
     if (key != NULL)
         return check_used_key(push, key, repeated, error);
     if (push->round_number < open->number)
@@ -94,15 +96,17 @@ enum code push_check_node(struct round *round, const struct push *push, uint32_t
 {
     const uint32_t weight = push->digest.weight;
     struct slot *slot = &round->slots[id];
-    enum code code = slot_offer(&round->part->tape.nodes[id], slot, id, error);
-    if (code == CODE_OK && round->partial_sums != NULL)
+    const enum code code = slot_offer(&round->part->tape.nodes[id], slot, id, error);
+    if (code != CODE_OK)
+        return code;
+    if (round->partial_sums != NULL)
         return partial_sum_check_node(push, id, slot->offered, error);
-    if (code == CODE_OK && slot->accepted_weight + (uint64_t)slot->offered * weight > UINT32_MAX)
-        code = error_set(error, CODE_RESOURCE_EXHAUSTED,
+    if (slot->accepted_weight + (uint64_t)slot->offered * weight > UINT32_MAX)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "node %" PRIu32 ": its contributions may have a weight of %" PRIu32
                          " in all; they have %" PRIu64 " already",
                          id, UINT32_MAX, slot->accepted_weight);
-    return code;
+    return CODE_OK;
 }
 
 enum code push_check_expected(const struct push *push, struct round *round, struct error *error)

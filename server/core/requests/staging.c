@@ -93,8 +93,11 @@ bool staging_has_backlog(const struct core *core, const struct part *part)
 /* Returns true if a fold will make the backlog smaller, or must end before that. */
 static bool folds_backlog(struct core *core, struct update *update, struct part *part)
 {
-    return staging_has_backlog(core, part) && folds_start_early(core, update, part) &&
-           !round_open(part)->stuck;
+    if (!staging_has_backlog(core, part))
+        return false;
+    if (!folds_start_early(core, update, part))
+        return false;
+    return !round_open(part)->stuck;
 }
 
 /* A blob never borrows memory, because no fold would free it. Its checkpoint has reserved enough,
@@ -134,9 +137,13 @@ static bool serve_push(struct core *core, struct update *update, struct peer *pe
         serve_blob(core, update, peer);
         return true;
     }
-    if (!needs_no_staging(push) && folds_backlog(core, update, part))
+    if (needs_no_staging(push)) {
+        grant_staging(core, update, peer);
+        return true;
+    }
+    if (folds_backlog(core, update, part))
         return false;
-    if (needs_no_staging(push) || memory_fits_reservation(part, USE_STAGING, cost) ||
+    if (memory_fits_reservation(part, USE_STAGING, cost) ||
         (can_repay(part, cost) && memory_can_lend(&core->memory, cost))) {
         grant_staging(core, update, peer);
         return true;
@@ -166,10 +173,14 @@ static bool serve_push(struct core *core, struct update *update, struct peer *pe
  * values may exceed the memory a little. */
 static void reclaim_borrowed(struct core *core, struct update *update, struct part *part)
 {
-    while (!memory_fits_reservation(part, USE_STAGING, 0) && interrupted_end_first(core, part))
-        ;
-    while (!memory_fits_reservation(part, USE_STAGING, 0) &&
-           !folds_start_early(core, update, part)) {
+    while (!memory_fits_reservation(part, USE_STAGING, 0)) {
+        if (!interrupted_end_first(core, part))
+            break;
+    }
+    while (!memory_fits_reservation(part, USE_STAGING, 0)) {
+        if (folds_start_early(core, update, part))
+            return;
+        /* No fold can free the staging, so the part has to reserve it. */
         const struct reservation reservation =
             admission_reservation_for_pushes(part, part->staged_bytes, 0);
         const uint64_t more = reservation_bytes(part, &reservation) - part->reserved_bytes;
@@ -204,11 +215,13 @@ static void serve_parts(struct core *core, struct update *update)
 {
     list_each (link, &core->staging_queue) {
         struct part *part = list_entry(link, struct part, queued);
-        struct list *first;
-        while ((first = list_first(&part->waiting)) != NULL &&
-               serve_push(core, update, list_entry(first, struct peer, intake.wait)))
-            ;
-        if (first == NULL)
+        while (!list_empty(&part->waiting)) {
+            struct peer *first = list_entry(part->waiting.next, struct peer, intake.wait);
+            /* No push overtakes: small pushes could keep a large one waiting forever. */
+            if (!serve_push(core, update, first))
+                break;
+        }
+        if (list_empty(&part->waiting))
             list_remove(link);
     }
 }
