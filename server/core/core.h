@@ -172,7 +172,7 @@ enum intake_state {
     INTAKE_REFUSED, /* refused after the grant: drop the body, then send EVENT_BODY_DROPPED */
 };
 
-/* The push that a connection is sending. */
+/* The push that a connection is sending, from its checked header (the offer) to its verdict. */
 struct intake {
     enum intake_state state;
     struct push *push;

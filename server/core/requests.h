@@ -124,6 +124,7 @@ struct scalar {
     double value;
 };
 
+/* An offer is the header of a push: all that the server knows before it reads the body. */
 struct push_offer {
     const char *job;
     const char *part;

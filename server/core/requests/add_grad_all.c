@@ -5,8 +5,8 @@
  *    grad_decide() for each component of a partial sum.
  *      Proved (tape.acsl): the decisions have addGradAll's order: unknown node, unknown dtype,
  *      frozen node, shape, dtype. grad_decide_list() stops at the first error.
- *    When the body is complete, push_body_complete() below checks the round again, because it may
- *    have changed. It also verifies the checksum, and applies the job's rule for non-finite values.
+ *    When the body is complete, commit_push() below checks the round again, because it may have
+ *    changed. It also verifies the checksum, and applies the job's rule for non-finite values.
  * 2. Count. add_grad_all() below is the commit point. It stores the idempotency key, counts the
  *    contributions with slots_accept() of rounds/slots.c, adds a record for the write-ahead log,
  *    and replies ACCEPTED.
@@ -124,6 +124,34 @@ static void add_grad_all(struct core *core, struct update *update, struct peer *
     round_take_push(core, round, push, now_ms);
 }
 
+/* The body of a plain push or of a partial sum is in staging. While it arrived, the round may have
+ * closed, or a retry on another connection may have been accepted. So both are checked again. */
+static void commit_push(struct core *core, const struct event *event, struct update *update)
+{
+    struct intake *intake = &event->peer->intake;
+    struct push *push = intake->push;
+    if (!push->is_hashed)
+        push->digest.checksum = body_digest(&intake->check, push);
+    push->is_hashed = true;
+    push_choose_round(push);
+    struct reply *reply = reply_to_push(event->peer, push);
+    struct round *round = NULL;
+    const struct idempotency_key *repeated = NULL;
+    enum code code = check_complete_push(core, intake, &round, &repeated, &reply->error);
+    /* The push can be in a later round now. */
+    if (code == CODE_OK && repeated == NULL && push->any_round)
+        code = admission_continue(core, push->part, reply);
+    intake_take(core, event->peer);
+    if (code == CODE_OK && repeated == NULL) {
+        add_grad_all(core, update, event->peer, round, push, event->now_ms);
+        return;
+    }
+    reply_not_counted(core, update, reply, push->worker, push->round_number, repeated);
+    push_end(core, push);
+}
+
+/* -- The other cases of push.c -- */
+
 /* An accepted push has the same key and the same header. If the tensors are the same, too, the push
  * is a duplicate. Otherwise it is refused. */
 static void answer_repeated(struct core *core, struct update *update, struct peer *peer)
@@ -148,32 +176,12 @@ void push_body_complete(struct core *core, const struct event *event, struct upd
     }
     struct push *push = intake->push;
     must(intake->state == INTAKE_GRANTED && intake->check.received == push->body_bytes);
-    if (push->part->kind == PART_CHECKPOINT) {
+    if (push->part->kind == PART_CHECKPOINT)
         blob_push_complete(core, update, event->peer);
-        return;
-    }
-    if (push->repeats) {
+    else if (push->repeats)
         answer_repeated(core, update, event->peer);
-        return;
-    }
-    if (!push->is_hashed)
-        push->digest.checksum = body_digest(&intake->check, push);
-    push->is_hashed = true;
-    push_choose_round(push);
-    struct reply *reply = reply_to_push(event->peer, push);
-    struct round *round = NULL;
-    const struct idempotency_key *repeated = NULL;
-    enum code code = check_complete_push(core, intake, &round, &repeated, &reply->error);
-    /* The push can be in a later round now. */
-    if (code == CODE_OK && repeated == NULL && push->any_round)
-        code = admission_continue(core, push->part, reply);
-    intake_take(core, event->peer);
-    if (code == CODE_OK && repeated == NULL) {
-        add_grad_all(core, update, event->peer, round, push, event->now_ms);
-        return;
-    }
-    reply_not_counted(core, update, reply, push->worker, push->round_number, repeated);
-    push_end(core, push);
+    else
+        commit_push(core, event, update);
 }
 
 void push_commit_in_place(struct core *core, struct update *update, struct round *round,

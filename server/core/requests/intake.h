@@ -1,4 +1,5 @@
-/* The state of the push that a connection is receiving. */
+/* An intake is the state of the push that a connection is receiving. It begins when the push's
+ * header, the offer, has passed its checks. It ends when the push is added, refused or lost. */
 #pragma once
 
 #include "core/core.h"
