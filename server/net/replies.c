@@ -236,20 +236,25 @@ void connection_describe(struct connection *c)
     arena_reset(&d->arena);
 }
 
+/* A client can let the verdict of its push wait for the next response: see Request.defer. */
+static enum code queue_verdict(struct connection *c, struct send_queue *queue,
+                               const struct reply *reply, struct error *error)
+{
+    const bool may_wait =
+        !queue->is_urgent && reply->request_id != 0 && reply->request_id == c->deferred_push;
+    const enum code code = queue_reply(c, queue, reply, NULL, error);
+    if (code == CODE_OK)
+        queue->is_urgent = !may_wait;
+    return code;
+}
+
 static enum code queue_result(struct connection *c, struct send_queue *queue,
                               const struct reply *reply, struct error *error)
 {
     if (reply->request == EVENT_DESCRIBE_JOB)
         return begin_description(c, reply, error);
-    if (reply->request == EVENT_PUSH) {
-        uint8_t header[VERDICT_BYTES_MAX];
-        const bool may_wait =
-            !queue->is_urgent && reply->request_id != 0 && reply->request_id == c->deferred_push;
-        if (!send_queue_add_packed(queue, header, encode_verdict(reply, header)))
-            return error_set(error, CODE_RESOURCE_EXHAUSTED, "no memory for the response");
-        queue->is_urgent = !may_wait;
-        return CODE_OK;
-    }
+    if (reply->request == EVENT_PUSH)
+        return queue_verdict(c, queue, reply, error);
     struct view_reply view;
     const struct segment *segment =
         reply->request == EVENT_PULL && c->sharing ? pull_segment(reply->pull) : NULL;

@@ -125,14 +125,6 @@ enum code send_queue_add(struct send_queue *q, const Gradfold__V1__Response *res
     return CODE_OK;
 }
 
-bool send_queue_add_packed(struct send_queue *q, const uint8_t *header, size_t n)
-{
-    struct send_item *p = send_item_for(q, FRAME_PREFIX_BYTES + n, false, NO_DESCRIPTOR);
-    if (p)
-        memcpy(append_prefix(q, p, n, 0), header, n);
-    return p;
-}
-
 void send_queue_move(struct send_queue *to, struct send_queue *from)
 {
     list_move(&to->items, &from->items);

@@ -49,9 +49,6 @@ MUST_USE enum code send_queue_add(struct send_queue *queue, const Gradfold__V1__
                                   struct pull *pull, uint64_t body_bytes, int fd,
                                   struct error *error);
 
-/* Appends a frame without a body whose header is packed already. False: there is no memory. */
-MUST_USE bool send_queue_add_packed(struct send_queue *queue, const uint8_t *header, size_t n);
-
 /* Moves all frames of `from` to the end of `to`. */
 void send_queue_move(struct send_queue *to, struct send_queue *from);
 

@@ -18,79 +18,6 @@
     (init(&(to)->member), (to)->response.member = &(to)->member, \
      (to)->response.result_case = GRADFOLD__V1__RESPONSE__RESULT_##MEMBER)
 
-/* -- Written by hand: protobuf-c needs 0.1 s for a long list of nodes -- */
-
-enum {
-    /* types of fields */
-    NUMBER = 0,
-    FIXED64 = 1,
-    BYTES = 2,
-
-    NUMBER_BYTES_MAX = 10,
-    MESSAGE_BYTES_MAX = 64 + LIMIT_NAME + LIMIT_DIMENSIONS * NUMBER_BYTES_MAX
-};
-
-static uint8_t *put_number(uint8_t *to, uint64_t value)
-{
-    for (; value >= 0x80; value >>= 7)
-        *to++ = (uint8_t)(value | 0x80);
-    *to++ = (uint8_t)value;
-    return to;
-}
-
-static uint8_t *put_field(uint8_t *to, unsigned number, unsigned type, uint64_t value)
-{
-    return put_number(put_number(to, number << 3 | type), value);
-}
-
-static uint8_t *put_fixed64(uint8_t *to, unsigned number, uint64_t value)
-{
-    to = put_number(to, number << 3 | FIXED64);
-    memcpy(to, &value, sizeof value);
-    return to + sizeof value;
-}
-
-static uint8_t *put_content(uint8_t *to, unsigned number, const void *bytes, size_t n)
-{
-    to = put_field(to, number, BYTES, n);
-    memcpy(to, bytes, n);
-    return to + n;
-}
-
-static uint8_t *put_shape(uint8_t *to, const struct node *node)
-{
-    uint8_t shape[LIMIT_DIMENSIONS * NUMBER_BYTES_MAX];
-    uint8_t *end = shape;
-    for (size_t i = 0; i < node->ndim; i++)
-        end = put_number(end, node->shape[i]);
-    return node->ndim == 0 ? to : put_content(to, 3, shape, (size_t)(end - shape));
-}
-
-/* Bytes that a message about the node can need, with its name. */
-static size_t message_bytes(const struct node *node)
-{
-    return 64 + strlen(node->name) + node->ndim * NUMBER_BYTES_MAX;
-}
-
-/* Adds the messages of a repeated field, which lie from start to end. protobuf-c copies fields that
- * it does not know as they are. False: the arena is full. */
-static bool add_messages(struct arena *arena, uint8_t *start, const uint8_t *end,
-                         ProtobufCMessage *to)
-{
-    ProtobufCMessageUnknownField *field = arena_alloc(arena, sizeof *field);
-    if (!field || end == start)
-        return field;
-    *field = (ProtobufCMessageUnknownField){
-        .tag = start[0] >> 3,
-        .wire_type = PROTOBUF_C_WIRE_TYPE_LENGTH_PREFIXED,
-        .data = start + 1, /* without the first key, which protobuf-c writes */
-        .len = (size_t)(end - start) - 1,
-    };
-    to->unknown_fields = field;
-    to->n_unknown_fields = 1;
-    return true;
-}
-
 /* -- Jobs and rounds: NULL when the arena is full -- */
 
 static Gradfold__V1__RoundStatus *encode_round(struct arena *arena, const struct round *round,
@@ -114,32 +41,35 @@ static Gradfold__V1__RoundStatus *encode_round(struct arena *arena, const struct
     return to;
 }
 
-static uint8_t *put_node(uint8_t *to, const struct node *node)
+static void encode_node(const struct node *node, Gradfold__V1__Node *to)
 {
-    to = put_content(to, 1, node->name, strlen(node->name));
-    to = put_field(to, 2, NUMBER, node->dtype);
-    to = put_shape(to, node);
-    to = put_field(to, 4, NUMBER, node->requires_grad);
-    to = put_field(to, 5, NUMBER, node->expected);
-    to = put_field(to, 6, NUMBER, node->auxiliary);
+    gradfold__v1__node__init(to);
+    to->name = (char *)node->name;
+    SET(to, dtype, (Gradfold__V1__DType)node->dtype);
+    to->shape = (uint64_t *)node->shape;
+    to->n_shape = node->ndim;
+    SET(to, requires_grad, node->requires_grad);
+    SET(to, expected, node->expected);
+    SET(to, auxiliary, node->auxiliary);
+    if (node->is_loss)
+        SET(to, loss, true);
     if (node->rounding != ROUNDING_OFF)
-        to = put_field(to, 8, NUMBER, node->rounding);
-    return node->is_loss ? put_field(to, 7, NUMBER, true) : to;
+        SET(to, rounding, (Gradfold__V1__Rounding)node->rounding);
 }
 
 bool encode_nodes(struct arena *arena, const struct tape *tape, struct encoded *description)
 {
-    size_t bytes = 0;
-    for (size_t i = 0; i < tape->size; i++)
-        bytes += message_bytes(&tape->nodes[i]);
-    uint8_t *start = arena_alloc(arena, bytes), *end = start;
-    if (!start)
+    Gradfold__V1__JobSpec *to = description->describe_job.job->spec;
+    Gradfold__V1__Node *nodes = arena_alloc(arena, tape->size * sizeof *nodes);
+    to->nodes = arena_alloc(arena, tape->size * sizeof *to->nodes);
+    if (!nodes || !to->nodes)
         return false;
+    to->n_nodes = tape->size;
     for (size_t i = 0; i < tape->size; i++) {
-        uint8_t node[MESSAGE_BYTES_MAX];
-        end = put_content(end, 2, node, (size_t)(put_node(node, &tape->nodes[i]) - node));
+        encode_node(&tape->nodes[i], &nodes[i]);
+        to->nodes[i] = &nodes[i];
     }
-    return add_messages(arena, start, end, &description->describe_job.job->spec->base);
+    return true;
 }
 
 /* Leaves *to NULL if the placement has no id. */
@@ -254,34 +184,35 @@ static bool encode_names(struct arena *arena, const struct core *core, const cha
 
 /* -- Pulls -- */
 
-static uint8_t *put_gradient(uint8_t *to, const struct gradient *g, bool in_segment)
+static void encode_gradient(const struct gradient *g, bool in_segment, Gradfold__V1__Gradient *to)
 {
-    to = put_field(to, 1, NUMBER, g->id);
-    to = put_field(to, 2, NUMBER, g->node->dtype);
-    to = put_shape(to, g->node);
-    to = put_field(to, 4, NUMBER, g->contributions);
+    gradfold__v1__gradient__init(to);
+    SET(to, node, g->id);
+    SET(to, dtype, (Gradfold__V1__DType)g->node->dtype);
+    to->shape = (uint64_t *)g->node->shape;
+    to->n_shape = g->node->ndim;
+    SET(to, contributions, g->contributions);
     if (g->weight != g->contributions)
-        to = put_field(to, 5, NUMBER, g->weight);
-    return in_segment && g->data ? put_field(to, 16, NUMBER, g->offset) : to;
+        SET(to, weight, g->weight);
+    if (in_segment && g->data)
+        SET(to, offset, g->offset);
 }
 
 static bool encode_gradients(struct arena *arena, const struct pull *pull, bool in_segment,
                              Gradfold__V1__PullResult *to)
 {
-    struct gradient g;
-    size_t bytes = 0;
-    for (size_t i = 0; i < pull->n_nodes; i++)
-        bytes += message_bytes(pull_node(pull, i));
-    uint8_t *start = arena_alloc(arena, bytes), *end = start;
-    if (!start)
+    Gradfold__V1__Gradient *gradients = arena_alloc(arena, pull->n_nodes * sizeof *gradients);
+    to->gradients = arena_alloc(arena, pull->n_nodes * sizeof *to->gradients);
+    if (!gradients || !to->gradients)
         return false;
+    to->n_gradients = pull->n_nodes;
     for (size_t i = 0; i < pull->n_nodes; i++) {
-        uint8_t gradient[MESSAGE_BYTES_MAX];
+        struct gradient g;
         pull_gradient(pull, i, &g);
-        end = put_content(end, 3, gradient,
-                          (size_t)(put_gradient(gradient, &g, in_segment) - gradient));
+        encode_gradient(&g, in_segment, &gradients[i]);
+        to->gradients[i] = &gradients[i];
     }
-    return add_messages(arena, start, end, &to->base);
+    return true;
 }
 
 static bool encode_sums(struct arena *arena, const struct pull *pull, size_t n_dimensions,
@@ -513,6 +444,10 @@ static bool encode_result(struct arena *arena, const struct core *core, const st
         return true;
     case EVENT_PUSH:
         RESULT(to, push, PUSH, gradfold__v1__push_result__init);
+        if (reply->verdict == 0) { /* the client must offer the push again */
+            SET(&to->push, received, reply->received);
+            return true;
+        }
         SET(&to->push, verdict, (Gradfold__V1__Verdict)reply->verdict);
         SET(&to->push, round, reply->round);
         SET(&to->push, ignored, reply->ignored);
@@ -578,23 +513,4 @@ void encode_heartbeat(struct encoded *to, const char *stall_reason)
     encode_status(to, 0, CODE_OK, "");
     RESULT(to, heartbeat, HEARTBEAT, gradfold__v1__heartbeat__init);
     to->heartbeat.stall_reason = (char *)stall_reason;
-}
-
-size_t encode_verdict(const struct reply *reply, uint8_t to[static VERDICT_BYTES_MAX])
-{
-    uint8_t *at = put_field(to, 1, NUMBER, reply->request_id);
-    at = put_field(at, 2, BYTES, 2); /* the status, of 2 bytes */
-    at = put_field(at, 1, NUMBER, CODE_OK);
-    uint8_t *length = at + 1;
-    at = put_field(at, 8, BYTES, 0); /* the result; its length follows below */
-    if (reply->verdict == 0) {
-        at = put_field(at, 14, NUMBER, reply->received);
-    } else {
-        at = put_field(at, 1, NUMBER, reply->verdict);
-        at = put_field(at, 2, NUMBER, reply->round);
-        at = put_field(at, 3, NUMBER, reply->ignored);
-        at = put_fixed64(at, 4, reply->part->uid);
-    }
-    *length = (uint8_t)(at - length - 1);
-    return (size_t)(at - to);
 }

@@ -57,16 +57,6 @@ void encode_status(struct encoded *to, uint64_t request_id, enum code code, cons
 /* Encodes the empty result of a Hello, AddBuffer, DropBuffer or EndView. */
 void encode_done(struct encoded *to, uint64_t request_id, Gradfold__V1__Request__OpCase request);
 
-/* Encodes a response that belongs to no request, and shows that the connection works. */
-
-/* stall_reason: borrowed until the response is packed; NULL: none. */
+/* Encodes a response that belongs to no request, and shows that the connection works.
+ * stall_reason: borrowed until the response is packed; NULL: none. */
 void encode_heartbeat(struct encoded *to, const char *stall_reason);
-
-enum {
-    VERDICT_BYTES_MAX = 64
-};
-
-/* Writes the packed response to a push without an error, byte for byte as protobuf-c would. Returns
- * the number of bytes. Most responses are of this kind: without this function, a server takes
- * 484,000 pushes of 64 bytes a second instead of 634,000. */
-size_t encode_verdict(const struct reply *reply, uint8_t to[static VERDICT_BYTES_MAX]);

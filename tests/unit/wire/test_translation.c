@@ -294,36 +294,14 @@ static void an_error_has_a_status_and_no_result(void **state)
     assert_int_equal(f->encoded.response.result_case, GRADFOLD__V1__RESPONSE__RESULT__NOT_SET);
 }
 
-static uint64_t seed = 1;
-
-/* Any number of bits, small numbers as often as large ones. */
-static uint64_t draw(void)
-{
-    seed = seed * UINT64_C(6364136223846793005) + 1442695040888963407;
-    return seed >> (seed >> 58);
-}
-
-static void verdicts_written_by_hand_equal_those_of_protobuf(void **state)
+static void a_push_without_a_verdict_tells_the_received_bytes(void **state)
 {
     struct fixture *f = *state;
-    for (unsigned i = 0; i < 2000; i++) {
-        struct part part = {.uid = draw()};
-        struct reply reply = {.request = EVENT_PUSH,
-                              .part = &part,
-                              .request_id = draw(),
-                              .verdict = i % 2 ? VERDICT_ACCEPTED : VERDICT_DUPLICATE,
-                              .round = draw(),
-                              .ignored = (uint32_t)draw()};
-        uint8_t packed[VERDICT_BYTES_MAX], by_hand[VERDICT_BYTES_MAX];
-        assert_int_equal(encode_reply(&f->arena, f->rig.core, &reply, NULL, &f->encoded,
-                                      &f->body_bytes, &f->error),
-                         CODE_OK);
-        assert_in_range(gradfold__v1__response__get_packed_size(&f->encoded.response), 1,
-                        sizeof packed);
-        size_t n = gradfold__v1__response__pack(&f->encoded.response, packed);
-        assert_int_equal(encode_verdict(&reply, by_hand), n);
-        assert_memory_equal(by_hand, packed, n);
-    }
+    const struct reply reply = {.request = EVENT_PUSH, .request_id = 7, .received = 4096};
+    build(f, &reply);
+    assert_false(f->encoded.response.push->has_verdict);
+    assert_true(f->encoded.response.push->has_received);
+    assert_int_equal(f->encoded.response.push->received, 4096);
 }
 
 int main(void)
@@ -341,7 +319,7 @@ int main(void)
         TEST(jobs_are_listed_by_name),
         TEST(a_closed_round_has_its_status),
         TEST(an_error_has_a_status_and_no_result),
-        TEST(verdicts_written_by_hand_equal_those_of_protobuf),
+        TEST(a_push_without_a_verdict_tells_the_received_bytes),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
