@@ -16,7 +16,8 @@ static const char *const request_names[] = {[EVENT_CREATE_JOB] = "create_job",
                                             [EVENT_READ] = "read",
                                             [EVENT_CLAIM] = "claim",
                                             [EVENT_SAVE] = "save",
-                                            [EVENT_LOAD] = "load"};
+                                            [EVENT_LOAD] = "load",
+                                            [EVENT_HEALTH_CHECK] = "health_check"};
 
 void logging_start(const struct server *s)
 {

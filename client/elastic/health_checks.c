@@ -59,7 +59,6 @@ static bool is_in_use(const struct loop_job *job, const struct server_view *serv
 static bool send_health_check(struct loop_job *job, struct server_view *server)
 {
     const struct server_list *servers = job->servers;
-    Gradfold__V1__Load load = GRADFOLD__V1__LOAD__INIT;
     Gradfold__V1__HealthCheck check = GRADFOLD__V1__HEALTH_CHECK__INIT;
     uint64_t deleted[TOMBSTONES_MAX], superseded[TOMBSTONES_MAX];
     gf_error faults[REPORTED_FAULTS];
@@ -68,8 +67,7 @@ static bool send_health_check(struct loop_job *job, struct server_view *server)
     server->check.is_registration = false;
     server->check.was_usable = is_in_use(job, server);
     server->check.due_ms = clock_now_ms() + servers->timeout_ms / CHECKS_IN_TIMEOUT;
-    load.job = job->name;
-    load.health_check = &check;
+    check.job = job->name;
     SET(&check, wanted_step, servers->wanted_step);
     /* In an outage, a new connection finds out whether the address has a different server now. */
     if (server->state == SERVER_DUPLICATE && (servers->outage_ms > 0 || !servers_have_usable(job)))
@@ -102,7 +100,7 @@ static bool send_health_check(struct loop_job *job, struct server_view *server)
             exclusions[check.n_exclusions++] = fault->message;
         }
     }
-    return call_submit(job->client, server->control, REQUEST(load, LOAD, &load),
+    return call_submit(job->client, server->control, REQUEST(health_check, HEALTH_CHECK, &check),
                        loop_timeout_ms(job), &server->check.op, &error) == GF_OK ||
            loop_fail_with(job, &error);
 }
@@ -160,7 +158,7 @@ static void reclaim_name(struct loop_job *job, struct server_view *server)
 }
 
 static bool take_report(struct loop_job *job, struct server_view *server,
-                        const Gradfold__V1__LoadResult *result)
+                        const Gradfold__V1__HealthCheckResult *result)
 {
     server->state = is_duplicate(job->servers, server) ? SERVER_DUPLICATE : SERVER_ANSWERS;
     server->report = (struct server_report){.run = result->job_id,
@@ -208,7 +206,7 @@ static bool take_answer(struct loop_job *job, struct server_view *server)
         server->used_run = code == GF_OK ? job->run : server->used_run;
         server->check.due_ms = 0;
     } else if (code == GF_OK) {
-        take_report(job, server, call_response(op)->load);
+        take_report(job, server, call_response(op)->health_check);
     } else {
         server->state = SERVER_REFUSES;
         report(&server->fault, code, "%.80s: %.420s", server->control->text, error.message);

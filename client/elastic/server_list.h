@@ -20,7 +20,7 @@ enum server_state {
     SERVER_REFUSES
 };
 
-/* The answer to a health check: see the message LoadResult. */
+/* The answer to a health check: see the message HealthCheckResult. */
 struct server_report {
     uint64_t run; /* 0: the server has no run of the job */
     bool is_origin;

@@ -51,7 +51,8 @@ static const struct request_kind call_kinds[] = {CALL(CREATE_JOB, "create job"),
                                                  CALL(READ, "read"),
                                                  CALL(CLAIM, "claim"),
                                                  CALL(SAVE, "save"),
-                                                 CALL(LOAD, "load")};
+                                                 CALL(LOAD, "load"),
+                                                 CALL(HEALTH_CHECK, "health check")};
 
 static gf_code refuse_for_memory(gf_error *error)
 {

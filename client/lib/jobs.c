@@ -173,23 +173,21 @@ static struct run_list exchange_tombstones(gf_client *client, const char *name,
                                            const bool chosen[static SERVERS_MAX],
                                            struct run_list told, uint32_t timeout_ms)
 {
-    Gradfold__V1__Load load = GRADFOLD__V1__LOAD__INIT;
     Gradfold__V1__HealthCheck check = GRADFOLD__V1__HEALTH_CHECK__INIT;
     struct gf_op *ops[SERVERS_MAX] = {NULL};
     struct run_list heard = {.n = 0};
     check.tombstones = told.runs;
     check.n_tombstones = told.n;
-    load.job = (char *)(uintptr_t)name;
-    load.health_check = &check;
-    Gradfold__V1__Request *message = REQUEST(load, LOAD, &load);
+    check.job = (char *)(uintptr_t)name;
+    Gradfold__V1__Request *message = REQUEST(health_check, HEALTH_CHECK, &check);
     for (size_t i = 0; i < client->n_links; i++)
         if (chosen[i])
             call_submit(client, &client->links[i], message, timeout_ms, &ops[i], NULL);
     for (size_t age = 0; age < NAMED_RUNS_MAX; age++)
         for (size_t i = 0; i < client->n_links; i++)
             if (ops[i] != NULL && gf_op_wait(ops[i], NULL) == GF_OK &&
-                age < call_response(ops[i])->load->n_tombstones)
-                run_list_add(&heard, call_response(ops[i])->load->tombstones[age]);
+                age < call_response(ops[i])->health_check->n_tombstones)
+                run_list_add(&heard, call_response(ops[i])->health_check->tombstones[age]);
     job_calls_free(ops);
     return heard;
 }

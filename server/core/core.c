@@ -133,7 +133,7 @@ static void answer_request(struct core *core, const struct event *event, struct 
         kv_read(core, event, reply);
     else if (event->kind == EVENT_SAVE)
         claim_save(core, event, reply);
-    else if (event->kind == EVENT_LOAD && event->health_check != NULL)
+    else if (event->kind == EVENT_HEALTH_CHECK)
         health_check_answer(core, event, update, reply);
     else if (event->kind == EVENT_LOAD)
         claim_load(core, event, reply);
@@ -266,7 +266,7 @@ uint64_t core_room_needed(const struct core *core, const struct event *event)
     } else if (event->kind == EVENT_DELETE_JOB && event->when_needed &&
                (part = parts_find(core, event->job, event->part)) != NULL) {
         part = record_part_of(core, part->job);
-    } else if (event->kind == EVENT_LOAD && event->health_check != NULL && core->config.records &&
+    } else if (event->kind == EVENT_HEALTH_CHECK && core->config.records &&
                health_check_record_room(core, event) > 0) {
         return core->kept_record_bytes + health_check_record_room(core, event);
     } else if (event->kind == EVENT_CLAIM || event->kind == EVENT_SAVE) {

@@ -55,6 +55,7 @@ enum event_kind {
     EVENT_CLAIM,
     EVENT_SAVE,
     EVENT_LOAD,
+    EVENT_HEALTH_CHECK,
     /* Results of actions. */
     EVENT_BODY_COMPLETE, /* peer: the staging is full, and body_received() has seen all of it */
     EVENT_BODY_DROPPED,  /* peer: nobody writes to the staging any more */
@@ -107,7 +108,6 @@ struct reply {
     struct pull *pull;          /* PULL: read it through core/requests/pull.h */
     const char *prefix;         /* READ: the answer has the keys that begin with this text */
     bool without_blobs;         /* LOAD: the answer lists no blobs */
-    bool is_health_check;       /* LOAD: `part` is NULL */
     struct claim_answer claim;  /* CLAIM. The answers to SAVE and LOAD are in part.elastic */
     char job_name[LIMIT_NAME + 1]; /* a copy, because the job can be gone; "": all jobs */
     struct error error;
@@ -287,14 +287,14 @@ struct event {
             struct draft *draft; /* made by core_draft() from the spec */
         };
         struct {
-            const char *job;  /* DESCRIBE_JOB, DELETE_JOB, LOAD; LIST_JOBS: "" asks for all jobs */
-            const char *part; /* NULL: DESCRIBE_JOB the main part, DELETE_JOB all parts */
+            /* DESCRIBE_JOB, DELETE_JOB, LOAD, HEALTH_CHECK; LIST_JOBS: "" asks for all jobs */
+            const char *job;
+            const char *part;   /* NULL: DESCRIBE_JOB the main part, DELETE_JOB all parts */
             const char *prefix; /* READ: the beginning of the keys */
             bool when_needed;   /* DELETE_JOB: delete only when other jobs need the job's memory */
             bool abandons;      /* DELETE_JOB: only an elastic job in its first steps */
             bool without_blobs; /* LOAD */
-            /* LOAD; NULL: the request is not a health check. */
-            const struct health_check *health_check;
+            const struct health_check *health_check; /* HEALTH_CHECK */
         };
         const struct push_offer *offer;
         const struct pull_offer *ask;

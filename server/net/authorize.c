@@ -68,8 +68,8 @@ static bool is_named(const char *part)
 /* To name a tombstone is a deletion. It needs the same right as deleting the checkpoint part. */
 static bool can_delete(const struct health_check *health_check)
 {
-    return health_check != NULL && (health_check->n_tombstones > 0 ||
-                                    health_check->n_superseded > 0 || health_check->run != 0);
+    return health_check->n_tombstones > 0 || health_check->n_superseded > 0 ||
+           health_check->run != 0;
 }
 
 static struct access access_of(const struct event *event)
@@ -79,8 +79,9 @@ static struct access access_of(const struct event *event)
         return (struct access){VERB_CREATE, event->spec->job, 0};
     case EVENT_DESCRIBE_JOB:
     case EVENT_LIST_JOBS:
-        return (struct access){VERB_READ, event->job, 0};
     case EVENT_LOAD:
+        return (struct access){VERB_READ, event->job, 0};
+    case EVENT_HEALTH_CHECK:
         return (struct access){can_delete(event->health_check) ? VERB_PART : VERB_READ, event->job,
                                0};
     case EVENT_DELETE_JOB:

@@ -320,29 +320,28 @@ static enum code decode_claim(struct arena *arena, const Gradfold__V1__Claim *fr
     return CODE_OK;
 }
 
-static void decode_load(const Gradfold__V1__Load *from, struct decoded *to)
+static void decode_health_check(const Gradfold__V1__HealthCheck *from, struct decoded *to)
 {
+    to->health_check = (struct health_check){
+        .run = from->run,
+        .tombstones = from->tombstones,
+        .n_tombstones = from->n_tombstones,
+        .superseded = from->superseded,
+        .n_superseded = from->n_superseded,
+        .placement = from->placement,
+        .discarded = from->discarded,
+        .step = from->step,
+        .saved_step = from->saved_step,
+        .presence_ms = from->presence_ms,
+        .wanted_step = from->wanted_step,
+        .has_ended = from->has_ended,
+        .coordinator = from->coordinator,
+        .exclusions = from->exclusions,
+        .n_exclusions = from->n_exclusions,
+        .is_coordinator = from->is_coordinator,
+    };
     to->event.job = text_or_empty(from->job);
-    to->event.without_blobs = from->without_blobs;
-    to->event.health_check = from->health_check ? &to->health_check : NULL;
-    if (from->health_check)
-        to->health_check =
-            (struct health_check){.run = from->health_check->run,
-                                  .tombstones = from->health_check->tombstones,
-                                  .n_tombstones = from->health_check->n_tombstones,
-                                  .superseded = from->health_check->superseded,
-                                  .n_superseded = from->health_check->n_superseded,
-                                  .placement = from->health_check->placement,
-                                  .discarded = from->health_check->discarded,
-                                  .step = from->health_check->step,
-                                  .saved_step = from->health_check->saved_step,
-                                  .presence_ms = from->health_check->presence_ms,
-                                  .wanted_step = from->health_check->wanted_step,
-                                  .has_ended = from->health_check->has_ended,
-                                  .coordinator = from->health_check->coordinator,
-                                  .exclusions = from->health_check->exclusions,
-                                  .n_exclusions = from->health_check->n_exclusions,
-                                  .is_coordinator = from->health_check->is_coordinator};
+    to->event.health_check = &to->health_check;
 }
 
 static enum code decode_save(struct arena *arena, const Gradfold__V1__Save *from,
@@ -417,7 +416,12 @@ enum code decode_request(struct arena *arena, const Gradfold__V1__Request *messa
         return decode_save(arena, message->save, to, error);
     case GRADFOLD__V1__REQUEST__OP_LOAD:
         event->kind = EVENT_LOAD;
-        decode_load(message->load, to);
+        event->job = text_or_empty(message->load->job);
+        event->without_blobs = message->load->without_blobs;
+        return CODE_OK;
+    case GRADFOLD__V1__REQUEST__OP_HEALTH_CHECK:
+        event->kind = EVENT_HEALTH_CHECK;
+        decode_health_check(message->health_check, to);
         return CODE_OK;
     default:
         return error_set(error, CODE_INVALID_ARGUMENT,

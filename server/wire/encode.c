@@ -366,10 +366,10 @@ static bool encode_claim(struct arena *arena, const struct reply *reply,
             encode_coordination(arena, reply->part, &to->placement));
 }
 
-/* part: the checkpoint part */
-static bool encode_load(struct arena *arena, const struct reply *reply, const struct part *part,
+static bool encode_load(struct arena *arena, const struct reply *reply,
                         Gradfold__V1__LoadResult *to)
 {
+    const struct part *part = reply->part;
     const struct checkpoint *current = &part->elastic->checkpoints.current;
     to->n_blobs = reply->without_blobs ? 0 : current->n_blobs;
     to->blobs = arena_alloc(arena, to->n_blobs * sizeof *to->blobs);
@@ -385,29 +385,31 @@ static bool encode_load(struct arena *arena, const struct reply *reply, const st
     }
     const bool replays =
         placement_continues_checkpoint(part->elastic) && !elastic_job_has_ended(part->elastic);
-    SET(to, means,
-        replays || reply->is_health_check ? elastic_job_steps_done(part->elastic) : current->step);
+    SET(to, means, replays ? elastic_job_steps_done(part->elastic) : current->step);
     SET(to, job_id, part->uid);
     return encode_head(arena, part->elastic, &to->checkpoint);
 }
 
 static bool encode_health_check(struct arena *arena, const struct core *core,
-                                const struct reply *reply, Gradfold__V1__LoadResult *to)
+                                const struct reply *reply, Gradfold__V1__HealthCheckResult *to)
 {
     const struct job *job = core_find_job(core, reply->job_name);
     const struct elastic_job *elastic = job ? job->elastic : NULL;
-    const bool has_run = elastic && elastic_job_has_begun(elastic);
-    if (has_run) {
-        SET(to, users, presence_count_users(elastic, reply->now_ms));
-        SET(to, workers, presence_count_workers(elastic, &reply->peer->worker, reply->now_ms));
-        SET(to, saved_step, elastic->saved_step);
-        SET(to, is_origin, !elastic->is_replica);
-    }
-    return encode_tombstones(arena, core, reply->job_name, TOMBSTONE_DELETED, &to->tombstones,
-                             &to->n_tombstones) &&
-           encode_tombstones(arena, core, reply->job_name, TOMBSTONE_SUPERSEDED, &to->superseded,
-                             &to->n_superseded) &&
-           (!has_run || encode_load(arena, reply, elastic->part, to));
+    if (!encode_tombstones(arena, core, reply->job_name, TOMBSTONE_DELETED, &to->tombstones,
+                           &to->n_tombstones))
+        return false;
+    if (!encode_tombstones(arena, core, reply->job_name, TOMBSTONE_SUPERSEDED, &to->superseded,
+                           &to->n_superseded))
+        return false;
+    if (!elastic || !elastic_job_has_begun(elastic))
+        return true;
+    SET(to, job_id, elastic->part->uid);
+    SET(to, means, elastic_job_steps_done(elastic));
+    SET(to, users, presence_count_users(elastic, reply->now_ms));
+    SET(to, workers, presence_count_workers(elastic, &reply->peer->worker, reply->now_ms));
+    SET(to, saved_step, elastic->saved_step);
+    SET(to, is_origin, !elastic->is_replica);
+    return encode_head(arena, elastic, &to->checkpoint);
 }
 
 /* -- Responses -- */
@@ -476,8 +478,10 @@ static bool encode_result(struct arena *arena, const struct core *core, const st
         return true;
     case EVENT_LOAD:
         RESULT(to, load, LOAD, gradfold__v1__load_result__init);
-        return reply->is_health_check ? encode_health_check(arena, core, reply, &to->load)
-                                      : encode_load(arena, reply, reply->part, &to->load);
+        return encode_load(arena, reply, &to->load);
+    case EVENT_HEALTH_CHECK:
+        RESULT(to, health_check, HEALTH_CHECK, gradfold__v1__health_check_result__init);
+        return encode_health_check(arena, core, reply, &to->health_check);
     default: /* no request */
         break;
     }

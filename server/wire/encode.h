@@ -23,6 +23,7 @@ struct encoded {
         Gradfold__V1__ClaimResult claim;
         Gradfold__V1__SaveResult save;
         Gradfold__V1__LoadResult load;
+        Gradfold__V1__HealthCheckResult health_check;
         Gradfold__V1__AddBufferResult add_buffer;
         Gradfold__V1__DropBufferResult drop_buffer;
         Gradfold__V1__EndViewResult end_view;

@@ -66,6 +66,7 @@ OPS = {
     "claim": "Claim",
     "save": "Save",
     "load": "Load",
+    "health_check": "HealthCheck",
     "add_buffer": "AddBuffer",
     "drop_buffer": "DropBuffer",
     "end_view": "EndView",

@@ -69,7 +69,7 @@ void health_check_answer(struct core *core, const struct event *event, struct up
                          struct reply *reply)
 {
     const struct health_check *check = event->health_check;
-    reply->is_health_check = reply->without_blobs = reply->unrecorded = true;
+    reply->unrecorded = true; /* a slow disk must not make the server seem dead */
     if (check->wanted_step != 0)
         request_checkpoint(core, event);
     if (runs_learn_tombstones(core, update, event, &reply->error) != CODE_OK)

@@ -19,6 +19,7 @@ static const char *requested_job(const struct event *event)
     case EVENT_DELETE_JOB:
     case EVENT_READ:
     case EVENT_LOAD:
+    case EVENT_HEALTH_CHECK:
         return event->job;
     case EVENT_PUSH:
         return event->offer->job;

@@ -408,9 +408,7 @@ class PlacementCase(ElasticCase):
         self.expect(self.conn.call("create_job", spec=means_spec(job, **fields | changes)), code)
 
     def health_check(self, job, conn=None, **fields):
-        return self.expect(
-            (conn or self.conn).call("load", job=job, health_check=new("HealthCheck", **fields)), OK
-        ).result
+        return self.expect((conn or self.conn).call("health_check", job=job, **fields), OK).result
 
     def parts(self, job):
         return sorted(self.conn.call("list_jobs", job=job).result.jobs)
@@ -557,9 +555,8 @@ class Placements(PlacementCase):
         self.place(self.vector_job(), 1, wire.NOT_FOUND)
         self.place(job, 1, wire.NOT_FOUND, run=8)
         self.place(job, 1)
-        health_check = new("HealthCheck", tombstones=[7] * 9)
         self.expect(
-            self.conn.call("load", job=job, health_check=health_check), wire.INVALID_ARGUMENT
+            self.conn.call("health_check", job=job, tombstones=[7] * 9), wire.INVALID_ARGUMENT
         )
         plain = new("JobSpec", name=job, world_size=1)
         self.expect(self.conn.call("create_job", spec=plain), wire.ALREADY_EXISTS)
@@ -747,14 +744,11 @@ class Rights(test_tokens.TokenCase):
             {"tombstones": [1]},
             {"superseded": [1]},
         ):
-            health_check = new("HealthCheck", **fields)
             self.assertEqual(
-                self.is_allowed(["role=reader"], "load", job="a", health_check=health_check),
+                self.is_allowed(["role=reader"], "health_check", job="a", **fields),
                 not fields,
             )
-            self.assertTrue(
-                self.is_allowed(["role=worker"], "load", job="a", health_check=health_check)
-            )
+            self.assertTrue(self.is_allowed(["role=worker"], "health_check", job="a", **fields))
 
     def test_only_a_worker_of_the_job_replaces_or_abandons(self):
         for rules, allowed in (
@@ -765,7 +759,7 @@ class Rights(test_tokens.TokenCase):
             for op, fields in (
                 ("create_job", {"spec": training_spec("a"), "run": 7}),
                 ("claim", {"job": "a", "want": wire.WANT_COPY}),
-                ("load", {"job": "a", "health_check": new("HealthCheck", run=7, has_ended=True)}),
+                ("health_check", {"job": "a", "run": 7, "has_ended": True}),
                 ("delete_job", {"job": "a", "abandon": True}),
             ):
                 self.assertEqual(self.is_allowed(rules, op, **fields), allowed, (rules, op))

@@ -45,8 +45,8 @@ class Runs(test_disk.Disk, PlacementCase):
 
     def test_invalid_tombstones_are_refused(self):
         for job, n in (("a", 8), ("", 1), ("a" * 256, 1), ("a b", 1)):
-            check = new("HealthCheck", tombstones=[1] * n, superseded=[2])
-            self.expect(self.conn.call("load", job=job, health_check=check), wire.INVALID_ARGUMENT)
+            reply = self.conn.call("health_check", job=job, tombstones=[1] * n, superseded=[2])
+            self.expect(reply, wire.INVALID_ARGUMENT)
 
     def test_a_superseded_run_keeps_its_checkpoint_under_a_new_name(self):
         name = self.job
@@ -88,7 +88,7 @@ class Tokens(test_tokens.TokenCase):
         return self.greet(test_tokens.narrow(self.root, "role=worker", *rules))[0]
 
     def check(self, conn, job, **fields):
-        reply = conn.call("load", job=job, health_check=new("HealthCheck", **fields))
+        reply = conn.call("health_check", job=job, **fields)
         self.assertEqual(reply.code, OK, reply)
         return reply.result
 
