@@ -13,8 +13,6 @@ from recording import HERE, Build, Recording, connect, job_ids, listen, state_fo
 
 OTHER_TREE = os.environ.get("GRADFOLD_TEST_OTHER_TREE")
 FORMAT_AT = 8  # the byte of the file `log` at which the number of its format begins
-REMOVED_CASE = "Keys"  # the durable keys of 0.13.0
-OLDEST_FORMAT = 10  # the server must read each format from this one on
 
 
 @pytest.fixture
@@ -33,8 +31,6 @@ def replay(old, half, server):
     for case, pairs in old.halves[half].items():
         with connect(server.address) as ask:
             for request, recorded in pairs:
-                if case == REMOVED_CASE and any(map(request.message.has, ("put", "read"))):
-                    continue
                 if job_id := request.message.job_id:
                     request = request._replace(message=request.message.copy(job_id=ids[job_id]))
                 reply = ask(request)
@@ -46,12 +42,9 @@ def replay(old, half, server):
                 )
 
 
-def test_an_old_state_is_continued_or_refused_by_its_format(build, old):
+def test_an_old_state_is_continued(build, old):
     with state_folder() as state:
         old.unpack_state(state)
-        if Path(state, "log").read_bytes()[FORMAT_AT] < OLDEST_FORMAT:
-            expect_refusal(build, state, "no older format")
-            return
         with build.serve(state) as server:
             replay(old, "after", server)
 
@@ -67,7 +60,6 @@ def test_the_server_answers_an_old_client_as_before(build, old):
 @pytest.mark.parametrize("half", ["before", "after"])
 def test_the_client_works_with_an_old_server(build, old, half):
     """The old server has a reply only for what it has read in a request of its own client."""
-    old.halves[half].pop(REMOVED_CASE, None)
     pairs = [pair for case in old.halves[half].values() for pair in case]
     left = [(old.meaning(request), reply) for request, reply in pairs]
     used = []
