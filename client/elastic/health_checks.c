@@ -100,9 +100,12 @@ static bool send_health_check(struct loop_job *job, struct server_view *server)
             exclusions[check.n_exclusions++] = fault->message;
         }
     }
-    return call_submit(job->client, server->control, REQUEST(health_check, HEALTH_CHECK, &check),
-                       loop_timeout_ms(job), &server->check.op, &error) == GF_OK ||
-           loop_fail_with(job, &error);
+    const gf_code code =
+        call_submit(job->client, server->control, REQUEST(health_check, HEALTH_CHECK, &check),
+                    loop_timeout_ms(job), &server->check.op, &error);
+    if (code != GF_OK)
+        return loop_fail_with(job, &error);
+    return true;
 }
 
 /* -- Answers ----------------------------------------------------------------------------------- */

@@ -31,7 +31,7 @@ from pathlib import Path
 from gradfold import errors
 from gradfold._cli.errors import CommandError
 from gradfold._client.client import Client
-from gradfold._elastic.loop import job_has_result
+from gradfold._client.ffi import ffi, lib
 from gradfold._util import addresses, programs
 
 logger = logging.getLogger(__name__)
@@ -100,11 +100,13 @@ class Presence:
 
 def has_result(job: str) -> bool | None:
     """Asks the servers of $GRADFOLD_SERVER. Returns None if none that answers has the job."""
+    is_result = ffi.new("bool *")
     try:
         with Client(call_timeout=_ASK_SECONDS, shared_memory=False) as client:
-            return job_has_result(client, job)
+            client._run(lib.gf_checkpoint_is_result, job.encode(), is_result)
     except errors.Error:
         return None
+    return bool(is_result[0])
 
 
 class JobServer:

@@ -251,13 +251,6 @@ def read_checkpoint(client: Client, job: str, *, allow_older: bool = False) -> E
         lib.gf_checkpoint_free(slot[0])
 
 
-def job_has_result(client: Client, job: str) -> bool:
-    """Asks the servers whether an elastic job has finished. Raises as `read_checkpoint()` does."""
-    is_result = ffi.new("bool *")
-    client._run(lib.gf_checkpoint_is_result, job.encode(), is_result)
-    return bool(is_result[0])
-
-
 class ElasticLoop:
     """A training loop whose workers can be started and killed at any time, all with one command.
 
