@@ -1,6 +1,7 @@
 /* The determinism check finds programs that a replay would change:
  *
- *   - The first micro-batch is computed twice. It must give the same bytes, and leave the state.
+ *   - The first micro-batch is computed twice. It must leave the state as it is. If its bytes
+ *     differ, as with many GPU kernels, the worker only says so.
  *   - The second update is undone and made again. It must change the state, both times alike. The
  *     first update would not do: optimizers create their arrays in it. But a worker that has loaded
  *     a later checkpoint, and would next compute for the job, checks its first update, too.

@@ -8,7 +8,8 @@
  *   answer for the timeout. It is *excluded* if the worker's requests stall on it for that long.
  *
  * A timeout runs only while the worker waits and some other server answers. Otherwise the fault
- * may be the worker's own, and there is no server to fail over to. */
+ * may be the worker's own, and there is no server to fail over to. A worker that copies its result
+ * or ends needs no such witness, because it can do without the server. */
 #pragma once
 
 #include "elastic/server_list.h"

@@ -100,9 +100,11 @@ struct elastic_job {
     bool lacks_memory; /* a placement was discarded, so later ones reserve no extra means */
     struct list users; /* struct presence.link */
 
+    /* A worker that gets a micro-batch in which others have died is told so with its order. */
+    struct death deaths[REMEMBERED_DEATHS];
+
     /* For status reports only. */
     struct elastic_statistics statistics;
-    struct death deaths[REMEMBERED_DEATHS];
     struct error refusal; /* the last error that blocks the training; CODE_OK: none */
     uint64_t refusal_ms;
     uint64_t left_ms; /* when the last worker left, or the part was created or restored */

@@ -7,8 +7,8 @@
  * 3. One worker with that hash uploads its state. Those that agree compute meanwhile. The others
  *    wait, and then load the checkpoint.
  * 4. The checkpoint is committed when its step has a mean, because then the state has given finite
- *    gradients. A result, and the first checkpoint after a restart of the timer, are committed at
- *    once.
+ *    gradients. It is committed at once if it is a result, if it is the first after a restart of
+ *    the timer, or if an export or a leaving worker waits for it.
  *
  * Checkpoints go by time, unless the workers set checkpoint_every. One is due after 20 times the
  * duration of a save, so saves take about 5 % of the time. A worker with a short life would never

@@ -10,7 +10,7 @@
  *    assignments.
  * 3. The assignees of an assignment are unresponsive or clearly slower: the worker does that work,
  *    too. This is speculative execution, as in MapReduce.
- * In 1 and 2, the worker gets nothing if a different one is about to come, and would be faster.
+ * 1 and 2 do not apply if a different worker is about to come, and would be faster.
  *
  * A wrong decision costs only time: core/rounds/partial_sums.h lets each micro-batch count once. */
 #pragma once
