@@ -40,6 +40,7 @@ static bool make_loop(struct server *s, struct io_loop *l)
         .min_rate = s->options->min_rate,
         .headers = &s->headers,
         .buffers = &s->buffers,
+        .sharing_limits = &s->sharing_limits,
         .handshakes = &s->handshakes,
         .progress = s->store ? s->store->progress : NULL,
         .store_full_until_ms = &s->store_full_until_ms,

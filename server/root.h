@@ -54,6 +54,7 @@ struct server {
     bool state_is_restored;        /* store_restore() was successful */
     bool state_is_broken;          /* the core must not be stepped */
     struct budget buffers;
+    struct sharing_limits sharing_limits;
     struct handshakes handshakes;
     uint64_t started_us; /* microseconds since 1970 */
     uint32_t id;         /* HelloResult.server_id */

@@ -1,14 +1,16 @@
 /* Spreads busy connections over the loops. When a connection is accepted, nobody knows whether it
- * will carry gradients or only keys. But one loop can encrypt only so many bytes a second.
+ * will carry gradients or only keys. But one loop can encrypt, copy or check only so many bytes a
+ * second.
  *
- * 1. A TCP connection is *busy* from its first MARK_BYTES on, until it has needed BUSY_MS for as
- *    many. Bytes do not count if they are those of small requests.
+ * 1. A connection is *busy* from its first MARK_BYTES on, until it has needed BUSY_MS for as many.
+ *    Bytes do not count if they are those of small requests. Bytes in shared memory count, too.
  * 2. At each such mark, it moves if another loop has at least two busy connections fewer.
  * 3. Its loop stops polling. When libuv has closed the handle, the other loop gets the connection
- *    as if it had been accepted. Bytes that are half received or half sent move with it.
+ *    as if it had been accepted. Bytes that are half received or half sent move with it, and so
+ *    do its buffers and views.
  *
  * What can go wrong:
- *   2  the thread pool reads a header for the connection: a later turn moves it
+ *   2  the thread pool reads a header or copies a push for the connection: a later turn moves it
  *   3  the loops have changed meanwhile, or the server stops: the connection stays */
 #include <limits.h>
 
@@ -47,8 +49,8 @@ static unsigned better_loop(const struct net *net)
 
 bool balance_wants_move(struct connection *c)
 {
-    const uint64_t bytes = c->socket.stream.received + c->sender.sent;
-    if (bytes < c->marked_bytes + MARK_BYTES || c->sharing || c->state != CONNECTION_OPEN ||
+    const uint64_t bytes = c->socket.stream.received + c->sender.sent + c->shared_bytes;
+    if (bytes < c->marked_bytes + MARK_BYTES || c->state != CONNECTION_OPEN ||
         c->must_authenticate || c->must_close || c->reads_header)
         return false;
     c->marked_bytes = bytes;

@@ -335,7 +335,7 @@ static void flush(struct connection *c)
     const int failure = sender_flush(&c->sender, &c->socket.stream, uv_now(c->net->loop),
                                      &c->net->config.counters->bytes_sent);
     if (failure == -ETOOMANYREFS) /* clients keep too many descriptors in their sockets */
-        c->net->fds_pause = FDS_PAUSE_SWEEPS;
+        atomic_store(&c->net->config.sharing_limits->fds_pause, FDS_PAUSE_SWEEPS);
     if (failure != 0)
         c->must_close = true;
     return_pulls(c);
@@ -576,9 +576,12 @@ void connection_turn(struct connection *c, bool readable)
     act_on_notes(c, readable);
     if (began_ms > 0 && coarse_now_ms() > began_ms)
         c->net->unauthenticated_paused = true;
+    if (is_copying(c)) /* the thread pool reports the end of the copy to this loop */
+        return;
     if (balance_wants_move(c)) {
         c->is_moving = true;
         list_remove(&c->again);
+        list_remove(&c->passing); /* wait() adds it to the list of its next loop */
         uv_close((uv_handle_t *)&c->socket.poll, connection_on_unpolled);
     }
 }

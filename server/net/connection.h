@@ -41,8 +41,6 @@ struct net {
     struct list again;       /* struct connection.again: a turn is due after the next poll */
     unsigned next_net;       /* the net that gets the next connection, if several have the fewest */
     unsigned rejects;        /* number of open connections that are refused for the limit */
-    size_t n_buffers;        /* shared buffers of all clients; one loop serves all of them */
-    atomic_uint fds_pause;   /* sweeps until clients get descriptors again: see flush() */
     uv_async_t wakeup;       /* another loop has mail or connections for this one */
     uv_prepare_t prepare;
     uv_idle_t idle; /* active while `again` has connections: then polling does not wait */
@@ -119,6 +117,7 @@ struct connection {
     uint64_t drained_by_ms;  /* when DRAINING ends; 0: responses are still leaving */
 
     /* Spreading over the loops. */
+    uint64_t shared_bytes;      /* bytes of copied pushes and of large views in shared memory */
     uint64_t marked_bytes;      /* bytes that had moved in both directions at the last mark */
     uint64_t unmarked_requests; /* requests since the last mark */
     uint64_t marked_ms;         /* when the connection was last found busy */
@@ -173,6 +172,12 @@ static inline void connection_set_dirty(struct connection *c)
 static inline bool connection_rests(const struct connection *c)
 {
     return c->must_authenticate && c->net->unauthenticated_paused && !c->must_close;
+}
+
+/* May the client get a new buffer or a view, which both need a descriptor? */
+static inline bool connection_gets_descriptors(const struct connection *c)
+{
+    return atomic_load(&c->net->config.sharing_limits->fds_pause) == 0;
 }
 
 /* Gives an event to the core. */

@@ -2,8 +2,8 @@
  * time, when descriptors run out.
  *
  * 1. The socket is readable: some connections are accepted, see accepts_in_turn().
- * 2. A TCP connection goes to the first net with few connections, or else to the net that has the
- *    fewest. A connection of a Unix socket stays in this loop.
+ * 2. A connection goes to the first net with few connections, or else to the net that has the
+ *    fewest.
  * 3. If the server has max_connections already, the new client gets an error and is disconnected.
  *
  * What can go wrong:
@@ -99,10 +99,6 @@ static void accept_client(struct listener *l, int fd)
 {
     struct stream stream = stream_of(l->transport, fd);
     struct net *chosen = choose_net(l->net);
-    /* On a Unix socket, frames are short, because tensors are in shared memory. Waking another
-     * thread would take longer than handling them. */
-    if (l->transport == &transport_unix_server)
-        chosen = l->net;
     if (!handshake_has_room(l->net, &stream)) {
         reject_client(l->net, stream);
         return;

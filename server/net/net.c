@@ -75,7 +75,10 @@ static void net_on_sweep(uv_timer_t *timer)
     uint64_t now_ms = uv_now(net->loop);
     bool late = net->close_by_ms > 0 && now_ms >= net->close_by_ms;
     listeners_resume(net);
-    net->fds_pause -= net->fds_pause > 0;
+    atomic_uint *fds_pause = &net->config.sharing_limits->fds_pause;
+    const bool is_first = net->config.counters == net->config.all_counters[0];
+    if (is_first && atomic_load(fds_pause) > 0)
+        atomic_fetch_sub(fds_pause, 1);
     uv_mutex_lock(net->config.mutex);
     const bool hurry = core_readers_hurry(net->config.core);
     list_each (link, &net->connections) {

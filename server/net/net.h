@@ -44,6 +44,13 @@ struct dead_ranks {
     atomic_size_t n;
 };
 
+/* Limits of shared memory that apply to the clients of all nets together. */
+struct sharing_limits {
+    atomic_size_t n_buffers; /* shared buffers of all clients */
+    /* Sweeps of the first net until clients get descriptors again: see flush() in connection.c. */
+    atomic_uint fds_pause;
+};
+
 /* All pointers must stay valid until the net is closed; counters until all nets are closed. */
 struct net_config {
     const struct core *core; /* read while replies are encoded */
@@ -67,8 +74,9 @@ struct net_config {
     /* Memory for headers that arrive in pieces, and for long ones that are not sent yet. All nets
      * share it. */
     struct budget *headers;
-    struct list *tickets;          /* struct ticket.link; of all nets together */
-    struct budget *buffers;        /* memory for the shared buffers of all clients */
+    struct list *tickets;   /* struct ticket.link; of all nets together */
+    struct budget *buffers; /* memory for the shared buffers of all clients */
+    struct sharing_limits *sharing_limits;
     struct handshakes *handshakes; /* what the server demands of new clients; shared by all nets */
     const struct record_progress *progress; /* NULL: no reply has to wait for records */
     /* Until when the store is full, as heartbeats report it; NULL: there is no store. */

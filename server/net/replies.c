@@ -258,7 +258,7 @@ static enum code queue_result(struct connection *c, struct send_queue *queue,
     struct view_reply view;
     const struct segment *segment =
         reply->request == EVENT_PULL && c->sharing ? pull_segment(reply->pull) : NULL;
-    if (segment && c->net->fds_pause == 0 &&
+    if (segment && connection_gets_descriptors(c) &&
         views_show(&c->sharing->views, c->net->config.core, segment, &view))
         return queue_view(c, queue, reply, &view, error);
     return queue_reply(c, queue, reply, NULL, error);

@@ -23,11 +23,16 @@
 #include <inttypes.h>
 #include <stdlib.h>
 
+#include "core/requests/pull.h"
+#include "core/rounds/results.h"
 #include "net/connection.h"
 #include "wire/encode.h"
 
 enum {
-    COPIED_AT_ONCE_BYTES = 512 << 10 /* copying this much is faster than waking a thread */
+    COPIED_AT_ONCE_BYTES = 512 << 10, /* copying this much is faster than waking a thread */
+    /* Views of smaller sums do not make a connection busy (balance.c). Such a round takes less time
+     * in one loop than in two, which have to wake each other. */
+    BUSY_VIEW_BYTES = 2 << 20
 };
 
 /* -- Copying -- */
@@ -55,6 +60,7 @@ void sharing_copy(struct sharing *s)
 {
     uint64_t bytes;
     body_staging(&s->connection->peer.intake, &bytes);
+    s->connection->shared_bytes += bytes;
     s->work.data = s;
     s->is_cancelled = false;
     s->copying = bytes > COPIED_AT_ONCE_BYTES &&
@@ -70,26 +76,43 @@ static struct budget *budget_of(struct sharing *s)
     return s->connection->net->config.buffers;
 }
 
+static atomic_size_t *all_buffers(struct sharing *s)
+{
+    return &s->connection->net->config.sharing_limits->n_buffers;
+}
+
+static enum code make_buffer(struct sharing *s, uint64_t number, uint64_t bytes, int *fd,
+                             struct error *error)
+{
+    const enum code code = buffers_reserve(&s->buffers, budget_of(s), number, bytes, error);
+    if (code != CODE_OK)
+        return code;
+    struct mapping *mapping = NULL;
+    if (connection_gets_descriptors(s->connection))
+        mapping = mapping_make(bytes, fd);
+    if (!mapping) {
+        budget_discharge(budget_of(s), bytes);
+        return error_set(error, CODE_RESOURCE_EXHAUSTED,
+                         "the server has no memory, or too many files open");
+    }
+    buffers_add(&s->buffers, number, mapping);
+    return CODE_OK;
+}
+
 /* *fd: for the client. */
 static enum code add_buffer(struct sharing *s, uint64_t number, uint64_t bytes, int *fd,
                             struct error *error)
 {
-    struct net *net = s->connection->net;
-    enum code code = net->n_buffers < LIMIT_ALL_BUFFERS
-                         ? buffers_reserve(&s->buffers, budget_of(s), number, bytes, error)
-                         : error_set(error, CODE_RESOURCE_EXHAUSTED,
-                                     "all clients together can have %d buffers", LIMIT_ALL_BUFFERS);
-    if (code == CODE_OK) {
-        struct mapping *mapping = net->fds_pause == 0 ? mapping_make(bytes, fd) : NULL;
-        if (mapping) {
-            buffers_add(&s->buffers, number, mapping);
-            net->n_buffers++;
-            return CODE_OK;
-        }
-        budget_discharge(budget_of(s), bytes);
-        code = error_set(error, CODE_RESOURCE_EXHAUSTED,
-                         "the server has no memory, or too many files open");
-    }
+    /* The buffer counts before it is made, so that two loops cannot both take the last place. */
+    const size_t others = atomic_fetch_add(all_buffers(s), 1);
+    const enum code code =
+        others < LIMIT_ALL_BUFFERS
+            ? make_buffer(s, number, bytes, fd, error)
+            : error_set(error, CODE_RESOURCE_EXHAUSTED, "all clients together can have %d buffers",
+                        LIMIT_ALL_BUFFERS);
+    if (code == CODE_OK)
+        return CODE_OK;
+    atomic_fetch_sub(all_buffers(s), 1);
     error_prefix(error, "cannot add buffer %" PRIu64 ": ", number);
     return code;
 }
@@ -97,7 +120,7 @@ static enum code add_buffer(struct sharing *s, uint64_t number, uint64_t bytes, 
 static enum code drop_buffer(struct sharing *s, uint64_t number, struct error *error)
 {
     if (buffers_drop(&s->buffers, budget_of(s), number)) {
-        s->connection->net->n_buffers--;
+        atomic_fetch_sub(all_buffers(s), 1);
         return CODE_OK;
     }
     return error_set(error, CODE_INVALID_ARGUMENT, "there is no buffer %" PRIu64, number);
@@ -111,6 +134,8 @@ static enum code end_view(struct sharing *s, uint64_t id, struct error *error)
     uv_mutex_unlock(mutex);
     if (!pull)
         return error_set(error, CODE_INVALID_ARGUMENT, "there is no view of pull %" PRIu64, id);
+    if (pull->results->bytes >= BUSY_VIEW_BYTES)
+        s->connection->shared_bytes += pull->results->bytes;
     connection_submit(s->connection, &(struct event){.kind = EVENT_SENT, .pull = pull});
     return CODE_OK;
 }
@@ -180,7 +205,7 @@ void sharing_free(struct sharing *s)
     if (!s)
         return;
     must(!s->copying && s->views.n == 0);
-    s->connection->net->n_buffers -= s->buffers.n;
+    atomic_fetch_sub(all_buffers(s), s->buffers.n);
     buffers_free(&s->buffers, budget_of(s));
     free(s->views.known);
     free(s);

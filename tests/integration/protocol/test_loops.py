@@ -1,21 +1,23 @@
 """Several I/O loops: a request on one loop can answer clients of another loop."""
 
+import contextlib
+import re
 import unittest
+from pathlib import Path
 
 import exact
 from case import push_message
+from server import wait_until
 from shared import SharedCase, lying
 from test_views import LARGE, Segments
 from wire import F32, OK
 
 WORKERS = 4
 ROUNDS = 10
+MODEL = 1 << 19  # elements: a view of 2 MiB makes a connection busy
 
 
 class Loops(SharedCase):
-    """TCP connections are spread over the loops. Connections of the Unix socket stay with the
-    first."""
-
     OPTIONS = ("--io-threads", "3")
 
     def send_final(self, conn, job, worker, round, value):
@@ -59,6 +61,61 @@ class Loops(SharedCase):
             id = self.send_final(conns[-1], job, WORKERS - 1, round, 1)
             gone.close()  # the connection is lost while the round closes
             self.expect(conns[-1].wait(id), OK)
+
+
+class LocalClients(SharedCase):
+    """Two connections of the Unix socket begin in one loop, and move apart when they are busy."""
+
+    OPTIONS = ("--io-threads", "2")
+
+    def polled(self):
+        """Returns the inodes of the files that each epoll instance of the server polls."""
+        inodes = []
+        for path in Path(f"/proc/{self.server.process.pid}/fdinfo").iterdir():
+            with contextlib.suppress(FileNotFoundError):
+                inodes.append(set(re.findall(r"^tfd:.* ino:(\w+)", path.read_text(), re.M)))
+        return inodes
+
+    def expect_spreading(self, make_round):
+        job = self.vector_job(MODEL, world_size=2)
+        self.local.call("list_jobs")  # the server polls this connection from now on
+        older = set().union(*self.polled())
+        conns = [self.connect_local(), self.connect_local()]
+        for worker, conn in enumerate(conns):
+            self.buffer(4 * MODEL, conn=conn).map[:] = exact.pack(F32, [1 + worker]) * MODEL
+
+        def loops_in_use():
+            return sum(bool(inodes - older) for inodes in self.polled())
+
+        wait_until(lambda: loops_in_use() == 1, "both connections in one loop")
+        for round in range(ROUNDS):
+            make_round(job, round, conns)
+        wait_until(lambda: loops_in_use() == 2, "a loop for each connection")
+        self.assertEqual(set(self.values(self.view(job, ROUNDS - 1, self.conn))[0]), {3})
+
+    def push_from_buffers(self, job, round, conns, final):
+        tensors = [lying(0, 1, 0, [MODEL])]
+        ids = [
+            self.send_shared(job, tensors, conn, round=round, worker=worker, final=final)
+            for worker, conn in enumerate(conns)
+        ]
+        for conn, id in zip(conns, ids):
+            self.expect(conn.wait(id), OK)
+
+    def test_connections_with_large_views_move_apart(self):
+        def make_round(job, round, conns):
+            self.push_from_buffers(job, round, conns, final=True)
+            for conn in conns:
+                self.end_view(self.view(job, round, conn), conn=conn)
+
+        self.expect_spreading(make_round)
+
+    def test_connections_whose_pushes_are_copied_move_apart(self):
+        def make_round(job, round, conns):
+            self.push_from_buffers(job, round, conns, final=False)
+            self.expect(self.conn.call("close_round", job=job, round=round), OK)
+
+        self.expect_spreading(make_round)
 
 
 if __name__ == "__main__":
