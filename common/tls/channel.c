@@ -6,7 +6,9 @@
  * whose bytes are encrypted already.
  *
  * Reading: OpenSSL reads up to READ_AHEAD_BYTES at once, and decrypts record by record into the
- * caller's memory. What it holds back is `pending`, because the socket is not readable for it.
+ * caller's memory. What it holds back is `pending`, because the socket is not readable for it. A
+ * read ends when OpenSSL holds nothing back and the socket was empty: to ask the socket again would
+ * cost a system call for each message, and the caller polls it anyway.
  *
  * What can go wrong:
  *   - The peer has closed the connection: MSG_NOSIGNAL, else the process would get SIGPIPE.
@@ -48,12 +50,13 @@ struct tls_channel {
     SSL *ssl;
     BIO_METHOD *method;
     int fd;
-    int failure;          /* a negative errno that ends the connection; 0: none */
-    bool dry;             /* nothing can be decrypted before more bytes arrive */
-    bool has_wrong_chain; /* chain_is_plain() has refused the certificates of the peer */
-    size_t idle;          /* bytes received since the last data of the peer */
-    size_t owed;          /* bytes of data that the peer must still send for its new keys */
-    size_t seen;          /* records that OpenSSL has begun in the current read */
+    int failure;           /* a negative errno that ends the connection; 0: none */
+    bool dry;              /* nothing can be decrypted before more bytes arrive */
+    bool socket_was_empty; /* in the current read, recv() has returned less than it was asked for */
+    bool has_wrong_chain;  /* chain_is_plain() has refused the certificates of the peer */
+    size_t idle;           /* bytes received since the last data of the peer */
+    size_t owed;           /* bytes of data that the peer must still send for its new keys */
+    size_t seen;           /* records that OpenSSL has begun in the current read */
     unsigned char *out;
     size_t out_at, out_n, out_room;
 };
@@ -104,10 +107,12 @@ static int channel_bio_read(BIO *bio, char *to, size_t room, size_t *n)
         c->failure = -EPROTO;
         return 0;
     }
+    const size_t asked = room < most - c->idle ? room : most - c->idle;
     do
-        got = recv(c->fd, to, room < most - c->idle ? room : most - c->idle, 0);
+        got = recv(c->fd, to, asked, 0);
     while (got < 0 && errno == EINTR);
     if (got > 0) {
+        c->socket_was_empty = (size_t)got < asked;
         c->idle += (size_t)got;
         *n = (size_t)got;
         return 1;
@@ -218,10 +223,15 @@ static ssize_t tls_read(struct stream *s, struct iovec *buffers, size_t n)
     size_t total = 0;
     int reason = c->failure;
     c->dry = false;
+    c->socket_was_empty = false;
     c->seen = 0;
     for (size_t i = 0; i < n && reason == 0; i++) {
         for (size_t at = 0, got; at < buffers[i].iov_len && c->seen < READ_RECORDS;
              at += got, total += got) {
+            if (c->socket_was_empty && SSL_has_pending(c->ssl) == 0) {
+                reason = -EAGAIN;
+                break;
+            }
             ERR_clear_error();
             errno = 0;
             int result = SSL_read_ex(c->ssl, (char *)buffers[i].iov_base + at,
