@@ -75,7 +75,7 @@ def with_dtype_of_node(leaf: Any, dtype: str) -> Any:
 
 def unsigned(what: str, value: int, bits: int) -> int:
     """Checks a number, because the error of cffi would not name the argument."""
-    if not 0 <= value < 2**bits:
+    if not 0 <= value < 1 << bits:
         raise ValueError(f"{what} is {value}, but must be 0 to 2**{bits} - 1")
     return value
 

@@ -962,7 +962,7 @@ class Client:
         push: Push | None = None,
     ) -> Pull:
         """Prepares a pull. `push` is the push that is sent together with it, if there is one."""
-        place, targets = _place(job), None
+        place, targets = push.place if push else _place(job), None
         known = self._job(job, timeout)
         if into is None and push and push.layout.is_whole_job:
             job_id, layout = push.job_id, push.layout

@@ -69,10 +69,7 @@ class Struct:
 
     def __init__(self, name: str, /, keep_alive: object = None, **fields: object):
         values = fields.copy()
-        for field, value in fields.items():  # without calls, because each push makes two of these
-            kind = type(value)
-            if kind is int or kind is bool:
-                continue
+        for field, value in fields.items():
             if value is None:
                 del values[field]
             elif isinstance(value, bytes):
@@ -80,7 +77,14 @@ class Struct:
             elif isinstance(value, Struct):
                 values[field] = value.pointer
         self.pointer: CData = ffi.new(f"{name} *", values)
-        self._keep_alive = (keep_alive, fields, values)
+        self._keep_alive: object = (keep_alive, fields, values)
+
+    @classmethod
+    def around(cls, pointer: CData, keep_alive: object) -> "Struct":
+        """Takes a structure that the caller has filled. This is faster than the constructor."""
+        struct = cls.__new__(cls)
+        struct.pointer, struct._keep_alive = pointer, keep_alive
+        return struct
 
 
 def to_c(value: object) -> object:

@@ -34,7 +34,12 @@ WEIGHT_MAX = 2**24
 
 _CACHED_LEAVES_MAX = 2**16  # the number of leaves in all cached layouts of a client
 _KEY_TYPES = (str, int, np.integer)
-_BYTES = ffi.typeof("char[]")
+_ONLY_NUMPY = {np.ndarray}
+_POINTERS = ffi.typeof("void *[]")
+_POINTER_BYTES = ffi.sizeof("void *")
+_COUNT_BYTES = ffi.sizeof("uint32_t")
+_PUSH_ARGS_BYTES = ffi.sizeof("gf_push_args")
+_PULL_ARGS_BYTES = ffi.sizeof("gf_pull_args")
 _shape_and_dtype = operator.attrgetter("shape", "dtype")
 
 
@@ -102,6 +107,8 @@ def _is_pair(item: object) -> bool:
 
 def flatten_tensors(tensors: Tree) -> tuple[list[Any], Structure]:
     """Flattens the argument `tensors` of a push: a tree, or (key, array) pairs."""
+    if type(tensors) is dict and set(map(type, tensors.values())) == _ONLY_NUMPY:  # the usual case
+        return list(tensors.values()), Structure(tuple(tensors))
     tensors = trees.as_container(tensors, "tensors")
     if type(tensors) in (list, tuple) and all(map(_is_pair, tensors)):
         keys = tuple(key for key, _ in tensors)
@@ -124,6 +131,43 @@ def flatten_into(into: Tree) -> tuple[list[Any] | None, Structure]:
 # -- Layouts --------------------------------------------------------------------------------------
 
 
+class _Table:
+    """An array of gf_tensor or gf_gradient without addresses, which each call copies.
+
+    cffi makes an object for each entry that Python touches. So a field is read or written for all
+    entries at once, as a slice with a step.
+    """
+
+    def __init__(self, entries: CData):
+        self.entries = entries
+        self._type = ffi.typeof(entries)
+        self._bytes = ffi.sizeof(entries)
+        self._addresses = _field_slice(self._type.item, "data", _POINTER_BYTES)
+
+    def copy(self) -> CData:
+        copy = ffi.new(self._type, len(self.entries))
+        ffi.memmove(copy, self.entries, self._bytes)
+        return copy
+
+    def with_addresses(self, memories: Iterable[Any]) -> CData:
+        """Returns a copy whose entries point to the memories. The caller must keep the memories."""
+        addresses = ffi.new(_POINTERS, list(map(ffi.from_buffer, memories)))
+        copy = self.copy()
+        words = memoryview(ffi.buffer(copy)).cast("P")
+        words[self._addresses] = memoryview(ffi.buffer(addresses)).cast("P")
+        return copy
+
+
+def _field_slice(entry_type: CData, field: str, field_bytes: int) -> slice:
+    """Selects one field of each entry, if the array is seen as items of the field's size."""
+    first = ffi.offsetof(entry_type, field) // field_bytes
+    return slice(first, None, ffi.sizeof(entry_type) // field_bytes)
+
+
+_CONTRIBUTIONS = _field_slice("gf_gradient", "contributions", _COUNT_BYTES)
+_WEIGHTS = _field_slice("gf_gradient", "weight", _COUNT_BYTES)
+
+
 class _Tensors(NamedTuple):
     """The gf_tensor of each leaf of a push, without the addresses.
 
@@ -134,9 +178,12 @@ class _Tensors(NamedTuple):
     """
 
     kinds: list[tuple[Any, ...]]
-    entries: CData
+    table: _Table
     shapes: list[CData]
     libraries: Libraries
+
+
+_NO_TENSORS = _Tensors([], _Table(ffi.new("gf_tensor[]", 0)), [], {})
 
 
 class Layout:
@@ -160,7 +207,7 @@ class Layout:
         ]
         self.nodes = [job.node(node_id) for node_id in self.ids]
         self.is_whole_job = not are_pairs and not any(is_id) and len(paths) == len(job.nodes)
-        self._tensors = _Tensors([], ffi.new("gf_tensor[]", 0), [], {})  # from the latest push
+        self._tensors = _NO_TENSORS  # from the latest push
 
     def _title(self, index: int) -> str:
         return f"node {self.nodes[index].name or self.ids[index]!r}"
@@ -168,16 +215,13 @@ class Layout:
     def tensors(self, leaves: list[Any]) -> tuple[CData, object, Libraries]:
         """Returns the gf_tensor of each leaf, the memory that they borrow, and their libraries."""
         tensors = self._tensors
-        are_numpy = set(map(type, leaves)) == {np.ndarray}
+        are_numpy = set(map(type, leaves)) == _ONLY_NUMPY
         if are_numpy:
             kinds = list(map(_shape_and_dtype, leaves))
             if kinds == tensors.kinds:
                 try:
-                    return (
-                        _with_addresses(tensors.entries, leaves),
-                        (leaves, tensors),
-                        tensors.libraries,
-                    )
+                    entries = tensors.table.with_addresses(leaves)
+                    return entries, (leaves, tensors), tensors.libraries
                 except ValueError:  # an array is not contiguous
                     pass
         contributions = list(map(_contribution, leaves, self.nodes))
@@ -186,7 +230,7 @@ class Layout:
         if kinds != tensors.kinds:
             tensors = self._tensors = self._checked_tensors(kinds, contributions)
         memories = [arrays.memory_of(array) for array, _ in contributions]
-        return _with_addresses(tensors.entries, memories), (memories, tensors), tensors.libraries
+        return tensors.table.with_addresses(memories), (memories, tensors), tensors.libraries
 
     def _checked_tensors(
         self, kinds: list[tuple[Any, ...]], contributions: list[tuple[Array, LeafType]]
@@ -203,16 +247,16 @@ class Layout:
             entry.dtype = CODES[arrays.dtype_of_leaf(array, leaf_type, what, may_be_bits)]
             shapes.append(ffi.new("uint64_t[]", array.shape))
             entry.node, entry.shape, entry.ndim = self.ids[index], shapes[-1], array.ndim
-        return _Tensors(kinds, entries, shapes, libraries)
+        return _Tensors(kinds, _Table(entries), shapes, libraries)
 
     @functools.cached_property
-    def gradients(self) -> CData:
+    def gradients(self) -> _Table:
         """The gf_gradient of each leaf of a pull, without the addresses."""
         entries = ffi.new("gf_gradient[]", len(self.nodes))
         for entry, node_id, node in zip(entries, self.ids, self.nodes):
             entry.node, entry.dtype = node_id, CODES[node.dtype]
             entry.bytes = arrays.bytes_of(node.shape, node.dtype)
-        return entries
+        return _Table(entries)
 
     @functools.cached_property
     def _shapes_and_dtypes(self) -> list[tuple[tuple[int, ...], Any]] | None:
@@ -225,13 +269,13 @@ class Layout:
         """Returns an uninitialized array for each node, and the gf_gradient of each."""
         if self._shapes_and_dtypes is None:
             sums = [arrays.empty(node.shape, node.dtype) for node in self.nodes]
-            return sums, _with_addresses(self.gradients, map(arrays.memory_of, sums))
+            return sums, self.gradients.with_addresses(map(arrays.memory_of, sums))
         sums = list(itertools.starmap(np.empty, self._shapes_and_dtypes))
-        return sums, _with_addresses(self.gradients, sums)
+        return sums, self.gradients.with_addresses(sums)
 
     def check_targets(self, leaves: list[Any]) -> None:
         """Raises unless the library can write the sums of the nodes to the leaves."""
-        for index, (leaf, entry) in enumerate(zip(leaves, self.gradients)):
+        for index, (leaf, entry) in enumerate(zip(leaves, self.gradients.entries)):
             what, node = f"cannot pull {self._title(index)}", self.nodes[index]
             arrays.check_writeable(leaf, what)
             dtype = arrays.dtype_name(leaf.dtype, what, may_be_bits=True)
@@ -259,15 +303,6 @@ def _memory_of_target(leaf: Any) -> Any:
     return leaf
 
 
-def _with_addresses(entries: CData, memories: Iterable[Any]) -> CData:
-    """Copies an array of gf_tensor or gf_gradient, and lets its entries point to the memories."""
-    copy = ffi.new(ffi.typeof(entries), len(entries))
-    ffi.memmove(copy, entries, ffi.sizeof(entries))
-    for entry, data in zip(copy, map(ffi.from_buffer, itertools.repeat(_BYTES), memories)):
-        entry.data = data
-    return copy
-
-
 class Layouts:
     """The layouts that a client has used."""
 
@@ -290,11 +325,13 @@ class Layouts:
 # -- Push and pull --------------------------------------------------------------------------------
 
 
-def _part_of(place: JobAndPart) -> Struct | None:
-    """A simple job has one part, which needs no gf_part. The server reads such pushes faster."""
+@functools.lru_cache(maxsize=1024)
+def _job_and_part(place: JobAndPart) -> tuple[CData, CData]:
+    """Returns the fields `job` and `part`. The caller must keep `job` and the place."""
+    job = ffi.new("char[]", place.job)
     if place.part and (ffi.string(place.part.pointer.name) or place.part.pointer.number):
-        return place.part
-    return None
+        return job, place.part.pointer
+    return job, ffi.NULL  # a simple job has one part. The server reads such pushes faster
 
 
 class Push:
@@ -329,31 +366,25 @@ class Push:
             )
         if not 1 <= weight <= WEIGHT_MAX:
             raise ValueError(f"weight is {weight}, but must be 1 to {WEIGHT_MAX}")
-        self.job_id, self.layout = job_id, layout
+        self.place, self.job_id, self.layout = place, job_id, layout
         entries, borrowed, self.libraries = layout.tensors(leaves)
+        job, part = _job_and_part(place)
+        pointer = ffi.new("gf_push_args *")
+        pointer.size = _PUSH_ARGS_BYTES
+        pointer.job, pointer.part, pointer.job_id = job, part, job_id
+        pointer.round = lib.GF_OPEN_ROUND if round is None else unsigned("round", round, 64)
+        pointer.worker = unsigned("worker", worker, 32)
+        pointer.sequence = unsigned("sequence", sequence, 64)
+        pointer.final, pointer.checksum = bool(final), bool(checksum)
+        pointer.tensors, pointer.n_tensors = entries, len(leaves)
+        pointer.timeout_ms = milliseconds(timeout)
+        pointer.weight = weight
         names = numbers = None
         if scalars:
             names = [ffi.new("char[]", name.encode()) for name in scalars]
             numbers = ffi.new("gf_scalar[]", list(zip(names, map(float, scalars.values()))))
-        self.arguments = Struct(
-            "gf_push_args",
-            size=ffi.sizeof("gf_push_args"),
-            job=place.job,
-            part=_part_of(place),
-            job_id=job_id,
-            round=lib.GF_OPEN_ROUND if round is None else unsigned("round", round, 64),
-            worker=unsigned("worker", worker, 32),
-            sequence=unsigned("sequence", sequence, 64),
-            final=bool(final),
-            checksum=bool(checksum),
-            tensors=entries,
-            n_tensors=len(leaves),
-            timeout_ms=milliseconds(timeout),
-            scalars=numbers,
-            n_scalars=len(scalars),
-            weight=weight,
-            keep_alive=(borrowed, names),
-        )
+            pointer.scalars, pointer.n_scalars = numbers, len(scalars)
+        self.arguments = Struct.around(pointer, (place, job, entries, borrowed, names, numbers))
 
     def title(self) -> str:
         """Returns the key of the push, for messages."""
@@ -392,33 +423,28 @@ class Pull:
         self._layout, self._libraries = layout, libraries
         self._sums: list[Array]
         if view:
-            self._sums, self._entries = [], _with_addresses(layout.gradients, ())
+            self._sums, self._entries = [], layout.gradients.copy()
         elif targets is None:
             self._sums, self._entries = layout.new_sums()
         else:
             memories = list(map(_memory_of_target, targets))
             layout.check_targets(memories)
             self._sums, self._libraries = targets, {}
-            self._entries = _with_addresses(layout.gradients, map(arrays.memory_of, memories))
-        self.arguments = Struct(
-            "gf_pull_args",
-            size=ffi.sizeof("gf_pull_args"),
-            job=place.job,
-            part=_part_of(place),
-            job_id=job_id,
-            round=lib.GF_NEWEST_ROUND if round is None else unsigned("round", round, 64),
-            gradients=self._entries,
-            n_gradients=len(self._entries),
-            no_wait=not wait,
-            timeout_ms=milliseconds(timeout),
-            view=bool(view),
-            keep_alive=self._sums,
-        )
+            self._entries = layout.gradients.with_addresses(map(arrays.memory_of, memories))
+        job, part = _job_and_part(place)
+        pointer = ffi.new("gf_pull_args *")
+        pointer.size = _PULL_ARGS_BYTES
+        pointer.job, pointer.part, pointer.job_id = job, part, job_id
+        pointer.round = lib.GF_NEWEST_ROUND if round is None else unsigned("round", round, 64)
+        pointer.gradients, pointer.n_gradients = self._entries, len(self._entries)
+        pointer.no_wait, pointer.view = not wait, bool(view)
+        pointer.timeout_ms = milliseconds(timeout)
+        self.arguments = Struct.around(pointer, (place, job, self._entries, self._sums))
 
     def result(self, result: CData, guard: Guard) -> PullResult:
         """Makes trees from a gf_pull_result, and takes its view."""
         nodes, structure = self._layout.nodes, self._layout.structure
-        entries, sums = list(self._entries), self._sums
+        entries, sums = self._entries, self._sums
         if self.arguments.pointer.view:
             owner = Owned(guard, ffi.new("gf_view **", result.view), lib.gf_view_free)
             sums = [
@@ -430,12 +456,13 @@ class Pull:
         if self._libraries:
             libraries = map(self._libraries.get, self._layout.ids)
             sums = list(map(sum_types.convert, sums, nodes, libraries))
+        counts = memoryview(ffi.buffer(entries)).cast("I")
         return PullResult(
             result.round,
             ROUND_STATES[result.state],
             trees.unflatten(structure, sums),
-            contributions=trees.unflatten(structure, [entry.contributions for entry in entries]),
-            weights=trees.unflatten(structure, [entry.weight for entry in entries]),
+            contributions=trees.unflatten(structure, counts[_CONTRIBUTIONS].tolist()),
+            weights=trees.unflatten(structure, counts[_WEIGHTS].tolist()),
         )
 
     def result_of(self, handle: CData, guard: Guard) -> PullResult:

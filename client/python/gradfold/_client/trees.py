@@ -176,6 +176,8 @@ def _flatten_into(leaves: list[Any], tree: Tree) -> Structure | None:
 
 def unflatten(structure: Structure | None, leaves: Iterable[Any]) -> Tree:
     """Returns the tree with this structure and these leaves."""
+    if structure is not None and structure.rebuild is dict and not structure.children:
+        return dict(zip(structure.keys, leaves))  # the usual case, without further calls
     return _unflatten_from(iter(leaves), structure)
 
 
