@@ -26,6 +26,7 @@ static bool make_loop(struct server *s, struct io_loop *l)
         .nets = s->nets,
         .all_counters = s->net_counters,
         .n_nets = s->n_loops,
+        .preferred_net = writers_preferred_loop(s),
         .max_body_bytes = s->options->max_body_bytes,
         .unix_path = s->unix_path[0] != '\0' ? s->unix_path : NULL,
         .survives = !s->store        ? GRADFOLD__V1__SURVIVES__SURVIVES_NOTHING

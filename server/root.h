@@ -59,10 +59,11 @@ struct server {
     uint64_t started_us; /* microseconds since 1970 */
     uint32_t id;         /* HelloResult.server_id */
     struct dead_ranks dead_ranks;
-    struct list held;                     /* connections with replies that wait for the disk */
-    uv_cond_t writes;                     /* signals that there may be a task for the writers */
-    bool writers_end;                     /* the writers end as soon as there is no task */
-    bool disk_is_full;                    /* the last batch of records found no space */
+    struct list held;             /* connections with replies that wait for the disk */
+    uv_cond_t writes;             /* signals that there may be a task for the writers */
+    bool writers_end;             /* the writers end as soon as there is no task */
+    bool disk_is_full;            /* the last batch of records found no space */
+    uint64_t loops_write_from_ms; /* until then, the loops leave all writes to the writers */
     _Atomic uint64_t store_full_until_ms; /* see writers_note_full(); is read without the mutex */
     struct budget headers;
     struct list tickets; /* struct ticket.link */
@@ -152,6 +153,17 @@ void server_on_wakeup(uv_async_t *wakeup);
 
 /* Does nothing without a state directory. */
 MUST_USE enum code writers_start(struct server *server, struct error *error);
+
+/* The loop that should get the first connections, because it may write for small rounds. */
+unsigned writers_preferred_loop(const struct server *server);
+
+/* An elastic worker has sent a request. Needs the mutex. */
+void writers_note_elastic_worker(struct server *server, uint64_t now_ms);
+
+/* Lets the loop write short sums that its last step has given to the store. Returns their copy if
+ * it is complete: the caller then sends EVENT_STORED. Needs the mutex, and releases it during
+ * each write. */
+MUST_USE struct sums_copy *writers_write_sums(struct io_loop *loop);
 
 /* As net_config.write_records. loop: a struct io_loop. */
 void writers_write_records(void *loop);

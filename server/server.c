@@ -362,9 +362,13 @@ enum code server_start(struct server *s, struct error *error)
 
 bool server_turns(struct server *s)
 {
-    for (unsigned i = 0; i < s->n_loops; i++)
-        if (counter_get(&s->loops[i].counters.sweeps) == s->loops[i].sweeps)
+    for (unsigned i = 0; i < s->n_loops; i++) {
+        const struct io_loop *l = &s->loops[i];
+        /* A restart does not repair a disk that hangs. /readyz reports it. */
+        const bool writes = atomic_load(&l->counters.write_began_ms) != 0;
+        if (!writes && counter_get(&l->counters.sweeps) == l->sweeps)
             return false;
+    }
     for (unsigned i = 0; i < s->n_loops; i++)
         s->loops[i].sweeps = counter_get(&s->loops[i].counters.sweeps);
     return true;

@@ -9,7 +9,7 @@
  *    that no memory is needed. The writers of a store queue the sums that they have copied, and
  *    the blobs that they have read, in the same way.
  * 4. The loop releases the mutex, and runs the small folds itself. The thread pool gets the others,
- *    if it can take them. */
+ *    if it can take them. After a fold, the loop may write short sums itself: see writers.c. */
 #include <stdlib.h>
 
 #include "core/requests/pull.h"
@@ -152,6 +152,8 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
         logging_push_event(s, event);
     if (s->store)
         write_records(s);
+    if (event->kind == EVENT_CLAIM || event->kind == EVENT_HEALTH_CHECK)
+        writers_note_elastic_worker(s, event->now_ms);
     if (event->kind == EVENT_FETCHED)
         s->storing--;
     if (event->kind == EVENT_STORED) {
@@ -233,6 +235,9 @@ static void step_locked(struct io_loop *l, const struct event *event)
     if (l->net)
         net_collect(l->net);
     need_tick(l, step_until_done(l, event));
+    struct sums_copy *written = event->kind == EVENT_FOLDED ? writers_write_sums(l) : NULL;
+    if (written)
+        need_tick(l, step_until_done(l, &(struct event){.kind = EVENT_STORED, .copy = written}));
     const bool wakes_writer = s->state_is_restored && disk_store_has_urgent_task(s->store);
     if (event->peer)
         net_notify(l->net, event->peer);

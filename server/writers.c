@@ -6,10 +6,16 @@
  * 3. Replies that have waited for these records are sent. A connection whose body is written
  *    continues. A round whose sums are written is closed.
  *
+ * The default state directory is never synced. There, a short write to the page cache takes less
+ * time than to wake a writer and to be woken by it. So a loop does steps 2 and 3 of a small round
+ * itself. But such a write can hang, too. So the first loop never writes: it answers /readyz, and
+ * gives new connections to loops that are not held up.
+ *
  * What can go wrong:
  *   2  the disk is full       the store keeps the records, and the writer tries again. The log and
  *                             the heartbeats of waiting clients say so
  *   2  the disk hangs         /readyz fails until the task ends
+ *   2  a loop's write is slow the writers do all writes for LOOP_PAUSE_MS
  *   2  a read fails           the pull gets an error
  *   2  any other I/O error    the process ends at once, so that no client learns of lost records */
 #include <sched.h>
@@ -23,41 +29,13 @@ enum {
     EXIT_DISK = 3,
     AWAIT_NS = 100 * 1000,
     SKIPPED_AWAITS = 16,
-    FULL_DISK_MS = 100,   /* pause before the next attempt to write to a full disk */
-    STAYS_FULL_MS = 5000, /* longer than the pauses of a client that repeats a push */
-    HANGS_MS = 5000,      /* /readyz fails while a write has been running for longer */
-    SLOW_MS = 1000        /* a write that takes longer gets a line in the log */
+    FULL_DISK_MS = 100,               /* pause before the next attempt to write to a full disk */
+    STAYS_FULL_MS = 5000,             /* longer than the pauses of a client that repeats a push */
+    HANGS_MS = 5000,                  /* /readyz fails while a write has been running for longer */
+    SLOW_MS = 1000,                   /* a write that takes longer gets a line in the log */
+    LOOP_PAUSE_MS = 10 * 1000,        /* no loop writes for so long after a slow write of a loop */
+    ELASTIC_PAUSE_MS = 10 * 60 * 1000 /* longer than a step of an elastic job */
 };
-
-/* A write to the page cache takes less time than a loop needs to fall asleep and to wake. If the
- * disk is slow or the cores are busy, the loop rarely tries. */
-static void await_batch(struct io_loop *l, uint64_t batch)
-{
-    const struct record_progress *progress = l->server->store->progress;
-    if (l->awaits_to_skip > 0) {
-        l->awaits_to_skip--;
-        return;
-    }
-    const uint64_t end_ns = uv_hrtime() + AWAIT_NS;
-    while (atomic_load(&progress->safe) < batch && uv_hrtime() < end_ns)
-        sched_yield();
-    if (uv_hrtime() >= end_ns)
-        l->awaits_to_skip = SKIPPED_AWAITS;
-}
-
-void writers_write_records(void *loop)
-{
-    struct server *s = ((struct io_loop *)loop)->server;
-    uv_mutex_lock(&s->mutex);
-    const bool has_task = s->state_is_restored && disk_store_has_task(s->store);
-    const uint64_t batch = has_task ? s->store->progress->needed : 0;
-    uv_mutex_unlock(&s->mutex);
-    if (!has_task)
-        return;
-    uv_cond_signal(&s->writes);
-    if (s->store->lazy)
-        await_batch(loop, batch);
-}
 
 static void disk_is_broken(const struct server *s, int error)
 {
@@ -84,6 +62,13 @@ static void wait_for_space(struct server *s)
     uv_mutex_lock(&s->mutex);
 }
 
+static void log_if_slow(const struct server *s, uint64_t ms)
+{
+    if (ms >= SLOW_MS)
+        log_warn(s->log, LOG_GROUP_SERVER, "the disk is slow",
+                 LOG_TEXT("dir", s->options->state_dir), LOG_UINT("ms", ms));
+}
+
 static void run_task(struct server *s, struct disk_task *task)
 {
     const bool has_more = disk_store_has_task(s->store);
@@ -96,10 +81,7 @@ static void run_task(struct server *s, struct disk_task *task)
         uv_cond_signal(&s->writes);
     uint64_t start_ms = server_now_ms();
     disk_task_run(task);
-    uint64_t ms = server_now_ms() - start_ms;
-    if (ms >= SLOW_MS)
-        log_warn(s->log, LOG_GROUP_SERVER, "the disk is slow",
-                 LOG_TEXT("dir", s->options->state_dir), LOG_UINT("ms", ms));
+    log_if_slow(s, server_now_ms() - start_ms);
     uv_mutex_lock(&s->mutex);
     *deadline_ms = 0;
 }
@@ -112,6 +94,8 @@ bool writers_hang(struct server *s)
     for (size_t i = 0; i < WRITERS; i++)
         hangs |= s->write_deadlines_ms[i] != 0 && s->write_deadlines_ms[i] < now_ms;
     uv_mutex_unlock(&s->mutex);
+    for (unsigned i = 0; i < s->n_loops; i++)
+        hangs |= net_writes_for(&s->loops[i].counters, HANGS_MS, now_ms);
     return hangs;
 }
 
@@ -123,17 +107,27 @@ static void finish_action(struct server *s, struct action *action)
     uv_async_send(&s->wakeup);
 }
 
-static void end_task(struct server *s, struct disk_task *task)
+/* What a writer and a loop both do after a task. here: NULL in a writer. */
+static enum disk_news end_task(struct server *s, struct net *here, struct disk_task *task)
 {
     const enum disk_news news = disk_store_end_task(s->store, task);
-    if (task->error != 0 && news != DISK_BROKEN)
+    if (news == DISK_BROKEN)
+        disk_is_broken(s, task->error);
+    if (task->error != 0)
         writers_note_full(s, strerror(task->error));
-    switch (news) {
-    case DISK_NOTHING:
-        break;
-    case DISK_MOVED:
+    if (news == DISK_MOVED) {
         s->disk_is_full = false;
-        net_release(s->store->progress, &s->held);
+        net_release(here, s->store->progress, &s->held);
+    }
+    return news;
+}
+
+static void end_writer_task(struct server *s, struct disk_task *task)
+{
+    switch (end_task(s, NULL, task)) {
+    case DISK_NOTHING:
+    case DISK_MOVED:
+    case DISK_BROKEN:
         break;
     case DISK_BODY_READY:
         net_notify(NULL, task->ready);
@@ -146,9 +140,6 @@ static void end_task(struct server *s, struct disk_task *task)
         break;
     case DISK_FULL:
         wait_for_space(s);
-        break;
-    case DISK_BROKEN:
-        disk_is_broken(s, task->error);
         break;
     }
 }
@@ -163,7 +154,7 @@ static void writer_thread(void *arg)
             break; /* nobody was told of what is not written */
         if (disk_store_take_task(s->store, &task)) {
             run_task(s, &task);
-            end_task(s, &task);
+            end_writer_task(s, &task);
         } else if (s->writers_end) {
             break;
         } else {
@@ -195,11 +186,113 @@ void writers_stop(struct server *s)
         uv_thread_join(&s->writers[--s->n_writers]);
 }
 
+/* -- In the thread of a loop -- */
+
+unsigned writers_preferred_loop(const struct server *s)
+{
+    return s->store && s->store->lazy && s->n_loops > 1 ? 1 : 0;
+}
+
+static void pause_loop_writes(struct server *s, uint64_t until_ms)
+{
+    if (until_ms > s->loops_write_from_ms)
+        s->loops_write_from_ms = until_ms;
+}
+
+/* Checkpoints can fill the page cache, and the kernel then delays each write. A health check or a
+ * heartbeat must not wait behind such a write, or the workers would fail over. */
+void writers_note_elastic_worker(struct server *s, uint64_t now_ms)
+{
+    pause_loop_writes(s, now_ms + ELASTIC_PAUSE_MS);
+}
+
+static bool loop_may_write(const struct io_loop *l)
+{
+    const struct server *s = l->server;
+    if (!s->state_is_restored || !s->store->lazy || l == s->loops)
+        return false;
+    return !s->stopping && server_now_ms() >= s->loops_write_from_ms;
+}
+
+/* Releases the mutex during the write. */
+static enum disk_news write_in_loop(struct io_loop *l, struct disk_task *task)
+{
+    struct server *s = l->server;
+    uv_mutex_unlock(&s->mutex);
+    const uint64_t start_ms = server_now_ms();
+    atomic_store(&l->counters.write_began_ms, start_ms);
+    disk_task_run(task);
+    atomic_store(&l->counters.write_began_ms, 0);
+    const uint64_t end_ms = server_now_ms();
+    log_if_slow(s, end_ms - start_ms);
+    uv_mutex_lock(&s->mutex);
+    if (end_ms - start_ms >= LOOP_WRITE_MS)
+        pause_loop_writes(s, end_ms + LOOP_PAUSE_MS);
+    net_collect(l->net); /* so that later replies stay behind those that were posted meanwhile */
+    return end_task(s, l->net, task);
+}
+
+struct sums_copy *writers_write_sums(struct io_loop *l)
+{
+    struct disk_task task;
+    if (!loop_may_write(l))
+        return NULL;
+    while (disk_store_take_short_sums(l->server->store, &task))
+        if (write_in_loop(l, &task) == DISK_SUMS_READY)
+            return task.copy;
+    return NULL;
+}
+
+/* A write to the page cache takes less time than a loop needs to fall asleep and to wake. If the
+ * disk is slow or the cores are busy, the loop rarely tries. */
+static void await_batch(struct io_loop *l, uint64_t batch)
+{
+    const struct record_progress *progress = l->server->store->progress;
+    if (l->awaits_to_skip > 0) {
+        l->awaits_to_skip--;
+        return;
+    }
+    const uint64_t end_ns = uv_hrtime() + AWAIT_NS;
+    while (atomic_load(&progress->safe) < batch && uv_hrtime() < end_ns)
+        sched_yield();
+    if (uv_hrtime() >= end_ns)
+        l->awaits_to_skip = SKIPPED_AWAITS;
+}
+
+void writers_write_records(void *loop)
+{
+    struct io_loop *l = loop;
+    struct server *s = l->server;
+    struct disk_task task;
+    uv_mutex_lock(&s->mutex);
+    if (loop_may_write(l)) {
+        if (disk_store_take_short_batch(s->store, &task))
+            write_in_loop(l, &task); /* on a full disk, the batch remains a task for the writers */
+    }
+    const bool has_task = s->state_is_restored && disk_store_has_task(s->store);
+    const uint64_t batch = has_task ? s->store->progress->needed : 0;
+    uv_mutex_unlock(&s->mutex);
+    if (!has_task)
+        return;
+    uv_cond_signal(&s->writes);
+    if (s->store->lazy)
+        await_batch(l, batch);
+}
+
+/* The thread pool calls this function, too, but only for bodies that are not short. */
 bool writers_keep_body(void *loop, struct peer *peer, bool drop)
 {
-    struct server *s = ((struct io_loop *)loop)->server;
+    struct io_loop *l = loop;
+    struct server *s = l->server;
+    struct disk_task task;
     uv_mutex_lock(&s->mutex);
     bool written = disk_store_keep_body(s->store, peer, drop);
+    if (!written && loop_may_write(l)) {
+        if (disk_store_take_short_body(s->store, peer->intake.stored, &task)) {
+            write_in_loop(l, &task);
+            written = disk_store_keep_body(s->store, peer, drop);
+        }
+    }
     const bool has_task = disk_store_has_urgent_task(s->store);
     uv_mutex_unlock(&s->mutex);
     if (has_task)

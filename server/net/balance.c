@@ -37,9 +37,10 @@ static unsigned better_loop(const struct net *net)
 {
     const struct net_config *config = &net->config;
     unsigned best = UINT_MAX, fewest = atomic_load(&config->counters->connections_busy) - 1;
-    for (unsigned i = 0; i < config->n_nets; i++) {
+    for (unsigned n = 0; n < config->n_nets; n++) {
+        const unsigned i = (config->preferred_net + n) % config->n_nets;
         const unsigned has = atomic_load(&config->all_counters[i]->connections_busy);
-        if (has < fewest) {
+        if (has < fewest && !net_is_held_up(net, i)) {
             fewest = has;
             best = i;
         }

@@ -161,6 +161,13 @@ struct connection {
     struct ticket ticket;           /* lets a TCP client change to the Unix socket */
 };
 
+/* A loop that a slow disk holds up gets no connections. So a client that misses its heartbeats
+ * there, and connects again, is served. */
+static inline bool net_is_held_up(const struct net *here, unsigned index)
+{
+    return net_writes_for(here->config.all_counters[index], LOOP_WRITE_MS, uv_now(here->loop));
+}
+
 /* The connection gets a turn before the loop polls again. */
 static inline void connection_set_dirty(struct connection *c)
 {

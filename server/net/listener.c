@@ -2,8 +2,8 @@
  * time, when descriptors run out.
  *
  * 1. The socket is readable: some connections are accepted, see accepts_in_turn().
- * 2. A connection goes to the first net with few connections, or else to the net that has the
- *    fewest.
+ * 2. A connection goes to the first net with few connections, counted from the preferred net. If
+ *    there is none, it goes to the net that has the fewest.
  * 3. If the server has max_connections already, the new client gets an error and is disconnected.
  *
  * What can go wrong:
@@ -54,12 +54,14 @@ static struct net *choose_net(struct net *net)
     unsigned n = net->config.n_nets;
     unsigned fewest = UINT_MAX;
     unsigned chosen = 0;
-    for (unsigned i = 0; i < n; i++)
-        if (atomic_load(&net->config.all_counters[i]->connections_open) < FEW_CONNECTIONS)
-            return net->config.nets[i];
+    for (unsigned i = net->config.preferred_net; i < net->config.preferred_net + n; i++) {
+        unsigned has = atomic_load(&net->config.all_counters[i % n]->connections_open);
+        if (has < FEW_CONNECTIONS && !net_is_held_up(net, i % n))
+            return net->config.nets[i % n];
+    }
     for (unsigned i = net->next_net; i < net->next_net + n; i++) {
         unsigned has = atomic_load(&net->config.nets[i % n]->config.counters->connections_open);
-        if (has < fewest) {
+        if (has < fewest && !net_is_held_up(net, i % n)) {
             fewest = has;
             chosen = i % n;
         }

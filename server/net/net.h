@@ -22,11 +22,17 @@ struct handshakes;
 struct net;
 struct principal;
 
+enum {
+    LOOP_WRITE_MS = 50 /* if a write of a loop takes so long, the disk is slow */
+};
+
 /* Counters of one net. Any thread can read them. */
 struct net_counters {
     atomic_uint connections_open; /* increased by the net that listens */
     atomic_uint connections_busy; /* see balance.c */
     bool is_closing;              /* the net takes no more connections; under the core's mutex */
+    /* When the loop began a write to the state directory; 0: it does not write. See writers.c. */
+    _Atomic uint64_t write_began_ms;
     struct counter connections_accepted;
     struct counter connections_refused;
     struct counter connections_timed_out;
@@ -37,6 +43,13 @@ struct net_counters {
     struct counter accept_pauses;
     struct counter sweeps; /* checks for stalled connections; shows that the loop runs */
 };
+
+/* Has the loop been in one write to the state directory for so long? */
+static inline bool net_writes_for(const struct net_counters *counters, uint64_t ms, uint64_t now_ms)
+{
+    const uint64_t began_ms = atomic_load(&counters->write_began_ms);
+    return began_ms != 0 && began_ms + ms <= now_ms;
+}
 
 /* HelloResult.dead_ranks. The list only grows, so it is read without the mutex: first `n`. */
 struct dead_ranks {
@@ -60,6 +73,7 @@ struct net_config {
     struct net *const *nets;                  /* all nets of the server */
     struct net_counters *const *all_counters; /* the counters of each net in `nets` */
     unsigned n_nets;
+    unsigned preferred_net; /* the index of the net that gets the first connections */
     uint64_t max_body_bytes;
     const char *unix_path;           /* NULL: the server has no Unix socket */
     Gradfold__V1__Survives survives; /* which failures jobs survive, as reported in Hello */
@@ -130,8 +144,9 @@ void net_notify(struct net *here, struct peer *peer);
 /* Closes the connection when everything is read that has arrived. */
 void net_abandon(struct net *here, struct peer *peer);
 
-/* net_config.progress has moved: sends the replies that have waited for it. */
-void net_release(const struct record_progress *progress, struct list *held);
+/* net_config.progress has moved: sends the replies that have waited for it. here: as for
+ * net_notify(). */
+void net_release(struct net *here, const struct record_progress *progress, struct list *held);
 
 /* The core has forgotten the peer. */
 void net_forget(struct peer *peer);

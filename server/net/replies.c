@@ -277,14 +277,14 @@ static void wait_for_records(struct connection *c, struct send_queue *queue,
         list_append(c->net->config.held, &c->held);
 }
 
-void net_release(const struct record_progress *progress, struct list *held)
+void net_release(struct net *here, const struct record_progress *progress, struct list *held)
 {
     uint64_t safe = atomic_load(&progress->safe);
     list_each (link, held) {
         struct connection *c = list_entry(link, struct connection, held);
         if (c->needed <= safe)
             list_remove(link);
-        net_notify(NULL, &c->peer);
+        net_notify(here, &c->peer);
     }
 }
 

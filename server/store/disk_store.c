@@ -49,7 +49,8 @@
 enum {
     PART_LISTS = 64,
     SMALL_BYTES_MAX = 64 * 1024,
-    SCATTER = 2 /* the file of bodies may be so much longer than the bodies */
+    SHORT_SUMS_PIECES = 2, /* sums with fewer bytes than so many pieces are short */
+    SCATTER = 2            /* the file of bodies may be so much longer than the bodies */
 };
 
 /* The copy of the log is in memory. Jobs reserve that for their lists, so these fit, up to 2 GiB.
@@ -542,6 +543,23 @@ static bool take_batch(struct disk_store *w, struct disk_task *task)
     return true;
 }
 
+static void take_piece(struct disk_store *w, struct disk_body *body, struct disk_task *task)
+{
+    uint64_t left = body->arrived - body->begun;
+    *task = (struct disk_task){.store = w,
+                               .body = body,
+                               .is_small = body->is_small,
+                               .data = body->data + body->begun,
+                               .bytes = left < w->sizes.piece ? left : w->sizes.piece,
+                               .number = body->begun / w->sizes.piece,
+                               .at = body->stored.offset + body->begun};
+    body->begun += task->bytes;
+    body->running++;
+    list_remove(&body->list);
+    if (has_piece(w, body))
+        list_append(&w->queue, &body->list); /* the other bodies come first */
+}
+
 bool disk_store_take_task(struct store *store, struct disk_task *task)
 {
     struct disk_store *w = on_disk(store);
@@ -559,20 +577,42 @@ bool disk_store_take_task(struct store *store, struct disk_task *task)
     }
     if (first == NULL)
         return false;
-    struct disk_body *body = list_entry(first, struct disk_body, list);
-    uint64_t left = body->arrived - body->begun;
-    *task = (struct disk_task){.store = w,
-                               .body = body,
-                               .is_small = body->is_small,
-                               .data = body->data + body->begun,
-                               .bytes = left < w->sizes.piece ? left : w->sizes.piece,
-                               .number = body->begun / w->sizes.piece,
-                               .at = body->stored.offset + body->begun};
-    body->begun += task->bytes;
-    body->running++;
-    list_remove(first);
-    if (has_piece(w, body))
-        list_append(&w->queue, first); /* the other bodies come first */
+    take_piece(w, list_entry(first, struct disk_body, list), task);
+    return true;
+}
+
+bool disk_store_take_short_batch(struct store *store, struct disk_task *task)
+{
+    struct disk_store *w = on_disk(store);
+    const bool is_short = w->copy.head->end - w->taken < w->sizes.piece;
+    if (!has_batch(w) || has_upkeep(w) || w->full || !is_short)
+        return false;
+    compact_if_due(w);
+    if (w->compacts) /* the batch has become a whole log */
+        return false;
+    return take_batch(w, task);
+}
+
+bool disk_store_take_short_body(struct store *store, const struct stored_body *stored,
+                                struct disk_task *task)
+{
+    struct disk_store *w = on_disk(store);
+    struct disk_body *body = disk_body_of(stored);
+    if (body == NULL || body->length >= w->sizes.piece || !has_piece(w, body))
+        return false;
+    take_piece(w, body, task);
+    return true;
+}
+
+bool disk_store_take_short_sums(struct store *store, struct disk_task *task)
+{
+    struct disk_store *w = on_disk(store);
+    if (list_empty(&w->queue))
+        return false;
+    struct disk_body *body = list_entry(w->queue.prev, struct disk_body, list);
+    if (body->copy == NULL || body->length >= SHORT_SUMS_PIECES * w->sizes.piece)
+        return false;
+    take_piece(w, body, task);
     return true;
 }
 

@@ -99,5 +99,14 @@ bool disk_store_has_urgent_task(struct store *store);
 /* Both return false if there is nothing to do. */
 bool disk_store_has_task(struct store *store);
 MUST_USE bool disk_store_take_task(struct store *store, struct disk_task *task);
+
+/* For a thread that has little time. Each takes only one kind of task, and only if there is little
+ * to write: less than a piece, or less than two pieces of the newest sums. Otherwise it returns
+ * false, and the task is left for disk_store_take_task(). body: intake.stored; may be NULL. */
+MUST_USE bool disk_store_take_short_batch(struct store *store, struct disk_task *task);
+MUST_USE bool disk_store_take_short_sums(struct store *store, struct disk_task *task);
+MUST_USE bool disk_store_take_short_body(struct store *store, const struct stored_body *body,
+                                         struct disk_task *task);
+
 void disk_task_run(struct disk_task *task);
 enum disk_news disk_store_end_task(struct store *store, struct disk_task *task);

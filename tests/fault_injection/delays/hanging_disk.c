@@ -1,4 +1,6 @@
-/* For LD_PRELOAD: fdatasync() blocks while the file $GRADFOLD_TEST_DISK_HANGS exists. */
+/* For LD_PRELOAD: fdatasync() blocks while the file $GRADFOLD_TEST_DISK_HANGS exists.
+ * pwrite() blocks while the file $GRADFOLD_TEST_WRITES_HANG exists. It gives that file one byte,
+ * so that a test can wait for the write. */
 #include <stdlib.h>
 #include <sys/syscall.h>
 #include <unistd.h>
@@ -9,4 +11,12 @@ int fdatasync(int fd)
     while (path != NULL && access(path, F_OK) == 0)
         usleep(10 * 1000);
     return (int)syscall(SYS_fdatasync, fd);
+}
+
+ssize_t pwrite(int fd, const void *from, size_t bytes, off_t at)
+{
+    const char *path = getenv("GRADFOLD_TEST_WRITES_HANG");
+    while (path != NULL && truncate(path, 1) == 0)
+        usleep(10 * 1000);
+    return syscall(SYS_pwrite64, fd, from, bytes, at);
 }

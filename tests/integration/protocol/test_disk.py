@@ -6,6 +6,7 @@ import os
 import re
 import resource
 import shutil
+import socket
 import struct
 import subprocess
 import tempfile
@@ -44,36 +45,87 @@ class Disk:
         self.conn = self.connect()
 
 
+def hanging_disk():
+    """Returns the variables that load tests/fault_injection/delays/hanging_disk.c."""
+    return {
+        "LD_PRELOAD": str(Path(binary()).parent / "tests/libhanging_disk.so"),
+        "ASAN_OPTIONS": os.environ.get("ASAN_OPTIONS", "") + ":verify_asan_link_order=0",
+    }
+
+
+def readiness(server):
+    try:
+        return 200, server.http("/readyz")
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.code, error.read().decode()
+
+
 @pytest.mark.slow
 class Hanging(Disk, ServerCase):
     @classmethod
     def make_server(cls):
         cls.switch = Path(cls.folder.name, "hangs")
-        environment = {
-            "LD_PRELOAD": str(Path(binary()).parent / "tests/libhanging_disk.so"),
-            "ASAN_OPTIONS": os.environ.get("ASAN_OPTIONS", "") + ":verify_asan_link_order=0",
-            "GRADFOLD_TEST_DISK_HANGS": str(cls.switch),
-        }
+        environment = {**hanging_disk(), "GRADFOLD_TEST_DISK_HANGS": str(cls.switch)}
         path = os.path.join(cls.folder.name, "state")
         return Server("--state-dir", path, environment=environment).start()
-
-    def readiness(self):
-        try:
-            return 200, self.server.http("/readyz")
-        except urllib.error.HTTPError as error:
-            with error:
-                return error.code, error.read().decode()
 
     def test_the_server_is_not_ready_while_a_sync_hangs(self):
         self.switch.touch()
         try:
             waiting = self.conn.send("create_job", spec=wire.new("JobSpec", name="a", world_size=1))
-            wait_until(lambda: self.readiness() == (503, "the disk does not respond\n"), "a 503")
+            wait_until(
+                lambda: readiness(self.server) == (503, "the disk does not respond\n"), "a 503"
+            )
             self.assertEqual(self.server.http("/healthz"), "ok\n")
         finally:
             self.switch.unlink()
         self.expect(self.conn.wait(waiting), OK)
-        wait_until(lambda: self.readiness() == (200, "ready\n"), "a ready server")
+        wait_until(lambda: readiness(self.server) == (200, "ready\n"), "a ready server")
+
+
+class HangingDefaultState(ServerCase):
+    """An I/O loop writes to the default state directory itself, and so can hang in a write."""
+
+    @classmethod
+    def setUpClass(cls):
+        pass  # each test has its own server, because a slow write changes who writes
+
+    @classmethod
+    def tearDownClass(cls):
+        pass
+
+    def setUp(self):
+        folder = tempfile.TemporaryDirectory(prefix="gradfold-")
+        self.addCleanup(folder.cleanup)
+        self.switch = Path(folder.name, "hangs")
+        with socket.create_server(("127.0.0.1", 0)) as probe:  # port 0 would mean no state
+            listen = [f"127.0.0.1:{probe.getsockname()[1]}"]
+        environment = {**hanging_disk(), "GRADFOLD_TEST_WRITES_HANG": str(self.switch)}
+        self.server = Server("--io-threads", "2", listen=listen, environment=environment).start()
+        self.addCleanup(self.server.kill)
+        self.conn = self.connect()
+
+    def begin_write(self):
+        """Returns the id of a request whose record cannot be written."""
+        self.switch.touch()
+        waiting = self.conn.send("create_job", spec=wire.new("JobSpec", name="a", world_size=1))
+        wait_until(lambda: self.switch.stat().st_size > 0, "a write that hangs")
+        return waiting
+
+    @pytest.mark.slow
+    def test_the_server_says_that_it_is_not_ready_and_serves_new_connections(self):
+        waiting = self.begin_write()
+        wait_until(lambda: readiness(self.server) == (503, "the disk does not respond\n"), "a 503")
+        self.expect(self.connect().call("health_check", job="a"), OK)
+        self.switch.unlink()
+        self.expect(self.conn.wait(waiting), OK)
+
+    def test_a_health_check_waits_for_no_write(self):
+        worker = self.connect()
+        self.expect(worker.call("health_check", job="a"), OK)
+        self.begin_write()
+        self.expect(worker.call("health_check", job="a"), OK)
 
 
 class Restart(Disk, ServerCase):
