@@ -97,7 +97,7 @@ struct elastic_job {
     struct save_order save;
     struct save_timer timer;
     struct folder_report files;
-    bool lacks_memory; /* a placement was discarded, so later ones reserve no extra means */
+    bool lacks_memory; /* a placement was discarded, so later ones keep the fewest means */
     struct list users; /* struct presence.link */
 
     /* A worker that gets a micro-batch in which others have died is told so with its order. */

@@ -10,9 +10,16 @@ enum {
     /* A placement gets more servers only after so many steps. So a server that comes and goes costs
      * at most one step in so many. */
     GROWTH_STEPS = 4,
-    KEPT_MEANS_MIN = 5,
+    /* A checkpoint is committed with the mean of its step. With only that mean, a new worker would
+     * have to load the checkpoint within one step. */
+    KEPT_MEANS_MIN = 2,
+    KEPT_MEANS_USUAL = 5,     /* a worker that freezes for so many steps needs no checkpoint */
     KEPT_MEANS_FOR_JOIN = 16, /* a worker may load its checkpoint for so many steps */
-    SPARE_MEMORY_DIVISOR = 8  /* extra means take at most this fraction of the free memory */
+    SPARE_MEMORY_DIVISOR = 8, /* extra means take at most this fraction of the free memory */
+    /* What a job needs beside its kept means, in means: the mean that closes, one push, one for
+     * checkpoints, and 8 for the accumulators of bfloat16. Those of float32 need only 4, but no
+     * claim has the dtype. core/rounds/admission.c has the exact formula. */
+    WORKING_MEANS = 11
 };
 
 /* -- Positions -- */
@@ -106,26 +113,40 @@ void placement_retire_means(struct elastic_job *elastic, uint64_t now_ms)
         else if (placement_offers_checkpoint(elastic, worker))
             needed = elastic->checkpoints.current.step;
         /* A short freeze must not cost a checkpoint, and a dead worker must not hold all means. */
-        if (needed + KEPT_MEANS_MIN > done || worker_is_responsive(worker, now_ms))
+        if (needed + KEPT_MEANS_USUAL > done || worker_is_responsive(worker, now_ms))
             first = least(first, needed);
     }
     placement->first_mean = most(placement->first_mean, first);
 }
 
+/* The memory that a new placement can count on. It replaces the old one, and gets its memory. */
+static uint64_t bytes_for_placement(const struct core *core, const struct worker *asker)
+{
+    const struct part *old = elastic_job_gradients(asker->elastic);
+    const uint64_t quota = list_entry(asker, struct peer, worker)->quota.bytes;
+    const uint64_t free_bytes = core_memory_left(core) + (old != NULL ? old->reserved_bytes : 0);
+    if (asker->elastic->lacks_memory) /* a different server may have less than this one */
+        return 0;
+    return quota != 0 ? least(free_bytes, quota) : free_bytes;
+}
+
+/* Call it when `next` has its servers. Kept means only save time, so a job must not be refused
+ * because of them. */
 static void plan_means(const struct core *core, const struct worker *asker,
                        const struct claim_offer *claim, struct coordination *next)
 {
     const struct elastic_job *elastic = asker->elastic;
-    const uint64_t quota = list_entry(asker, struct peer, worker)->quota.bytes;
-    const uint64_t free_bytes = least(core_memory_left(core), quota != 0 ? quota : UINT64_MAX);
+    const uint64_t free_bytes = bytes_for_placement(core, asker);
     const uint64_t mean_bytes = most(claim->mean_bytes, 1);
-    const uint64_t spare =
-        elastic->lacks_memory ? 0 : free_bytes / SPARE_MEMORY_DIVISOR / mean_bytes;
+    const uint64_t shard_bytes = most(mean_bytes / (1 + next->n_servers), 1);
+    const uint64_t fitting = left_of(free_bytes / shard_bytes, WORKING_MEANS);
+    const uint64_t usual = most(least(fitting, KEPT_MEANS_USUAL), KEPT_MEANS_MIN);
+    const uint64_t spare = free_bytes / SPARE_MEMORY_DIVISOR / mean_bytes;
     const uint64_t cached = claim->cache_bytes / mean_bytes;
     const uint64_t limit = /* a shard retains one more */
         least(LIMIT_RETAIN_ROUNDS, LIMIT_RETAINED_WORKERS / elastic->spec.microbatches) - 1;
-    next->kept_means = (uint32_t)most(least(least(spare, limit), most(cached, KEPT_MEANS_FOR_JOIN)),
-                                      KEPT_MEANS_MIN);
+    const uint64_t wanted = least(most(cached, KEPT_MEANS_FOR_JOIN), limit);
+    next->kept_means = (uint32_t)most(least(spare, wanted), usual);
     next->cached_means = (uint32_t)least(cached, next->kept_means);
     next->first_mean = next->base.step;
 }
@@ -218,8 +239,8 @@ bool placement_plan(const struct core *core, const struct worker *asker,
                                   .base = most_recent_position(asker, core->now_ms)};
     next->dropped_steps =
         left_of(most(elastic_job_steps_done(elastic), elastic->saved_step), next->base.step);
-    plan_means(core, asker, claim, next);
     choose_servers(asker, claim->chunks, core->now_ms, next);
+    plan_means(core, asker, claim, next);
     if (!is_needed)
         return next->n_servers > elastic->placement.n_servers;
     /* Workers that are ahead on another coordinator will come here if more workers can use this

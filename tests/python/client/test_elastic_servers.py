@@ -331,7 +331,7 @@ def test_a_server_with_a_full_disk_stops_neither_the_steps_nor_the_end(cluster, 
 
 
 def test_a_job_that_fits_on_no_server_alone_survives_the_loss_of_a_disk(monkeypatch):
-    monkeypatch.setattr(sys.modules[__name__], "SIZE", 440_000)
+    monkeypatch.setattr(sys.modules[__name__], "SIZE", 600_000)
     with contextlib.ExitStack() as stack:
         servers = [stack.enter_context(Restartable("--memory=16M")) for _ in range(2)]
         with pytest.raises(gradfold.ResourceExhausted):
