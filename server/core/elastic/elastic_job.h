@@ -42,6 +42,7 @@ struct save_timer {
     uint64_t started_ms;
     uint64_t saved_ms;    /* when the last checkpoint was committed; 0: not by this process */
     bool has_saved;       /* a checkpoint was committed since started_ms */
+    bool was_interrupted; /* the job had steps before started_ms, so the interval doubles */
     uint32_t last_ms;     /* duration of the last save; 0: unknown */
     uint64_t cost_ms;     /* that duration, without the effect of a freeze */
     uint64_t stall_ms;    /* how long the losers of the last vote have waited; 0: there were none */

@@ -15,6 +15,8 @@ enum {
     URGENT_INTERVAL_SAVES = 4,
     FILE_INTERVAL_MS_MIN = 300000, /* a mount with a cache hides what a write costs */
     NEW_SAVER_FACTOR = 4, /* a worker's first save counts as at most so many of the job's last */
+    /* A state with AdamW has the bytes of 3 gradients, and rounding shrinks a push to a quarter. */
+    SAVE_PUSHES_MAX = 16,
     INTERVAL_MS_MIN = 250 /* a save of a tiny state costs more than its upload shows */
 };
 
@@ -264,6 +266,7 @@ void saves_restart_timer(struct elastic_job *elastic, uint64_t now_ms)
 {
     elastic->timer.started_ms = now_ms;
     elastic->timer.has_saved = false;
+    elastic->timer.was_interrupted = elastic_job_steps_done(elastic) > 0;
 }
 
 uint32_t saves_expected_ms(const struct worker *worker)
@@ -290,15 +293,25 @@ static void note_folder(struct worker *worker, const struct claim_offer *claim, 
     }
 }
 
+/* One freeze within a save must not postpone all checkpoints. So the cost is at most what an
+ * earlier save or the worker's link explains. The earlier save alone would not do: the first state
+ * lacks the optimizer's arrays, and a worker beside the coordinator saves without a link. */
+static uint64_t save_cost_ms(const struct worker *worker, uint32_t save_ms)
+{
+    const uint64_t last_ms = worker->elastic->timer.last_ms;
+    const uint64_t before_ms = worker->save_ms != 0 ? worker->save_ms : last_ms * NEW_SAVER_FACTOR;
+    const uint64_t link_ms = (uint64_t)worker->status.push_ms * SAVE_PUSHES_MAX;
+    if (before_ms == 0)
+        return save_ms;
+    return least(save_ms, most(before_ms, link_ms));
+}
+
 void saves_note_claim(struct worker *worker, const struct claim_offer *claim, uint64_t now_ms)
 {
     struct save_timer *timer = &worker->elastic->timer;
     note_folder(worker, claim, now_ms);
     if (claim->save_ms > 0) {
-        /* The shorter of two saves is used, so that one freeze does not postpone all checkpoints. */
-        const uint64_t before_ms =
-            worker->save_ms != 0 ? worker->save_ms : (uint64_t)timer->last_ms * NEW_SAVER_FACTOR;
-        timer->cost_ms = before_ms == 0 ? claim->save_ms : least(before_ms, claim->save_ms);
+        timer->cost_ms = save_cost_ms(worker, claim->save_ms);
         timer->last_ms = worker->save_ms = claim->save_ms;
     }
 }
@@ -315,8 +328,9 @@ static bool worker_wants_checkpoint(const struct worker *worker, uint64_t now_ms
         return false;
     if (every != 0)
         return elastic_job_steps_done(elastic) / every > elastic->checkpoints.current.step / every;
-    /* A job that has just started or failed over may not live for the usual interval. */
-    const uint64_t doubled_ms = left_of(timer->saved_ms, timer->started_ms);
+    /* A job that was interrupted once may never run for the usual interval. */
+    const uint64_t doubled_ms =
+        timer->was_interrupted ? left_of(timer->saved_ms, timer->started_ms) : UINT64_MAX;
     const uint64_t usual_ms = most(timer->cost_ms, timer->stall_ms) * INTERVAL_SAVES;
     return age_ms >= most(least(usual_ms, doubled_ms), INTERVAL_MS_MIN);
 }

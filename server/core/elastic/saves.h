@@ -13,8 +13,12 @@
  * Checkpoints go by time, unless the workers set checkpoint_every. One is due after 20 times the
  * duration of a save, so saves take about 5 % of the time. A worker with a short life would never
  * see one. So the timer restarts with each placement, and after a time without workers: the first
- * checkpoint is due at once, and the interval then doubles up to that limit. An export, or a worker
- * that needs a checkpoint, waits for 4 saves. That doubles each time the worker fails to catch up.
+ * checkpoint is due at once, and the interval then doubles up to that limit. A new job saves its
+ * first step, and then has the usual interval: nothing has shown yet that its workers' lives are
+ * short, and on a slow link the doubling would take much of its first minutes.
+ *
+ * An export, or a worker that needs a checkpoint, waits for 4 saves. That doubles each time the
+ * worker fails to catch up.
  *
  * Workers with unequal arithmetic lose each vote, and so miss the step of each checkpoint. Their wait
  * counts like the duration of a save. Otherwise the winner would compute each second step alone.

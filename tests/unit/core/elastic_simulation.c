@@ -316,6 +316,7 @@ static void send_claim(struct elastic_sim *sim, int i)
         .state = {.is_known = w->has_hash, .hash = w->step + 1},
         .presence_ms = PRESENCE_MS,
         .checkpoint_every = sim->checkpoint_every,
+        .save_ms = w->has_unreported_save ? w->save_ms : 0,
         .mean_bytes = sim->mean_bytes,
         .cache_bytes = UINT32_MAX,
         .wait_ms = sends ? 20 + w->known_push_ms / 4 : WAIT_MS,
@@ -338,6 +339,7 @@ static void send_claim(struct elastic_sim *sim, int i)
         claim.assignments += claim.n_assignments - LIMIT_HELD_ASSIGNMENTS;
         claim.n_assignments = LIMIT_HELD_ASSIGNMENTS;
     }
+    w->has_unreported_save = false;
     w->claim_id = ++sim->rig.next_id;
     rig_forget(&sim->rig);
     rig_step(&sim->rig, (struct event){.kind = EVENT_CLAIM,
@@ -363,6 +365,7 @@ static void save_checkpoint(struct elastic_sim *sim, int i)
     require_ok(sim, error);
     require(sim, sim->n_missing <= (w->step == 0 ? PIECES - 1 : PIECES - 2));
     remove_sends(w, (struct assignment){0, 0});
+    w->has_unreported_save = true;
     for (size_t k = 0; k < sim->n_missing; k++)
         append_send(sim, w, (struct sim_send){.step = w->step, .index = sim->missing[k]});
 }

@@ -35,10 +35,12 @@ struct elastic_worker {
     uint32_t microbatch_ms;
     uint32_t chunk_ms; /* time for one push, if no other worker uses the link */
     uint64_t frozen_until_ms;
+    uint32_t save_ms; /* what the worker reports as the duration of each save */
 
     bool is_alive;
     enum want want;
     bool has_hash;
+    bool has_unreported_save;
     uint64_t step, lineage, placement;
     uint64_t claim_id; /* the claim that has no answer; 0: none */
     struct sim_mail order, verdict;
@@ -62,7 +64,7 @@ struct elastic_sim {
 
     /* Set by the test. */
     uint32_t microbatches;
-    uint32_t checkpoint_every;
+    uint32_t checkpoint_every;  /* 0: checkpoints go by time */
     uint64_t mean_bytes;        /* what the workers report */
     bool shares_link;           /* all workers send over one link */
     unsigned wrong_plan_one_in; /* how rarely a worker ignores its assignment; 0: never */

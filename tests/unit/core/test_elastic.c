@@ -1,5 +1,8 @@
 /* Tests claim.c, scheduler.c, partial_sums.c, checkpoint.c, checkpoint_push.c, elastic_job.c. */
+/* Tests saves.c. */
 /* Simulated elastic jobs: faults never change a mean, and the scheduler wastes little time. */
+#include "core/elastic/elastic_job.h"
+#include "core/state.h"
 #include "elastic_simulation.h"
 #include "fixture.h"
 
@@ -231,6 +234,52 @@ static void the_share_of_a_frozen_worker_is_taken_over(void **state)
     }
 }
 
+/* -- Checkpoints by time -- */
+
+/* One worker, with a step of about 300 ms and a push of 60 ms. Its first state is small. */
+static struct elastic_sim *begin_with_later_saves_of(uint32_t save_ms)
+{
+    sim_begin(&simulation, 0, 1, 0);
+    sim_join(&simulation, 0, 240, 20);
+    simulation.workers[0].save_ms = 1;
+    run_steps(&simulation, 1);
+    simulation.workers[0].save_ms = save_ms;
+    return &simulation;
+}
+
+static uint64_t saved_step_after(struct elastic_sim *sim, uint64_t steps)
+{
+    run_steps(sim, steps);
+    return core_find_job(sim->rig.core, "job")->elastic->checkpoints.current.step;
+}
+
+static void a_new_job_on_a_slow_link_saves_only_its_first_step(void **state)
+{
+    (void)state;
+    struct elastic_sim *sim = begin_with_later_saves_of(600);
+    assert_int_equal(saved_step_after(sim, SIM_STEPS - 1), 1);
+    finish(sim);
+}
+
+static void an_interrupted_job_saves_sooner(void **state)
+{
+    (void)state;
+    struct elastic_sim *sim = begin_with_later_saves_of(600);
+    run_steps(sim, 3);
+    sim_restart_server(sim); /* step 4 is saved at once, and the doubling brings later ones */
+    assert_in_range(saved_step_after(sim, SIM_STEPS - 1), 5, SIM_STEPS - 1);
+    finish(sim);
+}
+
+static void a_freeze_within_a_save_is_not_used_as_its_cost(void **state)
+{
+    (void)state;
+    struct elastic_sim *sim = begin_with_later_saves_of(1000000);
+    run_steps(sim, 3);
+    assert_in_range(core_find_job(sim->rig.core, "job")->elastic->timer.cost_ms, 1, 2000);
+    finish(sim);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -242,6 +291,9 @@ int main(void)
         cmocka_unit_test(shares_follow_the_speed),
         cmocka_unit_test(the_work_of_a_dead_worker_is_reassigned_at_once),
         cmocka_unit_test(the_share_of_a_frozen_worker_is_taken_over),
+        cmocka_unit_test(a_new_job_on_a_slow_link_saves_only_its_first_step),
+        cmocka_unit_test(an_interrupted_job_saves_sooner),
+        cmocka_unit_test(a_freeze_within_a_save_is_not_used_as_its_cost),
     };
     return cmocka_run_group_tests_name("elastic", tests, NULL, NULL);
 }
